@@ -7,7 +7,7 @@ mod vectors;
 
 use std::path::{Path, PathBuf};
 
-/// The samples of a release, by its commit.
+/// The directory with the samples of the release at this commit.
 fn samples(commit: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/released").join(commit)
 }
@@ -18,13 +18,9 @@ fn sample(commit: &str, name: &str) -> String {
         .unwrap_or_else(|| panic!("{commit}/{name}"))
 }
 
-/// The first release.
+// The commits of the releases that have samples: the first two, and later ones by their version.
 const FIRST: &str = "cc5b38d";
-/// The second release.
 const SECOND: &str = "659c1a1";
-/// Version 0.5.0.
-const SEVENTH: &str = "19546a3";
-/// Version 0.6.0.
-const EIGHTH: &str = "ff47d47";
-/// Version 0.7.0.
-const NINTH: &str = "4b81c0c";
+const V0_5_0: &str = "19546a3";
+const V0_6_0: &str = "ff47d47";
+const V0_7_0: &str = "4b81c0c";

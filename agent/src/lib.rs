@@ -1,7 +1,7 @@
 //! Muster: identical machines become one highly available k3s cluster, and stay one.
 //!
-//! This crate is the program: the commands, and the engine that puts the real world behind the decisions of
-//! `muster-core`. The other crates next to it each handle one part of that world.
+//! This crate has the commands, and the engine that gathers the facts for `muster-core` and carries out its
+//! decisions. The other crates each handle one outside system, such as k3s, Kubernetes or the host.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 

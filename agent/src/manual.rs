@@ -39,25 +39,26 @@ fn the_page_holds_the_admission_table() {
         ("all leaving", &[Leave, LeaveAtOnce, LeaveUnattended]),
         ("`leave`", &[Leave, LeaveAtOnce]),
     ];
-    let list = |mut left: Vec<Operation>| {
+    let join_names = |mut remaining: Vec<Operation>| {
         let mut names = Vec::new();
-        while let Some(&first) = left.first() {
-            let fits = |(_, group): &&(&str, &[Operation])| {
-                group[0] == first && group.iter().all(|one| left.contains(one))
+        while let Some(&first) = remaining.first() {
+            let is_complete_group = |(_, group): &&(&str, &[Operation])| {
+                group[0] == first && group.iter().all(|operation| remaining.contains(operation))
             };
             let alone = [first];
-            let (name, group) = groups.iter().find(fits).copied().unwrap_or((first.describe(), &alone[..]));
+            let (name, group) =
+                groups.iter().find(is_complete_group).copied().unwrap_or((first.describe(), &alone[..]));
             names.push(name);
-            left.retain(|one| !group.contains(one));
+            remaining.retain(|operation| !group.contains(operation));
         }
         names.join(", ")
     };
     let mut text = String::from("| while | these wait | these are refused |\n|---|---|---|\n");
     for &hazard in Hazard::ALL {
         let cell = |verdict| {
-            let (these, others): (Vec<Operation>, _) =
-                Operation::ALL.iter().partition(|one| one.under(hazard) == verdict);
-            if others.len() < 5 { format!("all except {}", list(others)) } else { list(these) }
+            let (matching, others): (Vec<Operation>, _) =
+                Operation::ALL.iter().partition(|operation| operation.under(hazard) == verdict);
+            if others.len() < 5 { format!("all except {}", join_names(others)) } else { join_names(matching) }
         };
         let _ =
             writeln!(text, "| {} | {} | {} |", hazard.describe(), cell(Verdict::Wait), cell(Verdict::Refuse));
@@ -66,14 +67,15 @@ fn the_page_holds_the_admission_table() {
 }
 
 #[test]
-fn the_code_says_each_rule() {
+fn the_code_uses_each_rule() {
     let code: String = sources().iter().filter_map(|file| fs::read_text(file).unwrap()).collect();
-    let words: BTreeSet<&str> = code.split(|c: char| !c.is_alphanumeric()).collect();
+    let identifiers: BTreeSet<&str> = code.split(|c: char| !c.is_alphanumeric()).collect();
     for rule in SECTIONS.iter().flat_map(|section| section.rules) {
-        let is_row =
-            rule.name().strip_prefix("host.").is_some_and(|row| code.contains(&format!("\"{row}\"")));
+        // The code refers to a rule `host.NAME` by the string "NAME", and to any other rule by its enum variant.
+        let is_host_check =
+            rule.name().strip_prefix("host.").is_some_and(|check| code.contains(&format!("\"{check}\"")));
         assert!(
-            is_row || words.contains(&*format!("{rule:?}")),
+            is_host_check || identifiers.contains(&*format!("{rule:?}")),
             "nothing says {rule}: take it out of the table"
         );
     }

@@ -27,7 +27,7 @@ const RELEASED_UNITS: [&str; 4] = [
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Migrated {
     Done,
-    /// The unit is new, and its sandbox applies only to a process that systemd starts.
+    /// The unit file was replaced. Its sandbox settings apply only after systemd has restarted Muster.
     NeedsRestart,
 }
 
@@ -40,7 +40,8 @@ pub(crate) async fn run() -> Migrated {
         return Migrated::Done;
     }
 
-    renew_unit(Path::new(UNIT.0), &Systemd).await.unwrap_or_else(|error| {
+    let (unit_path, _) = UNIT;
+    renew_unit(Path::new(unit_path), &Systemd).await.unwrap_or_else(|error| {
         tracing::warn!("the systemd unit could not be renewed, so run muster up: {error:#}");
         Migrated::Done
     })
@@ -62,14 +63,16 @@ async fn renew_unit(path: &Path, init: &dyn Init) -> anyhow::Result<Migrated> {
         return Ok(Migrated::Done);
     }
 
-    fs::write_atomic(path, UNIT.1.as_bytes(), 0o644)?;
+    let (_, current_unit) = UNIT;
+    fs::write_atomic(path, current_unit.as_bytes(), 0o644)?;
     init.reload().await?;
     Ok(Migrated::NeedsRestart)
 }
 
 fn is_outdated(unit: &[u8]) -> bool {
     let checksum = hex::encode(digest(&SHA256, unit));
-    unit != UNIT.1.as_bytes() && RELEASED_UNITS.contains(&checksum.as_str())
+    let (_, current_unit) = UNIT;
+    unit != current_unit.as_bytes() && RELEASED_UNITS.contains(&checksum.as_str())
 }
 
 #[cfg(test)]

@@ -14,7 +14,6 @@ use super::sources::fingerprint::SourceStamps;
 use super::sources::flags::Flags;
 use super::sources::k3s_files::K3sFiles;
 
-/// How often the files are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Settings that a cluster keeps for life: k3s or the other machines would not follow.
@@ -36,12 +35,12 @@ pub struct ConfigWatcher {
     started_with: Vec<ShownSetting>,
     warnings: Vec<Why>,
     fingerprint: SourceStamps,
-    looked: Option<Instant>,
-    changed: Option<Why>,
+    checked_at: Option<Instant>,
+    change_warning: Option<Why>,
     /// Whether the settings could not be loaded at the last check.
     is_invalid: bool,
-    /// Whether the cluster's own values are in force instead of some in the files.
-    kept: bool,
+    /// Whether Muster started with the cluster's values for settings that are fixed for life, and not with the files'.
+    uses_cluster_values: bool,
 }
 
 impl ConfigWatcher {
@@ -50,52 +49,50 @@ impl ConfigWatcher {
         Self {
             k3s,
             root: root.to_owned(),
-            // Keep the cluster-wide settings (the revision) as they were at the start, so that only local edits
-            // are reported.
+            // Keep the revision as it was at the start, so that only local edits are reported.
             env: env.with_revision(loaded.revision.clone()),
             flags: flags.clone(),
             started_with: loaded.shown.clone(),
             warnings: loaded.why(),
             fingerprint: loaded.fingerprint.clone(),
-            looked: None,
-            changed: None,
+            checked_at: None,
+            change_warning: None,
             is_invalid: false,
-            kept: loaded.kept.is_some(),
+            uses_cluster_values: loaded.kept.is_some(),
         }
     }
 
     /// The current warnings about the settings. The files are checked every few seconds.
     pub fn why(&mut self, now: Instant) -> Vec<Why> {
-        if self.looked.is_none_or(|looked| now - looked >= CHECK_INTERVAL) {
-            self.looked = Some(now);
+        if self.checked_at.is_none_or(|checked_at| now - checked_at >= CHECK_INTERVAL) {
+            self.checked_at = Some(now);
             self.check();
         }
-        self.changed.iter().chain(&self.warnings).cloned().collect()
+        self.change_warning.iter().chain(&self.warnings).cloned().collect()
     }
 
     /// Whether Muster must restart to load its settings, on a machine that is in no cluster. That is so if its
-    /// former cluster's values are still in force, or if it is `parked` (waits for an operator) and the files have
-    /// changed.
+    /// former cluster's values are still in force, or if it is `parked` and the files have a valid change.
     pub fn is_outdated(&self, parked: bool) -> bool {
-        self.kept || parked && self.changed.is_some() && !self.is_invalid
+        let has_valid_change = self.change_warning.is_some() && !self.is_invalid;
+        self.uses_cluster_values || (parked && has_valid_change)
     }
 
     fn check(&mut self) {
-        // Reload if a file has changed. Also reload after an error, because a failed read may pass without any
-        // change.
+        // Reload if a file has changed. Also reload after an error, because a read error may be temporary.
         if self.fingerprint.holds() && !self.is_invalid {
             return;
         }
         let loaded = load_with(self.k3s, &self.root, &self.env, &self.flags);
         self.is_invalid = loaded.is_err();
         match loaded {
-            Ok(now) => {
-                self.warnings = now.why();
-                self.changed = changed(&self.started_with, &now.shown);
-                self.fingerprint = now.fingerprint;
+            Ok(reloaded) => {
+                self.warnings = reloaded.why();
+                self.change_warning = describe_change(&self.started_with, &reloaded.shown);
+                self.fingerprint = reloaded.fingerprint;
             }
             Err(errors) => {
-                self.changed = Some(Why::new(
+                self.change_warning = Some(Why::new(
                     Rule::ConfigurationChanged,
                     format!("the settings have an error now: {errors}"),
                     "fix it before the next start of Muster. It still uses the settings with which it started",
@@ -107,19 +104,20 @@ impl ConfigWatcher {
 }
 
 /// The warning for a Muster that runs with the settings `before`, while the files now say `now`.
-fn changed(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Why> {
+fn describe_change(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Why> {
     let names = before
         .iter()
         .zip(now)
         .filter(|(before, now)| before.value != now.value)
         .map(|(before, _)| before.key.as_str().to_owned());
-    let fixed = |name: &String| FIXED.iter().any(|key| key.name() == *name);
-    let (fixed, free): (Vec<_>, Vec<_>) = names.partition(fixed);
-    if fixed.is_empty() && free.is_empty() {
+    let is_fixed = |name: &String| FIXED.iter().any(|key| key.name() == *name);
+    let (fixed, changeable): (Vec<_>, Vec<_>) = names.partition(is_fixed);
+    if fixed.is_empty() && changeable.is_empty() {
         return None;
     }
 
-    let detail = format!("changed since Muster started: {}", [&fixed[..], &free[..]].concat().join(", "));
+    let detail =
+        format!("changed since Muster started: {}", [&fixed[..], &changeable[..]].concat().join(", "));
     let next = match fixed.join(", ") {
         keys if keys.is_empty() => "run systemctl restart muster. k3s keeps running".to_owned(),
         keys => format!(
@@ -175,7 +173,7 @@ mod tests {
     #[test]
     fn an_error_that_ends_without_a_change_of_a_file_is_forgotten() {
         let (mut watch, _files) = watched();
-        watch.changed = Some(Why::new(Rule::ConfigurationChanged, "Input/output error", ""));
+        watch.change_warning = Some(Why::new(Rule::ConfigurationChanged, "Input/output error", ""));
         watch.is_invalid = true;
         assert_eq!(watch.why(Instant::ZERO + CHECK_INTERVAL), []);
     }

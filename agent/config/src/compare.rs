@@ -1,5 +1,5 @@
-//! Compares settings: between machines, between revisions (versions of the cluster-wide settings), and between a
-//! file and a running cluster. Machines compare theirs by short digests.
+//! Compares settings: between machines, between revisions, and between a file and a running cluster.
+//! Machines compare short digests, one for each "part": a section of settings, a k3s flag, or the registries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -30,7 +30,7 @@ pub fn digests(shown: &[ShownSetting], registries: &str) -> String {
         if part == REGISTRIES {
             return registries.to_owned();
         }
-        read_held(shown, part).unwrap_or_else(|| read_section(shown, part))
+        read_procedure_flag(shown, part).unwrap_or_else(|| read_section(shown, part))
     };
     list_parts().map(|part| digest_of(&text_of(part))[..DIGEST_LENGTH].to_owned()).collect()
 }
@@ -41,15 +41,15 @@ fn read_section(shown: &[ShownSetting], section: &str) -> String {
     let has_pools = |row: &ShownSetting| row.key == Key::Pools.name() && row.value != serde_json::json!({});
     let rows =
         shown.iter().filter(|row| row.key.starts_with(section) || (section == "labels" && has_pools(row)));
-    let rows =
-        rows.filter(|row| !NEWER_KEYS.contains(&&*row.key) || row.origin != SetBy::Default.to_string());
-    rows.map(|row| row.value.to_string()).collect()
+    let is_newer_default =
+        |row: &ShownSetting| NEWER_KEYS.contains(&&*row.key) && row.origin == SetBy::Default.to_string();
+    rows.filter(|row| !is_newer_default(row)).map(|row| row.value.to_string()).collect()
 }
 
 /// The servers' value of a k3s flag or argument that only a manual procedure can change. `None` for any other
 /// name.
-fn read_held(shown: &[ShownSetting], name: &str) -> Option<String> {
-    let procedure = procedures().find(|one| one.name() == name)?;
+fn read_procedure_flag(shown: &[ShownSetting], name: &str) -> Option<String> {
+    let procedure = procedures().find(|procedure| procedure.name() == name)?;
     let flags = shown.iter().find(|row| row.key == SERVER_CONFIG).and_then(|row| row.value.as_object());
     let flag = flags.into_iter().flatten().find(|(flag, _)| plain_key(flag) == procedure.flag);
 
@@ -90,6 +90,7 @@ impl fmt::Display for Difference {
 pub fn list_differences(before: &Revision, after: &Revision) -> Vec<Difference> {
     let show = |revision: &Revision, name: &str| match (revision.files.get(name), revision.values.get(name)) {
         (Some(text), _) => Some(Value::from(text.len())),
+        // This value only lists the names of pruned files, so it needs no mask.
         (None, Some(files)) if name == PRUNE => Some(files.clone()),
         (None, value) => Some(masked(name, value?)),
     };
@@ -143,6 +144,7 @@ impl PublishedSettings {
             values,
             revised: loaded.revision.values.keys().map(|name| plain_key(name).to_owned()).collect(),
             parameters: settings.parameters(),
+            // Files are not compared, so the registries count as empty.
             digests: digests(&loaded.shown, ""),
         }
     }
@@ -163,8 +165,8 @@ impl PublishedSettings {
         let names = self.values.keys().chain(new.values.keys());
         let names: Vec<&String> = names.filter(|name| !self.revised.contains(*name)).collect();
 
-        let with_defaults = |own: &Self| {
-            let values = names.iter().filter_map(|name| Some(((*name).clone(), own.read_value(name)?)));
+        let with_defaults = |settings: &Self| {
+            let values = names.iter().filter_map(|name| Some(((*name).clone(), settings.read_value(name)?)));
             Revision { values: values.collect(), ..Revision::default() }
         };
         describe_differences(&with_defaults(self), &with_defaults(new))

@@ -30,10 +30,10 @@ pub fn explicit_settings_with(
     flags: &Flags,
 ) -> Vec<ExplicitSetting> {
     let merged = unchecked(k3s, root, env, flags).merged;
-    let rows = shown(&merged);
+    let masked_rows = shown(&merged);
     let explicit = |key: &Key| {
         let value = merged.get(*key).filter(|set| set.origin != SetBy::Default)?.value.json();
-        let masked = rows.iter().find(|row| row.key == key.name())?.value.clone();
+        let masked = masked_rows.iter().find(|row| row.key == key.name())?.value.clone();
         Some(ExplicitSetting { key: key.name(), value, masked })
     };
     Key::ALL.iter().filter_map(explicit).collect()
@@ -52,12 +52,13 @@ impl ExplicitSetting {
     pub fn file(&self) -> Option<&Path> {
         let names_file =
             self.key.ends_with("-file") || ["discovery.file", "k3s.checksums"].contains(&self.key);
-        self.value.as_str().map(Path::new).filter(|path| names_file && path.has_root())
+        let path = Path::new(self.value.as_str()?);
+        (names_file && path.has_root()).then_some(path)
     }
 
     /// The file that this setting names, if that holds a secret.
     pub fn secret_file(&self) -> Option<&Path> {
         let is_public = self.key.ends_with("ca-file") || self.key.ends_with("cert-file");
-        self.file().filter(|_| self.key.ends_with("-file") && !is_public)
+        if self.key.ends_with("-file") && !is_public { self.file() } else { None }
     }
 }

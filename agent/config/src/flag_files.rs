@@ -15,7 +15,7 @@ use super::{argument_name, items};
 /// k3s's flags that name a file to read (`pkg/cli/cmds`), besides those that end in `-file` or `-config`.
 const FILE_FLAGS: [&str; 5] =
     ["etcd-s3-endpoint-ca", "flannel-cni-conf", "flannel-conf", "private-registry", "resolv-conf"];
-const WRITTEN_FILES: [&str; 2] = ["lock-file", "log-file"];
+const OUTPUT_FILE_FLAGS: [&str; 2] = ["lock-file", "log-file"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedFile {
@@ -26,13 +26,13 @@ pub struct NamedFile {
 }
 
 impl NamedFile {
-    /// Its name in a revision (the cluster-wide settings and files), if Muster may write to its path.
+    /// Its name in a revision, if Muster may write to its path.
     pub fn name_in_revision(&self, paths: &impl Directories) -> Option<String> {
         let kind = if self.is_for_agents { FileKind::File } else { FileKind::ServerFile };
         FileKind::AuditPolicy.name_of(paths, &self.path).or_else(|| kind.name_of(paths, &self.path))
     }
 
-    /// Whether machines usually have their own version, as of a certificate and its key.
+    /// Whether the file usually differs between machines, as a certificate and its key do.
     pub fn is_personal(&self) -> bool {
         ["cert", "key", "kubeconfig", "vpn-auth"].iter().any(|word| self.setting.contains(word))
     }
@@ -59,20 +59,22 @@ impl<'a, D: Directories> NamedFiles<'a, D> {
             && (key.ends_with("-file") || key == "k3s.checksums")
             && check_key(key).is_ok()
         {
-            self.add_path(key, path, is_for_workers(key, [].into_iter()));
+            let no_other_settings = std::iter::empty();
+            self.add_path(key, path, is_for_workers(key, no_other_settings));
         }
     }
 
-    pub fn add_flags(&mut self, flags: &BTreeMap<String, Value>, reach_agents: bool) {
+    pub fn add_flags(&mut self, flags: &BTreeMap<String, Value>, agents_read_flags: bool) {
         for file in named_by_flags(flags) {
-            self.add_path(&file.setting, file.path, reach_agents && is_for_agents(file.flag));
+            self.add_path(&file.setting, file.path, agents_read_flags && is_for_agents(file.flag));
         }
     }
 
     pub fn add_registries(&mut self, text: &str) {
         let keys = read_flags(text).unwrap_or_default();
         for (key, path) in keys.get("configs").into_iter().flat_map(named_by_registries) {
-            self.add_path(&format!("{key} in {REGISTRIES}"), path, true);
+            let is_for_agents = true;
+            self.add_path(&format!("{key} in {REGISTRIES}"), path, is_for_agents);
         }
     }
 
@@ -81,8 +83,9 @@ impl<'a, D: Directories> NamedFiles<'a, D> {
         let path = self.paths.root().join(relative);
 
         let data = self.paths.k3s_data();
-        let is_made_by_k3s = path.starts_with(data) && path.parent() != Some(&data.join("server"))
-            || value == "/etc/rancher/k3s/k3s.yaml";
+        // k3s creates the files in its data directory, except those that operators put directly into `server`.
+        let is_k3s_data = path.starts_with(data) && path.parent() != Some(&data.join("server"));
+        let is_made_by_k3s = is_k3s_data || value == "/etc/rancher/k3s/k3s.yaml";
         let is_optional = path == FileKind::Registries.place(self.paths);
         // Muster cannot check these, because its service has private temporary directories.
         let is_hidden = ["tmp", "var/tmp"].iter().any(|directory| Path::new(relative).starts_with(directory));
@@ -113,7 +116,7 @@ pub fn named_by_flags(flags: &BTreeMap<String, Value>) -> Vec<FlagFile<'_>> {
                 Some((_, value)) if flag.ends_with("-arg") => (argument_name(text), value),
                 _ => (flag.to_owned(), text),
             };
-            if is_input(&setting) {
+            if names_file_to_read(&setting) {
                 files.push(FlagFile { flag, setting, path });
             }
         }
@@ -132,8 +135,8 @@ pub fn named_by_registries(configs: &Value) -> Vec<(&'static str, &str)> {
     files
 }
 
-fn is_input(name: &str) -> bool {
+fn names_file_to_read(name: &str) -> bool {
     let names_file =
         ["-file", "cafile", "certfile", "keyfile", "config"].iter().any(|end| name.ends_with(end));
-    names_file && !WRITTEN_FILES.contains(&name) || FILE_FLAGS.contains(&name)
+    (names_file && !OUTPUT_FILE_FLAGS.contains(&name)) || FILE_FLAGS.contains(&name)
 }

@@ -11,6 +11,8 @@
 //!                                                    +--> show.rs: `muster config show`, secrets masked
 //! ```
 //!
+//! `a < b` means that `b` wins. "The import" is the values that the cluster has taken from its servers' files.
+//!
 //! Files in a directory are read in the order of their names. As in systemd, a file in a later directory
 //! replaces the whole file of the same name in an earlier directory, and a link to `/dev/null` removes it. A
 //! key that is set later replaces the whole earlier value, even a list or a table.

@@ -38,14 +38,11 @@ const READ_IN_EVERY_TICK: [&str; 6] = [
     "pools.",
 ];
 
-/// Where the cluster token comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenSource {
     /// The file that `token-file` names.
     File(PathBuf),
-    /// The systemd credential `muster.token`.
     Credential,
-    /// The environment variable `MUSTER_TOKEN`.
     Environment,
     /// The file in the state directory that a single machine made for itself.
     Kept(PathBuf),
@@ -82,8 +79,8 @@ pub struct Loaded {
     /// A warning if the files differ from the values that the cluster keeps for life. The loaded settings have the
     /// cluster's values.
     pub kept: Option<Why>,
-    /// Files that other users can change, with the command that corrects them. Only a machine that has run
-    /// before accepts them.
+    /// For each file with insecure permissions: the problem, and the command that fixes it. Only a machine that has
+    /// run before accepts such files.
     pub unprotected: Vec<(String, String)>,
     /// The revision of the cluster-wide settings that was merged in.
     pub revision: revisions::Revision,
@@ -168,13 +165,14 @@ pub fn load_with(
         imported,
         overrides,
     } = places.merge(env, flags, &mut fingerprint);
-    let past = MachineHistory::of(&places, &own);
+    let history = MachineHistory::of(&places, &own);
     let inherited = Inherited::read(k3s_files, &places, &own, &mut fingerprint).unwrap_or_else(|problem| {
         problems.push(problem);
         Inherited::default()
     });
     for (key, name) in emptied.into_iter().filter(|(key, _)| !revision.values.contains_key(key.name())) {
-        let counts = if past == MachineHistory::Ran {
+        // Muster 0.1.0 read an empty variable as an empty list, and a machine that has run may rely on that.
+        let meaning = if history == MachineHistory::HasRun {
             own.set(key, Value::List(Vec::new()), SetBy::Environment(name.clone()));
             format!(
                 "as an empty {}, as in Muster 0.1.0. Remove it, and what the files set counts",
@@ -183,9 +181,10 @@ pub fn load_with(
         } else {
             "as not set".to_owned()
         };
-        notes.push(format!("the environment variable {name} is empty, and counts {counts}"));
+        notes.push(format!("the environment variable {name} is empty, and counts {meaning}"));
     }
-    let permanent = if past == MachineHistory::Ran { read_permanent(k3s_files, &places, &own) } else { None };
+    let permanent =
+        if history == MachineHistory::HasRun { read_permanent(k3s_files, &places, &own) } else { None };
     let has_database = permanent.as_ref().is_some_and(|flags| flags.contains_key(DATABASE_FLAG));
     let sources =
         Sources { own, inherited, imported, overrides, k3s_file: read_k3s_file(k3s_files, root), permanent };
@@ -193,64 +192,66 @@ pub fn load_with(
     let merged = &effective.merged;
 
     // If the directory is missing, so is everything else, and those errors add nothing.
-    let lost = |doubt: &ConfigError| matches!(doubt, ConfigError::NoDirectory { .. }) && !past.takes(doubt);
-    if !problems.is_empty() || doubts.iter().any(lost) {
-        problems.extend(doubts.into_iter().filter(|doubt| !past.takes(doubt)));
+    let is_missing_directory =
+        |doubt: &ConfigError| matches!(doubt, ConfigError::NoDirectory { .. }) && !history.tolerates(doubt);
+    if !problems.is_empty() || doubts.iter().any(is_missing_directory) {
+        problems.extend(doubts.into_iter().filter(|doubt| !history.tolerates(doubt)));
         return Err(ConfigErrors { problems, shown: shown(merged), fingerprint });
     }
-    let mut tokens = Tokens {
+    let mut tokens = TokenReader {
         places: &places,
         merged,
         fingerprint: &mut fingerprint,
         problems: Vec::new(),
         doubts: Vec::new(),
     };
-    let cluster = tokens.cluster(env);
-    let works = matches!(cluster, Some((GroupToken::Worker(_), _)));
-    if works {
-        tokens.refuse_of_servers();
+    let cluster = tokens.read_cluster_token(env);
+    let is_worker = matches!(cluster, Some((GroupToken::Worker(_), _)));
+    if is_worker {
+        tokens.refuse_server_secrets();
     }
-    let servers = |key: Key| (!works).then_some(key);
-    let previous = servers(Key::PreviousTokenFile).and_then(|key| tokens.named(key, token::parse));
-    let (cluster, previous) = followed(&mut tokens, cluster, previous);
-    let k3s = servers(Key::K3sTokenFile)
-        .and_then(|key| tokens.named(key, |text| token::parse_k3s(text, K3sUser::Server)));
-    let k3s_agent = tokens.named(Key::K3sAgentTokenFile, |text| token::parse_k3s(text, K3sUser::Agent));
+    let previous = if is_worker { None } else { tokens.read_from_key(Key::PreviousTokenFile, token::parse) };
+    let (cluster, previous) = follow_rotation(&mut tokens, cluster, previous);
+    let parse_server_token = |text: &str| token::parse_k3s(text, K3sUser::Server);
+    let k3s = if is_worker { None } else { tokens.read_from_key(Key::K3sTokenFile, parse_server_token) };
+    let k3s_agent =
+        tokens.read_from_key(Key::K3sAgentTokenFile, |text| token::parse_k3s(text, K3sUser::Agent));
     for key in [
         Key::DiscoveryHetznerTokenFile,
         Key::DiscoveryOpenstackSecretFile,
         Key::DiscoveryDigitaloceanTokenFile,
     ] {
-        tokens.of_a_cloud(key);
+        tokens.check_cloud_secret(key);
     }
-    let mut token_problems = tokens.problems;
+    let mut other_problems = tokens.problems;
     doubts.append(&mut tokens.doubts);
 
     let mut rows = vec![token_row(cluster.as_ref().map(|(token, source)| (token, source.to_string())))];
     let source = cluster.as_ref().map(|(_, source)| source.clone());
     let secrets = cluster.map(|(token, _)| Secrets { token, previous, k3s, k3s_agent });
-    // k3s's name for the node is shown and checked. It is no setting, because a member keeps the name that it
-    // has.
-    let mut with_name = merged.clone();
+    // A node name in k3s's own `config.yaml` is shown and checked, but only in a copy of the values. It must not become
+    // a setting, because a member keeps the name that it has.
+    let mut with_node_name = merged.clone();
     if let Some((name, place)) = inherited::node_name(k3s_files, &places, merged) {
-        with_name.set(Key::NodeName, Value::Text(name.clone()), place);
+        with_node_name.set(Key::NodeName, Value::Text(name.clone()), place);
         if let Err(reason) = super::node_name(&name) {
             let value = format!("\"{}\"", shortened(&name));
-            doubts.push(ConfigError::unfit(&with_name, Key::NodeName, value, reason.to_string()));
+            doubts.push(ConfigError::unfit(&with_node_name, Key::NodeName, value, reason.to_string()));
         }
     }
-    rows.extend(shown(&with_name));
+    rows.extend(shown(&with_node_name));
     let mut remarks: Vec<Remark> = check::remarks::all(merged).collect();
     notes.extend(remarks.iter().map(|remark| remark.text.clone()));
     let (checked, doubted) = check::settings(merged, secrets);
     doubts.extend(doubted);
-    let (taken, refused): (Vec<_>, Vec<_>) = doubts.into_iter().partition(|doubt| past.takes(doubt));
-    token_problems.extend(refused);
-    let unprotected: Vec<_> = taken.iter().filter_map(ConfigError::unprotected).collect();
-    notes.extend(taken.iter().filter(|doubt| doubt.unprotected().is_none()).map(ConfigError::note));
-    remarks.extend(taken.iter().filter_map(Remark::of_doubt));
+    let (tolerated, refused): (Vec<_>, Vec<_>) =
+        doubts.into_iter().partition(|doubt| history.tolerates(doubt));
+    other_problems.extend(refused);
+    let unprotected: Vec<_> = tolerated.iter().filter_map(ConfigError::unprotected).collect();
+    notes.extend(tolerated.iter().filter(|doubt| doubt.unprotected().is_none()).map(ConfigError::note));
+    remarks.extend(tolerated.iter().filter_map(Remark::of_doubt));
     match (checked, source) {
-        (Ok(mut settings), Some(token_source)) if token_problems.is_empty() => {
+        (Ok(mut settings), Some(token_source)) if other_problems.is_empty() => {
             if has_database && settings.k3s.datastore.is_none() {
                 let reason = "this machine's cluster is in an external database, for life. Put the section \
                               [k3s.datastore] back. k3s keeps running";
@@ -276,7 +277,7 @@ pub fn load_with(
         }
         (checked, _) => {
             let mut problems = checked.err().unwrap_or_default();
-            problems.extend(token_problems);
+            problems.extend(other_problems);
             Err(ConfigErrors { problems, shown: rows, fingerprint })
         }
     }
@@ -284,8 +285,8 @@ pub fn load_with(
 
 /// Returns the current token and the other one that is still accepted. They differ from the configured ones if the
 /// cluster has rotated its token since.
-fn followed(
-    tokens: &mut Tokens<'_>,
+fn follow_rotation(
+    tokens: &mut TokenReader<'_>,
     cluster: Option<(GroupToken, TokenSource)>,
     previous: Option<Secret>,
 ) -> (Option<(GroupToken, TokenSource)>, Option<Secret>) {
@@ -304,7 +305,7 @@ fn followed(
     }
 }
 
-fn read_next_token<T>(tokens: &mut Tokens<'_>, file: &fs::state::StateFile<T>) -> Option<T> {
+fn read_next_token<T>(tokens: &mut TokenReader<'_>, file: &fs::state::StateFile<T>) -> Option<T> {
     let state = tokens.places.beneath(tokens.merged.state_dir());
     file.read(&state).into_result().unwrap_or_else(|unread| {
         // Report the error only if the file is known to exist, so that users who cannot read the state directory
@@ -337,50 +338,52 @@ pub(super) fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, Conf
 /// A machine's history, which decides whether a doubtful value is an error or only a warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MachineHistory {
-    /// Muster has run here: its ledger (state file) exists. A new version's stricter checks only warn.
-    Ran,
+    /// Muster has run here: its ledger exists. A new version's stricter checks only warn.
+    HasRun,
     /// It is new and may only join. Its cluster may already use the doubtful values.
-    Joins,
-    /// It could create a cluster.
-    None,
+    NewJoiner,
+    /// It is new and could create a cluster.
+    NewFounder,
 }
 
 impl MachineHistory {
     fn of(places: &Places, merged: &Merged) -> Self {
         let ledger = places.beneath(&merged.state_dir().join("ledger.json"));
-        // Another user's file could name any state directory, so only a ledger that root owns counts.
-        let found = fs::known_metadata(&ledger).assume_absent("only a known owner is foreign");
-        let foreign = found.is_some_and(|at| places.trusted().fault(&at, true).is_some());
-        if !fs::known_there(&ledger).is_absent() && !foreign {
-            Self::Ran
+        // Another user's file could name any state directory, so a ledger with insecure permissions does not count.
+        let metadata =
+            fs::known_metadata(&ledger).assume_absent("unknown permissions are not held against the ledger");
+        let is_insecure = metadata.is_some_and(|metadata| places.trusted().check_secret(&metadata).is_some());
+        let may_exist = !fs::known_there(&ledger).is_absent();
+        if may_exist && !is_insecure {
+            Self::HasRun
         } else if merged.text(Key::Founding) == Some("never") || merged.never_serves() {
-            Self::Joins
+            Self::NewJoiner
         } else {
-            Self::None
+            Self::NewFounder
         }
     }
 
     /// Whether such a machine accepts the doubtful value, with a warning.
-    fn takes(self, doubt: &ConfigError) -> bool {
+    fn tolerates(self, doubt: &ConfigError) -> bool {
         match self {
-            Self::Ran => true,
-            Self::Joins => !doubt.only_if_ran_before(),
-            Self::None => false,
+            Self::HasRun => true,
+            Self::NewJoiner => !doubt.only_if_ran_before(),
+            Self::NewFounder => false,
         }
     }
 }
 
 /// Like [`load_with`], for a start of Muster. It also saves the settings taken from k3s's files. A single machine
-/// without a token (`servers = 1`, no seeds) first generates one from the 32 random bytes of `draw`, and saves it
+/// without a token (`servers = 1`, no seeds) first generates one from `random_bytes`, and saves it
 /// as `<state-dir>/token` with mode 0600. It never overwrites a token, and leaves no file if it fails.
 pub fn load_making_token_with(
     k3s_files: &dyn K3sFiles,
     root: &Path,
     env: &Env,
     flags: &Flags,
-    draw: impl FnOnce() -> io::Result<[u8; 32]>,
+    random_bytes: impl FnOnce() -> io::Result<[u8; 32]>,
 ) -> Result<Loaded, ConfigErrors> {
-    let saved = |loaded: Loaded| {
+    let save_inherited = |loaded: Loaded| {
         let state = Places::of(root, env, flags).beneath(&loaded.settings.state_dir);
         match loaded.sources.inherited.save(&state) {
             Ok(()) => Ok(loaded),
@@ -391,14 +394,13 @@ pub fn load_making_token_with(
         }
     };
     let errors = match load_with(k3s_files, root, env, flags) {
-        Ok(loaded) => return saved(loaded),
+        Ok(loaded) => return save_inherited(loaded),
         Err(errors) => errors,
     };
     let Some(path) = errors.lone_token().cloned() else { return Err(errors) };
-    let beneath = Places::of(root, env, flags).beneath(&path);
-    let kept = draw().and_then(|bytes| token_file::keep(&beneath, &token::generate(bytes)));
-    match kept {
-        Ok(()) => load_with(k3s_files, root, env, flags).and_then(saved),
+    let real_path = Places::of(root, env, flags).beneath(&path);
+    match random_bytes().and_then(|bytes| token_file::keep(&real_path, &token::generate(bytes))) {
+        Ok(()) => load_with(k3s_files, root, env, flags).and_then(save_inherited),
         Err(source) => {
             Err(ConfigErrors { problems: vec![ConfigError::KeepToken { path, source }], ..errors })
         }
@@ -417,7 +419,7 @@ pub fn load_without_token_with(
         Ok(loaded) => return Ok(loaded.settings),
         Err(errors) => errors,
     };
-    let missing = |problem: &ConfigError| {
+    let is_about_token = |problem: &ConfigError| {
         matches!(
             problem,
             ConfigError::NoToken { .. }
@@ -428,14 +430,14 @@ pub fn load_without_token_with(
                 | ConfigError::NextToken { .. }
         )
     };
-    errors.problems.retain(|problem| !missing(problem));
+    errors.problems.retain(|problem| !is_about_token(problem));
     if !errors.problems.is_empty() {
         return Err(errors);
     }
     let effective = unchecked(k3s_files, root, env, flags);
     let token = GroupToken::Cluster(Secret::new(String::new()));
     let secrets = Secrets { token, previous: None, k3s: None, k3s_agent: None };
-    let checked = check::settings(&effective.merged, Some(secrets)).0;
+    let (checked, _doubts) = check::settings(&effective.merged, Some(secrets));
     let mut settings = checked.map_err(|problems| ConfigErrors { problems, ..errors })?;
     effective.put_flags(&mut settings.k3s);
     Ok(settings)
@@ -443,7 +445,8 @@ pub fn load_without_token_with(
 
 /// The values before any check. A source that cannot be read is left out.
 pub(super) fn unchecked(k3s_files: &dyn K3sFiles, root: &Path, env: &Env, flags: &Flags) -> Effective {
-    let (places, mut stamps) = (Places::of(root, env, flags), SourceStamps::default());
+    let places = Places::of(root, env, flags);
+    let mut stamps = SourceStamps::default();
     let SourceValues { merged: own, revision, imported, overrides, .. } =
         places.merge(env, flags, &mut stamps);
     let inherited = Inherited::read(k3s_files, &places, &own, &mut stamps).unwrap_or_default();
@@ -452,7 +455,7 @@ pub(super) fn unchecked(k3s_files: &dyn K3sFiles, root: &Path, env: &Env, flags:
 }
 
 /// Reads the tokens, and collects what is wrong with them.
-struct Tokens<'a> {
+struct TokenReader<'a> {
     places: &'a Places,
     merged: &'a Merged,
     fingerprint: &'a mut SourceStamps,
@@ -460,14 +463,14 @@ struct Tokens<'a> {
     doubts: Vec<ConfigError>,
 }
 
-impl Tokens<'_> {
+impl TokenReader<'_> {
     /// Reads the cluster token, or the worker token of an agent, from the first source that is given. A
     /// source that is given but wrong is never skipped.
-    fn cluster(&mut self, env: &Env) -> Option<(GroupToken, TokenSource)> {
-        let works = self.merged.never_serves();
-        let parse = |text: &str| GroupToken::parse(text, works);
+    fn read_cluster_token(&mut self, env: &Env) -> Option<(GroupToken, TokenSource)> {
+        let allows_worker_token = self.merged.never_serves();
+        let parse = |text: &str| GroupToken::parse(text, allows_worker_token);
         if let Some(path) = self.merged.text(Key::TokenFile) {
-            return Some((self.named(Key::TokenFile, parse)?, TokenSource::File(path.into())));
+            return Some((self.read_from_key(Key::TokenFile, parse)?, TokenSource::File(path.into())));
         }
         if let Some(directory) = &env.credentials {
             let what = format!("the systemd credential {CREDENTIAL}");
@@ -482,14 +485,14 @@ impl Tokens<'_> {
             let token = self.parse(text.expose(), what, parse);
             return Some((self.accept(token)?, TokenSource::Environment));
         }
-        let kept = self.merged.state_dir().join("token");
-        let absent = ConfigError::NoToken { kept: kept.clone(), lone: check::is_lone(self.merged) };
-        let token = self.read(&kept, format!("the token in {}", kept.display()), parse);
-        Some((self.accept(token.unwrap_or(Err(absent)))?, TokenSource::Kept(kept)))
+        let path = self.merged.state_dir().join("token");
+        let absent = ConfigError::NoToken { kept: path.clone(), lone: check::is_lone(self.merged) };
+        let token = self.read(&path, format!("the token in {}", path.display()), parse);
+        Some((self.accept(token.unwrap_or(Err(absent)))?, TokenSource::Kept(path)))
     }
 
     /// Rejects the secrets of servers on a machine with a worker token: no worker needs them.
-    fn refuse_of_servers(&mut self) {
+    fn refuse_server_secrets(&mut self) {
         for key in [Key::PreviousTokenFile, Key::K3sTokenFile] {
             if let Some(path) = self.merged.text(key) {
                 let value = format!("\"{}\"", masked_text(key, path));
@@ -501,7 +504,7 @@ impl Tokens<'_> {
 
     /// The token in the file that a key names. `None` if it names no file, or if the token is wrong, which is
     /// recorded as a problem.
-    fn named<T>(&mut self, key: Key, parse: impl FnOnce(&str) -> Result<T, TokenError>) -> Option<T> {
+    fn read_from_key<T>(&mut self, key: Key, parse: impl FnOnce(&str) -> Result<T, TokenError>) -> Option<T> {
         // The check of values reports a relative path.
         let path = self.merged.text(key).map(Path::new).filter(|path| path.has_root())?;
         let place = self.merged.origin(key);
@@ -512,7 +515,7 @@ impl Tokens<'_> {
 
     /// Checks the permissions of a file with a cloud's API secret. Its content is not checked, because the file is
     /// read at each lookup and may appear later.
-    fn of_a_cloud(&mut self, key: Key) {
+    fn check_cloud_secret(&mut self, key: Key) {
         let Some(path) = self.merged.text(key).map(Path::new).filter(|path| path.has_root()) else {
             return;
         };
@@ -520,7 +523,7 @@ impl Tokens<'_> {
         self.fingerprint.watch(&beneath);
         if let Ok((_, Some(insecure))) = token_file::read(&beneath, self.places.trusted()) {
             let what = format!("the token in {} ({})", path.display(), key.name());
-            self.doubts.push(open_to_others(what, path, &beneath, insecure));
+            self.doubts.push(access_error(what, path, &beneath, insecure));
         }
     }
 
@@ -536,19 +539,19 @@ impl Tokens<'_> {
         match token_file::read(&beneath, self.places.trusted()) {
             Ok((text, insecure)) => {
                 self.doubts
-                    .extend(insecure.map(|insecure| open_to_others(what.clone(), path, &beneath, insecure)));
+                    .extend(insecure.map(|insecure| access_error(what.clone(), path, &beneath, insecure)));
                 Some(self.parse(&text, what, parse))
             }
             Err(TokenUnread::Absent) => None,
             Err(TokenUnread::InsecurePermissions(insecure)) => {
-                Some(Err(open_to_others(what, path, &beneath, insecure)))
+                Some(Err(access_error(what, path, &beneath, insecure)))
             }
             Err(TokenUnread::Failed(source)) => Some(Err(ConfigError::TokenUnreadable { what, source })),
         }
     }
 
-    /// Parses a token. Surrounding characters such as quotes cause a warning but are not removed, because the
-    /// previous version took them as part of the token.
+    /// Parses a token. Surrounding characters such as quotes cause a warning but are not removed, because an
+    /// earlier Muster took them as part of the token, and running clusters depend on that.
     fn parse<T>(
         &mut self,
         text: &str,
@@ -575,8 +578,9 @@ impl Tokens<'_> {
 }
 
 /// The error for a secret file that others can read or change.
-fn open_to_others(what: String, path: &Path, beneath: &Path, insecure: InsecurePermissions) -> ConfigError {
-    let mode = fs::known_metadata(beneath).assume_absent("the mode is only shown").map_or(0, |at| at.mode());
+fn access_error(what: String, path: &Path, beneath: &Path, insecure: InsecurePermissions) -> ConfigError {
+    let metadata = fs::known_metadata(beneath).assume_absent("the mode is only shown");
+    let mode = metadata.map_or(0, |metadata| metadata.mode());
     ConfigError::InsecurePermissions { what, path: path.to_owned(), mode, wanted: 0o600, insecure }
 }
 

@@ -31,7 +31,6 @@ pub enum SetBy {
     Override,
     /// A value that the cluster keeps for life.
     Cluster,
-    /// The built-in default.
     Default,
 }
 
@@ -61,7 +60,6 @@ impl fmt::Display for SetBy {
     }
 }
 
-/// A value and its origin.
 #[derive(Clone, PartialEq)]
 pub(super) struct Set {
     pub(super) value: Value,
@@ -114,9 +112,9 @@ impl Merged {
         self.replaced.entry(key).or_default().extend(earlier);
     }
 
-    /// Goes back to an earlier value of a key, or to none.
-    pub(super) fn reset(&mut self, key: Key, earlier: Option<Set>) {
-        match earlier {
+    /// Replaces or removes a key's value. Unlike [`Self::set`], it does not remember the old value as a layer.
+    pub(super) fn reset(&mut self, key: Key, replacement: Option<Set>) {
+        match replacement {
             Some(set) => self.values.insert(key, set),
             None => self.values.remove(&key),
         };

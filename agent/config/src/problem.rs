@@ -44,7 +44,7 @@ pub enum ConfigError {
     /// A configuration directory that was named but does not exist.
     #[error("{place}: there is no directory {}. Name the one that holds muster.toml", path.display())]
     NoDirectory { place: SetBy, path: PathBuf },
-    /// A file with settings whose name keeps it from being read.
+    /// A file that holds settings, but is ignored because of its name.
     #[error("{} is not read, because its name does not end in .toml. Run: mv {} {}", path.display(), path.display(), to.display())]
     Misnamed { path: PathBuf, to: PathBuf },
     /// A dangling link in place of a file with settings.
@@ -53,7 +53,7 @@ pub enum ConfigError {
     /// A user other than root can change the configuration, or read a secret.
     #[error("{what} {insecure} (mode {:04o}). Run: {}", mode & 0o7777, insecure.remedy(path, *wanted))]
     InsecurePermissions {
-        /// The file or directory.
+        /// The file or directory, as the message calls it.
         what: String,
         path: PathBuf,
         mode: u32,
@@ -61,7 +61,6 @@ pub enum ConfigError {
         wanted: u32,
         insecure: InsecurePermissions,
     },
-    /// A key that does not exist.
     #[error("{place}: unknown key `{key}`; {hint}")]
     UnknownKey {
         place: SetBy,
@@ -73,13 +72,11 @@ pub enum ConfigError {
     /// A secret where everybody can read it.
     #[error("{place}: a secret does not belong there: `{key}`; {hint}")]
     InlineSecret { place: SetBy, key: String, hint: &'static str },
-    /// A value of another kind than the key takes.
     #[error("{place}: `{key}` must be {wanted}. Here it is {found}")]
     Kind { place: SetBy, key: String, wanted: String, found: String },
     /// A value with which k3s does not start on a new machine. Existing members may still use it.
     #[error("{key} = {value} ({place}): {reason}")]
     Unfit { key: String, value: String, place: SetBy, reason: String },
-    /// A value that is not allowed.
     #[error("{key} = {value} ({place}): {reason}")]
     Refused {
         key: String,
@@ -91,7 +88,6 @@ pub enum ConfigError {
     /// A token file that the configuration names does not exist.
     #[error("{key} = {} ({place}): there is no such file", path.display())]
     TokenAbsent { key: &'static str, path: PathBuf, place: SetBy },
-    /// A file that must hold a token and cannot be read.
     #[error("cannot read {what}")]
     TokenUnreadable { what: String, source: std::io::Error },
     #[error("{what} is refused")]
@@ -108,16 +104,15 @@ pub enum ConfigError {
     /// A pod network that is too small for the wanted servers.
     #[error("k3s.cluster-cidr = \"{value}\" ({place}): {fact}. Take a larger network, such as {larger}")]
     NoRoom { value: String, place: SetBy, fact: String, larger: &'static str },
-    /// No token anywhere.
     #[error(
         "there is no cluster token. Copy that of the other machines into a file of mode 0600, and name the file as `token-file`. For a new \
          cluster, `muster token new` makes one: once, for all machines. Looked for `token-file`, the systemd credential `muster.token`, the environment variable MUSTER_TOKEN and {}",
         kept.display()
     )]
     NoToken {
-        /// Where a single machine keeps a token of its own.
+        /// The file in which a single machine saves the token that it generates.
         kept: PathBuf,
-        /// Whether this is a single machine, which may make one.
+        /// Whether this is a single machine, which may generate its token.
         lone: bool,
     },
     #[error("cannot save the settings that come from k3s's own files")]
@@ -177,10 +172,10 @@ pub(super) const MOST_PROBLEMS: usize = 20;
 
 /// Shortens a value for an error message.
 pub(super) fn shortened(value: &str) -> String {
-    const LONGEST: usize = 300;
+    const MAX_CHARACTERS: usize = 300;
     value
         .char_indices()
-        .nth(LONGEST)
+        .nth(MAX_CHARACTERS)
         .map_or_else(|| value.to_owned(), |(end, _)| format!("{}…", &value[..end]))
 }
 
@@ -198,7 +193,6 @@ pub struct ConfigErrors {
 }
 
 impl ConfigErrors {
-    /// One line for each problem.
     pub fn lines(&self) -> Vec<String> {
         self.problems.iter().map(ConfigError::line).collect()
     }
@@ -215,7 +209,7 @@ impl ConfigErrors {
         }
     }
 
-    /// The reason that Muster reports while it is parked (idle until the configuration is corrected).
+    /// The reason that Muster reports while it is parked.
     pub fn why(&self) -> Why {
         Why::new(
             Rule::ConfigurationRefused,

@@ -85,13 +85,10 @@ pub(super) fn json(key: Key, value: &Value) -> Json {
 
 /// A k3s key for display. An invalid one is cut before anything that could be a value.
 pub fn key_of(name: &str) -> String {
-    let is_of_pool =
-        |(pool, key)| is_flag(pool) && (is_applied_through_api(key) || is_for_agents(plain_key(key)));
-    if is_flag(plain_key(name)) || name.split_once('.').is_some_and(is_of_pool) {
-        name.to_owned()
-    } else {
-        flag_begin(name)
-    }
+    // A pool's entry is `<pool>.labels`, `<pool>.taints` or `<pool>.<agent flag>`.
+    let is_pool_key = |key: &str| is_applied_through_api(key) || is_for_agents(plain_key(key));
+    let is_pool_entry = name.split_once('.').is_some_and(|(pool, key)| is_flag(pool) && is_pool_key(key));
+    if is_flag(plain_key(name)) || is_pool_entry { name.to_owned() } else { flag_begin(name) }
 }
 
 /// Masks the value of a k3s flag that may hold a secret (`etcd-s3-secret-key`, a VPN's join key, a proxy's
@@ -105,19 +102,21 @@ pub(super) fn masked(name: &str, value: &Json) -> Json {
     };
     // `secrets-encryption = true` reveals no secret.
     let may_be_secret = !matches!(value, Json::Bool(_) | Json::Null);
-    if may_be_secret && is_secret(name) {
+    if may_be_secret && suggests_secret(name) {
         return MASK.into();
     }
     match value {
         Json::String(text) => {
             let mut arguments = text.split(',').filter_map(|argument| argument.split_once('='));
+            // If any argument in `a=1,b=2` is a secret, everything after the first `=` is masked.
             match text.split_once('=') {
-                Some((first, _)) if arguments.any(|(name, _)| is_secret(name)) => {
-                    format!("{}={MASK}", masked_url(first)).into()
+                Some((first_name, _)) if arguments.any(|(name, _)| suggests_secret(name)) => {
+                    format!("{}={MASK}", masked_url(first_name)).into()
                 }
                 _ => masked_url(text).into(),
             }
         }
+        // An item has no name, so only its content can show that it is a secret.
         Json::Array(items) => items.iter().map(|item| masked("", item)).collect(),
         Json::Object(table) => {
             Json::Object(table.iter().map(|(name, value)| (name.clone(), masked(name, value))).collect())
@@ -126,7 +125,7 @@ pub(super) fn masked(name: &str, value: &Json) -> Json {
     }
 }
 
-fn is_secret(name: &str) -> bool {
+fn suggests_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     ["token", "secret", "pass", "key", "auth", "credential", "endpoint", "env"]
         .iter()
@@ -156,6 +155,9 @@ pub fn table(rows: &[ShownSetting]) -> String {
     let rows = rows.iter().map(|row| [row.key.clone(), escaped(&value(row)), escaped(&row.origin)]);
     let rows: Vec<[String; 3]> = std::iter::once(head).chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0).min(60);
-    let (first, second) = (width(0), width(1));
-    rows.iter().map(|[key, value, origin]| format!("{key:first$}  {value:second$}  {origin}\n")).collect()
+    let key_width = width(0);
+    let value_width = width(1);
+    rows.iter()
+        .map(|[key, value, origin]| format!("{key:key_width$}  {value:value_width$}  {origin}\n"))
+        .collect()
 }

@@ -1,7 +1,7 @@
 //! The decisions of Muster: types, identities, the founding protocol, the rules, and the loop that applies
 //! them.
 //!
-//! One tick of the agent:
+//! One tick of the loop:
 //!
 //! ```text
 //! probe the world --> Observed --> decide (pure) --> Plan --> perform --> Report --> status, log
@@ -14,7 +14,7 @@
 //! event.
 //!
 //! This crate may use only libraries without side effects. Its `clippy.toml` forbids files, sockets,
-//! processes and clocks. The program, the simulator and the model each put their own world behind
+//! processes and clocks. The binary, the simulator and the model checker each supply those by implementing
 //! [`engine::World`].
 
 #![forbid(unsafe_code)]

@@ -10,7 +10,7 @@ use muster_core::types::Secret;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatabaseAddress {
     pub kind: DatabaseKind,
-    /// A name or an address, an IPv6 address without brackets.
+    /// A host name or an IP address. An IPv6 address has no brackets.
     pub host: String,
     pub port: u16,
     pub database: String,
@@ -30,7 +30,7 @@ impl fmt::Display for DatabaseAddress {
 }
 
 impl DatabaseAddress {
-    /// Host and port, an IPv6 address in brackets.
+    /// `host:port`, as in a URL.
     pub(super) fn authority(&self) -> String {
         authority(&self.host, self.port)
     }

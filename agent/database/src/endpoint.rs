@@ -10,7 +10,7 @@ use muster_sys::edge::fs;
 use super::DatabaseAddress;
 
 /// The paths where distributions keep the system's trusted CAs, in Go's search order.
-const SYSTEM: [&str; 6] = [
+const SYSTEM_CA_BUNDLES: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
@@ -20,8 +20,7 @@ const SYSTEM: [&str; 6] = [
 ];
 
 impl DatabaseAddress {
-    /// The value of k3s's `datastore-endpoint`. It is valid for an address without a
-    /// [`problem`](Self::problem).
+    /// The value of k3s's `datastore-endpoint`. It is valid only if `problem` returns `None`.
     pub fn endpoint(&self) -> Secret {
         let DatabaseAddress { database, user, password, .. } = self;
         let (password, authority) = (password.expose(), self.authority());
@@ -33,8 +32,7 @@ impl DatabaseAddress {
                 url_encoded(database),
                 if self.trust == DatabaseTrust::Plain { "disable" } else { "verify-full" },
             ),
-            // The driver reads user and password as they are: the user up to the first colon, the password up
-            // to the last @.
+            // k3s's MySQL driver decodes no escapes. The user ends at the first colon, the password at the last @.
             DatabaseKind::Mysql => format!("mysql://{user}:{password}@tcp({authority})/{database}"),
         })
     }
@@ -45,12 +43,12 @@ impl DatabaseAddress {
         match &self.trust {
             DatabaseTrust::Plain => None,
             DatabaseTrust::Authorities(Some(file)) => Some(file.clone()),
-            // If none exists, name the first anyway. k3s then fails instead of connecting unencrypted.
+            // If no system bundle exists, name the first anyway. k3s then fails instead of connecting unencrypted.
             DatabaseTrust::Authorities(None) => {
-                let is_there = |file: &&str| {
-                    fs::known_file(Path::new(file)).assume_absent("k3s could not read it").is_some()
+                let exists = |file: &&str| {
+                    fs::known_file(Path::new(file)).assume_absent("k3s cannot read it either").is_some()
                 };
-                Some(SYSTEM.into_iter().find(is_there).unwrap_or(SYSTEM[0]).into())
+                Some(SYSTEM_CA_BUNDLES.into_iter().find(exists).unwrap_or(SYSTEM_CA_BUNDLES[0]).into())
             }
         }
     }
@@ -58,8 +56,9 @@ impl DatabaseAddress {
     /// Why k3s could not connect with these values, and how to fix them.
     pub fn problem(&self) -> Option<String> {
         let DatabaseAddress { kind, host, database, user, password, .. } = self;
-        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-        if host.parse::<IpAddr>().is_err() && (host.is_empty() || !host.chars().all(plain)) {
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+        let is_host_name = !host.is_empty() && host.chars().all(is_name_char);
+        if !is_host_name && host.parse::<IpAddr>().is_err() {
             return Some(format!(
                 "{host:?} is neither a host's name nor its address. Give it alone, such as db.example.org, \
                  and the port by itself."

@@ -1,11 +1,8 @@
 //! The external database in which k3s can keep its cluster instead of etcd: PostgreSQL or MySQL, through
-//! k3s's kine.
+//! kine, k3s's SQL backend.
 //!
-//! ```text
-//! place --> endpoint, ca_file, problem (pure) --> k3s's configuration
-//! place --> session [edge] --> rows --> keys, namespace (pure) --> what was seen
-//! place --> session [edge] --> the row of the founder, and the mark of the last backup
-//! ```
+//! This crate builds k3s's datastore settings, inspects what the database holds, and picks the one founder that may
+//! create the cluster in it. It also records the time of the last backup, and raises kine's revision after a restore.
 //!
 //! Each call opens a connection of its own, ends within 5 seconds and leaves nothing open.
 

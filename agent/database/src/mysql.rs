@@ -8,12 +8,12 @@ use muster_core::types::first_cause;
 use mysql_async::prelude::Queryable;
 use mysql_async::{ClientIdentity, Conn, DriverError, OptsBuilder, Params, SslOpts, Value};
 
-use super::sql::{self, Cell, NO_ROW, ServerInfo, SqlError, SqlErrorKind, SqlRow};
+use super::sql::{self, Cell, NO_ROW_ERROR, ServerInfo, SqlError, SqlErrorKind, SqlRow};
 use super::{DatabaseAddress, tls};
 
 pub(super) struct MysqlSession {
     connection: DropOnThread<Conn>,
-    place: DatabaseAddress,
+    address: DatabaseAddress,
 }
 
 /// Drops a driver's value on its own thread. Inside the runtime, the driver would leave a task behind that
@@ -37,28 +37,29 @@ impl<T: Send + 'static> DropOnThread<T> {
 
 impl MysqlSession {
     /// Connects to the server, with or without a database.
-    pub(super) async fn open(place: &DatabaseAddress, database: Option<&str>) -> Result<Self, SqlError> {
-        let encryption = match tls::authorities(place)? {
+    pub(super) async fn open(address: &DatabaseAddress, database: Option<&str>) -> Result<Self, SqlError> {
+        let encryption = match tls::read_cas(address)? {
             None => None,
             Some(authorities) => {
-                let roots = authorities.iter().map(|one| one.to_vec().into()).collect();
-                let identity = match &place.client {
+                let roots = authorities.iter().map(|ca| ca.to_vec().into()).collect();
+                let identity = match &address.client {
                     None => None,
-                    Some((certificate, key)) => {
-                        Some(ClientIdentity::new(tls::file(certificate)?.into(), tls::file(key)?.into()))
-                    }
+                    Some((certificate, key)) => Some(ClientIdentity::new(
+                        tls::read_file(certificate)?.into(),
+                        tls::read_file(key)?.into(),
+                    )),
                 };
                 let options = SslOpts::default().with_disable_built_in_roots(true).with_root_certs(roots);
                 Some(options.with_client_identity(identity))
             }
         };
-        let addresses: Vec<_> = sql::addresses(place).await?.iter().map(SocketAddr::ip).collect();
+        let addresses: Vec<_> = sql::resolve_host(address).await?.iter().map(SocketAddr::ip).collect();
         let options = OptsBuilder::default()
-            .ip_or_hostname(&place.host)
-            .tcp_port(place.port)
+            .ip_or_hostname(&address.host)
+            .tcp_port(address.port)
             .resolved_ips(Some(addresses))
-            .user(Some(&place.user))
-            .pass(Some(place.password.expose()))
+            .user(Some(&address.user))
+            .pass(Some(address.password.expose()))
             .db_name(database)
             .ssl_opts(encryption)
             .prefer_socket(false)
@@ -68,39 +69,39 @@ impl MysqlSession {
             .wait_timeout(Some(60));
         let mut opening = DropOnThread(Some(Conn::new(options)));
         let opened = opening.get_mut()?.await;
+        // The future has finished, so it can be dropped here, without a thread.
         opening.0 = None;
-        let connection = opened.map_err(|error| sql_error(place, &error))?;
-        Ok(Self { connection: DropOnThread(Some(connection)), place: place.clone() })
+        let connection = opened.map_err(|error| sql_error(address, &error))?;
+        Ok(Self { connection: DropOnThread(Some(connection)), address: address.clone() })
     }
 
-    /// Runs one statement and returns its rows.
-    pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
+    pub(super) async fn query(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
         let answer = self.connection.get_mut()?.exec(statement, params(values)).await;
-        let rows: Vec<mysql_async::Row> = answer.map_err(|error| sql_error(&self.place, &error))?;
+        let rows: Vec<mysql_async::Row> = answer.map_err(|error| sql_error(&self.address, &error))?;
         Ok(rows.into_iter().map(|row| SqlRow(row.unwrap().into_iter().map(cell).collect())).collect())
     }
 
     /// Runs one statement that returns no rows. Returns the number of changed rows.
-    pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
+    pub(super) async fn execute(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
         let connection = self.connection.get_mut()?;
         connection
             .exec_drop(statement, params(values))
             .await
-            .map_err(|error| sql_error(&self.place, &error))?;
+            .map_err(|error| sql_error(&self.address, &error))?;
         Ok(connection.affected_rows())
     }
 
     /// Whether the user may run this statement. The server checks it and does not run it.
-    async fn may(&mut self, statement: &str) -> Result<bool, SqlError> {
+    async fn is_permitted(&mut self, statement: &str) -> Result<bool, SqlError> {
         let connection = self.connection.get_mut()?;
         let prepared = match connection.prep(statement).await {
             Ok(prepared) => connection.close(prepared).await,
             Err(error) => Err(error),
         };
-        match prepared.map_err(|error| sql_error(&self.place, &error)) {
-            Err(sql_error) if sql_error.why == SqlErrorKind::Denied => Ok(false),
+        match prepared.map_err(|error| sql_error(&self.address, &error)) {
+            Err(sql_error) if sql_error.kind == SqlErrorKind::Denied => Ok(false),
             // A missing table or database is not a permission error.
-            Err(sql_error) if sql_error.why == SqlErrorKind::Other => Err(sql_error),
+            Err(sql_error) if sql_error.kind == SqlErrorKind::Other => Err(sql_error),
             _ => Ok(true),
         }
     }
@@ -113,17 +114,17 @@ impl MysqlSession {
     }
 
     /// The server's properties, and the faults that would cause failures later.
-    pub(super) async fn server(&mut self) -> Result<ServerInfo, SqlError> {
-        let mut server = self.without().await?;
-        let tables: HashSet<_> = self.ask(TABLES, &[]).await?.iter().map(|row| row.text(0)).collect();
-        server.kine = tables.contains("kine");
-        server.founder = tables.contains("muster_founder");
-        server.backup = tables.contains("muster_backup");
-        let other = |name: &&String| name.eq_ignore_ascii_case("kine") && *name != "kine";
-        server.faults.extend(tables.iter().filter(other).cloned().map(Fault::Case));
-        let writes: &[&str] = if server.kine { &WRITES } else { &[] };
+    pub(super) async fn inspect_server(&mut self) -> Result<ServerInfo, SqlError> {
+        let mut server = self.inspect_server_without_database().await?;
+        let tables: HashSet<_> = self.query(TABLES_QUERY, &[]).await?.iter().map(|row| row.text(0)).collect();
+        server.has_kine_table = tables.contains("kine");
+        server.has_founder_table = tables.contains("muster_founder");
+        server.has_backup_table = tables.contains("muster_backup");
+        let differs_only_in_case = |name: &&String| name.eq_ignore_ascii_case("kine") && *name != "kine";
+        server.faults.extend(tables.iter().filter(differs_only_in_case).cloned().map(Fault::Case));
+        let writes: &[&str] = if server.has_kine_table { &KINE_WRITES } else { &[] };
         for statement in writes {
-            if !self.may(statement).await? {
+            if !self.is_permitted(statement).await? {
                 server.faults.push(Fault::Rights("write to the table kine".to_owned()));
                 break;
             }
@@ -131,58 +132,59 @@ impl MysqlSession {
         Ok(server)
     }
 
-    /// Like `server`, for a server that lacks this database.
-    pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
-        let database = self.place.database.clone();
-        let rows = self.ask(SERVER, &[]).await?;
-        let row = rows.first().ok_or(NO_ROW)?;
-        let least = [row.number(1), row.number(2)].into_iter().flatten().filter(|most| *most > 0).min();
-        let mut faults = Vec::from_iter(sql::too_few(least));
+    /// The part of `inspect_server` that also works if the configured database does not exist.
+    pub(super) async fn inspect_server_without_database(&mut self) -> Result<ServerInfo, SqlError> {
+        let database = self.address.database.clone();
+        let rows = self.query(SERVER_QUERY, &[]).await?;
+        // The columns: 0 the version, 1 and 2 the connection limits (0 is unlimited), 3 whether names ignore case.
+        let row = rows.first().ok_or(NO_ROW_ERROR)?;
+        let lowest_limit =
+            [row.number(1), row.number(2)].into_iter().flatten().filter(|limit| *limit > 0).min();
+        let mut faults = Vec::from_iter(sql::check_connection_limit(lowest_limit));
         let mut settings = BTreeMap::new();
-        for row in self.ask(SETTINGS, &[]).await? {
+        for row in self.query(SETTINGS_QUERY, &[]).await? {
             settings.insert(row.text(0).to_ascii_lowercase(), row.text(1));
         }
         let is_on =
             |name: &str| settings.get(name).is_some_and(|value| !matches!(value.as_str(), "OFF" | "0"));
-        let steps = settings.get("auto_increment_increment").and_then(|steps| steps.parse().ok());
-        faults.extend(steps.filter(|steps| *steps > 1).map(Fault::Steps));
+        let id_step = settings.get("auto_increment_increment").and_then(|step| step.parse().ok());
+        faults.extend(id_step.filter(|step| *step > 1).map(Fault::Steps));
         faults.extend(is_on("innodb_snapshot_isolation").then_some(Fault::Isolation));
         if is_on("read_only") {
             faults.push(Fault::Rights("write: the server takes no writes, as a replica does".to_owned()));
         }
         // Names that differ only in case can be confused, unless `lower_case_table_names` (column 3) is set.
-        if !row.is(3) {
-            let names = self.ask(DATABASES, &[&database]).await?;
+        if !row.is_true(3) {
+            let names = self.query(DATABASES_QUERY, &[&database]).await?;
             faults.extend(
                 names.iter().map(|row| row.text(0)).filter(|name| *name != database).map(Fault::Case),
             );
         }
         let name = database.replace('`', "``");
-        if !self.may(&format!("CREATE TABLE `{name}`.muster_rights (id INTEGER)")).await? {
+        if !self.is_permitted(&format!("CREATE TABLE `{name}`.muster_rights (id INTEGER)")).await? {
             faults.push(Fault::Rights(format!("create tables in the database {database}")));
         }
         Ok(ServerInfo { release: release(&row.text(0)), faults, ..ServerInfo::default() })
     }
 }
 
-/// The server's version, its two connection limits (0 means unlimited), and whether it ignores the case of names.
-const SERVER: &str = "
+const SERVER_QUERY: &str = "
     SELECT VERSION(), @@max_connections, @@max_user_connections, @@lower_case_table_names";
 
-/// Settings that some releases lack, or report as a word.
-const SETTINGS: &str = "SHOW GLOBAL VARIABLES
+/// These are read with `SHOW` instead of `@@name`, because some releases lack them, or report them as a word.
+const SETTINGS_QUERY: &str = "SHOW GLOBAL VARIABLES
     WHERE variable_name IN ('read_only', 'auto_increment_increment', 'innodb_snapshot_isolation')";
 
 /// Kine's table and Muster's, in any letter case.
-const TABLES: &str = "SELECT table_name FROM information_schema.tables
+const TABLES_QUERY: &str = "SELECT table_name FROM information_schema.tables
     WHERE table_schema = DATABASE() AND lower(table_name) IN ('kine', 'muster_founder', 'muster_backup')";
 
 /// The databases of this name, in any letter case.
-const DATABASES: &str =
+const DATABASES_QUERY: &str =
     "SELECT schema_name FROM information_schema.schemata WHERE lower(schema_name) = lower(?)";
 
 /// The writes that k3s regularly makes to kine's table.
-const WRITES: [&str; 3] = [
+const KINE_WRITES: [&str; 3] = [
     "INSERT INTO kine (name) VALUES ('')",
     "UPDATE kine SET lease = 0 WHERE id = 0",
     "DELETE FROM kine WHERE id = 0",
@@ -210,8 +212,7 @@ fn cell(value: Value) -> Cell {
     }
 }
 
-/// Converts an error of the driver or the server.
-fn sql_error(place: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
+fn sql_error(address: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
     let refusal = match error {
         mysql_async::Error::Server(refusal) => refusal,
         mysql_async::Error::Driver(DriverError::NoClientSslFlagFromServer) => {
@@ -220,21 +221,24 @@ fn sql_error(place: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
         mysql_async::Error::Driver(DriverError::UnknownAuthPlugin { name }) => {
             return format!("it asks for the password in a way that Muster does not know: {name}").into();
         }
-        other => return tls::refused(place, other).unwrap_or_else(|| first_cause(other)).into(),
+        other => return tls::explain_error(address, other).unwrap_or_else(|| first_cause(other)).into(),
     };
-    // The codes mean, line by line: unknown database; unknown table; duplicate database, table or entry; changed
-    // record, lock timeout or deadlock; access denied. 1045, below, is a failed login.
-    let why = match refusal.code {
+    let kind = match refusal.code {
         1049 => SqlErrorKind::NoDatabase,
         1146 => SqlErrorKind::NoTable,
-        1007 | 1050 | 1062 => SqlErrorKind::Exists,
-        1020 | 1205 | 1213 => SqlErrorKind::Again,
+        1007 | 1050 | 1062 => SqlErrorKind::AlreadyExists,
+        // A record has changed, a lock has timed out, or a deadlock.
+        1020 | 1205 | 1213 => SqlErrorKind::Conflict,
         1044 | 1142 | 1143 | 1227 | 1370 => SqlErrorKind::Denied,
         _ => SqlErrorKind::Other,
     };
-    let text =
-        if refusal.code == 1045 { sql::refused(place) } else { format!("it says: {}", refusal.message) };
-    SqlError { why, text }
+    let is_failed_login = refusal.code == 1045;
+    let text = if is_failed_login {
+        sql::explain_failed_login(address)
+    } else {
+        format!("it says: {}", refusal.message)
+    };
+    SqlError { kind, text }
 }
 
 #[cfg(test)]

@@ -8,9 +8,11 @@ const MAGIC: &[u8] = b"k8s\0";
 /// The UID of this stored object. `None` if it has none, or if its format is unknown.
 pub(super) fn uid(stored: &[u8]) -> Option<String> {
     let uid = match stored.strip_prefix(MAGIC) {
-        // runtime.Unknown.raw, then metadata of the object, then its uid.
-        Some(unknown) => {
-            let uid = field(field(field(unknown, 2)?, 1)?, 5)?;
+        // The envelope is Kubernetes's `runtime.Unknown`.
+        Some(envelope) => {
+            let object = field(envelope, 2)?;
+            let metadata = field(object, 1)?;
+            let uid = field(metadata, 5)?;
             std::str::from_utf8(uid).ok()?.to_owned()
         }
         None => {
@@ -26,6 +28,7 @@ fn field(mut message: &[u8], number: u64) -> Option<&[u8]> {
     let mut found = None;
     while !message.is_empty() {
         let key = take_varint(&mut message)?;
+        // The low three bits are the wire type: 0 a varint, 1 and 5 a fixed size, 2 bytes with a length prefix.
         let length = match key & 7 {
             0 => take_varint(&mut message).and(Some(0))?,
             1 => 8,

@@ -12,56 +12,54 @@ use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{Client, Config, Connection, Statement};
 
 use super::DatabaseAddress;
-use super::sql::{self, Cell, NO_ROW, ServerInfo, SqlError, SqlErrorKind, SqlRow};
-use super::tls::{self, Connector, Encrypted};
+use super::sql::{self, Cell, NO_ROW_ERROR, ServerInfo, SqlError, SqlErrorKind, SqlRow};
+use super::tls::{self, Connector, EncryptedStream};
 
-/// How long a second connection may take.
-const SECOND_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit of the test for a connection pooler, which needs a second connection.
+const POOLER_TEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One connection. It is polled only while a query waits, so it ends with its owner.
 pub(super) struct PostgresSession {
     client: Client,
-    connection: Connection<TcpStream, Encrypted>,
-    place: DatabaseAddress,
-    /// The local port of the connection.
-    port: u16,
+    connection: Connection<TcpStream, EncryptedStream>,
+    address: DatabaseAddress,
+    local_port: u16,
 }
 
 impl PostgresSession {
-    /// Connects to the named database on this server.
-    pub(super) async fn open(place: &DatabaseAddress, database: &str) -> Result<Self, SqlError> {
-        let connector = Connector::new(place)?;
-        let addresses = sql::addresses(place).await?;
-        let refused = |error: std::io::Error| SqlError::from(format!("no connection: {error}"));
-        let stream = TcpStream::connect(&*addresses).await.map_err(refused)?;
-        let port = stream.local_addr().map_err(refused)?.port();
+    pub(super) async fn open(address: &DatabaseAddress, database: &str) -> Result<Self, SqlError> {
+        let connector = Connector::new(address)?;
+        let addresses = sql::resolve_host(address).await?;
+        let no_connection = |error: std::io::Error| SqlError::from(format!("no connection: {error}"));
+        let stream = TcpStream::connect(&*addresses).await.map_err(no_connection)?;
+        let local_port = stream.local_addr().map_err(no_connection)?.port();
         let mut config = Config::new();
         config
-            .user(&place.user)
-            .password(place.password.expose())
+            .user(&address.user)
+            .password(address.password.expose())
             .dbname(database)
             .application_name("muster")
             .ssl_mode(if connector.encrypts() { SslMode::Require } else { SslMode::Disable });
         let (client, connection) =
-            config.connect_raw(stream, connector).await.map_err(|error| sql_error(place, &error))?;
-        Ok(Self { client, connection, place: place.clone(), port })
+            config.connect_raw(stream, connector).await.map_err(|error| sql_error(address, &error))?;
+        Ok(Self { client, connection, address: address.clone(), local_port })
     }
 
     /// Runs a query that leaves no state on the server, so that a pooler may use any connection.
-    pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
-        let (statement, values) = (numbered(statement), typed(values));
+    pub(super) async fn query(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
+        let (statement, values) = (number_placeholders(statement), text_parameters(values));
         let rows =
-            drive(&self.place, &mut self.connection, self.client.query_typed(&statement, &values)).await?;
+            drive(&self.address, &mut self.connection, self.client.query_typed(&statement, &values)).await?;
         rows.iter()
             .map(|row| (0..row.len()).map(|at| row.try_get(at)).collect::<Result<_, _>>().map(SqlRow))
             .collect::<Result<_, _>>()
-            .map_err(|error| sql_error(&self.place, &error))
+            .map_err(|error| sql_error(&self.address, &error))
     }
 
     /// Runs one statement that returns no rows. Returns the number of changed rows.
-    pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
-        let (statement, values) = (numbered(statement), typed(values));
-        drive(&self.place, &mut self.connection, self.client.execute_typed(&statement, &values)).await
+    pub(super) async fn execute(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
+        let (statement, values) = (number_placeholders(statement), text_parameters(values));
+        drive(&self.address, &mut self.connection, self.client.execute_typed(&statement, &values)).await
     }
 
     pub(super) async fn close(self) {
@@ -73,8 +71,8 @@ impl PostgresSession {
 
 /// Awaits an answer while polling the connection.
 async fn drive<T>(
-    place: &DatabaseAddress,
-    connection: &mut Connection<TcpStream, Encrypted>,
+    address: &DatabaseAddress,
+    connection: &mut Connection<TcpStream, EncryptedStream>,
     answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
 ) -> Result<T, SqlError> {
     let answer = tokio::select! {
@@ -85,28 +83,27 @@ async fn drive<T>(
             Ok(()) => return Err("the server ended the connection".into()),
         },
     };
-    answer.map_err(|error| sql_error(place, &error))
+    answer.map_err(|error| sql_error(address, &error))
 }
 
-/// Converts the values to text parameters for the driver.
-fn typed<'a>(values: &'a [&str]) -> Vec<(&'a (dyn ToSql + Sync), Type)> {
+fn text_parameters<'a>(values: &'a [&str]) -> Vec<(&'a (dyn ToSql + Sync), Type)> {
     values.iter().map(|value| (value as &(dyn ToSql + Sync), Type::TEXT)).collect()
 }
 
 /// The statement with `$1`, `$2` in the place of each `?`.
-fn numbered(statement: &str) -> String {
+fn number_placeholders(statement: &str) -> String {
     let mut parts = statement.split('?');
     let first = parts.next().unwrap_or_default().to_owned();
     parts.zip(1..).fold(first, |text, (part, number)| format!("{text}${number}{part}"))
 }
 
 impl<'a> FromSql<'a> for Cell {
-    fn from_sql(of: &Type, raw: &'a [u8]) -> Result<Self, Box<dyn Error + Sync + Send>> {
-        Ok(match *of {
-            Type::BOOL => Cell::Number(bool::from_sql(of, raw)?.into()),
-            Type::INT2 => Cell::Number(i16::from_sql(of, raw)?.into()),
-            Type::INT4 => Cell::Number(i32::from_sql(of, raw)?.into()),
-            Type::INT8 => Cell::Number(i64::from_sql(of, raw)?),
+    fn from_sql(sql_type: &Type, raw: &'a [u8]) -> Result<Self, Box<dyn Error + Sync + Send>> {
+        Ok(match *sql_type {
+            Type::BOOL => Cell::Number(bool::from_sql(sql_type, raw)?.into()),
+            Type::INT2 => Cell::Number(i16::from_sql(sql_type, raw)?.into()),
+            Type::INT4 => Cell::Number(i32::from_sql(sql_type, raw)?.into()),
+            Type::INT8 => Cell::Number(i64::from_sql(sql_type, raw)?),
             _ => Cell::Bytes(raw.to_vec()),
         })
     }
@@ -115,27 +112,26 @@ impl<'a> FromSql<'a> for Cell {
         Ok(Cell::Null)
     }
 
-    fn accepts(of: &Type) -> bool {
+    fn accepts(sql_type: &Type) -> bool {
         let numbers = [Type::BOOL, Type::INT2, Type::INT4, Type::INT8];
-        numbers.contains(of) || [Type::TEXT, Type::VARCHAR, Type::NAME, Type::BYTEA].contains(of)
+        numbers.contains(sql_type) || [Type::TEXT, Type::VARCHAR, Type::NAME, Type::BYTEA].contains(sql_type)
     }
 }
 
-/// Converts an error of the driver or the server.
-fn sql_error(place: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError {
+fn sql_error(address: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError {
     let Some(refusal) = error.as_db_error() else {
-        return tls::refused(place, error).unwrap_or_else(|| first_cause(error)).into();
+        return tls::explain_error(address, error).unwrap_or_else(|| first_cause(error)).into();
     };
     let code = refusal.code();
-    let why = match *code {
+    let kind = match *code {
         SqlState::INVALID_CATALOG_NAME => SqlErrorKind::NoDatabase,
         SqlState::UNDEFINED_TABLE => SqlErrorKind::NoTable,
         SqlState::DUPLICATE_DATABASE
         | SqlState::DUPLICATE_TABLE
         | SqlState::DUPLICATE_OBJECT
-        | SqlState::UNIQUE_VIOLATION => SqlErrorKind::Exists,
+        | SqlState::UNIQUE_VIOLATION => SqlErrorKind::AlreadyExists,
         SqlState::T_R_SERIALIZATION_FAILURE | SqlState::T_R_DEADLOCK_DETECTED | SqlState::OBJECT_IN_USE => {
-            SqlErrorKind::Again
+            SqlErrorKind::Conflict
         }
         SqlState::INSUFFICIENT_PRIVILEGE | SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
             SqlErrorKind::Denied
@@ -143,18 +139,18 @@ fn sql_error(place: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError
         _ => SqlErrorKind::Other,
     };
     let text = if *code == SqlState::INVALID_PASSWORD {
-        sql::refused(place)
+        sql::explain_failed_login(address)
     } else {
         format!("it says: {}", refusal.message())
     };
-    SqlError { why, text }
+    SqlError { kind, text }
 }
 
 /// Returns one row, whose columns are: 0 the version, 1 the lowest connection limit, 2 whether it is read-only, 3
 /// the schema, 4 whether this user may create tables, 5 whether `kine` exists, 6 whether this user owns it, 7 and
 /// 8 a database and a table whose names differ only in case, 9 the client's port, and 10 and 11 whether Muster's
 /// two tables exist.
-const SERVER: &str = "
+const SERVER_QUERY: &str = "
     SELECT current_setting('server_version'),
         (SELECT min(most) FROM (VALUES
             (current_setting('max_connections')::int8),
@@ -176,18 +172,18 @@ const SERVER: &str = "
 
 /// For a missing database: the version, the connection limit, whether this user may create databases, and a
 /// database whose name differs only in case.
-const WITHOUT: &str = "
+const MISSING_DATABASE_QUERY: &str = "
     SELECT current_setting('server_version'), current_setting('max_connections')::int8,
         (SELECT rolcreatedb OR rolsuper FROM pg_roles WHERE rolname = current_user),
         (SELECT min(datname::text) FROM pg_database WHERE lower(datname) = lower(?))";
 
-/// The server process that handles the query.
-const PROCESS: &str =
+/// Identifies the backend: the server process that handles the query.
+const BACKEND_QUERY: &str =
     "SELECT pid || ' since ' || backend_start FROM pg_stat_activity WHERE pid = pg_backend_pid()";
 
 /// Whether kine's table sorts names bytewise, as k3s needs, and its collation. A language's collation ignores
 /// the slash, or puts `a` before `B`.
-const SORTED: &str = "
+const COLLATION_QUERY: &str = "
     SELECT sample.name < '/a0' AND sample.name > '/B', (
         SELECT CASE collname WHEN 'default' THEN datcollate::text ELSE collname::text END
         FROM pg_attribute JOIN pg_collation ON pg_collation.oid = attcollation, pg_database
@@ -196,82 +192,85 @@ const SORTED: &str = "
 
 impl PostgresSession {
     /// The server's properties, and the faults that would cause failures later.
-    pub(super) async fn server(&mut self) -> Result<ServerInfo, SqlError> {
-        let rows = self.ask(SERVER, &[]).await?;
-        let row = rows.first().ok_or(NO_ROW)?;
-        let mut faults = check_connection_limit(row);
+    pub(super) async fn inspect_server(&mut self) -> Result<ServerInfo, SqlError> {
+        let rows = self.query(SERVER_QUERY, &[]).await?;
+        let row = rows.first().ok_or(NO_ROW_ERROR)?;
+        let mut faults = Vec::from_iter(sql::check_connection_limit(row.number(1)));
         let schema = row.text(3);
-        if row.is(2) {
+        if row.is_true(2) {
             faults.push(Fault::Rights("write: the server takes no writes, as a standby does".to_owned()));
         }
         if schema.is_empty() {
             faults.push(Fault::Rights("create tables: no schema of its search path exists".to_owned()));
-        } else if !row.is(4) {
+        } else if !row.is_true(4) {
             faults.push(Fault::Rights(format!("create tables in the schema {schema}")));
         }
-        if !row.is(6) {
+        if !row.is_true(6) {
             faults.push(Fault::Rights("change the table kine: it belongs to another user".to_owned()));
         }
         faults.extend(
             [7, 8].map(|at| row.text(at)).into_iter().filter(|name| !name.is_empty()).map(Fault::Case),
         );
-        let (kine, founder, backup) = (row.is(5), row.is(10), row.is(11));
-        if kine {
-            let sorted = self.ask(SORTED, &[]).await?;
-            faults.extend(sorted.first().filter(|row| !row.is(0)).map(|row| Fault::Collation(row.text(1))));
+        let (has_kine_table, has_founder_table, has_backup_table) =
+            (row.is_true(5), row.is_true(10), row.is_true(11));
+        if has_kine_table {
+            let sorted = self.query(COLLATION_QUERY, &[]).await?;
+            faults.extend(
+                sorted.first().filter(|row| !row.is_true(0)).map(|row| Fault::Collation(row.text(1))),
+            );
         }
-        if row.number(9) != Some(self.port.into()) && self.forgets_statements().await {
+        let may_be_behind_pooler = row.number(9) != Some(self.local_port.into());
+        if may_be_behind_pooler && self.forgets_statements().await {
             faults.push(Fault::Pooled);
         }
-        Ok(ServerInfo { release: release(row), kine, founder, backup, faults })
+        Ok(ServerInfo { release: release(row), has_kine_table, has_founder_table, has_backup_table, faults })
     }
 
     /// Whether a connection pooler in front of the server loses prepared statements between transactions. That
     /// breaks k3s, which prepares each statement once per connection.
     async fn forgets_statements(&mut self) -> bool {
-        let look = async {
-            let mut other = PostgresSession::open(&self.place, &self.place.database).await.ok()?;
-            let prepared = drive(&self.place, &mut self.connection, self.client.prepare(PROCESS)).await;
+        let pooler_test = async {
+            let mut other = PostgresSession::open(&self.address, &self.address.database).await.ok()?;
+            let prepared =
+                drive(&self.address, &mut self.connection, self.client.prepare(BACKEND_QUERY)).await;
             let Ok(prepared) = prepared else { return Some(true) };
-            let first = self.run(&prepared).await;
+            let backend = self.query_backend_prepared(&prepared).await;
             // If the other connection's transaction occupies the backend that prepared the statement, the next run
             // must use another backend, and fails. A pooler that pools by statement refuses `BEGIN`.
-            let forgets = match (first, other.simple("BEGIN").await) {
-                (Ok(first), Ok(())) if other.run_once().await.ok()? == first => {
-                    self.run(&prepared).await.is_err()
+            let forgets = match (backend, other.execute_simple("BEGIN").await) {
+                (Ok(backend), Ok(())) if other.query_backend().await.ok()? == backend => {
+                    self.query_backend_prepared(&prepared).await.is_err()
                 }
-                (first, begun) => first.is_err() || begun.is_err(),
+                (backend, begun) => backend.is_err() || begun.is_err(),
             };
-            let _ = other.simple("ROLLBACK").await;
+            let _ = other.execute_simple("ROLLBACK").await;
             other.close().await;
             Some(forgets)
         };
         // A timeout is no fault: a pooler that gives each client its own backend may have none left.
-        tokio::time::timeout(SECOND_CONNECTION_TIMEOUT, look).await.ok().flatten() == Some(true)
+        tokio::time::timeout(POOLER_TEST_TIMEOUT, pooler_test).await.ok().flatten() == Some(true)
     }
 
-    /// The server process that handles a prepared statement.
-    async fn run(&mut self, prepared: &Statement) -> Result<String, SqlError> {
-        let row = drive(&self.place, &mut self.connection, self.client.query_one(prepared, &[])).await?;
-        row.try_get(0).map_err(|error| sql_error(&self.place, &error))
+    async fn query_backend_prepared(&mut self, prepared: &Statement) -> Result<String, SqlError> {
+        let row = drive(&self.address, &mut self.connection, self.client.query_one(prepared, &[])).await?;
+        row.try_get(0).map_err(|error| sql_error(&self.address, &error))
     }
 
-    async fn run_once(&mut self) -> Result<String, SqlError> {
-        let rows = self.ask(PROCESS, &[]).await?;
-        Ok(rows.first().ok_or(NO_ROW)?.text(0))
+    async fn query_backend(&mut self) -> Result<String, SqlError> {
+        let rows = self.query(BACKEND_QUERY, &[]).await?;
+        Ok(rows.first().ok_or(NO_ROW_ERROR)?.text(0))
     }
 
-    async fn simple(&mut self, statement: &str) -> Result<(), SqlError> {
-        drive(&self.place, &mut self.connection, self.client.batch_execute(statement)).await
+    async fn execute_simple(&mut self, statement: &str) -> Result<(), SqlError> {
+        drive(&self.address, &mut self.connection, self.client.batch_execute(statement)).await
     }
 
-    /// Like `server`, for a server that lacks this database.
-    pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
-        let database = self.place.database.clone();
-        let rows = self.ask(WITHOUT, &[&database]).await?;
-        let row = rows.first().ok_or(NO_ROW)?;
-        let mut faults = check_connection_limit(row);
-        if !row.is(2) {
+    pub(super) async fn inspect_server_without_database(&mut self) -> Result<ServerInfo, SqlError> {
+        let database = self.address.database.clone();
+        let rows = self.query(MISSING_DATABASE_QUERY, &[&database]).await?;
+        let row = rows.first().ok_or(NO_ROW_ERROR)?;
+        let mut faults = Vec::from_iter(sql::check_connection_limit(row.number(1)));
+        if !row.is_true(2) {
             faults.push(Fault::Rights(format!("create the database {database}")));
         }
         faults.extend(Some(row.text(3)).filter(|name| !name.is_empty()).map(Fault::Case));
@@ -284,18 +283,13 @@ fn release(row: &SqlRow) -> String {
     format!("PostgreSQL {}", row.text(0).split(' ').next().unwrap_or_default())
 }
 
-/// The fault of a server whose connection limit, in the second column, is too low.
-fn check_connection_limit(row: &SqlRow) -> Vec<Fault> {
-    Vec::from_iter(sql::too_few(row.number(1)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn each_value_has_its_number() {
-        assert_eq!(numbered("a = ? AND b = ?"), "a = $1 AND b = $2");
-        assert_eq!(numbered("SELECT 1"), "SELECT 1");
+        assert_eq!(number_placeholders("a = ? AND b = ?"), "a = $1 AND b = $2");
+        assert_eq!(number_placeholders("SELECT 1"), "SELECT 1");
     }
 }

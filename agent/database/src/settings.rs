@@ -21,7 +21,7 @@ pub fn database_address(settings: &DatastoreSettings) -> anyhow::Result<Database
     if password.is_empty() || password.contains(['\r', '\n']) {
         bail!("{file} must hold the password alone, on one line");
     }
-    let place = DatabaseAddress {
+    let address = DatabaseAddress {
         kind: settings.kind,
         host: settings.host.clone(),
         port: settings.port,
@@ -32,5 +32,5 @@ pub fn database_address(settings: &DatastoreSettings) -> anyhow::Result<Database
         client: settings.client.clone(),
     };
     // Refuse values that k3s's endpoint cannot express.
-    place.problem().map_or(Ok(place), |problem| Err(anyhow!(problem)))
+    address.problem().map_or(Ok(address), |problem| Err(anyhow!(problem)))
 }

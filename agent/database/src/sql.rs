@@ -6,7 +6,7 @@ use muster_core::database::Fault;
 
 use super::DatabaseAddress;
 
-/// The lowest acceptable connection limit: 50 for each of two servers.
+/// The lowest acceptable connection limit: 50 for each of two k3s servers.
 const MIN_CONNECTIONS: u64 = 100;
 
 /// The kinds of failure that are handled differently.
@@ -15,9 +15,9 @@ pub(super) enum SqlErrorKind {
     NoDatabase,
     NoTable,
     /// Another client has just created the same object.
-    Exists,
+    AlreadyExists,
     /// The server rolled the statement back after a conflict.
-    Again,
+    Conflict,
     /// The user may not do this.
     Denied,
     Other,
@@ -26,18 +26,18 @@ pub(super) enum SqlErrorKind {
 /// A failed statement. Its text never contains the password.
 #[derive(Debug)]
 pub(super) struct SqlError {
-    pub why: SqlErrorKind,
+    pub kind: SqlErrorKind,
     pub text: String,
 }
 
 impl<T: Into<String>> From<T> for SqlError {
     fn from(text: T) -> Self {
-        Self { why: SqlErrorKind::Other, text: text.into() }
+        Self { kind: SqlErrorKind::Other, text: text.into() }
     }
 }
 
 /// The error for a query of the server's properties that returns no row.
-pub(super) const NO_ROW: &str = "it says nothing of itself";
+pub(super) const NO_ROW_ERROR: &str = "it says nothing of itself";
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Cell {
@@ -53,28 +53,27 @@ pub(super) struct SqlRow(pub Vec<Cell>);
 
 impl SqlRow {
     /// The bytes of this column; none where it has no value.
-    pub(super) fn bytes(&self, at: usize) -> Option<&[u8]> {
-        match self.0.get(at) {
+    pub(super) fn bytes(&self, column: usize) -> Option<&[u8]> {
+        match self.0.get(column) {
             Some(Cell::Bytes(bytes)) => Some(bytes),
             _ => None,
         }
     }
 
     /// The text of this column, empty where it has no value.
-    pub(super) fn text(&self, at: usize) -> String {
-        String::from_utf8_lossy(self.bytes(at).unwrap_or_default()).into_owned()
+    pub(super) fn text(&self, column: usize) -> String {
+        String::from_utf8_lossy(self.bytes(column).unwrap_or_default()).into_owned()
     }
 
-    pub(super) fn number(&self, at: usize) -> Option<i64> {
-        match self.0.get(at) {
+    pub(super) fn number(&self, column: usize) -> Option<i64> {
+        match self.0.get(column) {
             Some(Cell::Number(number)) => Some(*number),
             _ => None,
         }
     }
 
-    /// Whether this column is true.
-    pub(super) fn is(&self, at: usize) -> bool {
-        self.number(at).is_some_and(|number| number != 0)
+    pub(super) fn is_true(&self, column: usize) -> bool {
+        self.number(column).is_some_and(|number| number != 0)
     }
 }
 
@@ -82,36 +81,31 @@ impl SqlRow {
 #[derive(Debug, Default)]
 pub(super) struct ServerInfo {
     pub release: String,
-    /// The database has kine's table.
-    pub kine: bool,
-    /// The database has the table of the founder.
-    pub founder: bool,
-    /// The database has the table in which its last backup is noted.
-    pub backup: bool,
+    /// Kine is k3s's SQL backend. The other two tables are Muster's.
+    pub has_kine_table: bool,
+    pub has_founder_table: bool,
+    pub has_backup_table: bool,
     /// The faults that would cause failures later.
     pub faults: Vec<Fault>,
 }
 
-/// The fault of a server with this connection limit, if it is too low.
-pub(super) fn too_few(takes: Option<i64>) -> Option<Fault> {
-    let takes = u64::try_from(takes?).ok()?;
-    (takes < MIN_CONNECTIONS).then_some(Fault::Connections { takes })
+pub(super) fn check_connection_limit(limit: Option<i64>) -> Option<Fault> {
+    let limit = u64::try_from(limit?).ok()?;
+    (limit < MIN_CONNECTIONS).then_some(Fault::Connections { takes: limit })
 }
 
-/// The message for a user that the server refuses.
-pub(super) fn refused(place: &DatabaseAddress) -> String {
-    let cause = if muster_sys::template::is_variable(place.password.expose()) {
+pub(super) fn explain_failed_login(address: &DatabaseAddress) -> String {
+    let cause = if muster_sys::template::is_variable(address.password.expose()) {
         "the password file holds a variable that was not replaced. Write the password there"
     } else {
         "the password is wrong, or there is no such user"
     };
-    format!("it refuses the user {}: {cause}", place.user)
+    format!("it refuses the user {}: {cause}", address.user)
 }
 
-/// The addresses of the database's host.
-pub(super) async fn addresses(place: &DatabaseAddress) -> Result<Vec<SocketAddr>, SqlError> {
-    let unknown = |why: String| SqlError::from(format!("the name {} is unknown: {why}", place.host));
-    let found: Vec<_> = tokio::net::lookup_host((place.host.as_str(), place.port))
+pub(super) async fn resolve_host(address: &DatabaseAddress) -> Result<Vec<SocketAddr>, SqlError> {
+    let unknown = |why: String| SqlError::from(format!("the name {} is unknown: {why}", address.host));
+    let found: Vec<_> = tokio::net::lookup_host((address.host.as_str(), address.port))
         .await
         .map_err(|error| unknown(error.to_string()))?
         .collect();

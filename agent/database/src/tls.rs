@@ -20,20 +20,20 @@ use tokio_rustls::client::TlsStream;
 use super::DatabaseAddress;
 use super::sql::SqlError;
 
-pub(super) fn file(path: &Path) -> Result<Vec<u8>, SqlError> {
+pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, SqlError> {
     let bytes = fs::read(path).map_err(|error| error.to_string())?;
     Ok(bytes.ok_or_else(|| format!("{} does not exist", path.display()))?)
 }
 
-/// The CAs that may sign the database's certificate, or `None` for an unencrypted connection. Some systems
-/// trust certificates in forms that cannot be checked. Those are left out.
-pub(super) fn authorities(place: &DatabaseAddress) -> Result<Option<Vec<CertificateDer<'static>>>, SqlError> {
-    let Some(path) = place.ca_file() else { return Ok(None) };
-    let bytes = file(&path)?;
-    let mut scratch = RootCertStore::empty();
+/// The CAs that may sign the database's certificate, or `None` for an unencrypted connection. Certificates that
+/// rustls cannot parse are left out, because some system bundles contain such certificates.
+pub(super) fn read_cas(address: &DatabaseAddress) -> Result<Option<Vec<CertificateDer<'static>>>, SqlError> {
+    let Some(path) = address.ca_file() else { return Ok(None) };
+    let bytes = read_file(&path)?;
+    let mut trial_store = RootCertStore::empty();
     let usable = CertificateDer::pem_slice_iter(&bytes)
         .filter_map(Result::ok)
-        .filter(|certificate| scratch.add(certificate.clone()).is_ok())
+        .filter(|certificate| trial_store.add(certificate.clone()).is_ok())
         .collect::<Vec<_>>();
     if usable.is_empty() {
         return Err(format!("{} holds no certificate of an authority", path.display()).into());
@@ -45,28 +45,28 @@ pub(super) fn authorities(place: &DatabaseAddress) -> Result<Option<Vec<Certific
 pub(super) struct Connector(Option<(TlsConnector, ServerName<'static>)>);
 
 impl Connector {
-    pub(super) fn new(place: &DatabaseAddress) -> Result<Self, SqlError> {
-        let Some(authorities) = authorities(place)? else { return Ok(Self(None)) };
+    pub(super) fn new(address: &DatabaseAddress) -> Result<Self, SqlError> {
+        let Some(cas) = read_cas(address)? else { return Ok(Self(None)) };
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(authorities);
+        roots.add_parsable_certificates(cas);
         let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .with_root_certificates(roots);
-        let config = match &place.client {
+        let config = match &address.client {
             None => config.with_no_client_auth(),
             Some((certificate, key)) => {
                 let chain =
-                    CertificateDer::pem_slice_iter(&file(certificate)?).filter_map(Result::ok).collect();
-                let parsed = PrivateKeyDer::from_pem_slice(&file(key)?)
+                    CertificateDer::pem_slice_iter(&read_file(certificate)?).filter_map(Result::ok).collect();
+                let parsed = PrivateKeyDer::from_pem_slice(&read_file(key)?)
                     .map_err(|_| format!("{} holds no private key", key.display()))?;
                 config.with_client_auth_cert(chain, parsed).map_err(|error| {
                     format!("{} and {} do not fit: {error}", certificate.display(), key.display())
                 })?
             }
         };
-        let name = ServerName::try_from(place.host.clone())
-            .map_err(|_| format!("{} cannot be on a certificate", place.host))?;
+        let name = ServerName::try_from(address.host.clone())
+            .map_err(|_| format!("{} cannot be on a certificate", address.host))?;
         Ok(Self(Some((TlsConnector::from(Arc::new(config)), name))))
     }
 
@@ -76,28 +76,28 @@ impl Connector {
 }
 
 impl TlsConnect<TcpStream> for Connector {
-    type Stream = Encrypted;
+    type Stream = EncryptedStream;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Encrypted>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = io::Result<EncryptedStream>> + Send>>;
 
     fn connect(self, stream: TcpStream) -> Self::Future {
         Box::pin(async move {
             let (connector, name) = self.0.ok_or(io::ErrorKind::Unsupported)?;
-            Ok(Encrypted(connector.connect(name, stream).await?))
+            Ok(EncryptedStream(connector.connect(name, stream).await?))
         })
     }
 }
 
 /// An encrypted stream to PostgreSQL.
-pub(super) struct Encrypted(TlsStream<TcpStream>);
+pub(super) struct EncryptedStream(TlsStream<TcpStream>);
 
-impl tokio_postgres::tls::TlsStream for Encrypted {
+impl tokio_postgres::tls::TlsStream for EncryptedStream {
     fn channel_binding(&self) -> ChannelBinding {
         ChannelBinding::none()
     }
 }
 
-impl AsyncRead for Encrypted {
+impl AsyncRead for EncryptedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -107,7 +107,7 @@ impl AsyncRead for Encrypted {
     }
 }
 
-impl AsyncWrite for Encrypted {
+impl AsyncWrite for EncryptedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -125,8 +125,8 @@ impl AsyncWrite for Encrypted {
     }
 }
 
-/// The problem with the database's certificate, if that is why a connection failed.
-pub(super) fn refused(place: &DatabaseAddress, error: &(dyn Error + 'static)) -> Option<String> {
+/// Searches the chain of causes for a TLS error, and explains it. `None` if the connection failed for another reason.
+pub(super) fn explain_error(address: &DatabaseAddress, error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
     let error = loop {
         let error = next?;
@@ -140,13 +140,13 @@ pub(super) fn refused(place: &DatabaseAddress, error: &(dyn Error + 'static)) ->
         };
     };
     let rustls::Error::InvalidCertificate(why) = error else { return Some(format!("TLS failed: {error}")) };
-    let file = place.ca_file().unwrap_or_default();
+    let file = address.ca_file().unwrap_or_default();
     Some(match why {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             format!("no authority in {} signed its certificate", file.display())
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            format!("its certificate is not for {}", place.host)
+            format!("its certificate is not for {}", address.host)
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "its certificate has expired, or the clock of this machine is wrong".to_owned()

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 /// How long an answer stands in for failed lookups. It can be long, because an outdated address costs only a
 /// datagram.
-pub const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);
-/// The most names to remember. A service has more targets only by mistake.
+pub const MAX_ANSWER_AGE: Duration = Duration::from_secs(24 * 60 * 60);
+/// Each target of a DNS SRV record counts as a name. More names than this occur only by mistake.
 const MAX_NAMES: usize = 256;
 
 /// Addresses, and the time of the answer.
@@ -23,26 +23,28 @@ type CachedAnswer = (Vec<SocketAddr>, Instant);
 pub struct AnswerCache(Mutex<BTreeMap<String, CachedAnswer>>);
 
 impl AnswerCache {
-    /// Stores a good answer. `since` is the time of its oldest part.
-    pub fn keep(&self, name: &str, addresses: &[SocketAddr], since: Instant) {
+    /// Stores a good answer. If it includes cached addresses, `answered_at` is when the oldest of them was received.
+    pub fn keep(&self, name: &str, addresses: &[SocketAddr], answered_at: Instant) {
         let mut answers = lock(&self.0);
         if answers.len() >= MAX_NAMES && !answers.contains_key(name) {
-            let oldest = answers.iter().min_by_key(|(_, (_, since))| *since).map(|(name, _)| name.clone());
-            oldest.and_then(|name| answers.remove(&name));
+            let oldest = answers.iter().min_by_key(|(_, (_, at))| *at).map(|(name, _)| name.clone());
+            if let Some(oldest) = oldest {
+                answers.remove(&oldest);
+            }
         }
-        answers.insert(name.to_owned(), (addresses.to_vec(), since));
+        answers.insert(name.to_owned(), (addresses.to_vec(), answered_at));
     }
 
     /// The last good answer, if it is not too old and has addresses.
-    pub fn last(&self, name: &str) -> Option<(Vec<SocketAddr>, Instant)> {
+    pub fn last(&self, name: &str) -> Option<CachedAnswer> {
         let answers = lock(&self.0);
-        answers.get(name).filter(|(found, since)| !found.is_empty() && since.elapsed() <= LONGEST).cloned()
+        answers.get(name).filter(|(found, at)| !found.is_empty() && at.elapsed() <= MAX_ANSWER_AGE).cloned()
     }
 }
 
 /// The note for an earlier answer that is used because the new one failed.
-pub fn note(cause: &str, since: Instant) -> String {
-    format!("{cause}; its answer of {} s ago is still used", since.elapsed().as_secs())
+pub fn note(cause: &str, answered_at: Instant) -> String {
+    format!("{cause}; its answer of {} s ago is still used", answered_at.elapsed().as_secs())
 }
 
 #[cfg(test)]
@@ -54,7 +56,7 @@ mod tests {
         let (answers, one) = (AnswerCache::default(), [SocketAddr::from(([10, 0, 0, 1], 1))]);
         answers.keep("a", &one, Instant::now());
         answers.keep("nobody", &[], Instant::now());
-        tokio::time::sleep(LONGEST).await;
+        tokio::time::sleep(MAX_ANSWER_AGE).await;
         assert_eq!(answers.last("a").unwrap().0, one);
         assert_eq!((answers.last("b"), answers.last("nobody")), (None, None));
         tokio::time::sleep(Duration::from_secs(1)).await;

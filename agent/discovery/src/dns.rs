@@ -15,45 +15,43 @@ use muster_core::discovery::pace::Pace;
 use tokio::time::Instant;
 
 use super::answer_cache::{self, AnswerCache};
-use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
+use super::{Failure, Found, LookupContext, MAX_PER_SOURCE, Origin, Source, SourceKind};
 
 /// Longest wait for one name server.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Targets of one SRV name that are resolved.
-const MOST_TARGETS: usize = 64;
+const MAX_SRV_TARGETS: usize = 64;
 /// The longest time that an answer is used, so that a TTL of a day does not hide new machines.
 const MAX_TTL: Duration = Duration::from_secs(60);
 
-/// Aliases followed from one name, as the resolver does it.
-const MOST_ALIASES: usize = 8;
+/// The longest chain of CNAMEs that is followed. The resolver has the same limit.
+const MAX_ALIASES: usize = 8;
 
 pub(super) struct Dns {
     settings: DnsSettings,
     port: u16,
-    /// The last answers for each name and each target of a service.
-    kept: Arc<AnswerCache>,
+    cache: Arc<AnswerCache>,
 }
 
 impl Dns {
     pub(super) fn new(settings: DnsSettings, port: u16) -> Self {
-        Self { settings, port, kept: Arc::default() }
+        Self { settings, port, cache: Arc::default() }
     }
 }
 
-/// The answer for one name.
 struct DnsAnswer {
     addresses: Vec<SocketAddr>,
-    until: Instant,
-    /// The time of its oldest part. That is now, unless earlier answers replace failed ones.
-    since: Instant,
-    /// Whether any part of it is new.
-    fresh: bool,
-    failed: Vec<String>,
+    valid_until: Instant,
+    /// When its oldest address was received. That is now, unless cached answers replace failed lookups.
+    answered_at: Instant,
+    /// Whether any part of it comes from a name server instead of the cache.
+    is_fresh: bool,
+    errors: Vec<String>,
 }
 
 #[async_trait]
 impl Source for Dns {
     fn kind(&self) -> SourceKind {
+        // A timeout of 8 s. Pauses grow from 0.5 s to 10 s while peers are missing, and are 300 s otherwise.
         SourceKind { name: "dns", origin: Origin::Maintained, pace: Pace::of(8_000, 500, 10, 300) }
     }
 
@@ -63,37 +61,39 @@ impl Source for Dns {
         let resolver = resolver(&self.settings)?;
         let mut lookups = tokio::task::JoinSet::new();
         for name in &self.settings.names {
-            let (name, six) = (name.clone(), context.own.is_ipv6());
-            let asked = DnsQuery { resolver: resolver.clone(), kept: Arc::clone(&self.kept), six };
+            let name = name.clone();
+            let is_ipv6 = context.own.is_ipv6();
+            let query = DnsQuery { resolver: resolver.clone(), cache: Arc::clone(&self.cache), is_ipv6 };
             let port = self.port;
-            lookups.spawn(async move { asked.resolve(&name, port).await });
+            lookups.spawn(async move { query.resolve(&name, port).await });
         }
-        let (mut found, mut failed) = (Found::default(), Vec::new());
-        let mut until: Option<Instant> = None;
-        let mut fresh = false;
+        let (mut found, mut errors) = (Found::default(), Vec::new());
+        let mut valid_until: Option<Instant> = None;
+        let mut is_fresh = false;
         while let Some(lookup) = lookups.join_next().await {
             match lookup {
                 Ok(Ok(answer)) => {
-                    fresh |= answer.fresh;
-                    until = Some(until.map_or(answer.until, |until| until.min(answer.until)));
+                    is_fresh |= answer.is_fresh;
+                    valid_until =
+                        Some(valid_until.map_or(answer.valid_until, |at| at.min(answer.valid_until)));
                     found.addresses.extend(answer.addresses);
-                    failed.extend(answer.failed);
+                    errors.extend(answer.errors);
                 }
-                Ok(Err(failure)) => failed.push(failure.cause),
-                Err(error) => failed.push(error.to_string()),
+                Ok(Err(failure)) => errors.push(failure.cause),
+                Err(error) => errors.push(error.to_string()),
             }
         }
-        failed.sort_unstable();
-        let failed = muster_core::types::brief(&failed.join("; "));
+        errors.sort_unstable();
+        let errors = muster_core::types::brief(&errors.join("; "));
         // If only cached answers are left, report a failure, so that the caller does not take them for fresh.
-        if !fresh {
-            return Err(Failure::new(failed));
+        if !is_fresh {
+            return Err(Failure::new(errors));
         }
         found.addresses.sort_unstable();
         found.addresses.dedup();
-        found.addresses.truncate(MOST_OF_ONE);
-        found.good_for = until.map(|until| until.saturating_duration_since(Instant::now()).min(MAX_TTL));
-        found.note = (!failed.is_empty()).then_some(failed);
+        found.addresses.truncate(MAX_PER_SOURCE);
+        found.good_for = valid_until.map(|at| at.saturating_duration_since(Instant::now()).min(MAX_TTL));
+        found.note = (!errors.is_empty()).then_some(errors);
         Ok(found)
     }
 }
@@ -123,22 +123,22 @@ fn resolver(settings: &DnsSettings) -> Result<TokioResolver, Failure> {
 
 struct DnsQuery {
     resolver: TokioResolver,
-    kept: Arc<AnswerCache>,
-    six: bool,
+    cache: Arc<AnswerCache>,
+    is_ipv6: bool,
 }
 
 impl DnsQuery {
     /// Resolves a name, as SRV if it begins with `_`. Falls back to the last good answer if that fails.
     async fn resolve(&self, name: &str, port: u16) -> Result<DnsAnswer, Failure> {
         if name.starts_with('_') {
-            let answer = self.service(name).await;
+            let answer = self.resolve_srv(name).await;
             return self.or_cached(name, name, answer);
         }
-        self.hosts(name, port).await
+        self.resolve_host(name, port).await
     }
 
-    /// The targets of a service. If one fails, its earlier addresses stay, and the others are not affected.
-    async fn service(&self, name: &str) -> Result<DnsAnswer, Failure> {
+    /// Resolves each target of an SRV name. A target that fails keeps its cached addresses, and affects no other.
+    async fn resolve_srv(&self, name: &str) -> Result<DnsAnswer, Failure> {
         let lookup = match self.resolver.lookup(absolute(name), RecordType::SRV).await {
             Ok(lookup) => lookup,
             Err(error) => return self.empty_or_error(name, &error).await,
@@ -155,41 +155,41 @@ impl DnsQuery {
             .collect();
         targets.sort_unstable();
         targets.dedup();
-        let mut answer = answered(Vec::new(), lookup.valid_until().into());
+        let mut answer = fresh_answer(Vec::new(), lookup.valid_until().into());
         let mut hosts = Vec::new();
-        for (_, target, port) in targets.iter().take(MOST_TARGETS) {
-            hosts.push(self.hosts(target, *port).await);
+        for (_, target, port) in targets.iter().take(MAX_SRV_TARGETS) {
+            hosts.push(self.resolve_host(target, *port).await);
         }
-        if targets.len() > MOST_TARGETS {
-            let left = targets.len() - MOST_TARGETS;
-            answer.failed.push(format!("{name}: {left} targets above {MOST_TARGETS} are left out"));
+        if targets.len() > MAX_SRV_TARGETS {
+            let left = targets.len() - MAX_SRV_TARGETS;
+            answer.errors.push(format!("{name}: {left} targets above {MAX_SRV_TARGETS} are left out"));
         }
-        answer.fresh = hosts.is_empty() || hosts.iter().flatten().any(|host| host.fresh);
+        answer.is_fresh = hosts.is_empty() || hosts.iter().flatten().any(|host| host.is_fresh);
         for host in hosts {
             match host {
                 Ok(host) => {
-                    answer.until = answer.until.min(host.until);
-                    answer.since = answer.since.min(host.since);
+                    answer.valid_until = answer.valid_until.min(host.valid_until);
+                    answer.answered_at = answer.answered_at.min(host.answered_at);
                     answer.addresses.extend(host.addresses);
-                    answer.failed.extend(host.failed);
+                    answer.errors.extend(host.errors);
                 }
                 // Let the answer expire at once, so that the lookup is soon retried.
                 Err(failure) => {
-                    answer.until = Instant::now();
-                    answer.failed.push(failure.cause);
+                    answer.valid_until = Instant::now();
+                    answer.errors.push(failure.cause);
                 }
             }
         }
-        if answer.fresh || !answer.addresses.is_empty() {
+        if answer.is_fresh || !answer.addresses.is_empty() {
             return Ok(answer);
         }
-        Err(Failure::new(answer.failed.join("; ")))
+        Err(Failure::new(answer.errors.join("; ")))
     }
 
     /// The addresses of a name, or its last good ones when it fails.
-    async fn hosts(&self, name: &str, port: u16) -> Result<DnsAnswer, Failure> {
+    async fn resolve_host(&self, name: &str, port: u16) -> Result<DnsAnswer, Failure> {
         let key = format!("{name}:{port}");
-        let kind = if self.six { RecordType::AAAA } else { RecordType::A };
+        let kind = if self.is_ipv6 { RecordType::AAAA } else { RecordType::A };
         let lookup = match self.resolver.lookup(absolute(name), kind).await {
             Ok(lookup) => lookup,
             Err(error) => return self.or_cached(&key, name, self.empty_or_error(name, &error).await),
@@ -200,10 +200,11 @@ impl DnsQuery {
             _ => None,
         };
         let ips = lookup.answers().iter().filter_map(|record| ip(&record.data));
-        let addresses = ips.take(MOST_OF_ONE).map(|ip| SocketAddr::new(ip, port)).collect();
-        self.or_cached(&key, name, Ok(answered(addresses, lookup.valid_until().into())))
+        let addresses = ips.take(MAX_PER_SOURCE).map(|ip| SocketAddr::new(ip, port)).collect();
+        self.or_cached(&key, name, Ok(fresh_answer(addresses, lookup.valid_until().into())))
     }
 
+    /// Caches a good answer under `key`, or replaces a failure by the cached answer. `name` is for messages.
     fn or_cached(
         &self,
         key: &str,
@@ -212,14 +213,14 @@ impl DnsQuery {
     ) -> Result<DnsAnswer, Failure> {
         let cause = match answer {
             Ok(answer) => {
-                self.kept.keep(key, &answer.addresses, answer.since);
+                self.cache.keep(key, &answer.addresses, answer.answered_at);
                 return Ok(answer);
             }
             Err(cause) => format!("{name}: {cause}"),
         };
-        let (addresses, since) = self.kept.last(key).ok_or_else(|| Failure::new(&cause))?;
-        let failed = vec![answer_cache::note(&cause, since)];
-        Ok(DnsAnswer { addresses, until: Instant::now(), since, fresh: false, failed })
+        let (addresses, answered_at) = self.cache.last(key).ok_or_else(|| Failure::new(&cause))?;
+        let errors = vec![answer_cache::note(&cause, answered_at)];
+        Ok(DnsAnswer { addresses, valid_until: Instant::now(), answered_at, is_fresh: false, errors })
     }
 
     /// Handles a lookup that returned an error. A name without records is a valid, empty answer. The resolver
@@ -228,31 +229,31 @@ impl DnsQuery {
         if !error.is_no_records_found() {
             return Err(Failure::new(error.to_string()));
         }
-        let mut at = absolute(name);
-        for _ in 0..MOST_ALIASES {
-            let alias = match self.resolver.lookup(at.as_str(), RecordType::CNAME).await {
+        let mut current_name = absolute(name);
+        for _ in 0..MAX_ALIASES {
+            let alias = match self.resolver.lookup(current_name.as_str(), RecordType::CNAME).await {
                 Ok(lookup) => lookup.answers().iter().find_map(|record| match &record.data {
                     RData::CNAME(alias) => Some(alias.0.to_string()),
                     _ => None,
                 }),
                 Err(error) if error.is_no_records_found() => None,
-                Err(error) => return Err(Failure::new(format!("alias {at}: {error}"))),
+                Err(error) => return Err(Failure::new(format!("alias {current_name}: {error}"))),
             };
             match alias {
-                Some(alias) => at = absolute(&alias),
+                Some(alias) => current_name = absolute(&alias),
                 // Let the empty answer expire at once, because the record may be about to appear.
-                None => return Ok(answered(Vec::new(), Instant::now())),
+                None => return Ok(fresh_answer(Vec::new(), Instant::now())),
             }
         }
         Err(Failure::new("its aliases lead in a circle, or further than eight names"))
     }
 }
 
-fn answered(addresses: Vec<SocketAddr>, until: Instant) -> DnsAnswer {
-    DnsAnswer { addresses, until, since: Instant::now(), fresh: true, failed: Vec::new() }
+fn fresh_answer(addresses: Vec<SocketAddr>, valid_until: Instant) -> DnsAnswer {
+    DnsAnswer { addresses, valid_until, answered_at: Instant::now(), is_fresh: true, errors: Vec::new() }
 }
 
-/// Without search domains: the configured name is complete.
+/// Appends a dot, so that the resolver tries no search domains.
 fn absolute(name: &str) -> String {
     if name.ends_with('.') { name.to_owned() } else { format!("{name}.") }
 }

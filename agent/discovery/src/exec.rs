@@ -1,4 +1,4 @@
-//! A program that prints addresses.
+//! Finds peers by running a configured program that prints their addresses.
 
 use std::time::Duration;
 
@@ -19,6 +19,8 @@ pub(super) struct Exec {
 #[async_trait]
 impl Source for Exec {
     fn kind(&self) -> SourceKind {
+        // The lookup outlasts the program's own timeout, which replaces the 0 below. Pauses grow from 1 s to 30 s
+        // while peers are missing, and are 600 s otherwise.
         let timeout = self.timeout + Duration::from_secs(1);
         let pace = Pace { timeout, ..Pace::of(0, 1_000, 30, 600) };
         SourceKind { name: "exec", origin: Origin::Maintained, pace }

@@ -1,4 +1,4 @@
-//! A list of addresses in a file, which is read again every few seconds.
+//! Finds peers in a file of addresses, which is read again every few seconds.
 
 use std::path::PathBuf;
 
@@ -16,23 +16,25 @@ pub(super) struct File {
 #[async_trait]
 impl Source for File {
     fn kind(&self) -> SourceKind {
+        // A timeout of 2 s. Pauses grow from 0.5 s to 2 s while peers are missing, and are 10 s otherwise.
         SourceKind { name: "file", origin: Origin::Maintained, pace: Pace::of(2_000, 500, 2, 10) }
     }
 
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
-        let (path, shown) = (self.path.clone(), self.path.display().to_string());
+        let path = self.path.clone();
+        let shown = self.path.display().to_string();
         let read = tokio::task::spawn_blocking(move || text::read_beginning(&path, lines::MOST_BYTES)).await;
-        let (text, more) = match read {
+        let (text, is_truncated) = match read {
             Ok(Ok(Some(read))) => read,
-            // A missing file does not mean that there are no peers.
+            // Fail, because an empty answer would mean that there are no peers.
             Ok(Ok(None)) => return Err(Failure::new(format!("{shown} is not there"))),
             Ok(Err(error)) => return Err(Failure::new(format!("{shown}: {error}"))),
             Err(error) => return Err(Failure::new(format!("{shown}: {error}"))),
         };
         let mut found =
             lines::parse(&text, self.port).map_err(|failure| Failure::new(format!("{shown}: {failure}")))?;
-        if more && found.note.is_none() {
-            // The answer may already have a more important note.
+        // A note from the parser is more important than this one.
+        if is_truncated && found.note.is_none() {
             found.note = Some(format!("only the first {} bytes of the file are read", lines::MOST_BYTES));
         }
         Ok(found)

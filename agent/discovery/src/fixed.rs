@@ -1,5 +1,4 @@
-//! Two sources of peers that need no search: the configured seeds, and the peers that this machine has met before
-//! and remembers in its ledger (its state file).
+//! Two sources of peers that need no search: the configured seeds, and the peers that the ledger remembers.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,72 +12,71 @@ use tokio::time::Instant;
 use super::answer_cache::{self, AnswerCache};
 use super::{Failure, Found, LookupContext, Origin, Source, SourceKind};
 
-/// Longest time for one name.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The most addresses from one name.
-const PER_NAME: usize = 64;
+const TIMEOUT_PER_NAME: Duration = Duration::from_secs(3);
+const MAX_ADDRESSES_PER_NAME: usize = 64;
 
 /// The seeds: literal addresses, and names, which the system's resolver looks up in parallel.
 pub(super) struct Static {
     seeds: Vec<Seed>,
-    /// The last answer for each name.
-    kept: AnswerCache,
+    cache: AnswerCache,
 }
 
 impl Static {
     pub(super) fn new(seeds: Vec<Seed>) -> Self {
-        Self { seeds, kept: AnswerCache::default() }
+        Self { seeds, cache: AnswerCache::default() }
     }
 }
 
 #[async_trait]
 impl Source for Static {
     fn kind(&self) -> SourceKind {
+        // A timeout of 4 s. Pauses grow from 0.5 s to 10 s while peers are missing, and are 60 s otherwise.
         SourceKind { name: "static", origin: Origin::Configured, pace: Pace::of(4_000, 500, 10, 60) }
     }
 
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
-        let (mut addresses, mut earlier, mut failed) = (Vec::new(), Vec::new(), Vec::new());
-        let mut names = tokio::task::JoinSet::new();
+        let (mut addresses, mut cached_addresses, mut errors) = (Vec::new(), Vec::new(), Vec::new());
+        let mut lookups = tokio::task::JoinSet::new();
         for seed in &self.seeds {
             match seed.clone() {
                 Seed::Address(address) => addresses.push(address),
-                Seed::Name(name, port) => drop(names.spawn(async move {
+                Seed::Name(name, port) => drop(lookups.spawn(async move {
                     let resolved = resolve(&name, port).await;
                     (format!("{name}:{port}"), resolved.map_err(|cause| format!("{name}: {cause}")))
                 })),
             }
         }
-        while let Some(resolved) = names.join_next().await {
+        while let Some(resolved) = lookups.join_next().await {
             match resolved {
                 Ok((name, Ok(found))) => {
-                    self.kept.keep(&name, &found, Instant::now());
+                    self.cache.keep(&name, &found, Instant::now());
                     addresses.extend(found);
                 }
-                Ok((name, Err(cause))) => match self.kept.last(&name) {
-                    Some((found, since)) => {
-                        earlier.extend(found);
-                        failed.push(answer_cache::note(&cause, since));
+                Ok((name, Err(cause))) => match self.cache.last(&name) {
+                    Some((found, answered_at)) => {
+                        cached_addresses.extend(found);
+                        errors.push(answer_cache::note(&cause, answered_at));
                     }
-                    None => failed.push(cause),
+                    None => errors.push(cause),
                 },
-                Err(error) => failed.push(error.to_string()),
+                Err(error) => errors.push(error.to_string()),
             }
         }
-        failed.sort_unstable();
-        let failed = muster_core::types::brief(&failed.join("; "));
+        errors.sort_unstable();
+        let errors = muster_core::types::brief(&errors.join("; "));
+        // If only cached addresses are left, report a failure, so that the caller does not take them for fresh.
         if addresses.is_empty() {
-            return Err(Failure::new(failed));
+            return Err(Failure::new(errors));
         }
-        addresses.extend(earlier);
-        Ok(Found { addresses, note: (!failed.is_empty()).then_some(failed), ..Found::default() })
+        addresses.extend(cached_addresses);
+        Ok(Found { addresses, note: (!errors.is_empty()).then_some(errors), ..Found::default() })
     }
 }
 
 async fn resolve(name: &str, port: u16) -> anyhow::Result<Vec<SocketAddr>> {
-    let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, port))).await;
-    let found = found.with_context(|| format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs()))??;
-    Ok(found.take(PER_NAME).collect())
+    let found = tokio::time::timeout(TIMEOUT_PER_NAME, tokio::net::lookup_host((name, port))).await;
+    let found = found.with_context(|| format!("no answer within {} s", TIMEOUT_PER_NAME.as_secs()))??;
+    Ok(found.take(MAX_ADDRESSES_PER_NAME).collect())
 }
 
 /// Returns the peers in the ledger.
@@ -92,6 +90,7 @@ pub(super) struct LedgerPeers {
 #[async_trait]
 impl Source for LedgerPeers {
     fn kind(&self) -> SourceKind {
+        // A timeout of 4 s. Pauses grow from 1 s to 10 s while peers are missing, and are 300 s otherwise.
         SourceKind { name: "remembered", origin: Origin::Remembered, pace: Pace::of(4_000, 1_000, 10, 300) }
     }
 
@@ -121,7 +120,7 @@ mod tests {
         let found = source.lookup(&context).await.unwrap();
         assert_eq!(found.addresses, [literal]);
         assert!(found.note.unwrap().starts_with(&format!("{name}: ")));
-        source.kept.keep(&format!("{name}:7846"), &[earlier], Instant::now());
+        source.cache.keep(&format!("{name}:7846"), &[earlier], Instant::now());
         let found = source.lookup(&context).await.unwrap();
         assert_eq!(found.addresses, [literal, earlier]);
         assert!(found.note.as_ref().unwrap().ends_with("; its answer of 0 s ago is still used"), "{found:?}");

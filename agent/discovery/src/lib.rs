@@ -1,11 +1,8 @@
 //! Finds peers. Each source is queried independently, at its own pace. The answers are merged into a list of
 //! candidate addresses, and gossip sends each a greeting (a first message).
 //!
-//! ```text
-//! static, dns, remembered, sweep, mdns, exec, file, aws ...   one Source each, one task each (run.rs)
-//!      answer or failure --> board (last answer of each) --> merge (pure) --> greeted over gossip
-//!                            +--> facts and states (DiscoverySeen) --> decide, status, `muster discover`
-//! ```
+//! The sources are the configured seeds, the ledger, DNS, a scan of the network, mDNS, a program, a file and the
+//! clouds. A cloud also reports [`Facts`], such as this machine's zone, for decisions and the status.
 //!
 //! A failed lookup never means "no peers": the last answer of a source stays in use with its age, and the
 //! failure is shown with it. No source waits for another. Gossip gets only literal addresses. A greeting is
@@ -40,14 +37,13 @@ pub use self::sources::{SourceInputs, sources};
 pub use self::table::{DiscoveryReport, SourceReport, lookup_once, report_table};
 
 /// The most addresses from one source. A longer list is a mistake or an attack.
-pub const MOST_OF_ONE: usize = 1_024;
+pub const MAX_PER_SOURCE: usize = 1_024;
 
 /// The answer of a source.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Found {
     /// Possible addresses of peers, not checked yet.
     pub addresses: Vec<SocketAddr>,
-    /// Other facts from the source.
     pub facts: Facts,
     /// How long the answer is valid. The source is not queried again before then.
     pub good_for: Option<Duration>,
@@ -62,7 +58,7 @@ pub struct Found {
 pub struct Facts {
     /// The zone of this machine.
     pub zone: Option<String>,
-    /// The most machines that its group may have.
+    /// The maximum size of this machine's autoscaling group.
     pub group_max: Option<u32>,
     /// Addresses in use by existing machines, running or stopped.
     pub held: Vec<IpAddr>,
@@ -80,12 +76,11 @@ pub struct Failure {
     pub cause: String,
     /// The pause that the source requested.
     pub again: Option<Duration>,
-    /// Facts that are known in spite of the failure. If none, the earlier ones stay.
+    /// Facts that are known in spite of the failure. With `None`, the source's earlier facts stay in use.
     pub facts: Option<Box<Facts>>,
 }
 
 impl Failure {
-    /// A failure with its text, shortened.
     pub fn new(cause: impl std::fmt::Display) -> Self {
         Self { cause: muster_core::types::brief(&format!("{cause:#}")), ..Self::default() }
     }
@@ -97,11 +92,11 @@ pub struct LookupContext {
     pub own: SocketAddr,
     /// Whether enough peers are known: a long search may then end.
     pub enough: watch::Receiver<bool>,
-    /// Receives addresses while the search is still running.
+    /// A long search sends each address here as it finds it, so that the greeting need not wait for the answer.
     pub tell: mpsc::UnboundedSender<SocketAddr>,
 }
 
-/// How far an origin can be trusted, best first. Decides between answers of the same age.
+/// Where a source gets its addresses, the most trusted first. It decides between answers of the same age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Origin {
     /// The address answered with this cluster's key.

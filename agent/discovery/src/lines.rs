@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde_json::Value;
 
-use super::{Failure, Found, MOST_OF_ONE};
+use super::{Failure, Found, MAX_PER_SOURCE};
 
 /// The longest list that is read, in bytes.
 pub const MOST_BYTES: usize = 1 << 20;
@@ -17,66 +17,70 @@ pub const MOST_BYTES: usize = 1 << 20;
 /// peers" as an empty list does.
 pub fn parse(text: &str, port: u16) -> Result<Found, Failure> {
     let text = text.trim_start_matches('\u{feff}').trim();
-    let whole = text.starts_with('[').then(|| json(text, port)).flatten();
+    let json_array = if text.starts_with('[') { parse_json(text, port) } else { None };
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
-    let read: Vec<(&str, Option<Vec<SocketAddr>>)> = match whole {
+    // Each line with its addresses, or with `None` if it is invalid.
+    let parsed_lines: Vec<(&str, Option<Vec<SocketAddr>>)> = match json_array {
         Some(addresses) => vec![(text, Some(addresses))],
-        None => lines.filter(|line| !line.is_empty()).map(|line| (line, addresses(line, port))).collect(),
+        None => lines.filter(|line| !line.is_empty()).map(|line| (line, parse_line(line, port))).collect(),
     };
-    let mut refused = read.iter().filter(|(_, found)| found.is_none()).map(|(line, _)| line);
-    let refusal = refused.next().map(|first| {
+    let mut invalid_lines = parsed_lines.iter().filter(|(_, found)| found.is_none()).map(|(line, _)| line);
+    let invalid_note = invalid_lines.next().map(|first| {
         let first: String = first.chars().take(60).collect();
-        match refused.count() + 1 {
+        match invalid_lines.count() + 1 {
             1 => format!("1 line is not an address: {first:?}"),
             count => format!("{count} lines are not addresses, the first: {first:?}"),
         }
     });
-    let mut addresses: Vec<SocketAddr> = read.into_iter().filter_map(|(_, found)| found).flatten().collect();
-    if let (true, Some(refusal)) = (addresses.is_empty(), &refusal) {
-        return Err(Failure::new(refusal));
+    let mut addresses: Vec<SocketAddr> =
+        parsed_lines.into_iter().filter_map(|(_, found)| found).flatten().collect();
+    if addresses.is_empty()
+        && let Some(invalid_note) = &invalid_note
+    {
+        return Err(Failure::new(invalid_note));
     }
-    let left = addresses.len().saturating_sub(MOST_OF_ONE);
-    addresses.truncate(MOST_OF_ONE);
-    let left = (left > 0)
-        .then(|| format!("only the first {MOST_OF_ONE} addresses are used, {left} more are left out"));
-    let notes: Vec<String> = [refusal, left].into_iter().flatten().collect();
+    let excess = addresses.len().saturating_sub(MAX_PER_SOURCE);
+    addresses.truncate(MAX_PER_SOURCE);
+    let excess_note = (excess > 0)
+        .then(|| format!("only the first {MAX_PER_SOURCE} addresses are used, {excess} more are left out"));
+    let notes: Vec<String> = [invalid_note, excess_note].into_iter().flatten().collect();
     let note = (!notes.is_empty()).then(|| muster_core::types::brief(&notes.join("; ")));
     Ok(Found { addresses, note, ..Found::default() })
 }
 
 /// The addresses of one line; none if a part of it is not an address.
-fn addresses(line: &str, port: u16) -> Option<Vec<SocketAddr>> {
+fn parse_line(line: &str, port: u16) -> Option<Vec<SocketAddr>> {
     if line.starts_with(['{', '"', '['])
-        && let Some(found) = json(line, port)
+        && let Some(found) = parse_json(line, port)
     {
         return Some(found);
     }
     let parts = line.split([',', ';', ' ', '\t']).filter(|part| !part.is_empty());
-    parts.map(|part| plain(part, port)).collect()
+    parts.map(|part| parse_address(part, port)).collect()
 }
 
-fn json(text: &str, port: u16) -> Option<Vec<SocketAddr>> {
+fn parse_json(text: &str, port: u16) -> Option<Vec<SocketAddr>> {
     match serde_json::from_str(text).ok()? {
-        Value::Array(items) => items.iter().map(|item| one(item, port)).collect(),
-        item => Some(vec![one(&item, port)?]),
+        Value::Array(items) => items.iter().map(|item| parse_json_entry(item, port)).collect(),
+        item => Some(vec![parse_json_entry(&item, port)?]),
     }
 }
 
-fn one(value: &Value, port: u16) -> Option<SocketAddr> {
+fn parse_json_entry(value: &Value, port: u16) -> Option<SocketAddr> {
     match value {
-        Value::String(text) => plain(text.trim(), port),
+        Value::String(text) => parse_address(text.trim(), port),
         Value::Object(object) => {
             let port = match object.get("port") {
                 None | Some(Value::Null) => port,
                 Some(given) => u16::try_from(given.as_u64()?).ok()?,
             };
-            plain(object.get("address")?.as_str()?, port)
+            parse_address(object.get("address")?.as_str()?, port)
         }
         _ => None,
     }
 }
 
-fn plain(text: &str, port: u16) -> Option<SocketAddr> {
+fn parse_address(text: &str, port: u16) -> Option<SocketAddr> {
     let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     let found = bare.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, port)).or_else(|_| text.parse());
     found.ok().filter(|address: &SocketAddr| address.port() != 0)
@@ -141,7 +145,7 @@ mod tests {
     fn ten_thousand_addresses_are_cut_and_it_is_said() {
         let text: String = (0..10_000).map(|n| format!("10.1.{}.{}\n", n / 256, n % 256)).collect();
         let found = parse(&text, 7846).unwrap();
-        assert_eq!(found.addresses.len(), MOST_OF_ONE);
+        assert_eq!(found.addresses.len(), MAX_PER_SOURCE);
         assert_eq!(found.note.unwrap(), "only the first 1024 addresses are used, 8976 more are left out");
     }
 

@@ -1,6 +1,6 @@
 //! Multicast DNS on the local network: this node announces itself, and listens to others. Names are random
-//! and the payload is encrypted. So without the key, others learn only that some machine runs Muster, not its
-//! group.
+//! and the payload is encrypted. Without the gossip key, others learn only that some machine runs Muster, and not
+//! its cluster.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,25 +18,23 @@ use muster_gossip::GossipKeys;
 use muster_gossip::note::{open_note, seal_note};
 use muster_sys::edge::clock;
 
-use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
+use super::{Failure, Found, LookupContext, MAX_PER_SOURCE, Origin, Source, SourceKind};
 
 const SERVICE: &str = "_muster._udp.local.";
-/// The property with the encrypted address.
+/// The key of the TXT property that holds the encrypted address.
 const PROPERTY: &str = "s";
-/// How long the first lookup waits for answers.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How often the announcements are read while it waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Mdns {
     pub(super) keys: GossipKeys,
     pub(super) cluster: String,
-    /// Whether this node announces itself: a command only listens.
+    /// Whether this node announces itself. `muster discover` only listens.
     pub(super) announce: bool,
-    pub(super) running: Option<Running>,
+    pub(super) running: Option<RunningDaemon>,
 }
 
-pub(super) struct Running {
+pub(super) struct RunningDaemon {
     daemon: ServiceDaemon,
     own: SocketAddr,
     peers: Peers,
@@ -45,7 +43,7 @@ pub(super) struct Running {
 /// Addresses by the name of their announcement.
 type Peers = Arc<Mutex<BTreeMap<String, SocketAddr>>>;
 
-impl Drop for Running {
+impl Drop for RunningDaemon {
     fn drop(&mut self) {
         // The daemon's thread withdraws the announcement, and ends.
         let _ = self.daemon.shutdown();
@@ -55,21 +53,23 @@ impl Drop for Running {
 #[async_trait]
 impl Source for Mdns {
     fn kind(&self) -> SourceKind {
-        // A lookup only reads the announcements that the thread has received.
+        // A timeout of 4 s. Pauses grow from 1 s to 5 s while peers are missing, and are 60 s otherwise. They can be
+        // short, because a lookup only reads the announcements that a background thread has received.
         SourceKind { name: "mdns", origin: Origin::Sealed, pace: Pace::of(4_000, 1_000, 5, 60) }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
+        // Restart the daemon if this node's address has changed.
         if self.running.as_ref().is_some_and(|running| running.own != context.own) {
             self.running = None;
         }
         let running = match self.running.take() {
             Some(running) => self.running.insert(running),
             None => {
-                let begun = self.begin(context.own).map_err(Failure::new)?;
-                let running = self.running.insert(begun);
-                let end = tokio::time::Instant::now() + FIRST_LOOKUP_TIMEOUT;
-                while tokio::time::Instant::now() < end && running.addresses(context.own).is_empty() {
+                let started = self.start_daemon(context.own).map_err(Failure::new)?;
+                let running = self.running.insert(started);
+                let deadline = tokio::time::Instant::now() + FIRST_LOOKUP_TIMEOUT;
+                while tokio::time::Instant::now() < deadline && running.addresses(context.own).is_empty() {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 running
@@ -79,7 +79,7 @@ impl Source for Mdns {
     }
 }
 
-impl Running {
+impl RunningDaemon {
     fn addresses(&self, own: SocketAddr) -> Vec<SocketAddr> {
         let peers = lock(&self.peers);
         peers.values().copied().filter(|address| *address != own).collect()
@@ -87,10 +87,9 @@ impl Running {
 }
 
 impl Mdns {
-    fn begin(&self, own: SocketAddr) -> anyhow::Result<Running> {
+    fn start_daemon(&self, own: SocketAddr) -> anyhow::Result<RunningDaemon> {
         let daemon = ServiceDaemon::new().context("mDNS")?;
-        // Only the interface of this node's address, because bridges of containers are not the group's
-        // network.
+        // Use only the interface of this node's address, because the bridges of containers lead to no peers.
         daemon.disable_interface(IfKind::All).context("mDNS")?;
         daemon.enable_interface(IfKind::Addr(own.ip())).context("mDNS")?;
         if self.announce {
@@ -98,7 +97,8 @@ impl Mdns {
             let nonce = clock::random()?;
             let sealed =
                 seal_note(&self.keys, &self.cluster, nonce, own).context("the address cannot be sealed")?;
-            let (name, text) = (hex::encode(name), URL_SAFE_NO_PAD.encode(sealed));
+            let name = hex::encode(name);
+            let text = URL_SAFE_NO_PAD.encode(sealed);
             let host = format!("{name}.local.");
             let properties = [(PROPERTY, text.as_str())];
             let info = ServiceInfo::new(SERVICE, &name, &host, own.ip(), own.port(), &properties[..]);
@@ -109,27 +109,27 @@ impl Mdns {
         }
         let events = daemon.browse(SERVICE).context("mDNS")?;
         let peers = Peers::default();
-        let (heard, keys, cluster) = (Arc::clone(&peers), self.keys.clone(), self.cluster.clone());
+        let (shared_peers, keys, cluster) = (Arc::clone(&peers), self.keys.clone(), self.cluster.clone());
         // The thread ends when the daemon ends and closes the channel.
         std::thread::Builder::new()
             .name("mdns".to_owned())
             .spawn(move || {
                 while let Ok(event) = events.recv() {
-                    hear(&mut lock(&heard), event, &keys, &cluster);
+                    on_event(&mut lock(&shared_peers), event, &keys, &cluster);
                 }
             })
             .context("mDNS")?;
-        Ok(Running { daemon, own, peers })
+        Ok(RunningDaemon { daemon, own, peers })
     }
 }
 
-fn hear(peers: &mut BTreeMap<String, SocketAddr>, event: ServiceEvent, keys: &GossipKeys, cluster: &str) {
+fn on_event(peers: &mut BTreeMap<String, SocketAddr>, event: ServiceEvent, keys: &GossipKeys, cluster: &str) {
     match event {
         ServiceEvent::ServiceResolved(service) => {
             let text = service.get_property_val_str(PROPERTY).unwrap_or_default();
             let address = URL_SAFE_NO_PAD.decode(text).ok().and_then(|note| open_note(keys, cluster, &note));
             if let Some(address) = address
-                && (peers.len() < MOST_OF_ONE || peers.contains_key(&service.fullname))
+                && (peers.len() < MAX_PER_SOURCE || peers.contains_key(&service.fullname))
             {
                 peers.insert(service.fullname.clone(), address);
             }

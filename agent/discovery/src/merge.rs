@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::{Facts, Origin};
 
-/// The most candidates to greet.
 pub const MOST: usize = 256;
 
 /// The last answer of one source.
@@ -15,7 +14,6 @@ pub struct SourceAnswer<'a> {
     pub source: &'a str,
     /// How far the source can be trusted.
     pub origin: Origin,
-    /// How old its answer is.
     pub age: Duration,
     pub addresses: &'a [SocketAddr],
 }
@@ -31,40 +29,48 @@ pub struct Candidate {
     pub age: Duration,
 }
 
-/// Merges answers. The result has each possible peer of this node's address family once, at most [`MOST`] in all.
+/// An answer's age in minutes, and its origin. Lower is better.
+type Rank = (u64, Origin);
+
+/// The answers that name one address.
+struct Mentions<'a> {
+    best_rank: Rank,
+    sources: Vec<(Rank, &'a str)>,
+    lowest_age: Duration,
+}
+
+/// The result has each possible peer of this node's address family once, at most [`MOST`] in all.
 /// The newest answers come first (by the minute), then those with the more trusted origin. If there are too many,
 /// each source first gets an equal share, so that one source's long list cannot crowd out the others.
 pub fn merge(answers: &[SourceAnswer<'_>], own: SocketAddr) -> Vec<Candidate> {
-    type Rank = (u64, Origin);
-    /// The best rank, the rank of each source, and the lowest age.
-    type Best<'a> = (Rank, Vec<(Rank, &'a str)>, Duration);
-    let mut best: BTreeMap<SocketAddr, Best<'_>> = BTreeMap::new();
-    let mut lists: Vec<BTreeSet<SocketAddr>> = Vec::new();
-    for one in answers {
+    let mut by_address: BTreeMap<SocketAddr, Mentions<'_>> = BTreeMap::new();
+    let mut source_lists: Vec<BTreeSet<SocketAddr>> = Vec::new();
+    for answer in answers {
         let mut list = BTreeSet::new();
-        let rank = (one.age.as_secs() / 60, one.origin);
-        for address in one.addresses {
+        let rank = (answer.age.as_secs() / 60, answer.origin);
+        for address in answer.addresses {
             let address = SocketAddr::new(address.ip().to_canonical(), address.port());
             if !is_peer(address, own) {
                 continue;
             }
             list.insert(address);
-            let entry = best.entry(address).or_insert_with(|| (rank, Vec::new(), one.age));
-            entry.0 = entry.0.min(rank);
-            entry.2 = entry.2.min(one.age);
-            if !entry.1.contains(&(rank, one.source)) {
-                entry.1.push((rank, one.source));
+            let first_mention = Mentions { best_rank: rank, sources: Vec::new(), lowest_age: answer.age };
+            let mentions = by_address.entry(address).or_insert(first_mention);
+            mentions.best_rank = mentions.best_rank.min(rank);
+            mentions.lowest_age = mentions.lowest_age.min(answer.age);
+            if !mentions.sources.contains(&(rank, answer.source)) {
+                mentions.sources.push((rank, answer.source));
             }
         }
         if !list.is_empty() {
-            lists.push(list);
+            source_lists.push(list);
         }
     }
-    let mut ranked: Vec<_> = best.into_iter().collect();
-    ranked.sort_by_key(|(address, (rank, _, _))| (*rank, *address));
+    let mut ranked: Vec<_> = by_address.into_iter().collect();
+    ranked.sort_by_key(|(address, mentions)| (mentions.best_rank, *address));
     if ranked.len() > MOST {
-        let share = MOST / lists.len().max(1);
-        let within_share: BTreeSet<SocketAddr> = lists
+        let share = MOST / source_lists.len().max(1);
+        let within_share: BTreeSet<SocketAddr> = source_lists
             .iter()
             .flat_map(|list| {
                 ranked.iter().map(|(address, _)| *address).filter(|a| list.contains(a)).take(share)
@@ -72,20 +78,24 @@ pub fn merge(answers: &[SourceAnswer<'_>], own: SocketAddr) -> Vec<Candidate> {
             .collect();
         let mut room = MOST.saturating_sub(within_share.len());
         ranked.retain(|(address, _)| {
-            let shared = within_share.contains(address);
-            let fills = !shared && room > 0;
-            room -= usize::from(fills);
-            shared || fills
+            let is_within_share = within_share.contains(address);
+            let takes_spare_room = !is_within_share && room > 0;
+            room -= usize::from(takes_spare_room);
+            is_within_share || takes_spare_room
         });
     }
-    let named = |mut sources: Vec<(Rank, &str)>| {
+    let names_by_rank = |mut sources: Vec<(Rank, &str)>| {
         sources.sort_unstable();
         sources.dedup_by_key(|(_, name)| *name);
         sources.into_iter().map(|(_, name)| name.to_owned()).collect()
     };
     ranked
         .into_iter()
-        .map(|(address, (_, sources, age))| Candidate { address, sources: named(sources), age })
+        .map(|(address, mentions)| Candidate {
+            address,
+            sources: names_by_rank(mentions.sources),
+            age: mentions.lowest_age,
+        })
         .collect()
 }
 

@@ -16,10 +16,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::merge::{self, SourceAnswer};
-use super::{Facts, Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source};
+use super::{Facts, Failure, Found, LookupContext, MAX_PER_SOURCE, Origin, Source};
 
-/// The most candidates to greet in one round.
-const GREETINGS_PER_ROUND: usize = 64;
+const MAX_GREETINGS_PER_ROUND: usize = 64;
 /// How long a lost peer still counts as a member of the group.
 const LOST_PEER_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
@@ -28,16 +27,15 @@ const LOST_PEER_LIFETIME: Duration = Duration::from_secs(60 * 60);
 pub struct GroupSize {
     /// How many machines must agree to create a cluster.
     pub founders: usize,
-    /// Whether the founders are listed by address. The group may then have any size.
+    /// Whether the founders are listed by address. An autoscaling group of any size is then safe.
     pub listed: bool,
-    /// Wanted servers.
+    /// How many servers the cluster should have.
     pub servers: usize,
 }
 
 pub struct DiscoveryInputs {
     /// This node's gossip address.
     pub own: SocketAddr,
-    /// The size of a complete group.
     pub size: GroupSize,
     /// The peers that gossip sees.
     pub view: watch::Receiver<Arc<PeerView>>,
@@ -54,7 +52,7 @@ struct SourceState {
     origin: Origin,
     addresses: Vec<SocketAddr>,
     facts: Facts,
-    answered: Option<Instant>,
+    answered_at: Option<Instant>,
     error: Option<String>,
 }
 
@@ -74,23 +72,23 @@ impl Discovery {
             origin: source.kind().origin,
             addresses: Vec::new(),
             facts: Facts::default(),
-            answered: None,
+            answered_at: None,
             error: None,
         };
         let states: SourceStates =
             Arc::new(Mutex::new(sources.iter().map(|source| state(source.as_ref())).collect()));
         let own = inputs.own;
-        let (settled, enough) = watch::channel(false);
-        let (tell, found_addresses) = mpsc::unbounded_channel();
-        let fresh = Arc::new(Notify::new());
+        let (settled_sender, settled) = watch::channel(false);
+        let (address_sender, found_addresses) = mpsc::unbounded_channel();
+        let answer_stored = Arc::new(Notify::new());
         let mut tasks = JoinSet::new();
         for (index, source) in sources.into_iter().enumerate() {
             let poller = Poller {
                 index,
                 states: Arc::clone(&states),
-                context: LookupContext { own, enough: enough.clone(), tell: tell.clone() },
-                settled: enough.clone(),
-                fresh: Arc::clone(&fresh),
+                context: LookupContext { own, enough: settled.clone(), tell: address_sender.clone() },
+                settled: settled.clone(),
+                answer_stored: Arc::clone(&answer_stored),
                 dice: Arc::clone(&inputs.dice),
                 changed: Arc::clone(&inputs.changed),
             };
@@ -99,24 +97,23 @@ impl Discovery {
         let greeter = Greeter {
             states: Arc::clone(&states),
             inputs,
-            settled,
+            settled: settled_sender,
             found_addresses,
-            fresh,
-            greeted: HashMap::new(),
+            answer_stored,
+            greeting_counts: HashMap::new(),
         };
         tasks.spawn(greeter.greet());
         Self { states, own, _tasks: tasks }
     }
 
-    /// The sources' answers and facts.
     pub fn seen(&self) -> DiscoverySeen {
         let states = lock(&self.states);
         let facts = merge::facts(states.iter().map(|state| &state.facts), self.own.ip());
         let age = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let sources = states.iter().map(|state| SourceSeen {
             source: state.name.clone(),
-            found: state.answered.map(|_| state.addresses.len()),
-            age_ms: state.answered.map(age),
+            found: state.answered_at.map(|_| state.addresses.len()),
+            age_ms: state.answered_at.map(age),
             error: state.error.clone(),
         });
         DiscoverySeen {
@@ -139,39 +136,38 @@ impl Discovery {
     }
 }
 
-/// Polls one source.
 struct Poller {
     index: usize,
     states: SourceStates,
     context: LookupContext,
     settled: watch::Receiver<bool>,
-    fresh: Arc<Notify>,
+    answer_stored: Arc<Notify>,
     dice: Arc<dyn Fn() -> u64 + Send + Sync>,
     changed: Arc<Notify>,
 }
 
 impl Poller {
     async fn poll(mut self, mut source: Box<dyn Source>) {
-        let mut times = 0;
+        let mut backoff_steps = 0;
         loop {
             let answer = ask(source.as_mut(), &self.context).await;
             let retry_after = match &answer {
                 Ok(found) => found.good_for,
                 Err(failure) => failure.again,
             };
-            self.note(answer);
+            self.record_answer(answer);
             let settled = *self.settled.borrow_and_update();
-            let pause = pace::pause(&source.kind().pace, times, settled, retry_after, (self.dice)());
-            times = if settled { 0 } else { times.saturating_add(1) };
-            let until = Instant::now() + pause;
+            let pause = pace::pause(&source.kind().pace, backoff_steps, settled, retry_after, (self.dice)());
+            backoff_steps = if settled { 0 } else { backoff_steps.saturating_add(1) };
+            let next_lookup_at = Instant::now() + pause;
             // If peers are lost, the search begins at once, unless the source asked for a pause.
             let not_before = Instant::now() + retry_after.unwrap_or_default();
             loop {
                 tokio::select! {
-                    () = tokio::time::sleep_until(until) => break,
+                    () = tokio::time::sleep_until(next_lookup_at) => break,
                     changed = self.settled.changed(), if settled => {
                         if changed.is_err() || !*self.settled.borrow_and_update() {
-                            tokio::time::sleep_until(not_before.min(until)).await;
+                            tokio::time::sleep_until(not_before.min(next_lookup_at)).await;
                             break;
                         }
                     }
@@ -181,23 +177,23 @@ impl Poller {
     }
 
     /// Stores the result of a lookup, and wakes the tasks that depend on it.
-    fn note(&self, answer: Result<Found, Failure>) {
+    fn record_answer(&self, answer: Result<Found, Failure>) {
         let mut states = lock(&self.states);
         let Some(state) = states.get_mut(self.index) else { return };
-        let before = (state.facts.clone(), state.error.clone());
+        let previous_facts = state.facts.clone();
+        let previous_error = state.error.clone();
         let failed = answer.is_err();
         match answer {
             Ok(mut found) => {
                 // A partial answer without addresses does not make the earlier answer any younger.
                 if !found.part || !found.addresses.is_empty() {
-                    state.answered = Some(Instant::now());
+                    state.answered_at = Some(Instant::now());
                 }
                 if found.part {
-                    let new = |address: &SocketAddr| !found.addresses.contains(address);
-                    let before: Vec<SocketAddr> = state.addresses.iter().copied().filter(new).collect();
-                    found.addresses.extend(before);
+                    state.addresses.retain(|address| !found.addresses.contains(address));
+                    found.addresses.append(&mut state.addresses);
                 }
-                found.addresses.truncate(MOST_OF_ONE);
+                found.addresses.truncate(MAX_PER_SOURCE);
                 state.addresses = found.addresses;
                 state.facts = found.facts;
                 state.error = found.note;
@@ -210,7 +206,7 @@ impl Poller {
                 state.error = Some(failure.cause);
             }
         }
-        if before.1 != state.error
+        if previous_error != state.error
             && let Some(cause) = &state.error
         {
             match failed {
@@ -218,16 +214,15 @@ impl Poller {
                 false => tracing::info!(source = %state.name, note = %cause, "a source of peers answered"),
             }
         }
-        let changed = before.0 != state.facts;
+        let changed = previous_facts != state.facts;
         drop(states);
-        self.fresh.notify_one();
+        self.answer_stored.notify_one();
         if changed {
             self.changed.notify_one();
         }
     }
 }
 
-/// Queries a source once, within its deadline.
 pub(super) async fn ask(source: &mut dyn Source, context: &LookupContext) -> Result<Found, Failure> {
     let timeout = source.kind().pace.timeout;
     match tokio::time::timeout(timeout, source.lookup(context)).await {
@@ -236,40 +231,48 @@ pub(super) async fn ask(source: &mut dyn Source, context: &LookupContext) -> Res
     }
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Greet {
+    All,
+    OnlyNew,
+}
+
 struct Greeter {
     states: SourceStates,
     inputs: DiscoveryInputs,
     settled: watch::Sender<bool>,
     found_addresses: mpsc::UnboundedReceiver<SocketAddr>,
-    fresh: Arc<Notify>,
-    /// How often each candidate was greeted.
-    greeted: HashMap<SocketAddr, u32>,
+    answer_stored: Arc<Notify>,
+    greeting_counts: HashMap<SocketAddr, u32>,
 }
 
 impl Greeter {
     async fn greet(mut self) {
-        let mut seen: BTreeMap<NodeId, Instant> = BTreeMap::new();
-        let mut times = 0;
-        let mut next = Instant::now();
+        let mut last_live_at: BTreeMap<NodeId, Instant> = BTreeMap::new();
+        let mut backoff_steps = 0;
+        let mut next_round_at = Instant::now();
         let mut warned = false;
         loop {
-            let live = self.count_peers(&mut seen);
-            let settled = !pace::is_seeking(live);
-            self.settled.send_if_modified(|shown| std::mem::replace(shown, settled) != settled);
-            if Instant::now() >= next {
-                self.round(false);
-                next = Instant::now() + if settled { pace::GREETING_SETTLED } else { pace::greeting(times) };
-                times = if live.live == 0 { times.min(2) + 1 } else { times.saturating_add(1) };
+            let counts = self.count_peers(&mut last_live_at);
+            let settled = !pace::is_seeking(counts);
+            self.settled.send_if_modified(|current| std::mem::replace(current, settled) != settled);
+            if Instant::now() >= next_round_at {
+                self.greet_candidates(Greet::All);
+                next_round_at = Instant::now()
+                    + if settled { pace::GREETING_SETTLED } else { pace::greeting(backoff_steps) };
+                // While no peer at all is live, the backoff stops growing after three steps.
+                backoff_steps =
+                    if counts.live == 0 { backoff_steps.min(2) + 1 } else { backoff_steps.saturating_add(1) };
             }
             if !warned {
                 warned = self.warn_of_a_large_group();
             }
             tokio::select! {
-                () = tokio::time::sleep_until(next) => {}
-                () = self.fresh.notified() => self.round(true),
+                () = tokio::time::sleep_until(next_round_at) => {}
+                () = self.answer_stored.notified() => self.greet_candidates(Greet::OnlyNew),
                 Some(address) = self.found_addresses.recv() => {
-                    if merge::is_peer(address, self.inputs.own) && !self.greeted.contains_key(&address) {
-                        self.greeted.insert(address, 1);
+                    if merge::is_peer(address, self.inputs.own) && !self.greeting_counts.contains_key(&address) {
+                        self.greeting_counts.insert(address, 1);
                         (self.inputs.meet)(address);
                     }
                 }
@@ -278,32 +281,32 @@ impl Greeter {
                         return;
                     }
                     // Peers were lost: greet again soon.
-                    if settled && pace::is_seeking(self.count_peers(&mut seen)) {
-                        times = 0;
-                        next = Instant::now();
+                    if settled && pace::is_seeking(self.count_peers(&mut last_live_at)) {
+                        backoff_steps = 0;
+                        next_round_at = Instant::now();
                     }
                 }
             }
         }
     }
 
-    /// Greets candidates. Those that were greeted least come first. With `only_new`, greets only those that
-    /// were never greeted.
-    fn round(&mut self, only_new: bool) {
+    /// The candidates that were greeted least often come first.
+    fn greet_candidates(&mut self, selection: Greet) {
         let states = lock(&self.states);
         let answers: Vec<SourceAnswer> = states
             .iter()
             .map(|state| SourceAnswer {
                 source: &state.name,
                 origin: state.origin,
-                age: state.answered.map(|at| at.elapsed()).unwrap_or_default(),
+                age: state.answered_at.map(|at| at.elapsed()).unwrap_or_default(),
                 addresses: &state.addresses,
             })
             .collect();
         let candidates = merge::merge(&answers, self.inputs.own);
         drop(states);
-        self.greeted.retain(|address, _| candidates.iter().any(|candidate| candidate.address == *address));
-        let count = |address: &SocketAddr| self.greeted.get(address).copied().unwrap_or_default();
+        self.greeting_counts
+            .retain(|address, _| candidates.iter().any(|candidate| candidate.address == *address));
+        let count = |address: &SocketAddr| self.greeting_counts.get(address).copied().unwrap_or_default();
         // Live peers gossip already.
         let live: BTreeSet<SocketAddr> = {
             let view = self.inputs.view.borrow();
@@ -311,33 +314,33 @@ impl Greeter {
         };
         let candidates = candidates.iter().map(|candidate| candidate.address);
         let mut due: Vec<SocketAddr> = candidates.filter(|address| !live.contains(address)).collect();
-        if only_new {
+        if selection == Greet::OnlyNew {
             due.retain(|address| count(address) == 0);
         }
         // The sort is stable, so candidates with the same count keep their rank.
         due.sort_by_key(count);
-        due.truncate(GREETINGS_PER_ROUND);
+        due.truncate(MAX_GREETINGS_PER_ROUND);
         for address in due {
-            *self.greeted.entry(address).or_default() += 1;
+            *self.greeting_counts.entry(address).or_default() += 1;
             (self.inputs.meet)(address);
         }
     }
 
-    /// Counts the live peers, and those lost within `LOST_PEER_LIFETIME`. `seen` holds when each was last live.
-    fn count_peers(&mut self, seen: &mut BTreeMap<NodeId, Instant>) -> PeerCounts {
+    /// Counts the live peers, and those lost within `LOST_PEER_LIFETIME`.
+    fn count_peers(&mut self, last_live_at: &mut BTreeMap<NodeId, Instant>) -> PeerCounts {
         let now = Instant::now();
         let view = self.inputs.view.borrow_and_update();
         let mut live = 0;
         for peer in view.peers.values().filter(|peer| peer.live) {
             live += 1;
-            seen.insert(peer.claim.owner.clone(), now);
+            last_live_at.insert(peer.claim.owner.clone(), now);
         }
         drop(view);
-        seen.retain(|_, at| now.duration_since(*at) <= LOST_PEER_LIFETIME);
+        last_live_at.retain(|_, at| now.duration_since(*at) <= LOST_PEER_LIFETIME);
         let GroupSize { founders, listed, servers } = self.inputs.size;
         // A single listed founder could create the cluster alone, but keeps searching because the others need it.
         let founders = if listed { founders.max(2) } else { founders };
-        PeerCounts { live, lost: seen.len() - live, founders, servers }
+        PeerCounts { live, lost: last_live_at.len() - live, founders, servers }
     }
 
     /// Warns if the cloud's group can grow so large that two sets of founders could each create a cluster. Returns

@@ -1,4 +1,4 @@
-//! Builds the sources from the settings.
+//! Builds the sources of peer addresses from the settings.
 
 use muster_core::config::Settings;
 use muster_gossip::{GossipKeys, Prober};
@@ -12,15 +12,16 @@ use super::{Source, dns, exec, file, fixed, mdns, sweep};
 pub struct SourceInputs {
     /// The default gossip port of peers.
     pub port: u16,
-    /// The gossip keys, which encrypt the announcement.
+    /// The gossip keys, which encrypt the mDNS announcement.
     pub keys: GossipKeys,
+    /// Sends the probes of the sweep, which scans the network for peers.
     pub prober: Prober,
     pub memory: Box<LedgerSource>,
-    /// Whether this node announces itself; a command does not.
+    /// Whether this node announces itself by mDNS. `muster discover` does not.
     pub announce: bool,
 }
 
-/// All sources in the settings, and always the seeds and the ledger.
+/// The sources that the settings enable, and the peers in the ledger.
 pub fn sources(settings: &Settings, inputs: SourceInputs) -> Vec<Box<dyn Source>> {
     let discovery = &settings.discovery;
     let SourceInputs { port, keys, prober, memory, announce } = inputs;
@@ -33,6 +34,7 @@ pub fn sources(settings: &Settings, inputs: SourceInputs) -> Vec<Box<dyn Source>
         sources.push(Box::new(dns::Dns::new(settings.clone(), port)));
     }
     if let Some(settings) = &discovery.sweep {
+        // The numbers only shuffle the order of the scan, so any constant will do if there is no randomness.
         let dice = || clock::random().map_or(0x9e37_79b9_7f4a_7c15, u64::from_be_bytes);
         sources.push(Box::new(sweep::Sweep {
             settings: settings.clone(),
@@ -48,10 +50,10 @@ pub fn sources(settings: &Settings, inputs: SourceInputs) -> Vec<Box<dyn Source>
         let cluster = settings.cluster.clone();
         sources.push(Box::new(mdns::Mdns { keys, cluster, announce, running: None }));
     }
-    if let Some(settings_of) = &discovery.exec {
+    if let Some(exec_settings) = &discovery.exec {
         sources.push(Box::new(exec::Exec {
-            command: settings_of.command.clone(),
-            timeout: settings_of.timeout,
+            command: exec_settings.command.clone(),
+            timeout: exec_settings.timeout,
             cluster: settings.cluster.clone(),
             port,
         }));

@@ -12,17 +12,15 @@ use muster_gossip::Prober;
 use muster_sys::edge::net::netif;
 use tokio::time::Instant;
 
-use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
+use super::{Failure, Found, LookupContext, MAX_PER_SOURCE, Origin, Source, SourceKind};
 
-/// The multicast group of probes: link-local, of no registered meaning (RFC 4291 2.7: the transient flag).
+/// The multicast group of probes. It is link-local and transient, so it needs no registration (RFC 4291, 2.7).
 pub const GROUP: Ipv6Addr = Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0x6d75, 0x7374);
-/// Probes in one burst. The pauses are between bursts.
-const BURST_SIZE: u32 = 16;
+const PROBES_PER_BURST: u32 = 16;
 /// How long to wait for answers after the last probe.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
 /// The longest backlog of probes that a sweep catches up on.
-const CATCH_UP: Duration = Duration::from_millis(250);
-/// Multicast probes of one sweep.
+const MAX_BACKLOG: Duration = Duration::from_millis(250);
 const MULTICAST_PROBES: u32 = 3;
 
 /// The machine's routing information. Tests replace it.
@@ -59,8 +57,8 @@ pub(super) struct Sweep {
     pub(super) met: Vec<SocketAddr>,
 }
 
-/// One pass over all addresses, in an order that differs from machine to machine and from pass to pass: `n ->
-/// start + n * step` modulo the number of addresses, with a step that is coprime to it, visits each once.
+/// One pass over all addresses, in an order that differs from machine to machine and from pass to pass. The n-th
+/// address is `(start + n * step) % total`, which visits each address once because `step` is coprime to `total`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SweepOrder {
     networks: Vec<Cidr>,
@@ -71,7 +69,6 @@ pub struct SweepOrder {
 }
 
 impl SweepOrder {
-    /// A pass over these networks.
     pub fn over(networks: Vec<Cidr>, dice: u64) -> Self {
         let total: u64 = networks.iter().map(|network| network.hosts()).sum();
         let mut step = ((dice >> 32) % total.max(1)) | 1;
@@ -94,13 +91,13 @@ impl Iterator for SweepOrder {
         if self.next >= self.total {
             return None;
         }
-        let mut place = (self.start + self.next * self.step) % self.total;
+        let mut index = (self.start + self.next * self.step) % self.total;
         self.next += 1;
         for network in &self.networks {
-            if place < network.hosts() {
-                return network.host(place);
+            if index < network.hosts() {
+                return network.host(index);
             }
-            place -= network.hosts();
+            index -= network.hosts();
         }
         None
     }
@@ -113,21 +110,26 @@ fn gcd(a: u64, b: u64) -> u64 {
 #[async_trait]
 impl Source for Sweep {
     fn kind(&self) -> SourceKind {
-        // The timeout allows for a /16, the largest permitted network, at the configured rate.
-        let longest =
+        // The timeout allows for a /16, the largest permitted network, at the configured rate. It replaces the
+        // 0 below. Pauses grow from 2 s to 60 s while peers are missing, and are 1,800 s otherwise.
+        let longest_pass_secs =
             (1 << 16) * self.settings.networks.len().max(1) as u64 / u64::from(self.settings.rate.max(1));
-        let pace = Pace { timeout: Duration::from_secs(longest + 5), ..Pace::of(0, 2_000, 60, 1_800) };
+        let pace =
+            Pace { timeout: Duration::from_secs(longest_pass_secs + 5), ..Pace::of(0, 2_000, 60, 1_800) };
         SourceKind { name: "sweep", origin: Origin::Sealed, pace }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
-        if context.own.is_ipv6() { self.call(context).await } else { self.walk(context).await }
+        if context.own.is_ipv6() {
+            self.probe_by_multicast(context).await
+        } else {
+            self.probe_each_address(context).await
+        }
     }
 }
 
 impl Sweep {
-    /// IPv6: sends multicast probes on the link.
-    async fn call(&mut self, context: &LookupContext) -> Result<Found, Failure> {
+    async fn probe_by_multicast(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         let (_, interface) = self.routes.local(context.own.ip())?;
         let group = SocketAddr::V6(SocketAddrV6::new(GROUP, self.port, 0, interface));
         let source = self.routes.source(group).ok_or_else(|| {
@@ -140,14 +142,14 @@ impl Sweep {
             sent.map_err(|error| Failure::new(format!("multicast to {GROUP}: {error}")))?;
             let end = Instant::now() + ANSWER_TIMEOUT;
             while let Ok(answer) = tokio::time::timeout_at(end, answers.recv()).await {
-                record(answer, &mut found.addresses, context);
+                record_answer(answer, &mut found.addresses, context);
             }
         }
         Ok(found)
     }
 
-    /// IPv4: probes every address.
-    async fn walk(&mut self, context: &LookupContext) -> Result<Found, Failure> {
+    /// Probes every IPv4 address. A pass stops once enough peers are known, and the next lookup continues it.
+    async fn probe_each_address(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         if self.order.is_none() {
             self.order = Some(SweepOrder::over(self.networks(context.own.ip())?, (self.dice)()));
             self.met.clear();
@@ -157,17 +159,21 @@ impl Sweep {
         let is_full_pass = *context.enough.borrow();
         let Some(order) = &mut self.order else { return Err(Failure::new("no pass")) };
         let mut answers = self.prober.answers();
-        let every = Duration::from_secs(1) * BURST_SIZE / self.settings.rate.max(BURST_SIZE);
+        let burst_interval =
+            Duration::from_secs(1) * PROBES_PER_BURST / self.settings.rate.max(PROBES_PER_BURST);
         let mut next_burst = Instant::now();
-        let (mut failed, mut sent, mut ended) = (None, 0_u64, false);
-        while !ended && (is_full_pass || !*context.enough.borrow()) {
+        let mut last_error = None;
+        let mut sent = 0_u64;
+        let mut is_pass_complete = false;
+        while !is_pass_complete && (is_full_pass || !*context.enough.borrow()) {
             tokio::time::sleep_until(next_burst).await;
             // Catch up after short delays, or a /20 would take too long on a busy machine. Do not after a long
             // pause, because a flood of probes would follow.
-            next_burst = (next_burst + every).max(Instant::now().checked_sub(CATCH_UP).unwrap_or(next_burst));
-            for _ in 0..BURST_SIZE {
+            next_burst = (next_burst + burst_interval)
+                .max(Instant::now().checked_sub(MAX_BACKLOG).unwrap_or(next_burst));
+            for _ in 0..PROBES_PER_BURST {
                 let Some(ip) = order.next() else {
-                    ended = true;
+                    is_pass_complete = true;
                     break;
                 };
                 let to = SocketAddr::from((ip, self.port));
@@ -175,29 +181,29 @@ impl Sweep {
                     continue;
                 }
                 let Some(source) = self.routes.source(to) else {
-                    failed = Some(format!("no way to {ip}"));
+                    last_error = Some(format!("no way to {ip}"));
                     continue;
                 };
                 match self.prober.probe(source, to).await {
                     Ok(()) => sent += 1,
-                    Err(error) => failed = Some(format!("{ip}: {error}")),
+                    Err(error) => last_error = Some(format!("{ip}: {error}")),
                 }
             }
             while let Ok(answer) = answers.try_recv() {
-                record(Ok(answer), &mut self.met, context);
+                record_answer(Ok(answer), &mut self.met, context);
             }
         }
         let end = Instant::now() + ANSWER_TIMEOUT;
         while let Ok(answer) = tokio::time::timeout_at(end, answers.recv()).await {
-            record(answer, &mut self.met, context);
+            record_answer(answer, &mut self.met, context);
         }
         let (tried, total) = order.progress();
-        if !ended {
+        if !is_pass_complete {
             let note = Some(format!("stopped after {tried} of {total} addresses: enough peers are known"));
             return Ok(Found { addresses: self.met.clone(), note, part: true, ..Found::default() });
         }
         self.order = None;
-        match failed {
+        match last_error {
             Some(cause) if sent == 0 => Err(Failure::new(cause)),
             _ => Ok(Found { addresses: std::mem::take(&mut self.met), ..Found::default() }),
         }
@@ -226,13 +232,14 @@ impl Sweep {
     }
 }
 
-fn record(
+/// Adds a new responder to the list, and reports it at once, so that gossip can contact it during the sweep.
+fn record_answer(
     answer: Result<SocketAddr, tokio::sync::broadcast::error::RecvError>,
     met: &mut Vec<SocketAddr>,
     context: &LookupContext,
 ) {
     let Ok(address) = answer else { return };
-    if address != context.own && !met.contains(&address) && met.len() < MOST_OF_ONE {
+    if address != context.own && !met.contains(&address) && met.len() < MAX_PER_SOURCE {
         met.push(address);
         // If the receiver is gone, the search is about to be dropped.
         let _ = context.tell.send(address);

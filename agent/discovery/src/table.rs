@@ -1,4 +1,4 @@
-//! Queries every source once, for `muster discover`.
+//! Queries every source of peers once, and prints the answers as a table, for `muster discover`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -47,20 +47,20 @@ pub struct DiscoveryReport {
 /// Queries all sources once, in parallel.
 pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> DiscoveryReport {
     // `enough` stays false, so that no source ends its search early.
-    let (_keep, enough) = watch::channel(false);
+    let (_sender, enough) = watch::channel(false);
     let tasks: Vec<_> =
         sources.into_iter().map(|source| spawn(lookup(source, own, enough.clone()))).collect();
     let mut lookups = Vec::new();
     for task in tasks {
         // A source that panics is a bug. The answers of the others are still useful.
         let Ok(mut lookup) = task.await else { continue };
-        lookup.report.age_ms = lookup.report.addresses.as_ref().map(|_| millis(lookup.ended.elapsed()));
+        lookup.report.age_ms = lookup.report.addresses.as_ref().map(|_| millis(lookup.ended_at.elapsed()));
         lookups.push(lookup);
     }
     let answers = lookups.iter().map(|lookup| SourceAnswer {
         source: &lookup.report.source,
         origin: lookup.origin,
-        age: lookup.ended.elapsed(),
+        age: lookup.ended_at.elapsed(),
         addresses: lookup.report.addresses.as_deref().unwrap_or_default(),
     });
     let candidates = merge::merge(&answers.collect::<Vec<_>>(), own);
@@ -73,41 +73,44 @@ pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> Disc
 struct Lookup {
     report: SourceReport,
     origin: Origin,
-    ended: Instant,
+    ended_at: Instant,
     facts: Facts,
 }
 
 async fn lookup(mut source: Box<dyn Source>, own: SocketAddr, enough: watch::Receiver<bool>) -> Lookup {
     let (tell, mut received) = mpsc::unbounded_channel();
-    let (kind, began) = (source.kind(), Instant::now());
+    let kind = source.kind();
+    let began = Instant::now();
     // Collect addresses as they are found, so that they count even if the lookup times out.
-    let early = spawn(async move {
-        let (mut early, mut first_ms) = (Vec::new(), None);
+    let collector = spawn(async move {
+        let (mut streamed, mut first_ms) = (Vec::new(), None);
         while let Some(address) = received.recv().await {
             first_ms.get_or_insert_with(|| millis(began.elapsed()));
-            early.push(address);
+            streamed.push(address);
         }
-        (early, first_ms)
+        (streamed, first_ms)
     });
     let answer = run::ask(source.as_mut(), &LookupContext { own, enough, tell }).await;
-    let ended = Instant::now();
-    let (early, first_ms) = early.await.unwrap_or_default();
+    let ended_at = Instant::now();
+    let (streamed, first_ms) = collector.await.unwrap_or_default();
     let (addresses, error, facts) = match answer {
         Ok(found) => (Some(found.addresses), found.note, found.facts),
-        Err(failure) => {
-            ((!early.is_empty()).then_some(early), Some(failure.cause), *failure.facts.unwrap_or_default())
-        }
+        Err(failure) => (
+            (!streamed.is_empty()).then_some(streamed),
+            Some(failure.cause),
+            *failure.facts.unwrap_or_default(),
+        ),
     };
-    let (source, took_ms) = (kind.name.to_owned(), millis(ended.duration_since(began)));
-    let report = SourceReport { source, addresses, age_ms: None, took_ms, first_ms, error };
-    Lookup { report, origin: kind.origin, ended, facts }
+    let took_ms = millis(ended_at.duration_since(began));
+    let report =
+        SourceReport { source: kind.name.to_owned(), addresses, age_ms: None, took_ms, first_ms, error };
+    Lookup { report, origin: kind.origin, ended_at, facts }
 }
 
 fn millis(duration: std::time::Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Addresses of one source that a table shows.
 const MAX_SHOWN_ADDRESSES: usize = 8;
 
 pub fn report_table(report: &DiscoveryReport) -> String {
@@ -135,8 +138,8 @@ pub fn report_table(report: &DiscoveryReport) -> String {
     if let Some(max) = report.group_max {
         let _ = writeln!(text, "largest size of the group: {max}");
     }
-    for (ip, words) in &report.terminated {
-        let _ = writeln!(text, "no longer exists: {ip} ({words})");
+    for (ip, evidence) in &report.terminated {
+        let _ = writeln!(text, "no longer exists: {ip} ({evidence})");
     }
     if let Some(ending) = &report.ending {
         let _ = writeln!(text, "this machine is about to end: {ending}");

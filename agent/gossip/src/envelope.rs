@@ -1,5 +1,5 @@
 //! The wire format of a sealed (encrypted) gossip datagram. [`seal`](super::seal) describes the protocol. A
-//! session is one run of a sender, and a cookie is the value that the sender echoes to answer a challenge.
+//! session is one run of a sender. A receiver challenges an unknown session with a cookie, which the sender echoes.
 
 use ring::aead::{Aad, LessSafeKey, Nonce};
 
@@ -18,7 +18,8 @@ pub(super) const COOKIE: usize = 16;
 /// always reserved, so that a resend with a cookie splits the same way as the first send.
 pub(super) const PIECE: usize = MAX_DATAGRAM - HEADER - TAG - 1 - COOKIE - 6;
 
-/// The low bits of a counter are a keyed hash of the plaintext, and the high ones count the session's datagrams.
+/// The low bits of a counter are a keyed hash of the plaintext, so that a machine that resumes from a snapshot does
+/// not reuse a nonce for other content. The high bits count the session's datagrams.
 /// That leaves 268 million datagrams for a session, which lasts four hours at most.
 pub(super) const HASH_MASK: u64 = (1 << 36) - 1;
 
@@ -39,7 +40,6 @@ pub(super) const WITH_COOKIE: u8 = 0x80;
 /// A sender's session under one key of the ring.
 pub(super) type SessionRef = (RingKeyId, SessionId);
 
-/// An opened datagram.
 pub(super) struct Unsealed<'a> {
     pub(super) known: SessionRef,
     pub(super) counter: u64,
@@ -79,7 +79,8 @@ pub(super) fn read_header(datagram: &[u8]) -> Option<(SessionRef, u64)> {
     Some(((*key_id, *session), u64::from_be_bytes(*counter)))
 }
 
-pub(super) fn read_plain(known: SessionRef, counter: u64, plain: &[u8]) -> Option<Unsealed<'_>> {
+/// Parses the decrypted payload: the kind byte, an optional cookie, and the body. `None` for an unknown kind.
+pub(super) fn read_plain(session: SessionRef, counter: u64, plain: &[u8]) -> Option<Unsealed<'_>> {
     let (first, rest) = plain.split_first()?;
     let kind = first & !WITH_COOKIE;
     let (cookie, body) = if first & WITH_COOKIE == 0 {
@@ -88,6 +89,6 @@ pub(super) fn read_plain(known: SessionRef, counter: u64, plain: &[u8]) -> Optio
         let (cookie, body) = rest.split_at_checked(COOKIE)?;
         (Some(cookie), body)
     };
-    let sealed = Unsealed { known, counter, kind, cookie, body };
-    matches!(kind, KIND_WHOLE..=KIND_RETIRED_BY_ORPHAN).then_some(sealed)
+    let unsealed = Unsealed { known: session, counter, kind, cookie, body };
+    matches!(kind, KIND_WHOLE..=KIND_RETIRED_BY_ORPHAN).then_some(unsealed)
 }

@@ -21,7 +21,6 @@ pub struct GossipKeys {
 }
 
 impl GossipKeys {
-    /// A ring of one key.
     pub fn single(key: [u8; 32]) -> Self {
         Self { seal: key, open: Vec::new(), retired: Vec::new() }
     }
@@ -98,7 +97,6 @@ impl Ring {
         self.used.iter().find(|key| key.id == *id)
     }
 
-    /// The retired key with this ID.
     pub(super) fn retired(&self, id: &RingKeyId) -> Option<&RingKey> {
         self.retired.iter().find(|key| key.id == *id)
     }

@@ -1,5 +1,5 @@
-//! What this node knows about its peers: each one's latest claim (the signed state that it gossips) and its
-//! parameters (the settings that all machines must share). Only values that their owner signed are accepted.
+//! What this node knows about its peers: each one's latest claim, parameters, address and liveness. Only values that
+//! their owner signed are accepted. It also notices a twin: a clone that publishes claims in this node's name.
 //!
 //! It uses no socket or clock: values go in, and verdicts and a [`PeerView`] come out.
 
@@ -18,11 +18,9 @@ use super::quiet::messages::{Listed, name_of};
 pub(super) const CLAIM: &str = "c";
 /// Key of the parameters.
 pub(super) const PARAMETERS: &str = "p";
-/// Version of the claim's format.
-const VERSION: u8 = 1;
+const CLAIM_FORMAT_VERSION: u8 = 1;
 /// Largest signed value published or read, in bytes.
 pub const MAX_VALUE: usize = 16 * 1024;
-/// Maximum number of nodes to remember.
 const MAX_PEERS: usize = 5_000;
 /// Silent nodes to remember. This is the largest group size, so no node is forgotten while gossip still
 /// mentions it.
@@ -34,12 +32,9 @@ const MAX_CANDIDATES: usize = 3;
 /// How many of its own claims this node remembers, to recognise them when gossip brings them back.
 const MAX_PUBLISHED: usize = 256;
 
-/// The result of offering a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OfferResult {
-    /// The value is new.
     New,
-    /// The value was already known.
     Known,
     /// The value is unsigned, foreign, malformed or older, and is ignored.
     Ignored,
@@ -55,7 +50,6 @@ pub(super) struct SignedMember {
 }
 
 impl SignedMember {
-    /// Whether it is a server. Servers take part in healing.
     pub(super) fn serves(&self) -> bool {
         self.claim.role == Role::Server
     }
@@ -67,14 +61,14 @@ struct KnownPeer {
     /// The claim as its owner signed it, for forwarding.
     value: Arc<str>,
     quiet: bool,
-    text: [u8; 32],
+    claim_hash: [u8; 32],
     /// Recent parameters of this peer. Those whose hash the claim names are the valid ones.
     candidates: VecDeque<Parameters>,
     live: bool,
     address: Option<SocketAddr>,
-    /// The value of `silenced` when the peer last became unreachable. The lowest are forgotten first.
-    silent: u64,
-    /// The value of `silenced` when first heard. It protects a newcomer, whose claim arrives before it is live.
+    /// The value of `clock` when the peer last became unreachable. The lowest are forgotten first.
+    silent_since: u64,
+    /// The value of `clock` when first heard. It protects a newcomer, whose claim arrives before it is live.
     first_heard: u64,
 }
 
@@ -89,7 +83,7 @@ pub(super) struct Knowledge {
     /// The hashes of this node's own claims, by generation and counter.
     published: BTreeMap<(u64, u64), [u8; 32]>,
     /// A logical clock that advances whenever a peer is first heard or becomes unreachable.
-    silenced: u64,
+    clock: u64,
 }
 
 impl Knowledge {
@@ -101,11 +95,11 @@ impl Knowledge {
             echo: None,
             twin: false,
             published: BTreeMap::new(),
-            silenced: 0,
+            clock: 0,
         }
     }
 
-    /// Remembers one of this node's own claims before it is published.
+    /// Call this before the claim is published.
     pub(super) fn say(&mut self, claim: &Claim, text: &str) {
         self.published.insert((claim.generation, claim.counter), hash(text));
         while self.published.len() > MAX_PUBLISHED {
@@ -126,7 +120,7 @@ impl Knowledge {
     }
 
     fn offer_signed(&mut self, owner: NodeId, key: &str, text: &str, value: &str) -> OfferResult {
-        if owner != self.own && !self.has_room_for(&owner) {
+        if owner != self.own && !self.make_room_for(&owner) {
             return OfferResult::Ignored;
         }
         match key {
@@ -150,17 +144,18 @@ impl Knowledge {
         let mut changed = false;
         for entry in self.entries.values_mut() {
             let digest = name_of(&entry.value);
-            let found = listed.iter().find(|one| one.digest == digest);
-            let (live, quiet) = (found.is_some(), found.map_or(entry.quiet, |one| one.quiet));
-            let address = found.map(|one| one.at).or(entry.address);
+            let found = listed.iter().find(|machine| machine.digest == digest);
+            let live = found.is_some();
+            let quiet = found.map_or(entry.quiet, |machine| machine.quiet);
+            let address = found.map(|machine| machine.at).or(entry.address);
             changed |= (entry.live, entry.quiet, entry.address) != (live, quiet, address);
             if entry.live && !live {
-                self.silenced += 1;
-                entry.silent = self.silenced;
+                self.clock += 1;
+                entry.silent_since = self.clock;
             }
             (entry.live, entry.quiet, entry.address) = (live, quiet, address);
         }
-        changed | self.forget()
+        changed | self.forget_surplus()
     }
 
     pub(super) fn members(&self) -> Vec<SignedMember> {
@@ -190,37 +185,36 @@ impl Knowledge {
         self.entries.get(&node.parse::<NodeId>().ok()?)
     }
 
-    /// The digests of the live peers' claims.
     pub(super) fn names(&self) -> Vec<u64> {
         self.entries.values().filter(|entry| entry.live).map(|entry| name_of(&entry.value)).collect()
     }
 
     fn offer_claim(&mut self, owner: NodeId, text: &str, value: &str) -> OfferResult {
         let Ok(claim) = serde_json::from_str::<Claim>(text) else { return OfferResult::Ignored };
-        if claim.v != VERSION || claim.owner != owner {
+        if claim.v != CLAIM_FORMAT_VERSION || claim.owner != owner {
             return OfferResult::Ignored;
         }
         if owner == self.own {
-            return self.hear_own(&claim, text);
+            return self.offer_own_claim(&claim, text);
         }
         let entry = self.ensure_entry(owner);
         if let Some(known) = &entry.claim {
             let order = (claim.generation, claim.counter).cmp(&(known.generation, known.counter));
-            if order.is_eq() && entry.text == hash(text) {
+            if order.is_eq() && entry.claim_hash == hash(text) {
                 return OfferResult::Known;
             }
             if order.is_le() {
                 return OfferResult::Ignored;
             }
         }
-        entry.text = hash(text);
+        entry.claim_hash = hash(text);
         entry.value = value.into();
         entry.claim = Some(Arc::new(claim));
         OfferResult::New
     }
 
     /// Handles a claim in this node's own name. One that this process did not publish may reveal a twin.
-    fn hear_own(&mut self, claim: &Claim, text: &str) -> OfferResult {
+    fn offer_own_claim(&mut self, claim: &Claim, text: &str) -> OfferResult {
         if self.published.get(&(claim.generation, claim.counter)) == Some(&hash(text)) {
             return OfferResult::Known;
         }
@@ -258,13 +252,13 @@ impl Knowledge {
 
     fn ensure_entry(&mut self, owner: NodeId) -> &mut KnownPeer {
         self.entries.entry(owner).or_insert_with(|| {
-            self.silenced += 1;
-            KnownPeer { first_heard: self.silenced, ..KnownPeer::default() }
+            self.clock += 1;
+            KnownPeer { first_heard: self.clock, ..KnownPeer::default() }
         })
     }
 
     /// Whether `owner` can be stored. If the table is full, this evicts one peer that is not live.
-    fn has_room_for(&mut self, owner: &NodeId) -> bool {
+    fn make_room_for(&mut self, owner: &NodeId) -> bool {
         if self.entries.len() < MAX_PEERS || self.entries.contains_key(owner) {
             return true;
         }
@@ -284,37 +278,37 @@ impl Knowledge {
             let address = addresses.get(id).copied().or(entry.address);
             changed |= entry.live != is_live || entry.address != address;
             if entry.live && !is_live {
-                self.silenced += 1;
-                entry.silent = self.silenced;
+                self.clock += 1;
+                entry.silent_since = self.clock;
             }
             entry.live = is_live;
             entry.quiet = false;
             entry.address = address;
         }
-        changed | self.forget()
+        changed | self.forget_surplus()
     }
 
     /// Forgets the nodes that have been unreachable longest, if there are too many. Recent etcd voters are kept
     /// until a live machine has their name, because they are needed when the quorum is lost.
-    fn forget(&mut self) -> bool {
+    fn forget_surplus(&mut self) -> bool {
         let silent = self.entries.values().filter(|entry| !entry.live).count();
         let Some(surplus) = silent.checked_sub(MAX_SILENT).filter(|surplus| *surplus > 0) else {
             return false;
         };
-        let named = |entry: &KnownPeer| entry.claim.as_ref().map(|claim| claim.name.clone());
+        let name_of_peer = |entry: &KnownPeer| entry.claim.as_ref().map(|claim| claim.name.clone());
         let live: HashSet<String> =
-            self.entries.values().filter(|entry| entry.live).filter_map(named).collect();
+            self.entries.values().filter(|entry| entry.live).filter_map(name_of_peer).collect();
         let is_needed_voter = |entry: &KnownPeer| {
             entry.claim.as_ref().is_some_and(|claim| claim.votes() && !live.contains(&claim.name))
         };
         let evicted = self.entries.iter().filter(|(_, entry)| !entry.live);
         let mut evicted: Vec<(u64, NodeId)> =
-            evicted.map(|(id, entry)| (entry.silent.max(entry.first_heard), id.clone())).collect();
+            evicted.map(|(id, entry)| (entry.silent_since.max(entry.first_heard), id.clone())).collect();
         evicted.sort();
 
         let voters = evicted.iter().rev().map(|(_, id)| id).filter(|id| is_needed_voter(&self.entries[*id]));
-        let kept: HashSet<NodeId> = voters.take(MAX_SILENT_VOTERS).cloned().collect();
-        evicted.retain(|(_, id)| !kept.contains(id));
+        let protected_voters: HashSet<NodeId> = voters.take(MAX_SILENT_VOTERS).cloned().collect();
+        evicted.retain(|(_, id)| !protected_voters.contains(id));
         evicted.truncate(surplus);
         for (_, id) in &evicted {
             self.entries.remove(id);
@@ -325,7 +319,7 @@ impl Knowledge {
     /// The remembered nodes' addresses, with the order in which they fell silent. The latest has the highest
     /// number.
     pub(super) fn addresses(&self) -> Vec<(u64, SocketAddr)> {
-        self.entries.values().filter_map(|entry| Some((entry.silent, entry.address?))).collect()
+        self.entries.values().filter_map(|entry| Some((entry.silent_since, entry.address?))).collect()
     }
 
     /// The peers that have both a claim and an address. The view's traffic counters are left at zero.

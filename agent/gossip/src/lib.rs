@@ -1,5 +1,6 @@
-//! Gossip between the nodes that can become servers. Each node publishes a claim (its signed state), and gets a
-//! `PeerView` with the claims of the others. Datagrams are sealed (encrypted) with a key from the cluster token.
+//! Gossip between the nodes that can become servers. Each node publishes its claim, and gets a `PeerView` with the
+//! claims of the others. The `chitchat` crate spreads the claims, in datagrams that are sealed (encrypted) with a key
+//! from the cluster token. The remaining nodes poll those that gossip: see [`quiet`].
 //!
 //! ```text
 //! Gossip (handle) -> supervisor -> run: chitchat + driver

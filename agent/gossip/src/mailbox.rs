@@ -1,4 +1,4 @@
-//! Sealed messages from one machine straight to another, for news that cannot wait for gossip.
+//! Encrypted messages from one machine straight to another, for news that cannot wait for gossip.
 //!
 //! They travel under the workers' key, which every machine has. Like any datagram, they may be lost.
 

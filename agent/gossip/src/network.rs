@@ -18,9 +18,7 @@ use muster_core::types::lock;
 /// Sends and receives datagrams.
 #[async_trait]
 pub trait Wire: Send + Sync + 'static {
-    /// The address it is bound to.
     fn local_addr(&self) -> io::Result<SocketAddr>;
-    /// Sends one datagram.
     async fn send_to(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()>;
     /// Receives one datagram, truncated to the buffer. Cancel-safe.
     async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)>;

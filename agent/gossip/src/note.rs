@@ -30,7 +30,8 @@ impl Purpose {
         nonce: [u8; NONCE_LEN],
         plain: &[u8],
     ) -> Option<Vec<u8>> {
-        let (key, mut sealed) = (self.key(&keys.seal, cluster)?, plain.to_vec());
+        let key = self.key(&keys.seal, cluster)?;
+        let mut sealed = plain.to_vec();
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut sealed).ok()?;
         Some([nonce.as_slice(), &sealed].concat())
     }
@@ -70,7 +71,7 @@ pub fn seal_note(
     NOTE.seal(keys, cluster, nonce, &[ip.octets().as_slice(), &address.port().to_be_bytes()].concat())
 }
 
-/// Opens a note with any key of the ring.
+/// Decrypts a note with any of the gossip keys.
 pub fn open_note(keys: &GossipKeys, cluster: &str, note: &[u8]) -> Option<SocketAddr> {
     // 16 bytes of IPv6 address (IPv4 is mapped), and 2 bytes of port.
     let [ip @ .., high, low] = NOTE.open::<18>(keys, cluster, note)?;

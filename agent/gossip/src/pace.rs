@@ -1,5 +1,5 @@
-//! Decides when to gossip between chitchat's regular rounds, and with whom. To "greet" a peer is to start an
-//! exchange with it. Time and randomness are arguments.
+//! Decides when to gossip between the regular rounds of the `chitchat` crate, which peers to greet (start an
+//! exchange with), and when to start a new encryption session. Time and randomness are arguments.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ pub(super) const FANOUT: usize = 5;
 /// The capacity of the token bucket, in rounds. It is enough to create a cluster without waiting for an interval.
 const BURST: f64 = 40.0;
 /// The bucket's refill rate, in rounds per gossip interval.
-const EARNED: f64 = 4.0;
+const REFILL_PER_INTERVAL: f64 = 4.0;
 /// Shortest time between two rounds, so that news that arrives together is sent together.
 const MIN_ROUND_GAP: Duration = Duration::from_millis(10);
 /// How many unresponsive peers are pinged at a time. A ping and its answer are one small datagram each.
@@ -23,14 +23,14 @@ pub(super) const QUESTIONS: usize = 16;
 pub(super) struct Rounds {
     interval: Duration,
     tokens: f64,
-    counted: Instant,
+    refilled_at: Instant,
     last: Option<Instant>,
     due: Option<Instant>,
 }
 
 impl Rounds {
     pub(super) fn new(now: Instant, interval: Duration) -> Self {
-        Self { interval, tokens: BURST, counted: now, last: None, due: None }
+        Self { interval, tokens: BURST, refilled_at: now, last: None, due: None }
     }
 
     /// Schedules a round after a delay, unless one is already due earlier.
@@ -50,9 +50,9 @@ impl Rounds {
             return false;
         }
         self.due = None;
-        let intervals = now.duration_since(self.counted).as_secs_f64() / self.interval.as_secs_f64();
-        self.counted = now;
-        self.tokens = (self.tokens + intervals * EARNED).min(BURST);
+        let intervals = now.duration_since(self.refilled_at).as_secs_f64() / self.interval.as_secs_f64();
+        self.refilled_at = now;
+        self.tokens = (self.tokens + intervals * REFILL_PER_INTERVAL).min(BURST);
         if self.tokens < 1.0 {
             return false;
         }
@@ -62,61 +62,63 @@ impl Rounds {
     }
 }
 
-/// The member after this one in the ring of addresses.
+/// The live member with the next higher address than `own`, wrapping around to the lowest.
 pub(super) fn successor(own: SocketAddr, live: &HashSet<SocketAddr>) -> Option<SocketAddr> {
     live.iter().copied().min_by_key(|address| (*address <= own, *address))
 }
 
-/// How far the wall clock may jump between two checks, in milliseconds. Slewing stays far below this, and a
-/// false alarm does no harm.
-const MAX_CLOCK_JUMP_MS: i64 = 1_000;
-/// The longest session, because a restored snapshot shows no jump if nothing corrects its clock.
-const SESSION_LIFETIME: Duration = Duration::from_secs(4 * 3_600);
-
-/// Decides when this node starts a new encryption session: after a jump of the wall clock, or at the session's age
-/// limit. A virtual machine that was restored with its memory repeats counters, which its peers drop as replays.
+/// Decides when this node starts a new encryption session. A virtual machine that was restored from a memory
+/// snapshot repeats its session's counters, so peers drop its datagrams as replays. A restore shows as a jump of the
+/// wall clock, but only once something corrects that clock, so sessions also have an age limit.
 pub(super) struct Renewal {
     clock_offset: i64,
-    since: types::Instant,
+    session_started_at: types::Instant,
 }
 
+/// How far the wall clock may jump between two checks. Slewing stays far below this, and a false alarm does no harm.
+const MAX_CLOCK_JUMP_MS: u64 = 1_000;
+const SESSION_LIFETIME: Duration = Duration::from_secs(4 * 3_600);
+
 impl Renewal {
-    pub(super) fn new(now: types::Instant, wall: i64) -> Self {
-        Self { clock_offset: clock_offset(now, wall), since: now }
+    pub(super) fn new(now: types::Instant, wall_ms: i64) -> Self {
+        Self { clock_offset: clock_offset(now, wall_ms), session_started_at: now }
     }
 
-    /// Whether a new session is due. `wall` is the wall clock in milliseconds.
-    pub(super) fn is_due(&mut self, now: types::Instant, wall: i64) -> bool {
-        let clock_offset = clock_offset(now, wall);
-        let leapt = clock_offset.abs_diff(std::mem::replace(&mut self.clock_offset, clock_offset))
-            > MAX_CLOCK_JUMP_MS.unsigned_abs();
-        let due = leapt || now - self.since >= SESSION_LIFETIME;
+    /// Whether a new session is due. If so, it counts as started.
+    pub(super) fn is_due(&mut self, now: types::Instant, wall_ms: i64) -> bool {
+        let clock_offset = clock_offset(now, wall_ms);
+        let has_clock_jumped = clock_offset.abs_diff(self.clock_offset) > MAX_CLOCK_JUMP_MS;
+        self.clock_offset = clock_offset;
+        let due = has_clock_jumped || now - self.session_started_at >= SESSION_LIFETIME;
         if due {
-            self.since = now;
+            self.session_started_at = now;
         }
         due
     }
 }
 
 /// The wall clock minus the monotonic clock, in milliseconds. It changes when the wall clock jumps.
-fn clock_offset(now: types::Instant, wall: i64) -> i64 {
-    wall.saturating_sub(i64::try_from(now.since_origin().as_millis()).unwrap_or(i64::MAX))
+fn clock_offset(now: types::Instant, wall_ms: i64) -> i64 {
+    wall_ms.saturating_sub(i64::try_from(now.since_origin().as_millis()).unwrap_or(i64::MAX))
 }
 
 /// How many of the most recently silent peers are greeted more often than the others.
 const RECENTLY_SILENT_PEERS: usize = 8;
 
-/// The unreachable members from which to pick one to greet. On even turns these are the most recently lost (the
-/// highest numbers), which include the other side of a partition. On odd turns they are all.
-pub(super) fn worth_greeting(mut silent: Vec<(u64, SocketAddr)>, turn: u64) -> Vec<SocketAddr> {
-    if turn.is_multiple_of(2) {
-        silent.sort_by_key(|(place, _)| std::cmp::Reverse(*place));
+/// A number that grows with each peer that becomes unreachable.
+type LostOrder = u64;
+
+/// The unreachable members from which to pick one to greet. Every second round these are only the most recently
+/// lost, which include the other side of a partition.
+pub(super) fn worth_greeting(mut silent: Vec<(LostOrder, SocketAddr)>, round: u64) -> Vec<SocketAddr> {
+    if round.is_multiple_of(2) {
+        silent.sort_by_key(|(lost_order, _)| std::cmp::Reverse(*lost_order));
         silent.truncate(RECENTLY_SILENT_PEERS);
     }
     silent.into_iter().map(|(_, address)| address).collect()
 }
 
-/// SplitMix64. It is good enough for choosing peers, because guessing the choice gains nothing.
+/// The random number generator SplitMix64. It suffices for choosing peers, as guessing the choice gains nothing.
 pub struct Dice(pub u64);
 
 impl Dice {
@@ -177,17 +179,17 @@ mod tests {
     #[test]
     fn a_session_ends_when_the_clock_leaps_and_after_some_hours() {
         let at = types::Instant::from_secs;
-        let wall = 1_790_000_000_000;
-        let mut renewal = Renewal::new(at(100), wall);
+        let wall_ms = 1_790_000_000_000;
+        let mut renewal = Renewal::new(at(100), wall_ms);
         assert!(
-            (1..1_000_i64).all(|n| !renewal.is_due(at(100 + n.unsigned_abs()), wall + 1_001 * n)),
+            (1..1_000_i64).all(|n| !renewal.is_due(at(100 + n.unsigned_abs()), wall_ms + 1_001 * n)),
             "corrected bit by bit"
         );
-        assert!(renewal.is_due(at(1_101), wall + 7_200_000), "restored two hours later");
-        assert!(!renewal.is_due(at(1_102), wall + 7_201_000), "once");
-        assert!(renewal.is_due(at(1_103), wall - 7_201_000), "the other way");
+        assert!(renewal.is_due(at(1_101), wall_ms + 7_200_000), "restored two hours later");
+        assert!(!renewal.is_due(at(1_102), wall_ms + 7_201_000), "once");
+        assert!(renewal.is_due(at(1_103), wall_ms - 7_201_000), "the other way");
         assert!(
-            renewal.is_due(at(1_103 + 4 * 3_600), wall - 7_201_000 + 4 * 3_600_000),
+            renewal.is_due(at(1_103 + 4 * 3_600), wall_ms - 7_201_000 + 4 * 3_600_000),
             "a clock that nobody corrects"
         );
     }

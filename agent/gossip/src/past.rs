@@ -1,5 +1,5 @@
-//! The keys of the cluster's earlier tokens, as members pass them on in their claims. They are sealed with a
-//! key of the current token, so that a thief of an old token learns nothing.
+//! Seals (encrypts) the gossip keys of the cluster's earlier tokens, which members pass on in their claims. The
+//! sealing key comes from the current token, so that a thief of an old token learns nothing.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -11,19 +11,18 @@ use super::note::Purpose;
 
 const PAST: Purpose = Purpose { salt: b"muster past v1", label: b"key" };
 
-/// A gossip key.
 pub type KeyBytes = [u8; 32];
 
 /// Seals an old key with the current sealing key. The same input gives the same text, so that a claim does
 /// not change on every tick.
 pub fn seal(keys: &GossipKeys, cluster: &str, old: &KeyBytes) -> Option<String> {
-    // The nonce depends only on the old key, so each key has its own.
+    // Derive the nonce from the old key, so that it is stable, and two old keys never share a nonce.
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &keys.seal), &[PAST.salt, old].concat());
     let nonce: [u8; NONCE_LEN] = tag.as_ref().get(..NONCE_LEN)?.try_into().ok()?;
     Some(URL_SAFE_NO_PAD.encode(PAST.seal(keys, cluster, nonce, old)?))
 }
 
-/// Opens a sealed old key with any key of the ring.
+/// Decrypts a sealed old key with any of the gossip keys.
 pub fn open(keys: &GossipKeys, cluster: &str, text: &str) -> Option<KeyBytes> {
     PAST.open(keys, cluster, &URL_SAFE_NO_PAD.decode(text).ok()?)
 }

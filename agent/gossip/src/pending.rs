@@ -8,13 +8,10 @@ use std::time::Duration;
 
 use muster_core::types::Instant;
 
-/// How long to wait for an answer.
+/// How long after sending a message a challenge to it is accepted.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum number of times that one message is resent.
 const MAX_RESENDS: u8 = 3;
-/// Maximum number of addresses to remember.
 const MAX_ADDRESSES: usize = 1_024;
-/// Maximum total size of remembered messages.
 const MAX_BYTES: usize = 2 * 1024 * 1024;
 
 struct SentMessage {
@@ -22,7 +19,7 @@ struct SentMessage {
     counters: RangeInclusive<u64>,
     message: Vec<u8>,
     at: Instant,
-    repeats: u8,
+    resends: u8,
 }
 
 #[derive(Default)]
@@ -41,25 +38,25 @@ impl Pending {
         counters: RangeInclusive<u64>,
         message: &[u8],
     ) {
-        let earlier = self.remove(&to).filter(|last| is_waiting(last, now));
+        let earlier = self.remove(&to).filter(|last| is_recent(last, now));
         let first = earlier.map_or(*counters.start(), |last| *last.counters.start());
         let last =
-            SentMessage { counters: first..=*counters.end(), message: message.to_vec(), at: now, repeats: 0 };
+            SentMessage { counters: first..=*counters.end(), message: message.to_vec(), at: now, resends: 0 };
         self.insert(now, to, last);
     }
 
-    /// The message to resend for a challenged counter; `None` if no such message went there recently.
+    /// Takes the message to resend for a challenged counter, if it was sent recently and has resends left.
     pub(super) fn resend(&mut self, now: Instant, from: SocketAddr, counter: u64) -> Option<Repeat> {
         let last = self.by_address.get(&from)?;
-        if !is_waiting(last, now) || !last.counters.contains(&counter) || last.repeats >= MAX_RESENDS {
+        if !is_recent(last, now) || !last.counters.contains(&counter) || last.resends >= MAX_RESENDS {
             return None;
         }
-        self.remove(&from).map(|last| Repeat { message: last.message, repeats: last.repeats + 1 })
+        self.remove(&from).map(|last| Repeat { message: last.message, resends: last.resends + 1 })
     }
 
     /// Whether anything was sent to an address recently.
     pub(super) fn has_written_to(&self, now: Instant, address: &SocketAddr) -> bool {
-        self.by_address.get(address).is_some_and(|last| is_waiting(last, now))
+        self.by_address.get(address).is_some_and(|last| is_recent(last, now))
     }
 
     /// Remembers a resent message under its new counters. Older challenges no longer count.
@@ -70,8 +67,8 @@ impl Pending {
         counters: RangeInclusive<u64>,
         repeat: Repeat,
     ) {
-        let Repeat { message, repeats } = repeat;
-        self.insert(now, to, SentMessage { counters, message, at: now, repeats });
+        let Repeat { message, resends } = repeat;
+        self.insert(now, to, SentMessage { counters, message, at: now, resends });
     }
 
     /// Stores a message. Beyond the limits, expired messages are evicted first, and then the oldest.
@@ -79,8 +76,7 @@ impl Pending {
         self.bytes += last.message.len();
         self.by_address.insert(to, last);
         if self.by_address.len() > MAX_ADDRESSES || self.bytes > MAX_BYTES {
-            let waiting = |last: &SentMessage| is_waiting(last, now);
-            self.by_address.retain(|_, last| waiting(last));
+            self.by_address.retain(|_, last| is_recent(last, now));
             self.bytes = self.by_address.values().map(|last| last.message.len()).sum();
         }
         while self.by_address.len() > MAX_ADDRESSES || self.bytes > MAX_BYTES {
@@ -97,10 +93,9 @@ impl Pending {
     }
 }
 
-/// A message that is being resent.
 pub(super) struct Repeat {
     message: Vec<u8>,
-    repeats: u8,
+    resends: u8,
 }
 
 impl std::ops::Deref for Repeat {
@@ -110,7 +105,7 @@ impl std::ops::Deref for Repeat {
     }
 }
 
-fn is_waiting(last: &SentMessage, now: Instant) -> bool {
+fn is_recent(last: &SentMessage, now: Instant) -> bool {
     now - last.at <= CHALLENGE_TIMEOUT
 }
 

@@ -18,13 +18,12 @@ use super::network::{Network, UdpNetwork};
 pub struct Prober {
     link: Arc<TransportState>,
     /// Keeps the receiving task alive. `None` if a running gossip reads the socket instead.
-    _receives: Option<Arc<JoinSet<()>>>,
+    _receiver_task: Option<Arc<JoinSet<()>>>,
 }
 
 impl Prober {
-    /// A prober that uses a gossip's own socket.
     pub(super) fn of(link: Arc<TransportState>) -> Self {
-        Self { link, _receives: None }
+        Self { link, _receiver_task: None }
     }
 
     /// A prober on its own free port, for a command that runs next to the agent.
@@ -32,15 +31,20 @@ impl Prober {
         let bound = UdpNetwork.bind(listen).await;
         let wire = bound.map_err(|source| StartError::Bind { address: listen, source })?;
         let sealer = new_sealer(keys, cluster)?;
-        let link = Arc::new(TransportState::new(sealer, None, mpsc::channel(1).0, Duration::from_secs(1)));
+        // A prober neither gossips nor answers polls, so these values only fill the arguments.
+        let workers_sealer = None;
+        let (poll_queue, _) = mpsc::channel(1);
+        let gossip_interval = Duration::from_secs(1);
+        let link = Arc::new(TransportState::new(sealer, workers_sealer, poll_queue, gossip_interval));
         let transport = SealedTransport { link: Arc::clone(&link), wire };
         let opened = transport.open(listen).await;
-        let failed = |error: anyhow::Error| io::Error::other(error.to_string());
+        let to_io_error = |error: anyhow::Error| io::Error::other(error.to_string());
         let mut socket =
-            opened.map_err(|error| StartError::Bind { address: listen, source: failed(error) })?;
+            opened.map_err(|error| StartError::Bind { address: listen, source: to_io_error(error) })?;
         let mut tasks = JoinSet::new();
+        // Reading the socket is what passes the answers to their subscribers.
         tasks.spawn(async move { while socket.recv().await.is_ok() {} });
-        Ok(Self { link, _receives: Some(Arc::new(tasks)) })
+        Ok(Self { link, _receiver_task: Some(Arc::new(tasks)) })
     }
 
     /// Sends one probe. `source` is the address that it is sent from, and to which the answer goes.

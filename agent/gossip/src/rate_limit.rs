@@ -7,45 +7,43 @@ use std::net::IpAddr;
 use muster_core::types::Instant;
 
 /// Challenges in a burst, and per second, to addresses that this node has not written to recently.
-const STRANGERS: f64 = 192.0;
+const STRANGER_RATE: f64 = 192.0;
 /// The same limit for addresses that it has written to: seeds and members.
-const EXPECTED: f64 = 64.0;
-/// The limit for a single address.
-const EACH: f64 = 32.0;
-/// The most addresses to track. Beyond it all counts are reset; the total limit still holds.
+const EXPECTED_RATE: f64 = 64.0;
+const PER_ADDRESS_RATE: f64 = 32.0;
+/// The most addresses to track. Beyond it their buckets are reset; the total limit still holds.
 const MAX_ADDRESSES: usize = 1_024;
 
 struct TokenBucket {
-    left: f64,
+    tokens: f64,
     at: Instant,
 }
 
 impl TokenBucket {
     fn full(rate: f64) -> Self {
-        Self { left: rate, at: Instant::ZERO }
+        Self { tokens: rate, at: Instant::ZERO }
     }
 
-    /// Refills the bucket, and returns whether a token is left.
-    fn has_one(&mut self, now: Instant, rate: f64) -> bool {
+    fn refill_and_check(&mut self, now: Instant, rate: f64) -> bool {
         let waited = (now - self.at).as_secs_f64();
         self.at = now;
-        self.left = (self.left + waited * rate).min(rate);
-        self.left >= 1.0
+        self.tokens = (self.tokens + waited * rate).min(rate);
+        self.tokens >= 1.0
     }
 }
 
 pub(super) struct RateLimit {
     strangers: TokenBucket,
     expected: TokenBucket,
-    each: HashMap<IpAddr, TokenBucket>,
+    by_address: HashMap<IpAddr, TokenBucket>,
 }
 
 impl Default for RateLimit {
     fn default() -> Self {
         Self {
-            strangers: TokenBucket::full(STRANGERS),
-            expected: TokenBucket::full(EXPECTED),
-            each: HashMap::new(),
+            strangers: TokenBucket::full(STRANGER_RATE),
+            expected: TokenBucket::full(EXPECTED_RATE),
+            by_address: HashMap::new(),
         }
     }
 }
@@ -54,20 +52,21 @@ impl RateLimit {
     /// Whether `address` may get a challenge now, which is then counted. `expected` says that this node has
     /// recently written to the address.
     pub(super) fn allow(&mut self, now: Instant, address: IpAddr, expected: bool) -> bool {
-        let (all, rate) =
-            if expected { (&mut self.expected, EXPECTED) } else { (&mut self.strangers, STRANGERS) };
-        if !all.has_one(now, rate) {
+        let (total, rate) =
+            if expected { (&mut self.expected, EXPECTED_RATE) } else { (&mut self.strangers, STRANGER_RATE) };
+        if !total.refill_and_check(now, rate) {
             return false;
         }
-        if self.each.len() >= MAX_ADDRESSES && !self.each.contains_key(&address) {
-            self.each.clear();
+        if self.by_address.len() >= MAX_ADDRESSES && !self.by_address.contains_key(&address) {
+            self.by_address.clear();
         }
-        let own = self.each.entry(address).or_insert_with(|| TokenBucket::full(EACH));
-        if !own.has_one(now, EACH) {
+        let for_address =
+            self.by_address.entry(address).or_insert_with(|| TokenBucket::full(PER_ADDRESS_RATE));
+        if !for_address.refill_and_check(now, PER_ADDRESS_RATE) {
             return false;
         }
-        own.left -= 1.0;
-        all.left -= 1.0;
+        for_address.tokens -= 1.0;
+        total.tokens -= 1.0;
         true
     }
 }
@@ -102,7 +101,7 @@ mod tests {
         let mut rate_limit = RateLimit::default();
         let flood = (0..50_000).filter(|n| rate_limit.allow(NOW, from(*n), false)).count();
         assert_eq!(flood, 192);
-        assert!(rate_limit.each.len() <= MAX_ADDRESSES);
+        assert!(rate_limit.by_address.len() <= MAX_ADDRESSES);
         assert_eq!((0..1_000).filter(|n| rate_limit.allow(NOW, from(*n), true)).count(), 64);
     }
 }

@@ -12,18 +12,17 @@ const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(2);
 const PER_SESSION: usize = 4;
 /// Bytes held for all unfinished messages together.
 pub(super) const TOTAL_BYTES: usize = 4 * 1024 * 1024;
-/// Fragments of one message: one bit each in `Partial::got`.
+/// Fragments of one message: one bit each in `Partial::received_mask`.
 pub(super) const MAX_FRAGMENTS: u8 = 64;
 /// The silence after which missing fragments are requested. It doubles with each unanswered request, because
 /// the round trip may be longer.
-const ASK_AFTER: Duration = Duration::from_millis(30);
+const REQUEST_AFTER: Duration = Duration::from_millis(30);
 /// How many times the missing fragments of one message are requested.
 pub(super) const QUESTIONS: u8 = 10;
 /// Completed messages to remember. On a slow path fragments arrive twice, and a late one must not start the
 /// message again.
 const MAX_COMPLETED_MESSAGES: usize = 256;
 
-/// The position of a fragment in its message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FragmentPosition {
     /// The sender's number for the message.
@@ -34,17 +33,15 @@ pub(super) struct FragmentPosition {
     pub(super) count: u8,
 }
 
-/// An unfinished message. `got` has a bit for each received fragment, and `asked` counts the requests for the
-/// rest.
 struct Partial {
     count: u8,
-    got: u64,
+    received_mask: u64,
     bytes: usize,
-    since: Instant,
+    started_at: Instant,
     parts: Vec<Vec<u8>>,
-    asked: u8,
+    requests_sent: u8,
     wait: Duration,
-    ask_at: Instant,
+    next_request_at: Instant,
 }
 
 /// A message's missing fragments, as a bit mask whose lowest bit is the first fragment.
@@ -59,15 +56,14 @@ pub(super) struct Missing {
 pub(super) struct Reassembly<K> {
     partials: HashMap<(K, u32), Partial>,
     /// The recently completed messages, oldest first.
-    whole: VecDeque<(K, u32)>,
+    completed: VecDeque<(K, u32)>,
     bytes: usize,
-    largest: usize,
+    max_message_bytes: usize,
 }
 
 impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
-    /// Messages larger than `largest` bytes are not reassembled.
-    pub(super) fn new(largest: usize) -> Self {
-        Self { partials: HashMap::new(), whole: VecDeque::new(), bytes: 0, largest }
+    pub(super) fn new(max_message_bytes: usize) -> Self {
+        Self { partials: HashMap::new(), completed: VecDeque::new(), bytes: 0, max_message_bytes }
     }
 
     /// Adds one fragment, and returns the message if it is now complete. Fragments that contradict each other
@@ -76,16 +72,16 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
         &mut self,
         now: Instant,
         from: K,
-        place: FragmentPosition,
+        position: FragmentPosition,
         part: &[u8],
     ) -> Option<Vec<u8>> {
-        let FragmentPosition { message, index, count } = place;
+        let FragmentPosition { message, index, count } = position;
         if !(2..=MAX_FRAGMENTS).contains(&count) || index >= count || part.is_empty() {
             return None;
         }
         self.expire(now);
         let key = (from, message);
-        if self.whole.contains(&key) {
+        if self.completed.contains(&key) {
             return None;
         }
         if self.partials.get(&key).is_some_and(|partial| partial.count != count) {
@@ -96,13 +92,13 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
             let parts = vec![Vec::new(); usize::from(count)];
             let partial = Partial {
                 count,
-                got: 0,
+                received_mask: 0,
                 bytes: 0,
-                since: now,
+                started_at: now,
                 parts,
-                asked: 0,
-                wait: ASK_AFTER,
-                ask_at: now + ASK_AFTER,
+                requests_sent: 0,
+                wait: REQUEST_AFTER,
+                next_request_at: now + REQUEST_AFTER,
             };
             self.partials.insert(key, partial);
         }
@@ -111,34 +107,38 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
             self.drop_one(&oldest);
         }
         let partial = self.partials.get_mut(&key)?;
-        if partial.got & (1 << index) != 0 {
+        if partial.received_mask & (1 << index) != 0 {
             return None;
         }
-        if partial.bytes + part.len() > self.largest {
+        if partial.bytes + part.len() > self.max_message_bytes {
             self.drop_one(&key);
             return None;
         }
-        partial.got |= 1 << index;
+        partial.received_mask |= 1 << index;
         partial.bytes += part.len();
-        partial.wait = ASK_AFTER;
-        partial.ask_at = now + ASK_AFTER;
+        partial.wait = REQUEST_AFTER;
+        partial.next_request_at = now + REQUEST_AFTER;
         partial.parts[usize::from(index)] = part.to_vec();
         self.bytes += part.len();
-        if partial.got.count_ones() < u32::from(count) {
+        if partial.received_mask.count_ones() < u32::from(count) {
             return None;
         }
         let whole = self.partials.remove(&key)?;
         self.bytes -= whole.bytes;
-        self.whole.push_back(key);
-        if self.whole.len() > MAX_COMPLETED_MESSAGES {
-            self.whole.pop_front();
+        self.completed.push_back(key);
+        if self.completed.len() > MAX_COMPLETED_MESSAGES {
+            self.completed.pop_front();
         }
         Some(whole.parts.concat())
     }
 
     /// When the next request is due; `None` if nothing is missing or all retries are used up.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.partials.values().filter(|partial| partial.asked < QUESTIONS).map(|partial| partial.ask_at).min()
+        self.partials
+            .values()
+            .filter(|partial| partial.requests_sent < QUESTIONS)
+            .map(|partial| partial.next_request_at)
+            .min()
     }
 
     /// The requests that are due, with their sessions. Each counts as sent.
@@ -146,29 +146,28 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
         self.expire(now);
         let mut missing = Vec::new();
         for ((from, message), partial) in &mut self.partials {
-            if partial.asked >= QUESTIONS || partial.ask_at > now {
+            if partial.requests_sent >= QUESTIONS || partial.next_request_at > now {
                 continue;
             }
-            partial.asked += 1;
+            partial.requests_sent += 1;
             partial.wait *= 2;
-            partial.ask_at = now + partial.wait;
+            partial.next_request_at = now + partial.wait;
             let all = u64::MAX >> (MAX_FRAGMENTS - partial.count);
-            missing.push((*from, Missing { message: *message, fragments: all & !partial.got }));
+            missing.push((*from, Missing { message: *message, fragments: all & !partial.received_mask }));
         }
         missing
     }
 
-    /// Forgets a session's unfinished messages.
     pub(super) fn forget(&mut self, from: K) {
         self.drop_all(|(owner, _), _| *owner == from);
     }
 
     fn expire(&mut self, now: Instant) {
-        self.drop_all(|_, partial| now - partial.since > REASSEMBLY_TIMEOUT);
+        self.drop_all(|_, partial| now - partial.started_at > REASSEMBLY_TIMEOUT);
     }
 
-    fn drop_all(&mut self, which: impl Fn(&(K, u32), &Partial) -> bool) {
-        let dropped = self.partials.extract_if(|key, partial| which(key, partial));
+    fn drop_all(&mut self, predicate: impl Fn(&(K, u32), &Partial) -> bool) {
+        let dropped = self.partials.extract_if(|key, partial| predicate(key, partial));
         self.bytes -= dropped.map(|(_, partial)| partial.bytes).sum::<usize>();
     }
 
@@ -180,9 +179,9 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
         }
     }
 
-    fn oldest(&self, which: impl Fn(&(K, u32)) -> bool) -> Option<(K, u32)> {
-        let candidates = self.partials.iter().filter(|(key, _)| which(key));
-        candidates.min_by_key(|(key, partial)| (partial.since, key.1)).map(|(key, _)| *key)
+    fn oldest(&self, predicate: impl Fn(&(K, u32)) -> bool) -> Option<(K, u32)> {
+        let candidates = self.partials.iter().filter(|(key, _)| predicate(key));
+        candidates.min_by_key(|(key, partial)| (partial.started_at, key.1)).map(|(key, _)| *key)
     }
 
     fn drop_one(&mut self, key: &(K, u32)) {
@@ -246,13 +245,13 @@ mod tests {
         assert_eq!(reassembly.due(), Some(NOW + ms(110)), "twice as long after a question");
         reassembly.add(NOW + ms(60), 1, place(9, 0, 64), b"a");
         assert_eq!(reassembly.due(), Some(NOW + ms(90)), "an answer has come");
-        let mut asked = 1;
+        let mut requests_sent = 1;
         while let Some(due) = reassembly.due() {
             assert_eq!(reassembly.missing(due).len(), 1);
-            asked += 1;
-            reassembly.add(due + ms(1), 1, place(9, 4 + asked, 64), b"x");
+            requests_sent += 1;
+            reassembly.add(due + ms(1), 1, place(9, 4 + requests_sent, 64), b"x");
         }
-        assert_eq!(asked, QUESTIONS);
+        assert_eq!(requests_sent, QUESTIONS);
     }
 
     #[test]
@@ -267,7 +266,7 @@ mod tests {
             reassembly.add(NOW, 1, place(message, 0, 2), b"a");
             reassembly.add(NOW, 1, place(message, 1, 2), b"b");
         }
-        assert_eq!((reassembly.whole.len(), reassembly.bytes), (MAX_COMPLETED_MESSAGES, 0));
+        assert_eq!((reassembly.completed.len(), reassembly.bytes), (MAX_COMPLETED_MESSAGES, 0));
         reassembly.add(NOW, 1, place(2, 0, 2), b"a");
         let late = NOW + REASSEMBLY_TIMEOUT + Duration::from_millis(1);
         assert_eq!(

@@ -1,5 +1,5 @@
 //! The state that the `Gossip` handle, its supervisor task and the current run share. A run is one period of
-//! either gossiping or polling the members. Both spread claims: the signed state that each machine publishes.
+//! either gossiping or polling the members. Gossiping is done by the `chitchat` crate.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -19,7 +19,7 @@ use crate::quiet::invited::Invited;
 /// What this node has published. `values` has the signed claim and the signed parameters, each with its key.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Published {
-    /// The claim's generation and counter.
+    /// The claim's generation, which grows with every start, and its counter within that generation.
     pub(super) number: (u64, u64),
     pub(super) claim: Arc<Claim>,
     pub(super) values: [(&'static str, String); 2],
@@ -33,7 +33,7 @@ impl Published {
 }
 
 pub(super) enum GossipCommand {
-    /// Greet the machine at this address.
+    /// Contact the machine at this address.
     Meet(SocketAddr),
     Shutdown,
 }
@@ -47,17 +47,18 @@ pub(super) struct GossipState {
     pub(super) link: Arc<TransportState>,
     pub(super) view: watch::Sender<Arc<PeerView>>,
     pub(super) republished: Notify,
+    /// The keys for polls and their replies.
     pub(super) directory: Option<DirectoryKeys>,
     pub(super) address: SocketAddr,
     /// Whether this node gossips. Otherwise it polls members.
     pub(super) gossips: watch::Sender<bool>,
-    /// The queue of received polls and replies.
     pub(super) post: tokio::sync::Mutex<mpsc::Receiver<PollMessage>>,
     /// The machines that poll this node.
     pub(super) clients: Mutex<Clients>,
     pub(super) invited: Mutex<Invited>,
     /// Whether members invite this node to gossip, or do not answer its polls.
     pub(super) poll_results: Mutex<PollResults>,
+    /// The verified claims of the members.
     pub(super) knowledge: Mutex<Knowledge>,
     pub(super) published: Mutex<Option<Published>>,
 }
@@ -92,16 +93,18 @@ impl GossipState {
     /// Rebuilds the view of the peers, and notifies readers if more than the traffic counters has changed.
     pub(super) fn show(&self) {
         // Take one lock at a time, because `publish` takes them in the other order.
-        let own = self.published().map(|own| own.claim);
+        let own_claim = self.published().map(|published| published.claim);
         let (mut view, members) = {
             let knowledge = self.knowledge();
             (knowledge.view(), knowledge.members())
         };
-        let is_no_server = own.as_ref().is_some_and(|own| own.role != Role::Server);
-        let members: Vec<Arc<Claim>> = members.into_iter().map(|member| member.claim).chain(own).collect();
+        let is_no_server = own_claim.as_ref().is_some_and(|own| own.role != Role::Server);
+        let members: Vec<Arc<Claim>> =
+            members.into_iter().map(|member| member.claim).chain(own_claim).collect();
         self.clients().join(&mut view, &self.node, &members);
         let poll_results = *lock(&self.poll_results);
-        (view.invited, view.unanswered) = (poll_results.invited, poll_results.unanswered);
+        view.invited = poll_results.invited;
+        view.unanswered = poll_results.unanswered;
         view.asks = !*self.gossips.borrow();
         (view.retired, view.orphan) = self.link.read_refusals();
         self.link.sealer().is_orphan = is_no_server && view.live().all(|claim| claim.role != Role::Server);
@@ -123,12 +126,10 @@ pub(super) struct PollResults {
     unanswered: bool,
 }
 
-/// One run of gossiping or polling.
 pub(crate) struct Run {
     pub(crate) shared: Arc<GossipState>,
     pub(crate) listen: SocketAddr,
     pub(crate) generation: u64,
-    /// The seed for random choices.
     pub(crate) dice: u64,
 }
 

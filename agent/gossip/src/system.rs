@@ -1,4 +1,4 @@
-//! Clocks, random bytes and tasks. The program uses the same ones.
+//! Clocks, random bytes and task spawning, for this crate and for the rest of Muster.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -37,7 +37,8 @@ pub fn random<const N: usize>() -> std::io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Starts a task behind a pointer. Called directly, tokio compiles its task code again for each future.
+/// `tokio::spawn` with a boxed future. This keeps the binary small, because tokio's task code is otherwise compiled
+/// again for each type of future.
 pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(Box::pin(work) as Pin<Box<dyn Future<Output = T> + Send>>)
 }

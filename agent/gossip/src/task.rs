@@ -1,6 +1,5 @@
-//! The handle on a running gossip, and the supervisor task that restarts it. Gossip spreads claims: the signed
-//! state that each machine publishes. A claim's version is its generation, which grows with every start, and a
-//! counter.
+//! The handle on a running gossip, and the supervisor task that restarts it. A node either gossips, or only polls
+//! the gossip members. A claim's version is its generation, which grows with every start, and a counter.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -27,15 +26,14 @@ use super::state::{Ended, GossipCommand, GossipState, PollResults, Published, Ru
 use crate::system;
 use crate::system::spawn;
 
-/// The first and the longest back-off between restarts.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+const FIRST_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// A run longer than this counts as healthy, and resets the back-off.
 const HEALTHY_RUN_TIME: Duration = Duration::from_secs(60);
 
 /// Maximum number of queued polls and replies. More are dropped, as on a network.
 const POLL_QUEUE: usize = 1_024;
 
-/// How long a shutdown may take.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the next generation from the durable counter, after incrementing and syncing it. Called from a
@@ -76,7 +74,6 @@ pub enum PublishError {
     /// The claim differs from the last one but has no later version, so peers would ignore it.
     #[error("claim {generation}.{counter} is not later than the published one")]
     NotLater { generation: u64, counter: u64 },
-    /// A value is too large for gossip.
     #[error("{what} of {bytes} bytes exceeds the limit of {MAX_VALUE}")]
     TooLarge {
         /// Which value: the claim or the parameters.
@@ -84,7 +81,6 @@ pub enum PublishError {
         /// Its size, signed.
         bytes: usize,
     },
-    /// A value cannot be serialised.
     #[error("{0} cannot be written as JSON")]
     Text(&'static str),
 }
@@ -97,7 +93,7 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Binds the socket and starts gossiping. No peer is greeted before [`Gossip::meet`].
+    /// Binds the socket and starts gossiping. No peer is contacted before [`Gossip::meet`].
     pub async fn start(config: GossipConfig) -> Result<Self, StartError> {
         let address = config.listen;
         let bound = config.network.bind(address).await;
@@ -112,10 +108,10 @@ impl Gossip {
             sealer.set_address(advertise);
             Ok::<_, StartError>(sealer)
         };
-        let members = sealer(&config.keys)?;
-        let dice = u64::from_be_bytes(system::random().map_err(StartError::Random)?);
-        let clients = config.directory.as_ref().and_then(|directory| directory.seal.as_ref());
-        let clients = clients.map(sealer).transpose()?;
+        let group_sealer = sealer(&config.keys)?;
+        let seed = u64::from_be_bytes(system::random().map_err(StartError::Random)?);
+        let workers_keys = config.directory.as_ref().and_then(|directory| directory.seal.as_ref());
+        let workers_sealer = workers_keys.map(sealer).transpose()?;
         let (sender, post) = mpsc::channel(POLL_QUEUE);
         let node = config.signer.node_id().clone();
         let shared = Arc::new(GossipState {
@@ -124,7 +120,7 @@ impl Gossip {
             node,
             interval: config.interval,
             signer: config.signer,
-            link: Arc::new(TransportState::new(members, clients, sender, config.interval)),
+            link: Arc::new(TransportState::new(group_sealer, workers_sealer, sender, config.interval)),
             directory: config.directory,
             address: advertise,
             gossips: watch::Sender::new(config.gossips),
@@ -143,7 +139,7 @@ impl Gossip {
             network: config.network,
             listen: SocketAddr::new(config.listen.ip(), local.port()),
             next_generation: config.next_generation,
-            dice,
+            seed,
         };
         let supervisor = spawn(supervisor.keep_running(config.generation, wire));
         Ok(Self { shared, commands, supervisor })
@@ -159,7 +155,7 @@ impl Gossip {
     }
 
     /// Signs and publishes this node's claim. A changed claim is sent at once, and an unchanged one does
-    /// nothing. Everything in the claim must already be on disk.
+    /// nothing. Everything in the claim must already be on disk, so that a crash cannot take it back.
     ///
     /// # Errors
     /// Fails if others would ignore the claim, or if it is too large. Nothing is published then.
@@ -203,7 +199,7 @@ impl Gossip {
 
     /// Switches between gossiping (`true`) and polling. A switch to gossiping starts a new generation.
     pub fn speak(&self, gossips: bool) {
-        if self.shared.gossips.send_if_modified(|now| std::mem::replace(now, gossips) != gossips) {
+        if self.shared.gossips.send_if_modified(|current| std::mem::replace(current, gossips) != gossips) {
             *lock(&self.shared.poll_results) = PollResults::default();
             self.shared.show();
         }
@@ -218,12 +214,12 @@ impl Gossip {
         *self.shared.link.counters()
     }
 
-    /// Addresses from which members have sent in the last half minute. Each has answered a challenge there.
+    /// Addresses from which members have sent in the last half minute. Each has completed a handshake there.
     pub fn recent_senders(&self) -> BTreeSet<IpAddr> {
         self.shared.link.recent_senders()
     }
 
-    /// Greets an address now, unless it is this node's own.
+    /// Contacts an address now, unless it is this node's own.
     pub fn meet(&self, address: SocketAddr) {
         // The send cannot fail, because the supervisor lives as long as this handle.
         let _ = self.commands.send(GossipCommand::Meet(address));
@@ -237,7 +233,6 @@ impl Gossip {
         }
     }
 
-    /// A prober that uses the gossip socket.
     pub fn prober(&self) -> Prober {
         Prober::of(Arc::clone(&self.shared.link))
     }
@@ -246,13 +241,12 @@ impl Gossip {
         Mailbox(Arc::clone(&self.shared.link))
     }
 
-    /// Switches to another key ring without a restart.
+    /// Switches to other encryption keys without a restart.
     pub fn rotate(&self, keys: &GossipKeys) {
         self.shared.link.rotate(keys);
     }
 
-    /// Stops the gossip and waits until its socket is closed. It is aborted if it does not end within two
-    /// seconds.
+    /// Stops the gossip and waits until its socket is closed. It is aborted after `SHUTDOWN_TIMEOUT`.
     pub async fn shutdown(mut self) {
         let _ = self.commands.send(GossipCommand::Shutdown);
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut self.supervisor).await;
@@ -271,14 +265,14 @@ struct Supervisor {
     network: Arc<dyn Network>,
     listen: SocketAddr,
     next_generation: Arc<NextGeneration>,
-    dice: u64,
+    seed: u64,
 }
 
 impl Supervisor {
     /// Runs the gossip, and restarts it under a new generation whenever it ends or panics.
     async fn keep_running(mut self, mut generation: u64, wire: Arc<dyn Wire>) {
         let mut wire = Some(wire);
-        let mut backoff = BACKOFF.0;
+        let mut backoff = FIRST_BACKOFF;
         loop {
             let started = Instant::now();
             let bound = match wire.take() {
@@ -299,7 +293,7 @@ impl Supervisor {
                 Err(error) => format!("cannot listen on UDP {}: {error}", self.listen),
             };
             if started.elapsed() > HEALTHY_RUN_TIME {
-                backoff = BACKOFF.0;
+                backoff = FIRST_BACKOFF;
             }
             // A switch to polling needs no new generation.
             if is_mode_switch && !*self.shared.gossips.borrow() {
@@ -313,7 +307,7 @@ impl Supervisor {
             loop {
                 if !std::mem::take(&mut is_mode_switch) {
                     tokio::time::sleep(backoff).await;
-                    backoff = (backoff * 2).min(BACKOFF.1);
+                    backoff = (backoff * 2).min(MAX_BACKOFF);
                 }
                 let next = Arc::clone(&self.next_generation);
                 match tokio::task::spawn_blocking(move || next()).await {
@@ -332,8 +326,8 @@ impl Supervisor {
     /// One run in its own task, so that a panic ends it like any other cause. Returns why it ended; `None` if
     /// it panicked.
     async fn run_once(&mut self, generation: u64, wire: Arc<dyn Wire>) -> Option<Ended> {
-        self.dice = self.dice.wrapping_add(generation).rotate_left(17);
-        let run = Run { shared: Arc::clone(&self.shared), listen: self.listen, generation, dice: self.dice };
+        self.seed = self.seed.wrapping_add(generation).rotate_left(17);
+        let run = Run { shared: Arc::clone(&self.shared), listen: self.listen, generation, dice: self.seed };
         let mut tasks = JoinSet::new();
         let commands = Arc::clone(&self.commands);
         if *self.shared.gossips.borrow() {

@@ -11,50 +11,49 @@ const WORDS: usize = (WINDOW / 64) as usize;
 /// before the session was admitted are either known already or no longer wanted.
 #[derive(Debug, Clone)]
 pub struct ReplayWindow {
-    top: u64,
+    highest: u64,
+    /// A ring of bits, one for each counter in the window.
     seen: [u64; WORDS],
 }
 
 impl ReplayWindow {
-    /// A window whose newest seen counter is `top`.
-    pub fn starting_at(top: u64) -> Self {
-        Self { top, seen: [u64::MAX; WORDS] }
+    pub fn starting_at(highest: u64) -> Self {
+        Self { highest, seen: [u64::MAX; WORDS] }
     }
 
     /// Whether a counter is unseen and not behind the window.
     pub fn is_fresh(&self, counter: u64) -> bool {
-        if counter > self.top {
+        if counter > self.highest {
             return true;
         }
-        if self.top - counter >= WINDOW {
+        if self.highest - counter >= WINDOW {
             return false;
         }
-        let (word, bit) = place(counter);
+        let (word, bit) = bit_position(counter);
         self.seen[word] & bit == 0
     }
 
-    /// Marks a counter as seen.
     pub fn mark(&mut self, counter: u64) {
-        if counter > self.top {
-            if counter - self.top >= WINDOW {
+        if counter > self.highest {
+            if counter - self.highest >= WINDOW {
                 self.seen = [0; WORDS];
             } else {
-                for skipped in self.top + 1..=counter {
-                    let (word, bit) = place(skipped);
+                for skipped in self.highest + 1..=counter {
+                    let (word, bit) = bit_position(skipped);
                     self.seen[word] &= !bit;
                 }
             }
-            self.top = counter;
-        } else if self.top - counter >= WINDOW {
+            self.highest = counter;
+        } else if self.highest - counter >= WINDOW {
             return;
         }
-        let (word, bit) = place(counter);
+        let (word, bit) = bit_position(counter);
         self.seen[word] |= bit;
     }
 }
 
 /// The word index and bit mask of a counter in the ring of bits.
-fn place(counter: u64) -> (usize, u64) {
+fn bit_position(counter: u64) -> (usize, u64) {
     let index = counter % WINDOW;
     ((index / 64) as usize, 1 << (index % 64))
 }
@@ -89,14 +88,14 @@ mod tests {
         fn no_counter_is_fresh_twice(start in 0_u64..3_000, steps in prop::collection::vec(0_u64..6_000, 1..300)) {
             let mut window = ReplayWindow::starting_at(start);
             let mut seen = BTreeSet::new();
-            let mut top = start;
+            let mut highest = start;
             for counter in steps {
-                let expected = counter > start && counter + WINDOW > top && !seen.contains(&counter);
-                prop_assert_eq!(window.is_fresh(counter), expected, "counter {}, top {}", counter, top);
+                let expected = counter > start && counter + WINDOW > highest && !seen.contains(&counter);
+                prop_assert_eq!(window.is_fresh(counter), expected, "counter {}, top {}", counter, highest);
                 if expected {
                     window.mark(counter);
                     seen.insert(counter);
-                    top = top.max(counter);
+                    highest = highest.max(counter);
                 }
             }
         }

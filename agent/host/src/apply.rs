@@ -41,7 +41,6 @@ pub struct StepReport {
 }
 
 impl StepReport {
-    /// Whether the step was done, or was not necessary.
     pub fn succeeded(&self) -> bool {
         matches!(self.outcome, StepOutcome::Done | StepOutcome::AlreadySo)
     }
@@ -61,22 +60,21 @@ pub struct Prepared {
 /// generated units. If more rounds are needed, something else is reverting the changes.
 const ROUND_LIMIT: usize = 4;
 
-/// How long a list of the ports in use stays valid.
 const LISTENERS_MAX_AGE: Duration = Duration::from_secs(1);
 
 /// Checks, plans and applies until nothing is left to do, or nothing more succeeds.
 pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result<Prepared, HostError> {
     let mut reports = Vec::new();
     let data_dir = wanted.data_dir.as_deref();
-    let (mut fully_probed_at, mut facts) =
-        (clock::now(), probe_with(machine.tree(), machine.scope(), data_dir));
+    let mut fully_probed_at = clock::now();
+    let mut facts = probe_with(machine.tree(), machine.scope(), data_dir);
     for _ in 0..ROUND_LIMIT {
-        let judged = plan(&facts, wanted);
-        let round = apply(machine, &judged).await?;
+        let round_plan = plan(&facts, wanted);
+        let round = apply(machine, &round_plan).await?;
         let changed = round.iter().any(|report| report.outcome == StepOutcome::Done);
         reports.extend(round);
         if !changed {
-            return Ok(Prepared { plan: judged, reports });
+            return Ok(Prepared { plan: round_plan, reports });
         }
         // Reuse the list of listening ports if the round was quick. Most are, but turning swap off may take
         // minutes.
@@ -104,13 +102,15 @@ pub async fn apply<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<S
         return Ok(Vec::new());
     }
     machine.lock()?;
-    let reports = locked(machine, plan).await;
+    let reports = apply_under_lock(machine, plan).await;
     machine.unlock();
     reports
 }
 
-/// The body of `apply`, which runs while the host lock is held.
-async fn locked<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<StepReport>, HostError> {
+async fn apply_under_lock<M: Machine>(
+    machine: &mut M,
+    plan: &HostPlan,
+) -> Result<Vec<StepReport>, HostError> {
     // Read again, because another process may have changed it before this one had the lock.
     let mut journal = JournalFile::load(machine)?;
     journal.finish_open(machine)?;
@@ -121,15 +121,18 @@ async fn locked<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<Step
         let sysctl_count =
             steps.iter().take_while(|step| matches!(step.act, HostAct::SetSysctl { .. })).count();
         if sysctl_count > 1 {
-            let (now, later) = steps.split_at(sysctl_count);
-            reports.extend(perform_group(machine, &mut journal, now).await?);
+            let (sysctls, later) = steps.split_at(sysctl_count);
+            reports.extend(perform_group(machine, &mut journal, sysctls).await?);
             steps = later;
             continue;
         }
         let outcome = match &step.act {
             HostAct::ReloadUnits => reload(machine, &mut journal, Reload::Units).await?,
             HostAct::BlockMetadata(is_on) => outcome_of(machine.block_metadata(*is_on)),
-            HostAct::UfwDelete { rule } => outcome_of(machine.ufw(false, rule).await),
+            HostAct::UfwDelete { rule } => {
+                let allow = false;
+                outcome_of(machine.ufw(allow, rule).await)
+            }
             act => perform(machine, &mut journal, step.row, act).await?,
         };
         reports.push(report(step, outcome));
@@ -150,7 +153,7 @@ fn report(step: &HostStep, outcome: StepOutcome) -> StepReport {
     StepReport { row: step.row.into(), level: step.level, what: step.act.to_string(), outcome }
 }
 
-/// Runs the pending reloads, and reports those that fail.
+/// Makes each program whose files have changed reload them, and reports the outcomes.
 pub(super) async fn run_pending_reloads<M: Machine>(
     machine: &mut M,
     journal: &mut JournalFile,
@@ -199,7 +202,7 @@ async fn perform<M: Machine>(
     row: &str,
     act: &HostAct,
 ) -> Result<StepOutcome, HostError> {
-    let change = match new_change(machine, journal, act).await {
+    let change = match change_to_journal(machine, journal, act).await {
         Ok(change) => change,
         Err(outcome) => return Ok(outcome),
     };
@@ -216,14 +219,14 @@ async fn perform<M: Machine>(
 
 /// The change for an act, if it needs a new journal entry. Otherwise the act is settled here, and `Err` has its
 /// outcome, which need not be a failure.
-async fn new_change<M: Machine>(
+async fn change_to_journal<M: Machine>(
     machine: &mut M,
     journal: &JournalFile,
     act: &HostAct,
 ) -> Result<Change, StepOutcome> {
     let change = Change::of(act).ok_or(StepOutcome::AlreadySo)?;
     Err(match change_state(machine.tree(), &change) {
-        ChangeState::Before if is_ours(journal, &change) => put_back(machine, &change).await,
+        ChangeState::Before if is_journaled(journal, &change) => redo(machine, &change).await,
         ChangeState::Before => return Ok(change),
         ChangeState::After => StepOutcome::AlreadySo,
         ChangeState::Foreign => {
@@ -235,19 +238,18 @@ async fn new_change<M: Machine>(
 
 /// Whether the journal already has this change, which somebody else then undid. It gets no second entry, because
 /// the first has the state from before Muster, and the journal must not grow with every repair.
-fn is_ours(journal: &JournalFile, change: &Change) -> bool {
+fn is_journaled(journal: &JournalFile, change: &Change) -> bool {
     journal.journal.entries().filter(|entry| entry.done).any(|entry| match (&entry.change, change) {
-        (Change::Sysctl { key, after, .. }, Change::Sysctl { key: now, after: wanted, .. }) => {
-            key == now && after == wanted
+        (Change::Sysctl { key, after, .. }, Change::Sysctl { key: new_key, after: wanted, .. }) => {
+            key == new_key && after == wanted
         }
-        (Change::Swap { path, .. }, Change::Swap { path: now, .. }) => path == now,
-        (Change::Ufw { rule }, Change::Ufw { rule: now }) => rule == now,
+        (Change::Swap { path, .. }, Change::Swap { path: new_path, .. }) => path == new_path,
+        (Change::Ufw { rule }, Change::Ufw { rule: new_rule }) => rule == new_rule,
         _ => false,
     })
 }
 
-/// Repeats a change that the journal already has.
-async fn put_back<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
+async fn redo<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
     let result = make(machine, change).await;
     match (change_state(machine.tree(), change), result) {
         (ChangeState::After, _) => StepOutcome::Done,
@@ -263,21 +265,22 @@ async fn perform_group<M: Machine>(
     journal: &mut JournalFile,
     steps: &[HostStep],
 ) -> Result<Vec<StepReport>, HostError> {
-    let mut judged = Vec::new();
+    let mut numbered_changes = Vec::new();
     let mut intents = Vec::new();
     for step in steps {
         let n = journal.journal.next() + intents.len() as u64;
-        let change = new_change(machine, journal, &step.act).await;
+        let change = change_to_journal(machine, journal, &step.act).await;
         if let Ok(change) = &change {
             intents.push(JournalRecord::Intent { n, row: step.row.to_owned(), change: change.clone() });
         }
-        judged.push((step, n, change));
+        numbered_changes.push((step, n, change));
     }
     if !intents.is_empty() {
-        journal.write_all(machine, intents, true)?;
+        let synced = true;
+        journal.write_all(machine, intents, synced)?;
     }
     let mut reports = Vec::new();
-    for (step, n, change) in judged {
+    for (step, n, change) in numbered_changes {
         let outcome = match change {
             Ok(change) => make_and_check(machine, journal, n, change).await?,
             Err(outcome) => outcome,
@@ -314,7 +317,7 @@ async fn make_and_check<M: Machine>(
             journal.write(machine, JournalRecord::Done { n })?;
             Ok(StepOutcome::Done)
         }
-        (ChangeState::Before, _) if effect_of(machine.tree(), &change) => {
+        (ChangeState::Before, _) if has_module_feature(machine.tree(), &change) => {
             // The module is built in, so there is nothing to unload later.
             journal.write(machine, JournalRecord::Undone { n })?;
             Ok(StepOutcome::Done)
@@ -332,7 +335,7 @@ async fn make_and_check<M: Machine>(
             Ok(StepOutcome::Failed(format!("{change}: the change was accepted and had no effect")))
         }
         (ChangeState::Foreign, result) => {
-            // In any case the old state is in the journal.
+            // The state is neither the old nor the wanted one. Keep the entry, because it has the old state.
             journal.write(machine, JournalRecord::Done { n })?;
             let cause =
                 result.err().map_or_else(|| "it came out different".to_owned(), |error| chain(&error));
@@ -344,8 +347,8 @@ async fn make_and_check<M: Machine>(
     }
 }
 
-/// Whether a module's effect is there although no module of that name is.
-fn effect_of(tree: &Tree, change: &Change) -> bool {
+/// Whether the change loads a module whose feature the kernel already offers, such as a file system.
+fn has_module_feature(tree: &Tree, change: &Change) -> bool {
     let Change::Module { name } = change else { return false };
     let effect = ROWS.iter().find_map(|row| match row.kind {
         RowKind::Module(module, effect) if module == name => Some(effect),
@@ -362,7 +365,10 @@ async fn make<M: Machine>(machine: &mut M, change: &Change) -> Result<(), HostEr
         Change::Swap { path, .. } => machine.swap_off(path).await,
         Change::Module { name } => machine.load_module(name).await,
         Change::Package { package, manager } => machine.install(*manager, package.name(*manager)).await,
-        Change::Ufw { rule } => machine.ufw(true, rule).await,
+        Change::Ufw { rule } => {
+            let allow = true;
+            machine.ufw(allow, rule).await
+        }
         Change::Sysctl { key, after, .. } => machine.set_sysctl(key, after),
     }
 }

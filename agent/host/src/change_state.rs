@@ -23,8 +23,8 @@ pub(super) fn change_state(tree: &Tree, change: &Change) -> ChangeState {
     use ChangeState::{After, Before, Foreign, Unknown};
     let state = match change {
         Change::File { path, before, after } => Known::Yes(match tree.read(path) {
-            Ok(now) if now == *after => After,
-            Ok(now) if now == *before => Before,
+            Ok(current) if current == *after => After,
+            Ok(current) if current == *before => Before,
             Ok(_) => Foreign,
             Err(error) => Unknown(chain(&error)),
         }),

@@ -1,5 +1,5 @@
-//! Reads how well the wall clock is synchronised: in this process, or outside the agent's sandbox, which
-//! forbids it.
+//! Reads how well the wall clock is synchronised, from the kernel or from chrony. The agent's systemd sandbox
+//! forbids asking the kernel, so the agent asks through a helper process outside the sandbox.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use muster_sys::edge::{exec, fs};
 /// The timeout for a helper process. It usually takes a tenth of a second, but a booting machine may be slow.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The properties of the transient unit: it logs nothing, and can only write its answer.
-const CONFINED: [&str; 5] = [
+const HELPER_UNIT_PROPERTIES: [&str; 5] = [
     "LogLevelMax=notice",
     "CapabilityBoundingSet=",
     "NoNewPrivileges=yes",
@@ -21,17 +21,17 @@ const CONFINED: [&str; 5] = [
     "ReadWritePaths=/run/muster",
 ];
 
-/// The clock's synchronisation according to the kernel, or to chrony if the kernel reports none.
+/// The clock's synchronisation according to the kernel, or to chrony if the kernel says "not synchronised".
 pub async fn clock() -> Known<ClockSync> {
-    let of_kernel = ask_kernel().await;
-    if of_kernel.yes().is_none_or(|clock| clock.synchronised) {
-        return of_kernel;
+    let kernel_answer = ask_kernel().await;
+    if kernel_answer.yes().is_none_or(|clock| clock.synchronised) {
+        return kernel_answer;
     }
 
-    // Ask chrony too, because from an error of 16 s on it tells the kernel that the clock is not synchronised.
+    // While chrony corrects an error of 16 s or more, it tells the kernel that the clock is not synchronised.
     match exec::run("chronyc", &["-c", "tracking"], QUERY_TIMEOUT).await {
-        Ok(output) => parse_tracking(&output.stdout).map_or(of_kernel, Known::Yes),
-        Err(_no_chrony) => of_kernel,
+        Ok(output) => parse_tracking(&output.stdout).map_or(kernel_answer, Known::Yes),
+        Err(_no_chrony) => kernel_answer,
     }
 }
 
@@ -50,21 +50,21 @@ fn parse_tracking(line: &str) -> Option<ClockSync> {
 /// Reads the kernel's sync state. `ProtectClock=` in Muster's unit forbids even reading it, so the fallback is
 /// `muster clock` in a transient unit without any capability.
 async fn ask_kernel() -> Known<ClockSync> {
-    let refused = match read_sync_state() {
-        Ok(discipline) => return Known::Yes(discipline),
+    let read_error = match read_sync_state() {
+        Ok(sync_state) => return Known::Yes(sync_state),
         Err(error) => error.to_string(),
     };
     let unknown = |cause: String| Known::unknown("the discipline of the clock", cause);
     if fs::known_there(Path::new("/run/systemd/system")) != Known::Yes(()) {
-        return unknown(refused);
+        return unknown(read_error);
     }
     let program = match std::env::current_exe() {
         Ok(program) => program.display().to_string(),
-        Err(error) => return unknown(format!("{refused}; this program's path: {error}")),
+        Err(error) => return unknown(format!("{read_error}; this program's path: {error}")),
     };
-    match transient::run(&CONFINED, &[&program, "clock"], QUERY_TIMEOUT).await {
+    match transient::run(&HELPER_UNIT_PROPERTIES, &[&program, "clock"], QUERY_TIMEOUT).await {
         Ok(output) => parse(&output).map_or_else(|error| unknown(format!("{error:#}")), Known::Yes),
-        Err(error) => unknown(format!("{refused}; outside the sandbox: {error}")),
+        Err(error) => unknown(format!("{read_error}; outside the sandbox: {error}")),
     }
 }
 
@@ -102,6 +102,9 @@ mod tests {
 
     #[test]
     fn the_unit_outside_holds_no_capability_and_says_nothing() {
-        assert!(CONFINED.contains(&"CapabilityBoundingSet=") && CONFINED.contains(&"LogLevelMax=notice"));
+        assert!(
+            HELPER_UNIT_PROPERTIES.contains(&"CapabilityBoundingSet=")
+                && HELPER_UNIT_PROPERTIES.contains(&"LogLevelMax=notice")
+        );
     }
 }

@@ -23,7 +23,6 @@ impl Content {
         &self.0
     }
 
-    /// The text, when it is UTF-8.
     pub fn text(&self) -> Option<&str> {
         std::str::from_utf8(&self.0).ok()
     }

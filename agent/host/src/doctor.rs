@@ -36,7 +36,6 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The identifiers among the facts.
     pub fn of(facts: &HostFacts) -> Self {
         let live = facts.live.as_ref();
         let digest = |id: &String| {
@@ -109,13 +108,15 @@ impl Diagnosis {
 /// Judges a machine for both roles, whatever its configuration asks for.
 pub fn diagnose(facts: &HostFacts, wanted: &HostWanted, address: String) -> Diagnosis {
     let for_both_roles = HostWanted { role: WantedRole::Auto, ..wanted.clone() };
-    let mut judged: HostPlan = plan(facts, &for_both_roles);
+    let mut host_plan: HostPlan = plan(facts, &for_both_roles);
     if wanted.k3s_runs {
-        judged.findings.extend(undone(&judged));
+        host_plan.findings.extend(wrong_sysctl_findings(&host_plan));
     }
-    let new = |why: &&Why| judged.findings.iter().all(|finding| finding.why.rule != why.rule);
-    judged.findings.extend(wanted.shared.iter().filter(new).filter_map(agents_finding).collect::<Vec<_>>());
-    let fit = match judged.blocks() {
+    let is_unreported = |why: &&Why| host_plan.findings.iter().all(|finding| finding.why.rule != why.rule);
+    host_plan.findings.extend(
+        wanted.shared.iter().filter(is_unreported).filter_map(duplicate_id_finding).collect::<Vec<_>>(),
+    );
+    let fit = match host_plan.blocks() {
         Blocks::Nothing => SuitableRole::Server,
         Blocks::Server => SuitableRole::Agent,
         Blocks::Everything => SuitableRole::Neither,
@@ -125,22 +126,22 @@ pub fn diagnose(facts: &HostFacts, wanted: &HostWanted, address: String) -> Diag
         asked: wanted.role,
         balances: wanted.balances,
         unprivileged: wanted.unprivileged,
-        worst: judged.worst().cloned(),
-        findings: judged.ranked().into_iter().cloned().collect(),
-        steps: judged.steps.len(),
+        worst: host_plan.worst().cloned(),
+        findings: host_plan.ranked().into_iter().cloned().collect(),
+        steps: host_plan.steps.len(),
         class: facts.examined.as_ref().and_then(|examined| fitness(examined, &wanted.limits)),
         address,
         examined: facts.examined.clone(),
         identity: Identity::of(facts),
-        rows: judged.rows,
+        rows: host_plan.rows,
     }
 }
 
 /// Findings for required sysctls that have the wrong value. While k3s runs they are faults, and not only planned
 /// steps.
-fn undone(judged: &HostPlan) -> Vec<HostFinding> {
+fn wrong_sysctl_findings(host_plan: &HostPlan) -> Vec<HostFinding> {
     let is_sysctl = |name: &str| matches!(row(name).map(|row| row.kind), Some(RowKind::Sysctl(..)));
-    let lacks = |row: &&RowState| row.planned && row.level == Level::Needed && is_sysctl(&row.row);
+    let is_wrong_sysctl = |row: &&RowState| row.planned && row.level == Level::Needed && is_sysctl(&row.row);
     let finding = |row: &RowState| HostFinding {
         row: row.row.clone(),
         level: row.level,
@@ -152,11 +153,11 @@ fn undone(judged: &HostPlan) -> Vec<HostFinding> {
             "muster apply sets it at once, Muster's service within a minute",
         ),
     };
-    judged.rows.iter().filter(lacks).map(finding).collect()
+    host_plan.rows.iter().filter(is_wrong_sysctl).map(finding).collect()
 }
 
 /// Converts the running Muster's warning that another machine has the same identifier into a finding.
-fn agents_finding(why: &Why) -> Option<HostFinding> {
+fn duplicate_id_finding(why: &Why) -> Option<HostFinding> {
     let row = row(why.rule.strip_prefix("host.")?)?;
     Some(HostFinding {
         row: row.name.into(),
@@ -167,7 +168,6 @@ fn agents_finding(why: &Why) -> Option<HostFinding> {
     })
 }
 
-/// The width to which the doctor's text is wrapped.
 const LINE_WIDTH: usize = 80;
 /// The indentation of a finding's text, after its number.
 const FINDING_INDENT: &str = "     ";
@@ -218,7 +218,10 @@ pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
     };
     push_wrapped(&mut text, "", "", verdict);
     push_wrapped(&mut text, "Address: ", "  ", &diagnosis.address);
-    if let Some(class) = diagnosis.class.filter(|_| verbose && !diagnosis.balances) {
+    if verbose
+        && !diagnosis.balances
+        && let Some(class) = diagnosis.class
+    {
         let _ = writeln!(
             text,
             "Server class: {class} (3 is best). Machines in a higher class become servers first."
@@ -233,8 +236,9 @@ pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
     // because it explains why a pod gets no credentials from the cloud.
     let has_peers = diagnosis.examined.as_ref().is_some_and(|examined| !examined.peers.is_empty());
     let passed = diagnosis.rows.iter().filter(|row| row.verdict == HostVerdict::Ok);
-    let (shown, hidden): (Vec<&RowState>, Vec<&RowState>) = passed
-        .partition(|row| verbose || row.row == METADATA_ROW || has_peers && row.row.starts_with("peer."));
+    let is_always_shown = |name: &str| name == METADATA_ROW || (has_peers && name.starts_with("peer."));
+    let (shown, hidden): (Vec<&RowState>, Vec<&RowState>) =
+        passed.partition(|row| verbose || is_always_shown(&row.row));
     if !shown.is_empty() {
         let rows: Vec<[String; 2]> = shown.iter().map(|row| [row.row.clone(), row.detail.clone()]).collect();
         let _ = write!(text, "\nPassed:\n{}", columns(&rows));

@@ -18,13 +18,12 @@ pub enum HostError {
         #[source]
         source: std::io::Error,
     },
-    /// A link in the image leads outside it; the file there belongs to another machine.
+    /// A link in a mounted machine image leads outside the image, to a file of the build machine.
     #[error("{} leads outside the image through a link", path.display())]
     Outside { path: PathBuf },
     /// A directory or device where a file should be.
     #[error("{} is neither a file nor a link", path.display())]
     NotAFile { path: PathBuf },
-    /// Swap could not be turned off or on.
     #[error("cannot turn {action} swap on {path}")]
     Swap {
         /// `off` or `on`.
@@ -41,10 +40,9 @@ pub enum HostError {
         #[source]
         source: std::io::Error,
     },
-    /// Some of the rules may have been changed.
+    /// The rules that block the cloud's metadata service. Some of them may have been changed.
     #[error("cannot change the routing rules")]
     RoutingRules(#[source] std::io::Error),
-    /// A module could not be loaded or unloaded.
     #[error("cannot {action} the module {name}")]
     Module {
         /// `load` or `take out`.
@@ -53,8 +51,7 @@ pub enum HostError {
         #[source]
         source: exec::ExecError,
     },
-    /// A tool of the distribution failed: a package manager, or ufw. The state of the host shows how far it
-    /// got.
+    /// A tool of the distribution failed: a package manager, or ufw. It may have done part of its work.
     #[error("cannot {what}")]
     Tool {
         what: String,

@@ -1,5 +1,5 @@
 //! The slower host checks: measures the disk, reads the clock's synchronisation and the free space, tests the
-//! ports of peers, and reads k3s's certificates.
+//! ports of peers, and reads k3s's certificates. Also lists what would keep k3s from starting here.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -44,9 +44,9 @@ impl std::str::FromStr for ProbeTarget {
                 None => (text, None),
             },
         };
-        let named =
+        let is_host_byte =
             |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b':' | b'_' | b'%');
-        if host.is_empty() || host.starts_with('-') || !host.bytes().all(named) {
+        if host.is_empty() || host.starts_with('-') || !host.bytes().all(is_host_byte) {
             return Err(bad());
         }
         Ok(Self { host: host.to_owned(), port })
@@ -85,15 +85,15 @@ pub fn before_start(wanted: &HostWanted) -> Obstacles {
 
 fn obstacles(facts: &HostFacts, wanted: &HostWanted) -> Obstacles {
     let name = facts.live.as_ref().and_then(|live| live.host_name.yes());
-    // A missing host name is not permanent, because on a first boot the network may still supply one.
-    let unnamed =
+    // An invalid host name is permanent. A missing one is not, because on a first boot the network may supply it.
+    let lacks_host_name =
         name.is_none_or(|name| name.is_empty() || name.starts_with("localhost") || name == "(none)");
     let mut obstacles = Obstacles::default();
     let is_missing = |finding: &HostFinding| finding.verdict == HostVerdict::Missing;
     for finding in plan(facts, wanted).findings.into_iter().filter(is_missing) {
         let blocks_all_roles = finding.blocks == Blocks::Everything;
         let is_permanent = match finding.row.as_str() {
-            "host-name" => !unnamed,
+            "host-name" => !lacks_host_name,
             "disk.exec" => true,
             "cgroup.version" | "network.overlap" | "containerd.template" => blocks_all_roles,
             _ => false,
@@ -146,7 +146,7 @@ async fn resolve(host: &str, port: u16) -> anyhow::Result<SocketAddr> {
 }
 
 async fn path_mtu(host: &str) -> anyhow::Result<PathMtu> {
-    // The measurement uses its own port.
+    // Only the address is needed, because the measurement chooses the port.
     let address = resolve(host, 0).await?.ip();
     Ok(tokio::task::spawn_blocking(move || path::measure(address)).await?)
 }
@@ -170,14 +170,14 @@ pub fn disk_free(dir: &Path) -> Known<u64> {
         return Known::unknown(dir.display().to_string(), "no directory above it exists");
     };
     match nix::sys::statvfs::statvfs(place) {
-        Ok(seen) => Known::Yes(seen.blocks_available().saturating_mul(seen.fragment_size()) >> 20),
+        Ok(stat) => Known::Yes(stat.blocks_available().saturating_mul(stat.fragment_size()) >> 20),
         Err(error) => Known::unknown(format!("the free space of {}", place.display()), error.to_string()),
     }
 }
 
 /// The validity periods of k3s's certificates, including its CAs. Absent if k3s has none yet.
 pub fn certificates(data_dir: &Path) -> Known<Vec<CertificateSeen>> {
-    let mut seen = Vec::new();
+    let mut found = Vec::new();
     for part in ["server/tls", "server/tls/etcd", "agent"] {
         let directory = data_dir.join(part);
         let Some(names) = try_known!(fs::known_names(&directory)) else { continue };
@@ -187,7 +187,7 @@ pub fn certificates(data_dir: &Path) -> Known<Vec<CertificateSeen>> {
             match fs::read(&path) {
                 Ok(Some(bytes)) => match parse_validity(&bytes) {
                     Ok((begins, ends)) => {
-                        seen.push(CertificateSeen { path: path.display().to_string(), begins, ends });
+                        found.push(CertificateSeen { path: path.display().to_string(), begins, ends });
                     }
                     Err(error) => return unknown(error.to_string()),
                 },
@@ -197,7 +197,7 @@ pub fn certificates(data_dir: &Path) -> Known<Vec<CertificateSeen>> {
             }
         }
     }
-    if seen.is_empty() { Known::Absent } else { Known::Yes(seen) }
+    if found.is_empty() { Known::Absent } else { Known::Yes(found) }
 }
 
 #[cfg(test)]

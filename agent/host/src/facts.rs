@@ -1,7 +1,6 @@
 //! The facts that Muster collects about a host, and their parsers. Nothing here reads a file. "The table" is
-//! Muster's list of host requirements, and a "row" is one of them. A `Known` value is present, absent or
-//! unreadable, so `Known<()>` is a yes or no. A "captured" machine is a copy of a host's files, without a kernel
-//! to ask.
+//! Muster's list of host requirements, and a "row" is one of them. `Known<()>` is a yes, a no or unknown.
+//! A "captured" machine is a copy of a host's files, without a kernel to ask.
 
 pub mod examined;
 pub mod firewall;
@@ -33,7 +32,7 @@ pub use self::swap::{ActiveSwap, ZramConfig};
 pub use self::sysctl::SysctlFile;
 use crate::FileState;
 
-/// The kind of tree that is probed.
+/// The kind of host whose facts are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
@@ -48,7 +47,6 @@ pub enum Scope {
 pub struct HostFacts {
     /// Owner and group of the files that this process makes.
     pub owner: (u32, u32),
-    /// Facts from files.
     pub files: FileFacts,
     /// Facts of the running kernel; none for an image.
     pub live: Option<LiveFacts>,
@@ -78,7 +76,7 @@ pub struct FileFacts {
     pub os: Known<OsRelease>,
     /// The current `/etc/fstab`.
     pub fstab: Known<FileState>,
-    /// systemd's unit directories, when this is a systemd host.
+    /// Whether systemd's unit directories exist.
     pub systemd: Known<()>,
     /// Swap units and services that turn swap on, by name.
     pub units: Known<BTreeMap<String, HostUnit>>,
@@ -92,17 +90,17 @@ pub struct FileFacts {
     pub loadable: Known<BTreeSet<String>>,
     /// Muster's file of modules to load at boot.
     pub modules_file: Known<FileState>,
-    /// Our sysctl file.
+    /// Muster's sysctl file.
     pub sysctl_file: Known<FileState>,
     /// Every other sysctl file, in the order in which they are read at boot.
     pub sysctl_others: Known<Vec<SysctlFile>>,
-    /// NetworkManager's configuration directory, when it is installed.
+    /// Whether NetworkManager's configuration directory exists.
     pub network_manager: Known<()>,
-    /// Our NetworkManager file.
+    /// Muster's NetworkManager file.
     pub network_manager_file: Known<FileState>,
     /// Whether logind is installed.
     pub logind: Known<()>,
-    /// Our logind file.
+    /// Muster's logind file.
     pub logind_file: Known<FileState>,
     /// The file in which an operator has set their own limit for logind's shutdown delay.
     pub logind_own: Known<String>,
@@ -114,7 +112,7 @@ pub struct FileFacts {
     pub ufw_rules: Known<BTreeSet<String>>,
     /// The ufw rules that Muster added.
     pub ufw_own_rules: Known<BTreeSet<String>>,
-    /// Our two firewalld policies.
+    /// Muster's two firewalld policies.
     pub firewalld_policies: [Known<FileState>; 2],
     /// The rules of every firewall that starts at boot.
     pub firewalls: Known<Vec<firewall::SavedRules>>,
@@ -168,13 +166,13 @@ pub struct LiveFacts {
     pub k3s: Known<String>,
     /// The forwarding sysctls of each interface and of `default`, by their keys with slashes.
     pub forwarding: Known<BTreeMap<String, String>>,
-    /// The mount that forbids running programs in k3s's data directory.
+    /// The mount point of k3s's data directory, if it is mounted with `noexec`.
     pub noexec: Known<String>,
     /// The mount that holds containerd's images.
     pub images_mount: Known<Mount>,
     /// The operator's template for containerd's configuration.
     pub containerd_template: Known<template::ContainerdTemplate>,
-    /// The directory that replaces a read-only one for programs, and whether it is writable.
+    /// If `/usr/local/bin` is read-only: the directory for k3s's binary instead, and whether that is writable.
     pub programs: Known<(String, bool)>,
     /// Whether `/dev/kmsg` exists.
     pub kmsg: Known<()>,

@@ -1,5 +1,5 @@
 //! The write-ahead journal of Muster's changes to the host, from which `muster revert` undoes them. Each line is a
-//! JSON record: an intent with the old and new value, or the result of an intent.
+//! JSON record: an intent with the old and new value, the result of an intent, or a reload of a program's files.
 //!
 //! An intent is written and synced before its change is made, so after a crash the journal has every change
 //! that may have happened. Only the host shows which of them really did.
@@ -92,10 +92,10 @@ impl Change {
     /// The program that must reload its files after this change.
     pub fn reload(&self) -> Option<Reload> {
         let Change::File { path, .. } = self else { return None };
-        let units =
+        let affects_units =
             path == FSTAB || path.starts_with(FileFacts::UNITS) || path.starts_with("/etc/systemd/zram");
         match path.as_str() {
-            _ if units => Some(Reload::Units),
+            _ if affects_units => Some(Reload::Units),
             NETWORK_MANAGER_FILE => Some(Reload::NetworkManager),
             LOGIND_FILE => Some(Reload::Logind),
             path if FIREWALLD_FILES.contains(&path) => Some(Reload::Firewalld),
@@ -126,6 +126,7 @@ pub enum JournalRecord {
     Intent {
         /// Number of the change, counted up within the journal.
         n: u64,
+        /// The name of the host requirement that the change fulfils.
         row: String,
         change: Change,
     },
@@ -184,26 +185,23 @@ pub struct JournalEntry {
     pub done: bool,
 }
 
-/// The journal in memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Journal {
     entries: BTreeMap<u64, JournalEntry>,
-    /// The original text of the intents that this version only partly knows.
-    texts: BTreeMap<u64, String>,
+    /// The original text of the intents that this version only partly knows, so that compacting loses no field.
+    original_lines: BTreeMap<u64, String>,
     /// Lines of a newer version, in order.
     newer: Vec<String>,
     /// The numbers of the changes that the lines in `newer` refer to.
-    beyond: BTreeSet<u64>,
+    newer_numbers: BTreeSet<u64>,
     pending_reloads: BTreeSet<Reload>,
-    /// The highest number of a change.
-    last: u64,
-    records: usize,
+    highest_number: u64,
+    record_count: usize,
     /// Whether the last line is incomplete, because a crash interrupted its write.
     torn: bool,
 }
 
 impl Journal {
-    /// Reads the text of a journal.
     pub fn parse(text: &str) -> Result<Self, JournalError> {
         let mut journal = Self::default();
         for (index, line) in text.split_inclusive('\n').enumerate() {
@@ -216,21 +214,21 @@ impl Journal {
             // `None` for a newer version's line, and for the result of a change that such a line began.
             let record = match serde_json::from_str::<JournalRecord>(whole) {
                 Ok(JournalRecord::Done { n } | JournalRecord::Undone { n })
-                    if journal.beyond.contains(&n) && !journal.entries.contains_key(&n) =>
+                    if journal.newer_numbers.contains(&n) && !journal.entries.contains_key(&n) =>
                 {
                     None
                 }
                 Ok(record) => Some(record),
                 Err(source) => {
-                    let beyond = serde_json::from_str::<NewerRecord>(whole);
-                    let n = beyond.map_err(|_| JournalError::Damaged { line, source })?.n;
-                    journal.beyond.extend(n);
-                    journal.last = journal.last.max(n.unwrap_or(0));
+                    let newer_record = serde_json::from_str::<NewerRecord>(whole);
+                    let n = newer_record.map_err(|_| JournalError::Damaged { line, source })?.n;
+                    journal.newer_numbers.extend(n);
+                    journal.highest_number = journal.highest_number.max(n.unwrap_or(0));
                     None
                 }
             };
-            if journal.last >= ENTRY_NUMBER_LIMIT {
-                return Err(JournalError::Number { line, n: journal.last });
+            if journal.highest_number >= ENTRY_NUMBER_LIMIT {
+                return Err(JournalError::Number { line, n: journal.highest_number });
             }
             let Some(record) = record else {
                 journal.newer.push(whole.to_owned());
@@ -242,8 +240,8 @@ impl Journal {
             }
             let round_trips = serde_json::to_string(&record).is_ok_and(|known| known == whole);
             journal.add(record).map_err(|n| JournalError::Stray { line, n })?;
-            if let (Some(n), false) = (intent, round_trips) {
-                journal.texts.insert(n, whole.to_owned());
+            if !round_trips && let Some(n) = intent {
+                journal.original_lines.insert(n, whole.to_owned());
             }
         }
         Ok(journal)
@@ -251,11 +249,11 @@ impl Journal {
 
     /// Adds a record. Fails with the number of a change that the journal does not have.
     pub fn add(&mut self, record: JournalRecord) -> Result<(), u64> {
-        self.records += 1;
+        self.record_count += 1;
         match record {
             JournalRecord::Intent { n, row, change } => {
-                self.last = self.last.max(n);
-                self.texts.remove(&n);
+                self.highest_number = self.highest_number.max(n);
+                self.original_lines.remove(&n);
                 self.entries.insert(n, JournalEntry { n, row, change, done: false });
             }
             JournalRecord::Done { n } => {
@@ -293,14 +291,12 @@ impl Journal {
         self.newer.len()
     }
 
-    /// Programs that must still reload their files.
     pub fn pending_reloads(&self) -> &BTreeSet<Reload> {
         &self.pending_reloads
     }
 
-    /// The number of the next change.
     pub fn next(&self) -> u64 {
-        self.last + 1
+        self.highest_number + 1
     }
 
     /// Whether a crash left something to check: a change without its end, a pending reload, or a torn line.
@@ -311,7 +307,7 @@ impl Journal {
     /// Whether the text must be rewritten before anything is added: its last line is torn, or it has grown
     /// far beyond its content because a change fails repeatedly.
     pub fn wants_rewriting(&self) -> bool {
-        self.torn || self.records > 64 + 4 * self.entries.len()
+        self.torn || self.record_count > 64 + 4 * self.entries.len()
     }
 
     /// Compacts the journal: returns the shortest text with the same meaning.
@@ -319,7 +315,7 @@ impl Journal {
         let mut text: String = self.newer.iter().map(|line| format!("{line}\n")).collect();
         for entry in self.entries.values() {
             let JournalEntry { n, row, change, done } = entry.clone();
-            text += &match self.texts.get(&n) {
+            text += &match self.original_lines.get(&n) {
                 Some(written) => format!("{written}\n"),
                 None => line(&JournalRecord::Intent { n, row, change })?,
             };
@@ -327,22 +323,21 @@ impl Journal {
                 text += &line(&JournalRecord::Done { n })?;
             }
         }
-        // Parsing the new text makes the reload of every done change pending, so correct that to the real pending
-        // set.
-        let again: BTreeSet<Reload> = self
+        // When the new text is parsed, each `Done` makes its reload pending. Add records that restore the real set.
+        let implied_reloads: BTreeSet<Reload> = self
             .entries
             .values()
             .filter(|entry| entry.done)
             .filter_map(|entry| entry.change.reload())
             .collect();
-        for what in again.difference(&self.pending_reloads) {
+        for what in implied_reloads.difference(&self.pending_reloads) {
             text += &line(&JournalRecord::Reloaded { what: *what })?;
         }
-        for what in self.pending_reloads.difference(&again) {
+        for what in self.pending_reloads.difference(&implied_reloads) {
             text += &line(&JournalRecord::Owed { what: *what })?;
         }
         self.torn = false;
-        self.records = text.matches('\n').count() - self.newer.len();
+        self.record_count = text.matches('\n').count() - self.newer.len();
         Ok(text)
     }
 }
@@ -464,14 +459,14 @@ mod tests {
         let mut longest = 0;
         for n in 1..2_000 {
             if journal.wants_rewriting() {
-                longest = longest.max(journal.records);
+                longest = longest.max(journal.record_count);
                 let again = Journal::parse(&journal.rewritten().unwrap()).unwrap();
                 assert_eq!((again.pending_reloads(), again.next()), (journal.pending_reloads(), 1));
             }
             journal.add(JournalRecord::Intent { n, row: "swap".into(), change: change.clone() }).unwrap();
             journal.add(JournalRecord::Undone { n }).unwrap();
         }
-        assert!(longest > 0 && longest < 70 && journal.records < 70, "{longest}");
+        assert!(longest > 0 && longest < 70 && journal.record_count < 70, "{longest}");
         assert!(journal.pending_reloads().contains(&Reload::Units));
     }
 

@@ -35,7 +35,6 @@ impl JournalFile {
         self.write_all(machine, vec![record], synced)
     }
 
-    /// Writes several records at once.
     pub(super) fn write_all<M: Machine>(
         &mut self,
         machine: &mut M,

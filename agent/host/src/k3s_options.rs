@@ -27,10 +27,9 @@ impl Default for K3sOptions {
 }
 
 impl K3sOptions {
-    /// The options of `k3s`, with k3s's drop-in files on top. Drop-ins that cannot be read are reported
-    /// elsewhere.
+    /// The options in Muster's settings, with k3s's drop-in files on top. Unreadable drop-ins are reported elsewhere.
     pub(super) fn read(settings: &Settings, k3s: &K3sSettings, paths: &Paths) -> Self {
-        let tables = list_tables(settings, k3s);
+        let tables = options_by_role(settings, k3s);
         let drop_ins: Vec<Options> = own::drop_ins(paths).into_iter().map(|file| file.keys).collect();
         Self(tables.into_iter().map(|table| merge(std::iter::once(table).chain(&drop_ins))).collect())
     }
@@ -52,11 +51,11 @@ impl K3sOptions {
         let lists = self.0.iter().flat_map(|options| keys.iter().filter_map(|key| options.get(*key)));
         let files_read = lists.flat_map(items).filter_map(Value::as_str).filter_map(|argument| {
             let (name, file) = (argument_name(argument), argument.split_once('=')?.1);
-            let is_read = name.ends_with("config") || name.ends_with("-file") && name != "log-file";
+            let is_read = name.ends_with("config") || (name.ends_with("-file") && name != "log-file");
             (is_read && file.starts_with('/')).then_some(file)
         });
         let is_lacking = |file: &&str| {
-            !comes_with_a_server(Path::new(file), &paths.data_dir)
+            !is_created_on_server(Path::new(file), &paths.data_dir)
                 && fs::known_there(Path::new(file)).is_absent()
         };
         files_read.filter(is_lacking).collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
@@ -76,11 +75,11 @@ impl K3sOptions {
     }
 }
 
-/// The settings of each role that the machine may take.
-fn list_tables<'a>(settings: &Settings, k3s: &'a K3sSettings) -> Vec<&'a Options> {
+fn options_by_role<'a>(settings: &Settings, k3s: &'a K3sSettings) -> Vec<&'a Options> {
     if settings.role == WantedRole::Agent {
         vec![&k3s.agent_config]
     } else if settings.founders == 1 && !settings.looks_for_peers() {
+        // The only founder, which looks for no other cluster, can only become a server.
         vec![&k3s.server_config]
     } else {
         vec![&k3s.server_config, &k3s.agent_config]
@@ -90,7 +89,7 @@ fn list_tables<'a>(settings: &Settings, k3s: &'a K3sSettings) -> Vec<&'a Options
 /// The kubelet configuration that the operator has given, for each role that the machine may take.
 pub(super) fn read_kubelets(settings: &Settings, k3s: &K3sSettings, paths: &Paths) -> Vec<KubeletConfig> {
     let mut kubelets = Vec::new();
-    for table in list_tables(settings, k3s) {
+    for table in options_by_role(settings, k3s) {
         let flags = KubeletFlags::with_drop_ins(merge(std::iter::once(table)).get("kubelet-arg"), paths);
         let whole = KubeletConfig::compute(paths, flags.clone(), Layers::Owners);
         kubelets.push(whole.unwrap_or_else(|_| KubeletConfig::of_flags(flags)));
@@ -99,19 +98,22 @@ pub(super) fn read_kubelets(settings: &Settings, k3s: &K3sSettings, paths: &Path
 }
 
 /// Whether k3s makes this file on a new server, or Muster may put it there.
-fn comes_with_a_server(file: &Path, data_dir: &Path) -> bool {
+fn is_created_on_server(file: &Path, data_dir: &Path) -> bool {
     ["agent", "server/cred", "server/etc", "server/tls", "server/audit.yaml"]
         .iter()
         .any(|place| file.starts_with(data_dir.join(place)))
 }
 
-/// A later value replaces an earlier one. Arguments (`*-arg`) accumulate, as they do with `+` after the key.
+/// A later value replaces an earlier one. Only arguments (`*-arg`) accumulate, as in k3s's `key+:` syntax.
 fn merge<'a>(files: impl Iterator<Item = &'a Options>) -> Options {
     let mut merged = Options::new();
     for (key, value) in files.flatten() {
-        let earlier = merged.remove(plain_key(key)).filter(|_| plain_key(key).ends_with("-arg"));
-        let value = earlier
-            .map_or_else(|| value.clone(), |earlier| items(&earlier).chain(items(value)).cloned().collect());
+        let value = match merged.remove(plain_key(key)) {
+            Some(earlier) if plain_key(key).ends_with("-arg") => {
+                items(&earlier).chain(items(value)).cloned().collect()
+            }
+            _ => value.clone(),
+        };
         merged.insert(plain_key(key).to_owned(), value);
     }
     merged

@@ -9,12 +9,12 @@
 //!                                                 revert: the journal backwards
 //! ```
 //!
-//! [`muster_core::profile::ROWS`] lists the requirements for a host. Each row has its reason, how it is probed,
-//! changed and undone, and which roles the node cannot take without it. The same plan serves a running machine and
+//! [`muster_core::profile::ROWS`] lists the requirements for a host. Each row says why it is needed, how it is
+//! probed, changed and undone, and which roles depend on it. The same plan serves a running machine and
 //! a mounted image. An image has no running kernel, so only its files are checked and changed.
 //!
 //! `facts`, `profile`, `plan` and `render` are pure. `tree`, `machine`, `probe`, `measure`, `examine` and
-//! `clock` touch the machine. Every change is written to the journal, synced, before it is made.
+//! `clock` touch the machine. Every change is synced to a write-ahead journal before it is made.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 

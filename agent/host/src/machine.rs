@@ -1,7 +1,7 @@
 //! The `Machine` trait, through which every change of the host goes, and its real implementation. The "journal" is
 //! the write-ahead log of those changes.
 //!
-//! Reads go through the [`Tree`], also for `/proc`. Only changes use the trait, so that a test can stop after
+//! Reads go through the [`Tree`], also for `/proc`. Changes use the trait, so that a test can simulate a crash after
 //! any of them.
 
 use std::ffi::CString;
@@ -43,9 +43,7 @@ pub trait Machine: Send {
     fn sweep(&mut self, path: &str) -> Result<(), HostError>;
     /// Makes one directory, mode 0755.
     fn make_directory(&mut self, path: &str) -> Result<(), HostError>;
-    /// Removes an empty directory.
     fn remove_directory(&mut self, path: &str) -> Result<(), HostError>;
-    /// Sets a sysctl of the running kernel.
     fn set_sysctl(&mut self, key: &str, value: &str) -> Result<(), HostError>;
     /// Adds the routing rules that block the metadata service, or deletes them.
     fn block_metadata(&mut self, is_on: bool) -> Result<(), HostError>;
@@ -105,8 +103,12 @@ impl LocalMachine {
 
     /// Runs a tool of the distribution. With systemd it runs in a transient unit outside Muster's sandbox, because
     /// package managers write to `/usr`.
-    async fn outside(&self, line: &[String], timeout: Duration) -> Result<(), exec::ExecError> {
-        let words: Vec<&str> = line.iter().map(String::as_str).collect();
+    async fn run_outside_sandbox(
+        &self,
+        command: &[String],
+        timeout: Duration,
+    ) -> Result<(), exec::ExecError> {
+        let words: Vec<&str> = command.iter().map(String::as_str).collect();
         if self.tree.there("/run/systemd/system").yes().is_some() {
             return transient::run(&[], &words, timeout).await.map(drop);
         }
@@ -118,7 +120,7 @@ impl LocalMachine {
         self.state_dir.join(JOURNAL_NAME)
     }
 
-    fn write_failed(&self, error: fs::FsError) -> HostError {
+    fn journal_error(&self, error: fs::FsError) -> HostError {
         let source = std::io::Error::new(error.io().kind(), error.io().to_string());
         HostError::JournalWrite { path: self.journal_path(), source }
     }
@@ -150,7 +152,7 @@ impl Machine for LocalMachine {
 
     fn journal_append(&mut self, lines: &str, synced: bool) -> Result<(), HostError> {
         let append = if synced { fs::append_synced } else { fs::append_volatile };
-        append(&self.journal_path(), lines.as_bytes(), 0o600).map_err(|error| self.write_failed(error))
+        append(&self.journal_path(), lines.as_bytes(), 0o600).map_err(|error| self.journal_error(error))
     }
 
     fn journal_replace(&mut self, text: Option<&str>) -> Result<(), HostError> {
@@ -158,13 +160,13 @@ impl Machine for LocalMachine {
             Some(text) => fs::write_atomic(&self.journal_path(), text.as_bytes(), 0o600),
             None => fs::remove_synced(&self.journal_path()),
         }
-        .map_err(|error| self.write_failed(error))
+        .map_err(|error| self.journal_error(error))
     }
 
     fn lock(&mut self) -> Result<(), HostError> {
-        fs::create_directory(&self.state_dir, 0o700).map_err(|error| self.write_failed(error))?;
+        fs::create_directory(&self.state_dir, 0o700).map_err(|error| self.journal_error(error))?;
         let path = self.state_dir.join("host.lock");
-        let lock = fs::try_lock_file(&path).map_err(|error| self.write_failed(error))?;
+        let lock = fs::try_lock_file(&path).map_err(|error| self.journal_error(error))?;
         self.lock = Some(lock.ok_or(HostError::Busy { path })?);
         Ok(())
     }
@@ -197,8 +199,8 @@ impl Machine for LocalMachine {
     }
 
     fn block_metadata(&mut self, is_on: bool) -> Result<(), HostError> {
-        let done = if is_on { metadata_block::set() } else { metadata_block::remove() };
-        done.map_err(HostError::RoutingRules)
+        let result = if is_on { metadata_block::set() } else { metadata_block::remove() };
+        result.map_err(HostError::RoutingRules)
     }
 
     async fn swap_off(&mut self, path: &str) -> Result<(), HostError> {
@@ -214,10 +216,7 @@ impl Machine for LocalMachine {
     }
 
     async fn swap_on(&mut self, path: &str, priority: i32) -> Result<(), HostError> {
-        let flags = match priority {
-            0.. => SWAP_FLAG_PREFER | (priority & SWAP_FLAG_PRIO_MASK),
-            _ => 0,
-        };
+        let flags = if priority >= 0 { SWAP_FLAG_PREFER | (priority & SWAP_FLAG_PRIO_MASK) } else { 0 };
         swap_call("on", path.to_owned(), move |area| {
             // SAFETY: the pointer is to a string that ends in NUL and outlives the call; the kernel only
             // reads it.
@@ -230,13 +229,13 @@ impl Machine for LocalMachine {
     }
 
     async fn load_module(&mut self, name: &str) -> Result<(), HostError> {
-        let done = exec::run("modprobe", &["--", name], MODPROBE_TIMEOUT).await;
-        done.map(drop).map_err(|source| HostError::Module { action: "load", name: name.to_owned(), source })
+        let result = exec::run("modprobe", &["--", name], MODPROBE_TIMEOUT).await;
+        result.map(drop).map_err(|source| HostError::Module { action: "load", name: name.to_owned(), source })
     }
 
     async fn unload_module(&mut self, name: &str) -> Result<(), HostError> {
-        let done = exec::run("modprobe", &["-r", "--", name], MODPROBE_TIMEOUT).await;
-        done.map(drop).map_err(|source| HostError::Module {
+        let result = exec::run("modprobe", &["-r", "--", name], MODPROBE_TIMEOUT).await;
+        result.map(drop).map_err(|source| HostError::Module {
             action: "take out",
             name: name.to_owned(),
             source,
@@ -244,30 +243,31 @@ impl Machine for LocalMachine {
     }
 
     async fn install(&mut self, manager: Manager, name: &str) -> Result<(), HostError> {
-        let mut lines = manager.install(name);
-        let Some(last) = lines.pop() else { return Ok(()) };
-        for line in lines {
+        // The last command installs, and the earlier ones update the package lists.
+        let mut commands = manager.install(name);
+        let Some(last) = commands.pop() else { return Ok(()) };
+        for command in commands {
             // A failed update of the package lists matters only if the package is not in the old ones.
-            let _ = self.outside(&line, PACKAGE_TIMEOUT).await;
+            let _ = self.run_outside_sandbox(&command, PACKAGE_TIMEOUT).await;
         }
-        let done = self.outside(&last, PACKAGE_TIMEOUT).await;
-        done.map_err(|source| HostError::Tool { what: format!("install {name}"), source })
+        let result = self.run_outside_sandbox(&last, PACKAGE_TIMEOUT).await;
+        result.map_err(|source| HostError::Tool { what: format!("install {name}"), source })
     }
 
     async fn uninstall(&mut self, manager: Manager, name: &str) -> Result<(), HostError> {
-        let done = self.outside(&manager.remove(name), PACKAGE_TIMEOUT).await;
-        done.map_err(|source| HostError::Tool { what: format!("remove {name}"), source })
+        let result = self.run_outside_sandbox(&manager.remove(name), PACKAGE_TIMEOUT).await;
+        result.map_err(|source| HostError::Tool { what: format!("remove {name}"), source })
     }
 
     async fn ufw(&mut self, allow: bool, rule: &str) -> Result<(), HostError> {
-        let line = if allow {
+        let command = if allow {
             format!("ufw allow {rule} comment muster")
         } else {
             format!("ufw delete allow {rule}")
         };
-        let line: Vec<String> = line.split(' ').map(ToOwned::to_owned).collect();
-        let done = self.outside(&line, SYSTEMCTL_TIMEOUT).await;
-        done.map_err(|source| HostError::Tool { what: format!("let ufw take the rule {rule}"), source })
+        let command: Vec<String> = command.split(' ').map(ToOwned::to_owned).collect();
+        let result = self.run_outside_sandbox(&command, SYSTEMCTL_TIMEOUT).await;
+        result.map_err(|source| HostError::Tool { what: format!("let ufw take the rule {rule}"), source })
     }
 
     async fn reload(&mut self, what: Reload) -> Result<(), HostError> {

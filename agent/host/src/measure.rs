@@ -1,4 +1,4 @@
-//! Measures a machine: the disk for etcd, memory, processors.
+//! Measures a machine's disk latency, memory and processors, and rates from them how fit it is to run etcd.
 
 use std::io::Write;
 use std::os::fd::AsFd;
@@ -25,7 +25,6 @@ pub struct Measured {
 
 /// The most writes, as many as etcd's write-ahead log does for 30 small transactions.
 const WRITE_COUNT: usize = 30;
-/// Bytes of one write.
 const WRITE_BYTES: usize = 4096;
 /// No write is begun after this time: a disk that needs longer is of the lowest class anyway.
 const TIME_LIMIT: Duration = Duration::from_secs(3);
@@ -33,13 +32,16 @@ const TIME_LIMIT: Duration = Duration::from_secs(3);
 /// Measures in a directory, or in its nearest existing parent. Blocks during the writes, for at most about 3
 /// s plus the last write. The file has no name, or loses it at once, so nothing is ever left behind.
 pub fn measure(dir: &Path) -> Known<Measured> {
-    let Some(place) = dir.ancestors().find(|place| !fs::known_there(place).is_absent()) else {
+    let Some(directory) = dir.ancestors().find(|directory| !fs::known_there(directory).is_absent()) else {
         return Known::unknown(dir.display().to_string(), "no directory above it exists");
     };
-    let mut micros = match write_probe(place) {
+    let mut micros = match time_synced_writes(directory) {
         Ok(micros) => micros,
         Err(error) => {
-            return Known::unknown(format!("the write latency in {}", place.display()), error.to_string());
+            return Known::unknown(
+                format!("the write latency in {}", directory.display()),
+                error.to_string(),
+            );
         }
     };
     micros.sort_unstable();
@@ -59,8 +61,8 @@ pub fn measure(dir: &Path) -> Known<Measured> {
     })
 }
 
-fn write_probe(place: &Path) -> std::io::Result<Vec<u64>> {
-    let mut file = tempfile::tempfile_in(place)?;
+fn time_synced_writes(directory: &Path) -> std::io::Result<Vec<u64>> {
+    let mut file = tempfile::tempfile_in(directory)?;
     let block = [0x5a_u8; WRITE_BYTES];
     // The first write includes the cost of creating the file, which etcd pays only when it creates its log.
     file.write_all(&block)?;

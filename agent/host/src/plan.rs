@@ -3,7 +3,9 @@
 //! findings for what a person must fix. Pure: the same facts give the same plan.
 //!
 //! Steps depend only on known facts: if a fact becomes unknown, no step is added. A row that cannot be judged
-//! is reported as unknown, and blocks the same as a missing one.
+//! is reported as unknown, and rules out the same roles as a missing one.
+//!
+//! The "doctor" is `muster doctor`. A "balancer" is a machine that only balances load, and runs no k3s.
 
 /// Like `?`, for a row: borrows a fact as an `Option`, or returns an unknown row if it could not be read.
 macro_rules! try_fact {
@@ -65,7 +67,7 @@ use crate::{HostFacts, K3sOptions, OpenPorts};
 pub struct HostWanted {
     /// Rows switched off by name.
     pub skip: BTreeSet<String>,
-    /// The configured role: rows of servers do not apply to `agent`.
+    /// The configured role. With `agent`, the rows that only servers need do not apply.
     pub role: WantedRole,
     /// Whether the machine is configured as a balancer. Rows of k3s do not apply then.
     pub balances: bool,
@@ -127,7 +129,7 @@ pub struct HostWanted {
     pub open_firewall: bool,
     /// Identifiers that this machine shares with others, as a running agent reports them; for the doctor.
     pub shared: Vec<Why>,
-    /// The error in the configuration, and whether only a token is missing; for the doctor.
+    /// The error in the configuration, and whether it is only that a token is missing; for the doctor.
     pub misconfigured: Option<(String, bool)>,
 }
 
@@ -146,7 +148,7 @@ impl HostWanted {
         }
     }
 
-    /// The wanted state by the settings. The caller knows `k3s_runs` and `agent_runs`.
+    /// The wanted state by the settings. `agent_runs` says that Muster's own service runs.
     pub fn of(settings: &Settings, k3s_runs: bool, agent_runs: bool) -> Self {
         let paths = Paths::of(settings);
         let k3s = &settings.k3s;
@@ -176,11 +178,12 @@ impl HostWanted {
         // A balancer that still runs k3s has k3s's requirements.
         let balances = settings.balances && !k3s_runs;
         if balances {
-            let wants = [
-                (Package::Haproxy, settings.engine != Engine::Muster),
-                (Package::Keepalived, settings.engine == Engine::HaproxyKeepalived),
-            ];
-            packages.extend(wants.into_iter().filter(|(_, is)| *is).map(|(one, _)| one.word().to_owned()));
+            if settings.engine != Engine::Muster {
+                packages.insert(Package::Haproxy.word().to_owned());
+            }
+            if settings.engine == Engine::HaproxyKeepalived {
+                packages.insert(Package::Keepalived.word().to_owned());
+            }
         }
         let record = Known::of_result("the ledger", ledger::peek(&settings.state_dir));
         Self {
@@ -274,7 +277,7 @@ impl HostPlan {
         self.blocks() < Blocks::Everything
     }
 
-    /// The findings, the worst first: by how much they block, then needed before wished, then in the order of
+    /// The findings, the worst first: by how much they block, then needed before recommended, then in the order of
     /// the table.
     pub fn ranked(&self) -> Vec<&HostFinding> {
         let mut all: Vec<&HostFinding> = self.findings.iter().collect();
@@ -311,12 +314,13 @@ fn few<T: AsRef<str>>(names: &[T]) -> String {
 /// The advice for a fact that cannot be read.
 const FIX_OR_SKIP: &str = "fix the cause, or leave the row out: host.skip in /etc/muster/muster.toml";
 
-/// The result of judging a row.
 struct RowResult {
     verdict: HostVerdict,
     detail: String,
     steps: Vec<HostAct>,
+    /// Each finding's verdict, detail and advice.
     findings: Vec<(HostVerdict, String, String)>,
+    /// Whether the findings rule out the roles that depend on the row, or only warn.
     blocks: bool,
 }
 
@@ -389,15 +393,15 @@ pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
         });
     }
     let applies_here = |row: &&Row| {
-        let balances =
+        let is_for_balancers_too =
             row.need == Need::Muster || matches!(row.kind, RowKind::Firewall | RowKind::Package(_));
-        row.applies.to(wanted.role) && wanted.asks(row) && (balances || !wanted.balances)
+        row.applies.to(wanted.role) && wanted.asks(row) && (is_for_balancers_too || !wanted.balances)
     };
     for row in ROWS.iter().filter(applies_here) {
         let is_skipped = wanted.skip.contains(row.name);
-        let judged = if is_skipped { Some(judge_skipped(row, facts)) } else { judge(row, facts, wanted) };
-        if let Some(judged) = judged {
-            add_row(&mut plan, row, judged, wanted);
+        let result = if is_skipped { Some(judge_skipped(row, facts)) } else { judge(row, facts, wanted) };
+        if let Some(result) = result {
+            add_row(&mut plan, row, result, wanted);
         }
     }
     if plan.rows.iter().any(|row| row.row == OTHER_K3S && row.verdict != HostVerdict::Skipped) {
@@ -407,7 +411,7 @@ pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
     plan
 }
 
-/// The row of a k3s that Muster did not install; it is judged only where there may be one.
+/// The row that reports a k3s that Muster did not install. It is in a plan only if such a k3s runs, or may run.
 const OTHER_K3S: &str = "other-k3s";
 
 fn judge(row: &Row, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
@@ -426,36 +430,41 @@ fn judge(row: &Row, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult>
     }
 }
 
+/// A skipped row has no steps, except that skipping the block of the cloud's metadata service removes that block.
 fn judge_skipped(row: &Row, facts: &HostFacts) -> RowResult {
     let steps = if row.kind == RowKind::Metadata { metadata::plan_removal(facts) } else { Vec::new() };
     RowResult { verdict: HostVerdict::Skipped, steps, ..RowResult::ok("switched off by host.skip") }
 }
 
-fn state(row: &Row, verdict: HostVerdict, planned: bool, detail: String) -> RowState {
-    RowState { row: row.name.into(), level: row.level, need: row.need, verdict, planned, detail }
-}
-
-fn add_row(plan: &mut HostPlan, row: &'static Row, judged: RowResult, wanted: &HostWanted) {
+fn add_row(plan: &mut HostPlan, row: &'static Row, result: RowResult, wanted: &HostWanted) {
     let rule = format!("host.{}", row.name);
-    let planned = !judged.steps.is_empty();
+    let planned = !result.steps.is_empty();
     // Once k3s runs here, a finding that would block everything blocks nothing, because a stopped Muster could not
     // heal the cluster.
     let effective_blocks =
         |blocks| if wanted.k3s_runs && blocks == Blocks::Everything { Blocks::Nothing } else { blocks };
-    for (verdict, detail, next) in judged.findings {
+    for (verdict, detail, next) in result.findings {
         let next =
             if wanted.unprivileged && verdict == HostVerdict::Unknown { AS_ROOT.to_owned() } else { next };
         plan.findings.push(HostFinding {
             row: row.name.into(),
             level: row.level,
             verdict,
-            blocks: if judged.blocks { effective_blocks(row.blocks) } else { Blocks::Nothing },
+            blocks: if result.blocks { effective_blocks(row.blocks) } else { Blocks::Nothing },
             why: Why::named(rule.clone(), detail, next),
         });
     }
-    for act in judged.steps {
-        let why = Why::named(rule.clone(), judged.detail.clone(), row.reason);
+    for act in result.steps {
+        let why = Why::named(rule.clone(), result.detail.clone(), row.reason);
         plan.steps.push(HostStep { row: row.name, level: row.level, act, why });
     }
-    plan.rows.push(state(row, judged.verdict, planned, judged.detail));
+    let RowResult { verdict, detail, .. } = result;
+    plan.rows.push(RowState {
+        row: row.name.into(),
+        level: row.level,
+        need: row.need,
+        verdict,
+        planned,
+        detail,
+    });
 }

@@ -11,11 +11,12 @@ use muster_core::profile::{Applies, Protocol};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Port {
     pub protocol: Protocol,
-    /// First port; none for the configured gossip port.
+    /// `None` stands for the configured gossip port, and `last` is then unused.
     pub first: Option<u16>,
     pub last: u16,
     /// The roles that need it.
     pub on: Applies,
+    /// Who connects to it, as the docs say it.
     pub from: &'static str,
     /// Whether a firewall must keep everybody else out.
     pub is_only_for_nodes: bool,
@@ -41,7 +42,7 @@ impl Port {
         self
     }
 
-    const fn of(mut self, backend: &'static str) -> Self {
+    const fn only_with_backend(mut self, backend: &'static str) -> Self {
         self.backend = Some(backend);
         self
     }
@@ -52,10 +53,10 @@ pub const PORTS: &[Port] = &[
     port(Protocol::Tcp, 2379, 2380, Applies::Server, "servers, **nobody else**", "etcd").only_for_nodes(),
     port(Protocol::Tcp, 10250, 10250, Applies::Every, "all nodes", "kubelet"),
     port(Protocol::Udp, 8472, 8472, Applies::Every, "all nodes, **nobody else**", "flannel's VXLAN")
-        .of("vxlan")
+        .only_with_backend("vxlan")
         .only_for_nodes(),
     port(Protocol::Udp, 51820, 51821, Applies::Every, "all nodes", "flannel's WireGuard, both families")
-        .of("wireguard-native"),
+        .only_with_backend("wireguard-native"),
     gossip(Protocol::Udp, "Muster's gossip (`gossip-port`)"),
     gossip(Protocol::Tcp, "copies of backups (`gossip-port`)"),
 ];
@@ -63,7 +64,6 @@ pub const PORTS: &[Port] = &[
 /// The TCP ports that k3s's nodes need to reach on each other.
 pub const PEER_PORTS: [u16; 4] = [6443, 2379, 2380, 10250];
 
-/// The port that the configuration names.
 const fn gossip(protocol: Protocol, what: &'static str) -> Port {
     Port {
         protocol,
@@ -93,9 +93,9 @@ pub struct OpenPorts {
 }
 
 impl OpenPorts {
-    /// The ports for these settings, on a balancer or on a machine with k3s.
-    pub fn of(settings: &Settings, balances: bool) -> Self {
-        if balances {
+    /// The ports for these settings. A balancer is a machine that runs a load balancer for the API, and no k3s.
+    pub fn of(settings: &Settings, is_balancer: bool) -> Self {
+        if is_balancer {
             let gossip = settings.gossip_port;
             let ports = [
                 (Protocol::Tcp, 6443, 6443),
@@ -116,7 +116,9 @@ impl OpenPorts {
 
     /// Adds the ports on which every node serves images with `embedded-registry`.
     pub fn with_registry(mut self, is_on: bool) -> Self {
-        self.ports.extend([5001, 6443].map(|port| (Protocol::Tcp, port, port)).into_iter().filter(|_| is_on));
+        if is_on {
+            self.ports.extend([5001, 6443].map(|port| (Protocol::Tcp, port, port)));
+        }
         self
     }
 
@@ -124,10 +126,9 @@ impl OpenPorts {
     pub fn new(role: WantedRole, backend: &str, gossip: u16, networks: &[&str]) -> Self {
         let networks = networks.iter().flat_map(|list| list.split(','));
         let mut opening =
-            Self { networks: networks.map(|one| one.trim().to_owned()).collect(), ..Self::default() };
-        for port in
-            PORTS.iter().filter(|port| port.on.to(role) && port.backend.is_none_or(|needs| needs == backend))
-        {
+            Self { networks: networks.map(|cidr| cidr.trim().to_owned()).collect(), ..Self::default() };
+        let is_needed = |port: &&Port| port.on.to(role) && port.backend.is_none_or(|name| name == backend);
+        for port in PORTS.iter().filter(is_needed) {
             let (first, last) = port.first.map_or((gossip, gossip), |first| (first, port.last));
             let ports = if port.is_only_for_nodes { &mut opening.node_ports } else { &mut opening.ports };
             ports.insert((port.protocol, first, last));

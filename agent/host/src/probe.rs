@@ -24,7 +24,7 @@ use crate::{
     SysctlFile, Tree, ZramConfig,
 };
 
-/// Reads the facts under `tree`, as those of a running machine or of an OS image, as `scope` says.
+/// `tree` is the host's root file system, and `scope` says whether that is a running machine or an OS image.
 pub fn probe_as(tree: &Tree, scope: Scope) -> HostFacts {
     collect(tree, scope, None)
 }
@@ -144,7 +144,6 @@ fn ufw_rules(tree: &Tree, parse: fn(&str) -> BTreeSet<String>) -> Known<BTreeSet
     }
 }
 
-/// Whether a package's files are present.
 pub(super) fn package_there(tree: &Tree, package: Package) -> Known<()> {
     any_there(tree, package.programs())
 }
@@ -176,18 +175,21 @@ fn parsed<T, E: Display>(
 /// Whether a directory must be searched. An image's `/run` is unused, and if `/lib` is a link to `/usr/lib`,
 /// its names were seen already.
 fn is_searched(tree: &Tree, scope: Scope, path: &str) -> bool {
-    let merged = || matches!(tree.read("/lib"), Ok(Some(FileState::Link { .. })));
-    (scope == Scope::Live || !path.starts_with("/run/")) && !(path.starts_with("/lib/") && merged())
+    let is_run_of_image = scope != Scope::Live && path.starts_with("/run/");
+    let is_linked_lib =
+        path.starts_with("/lib/") && matches!(tree.read("/lib"), Ok(Some(FileState::Link { .. })));
+    !is_run_of_image && !is_linked_lib
 }
 
+/// The units that can turn swap on.
 fn units(tree: &Tree, scope: Scope, enabled: &Known<BTreeSet<String>>) -> Known<BTreeMap<String, HostUnit>> {
-    let mut seen = BTreeSet::new();
+    let mut found = BTreeSet::new();
     for directory in UNIT_DIRECTORIES.iter().filter(|path| is_searched(tree, scope, path)) {
         let names = try_known!(tree.names(directory)).into_iter().flatten();
-        seen.extend(names.filter(|name| name.ends_with(".swap") || SWAP_SERVICES.contains(&name.as_str())));
+        found.extend(names.filter(|name| name.ends_with(".swap") || SWAP_SERVICES.contains(&name.as_str())));
     }
     let mut units = BTreeMap::new();
-    for name in seen {
+    for name in found {
         let is_enabled = try_known!(enabled.as_ref()).is_some_and(|enabled| enabled.contains(&name));
         let wanted = name.ends_with(".swap") || is_enabled;
         let in_etc = tree.known(&format!("{}/{name}", FileFacts::UNITS));
@@ -233,7 +235,7 @@ fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BT
         Known::Absent => return (Known::Absent, Known::Absent),
         Known::Unknown(unread) => return (Known::Unknown(unread.clone()), Known::Unknown(unread)),
     };
-    let common = |file: &str| {
+    let list_common_modules = |file: &str| {
         let mut sets: Option<BTreeSet<String>> = None;
         for release in &kernels {
             let text = tree
@@ -246,8 +248,8 @@ fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BT
         sets.map_or(Known::Absent, Known::Yes)
     };
     // The list of loadable modules is long, and is needed only for a running kernel.
-    let loadable = if scope == Scope::Live { common("modules.dep") } else { Known::Absent };
-    (common("modules.builtin"), loadable)
+    let loadable = if scope == Scope::Live { list_common_modules("modules.dep") } else { Known::Absent };
+    (list_common_modules("modules.builtin"), loadable)
 }
 
 /// The operator's own file that sets logind's `InhibitDelayMaxSec`, if any. Muster's drop-in and the kubelet's do
@@ -297,8 +299,8 @@ fn sudo_path_file(tree: &Tree) -> Known<String> {
     for path in ["/etc/sudoers".to_owned()].into_iter().chain(included) {
         for line in try_known!(tree.text(&path)).unwrap_or_default().lines() {
             if line.split_whitespace().next() == Some("Defaults") && line.contains("secure_path") {
-                let is_found = line.contains("/usr/local/bin") || line.contains("!secure_path");
-                found = if is_found { Known::Absent } else { Known::Yes(path.clone()) };
+                let finds_muster = line.contains("/usr/local/bin") || line.contains("!secure_path");
+                found = if finds_muster { Known::Absent } else { Known::Yes(path.clone()) };
             }
         }
     }
@@ -325,18 +327,20 @@ fn sysctl_others(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> {
         && let Known::Yes(text) = tree.text("/etc/sysctl.conf")
     {
         let sets = sysctl::parse_file(&text);
-        // Give it a name that sorts it first or last: an empty name means last.
-        let (at, name) = if read_first(tree) { (0, "0".to_owned()) } else { (files.len(), String::new()) };
+        // The plan compares names to tell which files are read after Muster's: "0" is first, and "" means last.
+        let (at, name) =
+            if reads_sysctl_conf_first(tree) { (0, "0".to_owned()) } else { (files.len(), String::new()) };
         files.insert(at, SysctlFile { path: "/etc/sysctl.conf".into(), name, sets });
     }
     Known::Yes(files)
 }
 
-/// Whether OpenRC reads `/etc/sysctl.conf` before the files of sysctl.d. Its own script does so if sysctl is
-/// busybox's. procps reads it last, and so does the script with which Alpine replaced OpenRC's.
-fn read_first(tree: &Tree) -> bool {
-    let own = tree.text("/etc/init.d/sysctl").yes().is_some_and(|text| text.contains("BSD_sysctl"));
-    own && ["/sbin/sysctl", "/usr/sbin/sysctl", "/bin/sysctl"].into_iter().any(
+/// Whether OpenRC reads `/etc/sysctl.conf` before the files of sysctl.d. OpenRC's original script does so if sysctl
+/// is busybox's. procps reads the file last, and so does the script with which Alpine replaced the original.
+fn reads_sysctl_conf_first(tree: &Tree) -> bool {
+    let has_original_script =
+        tree.text("/etc/init.d/sysctl").yes().is_some_and(|text| text.contains("BSD_sysctl"));
+    has_original_script && ["/sbin/sysctl", "/usr/sbin/sysctl", "/bin/sysctl"].into_iter().any(
         |path| matches!(tree.read(path), Ok(Some(FileState::Link { target })) if target.ends_with("/busybox")),
     )
 }
@@ -345,13 +349,13 @@ fn read_first(tree: &Tree) -> bool {
 /// call it only when a port is in use, not on every pass. A name that cannot be found stays unknown.
 pub fn name_owners(tree: &Tree, facts: &mut HostFacts, ports: &[u16]) {
     let Some(LiveFacts { listeners: Known::Yes(listeners), .. }) = &mut facts.live else { return };
-    let mut wanted: Vec<&mut Listener> = listeners
+    let mut to_name: Vec<&mut Listener> = listeners
         .iter_mut()
         .filter(|listener| ports.contains(&listener.port) && listener.inode != 0)
         .collect();
     let Known::Yes(processes) = tree.names("/proc") else { return };
     for pid in processes.iter().filter(|name| name.bytes().all(|byte| byte.is_ascii_digit())) {
-        if wanted.iter().all(|listener| listener.owner.is_some()) {
+        if to_name.iter().all(|listener| listener.owner.is_some()) {
             return;
         }
         let Known::Yes(descriptors) = tree.names(&format!("/proc/{pid}/fd")) else { continue };
@@ -360,7 +364,7 @@ pub fn name_owners(tree: &Tree, facts: &mut HostFacts, ports: &[u16]) {
             else {
                 continue;
             };
-            for listener in &mut wanted {
+            for listener in &mut to_name {
                 if target == format!("socket:[{}]", listener.inode) {
                     let name = tree.text(&format!("/proc/{pid}/comm"));
                     listener.owner = name.yes().map(|name| format!("{} (pid {pid})", name.trim()));

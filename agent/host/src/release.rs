@@ -11,8 +11,8 @@ use muster_k3s::release::{Arch, Location, candidate};
 use muster_sys::edge::fs;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
-/// The configured release. If none is configured: that of the first usable source, as the agent chooses it.
-/// A local file may hold any release, and a download is Muster's default.
+/// The configured release. If none is configured, the first usable source decides, as it does in the agent: a local
+/// binary is asked for its release, and a download has Muster's default release, which `settings.version` then holds.
 pub async fn release_to_install(settings: &K3sSettings) -> String {
     if !settings.version_named {
         for source in &settings.sources {
@@ -30,13 +30,13 @@ async fn local_release(source: &BinarySource, path: &Path, settings: &K3sSetting
     let is_directory = fs::known_directory(path).into_result().ok()?.is_some();
     let download = candidate(source, is_directory, settings, Arch::here()?).ok()?;
     let Location::File(binary) = &download.artefact else { return None };
-    fs::known_file(binary).assume_absent("its release is unknown either way")?;
-    let expected = wanted_sum(&download).await.ok()?;
+    fs::known_file(binary).assume_absent("an unreadable binary is skipped like a missing one")?;
+    let expected_checksum = wanted_sum(&download).await.ok()?;
     // A copy in memory runs even if the file is not executable, and nobody can replace it after the check.
     let mut copy = File::from(memfd_create("k3s", MFdFlags::MFD_CLOEXEC).ok()?);
     std::io::copy(&mut File::open(binary).ok()?, &mut copy).ok()?;
     let program = PathBuf::from(format!("/proc/{}/fd/{}", std::process::id(), copy.as_raw_fd()));
-    if sum_of_file(&program).await.ok()?? != expected.as_str() {
+    if sum_of_file(&program).await.ok()?? != expected_checksum.as_str() {
         return None;
     }
     parse_version(&RunBinary.version_line(&program).await.ok()?).map(ToOwned::to_owned)

@@ -10,48 +10,50 @@ use crate::ports::port_range;
 /// The prefix of a disabled line in fstab. The unchanged line follows.
 pub const FSTAB_MARK: &str = "#muster-swap-off# ";
 
-const HEAD: &str = "# Written by muster: `muster plan` says why, `muster revert` takes it back.\n";
+const HEADER: &str = "# Written by muster: `muster plan` says why, `muster revert` takes it back.\n";
 
 /// An fstab with its lines of type swap commented out; every other byte is kept.
 pub fn fstab_without_swap(content: &[u8]) -> Vec<u8> {
-    let mut off = Vec::with_capacity(content.len());
+    let mut edited = Vec::with_capacity(content.len());
     for (bytes, text) in fstab_lines(content) {
         if let FstabLine::Swap(_) = fstab_line(&text) {
-            off.extend_from_slice(FSTAB_MARK.as_bytes());
+            edited.extend_from_slice(FSTAB_MARK.as_bytes());
         }
-        off.extend_from_slice(bytes);
+        edited.extend_from_slice(bytes);
     }
-    off
+    edited
 }
 
 /// A modules-load.d(5) file.
 pub fn modules_file<'a>(modules: impl IntoIterator<Item = &'a str>) -> String {
     let lines: String = modules.into_iter().map(|module| format!("{module}\n")).collect();
-    format!("{HEAD}{lines}")
+    format!("{HEADER}{lines}")
 }
 
 /// A sysctl.d(5) file in the plain form that every reader accepts. It may contain only keys that exist at boot,
 /// because the leading dash that tolerates a missing key does not work with busybox or OpenRC.
 pub fn sysctl_file<'a>(values: impl IntoIterator<Item = (&'a str, String)>) -> String {
     let lines: String = values.into_iter().map(|(key, value)| format!("{key}={value}\n")).collect();
-    format!("{HEAD}{lines}")
+    format!("{HEADER}{lines}")
 }
 
 /// A NetworkManager.conf(5) file. It adds to the list of unmanaged devices instead of replacing it.
 pub fn network_manager_file() -> String {
     format!(
-        "{HEAD}[keyfile]\nunmanaged-devices+=interface-name:cni*;interface-name:flannel*;interface-name:veth*;interface-name:kube-*\n"
+        "{HEADER}[keyfile]\nunmanaged-devices+=interface-name:cni*;interface-name:flannel*;interface-name:veth*;interface-name:kube-*\n"
     )
 }
 
 /// A logind.conf(5) file that allows the longest delay that the kubelet may request.
 pub fn logind_file(period: std::time::Duration) -> String {
-    format!("{HEAD}[Login]\nInhibitDelayMaxSec={}\n", muster_k3s::config::render::GRACE.max(period).as_secs())
+    format!(
+        "{HEADER}[Login]\nInhibitDelayMaxSec={}\n",
+        muster_k3s::config::render::GRACE.max(period).as_secs()
+    )
 }
 
-/// firewalld policies (firewalld.policy(5), since 0.9): one opens ports towards the host and trusts the
-/// networks of pods and services, one lets those networks pass through it. Policies of our own leave every
-/// zone of the operator's as it is.
+/// Two firewalld policies (firewalld.policy(5), since 0.9). The first opens ports on the host, and trusts the pod and
+/// service networks. The second forwards those networks' traffic. With policies, the operator's zones stay unchanged.
 pub fn firewalld_policies(opening: &OpenPorts) -> [String; 2] {
     let policy = |egress: &str, body: String| {
         format!(
@@ -67,11 +69,11 @@ pub fn firewalld_policies(opening: &OpenPorts) -> [String; 2] {
             "  <rule family=\"{family}\">\n    <{side} address=\"{network}\"/>\n{port}    <accept/>\n  </rule>\n"
         )
     };
-    let element = |(protocol, first, last): &(Protocol, u16, u16)| {
+    let port_element = |(protocol, first, last): &(Protocol, u16, u16)| {
         format!("  <port port=\"{}\" protocol=\"{}\"/>\n", port_range(*first, *last, '-'), protocol.word())
     };
-    let mut ports: String = opening.ports.iter().map(element).collect();
-    for port in opening.node_ports.iter().map(|port| format!("  {}", element(port))) {
+    let mut ports: String = opening.ports.iter().map(port_element).collect();
+    for port in opening.node_ports.iter().map(|port| format!("  {}", port_element(port))) {
         ports.extend(opening.nodes.iter().map(|nodes| rule("source", nodes, &port)));
     }
     let vrrp = if opening.vrrp { "  <protocol value=\"vrrp\"/>\n" } else { "" };

@@ -20,12 +20,12 @@ pub async fn revert<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, Host
     let mut reports = Vec::new();
     if !machine.journal().is_absent() {
         machine.lock()?;
-        let undone = locked(machine).await;
+        let undone = undo_journal(machine).await;
         machine.unlock();
         reports = undone?;
     }
-    // The rules that block the metadata service are not in the journal, because the check before each start of k3s
-    // also adds them. So remove them if they are there.
+    // The routing rules that keep pods from the cloud's metadata service are not in the journal, because the gate
+    // adds them too. So remove them if they are there.
     if read_metadata_block(machine.tree()).yes().is_some_and(|block| *block != MetadataBlock::Missing) {
         reports.push(StepReport {
             row: METADATA_ROW.into(),
@@ -37,12 +37,12 @@ pub async fn revert<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, Host
     Ok(reports)
 }
 
-async fn locked<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostError> {
+async fn undo_journal<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostError> {
     let mut journal = JournalFile::load(machine)?;
     let entries: Vec<JournalEntry> = journal.journal.entries().rev().cloned().collect();
     let mut reports = Vec::new();
     for entry in entries {
-        let outcome = take_back(machine, &entry.change).await;
+        let outcome = undo_if_untouched(machine, &entry.change).await;
         if matches!(outcome, StepOutcome::Done | StepOutcome::AlreadySo) {
             journal.write(machine, JournalRecord::Undone { n: entry.n })?;
         }
@@ -69,7 +69,7 @@ async fn locked<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostErro
     Ok(reports)
 }
 
-async fn take_back<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
+async fn undo_if_untouched<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
     // First remove temporary files that an interrupted apply or revert left next to the file.
     if let Change::File { path, .. } = change
         && let Err(error) = machine.sweep(path)
@@ -96,7 +96,7 @@ async fn undo<M: Machine>(machine: &mut M, change: &Change) -> Result<(), HostEr
         Change::Swap { path, priority } => machine.swap_on(path, *priority).await,
         Change::Module { name } => machine.unload_module(name).await,
         Change::Package { package, manager } => machine.uninstall(*manager, package.name(*manager)).await,
-        Change::Ufw { rule } => machine.ufw(false, rule).await,
+        Change::Ufw { rule } => machine.ufw(/* allow: */ false, rule).await,
         Change::Sysctl { key, before, .. } => machine.set_sysctl(key, before),
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the directories that fill the disk with k3s's data.
+//! Measures the free space on the disk that holds k3s's data. If it is low, finds the directories that fill it.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use super::examine::disk_free;
 
 /// The directories that usually grow on a machine with k3s: images and containers, volumes, the database,
 /// logs.
-const IN_DATA: [&str; 6] =
+const IN_DATA_DIR: [&str; 6] =
     ["agent/containerd", "agent/images", "data", "server/db", "storage", "server/manifests"];
 const ELSEWHERE: [&str; 6] =
     ["/var/lib/kubelet", "/var/lib/docker", "/var/log", "/var/cache", "/home", "/root"];
@@ -20,26 +20,28 @@ const DIRECTORY_LIMIT: usize = 3;
 /// The most files to count in one directory, because a warning must not take minutes.
 const FILE_LIMIT: u32 = 300_000;
 
-/// Updates the free space, and lists the largest directories if it is short.
 pub fn measure_space(examined: &mut Examined, data_dir: &Path, limits: &Limits) {
     examined.disk_free_mib = disk_free(data_dir);
-    let short = examined.disk_free_mib.yes().is_some_and(|free| *free < limits.min_disk_free_mib);
-    examined.largest = if short { largest(data_dir, &ELSEWHERE.map(PathBuf::from)) } else { Vec::new() };
+    let is_low = examined.disk_free_mib.yes().is_some_and(|free| *free < limits.min_disk_free_mib);
+    examined.largest = if is_low { largest(data_dir, &ELSEWHERE.map(PathBuf::from)) } else { Vec::new() };
 }
 
 /// The largest directories on the disk of the data directory, with their sizes.
 fn largest(data_dir: &Path, elsewhere: &[PathBuf]) -> Vec<String> {
     let device = |path: &Path| {
-        fs::known_metadata(path).assume_absent("it is only shown").map(|metadata| metadata.dev())
+        fs::known_metadata(path)
+            .assume_absent("the warning then omits this directory")
+            .map(|metadata| metadata.dev())
     };
     let Some(disk) = device(data_dir) else { return Vec::new() };
     // Also count k3s data that Muster moved aside, such as `k3s-discarded-1` next to the data directory.
-    let beside = data_dir.parent().unwrap_or(Path::new("/"));
-    let own = format!("{}-", data_dir.file_name().unwrap_or_default().to_string_lossy());
-    let names = fs::known_names(beside).assume_absent("it is only shown").unwrap_or_default();
-    let aside = names.iter().filter(|name| name.starts_with(&own)).map(|name| beside.join(name));
+    let parent_dir = data_dir.parent().unwrap_or(Path::new("/"));
+    let aside_prefix = format!("{}-", data_dir.file_name().unwrap_or_default().to_string_lossy());
+    let names =
+        fs::known_names(parent_dir).assume_absent("the warning then omits that data").unwrap_or_default();
+    let aside = names.iter().filter(|name| name.starts_with(&aside_prefix)).map(|name| parent_dir.join(name));
     let places =
-        IN_DATA.map(|part| data_dir.join(part)).into_iter().chain(aside).chain(elsewhere.iter().cloned());
+        IN_DATA_DIR.map(|part| data_dir.join(part)).into_iter().chain(aside).chain(elsewhere.iter().cloned());
     let mut sizes: Vec<(u64, PathBuf)> = places
         .filter(|place| device(place) == Some(disk))
         .map(|place| (size(&place, disk) >> 20, place))
@@ -49,10 +51,10 @@ fn largest(data_dir: &Path, elsewhere: &[PathBuf]) -> Vec<String> {
     sizes.iter().take(DIRECTORY_LIMIT).map(|(mib, place)| format!("{} {mib} MiB", place.display())).collect()
 }
 
-/// The size of a directory on this disk, without links and other disks.
+/// The size of a directory on this disk, without links and other disks. It stops counting after `FILE_LIMIT` files.
 fn size(path: &Path, disk: u64) -> u64 {
-    let mut files = 0..FILE_LIMIT;
-    fs::disk_usage(path, |metadata| metadata.dev() == disk && files.next().is_some())
+    let mut file_budget = 0..FILE_LIMIT;
+    fs::disk_usage(path, |metadata| metadata.dev() == disk && file_budget.next().is_some())
 }
 
 #[cfg(test)]

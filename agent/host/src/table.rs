@@ -1,4 +1,4 @@
-//! Tables for people: the plan, its results, and the documentation of the rows.
+//! Renders the plan for preparing a host, its results, and the docs' table of host requirements, called "rows".
 
 use std::fmt::Write;
 
@@ -47,12 +47,12 @@ pub fn render_table(plan: &HostPlan) -> String {
     let mut text = columns(&rows);
     if !plan.steps.is_empty() {
         let _ = writeln!(text, "\nTo do:");
-        let mut row = "";
+        let mut previous_row = "";
         for (number, step) in plan.steps.iter().enumerate() {
             // Print the reason once for each row.
-            if step.row != row {
-                row = step.row;
-                let _ = writeln!(text, "  {row}: {}", step.why.next);
+            if step.row != previous_row {
+                previous_row = step.row;
+                let _ = writeln!(text, "  {}: {}", step.row, step.why.next);
             }
             let _ = writeln!(text, "{:>5}. {}", number + 1, step.act);
             if let HostAct::PutFile { lines, .. } = &step.act {
@@ -78,7 +78,8 @@ pub fn render_table(plan: &HostPlan) -> String {
 }
 
 fn verdict(plan: &HostPlan) -> &'static str {
-    let known = |blocks| {
+    // A requirement that could not be checked blocks too, but does not prove that the machine is unfit.
+    let is_proven = |blocks| {
         plan.findings
             .iter()
             .any(|finding| finding.blocks == blocks && finding.verdict == HostVerdict::Missing)
@@ -90,10 +91,10 @@ fn verdict(plan: &HostPlan) -> &'static str {
         _ if plan.balances => "This machine can be a balancer. It needs no k3s.",
         (Scope::Image, Blocks::Nothing) => "Machines made from this image can run k3s.",
         (Scope::Live, Blocks::Nothing) => "This machine can run k3s as a server or as an agent.",
-        (_, Blocks::Server) if known(Blocks::Server) => {
+        (_, Blocks::Server) if is_proven(Blocks::Server) => {
             "This machine can run k3s as an agent, but not as a server, for the reasons above."
         }
-        (_, Blocks::Everything) if known(Blocks::Everything) => {
+        (_, Blocks::Everything) if is_proven(Blocks::Everything) => {
             "This machine cannot run k3s yet, for the reasons above."
         }
         _ => "Muster cannot tell whether this machine can run k3s, for the reasons above.",

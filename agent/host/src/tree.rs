@@ -71,7 +71,7 @@ impl Tree {
         if !metadata.is_file() {
             return Err(HostError::NotAFile { path: at });
         }
-        // Removed between the two checks: then nothing is there.
+        // The result is `None` if the file has been removed since its metadata was read.
         Ok(fs::read(&at)?.map(|bytes| FileState::File {
             content: Content::new(bytes),
             mode: metadata.permissions().mode() & 0o7777,
@@ -82,18 +82,18 @@ impl Tree {
 
     /// [`Tree::read`] as a [`Known`] value.
     pub fn known(&self, path: &str) -> Known<FileState> {
-        observed(path, self.read(path))
+        to_known(path, self.read(path))
     }
 
     /// Reads the text at a path, following links that stay inside. A link to `/dev/null` is an empty text. A
     /// byte that is not UTF-8 becomes U+FFFD, so one Latin-1 letter in a comment does not make a file
     /// unreadable.
     pub fn text(&self, path: &str) -> Known<String> {
-        match self.inside(path) {
-            Err(HostError::Outside { .. }) if matches!(self.read(path), Ok(Some(kept)) if kept.masks()) => {
+        match self.resolve_inside(path) {
+            Err(HostError::Outside { .. }) if matches!(self.read(path), Ok(Some(state)) if state.masks()) => {
                 Known::Yes(String::new())
             }
-            inside => observed(path, inside).and_then(|at| match fs::read(&at) {
+            resolved => to_known(path, resolved).and_then(|at| match fs::read(&at) {
                 Ok(Some(bytes)) => Known::Yes(String::from_utf8_lossy(&bytes).into_owned()),
                 Ok(None) => Known::Absent,
                 Err(error) => Known::unknown(path.to_owned(), error.io().to_string()),
@@ -103,12 +103,12 @@ impl Tree {
 
     /// Whether a path exists, with links followed as far as they stay inside.
     pub fn there(&self, path: &str) -> Known<()> {
-        observed(path, self.inside(path)).and_then(|at| fs::known_there(&at))
+        to_known(path, self.resolve_inside(path)).and_then(|at| fs::known_there(&at))
     }
 
     /// Names in a directory, links to it followed as far as they stay inside.
     pub fn names(&self, path: &str) -> Known<Vec<String>> {
-        observed(path, self.inside(path)).and_then(|at| match fs::known_names(&at) {
+        to_known(path, self.resolve_inside(path)).and_then(|at| match fs::known_names(&at) {
             Known::Unknown(unread) => Known::unknown(path.to_owned(), unread.cause),
             known => known,
         })
@@ -117,9 +117,9 @@ impl Tree {
     /// Follows all links of a path within the tree. For a missing path, follows those of its nearest existing
     /// directory.
     pub fn real(&self, path: &Path) -> Known<String> {
-        for place in path.ancestors() {
-            let Some(name) = place.to_str() else { continue };
-            let at = match self.inside(name) {
+        for ancestor in path.ancestors() {
+            let Some(name) = ancestor.to_str() else { continue };
+            let at = match self.resolve_inside(name) {
                 Ok(Some(at)) => at.canonicalize(),
                 Ok(None) => continue,
                 Err(error) => return Known::unknown(name.to_owned(), first_cause(&error)),
@@ -137,8 +137,8 @@ impl Tree {
         Known::Absent
     }
 
-    /// Resolves a path, and fails if it leads outside the root. `None` if it does not exist in an image.
-    fn inside(&self, path: &str) -> Result<Option<PathBuf>, HostError> {
+    /// In an image: `None` if the path does not exist, and an error if it leads outside or is a dangling link.
+    fn resolve_inside(&self, path: &str) -> Result<Option<PathBuf>, HostError> {
         let inner = self.root.join(path.trim_start_matches('/'));
         if self.root == Path::new("/") {
             return Ok(Some(inner));
@@ -188,18 +188,19 @@ impl Tree {
             }
         };
         for name in names.iter().filter(|name| fs::is_temporary(name)) {
-            let left = directory.join(name);
-            // Muster makes no directories of such a name.
-            let seen = fs::known_entry(&left).assume_absent("a temporary file then stays");
-            if seen.is_some_and(|seen| seen.is_file() || seen.is_symlink()) {
-                fs::remove(&left)?;
+            let leftover = directory.join(name);
+            // Leave a directory alone, because Muster creates none with such a name.
+            let entry =
+                fs::known_entry(&leftover).assume_absent("an unreadable temporary file is not deleted");
+            if entry.is_some_and(|entry| entry.is_file() || entry.is_symlink()) {
+                fs::remove(&leftover)?;
             }
         }
         Ok(())
     }
 }
 
-fn observed<T>(path: &str, result: Result<Option<T>, HostError>) -> Known<T> {
+fn to_known<T>(path: &str, result: Result<Option<T>, HostError>) -> Known<T> {
     match result {
         Ok(value) => value.map_or(Known::Absent, Known::Yes),
         Err(error) => Known::unknown(path.to_owned(), first_cause(&error)),

@@ -25,62 +25,65 @@ const RETRY_DELAY: Duration = Duration::from_secs(600);
 /// The result of one check.
 #[derive(Debug, Default)]
 pub struct Checked {
-    /// Rows that were not in the state that k3s needs.
-    off: BTreeSet<&'static str>,
+    /// Rows that were not in the state that k3s needs, and whose repair was tried.
+    drifted: BTreeSet<&'static str>,
     /// Rows that are still wrong, but were left alone because their last repair failed a short time ago.
-    still_off: BTreeSet<&'static str>,
+    in_backoff: BTreeSet<&'static str>,
     reports: Vec<StepReport>,
 }
 
 impl Checked {
-    pub fn without_repairs(still_off: BTreeSet<&'static str>) -> Self {
-        Self { still_off, ..Self::default() }
+    pub fn without_repairs(in_backoff: BTreeSet<&'static str>) -> Self {
+        Self { in_backoff, ..Self::default() }
     }
 }
 
 /// The recent repairs.
 #[derive(Debug, Default)]
 pub struct Upkeep {
-    repaired: BTreeMap<&'static str, Repaired>,
+    repaired: BTreeMap<&'static str, RepairRecord>,
 }
 
 #[derive(Debug)]
-struct Repaired {
+struct RepairRecord {
     times: u32,
-    last: Instant,
+    tried_at: Instant,
     what: String,
-    /// Why it could not be set.
-    failed: Option<String>,
+    failure: Option<String>,
 }
 
 impl Upkeep {
     /// The rows whose repair failed within `RETRY_DELAY`, and is not tried again yet.
     pub fn resting(&self, now: Instant) -> BTreeSet<&'static str> {
-        let rests = |repaired: &Repaired| repaired.failed.is_some() && now - repaired.last < RETRY_DELAY;
-        self.repaired.iter().filter(|(_, repaired)| rests(repaired)).map(|(row, _)| *row).collect()
+        let is_in_backoff =
+            |repaired: &RepairRecord| repaired.failure.is_some() && now - repaired.tried_at < RETRY_DELAY;
+        self.repaired.iter().filter(|(_, repaired)| is_in_backoff(repaired)).map(|(row, _)| *row).collect()
     }
 
-    /// Takes the result of a check. True if there is anything new to report.
+    /// Records the result of a check. True if there is anything new to report.
     pub fn record(&mut self, now: Instant, found: &Checked) -> bool {
-        let before = self.repaired.len();
-        self.repaired.retain(|_, repaired| now - repaired.last < REPORT_DURATION);
+        let count_before = self.repaired.len();
+        self.repaired.retain(|_, repaired| now - repaired.tried_at < REPORT_DURATION);
+        // Forget a failed repair once its row is no longer wrong.
         self.repaired.retain(|row, repaired| {
-            repaired.failed.is_none() || found.still_off.contains(row) || found.off.contains(row)
+            repaired.failure.is_none() || found.in_backoff.contains(row) || found.drifted.contains(row)
         });
-        for row in &found.off {
-            let of_row = || found.reports.iter().filter(|report| report.row == *row);
-            let failed = of_row().find_map(|report| match &report.outcome {
+        for row in &found.drifted {
+            let reports_of_row = || found.reports.iter().filter(|report| report.row == *row);
+            let mut failure = reports_of_row().find_map(|report| match &report.outcome {
                 StepOutcome::Failed(cause) | StepOutcome::ChangedByOthers(cause) => Some(cause.clone()),
                 StepOutcome::Done | StepOutcome::AlreadySo => None,
             });
-            let failed = failed.or_else(|| {
-                of_row().next().is_none().then(|| "it cannot be set from here: muster doctor".to_owned())
-            });
+            if reports_of_row().next().is_none() {
+                failure = Some("it cannot be set from here: muster doctor".to_owned());
+            }
             let times = self.repaired.get(row).map_or(0, |repaired| repaired.times);
-            let what = of_row().map(|report| report.what.as_str()).next().unwrap_or_default().to_owned();
-            self.repaired.insert(row, Repaired { times: times.saturating_add(1), last: now, what, failed });
+            let what =
+                reports_of_row().map(|report| report.what.as_str()).next().unwrap_or_default().to_owned();
+            self.repaired
+                .insert(row, RepairRecord { times: times.saturating_add(1), tried_at: now, what, failure });
         }
-        !found.off.is_empty() || self.repaired.len() != before
+        !found.drifted.is_empty() || self.repaired.len() != count_before
     }
 
     /// Findings for a person: something on this machine works against k3s.
@@ -89,23 +92,24 @@ impl Upkeep {
     }
 }
 
-fn fault(of: &Row, repaired: &Repaired) -> Option<Why> {
-    let (row, subject) = (of.name, subject(of));
-    let detail = match &repaired.failed {
+fn fault(row: &Row, repaired: &RepairRecord) -> Option<Why> {
+    let name = row.name;
+    let subject = subject(row);
+    let detail = match &repaired.failure {
         // Do not report a failure for a mere recommendation, such as swap that belongs to a container's host.
-        Some(_) if of.level == Level::Recommended => return None,
+        Some(_) if row.level == Level::Recommended => return None,
         Some(cause) => format!("{subject} is not as k3s needs it, and Muster could not set it: {cause}"),
         None => {
-            let Repaired { times, what, .. } = repaired;
+            let RepairRecord { times, what, .. } = repaired;
             let times = if *times == 1 { String::new() } else { format!(", {times} times now") };
             format!("something changed {subject} while k3s runs here; Muster set it back{times}: {what}")
         }
     };
     let next = format!(
         "find what changes it: a hardening run, a file in /etc/sysctl.d, a restart of the network. To leave it to others: \
-         host.skip = [\"{row}\"]"
+         host.skip = [\"{name}\"]"
     );
-    Some(Why::named(format!("host.{row}"), detail, next))
+    Some(Why::named(format!("host.{name}"), detail, next))
 }
 
 /// The subject of a row, for use in a sentence.
@@ -124,23 +128,23 @@ pub async fn repair<M: Machine>(
     wanted: &HostWanted,
     resting: &BTreeSet<&'static str>,
 ) -> Result<Checked, HostError> {
-    let (still_off, mut off): (BTreeSet<_>, BTreeSet<_>) =
+    let (in_backoff, mut drifted): (BTreeSet<_>, BTreeSet<_>) =
         switched_off(machine.tree(), wanted).into_iter().partition(|row| resting.contains(row));
-    if off.is_empty() {
-        return Ok(Checked::without_repairs(still_off));
+    if drifted.is_empty() {
+        return Ok(Checked::without_repairs(in_backoff));
     }
     let facts = probe_with(machine.tree(), machine.scope(), wanted.data_dir.as_deref());
-    let mut judged = plan(&facts, wanted);
-    judged.steps.retain(|step| off.contains(step.row));
+    let mut repair_plan = plan(&facts, wanted);
+    repair_plan.steps.retain(|step| drifted.contains(step.row));
     // Drop the rows that somebody has fixed in the meantime.
-    off.retain(|name| {
-        judged.rows.iter().any(|row| row.row == *name && row.verdict != super::HostVerdict::Ok)
+    drifted.retain(|name| {
+        repair_plan.rows.iter().any(|row| row.row == *name && row.verdict != super::HostVerdict::Ok)
     });
-    let reports = apply(machine, &judged).await?;
+    let reports = apply(machine, &repair_plan).await?;
     for report in &reports {
         tracing::warn!(row = %report.row, outcome = ?report.outcome, "changed while k3s runs: {}", report.what);
     }
-    Ok(Checked { off, still_off, reports })
+    Ok(Checked { drifted, in_backoff, reports })
 }
 
 /// Rows that are watched: sysctls without which pods lose their network, swap, and the metadata block.
@@ -154,10 +158,10 @@ fn is_watched(row: &Row) -> bool {
 /// The watched rows that are not met. An unreadable value does not count as changed.
 pub fn switched_off(tree: &Tree, wanted: &HostWanted) -> BTreeSet<&'static str> {
     let asked = |row: &&Row| is_watched(row) && wanted.asks(row) && !wanted.skip.contains(row.name);
-    let is_off = |row: &&Row| match row.kind {
+    let has_drifted = |row: &&Row| match row.kind {
         RowKind::Sysctl(key, SysctlValue::Exactly(wanted_value)) => {
             sysctl_value(tree, key).yes().is_some_and(|value| plain(value) != wanted_value)
-                || is_closed(key, tree, wanted)
+                || is_interface_forwarding_off(key, tree, wanted)
         }
         RowKind::Swap => tree
             .text("/proc/swaps")
@@ -168,11 +172,11 @@ pub fn switched_off(tree: &Tree, wanted: &HostWanted) -> BTreeSet<&'static str> 
         }
         _ => false,
     };
-    ROWS.iter().filter(asked).filter(is_off).map(|row| row.name).collect()
+    ROWS.iter().filter(asked).filter(has_drifted).map(|row| row.name).collect()
 }
 
 /// Whether forwarding is off for an interface by which packets of pods come in.
-fn is_closed(key: &str, tree: &Tree, wanted: &HostWanted) -> bool {
+fn is_interface_forwarding_off(key: &str, tree: &Tree, wanted: &HostWanted) -> bool {
     if !matches!(key, FORWARDING | IPV6_FORWARDING) {
         return false;
     }

@@ -14,12 +14,11 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::pem::Pem;
 use x509_parser::prelude::FromDer;
 
-/// Longest chain that is followed.
-const LONGEST_CHAIN: usize = 8;
+const MAX_CHAIN_LENGTH: usize = 8;
 /// The most signatures to check for one bundle. Bundles are untrusted, and certificates that all name each
 /// other as issuer have too many chains to try. Go has the same limit (`maxChainSignatureChecks` in
 /// crypto/x509), with the same result: no chain.
-const MOST_CHECKS: u32 = 100;
+const MAX_SIGNATURE_CHECKS: u32 = 100;
 
 /// Bytes that are not a CA bundle.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -32,7 +31,6 @@ pub enum CaError {
     Broken { index: usize, cause: String },
 }
 
-/// A CA bundle with its hash.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CaBundle {
     pem: Vec<u8>,
@@ -48,7 +46,6 @@ impl std::fmt::Debug for CaBundle {
 }
 
 impl CaBundle {
-    /// Reads a bundle and computes its hash.
     pub fn from_pem(pem: Vec<u8>) -> Result<Self, CaError> {
         let root = root(&pem)?;
         let hash = CaHash::from_digest(digest(&SHA256, root.as_ref().unwrap_or(&pem)).as_ref());
@@ -66,7 +63,7 @@ impl CaBundle {
     pub fn pinned(&self) -> Vec<u8> {
         let Some(root) = &self.root else { return self.pem.clone() };
         let blocks = blocks(&self.pem);
-        let below = follow(&blocks, |der, _| der == root, |issuer, other| (issuer, other));
+        let below = follow_signatures(&blocks, |der, _| der == root, Direction::ToChildren);
         let text = |(_, der): &Block<'_>| {
             format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", STANDARD.encode(der))
         };
@@ -84,12 +81,12 @@ impl CaBundle {
             return Vec::new();
         };
         let blocks = blocks(&self.pem);
-        let has_its_key =
+        let has_root_key =
             |_: &[u8], other: &X509Certificate<'_>| other.public_key().raw == root.public_key().raw;
         let hashes = |(text, der): &Block<'_>| {
             [*text, der.as_slice()].map(|bytes| CaHash::from_digest(digest(&SHA256, bytes).as_ref()))
         };
-        follow(&blocks, has_its_key, |child, other| (other, child)).into_iter().flat_map(hashes).collect()
+        follow_signatures(&blocks, has_root_key, Direction::ToIssuers).into_iter().flat_map(hashes).collect()
     }
 
     /// The hash in `K10<hash>::` for this cluster.
@@ -109,25 +106,35 @@ fn blocks(pem: &[u8]) -> Vec<Block<'_>> {
     texts.filter_map(|text| Some((text, Pem::iter_from_buffer(text).next()?.ok()?.contents))).collect()
 }
 
-/// Follows signatures from the CAs that `is_start` selects, and returns every CA that it reaches. `issuer_first`
-/// sets the direction: it maps the indices of a reached CA and of a candidate to `(issuer, child)`.
-fn follow<'a, 'b>(
+enum Direction {
+    ToChildren,
+    ToIssuers,
+}
+
+/// Follows signatures from the CAs that `is_start` selects by their DER or content. Returns every CA that it reaches.
+fn follow_signatures<'a, 'b>(
     blocks: &'b [Block<'a>],
     is_start: impl Fn(&[u8], &X509Certificate<'_>) -> bool,
-    issuer_first: fn(usize, usize) -> (usize, usize),
+    direction: Direction,
 ) -> Vec<&'b Block<'a>> {
     let parsed = blocks.iter().filter_map(|block| Some((block, X509Certificate::from_der(&block.1).ok()?.1)));
     let cas: Vec<_> = parsed.filter(|(_, certificate)| certificate.is_ca()).collect();
+    // Indices into `cas`, which also serve as the queue of a breadth-first search.
     let mut reached: Vec<usize> = (0..cas.len()).filter(|at| is_start(&cas[*at].0.1, &cas[*at].1)).collect();
-    let (mut at, mut checks) = (0, MOST_CHECKS);
-    while let Some(from) = reached.get(at).copied().filter(|_| checks > 0) {
+    let mut at = 0;
+    let mut checks_left = MAX_SIGNATURE_CHECKS;
+    while checks_left > 0
+        && let Some(from) = reached.get(at).copied()
+    {
         for other in 0..cas.len() {
-            let (issuer, child) = issuer_first(from, other);
-            let (issuer, child) = (&cas[issuer].1, &cas[child].1);
-            if checks == 0 || !may_have_signed(issuer, child) || reached.contains(&other) {
+            let (issuer, child) = match direction {
+                Direction::ToChildren => (&cas[from].1, &cas[other].1),
+                Direction::ToIssuers => (&cas[other].1, &cas[from].1),
+            };
+            if checks_left == 0 || !may_have_signed(issuer, child) || reached.contains(&other) {
                 continue;
             }
-            checks -= 1;
+            checks_left -= 1;
             if child.verify_signature(Some(issuer.public_key())).is_ok() {
                 reached.push(other);
             }
@@ -154,29 +161,29 @@ fn root(pem: &[u8]) -> Result<Option<Vec<u8>>, CaError> {
         certificates.push((der.as_slice(), certificate));
     }
     let (first, others) = certificates.split_first().ok_or(CaError::Empty { length: pem.len() })?;
-    Ok(root_of(first, others, LONGEST_CHAIN, &mut { MOST_CHECKS }).map(<[u8]>::to_vec))
+    Ok(root_of(first, others, MAX_CHAIN_LENGTH, &mut { MAX_SIGNATURE_CHECKS }).map(<[u8]>::to_vec))
 }
 
+/// A certificate's DER, and its parsed form.
 type CaCertificate<'a> = (&'a [u8], X509Certificate<'a>);
 
-/// The DER of the root among `others` that `child` chains to. `left` is the remaining length of the chain, and
-/// `checks` the remaining number of signature checks.
+/// The DER of the root among `others` that `child` chains to.
 fn root_of<'a>(
     child: &CaCertificate<'a>,
     others: &[CaCertificate<'a>],
-    left: usize,
-    checks: &mut u32,
+    depth_left: usize,
+    checks_left: &mut u32,
 ) -> Option<&'a [u8]> {
-    if left == 0 {
+    if depth_left == 0 {
         return None;
     }
-    // The same certificate twice: the second copy counts as a root, and it is its own chain.
+    // If a root is in the bundle twice, its first copy chains to the second.
     if let Some((der, _)) = others.iter().find(|(der, other)| *der == child.0 && is_root(other)) {
         return Some(*der);
     }
     let mut signers = Vec::new();
     for other in others.iter().filter(|other| other.0 != child.0 && may_have_signed(&other.1, &child.1)) {
-        *checks = checks.checked_sub(1)?;
+        *checks_left = checks_left.checked_sub(1)?;
         if child.1.verify_signature(Some(other.1.public_key())).is_ok() {
             if is_root(&other.1) {
                 return Some(other.0);
@@ -184,7 +191,7 @@ fn root_of<'a>(
             signers.push(other);
         }
     }
-    signers.into_iter().find_map(|next| root_of(next, others, left - 1, checks))
+    signers.into_iter().find_map(|next| root_of(next, others, depth_left - 1, checks_left))
 }
 
 /// k3s's test for a root in a bundle: no authority key id, or one that names its own key.
@@ -202,8 +209,8 @@ fn is_root(certificate: &X509Certificate<'_>) -> bool {
     authority.is_none_or(|id| id.is_empty() || Some(id) == subject)
 }
 
-fn may_have_signed(by: &X509Certificate<'_>, child: &X509Certificate<'_>) -> bool {
-    by.is_ca() && by.subject().as_raw() == child.issuer().as_raw()
+fn may_have_signed(issuer: &X509Certificate<'_>, child: &X509Certificate<'_>) -> bool {
+    issuer.is_ca() && issuer.subject().as_raw() == child.issuer().as_raw()
 }
 
 #[cfg(test)]
@@ -286,16 +293,18 @@ pub(super) mod tests {
     }
 
     /// A CA, and its successor as k3s's `rotate-default-ca-certs.sh` makes it: a new root, the same root
-    /// signed by `by`, and the unchanged old CA.
-    fn rotation(by: Option<&CertifiedIssuer<'static, KeyPair>>) -> (CaBundle, CaBundle) {
+    /// signed by `issuer`, and the unchanged old CA.
+    fn rotation(issuer: Option<&CertifiedIssuer<'static, KeyPair>>) -> (CaBundle, CaBundle) {
         let old = root("k3s-server-ca@1750000000");
         let key = KeyPair::generate().unwrap();
         let own = params("k3s-server-root@1790000000");
         let new = rcgen::Issuer::new(own.clone(), &key);
         let first =
             params("k3s-server-ca@1790000000").signed_by(&KeyPair::generate().unwrap(), &new).unwrap().pem();
-        let (alone, crossed) =
-            (own.self_signed(&key).unwrap().pem(), own.signed_by(&key, by.unwrap_or(&old)).unwrap().pem());
+        let (alone, crossed) = (
+            own.self_signed(&key).unwrap().pem(),
+            own.signed_by(&key, issuer.unwrap_or(&old)).unwrap().pem(),
+        );
         let bundle = |pem: String| CaBundle::from_pem(pem.into_bytes()).unwrap();
         (bundle(old.pem()), bundle(format!("{first}{alone}{crossed}{}", old.pem())))
     }

@@ -1,6 +1,6 @@
 //! The facts about k3s on this node, and the parsers of its output.
 //!
-//! Most facts are a `Known`: yes, absent, or unknown. This module does no I/O, because `probe` supplies the texts.
+//! This module reads no files and sends no requests, because `probe` supplies the texts.
 
 use muster_core::config::k3s_flags::decides_cluster;
 use muster_core::decide::Learner;
@@ -23,7 +23,6 @@ use super::service::logtext::JournalFinding;
 pub struct InstalledBinary {
     /// Version, such as `v1.33.1+k3s1`.
     pub version: Known<String>,
-    /// SHA-256 of the file.
     pub sha256: Known<String>,
 }
 
@@ -38,16 +37,16 @@ pub fn parse_version(text: &str) -> Option<&str> {
 /// that cannot be parsed yields the key [`UNREADABLE`].
 pub fn critical_keys_of(text: &str) -> Vec<String> {
     match read_mapping(text) {
-        Ok(map) => map.iter().filter_map(|(key, value)| critical(key, value)).collect(),
+        Ok(map) => map.iter().filter_map(|(key, value)| describe_if_critical(key, value)).collect(),
         Err(_) => vec![UNREADABLE.to_owned()],
     }
 }
 
-fn critical(key: &str, value: &Value) -> Option<String> {
+fn describe_if_critical(key: &str, value: &Value) -> Option<String> {
     if decides_cluster(key) { Some(brief(key)) } else { deciding(key, value) }
 }
 
-/// Lists what an environment file or unit drop-in sets against Muster: `K3S_` variables that Muster decides, and
+/// Lists the settings in an environment file or unit drop-in that conflict with Muster's: certain `K3S_` variables, and
 /// `ExecStart` or `ExecCondition`. The variables have no effect, because Muster's units unset them.
 pub fn variables_of(text: &str) -> Vec<String> {
     let mut found = Vec::new();
@@ -174,12 +173,12 @@ pub struct K3sFacts {
     pub agent_unit: Known<UnitState>,
     /// The roles whose service file was not written by Muster.
     pub strangers: Vec<K3sRole>,
-    /// A stranger that is in use next to Muster's own service. Its unit is reported as absent in this struct.
+    /// The role whose foreign service is in use next to Muster's service of the other role. The unit of that role is
+    /// reported as absent above.
     pub intruder: Option<K3sRole>,
     /// Whether k3s has issued a certificate with its CA. If not, a CA on disk was placed there by an operator
     /// before the first start.
     pub issued: Known<()>,
-    /// config.yaml.
     pub config: Known<ConfigFile>,
     /// The token file that config.yaml names.
     pub token: Known<TokenFile>,
@@ -223,12 +222,13 @@ impl K3sFacts {
 
     /// Whether this machine has a server's data: etcd's log or, with an external database, the CA on its disk.
     pub fn kept(&self) -> Known<()> {
-        let (wal, keys) = (&self.disk.wal, self.disk.ca.as_ref().map(|_| ()));
+        let wal = &self.disk.wal;
+        let ca = self.disk.ca.as_ref().map(|_| ());
         match self.config.yes().map(|config| config.datastore) {
             Some(Datastore::Etcd) => wal.clone(),
-            Some(Datastore::Database) => keys,
+            Some(Datastore::Database) => ca,
             // Without the configuration it is unknown which of the two counts.
-            None if wal.is_absent() && !keys.is_absent() => {
+            None if wal.is_absent() && !ca.is_absent() => {
                 Known::unknown("what k3s keeps here", "its configuration is not there or cannot be read")
             }
             None => wal.clone(),
@@ -247,11 +247,11 @@ impl K3sFacts {
         let is_in_use =
             |role: &&K3sRole| self.unit(**role).yes().is_some_and(|unit| unit.is_up() || unit.enabled);
         let role = self.strangers.iter().find(is_in_use)?;
-        let there = |fact: &Known<()>| fact.yes().is_some();
+        let exists = |fact: &Known<()>| fact.yes().is_some();
         let data = match role {
-            K3sRole::Server if there(&self.disk.wal) => "data of an etcd member",
-            K3sRole::Server if there(&self.disk.sqlite) => "a single-server database",
-            K3sRole::Agent if there(&self.disk.kubelet_certificate) => "a node's certificates",
+            K3sRole::Server if exists(&self.disk.wal) => "data of an etcd member",
+            K3sRole::Server if exists(&self.disk.sqlite) => "a single-server database",
+            K3sRole::Agent if exists(&self.disk.kubelet_certificate) => "a node's certificates",
             _ => return None,
         };
         let runs =
@@ -261,9 +261,9 @@ impl K3sFacts {
 
     /// Whether this node's etcd member votes; absent when nothing runs or the node is not in the list.
     pub fn voter(&self) -> Known<bool> {
-        let own = self.disk.etcd_name.yes().map(String::as_str);
+        let etcd_name = self.disk.etcd_name.yes().map(String::as_str);
         self.live.as_ref().and_then(|live| live.members.as_ref()).and_then(|members| {
-            let member = own_member(members, own, &self.node_name);
+            let member = own_member(members, etcd_name, &self.node_name);
             member.map_or(Known::Absent, |member| Known::Yes(!member.is_learner))
         })
     }
@@ -276,15 +276,16 @@ impl K3sFacts {
     /// Whether this node's object is Ready; absent when there is none.
     pub fn node_ready(&self) -> Known<bool> {
         let node = self.live.as_ref().and_then(|live| live.node.as_ref());
-        let has_just_booted = clock::since_boot() < OLD_READY_LASTS;
+        let has_just_booted = clock::since_boot() < STALE_READY_PERIOD;
         node.and_then(|node| {
-            ready_in(node, has_just_booted.then(clock::boot_id).as_ref().and_then(Known::yes))
+            let required_boot_id = if has_just_booted { clock::boot_id() } else { Known::Absent };
+            ready_in(node, required_boot_id.yes())
         })
     }
 }
 
 /// How long after a boot a Node may still show its Ready condition from before the boot.
-const OLD_READY_LASTS: std::time::Duration = std::time::Duration::from_secs(300);
+const STALE_READY_PERIOD: std::time::Duration = std::time::Duration::from_secs(300);
 
 /// Whether a Node is Ready. A condition from another boot than the given one does not count.
 fn ready_in(node: &NodeInfo, boot_id: Option<&String>) -> Known<bool> {
@@ -294,11 +295,12 @@ fn ready_in(node: &NodeInfo, boot_id: Option<&String>) -> Known<bool> {
     node.ready.clone().and_then(NodeReady::known)
 }
 
-/// Marks a Ready condition as unknown if it predates the start of k3s, `age` seconds ago. Some kubelets do not
+/// Marks a Ready condition as unknown if it predates the start of k3s, `k3s_age_secs` seconds ago. Some kubelets do not
 /// update an unchanged condition, so it counts again once Kubernetes would have noticed a dead kubelet.
-pub fn since_start(mut node: NodeInfo, age: Option<i64>, now_unix: i64) -> NodeInfo {
-    const SILENCE_IS_NOTICED: i64 = 60;
-    let started = age.filter(|age| *age < SILENCE_IS_NOTICED).map(|age| clock::utc(now_unix - age));
+pub fn since_start(mut node: NodeInfo, k3s_age_secs: Option<i64>, now_unix: i64) -> NodeInfo {
+    const KUBELET_TIMEOUT_SECS: i64 = 60;
+    let started =
+        k3s_age_secs.filter(|age| *age < KUBELET_TIMEOUT_SECS).map(|age| clock::utc(now_unix - age));
     let is_old = node.reported.as_ref().zip(started).is_some_and(|(reported, started)| *reported < started);
     if is_old && node.ready == Known::Yes(NodeReady::Ready) {
         node.ready = Known::unknown("the Ready condition", "it is from before this start of k3s");

@@ -1,14 +1,14 @@
 //! k3s on this node: the binary, its configuration, its units, and its state.
 //!
 //! ```text
-//! settings, certificate --> spec --> render --> files and units (pure) --> place
-//! settings --> release (which artefact, which sum) --> fetch [edge]    (verified, then renamed into place)
-//! disk, units, endpoints --> probe [edge] --> facts --> the decision, and the gate (local facts only)
-//! journal --> logtext --> a row of the table of patterns
-//! data that must not be used again --> discard --> moves, performed one by one
+//! config   turns Muster's settings into k3s's files and units, and writes them
+//! release  downloads, verifies and installs the binary
+//! probe    reads disk, units and endpoints into `facts`, for the control loop and the gate
+//! service  explains k3s's journal, and stops and cleans up pods
+//! data     finds damaged data, and moves aside data that must not be used again
 //! ```
 //!
-//! k3s is never a child of the agent: units run it, and each start calls `muster gate` first.
+//! k3s is never a child process of Muster: units run it, and each start calls `muster gate` first.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
@@ -56,8 +56,8 @@ pub fn loopback(service_cidr: &str) -> IpAddr {
     if first.contains(':') { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() }
 }
 
-/// Where the first service network is IPv6, k3s's etcd, and the balancer of older agents, listen on `[::1]`
-/// alone.
+/// Both loopback addresses. If the first service network is IPv6, etcd and the load balancer of older k3s agents
+/// listen only on `[::1]`.
 fn loopbacks(port: u16) -> [SocketAddr; 2] {
     [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)].map(|ip| SocketAddr::new(ip, port))
 }
@@ -67,7 +67,6 @@ fn loopbacks(port: u16) -> [SocketAddr; 2] {
 pub struct Paths {
     /// Root of the host: `/`.
     pub root: PathBuf,
-    /// k3s's data directory.
     pub data_dir: PathBuf,
     pub binary: PathBuf,
     /// The muster binary, as units call it.
@@ -78,27 +77,27 @@ pub struct Paths {
 
 /// The directory for programs, and the fallback for systems on which it is read-only. k3s's own installer has
 /// the same two.
-const PROGRAMS: [&str; 2] = ["/usr/local/bin", "/opt/bin"];
+const BIN_DIRS: [&str; 2] = ["/usr/local/bin", "/opt/bin"];
 
 /// Where a program of this name is, or will be installed.
 pub fn program(name: &str) -> PathBuf {
-    let [usual, other] = PROGRAMS.map(|directory| fs::on_host(directory).join(name));
-    let stays = !fs::known_metadata(&usual).is_absent() || !is_read_only(&fs::on_host(PROGRAMS[0]));
-    if stays { usual } else { other }
+    let [usual, fallback] = BIN_DIRS.map(|directory| fs::on_host(directory).join(name));
+    let needs_fallback = fs::known_metadata(&usual).is_absent() && is_read_only(&fs::on_host(BIN_DIRS[0]));
+    if needs_fallback { fallback } else { usual }
 }
 
 /// Whether the file system of a directory, or of the place where it would be made, is read-only.
 pub fn is_read_only(directory: &Path) -> bool {
-    let there = directory.ancestors().find(|at| !fs::known_metadata(at).is_absent());
-    there.is_some_and(|at| statvfs(at).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY)))
+    let existing = directory.ancestors().find(|path| !fs::known_metadata(path).is_absent());
+    existing.is_some_and(|path| statvfs(path).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY)))
 }
 
 /// The directory of programs on a system whose usual one is read-only.
 pub fn other_programs() -> Option<&'static str> {
-    is_read_only(Path::new(PROGRAMS[0])).then_some(PROGRAMS[1])
+    is_read_only(Path::new(BIN_DIRS[0])).then_some(BIN_DIRS[1])
 }
 
-/// Where a package puts the program.
+/// Where Muster's package puts its binary.
 pub const PACKAGED: &str = "/usr/bin/muster";
 
 impl muster_kube::DataDirectory for Paths {
@@ -133,8 +132,8 @@ impl Paths {
         Self::new(&settings.k3s.data_dir, &settings.state_dir)
     }
 
-    /// The same with units that call `muster` where it is installed: `/usr/bin` when this program runs from there, as a package
-    /// puts it; else the usual place, whatever copy a person has started. Units outlive the run that wrote them.
+    /// Makes the units call the packaged Muster if `program`, the running binary, is that one. Any other path is
+    /// ignored, because it may be a temporary copy, and the units outlive this process.
     pub fn with_muster_run_from(self, program: Option<&Path>) -> Self {
         match program {
             Some(program) if program == Path::new(PACKAGED) => Self { muster: program.to_owned(), ..self },
@@ -153,12 +152,10 @@ impl Paths {
         }
     }
 
-    /// `/etc/rancher/k3s`.
     pub fn config_dir(&self) -> PathBuf {
         self.root.join("etc/rancher/k3s")
     }
 
-    /// `/etc/rancher/k3s/config.yaml`.
     pub fn config(&self) -> PathBuf {
         self.config_dir().join("config.yaml")
     }
@@ -171,13 +168,12 @@ impl Paths {
         }
     }
 
-    /// The file with the agents' password on a server. Its content differs from that of an agent's own token
-    /// file, so a server has both names.
+    /// The file with the agents' password on a server. It has the same path as an agent's token file, but holds
+    /// the bare password instead of a full token.
     pub fn agent_password_file(&self) -> PathBuf {
         self.config_dir().join("muster-agent-token")
     }
 
-    /// `/etc/rancher/node/password`.
     pub fn node_password(&self) -> PathBuf {
         self.root.join("etc/rancher/node/password")
     }

@@ -41,8 +41,9 @@ impl PasswordHistory {
                 .unwrap_or_else(|| Secret::new(String::new())),
             agent: k3s.agent_token.clone().unwrap_or_else(|| settings.worker_keys().agent_password),
         };
-        let derived = settings.token.cluster().filter(|_| k3s.token.is_none());
-        let older = derived.map(successor::password_sources).into_iter().flatten().skip(1).map(|source| {
+        // A configured `k3s.token` is not derived, so it has no history. The first source is that of `newest`.
+        let token = if k3s.token.is_none() { settings.token.cluster() } else { None };
+        let older = token.map(successor::password_sources).into_iter().flatten().skip(1).map(|source| {
             let keys = ClusterKeys::derive(&settings.cluster, &source);
             Passwords {
                 server: keys.server_password,
@@ -65,13 +66,13 @@ impl PasswordHistory {
     }
 
     pub fn by_id(&self, id: &str) -> Option<&Passwords> {
-        self.all().find(|one| one.id() == id)
+        self.all().find(|set| set.id() == id)
     }
 
     /// The set that k3s last started with as a server.
     pub fn running(&self, paths: &Paths) -> Option<&Passwords> {
         let file = Secret::new(fs::read_text(&paths.data_dir.join("server/cred/passwd")).ok()??);
-        self.all().find(|one| file.expose().contains(&format!("{},server,", one.server.expose())))
+        self.all().find(|set| file.expose().contains(&format!("{},server,", set.server.expose())))
     }
 
     /// The set in the token files that Muster wrote.
@@ -79,14 +80,16 @@ impl PasswordHistory {
         [K3sRole::Server, K3sRole::Agent].into_iter().find_map(|role| {
             let password =
                 TokenFile::password(Secret::new(fs::read_text(&paths.token_file(role)).ok()??).expose());
-            self.all().find(|one| one.server == password || one.agent == password)
+            self.all().find(|set| set.server == password || set.agent == password)
         })
     }
 
     /// The set that the local k3s accepts, or will start with.
     pub fn in_use(&self, paths: &Paths) -> &Passwords {
-        let on_disk = || self.running(paths).or_else(|| self.configured(paths));
-        self.has_changed().then(on_disk).flatten().unwrap_or(&self.newest)
+        if !self.has_changed() {
+            return &self.newest;
+        }
+        self.running(paths).or_else(|| self.configured(paths)).unwrap_or(&self.newest)
     }
 }
 

@@ -45,8 +45,8 @@ const CONTAINERD_SOCKET: &str = "run/k3s/containerd/containerd.sock";
 /// An etcd that is still starting accepts connections and does not answer.
 const LEARNER_TIMEOUT: Duration = Duration::from_millis(500);
 const LEARNER_INTERVAL: Duration = Duration::from_millis(250);
-/// How often to look for the tombstone. A healthy k3s answers sooner, which matters if an operator placed the
-/// file.
+/// How often to look for the tombstone, the file that k3s writes when its etcd member is removed. A healthy k3s
+/// answers before the first look, so a tombstone that an operator placed does not make it seem removed.
 const REMOVAL_INTERVAL: Duration = Duration::from_millis(500);
 const TOMBSTONE: &str = "server/db/etcd/tombstone";
 
@@ -67,12 +67,11 @@ impl Default for Ports {
     }
 }
 
-/// Reads the state of the local k3s.
 pub struct Probe {
     paths: Paths,
     ports: Ports,
     node_name: String,
-    /// Needed for `/db/info` on loopback before k3s of April 2024.
+    /// k3s releases before April 2024 require it for `/db/info`, even on loopback.
     server_password: Option<Secret>,
     init: Arc<dyn Init>,
     version: Arc<dyn AskVersion>,
@@ -82,10 +81,11 @@ pub struct Probe {
     exits: Mutex<Exits>,
 }
 
-/// The cached findings of the journal. They are valid only for the role and unit state in `of`.
+/// The cached findings of the journal. They are valid only while the role and the unit's state stay the same.
 struct JournalCache {
-    at: Instant,
-    of: (K3sRole, UnitState),
+    read_at: Instant,
+    role: K3sRole,
+    unit: UnitState,
     findings: Known<Vec<JournalFinding>>,
 }
 
@@ -124,7 +124,6 @@ impl Probe {
         }
     }
 
-    /// Uses another node name from now on.
     pub fn rename(&mut self, node: &str) {
         node.clone_into(&mut self.node_name);
     }
@@ -133,12 +132,15 @@ impl Probe {
     pub async fn read(&self) -> K3sFacts {
         let services = [K3sRole::Server.service(), K3sRole::Agent.service()];
         let mut units = self.init.states(&services).await.into_iter();
-        let mut unit = || {
+        let mut next_unit = || {
             units
                 .next()
                 .unwrap_or_else(|| Known::unknown("a unit", "the init system did not report its state"))
         };
-        let (mut server_unit, mut agent_unit, strangers) = (unit(), unit(), strangers(&self.paths));
+        let mut server_unit = next_unit();
+        let mut agent_unit = next_unit();
+        let strangers = list_foreign_services(&self.paths);
+        // A foreign service next to Muster's own is reported separately, and must not count as this node's k3s.
         let intruder = foreign_service::beside_ours(&strangers, &server_unit, &agent_unit);
         match intruder {
             Some(K3sRole::Server) => server_unit = Known::Absent,
@@ -157,7 +159,7 @@ impl Probe {
             agent_unit,
             strangers,
             intruder,
-            issued: there(&self.paths.data_dir.join("server/tls/client-admin.crt")),
+            issued: exists(&self.paths.data_dir.join("server/tls/client-admin.crt")),
             live: Known::Absent,
             findings: Known::Absent,
         };
@@ -173,8 +175,8 @@ impl Probe {
     async fn probe_binary(&self) -> Known<InstalledBinary> {
         let path = &self.paths.binary;
         let identity = try_yes!(identity(path));
-        if let Some((seen, binary)) = &*lock(&self.binary)
-            && *seen == identity
+        if let Some((cached_identity, binary)) = &*lock(&self.binary)
+            && *cached_identity == identity
         {
             return Known::Yes(binary.clone());
         }
@@ -202,7 +204,8 @@ impl Probe {
         };
         let supervisor = SupervisorApi::new(&self.http);
         let [v4, v6] = loopbacks(port);
-        let (mut at, mut ping) = (v4, supervisor.ping(&format!("https://{v4}")).await);
+        let mut at = v4;
+        let mut ping = supervisor.ping(&format!("https://{v4}")).await;
         if ping.is_absent() {
             (at, ping) = (v6, supervisor.ping(&format!("https://{v6}")).await);
         }
@@ -221,11 +224,11 @@ impl Probe {
         }
         // While its etcd member is a learner or removed, k3s leaves most requests unanswered. Stop waiting as soon
         // as either is detected, rather than run into each timeout.
-        let learner = match self.learner(facts).await {
+        let learner = match self.find_learner(facts).await {
             Some(learner) => Some(learner),
             None => tokio::select! {
                 answers = self.ask_endpoints(role, facts, at, ping.clone()) => return answers,
-                learner = self.until_learner(facts) => Some(learner),
+                learner = self.await_learner(facts) => Some(learner),
                 () = self.await_removal(), if role == K3sRole::Server => None,
             },
         };
@@ -251,7 +254,8 @@ impl Probe {
         at: SocketAddr,
         ping: Known<()>,
     ) -> EndpointFacts {
-        let (datastore, supervisor) = (facts.datastore(), SupervisorApi::new(&self.http));
+        let datastore = facts.datastore();
+        let supervisor = SupervisorApi::new(&self.http);
         let base = format!("https://{at}");
         let api = KubeReader::local(&self.http, role, &self.paths, at);
         let (ca, members, etcd_healthy, api_ready, node) = tokio::join!(
@@ -259,7 +263,7 @@ impl Probe {
             async {
                 match (role, datastore, &api) {
                     (K3sRole::Server, Datastore::Etcd, _) => self.members(&supervisor, &base).await,
-                    (K3sRole::Server, Datastore::Database, Known::Yes(api)) => servers(api).await,
+                    (K3sRole::Server, Datastore::Database, Known::Yes(api)) => list_servers(api).await,
                     (K3sRole::Server, Datastore::Database, _) | (K3sRole::Agent, ..) => Known::Absent,
                 }
             },
@@ -283,28 +287,27 @@ impl Probe {
         EndpointFacts { ping, ca, members, etcd_healthy, api_ready, node, learner: None }
     }
 
-    /// Completes when k3s has written the tombstone of a removed etcd member. k3s may run for ten seconds after
-    /// that.
+    /// Completes when k3s has written the tombstone. k3s may run for ten seconds after that.
     async fn await_removal(&self) {
         loop {
             tokio::time::sleep(REMOVAL_INTERVAL).await;
-            if there(&self.paths.data_dir.join(TOMBSTONE)).yes().is_some() {
+            if exists(&self.paths.data_dir.join(TOMBSTONE)).yes().is_some() {
                 return;
             }
         }
     }
 
-    async fn until_learner(&self, facts: &K3sFacts) -> Learner {
+    async fn await_learner(&self, facts: &K3sFacts) -> Learner {
         loop {
             tokio::time::sleep(LEARNER_INTERVAL).await;
-            if let Some(learner) = self.learner(facts).await {
+            if let Some(learner) = self.find_learner(facts).await {
                 return learner;
             }
         }
     }
 
-    /// The local etcd member, if it is a learner. Only a server that has not reported READY can be one.
-    async fn learner(&self, facts: &K3sFacts) -> Option<Learner> {
+    /// The local etcd member, if it is a learner. Only a server whose unit is still starting can be one.
+    async fn find_learner(&self, facts: &K3sFacts) -> Option<Learner> {
         let unit = facts.server_unit.yes().filter(|unit| unit.active != "active" && unit.is_up())?;
         let member =
             tokio::time::timeout(LEARNER_TIMEOUT, learner::own_id(&self.http, &self.paths)).await.ok()??;
@@ -323,8 +326,8 @@ impl Probe {
     async fn etcd_health(&self) -> Known<bool> {
         for at in loopbacks(self.ports.etcd_health) {
             let url = format!("http://{at}/health?exclude=NOSPACE&exclude=CORRUPT");
-            let ask = HttpRequest::anonymous(&url, TIMEOUT, 4096);
-            return match self.http.get(&ask).await {
+            let request = HttpRequest::anonymous(&url, TIMEOUT, 4096);
+            return match self.http.get(&request).await {
                 // etcd answers 503 with the same body when it is not healthy.
                 Ok(answer) => match parse_health(&answer.body) {
                     Some(healthy) => Known::Yes(healthy),
@@ -339,31 +342,31 @@ impl Probe {
 
     async fn read_journal(&self, facts: &K3sFacts) -> Known<Vec<JournalFinding>> {
         let ready = facts.node_ready() == Known::Yes(true);
-        let role = try_yes!(journal_of(&facts.server_unit, &facts.agent_unit, ready));
-        let of = (role, facts.unit(role).yes().cloned().unwrap_or_default());
+        let role = try_yes!(choose_journal(&facts.server_unit, &facts.agent_unit, ready));
+        let unit = facts.unit(role).yes().cloned().unwrap_or_default();
         let now = clock::now();
-        let keeps_exiting = lock(&self.exits).observe(now, of.1.restarts);
+        let keeps_exiting = lock(&self.exits).observe(now, unit.restarts);
         if let Some(last) = &*lock(&self.journal)
-            && last.of == of
-            && now - last.at < JOURNAL_CACHE_LIFETIME
+            && (last.role, &last.unit) == (role, &unit)
+            && now - last.read_at < JOURNAL_CACHE_LIFETIME
         {
             return last.findings.clone();
         }
         let findings = self.init.tail(role.service(), TAIL_LINES).await.and_then(|tail| {
-            let mut findings = logtext::read_runs(&tail, of.1.restarts > 0);
+            let mut findings = logtext::read_runs(&tail, unit.restarts > 0);
             if keeps_exiting {
                 logtext::add_exits(&tail, &mut findings);
             }
             if findings.is_empty() { Known::Absent } else { Known::Yes(findings) }
         });
-        let journal = JournalCache { at: now, of, findings: findings.clone() };
+        let journal = JournalCache { read_at: now, role, unit, findings: findings.clone() };
         *lock(&self.journal) = Some(journal);
         findings
     }
 }
 
 /// The servers of a cluster in an external database. No etcd lists them, so their Nodes count.
-async fn servers(api: &KubeReader<'_>) -> Known<Vec<ListedMember>> {
+async fn list_servers(api: &KubeReader<'_>) -> Known<Vec<ListedMember>> {
     match api.nodes(&format!("{}=true", muster_kube::CONTROL_PLANE)).await {
         Ok(nodes) => Known::Yes(nodes.iter().filter(|node| !node.deleting).map(server).collect()),
         Err(error) => Known::unknown("the servers of the cluster", error.to_string()),
@@ -385,12 +388,12 @@ pub fn server(node: &NodeInfo) -> ListedMember {
 /// Selects the journal to read: that of the running unit, if it restarted or its node is not Ready. A failed
 /// unit counts only if the other is known to be down, because a former role's unit stays `failed` until the
 /// next boot.
-fn journal_of(server: &Known<UnitState>, agent: &Known<UnitState>, ready: bool) -> Known<K3sRole> {
+fn choose_journal(server: &Known<UnitState>, agent: &Known<UnitState>, ready: bool) -> Known<K3sRole> {
     let units = [(K3sRole::Server, server), (K3sRole::Agent, agent)];
     let known = || units.iter().filter_map(|(role, state)| Some((*role, state.yes()?)));
     if let Some((role, state)) = known().find(|(_, state)| state.is_up()) {
-        // The gate (Muster's check before a start) has not logged yet, so the journal still ends with an earlier
-        // run. That run matters only after an automatic restart.
+        // While the gate runs, the journal still ends with an earlier run. That run matters only after an
+        // automatic restart.
         let is_outdated = state.is_at_gate() && state.restarts == 0;
         let is_worth_reading = (!ready || state.sub == "auto-restart") && !is_outdated;
         return if is_worth_reading { Known::Yes(role) } else { Known::Absent };
@@ -427,14 +430,14 @@ pub fn token(config: &Known<ConfigFile>) -> Known<TokenFile> {
 }
 
 /// The k3s services that Muster did not write. Unreadable ones are left out.
-fn strangers(paths: &Paths) -> Vec<K3sRole> {
+fn list_foreign_services(paths: &Paths) -> Vec<K3sRole> {
     let etc = paths.root.join("etc");
-    let theirs = |role: &K3sRole| {
+    let is_foreign = |role: &K3sRole| {
         let unit = etc.join("systemd/system").join(format!("{}.service", role.service()));
         let texts = [unit, etc.join("init.d").join(role.service())].map(|path| fs::known_text(&path));
         texts.iter().any(|text| text.yes().is_some_and(|text| !is_musters_service(text)))
     };
-    [K3sRole::Server, K3sRole::Agent].into_iter().filter(theirs).collect()
+    [K3sRole::Server, K3sRole::Agent].into_iter().filter(is_foreign).collect()
 }
 
 /// The data directory.
@@ -442,18 +445,18 @@ pub fn disk(paths: &Paths) -> DiskFacts {
     let data = &paths.data_dir;
     let db = data.join("server/db");
     DiskFacts {
-        wal: there(&db.join("etcd/member/wal")),
-        sqlite: there(&db.join("state.db")),
-        tombstone: there(&data.join(TOMBSTONE)),
+        wal: exists(&db.join("etcd/member/wal")),
+        sqlite: exists(&db.join("state.db")),
+        tombstone: exists(&data.join(TOMBSTONE)),
         ca: ca_of_servers(paths).map(|bundle| bundle.hash().clone()),
         etcd_name: fs::known_text(&db.join("etcd/name")).map(|text| text.trim().to_owned()),
-        kubelet_certificate: there(&data.join("agent/client-kubelet.crt")),
+        kubelet_certificate: exists(&data.join("agent/client-kubelet.crt")),
     }
 }
 
 /// Whether a path exists. Unknown if a link on the way is dangling, because a disk that is not mounted is not
 /// an empty one.
-fn there(path: &Path) -> Known<()> {
+fn exists(path: &Path) -> Known<()> {
     fs::known_there(path).or_else(|| {
         let Some(link) = discard::leads_nowhere(path) else { return Known::Absent };
         let cause = format!("{} leads nowhere: is its disk mounted?", link.display());
@@ -468,7 +471,7 @@ pub fn ca_of_servers(paths: &Paths) -> Known<CaBundle> {
         .and_then(|pem| Known::of_result(path.display().to_string(), CaBundle::from_pem(pem)))
 }
 
-/// Files that are not ours and affect which cluster k3s is in. Absent when there are none.
+/// Files that Muster did not write and that affect which cluster k3s is in. Absent when there are none.
 pub fn foreign(paths: &Paths) -> Known<Vec<Foreign>> {
     let files = try_yes!(extra_config_files(paths));
     let mut found = Vec::new();
@@ -485,20 +488,20 @@ pub fn foreign(paths: &Paths) -> Known<Vec<Foreign>> {
     if found.is_empty() { Known::Absent } else { Known::Yes(found) }
 }
 
-/// The facts for the gate, Muster's check before every k3s start. The caller supplies the ledger, which records
-/// this machine's membership. Reads only local files.
+/// The facts for the gate. Reads only local files.
 pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
     let config = config(paths);
-    let (mut disk, mut token) = (disk(paths), token(&config));
+    let mut disk = disk(paths);
+    let mut token = token(&config);
     if let Some(certificate) = ledger.yes().and_then(|ledger| ledger.certificate.as_ref()) {
         // Map a rotated CA back to the cluster's first CA, which the ledger names. The bundle on a server's disk
         // is accepted if a known CA has signed it.
-        let mut kept = Permanent::read(&paths.state_dir, certificate);
+        let mut permanent = Permanent::read(&paths.state_dir, certificate);
         if let Known::Yes(bundle) = ca_of_servers(paths) {
-            kept.learn(&bundle);
+            permanent.learn(&bundle);
         }
-        disk.ca = disk.ca.map(|ca| kept.certified(ca));
-        token = token.map(|token| token.with_ca(|ca| kept.certified(ca)));
+        disk.ca = disk.ca.map(|ca| permanent.certified(ca));
+        token = token.map(|token| token.with_ca(|ca| permanent.certified(ca)));
     }
     GateFacts {
         ledger,

@@ -27,13 +27,14 @@ impl K3sFiles for K3sOnDisk {
         own::operators_files(&Paths::under(root))
     }
 
-    fn permanent_flags(&self, root: &Path, state: &Path, ca: &CaHash) -> Option<PermanentFlags> {
-        let mut kept = Permanent::read(state, ca);
-        if permanent::FILE.read(state).is_unknown() {
+    fn permanent_flags(&self, root: &Path, state_dir: &Path, ca: &CaHash) -> Option<PermanentFlags> {
+        let mut values = Permanent::read(state_dir, ca);
+        if permanent::FILE.read(state_dir).is_unknown() {
             // The state file is unreadable, so take the permanent values from k3s's own files.
-            kept.keep(&Paths::under(root), &[]);
+            let no_pod_cidrs_to_check = &[];
+            values.keep(&Paths::under(root), no_pod_cidrs_to_check);
         }
-        kept.into_keys()
+        values.into_keys()
     }
 }
 
@@ -47,9 +48,9 @@ pub fn load_making_token(
     root: &Path,
     env: &Env,
     flags: &Flags,
-    draw: impl FnOnce() -> io::Result<[u8; 32]>,
+    random_bytes: impl FnOnce() -> io::Result<[u8; 32]>,
 ) -> Result<Loaded, ConfigErrors> {
-    load_making_token_with(&K3sOnDisk, root, env, flags, draw)
+    load_making_token_with(&K3sOnDisk, root, env, flags, random_bytes)
 }
 
 /// See [`load_without_token_with`].

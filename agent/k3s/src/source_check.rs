@@ -1,4 +1,4 @@
-//! Checks which releases of k3s this machine's own sources have. It downloads no binary.
+//! Checks which releases of k3s the configured download sources (local paths and URLs) have. It downloads no binary.
 
 use std::path::Path;
 
@@ -12,6 +12,7 @@ use super::release::{Arch, Download, Location, candidate, transfer};
 
 /// Succeeds if a source offers `release` with the same checksum as the binary at `installed`.
 pub async fn check_sources(configured: &K3sSettings, release: &str, installed: &Path) -> Result<()> {
+    // A configured checksum is valid only for the configured release.
     let sha256 = if configured.version == release { configured.sha256.clone() } else { None };
     let settings = K3sSettings { version: release.to_owned(), sha256, ..configured.clone() };
     let sum = sum_of_file(installed).await?.context("k3s is not installed")?;
@@ -58,7 +59,7 @@ async fn read_release(source: &BinarySource, settings: &K3sSettings) -> Result<S
 
     match &download.artefact {
         Location::Url(url) => {
-            drop(transfer::get(url, 0).await?);
+            check_url_exists(url).await?;
             Ok(settings.version.clone())
         }
         Location::File(path) => {
@@ -92,9 +93,14 @@ async fn check_source(source: &BinarySource, settings: &K3sSettings, sum: &str) 
                 "{place} is missing, or is another k3s"
             );
         }
-        Location::Url(url) => drop(transfer::get(url, 0).await?),
+        Location::Url(url) => check_url_exists(url).await?,
     }
     Ok(())
+}
+
+async fn check_url_exists(url: &str) -> Result<()> {
+    let offset = 0;
+    Ok(transfer::get(url, offset).await.map(drop)?)
 }
 
 #[cfg(test)]

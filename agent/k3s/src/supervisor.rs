@@ -11,11 +11,10 @@ use muster_sys::edge::http::{Credentials, Http, HttpError, HttpRequest, HttpResp
 use super::ca::CaBundle;
 use super::facts::{ListedMember, parse_members};
 
-/// The timeout of one call.
 pub const TIMEOUT: Duration = Duration::from_secs(3);
 /// etcd's error while its leader changes, and the delay before a retry.
 const LEADER_CHANGED: &str = "etcdserver: leader changed";
-const LEADS_SOON: Duration = Duration::from_millis(200);
+const LEADER_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub struct SupervisorApi<'a> {
     http: &'a Http,
@@ -46,9 +45,8 @@ impl<'a> SupervisorApi<'a> {
         }
     }
 
-    /// The CA that the server at this address serves and has a certificate from. It is fetched without
-    /// verification, then again verified against the certificates that its hash pins, so that a server cannot
-    /// present somebody else's CA. Absent when nothing listens there.
+    /// The CA of the server at this address. It is fetched twice: first without TLS verification, then trusting
+    /// only the CA just received, so that a server cannot present somebody else's CA. Absent when nothing listens.
     pub async fn cacerts(&self, base: &str) -> Known<CaBundle> {
         let url = format!("{base}/cacerts");
         let fetch = async |trust: &Trust| {
@@ -88,8 +86,7 @@ impl<'a> SupervisorApi<'a> {
     }
 
     /// The members of the server's etcd. From another host it needs the server password; on loopback it has
-    /// needed none since April 2024. A server on another datastore returns 400, which gives an unknown with
-    /// its message.
+    /// needed none since April 2024. A server on another datastore answers 400, so the result is `Unknown`.
     pub async fn members(
         &self,
         base: &str,
@@ -108,7 +105,7 @@ impl<'a> SupervisorApi<'a> {
             if !matches!(&answer, Known::Unknown(unread) if unread.cause.contains(LEADER_CHANGED)) {
                 break;
             }
-            tokio::time::sleep(LEADS_SOON).await;
+            tokio::time::sleep(LEADER_RETRY_DELAY).await;
             answer = self.get(&url, &trust, credentials).await;
         }
         answer.and_then(|answer| Known::of_result(url, parse_members(&answer.body)))

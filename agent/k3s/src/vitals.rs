@@ -12,7 +12,7 @@ use muster_sys::edge::http::{Http, HttpRequest};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-const DEADLINE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// etcd's metrics are about a tenth of this size.
 const MAX_METRICS_BYTES: usize = 4 << 20;
 /// Fewer writes than this are too few to judge a disk.
@@ -38,27 +38,27 @@ impl EtcdMetrics {
     pub fn parse(text: &str) -> Self {
         const WRITE: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"";
         const VERSION: &str = "etcd_cluster_version{cluster_version=\"3.";
-        let mut seen = Self::default();
+        let mut metrics = Self::default();
         for line in text.lines().filter(|line| line.starts_with("etcd_")) {
             let Some((name, value)) = line.rsplit_once(' ') else { continue };
             // Go prints large numbers as 1.6384e+04.
             let number = value.parse::<f64>().ok().filter(|value| *value >= 0.0).map(|value| value as u64);
             match name {
-                "etcd_mvcc_db_total_size_in_bytes" => seen.bytes = number,
-                "etcd_mvcc_db_total_size_in_use_in_bytes" => seen.in_use = number,
-                "etcd_server_quota_backend_bytes" => seen.quota = number,
+                "etcd_mvcc_db_total_size_in_bytes" => metrics.bytes = number,
+                "etcd_mvcc_db_total_size_in_use_in_bytes" => metrics.in_use = number,
+                "etcd_server_quota_backend_bytes" => metrics.quota = number,
                 // Earlier versions stay in the list, with the value 0.
                 _ if name.starts_with(VERSION) && number == Some(1) => {
-                    seen.cluster_version = name[VERSION.len()..].trim_end_matches("\"}").parse().ok();
+                    metrics.cluster_version = name[VERSION.len()..].trim_end_matches("\"}").parse().ok();
                 }
                 _ => {
-                    let at_most = name.strip_prefix(WRITE).and_then(|rest| rest.strip_suffix("\"}"));
-                    let at_most = at_most.and_then(|text| text.parse::<f64>().ok());
-                    seen.writes.extend(at_most.zip(number));
+                    let upper_bound = name.strip_prefix(WRITE).and_then(|rest| rest.strip_suffix("\"}"));
+                    let upper_bound = upper_bound.and_then(|text| text.parse::<f64>().ok());
+                    metrics.writes.extend(upper_bound.zip(number));
                 }
             }
         }
-        seen
+        metrics
     }
 
     /// Whether etcd's counters were reset since an earlier sample.
@@ -72,15 +72,18 @@ impl EtcdMetrics {
             return None;
         }
         let pairs = self.writes.iter().zip(&before.writes);
-        let since: Vec<(f64, u64)> = pairs
-            .map(|((at_most, now), (_, then))| now.checked_sub(*then).map(|new| (*at_most, new)))
+        let buckets: Vec<(f64, u64)> = pairs
+            .map(|((upper_bound, now), (_, then))| now.checked_sub(*then).map(|new| (*upper_bound, new)))
             .collect::<Option<_>>()?;
-        let (_, all) = *since.last()?;
-        let count_at_p99 = all - all / 100;
-        let (at_most, _) = since.iter().find(|(_, count)| all >= MIN_WRITES && *count >= count_at_p99)?;
+        let (_, total_writes) = *buckets.last()?;
+        if total_writes < MIN_WRITES {
+            return None;
+        }
+        let count_at_p99 = total_writes - total_writes / 100;
+        let (upper_bound, _) = buckets.iter().find(|(_, count)| *count >= count_at_p99)?;
         // The last bucket has no upper bound, so use that of the previous one.
-        let known = if at_most.is_finite() { *at_most } else { since.iter().rev().nth(1)?.0 };
-        Some(Duration::from_secs_f64(known))
+        let seconds = if upper_bound.is_finite() { *upper_bound } else { buckets.iter().rev().nth(1)?.0 };
+        Some(Duration::from_secs_f64(seconds))
     }
 }
 
@@ -108,7 +111,7 @@ impl EtcdState {
         // An error of the gateway has no header.
         answer.get("header")?;
         let Answer { leader, errors } = serde_json::from_value(answer).ok()?;
-        // `memberID:10501334649042878790 alarm:NOSPACE `
+        // An alarm reads `memberID:10501334649042878790 alarm:NOSPACE `.
         let raised = || errors.iter().filter_map(|error| error.split_once("alarm:"));
         let damaged = raised().filter(|(_, name)| name.trim() == "CORRUPT");
         let damaged = damaged.filter_map(|(member, _)| member.trim().strip_prefix("memberID:")?.parse().ok());
@@ -144,20 +147,21 @@ pub fn lacking(kind: &str, body: &[u8]) -> Result<Vec<Lacking>, serde_json::Erro
         active: u64,
     }
     let list: List<Object<IgnoredAny, Status>> = serde_json::from_slice(body)?;
-    let counts = |name: &str| kind != "job" || name.starts_with("helm-install-");
-    let lacks = list.items.into_iter().filter(|item| counts(&item.metadata.name)).map(|item| Lacking {
+    let is_relevant = |name: &str| kind != "job" || name.starts_with("helm-install-");
+    let found = list.items.into_iter().filter(|item| is_relevant(&item.metadata.name)).map(|item| Lacking {
         name: format!("{kind}/{}", item.metadata.name),
+        // Each kind has only one of these three fields, and the others are 0.
         pods: item.status.unavailable_replicas.max(item.status.number_unavailable).max(item.status.active),
         cause: None,
     });
-    Ok(lacks.filter(|one| one.pods > 0).collect())
+    Ok(found.filter(|workload| workload.pods > 0).collect())
 }
 
 /// Fetches etcd's metrics, which k3s serves only on loopback.
 pub async fn etcd_metrics(http: &Http, loopback: IpAddr) -> Known<EtcdMetrics> {
     let url = format!("http://{}/metrics", SocketAddr::new(loopback, 2381));
-    let ask = HttpRequest::anonymous(&url, DEADLINE, MAX_METRICS_BYTES);
-    match http.get(&ask).await {
+    let request = HttpRequest::anonymous(&url, TIMEOUT, MAX_METRICS_BYTES);
+    match http.get(&request).await {
         Ok(answer) if answer.status == 200 => {
             Known::Yes(EtcdMetrics::parse(&String::from_utf8_lossy(&answer.body)))
         }
@@ -168,34 +172,35 @@ pub async fn etcd_metrics(http: &Http, loopback: IpAddr) -> Known<EtcdMetrics> {
 
 /// The workloads of `kube-system` that lack pods.
 pub async fn system(api: &KubeReader<'_>) -> Known<Vec<Lacking>> {
-    let mut all = Vec::new();
+    let mut workloads = Vec::new();
     for (group, kind) in [("apps", "deployment"), ("apps", "daemonset"), ("batch", "job")] {
         let path = format!("/apis/{group}/v1/namespaces/kube-system/{kind}s?limit=500");
         let answer = try_yes!(Known::of_result(path.clone(), api.get(&path, MAX_METRICS_BYTES).await));
         match answer.status {
-            200 => all.extend(try_yes!(Known::of_result(path, lacking(kind, &answer.body)))),
+            200 => workloads.extend(try_yes!(Known::of_result(path, lacking(kind, &answer.body)))),
             404 => {}
             other => return Known::unknown(path, other.to_string()),
         }
     }
-    if !all.is_empty()
+    if !workloads.is_empty()
         && let Ok(pods) =
             api.get("/api/v1/namespaces/kube-system/pods?resourceVersion=0", MAX_METRICS_BYTES).await
     {
-        all.iter_mut().for_each(|one| one.cause = cause(&one.name, &pods.body));
+        workloads.iter_mut().for_each(|workload| workload.cause = find_cause(&workload.name, &pods.body));
     }
-    all.sort();
-    Known::Yes(all)
+    workloads.sort();
+    Known::Yes(workloads)
 }
 
 /// Why a pod of this workload does not run: a container's waiting reason, or why the pod is not scheduled.
-fn cause(workload: &str, pods: &[u8]) -> Option<String> {
+fn find_cause(workload: &str, pods: &[u8]) -> Option<String> {
     let list: List<Pod> = serde_json::from_slice(pods).ok()?;
-    let begin = format!("{}-", workload.split_once('/')?.1);
-    list.items.iter().filter(|pod| pod.metadata.name.starts_with(&begin)).find_map(|pod| {
-        let waiting = pod.list_waits().map(|one| (&one.reason, &one.message));
-        let unplaced = pod.status.conditions.find("PodScheduled").map(|one| (&one.reason, &one.message));
-        waiting.chain(unplaced).find_map(|(reason, message)| {
+    let pod_prefix = format!("{}-", workload.split_once('/')?.1);
+    list.items.iter().filter(|pod| pod.metadata.name.starts_with(&pod_prefix)).find_map(|pod| {
+        let waiting = pod.list_waits().map(|state| (&state.reason, &state.message));
+        let unscheduled =
+            pod.status.conditions.find("PodScheduled").map(|state| (&state.reason, &state.message));
+        waiting.chain(unscheduled).find_map(|(reason, message)| {
             let reason = reason.as_deref()?;
             Some(muster_core::types::brief(
                 &message.as_ref().map_or(reason.into(), |text| format!("{reason}: {text}")),
@@ -234,7 +239,7 @@ go_goroutines 99
         };
         let pods =
             serde_json::json!({ "items": [waits("other-1", "Error"), waits("coredns-1", "ErrImagePull")] });
-        let of = |workload| cause(workload, pods.to_string().as_bytes());
+        let of = |workload| find_cause(workload, pods.to_string().as_bytes());
         assert_eq!(
             (of("deployment/coredns").as_deref(), of("deployment/none")),
             (Some("ErrImagePull: not found"), None)

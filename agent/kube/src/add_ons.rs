@@ -1,4 +1,5 @@
-//! Makes k3s's add-ons CoreDNS and Traefik highly available, with a second pod and a disruption budget each.
+//! Makes k3s's add-ons CoreDNS and Traefik highly available, with a second pod and a disruption budget each. This
+//! module reads their objects, and performs the steps that `muster_features::add_ons` decides on.
 //!
 //! k3s applies its manifests again at every start, as a three-way patch. So Muster can patch the fields that the
 //! manifest of CoreDNS leaves out, such as `replicas`. Helm would reset a patch of Traefik's Deployment, so Muster
@@ -26,7 +27,7 @@ use super::objects::{List, Managed, Object};
 use super::{KubeApi, KubeError, KubeReader};
 
 /// The annotation with which k3s names the manifest of an object.
-const MANIFEST: &str = "objectset.rio.cattle.io/owner-name";
+const MANIFEST_ANNOTATION: &str = "objectset.rio.cattle.io/owner-name";
 pub(crate) const NAMESPACE: &str = "/api/v1/namespaces/kube-system";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/kube-system/deployments";
 const BUDGETS: &str = "/apis/policy/v1/namespaces/kube-system/poddisruptionbudgets";
@@ -45,17 +46,17 @@ fn encode_selector(deployment: &Deployment) -> String {
 }
 
 fn is_from_k3s(metadata: &Managed, add_on: AddOn) -> bool {
-    metadata.annotation(MANIFEST) == Some(add_on.name())
+    metadata.annotation(MANIFEST_ANNOTATION) == Some(add_on.name())
 }
 
 /// Whether the cluster is new, by the age of its `kube-system` namespace. UTC timestamps compare correctly as
 /// text.
 pub(crate) fn is_young(namespace: &Object) -> bool {
-    let oldest_new = clock::utc(clock::wall_seconds().saturating_sub_unsigned(NEW_CLUSTER_AGE.as_secs()));
-    namespace.metadata.creation_timestamp.as_ref().is_some_and(|at| *at >= oldest_new)
+    let cutoff = clock::utc(clock::wall_seconds().saturating_sub_unsigned(NEW_CLUSTER_AGE.as_secs()));
+    namespace.metadata.creation_timestamp.as_ref().is_some_and(|at| *at >= cutoff)
 }
 
-fn name_budget(add_on: AddOn) -> String {
+fn budget_name(add_on: AddOn) -> String {
     format!("muster-{}", add_on.name())
 }
 
@@ -73,12 +74,13 @@ fn read_pod(pod: &Pod) -> Option<AddOnPod> {
         name: pod.metadata.name.clone(),
         node: pod.spec.node_name.clone(),
         is_ready: pod.status.conditions.is_ready(),
-        is_unschedulable: scheduled.is_some_and(|one| one.reason.as_deref() == Some("Unschedulable")),
+        is_unschedulable: scheduled
+            .is_some_and(|condition| condition.reason.as_deref() == Some("Unschedulable")),
     })
 }
 
 /// Whether a Node supports a `preStop` hook that sleeps, which Kubernetes refuses before 1.30.
-fn can_sleep(node: &Node) -> bool {
+fn supports_sleep_hook(node: &Node) -> bool {
     let release = node.status.node_info.kubelet_version.as_deref().and_then(Release::parse);
     release.is_none() || release >= Release::parse("v1.30.0+k3s1")
 }
@@ -100,7 +102,8 @@ fn has_musters_stop_delay(deployment: &Deployment) -> bool {
 /// Whether a rollout is worth waiting for: it is unfinished, has an available pod, and has not been given up.
 fn is_rolling_out(deployment: &Deployment) -> bool {
     let status = &deployment.status;
-    let has_failed = status.conditions.find("Progressing").is_some_and(|one| one.status == "False");
+    let has_failed =
+        status.conditions.find("Progressing").is_some_and(|condition| condition.status == "False");
     let is_unfinished = status.observed_generation != deployment.metadata.generation
         || status.updated_replicas < status.replicas
         || status.updated_replicas > status.available_replicas;
@@ -108,8 +111,8 @@ fn is_rolling_out(deployment: &Deployment) -> bool {
     is_unfinished && status.available_replicas > 0 && !has_failed
 }
 
-/// Scales CoreDNS up, and adds the `preStop` sleep. The patch fails if the Deployment has changed since it was
-/// read.
+/// Scales CoreDNS up, marks it as scaled by Muster, and adds the `preStop` sleep. The patch fails if the Deployment
+/// has changed since it was read.
 fn build_coredns_patch(deployment: &Deployment) -> Value {
     let version = &deployment.metadata.resource_version;
     let mut patch = json!({
@@ -132,7 +135,7 @@ fn build_budget(add_on: AddOn, deployment: &Deployment) -> Value {
 
     json!({
         "apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
-        "metadata": { "name": name_budget(add_on), "ownerReferences": [owner] },
+        "metadata": { "name": budget_name(add_on), "ownerReferences": [owner] },
         "spec": {
             "maxUnavailable": 1,
             "unhealthyPodEvictionPolicy": "AlwaysAllow",
@@ -149,7 +152,7 @@ pub struct AddOnObjects {
     traefik: Option<Deployment>,
     traefik_values: Option<TraefikValues>,
     budgets: Vec<Budget>,
-    can_sleep: bool,
+    supports_sleep_hook: bool,
 }
 
 impl AddOnObjects {
@@ -166,7 +169,7 @@ impl AddOnObjects {
     }
 
     fn find_budget(&self, add_on: AddOn) -> Option<&Budget> {
-        self.budgets.iter().find(|budget| budget.metadata.name == name_budget(add_on))
+        self.budgets.iter().find(|budget| budget.metadata.name == budget_name(add_on))
     }
 
     fn describe(
@@ -183,14 +186,15 @@ impl AddOnObjects {
             AddOn::CoreDns => Author::Muster,
             AddOn::Traefik => self.traefik_values()?.find_author(),
         };
-        let mut users_budgets = self.budgets.iter().filter(|one| one.metadata.name != name_budget(add_on));
+        let mut users_budgets =
+            self.budgets.iter().filter(|other| other.metadata.name != budget_name(add_on));
         let machines = nodes.items.iter().filter(|node| template.spec.scheduling.allows(node));
 
         Ok(AddOnSeen {
             add_on,
             author,
             replicas: deployment.spec.replicas.unwrap_or(1),
-            is_autoscaled: autoscalers.iter().any(|one| one.spec.scale_target_ref.name == add_on.name()),
+            is_autoscaled: autoscalers.iter().any(|other| other.spec.scale_target_ref.name == add_on.name()),
             has_stop_delay: add_on == AddOn::CoreDns && has_musters_stop_delay(deployment),
             is_rolling_out: add_on == AddOn::CoreDns && is_rolling_out(deployment),
             pings: pings::read(deployment),
@@ -250,7 +254,7 @@ impl KubeReader<'_> {
 
         let autoscalers = self.read_items(AUTOSCALERS).await?;
         let nodes: List<Node> = self.read_object(FIRST_NODES).await?;
-        found.can_sleep = nodes.items.iter().all(can_sleep);
+        found.supports_sleep_hook = nodes.items.iter().all(supports_sleep_hook);
         for add_on in deployed {
             let selector = encode_selector(found.deployment_of(add_on)?);
             let pods = self.read_items(&format!("{NAMESPACE}/pods?labelSelector={selector}")).await?;
@@ -273,7 +277,8 @@ impl KubeApi<'_> {
             }
             AddOnStep::Double(AddOn::CoreDns) => {
                 let mut patch = build_coredns_patch(found.deployment_of(AddOn::CoreDns)?);
-                if !found.can_sleep
+                // Take the `preStop` sleep out again if a Node would refuse it.
+                if !found.supports_sleep_hook
                     && let Some(delay) = patch.pointer_mut("/spec/template/spec/containers/0/lifecycle")
                 {
                     *delay = Value::Null;
@@ -317,7 +322,7 @@ impl KubeApi<'_> {
             }
             AddOnStep::RemoveBudget(add_on) => {
                 let Some(budget) = found.find_budget(*add_on) else { return Ok(()) };
-                let path = format!("{BUDGETS}/{}", name_budget(*add_on));
+                let path = format!("{BUDGETS}/{}", budget_name(*add_on));
                 self.delete(&path, &budget.metadata.uid, WHAT).await.map(drop)
             }
             AddOnStep::Move { pod, .. } => {

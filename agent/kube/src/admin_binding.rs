@@ -25,7 +25,8 @@ impl Binding {
     /// The group to which it grants `cluster-admin`. `None` if the binding is not as Muster writes it.
     pub fn group(&self) -> Option<&str> {
         let [subject] = self.subjects.as_array()?.as_slice() else { return None };
-        subject["name"].as_str().filter(|_| subject["kind"] == "Group" && self.role_ref["name"] == ROLE)
+        let makes_group_admin = subject["kind"] == "Group" && self.role_ref["name"] == ROLE;
+        if makes_group_admin { subject["name"].as_str() } else { None }
     }
 }
 
@@ -54,7 +55,7 @@ impl KubeApi<'_> {
         }
     }
 
-    /// Deletes the binding unless it is for this group. Kubernetes does not let a binding's role be corrected.
+    /// Deletes the binding unless it is for this group. It cannot be patched, because a binding's role is immutable.
     pub async fn delete_other_admin_binding(&self, group: &str) -> Result<(), KubeError> {
         let Some(binding) = self.find_admin_binding().await? else { return Ok(()) };
         if binding.group() == Some(group) {

@@ -11,8 +11,7 @@ use muster_core::types::Known;
 use muster_sys::edge::http::{ClientCertificate, Http, HttpError, HttpResponse, MutualTls, Trust, WriteMode};
 use serde_json::Value;
 
-/// The timeout of one call.
-const DEADLINE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Knows where k3s keeps its data on this host.
 pub trait DataDirectory {
@@ -48,13 +47,13 @@ impl<'a> KubeReader<'a> {
     }
 
     pub async fn get(&self, path: &str, most_bytes: usize) -> Result<HttpResponse, HttpError> {
-        self.http.get(&self.tls.request(&format!("{}{path}", self.base), DEADLINE, most_bytes)).await
+        self.http.get(&self.tls.request(&format!("{}{path}", self.base), TIMEOUT, most_bytes)).await
     }
 
     /// The API checks this merge patch, and stores nothing.
     pub(crate) async fn dry_run_patch(&self, path: &str, patch: &Value) -> Result<HttpResponse, HttpError> {
         let url = format!("{}{path}?dryRun=All", self.base);
-        let request = self.tls.request(&url, DEADLINE, 1024 * 1024);
+        let request = self.tls.request(&url, TIMEOUT, 1024 * 1024);
         self.http.write(WriteMode::Merge, &request, patch.to_string().into_bytes()).await
     }
 }
@@ -78,6 +77,7 @@ impl<'a> KubeApi<'a> {
 
     /// As [`KubeApi::local`], at a URL such as that of a balancer.
     pub fn through(http: &'a Http, role: K3sRole, paths: &impl DataDirectory, url: &str) -> Known<Self> {
+        // `local` only supplies the certificates. Its address is replaced with `url`.
         let placeholder = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 6443);
         let base = url.trim_end_matches('/').to_owned();
         KubeReader::local(http, role, paths, placeholder).map(|reader| Self(KubeReader { base, ..reader }))
@@ -104,7 +104,7 @@ impl<'a> KubeApi<'a> {
         body: Vec<u8>,
         most_bytes: usize,
     ) -> Result<HttpResponse, HttpError> {
-        self.write_within(DEADLINE, mode, path, body, most_bytes).await
+        self.write_within(TIMEOUT, mode, path, body, most_bytes).await
     }
 
     pub(crate) async fn write_within(
@@ -126,8 +126,6 @@ impl<'a> KubeApi<'a> {
         most_bytes: usize,
     ) -> Result<HttpResponse, HttpError> {
         let url = format!("{}{path}", self.base);
-        self.http
-            .delete(&self.tls.request(&url, DEADLINE, most_bytes), options.to_string().into_bytes())
-            .await
+        self.http.delete(&self.tls.request(&url, TIMEOUT, most_bytes), options.to_string().into_bytes()).await
     }
 }

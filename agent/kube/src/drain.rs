@@ -13,12 +13,11 @@ use super::objects::node::Node;
 use super::objects::{List, Refusal, pod};
 use super::{KubeApi, KubeError, KubeReader, message, says_not_found};
 
-/// Most bytes of a list of one machine's pods.
-const LIST_BYTES: usize = 16 * 1024 * 1024;
+const MAX_POD_LIST_BYTES: usize = 16 * 1024 * 1024;
 pub const REFUSES_TO_EVICT: &str = "Kubernetes refuses to evict";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between dry runs. It is longer, because each round makes a request for every pod of the machine.
-const REHEARSAL_INTERVAL: Duration = Duration::from_secs(5);
+const DRY_RUN_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a kubelet may take to free a pod's volumes after its grace period. A pod that stays longer is stuck.
 const TEARDOWN_SECONDS: i64 = 30;
 
@@ -36,40 +35,48 @@ pub struct Pod {
     /// Its PersistentVolumeClaims, as `namespace/name`.
     claims: Vec<String>,
     /// When its grace period ends, in UTC, once Kubernetes reports that.
-    grace_ends: Option<String>,
+    grace_ends_at: Option<String>,
     /// Why its last eviction was not granted.
     refusal: Option<String>,
 }
 
-/// Names the first of these pods, and counts the others.
-fn named<'a>(mut pods: impl Iterator<Item = &'a Pod>) -> Option<(String, &'a Pod)> {
+/// A text such as `ns/web and 2 more`, and the pod that it names. `None` without pods.
+fn name_first_and_count<'a>(mut pods: impl Iterator<Item = &'a Pod>) -> Option<(String, &'a Pod)> {
     let first = pods.next()?;
-    let more = Some(pods.count()).filter(|more| *more > 0).map(|more| format!(" and {more} more"));
-    Some((format!("{}/{}{}", first.namespace, first.name, more.unwrap_or_default()), first))
+    let others = pods.count();
+    let more = if others > 0 { format!(" and {others} more") } else { String::new() };
+    Some((format!("{}/{}{more}", first.namespace, first.name), first))
 }
 
 /// A message about the pods that a drain was not allowed to evict; `None` if there are none.
-pub fn refused_evictions(left: &[Pod]) -> Option<String> {
-    let (pods, first) = named(left.iter().filter(|pod| pod.refusal.is_some()))?;
+pub fn refused_evictions(remaining: &[Pod]) -> Option<String> {
+    let (pods, first) = name_first_and_count(remaining.iter().filter(|pod| pod.refusal.is_some()))?;
     Some(format!("{REFUSES_TO_EVICT} the pod {pods} ({})", first.refusal.as_ref()?))
 }
 
 /// A message about the evicted pods that are still within their grace period; `None` if there are none.
-pub fn stopping_pods(left: &[Pod], now_unix: i64) -> Option<String> {
+pub fn stopping_pods(remaining: &[Pod], now_unix: i64) -> Option<String> {
     // Times in this format sort like their texts.
     let stuck_before = clock::utc(now_unix - TEARDOWN_SECONDS);
-    let has_time = |pod: &&Pod| pod.grace_ends.as_ref().is_none_or(|end| *end > stuck_before);
+    let is_within_grace = |pod: &&Pod| pod.grace_ends_at.as_ref().is_none_or(|at| *at > stuck_before);
 
-    let (pods, _) = named(left.iter().filter(|pod| pod.terminating).filter(has_time))?;
+    let (pods, _) =
+        name_first_and_count(remaining.iter().filter(|pod| pod.terminating).filter(is_within_grace))?;
     Some(format!("the grace period of the pod {pods} is not over"))
 }
 
 /// Why the pods that a drain has left block the machine's reboot; `None` if they do not.
-pub fn holds_reboot(left: &[Pod]) -> Option<String> {
+pub fn holds_reboot(remaining: &[Pod]) -> Option<String> {
     // A pod without a controller would be lost, because the kubelet marks all pods as ended at a shutdown.
-    let lost = named(left.iter().filter(|pod| !pod.controlled && !pod.terminating));
+    let lost = name_first_and_count(remaining.iter().filter(|pod| !pod.controlled && !pod.terminating));
     lost.map(|(pods, _)| format!("no controller would start the pod {pods} again"))
-        .or_else(|| refused_evictions(left))
+        .or_else(|| refused_evictions(remaining))
+}
+
+#[derive(PartialEq)]
+enum EvictionMode {
+    DryRun,
+    Real,
 }
 
 /// The two calls that a drain repeats.
@@ -78,13 +85,13 @@ trait Evictions {
     /// from files, and not those that have ended.
     async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError>;
     /// Evicts a pod. Succeeds if the pod is now terminating or gone, or if a dry run says that it would be.
-    async fn evict(&self, pod: &Pod, is_dry_run: bool) -> Result<(), String>;
+    async fn evict(&self, pod: &Pod, mode: EvictionMode) -> Result<(), String>;
 }
 
 impl KubeReader<'_> {
     pub(crate) async fn list_pods_on(&self, node: &str) -> Result<Vec<pod::Pod>, KubeError> {
         let path = format!("/api/v1/pods?fieldSelector={}", url_encoded(&format!("spec.nodeName={node}")));
-        let pods: List<_> = self.read(&path, LIST_BYTES, &format!("the pods of node {node}")).await?;
+        let pods: List<_> = self.read(&path, MAX_POD_LIST_BYTES, &format!("the pods of node {node}")).await?;
         Ok(pods.items)
     }
 }
@@ -94,8 +101,8 @@ impl Evictions for KubeApi<'_> {
         Ok(movable(&self.list_pods_on(node).await?))
     }
 
-    async fn evict(&self, pod: &Pod, is_dry_run: bool) -> Result<(), String> {
-        let query = if is_dry_run { "?dryRun=All" } else { "" };
+    async fn evict(&self, pod: &Pod, mode: EvictionMode) -> Result<(), String> {
+        let query = if mode == EvictionMode::DryRun { "?dryRun=All" } else { "" };
         let path = format!("/api/v1/namespaces/{}/pods/{}/eviction{query}", pod.namespace, pod.name);
         let body = json!({
             "apiVersion": "policy/v1", "kind": "Eviction",
@@ -104,7 +111,8 @@ impl Evictions for KubeApi<'_> {
         });
         let answer = self.write(WriteMode::Create, &path, body.to_string().into_bytes(), 256 * 1024).await;
         let answer = answer.map_err(|error| chain(&error))?;
-        if matches!(answer.status, 200..=202) || answer.status == 404 && says_not_found(&answer.body) {
+        let is_gone = answer.status == 404 && says_not_found(&answer.body);
+        if matches!(answer.status, 200..=202) || is_gone {
             return Ok(());
         }
         // Prefer the first cause to the message, because only the cause names the disruption budget.
@@ -113,52 +121,53 @@ impl Evictions for KubeApi<'_> {
 }
 
 impl KubeApi<'_> {
-    /// As [`Self::drain`], but nothing is cordoned or evicted while a pod would hold the reboot.
+    /// Drains a Node for a reboot. While a pod would block the reboot, nothing is cordoned or evicted.
     pub async fn drain_unless_lost(
         &self,
         node: &str,
         uid: &str,
         timeout: Duration,
     ) -> Result<Vec<Pod>, KubeError> {
-        let pods = rehearse(self, node, timeout).await?;
+        let pods = dry_run_all(self, node, timeout).await?;
         if holds_reboot(&pods).is_some() {
             return Ok(pods);
         }
-        self.drain(node, uid, false, &[], timeout).await
+        let leaves_cluster = false;
+        self.drain(node, uid, leaves_cluster, &[], timeout).await
     }
 
-    /// Cordons a Node and evicts its pods, for at most `timeout`. Returns the pods that remain. `ends` says that
-    /// the machine leaves the cluster for good. Only then are pods without a controller evicted, because nothing
-    /// recreates them. Pods that use a PersistentVolumeClaim in `kept` stay.
+    /// Cordons a Node and evicts its pods, for at most `timeout`. Returns the pods that remain.
+    /// Nothing recreates a pod without a controller, so it is evicted only if the machine `leaves_cluster`.
+    /// Pods that use a PersistentVolumeClaim in `protected_claims` stay.
     pub async fn drain(
         &self,
         node: &str,
         uid: &str,
-        ends: bool,
-        kept: &[String],
+        leaves_cluster: bool,
+        protected_claims: &[String],
         timeout: Duration,
     ) -> Result<Vec<Pod>, KubeError> {
-        self.edit_node(node, uid, cordoned).await?;
-        evict_all(self, node, ends, kept, timeout).await
+        self.edit_node(node, uid, build_cordon_patch).await?;
+        evict_all(self, node, leaves_cluster, protected_claims, timeout).await
     }
 }
 
 /// Repeats dry runs until Kubernetes would grant every eviction, or until `timeout`. Returns the pods with their
 /// last refusals. Without this, each reboot that a disruption budget blocks would still evict all the other pods.
-async fn rehearse(api: &impl Evictions, node: &str, timeout: Duration) -> Result<Vec<Pod>, KubeError> {
-    let end = Instant::now() + timeout;
+async fn dry_run_all(api: &impl Evictions, node: &str, timeout: Duration) -> Result<Vec<Pod>, KubeError> {
+    let deadline = Instant::now() + timeout;
     loop {
         let mut pods = api.movable_pods(node).await?;
         if holds_reboot(&pods).is_some() {
             return Ok(pods);
         }
         for pod in pods.iter_mut().filter(|pod| !pod.terminating) {
-            pod.refusal = api.evict(pod, true).await.err();
+            pod.refusal = api.evict(pod, EvictionMode::DryRun).await.err();
         }
-        if holds_reboot(&pods).is_none() || Instant::now() >= end {
+        if holds_reboot(&pods).is_none() || Instant::now() >= deadline {
             return Ok(pods);
         }
-        sleep(REHEARSAL_INTERVAL).await;
+        sleep(DRY_RUN_INTERVAL).await;
     }
 }
 
@@ -167,56 +176,56 @@ async fn rehearse(api: &impl Evictions, node: &str, timeout: Duration) -> Result
 async fn evict_all(
     api: &impl Evictions,
     node: &str,
-    ends: bool,
-    kept: &[String],
+    leaves_cluster: bool,
+    protected_claims: &[String],
     timeout: Duration,
 ) -> Result<Vec<Pod>, KubeError> {
-    let end = Instant::now() + timeout;
-    let moves = |pod: &Pod| pod.controlled || ends;
-    let mut left = api.movable_pods(node).await?;
-    while left.iter().any(moves) {
-        for pod in left.iter_mut().filter(|pod| moves(pod) && !pod.terminating) {
-            pod.refusal = if pod.claims.iter().any(|claim| kept.contains(claim)) {
+    let deadline = Instant::now() + timeout;
+    let should_move = |pod: &Pod| pod.controlled || leaves_cluster;
+    let mut remaining = api.movable_pods(node).await?;
+    while remaining.iter().any(should_move) {
+        for pod in remaining.iter_mut().filter(|pod| should_move(pod) && !pod.terminating) {
+            pod.refusal = if pod.claims.iter().any(|claim| protected_claims.contains(claim)) {
                 Some("its volume is on this machine's own disk".to_owned())
             } else {
-                api.evict(pod, false).await.err()
+                api.evict(pod, EvictionMode::Real).await.err()
             };
             pod.terminating = pod.refusal.is_none();
         }
         sleep(RETRY_INTERVAL).await;
         match api.movable_pods(node).await {
-            Ok(now) => left.retain_mut(|pod| {
-                let same = now.iter().find(|same| same.uid == pod.uid);
-                if let Some(same) = same.filter(|same| same.terminating) {
-                    pod.clone_from(same);
+            // Drop the pods that are gone, and learn when the grace periods of the terminating pods end.
+            Ok(listed) => remaining.retain_mut(|pod| {
+                let Some(current) = listed.iter().find(|other| other.uid == pod.uid) else { return false };
+                if current.terminating {
+                    pod.clone_from(current);
                 }
-                same.is_some()
+                true
             }),
             Err(error) => tracing::warn!(error = %chain(&error), "the pods were not listed; tried again"),
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             break;
         }
     }
-    Ok(left)
+    Ok(remaining)
 }
 
 /// The patch that cordons a Node. Its label records who cordoned it first, so that an operator's cordon can stay.
-fn cordoned(node: &Node) -> Value {
-    let before = node.metadata.label(CORDONED).unwrap_or("operator");
-    let by = if node.spec.unschedulable { before } else { "muster" };
+fn build_cordon_patch(node: &Node) -> Value {
+    let earlier_author = node.metadata.label(CORDONED).unwrap_or("operator");
+    let by = if node.spec.unschedulable { earlier_author } else { "muster" };
     json!({ "spec": { "unschedulable": true }, "metadata": { "labels": { CORDONED: by } } })
 }
 
 fn movable(pods: &[pod::Pod]) -> Vec<Pod> {
-    let moves = |pod: &&pod::Pod| {
-        // An evicted pod ends before its volumes are freed. Wait for it until the kubelet sets its grace period to
-        // 0.
-        let is_torn_down = pod.metadata.deletion_grace_period_seconds.is_some_and(|seconds| seconds > 0);
-        !pod.belongs_to_node() && (!pod.has_ended() || is_torn_down)
+    let should_move = |pod: &&pod::Pod| {
+        // An evicted pod ends before its volumes are freed, so it counts until the kubelet zeroes its grace period.
+        let is_tearing_down = pod.metadata.deletion_grace_period_seconds.is_some_and(|seconds| seconds > 0);
+        !pod.belongs_to_node() && (!pod.has_ended() || is_tearing_down)
     };
     pods.iter()
-        .filter(moves)
+        .filter(should_move)
         .map(|pod| Pod {
             namespace: pod.metadata.namespace.clone(),
             name: pod.metadata.name.clone(),
@@ -225,7 +234,7 @@ fn movable(pods: &[pod::Pod]) -> Vec<Pod> {
             controlled: pod.metadata.has_controller(),
             terminating: pod.metadata.is_deleted(),
             claims: pod.list_claims().map(|name| format!("{}/{name}", pod.metadata.namespace)).collect(),
-            grace_ends: pod.metadata.deletion_timestamp.clone(),
+            grace_ends_at: pod.metadata.deletion_timestamp.clone(),
         })
         .collect()
 }
@@ -278,10 +287,10 @@ mod tests {
     #[test]
     fn an_evicted_pod_is_awaited_for_its_grace_period_and_no_longer() {
         let meta = json!({ "namespace": "n", "name": "db", "deletionTimestamp": "1970-01-01T00:10:00Z" });
-        let left = movable(&[stored(json!({ "metadata": meta }))]);
+        let remaining = movable(&[stored(json!({ "metadata": meta }))]);
 
-        assert_eq!(stopping_pods(&left, 620).unwrap(), "the grace period of the pod n/db is not over");
-        assert_eq!(stopping_pods(&left, 640), None);
+        assert_eq!(stopping_pods(&remaining, 620).unwrap(), "the grace period of the pod n/db is not over");
+        assert_eq!(stopping_pods(&remaining, 640), None);
     }
 
     fn pod(name: &str, controlled: bool) -> Pod {
@@ -292,7 +301,7 @@ mod tests {
             controlled,
             terminating: false,
             claims: Vec::new(),
-            grace_ends: None,
+            grace_ends_at: None,
             refusal: None,
         }
     }
@@ -310,7 +319,8 @@ mod tests {
             Ok(self.pods.borrow().clone())
         }
 
-        async fn evict(&self, pod: &Pod, is_dry_run: bool) -> Result<(), String> {
+        async fn evict(&self, pod: &Pod, mode: EvictionMode) -> Result<(), String> {
+            let is_dry_run = mode == EvictionMode::DryRun;
             if pod.name.starts_with("db") {
                 return Err("the budget db needs 2 pods".to_owned());
             }
@@ -333,8 +343,8 @@ mod tests {
     /// Why the reboot is held, and the uids of the evicted pods.
     async fn drained(pods: &[Pod]) -> (Option<String>, Vec<String>) {
         let machine = Machine { pods: RefCell::new(pods.to_vec()), ..Machine::default() };
-        let left = evict_all(&machine, "node4", false, &[], Duration::from_secs(60)).await.unwrap();
-        (holds_reboot(&left), machine.evicted.into_inner())
+        let remaining = evict_all(&machine, "node4", false, &[], Duration::from_secs(60)).await.unwrap();
+        (holds_reboot(&remaining), machine.evicted.into_inner())
     }
 
     #[tokio::test(start_paused = true)]
@@ -369,7 +379,7 @@ mod tests {
             let machine =
                 Machine { pods: RefCell::new(vec![pod("wiki", true), other]), ..Machine::default() };
 
-            let pods = rehearse(&machine, "node4", Duration::from_secs(60)).await.unwrap();
+            let pods = dry_run_all(&machine, "node4", Duration::from_secs(60)).await.unwrap();
 
             assert_eq!(holds_reboot(&pods).is_some(), is_held, "{pods:?}");
             assert!(machine.evicted.into_inner().is_empty());
@@ -382,9 +392,10 @@ mod tests {
         let machine =
             Machine { pods: RefCell::new(vec![pod("web", true), with_volume]), ..Machine::default() };
 
-        let left = evict_all(&machine, "node4", true, &["n/data".to_owned()], Duration::from_secs(60)).await;
+        let remaining =
+            evict_all(&machine, "node4", true, &["n/data".to_owned()], Duration::from_secs(60)).await;
 
-        assert!(refused_evictions(&left.unwrap()).unwrap().contains("n/wiki"));
+        assert!(refused_evictions(&remaining.unwrap()).unwrap().contains("n/wiki"));
         assert_eq!(machine.evicted.into_inner(), ["web"]);
     }
 }

@@ -1,5 +1,6 @@
 //! Fast failover in the Kubernetes API: reads the pods and Services of unreachable machines, and "marks" their
-//! pods and endpoints, which is to set them to not ready.
+//! pods and endpoints, which is to set them to not ready. It also reads and writes the annotation that says that a
+//! cluster was created with fast failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -61,12 +62,13 @@ fn full_name(metadata: &Namespaced) -> String {
 }
 
 fn describe_pod(pod: &Pod) -> PodSeen {
-    let has_own_claim = pod.spec.volumes.iter().any(|volume| volume.other_fields.contains_key("ephemeral"));
+    let has_ephemeral_claim =
+        pod.spec.volumes.iter().any(|volume| volume.other_fields.contains_key("ephemeral"));
     PodSeen {
         name: full_name(&pod.metadata),
         uid: pod.metadata.uid.clone(),
         is_ready: pod.status.conditions.is_ready(),
-        has_claim: has_own_claim || pod.list_claims().next().is_some(),
+        has_claim: has_ephemeral_claim || pod.list_claims().next().is_some(),
     }
 }
 
@@ -83,6 +85,8 @@ fn describe_endpoint((index, endpoint): (usize, &Value)) -> Option<EndpointSeen>
     })
 }
 
+/// `None` for a slice that failover leaves alone: it has no Service, its Service also wants pods that are not ready,
+/// or a controller other than Kubernetes's own manages it.
 fn describe_slice(slice: &EndpointSlice, services: &BTreeMap<String, ServiceSpec>) -> Option<SliceSeen> {
     let metadata = &slice.metadata;
     let name = full_name(metadata);
@@ -95,8 +99,7 @@ fn describe_slice(slice: &EndpointSlice, services: &BTreeMap<String, ServiceSpec
         if spec.publish_not_ready_addresses || manager != Some("endpointslice-controller.k8s.io") {
             return None;
         }
-        // `externalTrafficPolicy` is ignored, because kube-proxy still sends clients inside the cluster to all
-        // pods.
+        // Ignore `externalTrafficPolicy`, because kube-proxy still sends clients inside the cluster to all pods.
         let is_local = spec.internal_traffic_policy.as_deref() == Some("Local");
         if is_local { ServiceKind::Local } else { ServiceKind::Ordinary }
     };
@@ -105,14 +108,14 @@ fn describe_slice(slice: &EndpointSlice, services: &BTreeMap<String, ServiceSpec
     Some(SliceSeen { name, service: format!("{}/{service}", metadata.namespace), kind, endpoints })
 }
 
-/// Sets the slice's endpoints in `marks` to not ready, except for pods with a UID in `unmarked`. `None` if none
-/// changes.
-fn build_slice_patch(slice: &EndpointSlice, marks: &Marks, unmarked: &[&str]) -> Option<Value> {
+/// Sets the slice's endpoints in `marks` to not ready, except for those of pods that could not be marked themselves.
+/// `None` if no endpoint changes.
+fn build_slice_patch(slice: &EndpointSlice, marks: &Marks, unmarked_pod_uids: &[&str]) -> Option<Value> {
     let name = full_name(&slice.metadata);
     let mut endpoints = slice.endpoints.clone()?;
     for (_, index) in marks.endpoints.iter().filter(|(slice, _)| *slice == name) {
         let endpoint = endpoints.get_mut(*index)?;
-        if unmarked.iter().all(|uid| endpoint["targetRef"]["uid"] != *uid) {
+        if unmarked_pod_uids.iter().all(|uid| endpoint["targetRef"]["uid"] != *uid) {
             endpoint["conditions"]["ready"] = json!(false);
             endpoint["conditions"]["serving"] = json!(false);
         }
@@ -126,7 +129,7 @@ fn build_slice_patch(slice: &EndpointSlice, marks: &Marks, unmarked: &[&str]) ->
 }
 
 impl KubeReader<'_> {
-    /// Whether the cluster was created with fast failover, as an annotation on `kube-system` records.
+    /// Whether the cluster was created with fast failover. An annotation on the namespace `kube-system` records it.
     pub async fn read_origin(&self) -> Result<Origin, KubeError> {
         let namespace: Object = self.read_object(NAMESPACE).await?;
         Ok(match namespace.metadata.annotation(FAST_FAILOVER) {
@@ -136,8 +139,8 @@ impl KubeReader<'_> {
         })
     }
 
-    /// # Errors
-    /// If any object cannot be read. No partial reading is returned.
+    /// Reads the pods of these unreachable machines, and the EndpointSlices in the pods' namespaces. Fails if any
+    /// object cannot be read.
     pub async fn read_backends(
         &self,
         machines: &BTreeMap<IpAddr, String>,
@@ -152,19 +155,21 @@ impl KubeReader<'_> {
                 continue;
             }
             let lease: Option<Object> = self.find_object(&format!("{LEASES}/{}", node.name)).await?;
-            let lease = lease.map(|lease| lease.metadata.resource_version);
+            let version = lease.map(|lease| lease.metadata.resource_version);
             let selector = url_encoded(&format!("spec.nodeName={}", node.name));
             found.pods.extend(self.read_items(&format!("/api/v1/pods?fieldSelector={selector}")).await?);
-            found.seen.machines.push(MachineSeen { name: node.name, address: *address, lease });
+            found.seen.machines.push(MachineSeen { name: node.name, address: *address, lease: version });
         }
         if found.seen.machines.is_empty() {
             return Ok(found);
         }
 
         found.seen.pods = found.pods.iter().map(describe_pod).collect();
+        // The API's own slice is in `default`.
         let mut namespaces = BTreeSet::from(["default"]);
         namespaces.extend(found.pods.iter().map(|pod| pod.metadata.namespace.as_str()));
-        let reads = Vec::from_iter(namespaces.into_iter().map(|namespace| self.read_services(namespace)));
+        let reads =
+            Vec::from_iter(namespaces.into_iter().map(|namespace| self.read_slices_and_services(namespace)));
         for read in run_in_parallel(reads).await {
             let (slices, services) = read?;
             found.seen.slices.extend(slices.iter().filter_map(|slice| describe_slice(slice, &services)));
@@ -173,7 +178,7 @@ impl KubeReader<'_> {
         Ok(found)
     }
 
-    async fn read_services(
+    async fn read_slices_and_services(
         &self,
         namespace: &str,
     ) -> Result<(Vec<EndpointSlice>, BTreeMap<String, ServiceSpec>), KubeError> {
@@ -202,11 +207,11 @@ impl KubeApi<'_> {
         marks: &Marks,
         cause: &str,
     ) -> Result<(), KubeError> {
-        let (api, others): (Vec<_>, Vec<_>) =
+        let (api_slices, other_slices): (Vec<_>, Vec<_>) =
             found.slices.iter().partition(|slice| full_name(&slice.metadata) == API_SLICE);
-        let mut outcome = self.mark_slices(&api, marks, &[]).await;
+        let mut outcome = self.mark_slices(&api_slices, marks, &[]).await;
 
-        let mut unmarked = Vec::new();
+        let mut unmarked_pod_uids = Vec::new();
         let condition = json!({
             "type": "Ready", "status": "False", "reason": "MachineUnreachable",
             "message": format!("Muster: {cause}."), "lastTransitionTime": clock::wall_text(),
@@ -221,36 +226,36 @@ impl KubeApi<'_> {
                 "status": { "conditions": [condition] },
             });
             let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/status");
-            patches.push(self.patch_unchanged(WriteMode::StrategicMerge, path, patch));
+            patches.push(self.patch_if_unchanged(WriteMode::StrategicMerge, path, patch));
         }
         for (pod, patched) in pods.iter().zip(run_in_parallel(patches).await) {
             if patched.is_err() {
-                unmarked.push(pod.metadata.uid.as_str());
+                unmarked_pod_uids.push(pod.metadata.uid.as_str());
             }
             outcome = outcome.and(patched);
         }
-        outcome.and(self.mark_slices(&others, marks, &unmarked).await)
+        outcome.and(self.mark_slices(&other_slices, marks, &unmarked_pod_uids).await)
     }
 
     async fn mark_slices(
         &self,
         slices: &[&EndpointSlice],
         marks: &Marks,
-        unmarked: &[&str],
+        unmarked_pod_uids: &[&str],
     ) -> Result<(), KubeError> {
         let mut patches = Vec::new();
         for slice in slices {
-            let Some(patch) = build_slice_patch(slice, marks, unmarked) else { continue };
+            let Some(patch) = build_slice_patch(slice, marks, unmarked_pod_uids) else { continue };
             let path =
                 format!("{SLICES}/{}/endpointslices/{}", slice.metadata.namespace, slice.metadata.name);
-            patches.push(self.patch_unchanged(WriteMode::Merge, path, patch));
+            patches.push(self.patch_if_unchanged(WriteMode::Merge, path, patch));
         }
         run_in_parallel(patches).await.into_iter().collect()
     }
 
-    /// Applies a patch, unless the object has changed or gone. That is no error, because the next reading shows
-    /// the rest.
-    async fn patch_unchanged(&self, mode: WriteMode, path: String, patch: Value) -> Result<(), KubeError> {
+    /// Applies a patch, unless the object has changed or gone. That is no error, because the next
+    /// reading shows what still needs a patch.
+    async fn patch_if_unchanged(&self, mode: WriteMode, path: String, patch: Value) -> Result<(), KubeError> {
         match self.put(mode, &path, &patch, &path).await {
             Err(KubeError::Status { status: 404 | 409, .. }) => Ok(()),
             result => result,

@@ -1,5 +1,5 @@
-//! The Node of a server that was switched off, and has come back as an agent because a successor has its place. It
-//! keeps the labels, taints and cordon that people have given it.
+//! A server that was replaced while it was off comes back as an agent, and asks to join under its old name. Such a
+//! request usually deletes the old Node. Here the Node is kept, with the labels, taints and cordon from operators.
 
 use muster_core::types::NodeId;
 use muster_core::types::labels::{IDENTITY, SCALE_DOWN_DISABLED};
@@ -7,17 +7,16 @@ use serde_json::{Value, json};
 
 use super::{ETCD_ADDRESS, ETCD_NAME, NodeInfo, ROLE_PREFIX};
 
-/// Replaces [`IDENTITY`], so that a repeated request for the name does not delete the Node. A spare gets it with
-/// the order to become a server.
+/// An annotation with the ID of the Node's machine. It replaces a server's annotation [`IDENTITY`], so that the Node
+/// is still recognised if the machine repeats its request. A spare's Node gets it as soon as the spare is promoted.
 pub const FORMER_SERVER: &str = "muster.internal/former-server";
 
 pub fn belongs_to(node: &NodeInfo, machine: &NodeId) -> bool {
-    let mut identities = [IDENTITY, FORMER_SERVER].into_iter().filter_map(|key| node.annotations.get(key));
-
-    identities.next().is_some_and(|identity| identity == machine.as_str())
+    let identity = node.annotations.get(IDENTITY).or_else(|| node.annotations.get(FORMER_SERVER));
+    identity.is_some_and(|identity| identity == machine.as_str())
 }
 
-/// The patch that removes everything that marks a Node as a server's. The labels and taints of its pools follow later.
+/// The patch that removes everything that marks a Node as a server's. An agent's labels are added later.
 pub fn for_an_agent(machine: &NodeId) -> Value {
     let mut patch = json!({});
     for role in ["etcd", "control-plane", "master"] {

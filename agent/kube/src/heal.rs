@@ -1,5 +1,6 @@
 //! The Kubernetes calls with which Muster repairs the cluster after a machine has failed: the Lease that elects
-//! the one server that does so, and the labels, taints and conditions that this server writes on Nodes.
+//! the one server that does so, and the labels, taints and conditions that this server writes on Nodes. Other
+//! calls read kubelets' Leases, check a Node for volumes, and delete k3s's node passwords.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +17,6 @@ use super::objects::pod::Pod;
 use super::objects::{List, Object, none_if_empty};
 use super::{KubeApi, KubeError, KubeReader, NodeInfo, refused};
 
-/// Path of Leases in the namespace of the system.
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 
 /// Path of the Secret in which k3s keeps the hash of a node's password.
@@ -63,8 +63,11 @@ impl KubeReader<'_> {
 
     /// Whether a volume is attached to a Node, or one of its pods uses one. True if the pods cannot be read.
     pub async fn may_hold_volumes(&self, node: &NodeInfo) -> bool {
-        node.volumes
-            || !node.is_out_of_service() && self.has_pod_with_volume(&node.name).await.unwrap_or(true)
+        if node.volumes {
+            return true;
+        }
+        // The out-of-service taint has already told Kubernetes to free the Node's pods.
+        !node.is_out_of_service() && self.has_pod_with_volume(&node.name).await.unwrap_or(true)
     }
 
     /// Whether a pod on the Node uses shared storage. Some, such as NFS, does not show as an attached volume.
@@ -81,7 +84,7 @@ impl KubeApi<'_> {
         if matches!(answer.status, 200..=202) { Ok(()) } else { Err(refused(what, &answer)) }
     }
 
-    /// Creates the Lease, or overwrites the version `over`. `now` is the wall clock in Kubernetes's format, and is
+    /// Creates the Lease, or overwrites the version `previous`. `now` is the wall clock in Kubernetes's format, and is
     /// never compared with another machine's. An empty `holder` releases the Lease at once.
     ///
     /// # Errors
@@ -89,14 +92,14 @@ impl KubeApi<'_> {
     pub async fn write_lease(
         &self,
         name: &str,
-        over: Option<&LeaseSeen>,
+        previous: Option<&LeaseSeen>,
         holder: &str,
         now: &str,
-        lasts: Duration,
+        duration: Duration,
     ) -> Result<(), KubeError> {
         let mut metadata = json!({ "name": name, "namespace": "kube-system" });
         let mut transitions = 0;
-        if let Some(seen) = over {
+        if let Some(seen) = previous {
             metadata["resourceVersion"] = json!(seen.version);
             transitions = seen.transitions + u64::from(!seen.is_held_by(holder));
         }
@@ -104,22 +107,21 @@ impl KubeApi<'_> {
             "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata,
             "spec": {
                 "holderIdentity": holder, "renewTime": now, "leaseTransitions": transitions,
-                "leaseDurationSeconds": lasts.as_secs(),
+                "leaseDurationSeconds": duration.as_secs(),
             }
         });
         let what = format!("the Lease kube-system/{name}");
-        match over {
+        match previous {
             None => self.put(WriteMode::Create, LEASES, &body, &what).await,
             Some(_) => self.put(WriteMode::Replace, &format!("{LEASES}/{name}"), &body, &what).await,
         }
     }
 
-    /// Deletes the Secret with a node's password, if it still is the one with this uid: the next machine of
-    /// that name sets its own. True when it was there.
+    /// Deletes the Secret with a node's password if it still has this uid, so that the next machine of that name can
+    /// set its own password. Returns whether the Secret existed.
     ///
     /// # Errors
-    /// When the API refused (409: it is another one now), or when it is not known whether it accepted the
-    /// request.
+    /// When the API refused (409: the Secret has another uid now), or when the outcome is unknown.
     pub async fn delete_node_password(&self, node: &str, uid: &str) -> Result<bool, KubeError> {
         self.delete(&password_path(node), uid, &format!("the deletion of the password of node {node}")).await
     }
@@ -157,12 +159,12 @@ impl KubeApi<'_> {
     /// Adds (if `gone`) or removes the out-of-service taint, together with Muster's label `DESTROYED`. It fails if
     /// the Node changes meanwhile, because others write the list of taints too.
     pub async fn tell_gone(&self, name: &str, uid: &str, gone: bool) -> Result<(), KubeError> {
-        self.edit_node(name, uid, |node| told_gone(node, gone)).await
+        self.edit_node(name, uid, |node| build_out_of_service_patch(node, gone)).await
     }
 
     /// Removes Muster's cordon from a Node, and the label with Muster's order (its instruction to that machine).
     pub async fn uncordon(&self, name: &str, uid: &str) -> Result<(), KubeError> {
-        self.edit_node(name, uid, uncordoned).await
+        self.edit_node(name, uid, build_uncordon_patch).await
     }
 
     /// Patches a Node according to its present content.
@@ -180,14 +182,15 @@ impl KubeApi<'_> {
 
 fn uses_storage(pod: &Pod) -> bool {
     /// The kinds of volumes to which no pod on another machine can write.
-    const PRIVATE: [&str; 7] =
+    const UNSHARED_KINDS: [&str; 7] =
         ["configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "image"];
 
-    pod.spec.volumes.iter().any(|volume| PRIVATE.iter().all(|kind| !volume.other_fields.contains_key(*kind)))
+    let volumes = &pod.spec.volumes;
+    volumes.iter().any(|volume| UNSHARED_KINDS.iter().all(|kind| !volume.other_fields.contains_key(*kind)))
 }
 
 /// The patch that removes Muster's order and cordon. An operator's cordon stays.
-fn uncordoned(node: &Node) -> Value {
+fn build_uncordon_patch(node: &Node) -> Value {
     let mut patch = json!({ "metadata": { "labels": { ORDER: null, CORDONED: null } } });
     if node.metadata.label(CORDONED) == Some("muster") {
         patch["spec"] = json!({ "unschedulable": null });
@@ -196,10 +199,10 @@ fn uncordoned(node: &Node) -> Value {
 }
 
 /// The patch for a Node whose machine is permanently gone, or is back.
-fn told_gone(node: &Node, gone: bool) -> Value {
-    let own = gone.then(|| Taint::new(OUT_OF_SERVICE, Some("nodeshutdown"), "NoExecute"));
+fn build_out_of_service_patch(node: &Node, gone: bool) -> Value {
+    let out_of_service = gone.then(|| Taint::new(OUT_OF_SERVICE, Some("nodeshutdown"), "NoExecute"));
     let others = node.spec.taints.iter().filter(|taint| taint.key != OUT_OF_SERVICE);
-    let taints: Vec<&Taint> = others.chain(&own).collect();
+    let taints: Vec<&Taint> = others.chain(&out_of_service).collect();
     json!({
         "metadata": {
             "resourceVersion": node.metadata.resource_version,
@@ -218,7 +221,7 @@ mod tests {
     fn the_taints_of_others_stay_when_a_machine_is_gone_and_when_it_is_back() {
         let unreachable = json!({ "key": "node.kubernetes.io/unreachable", "effect": "NoExecute" });
         let node = json!({ "metadata": { "resourceVersion": "7" }, "spec": { "taints": [unreachable] } });
-        let gone = told_gone(&stored(node), true);
+        let gone = build_out_of_service_patch(&stored(node), true);
         assert_eq!(gone["metadata"], json!({ "resourceVersion": "7", "labels": { DESTROYED: "true" } }));
         let keys = |fields: &Value| {
             let taints = fields["spec"]["taints"].as_array().unwrap().iter();
@@ -226,8 +229,8 @@ mod tests {
         };
         assert_eq!(keys(&gone), ["node.kubernetes.io/unreachable", OUT_OF_SERVICE]);
         let again = stored(json!({ "metadata": { "resourceVersion": "8" }, "spec": gone["spec"] }));
-        assert_eq!(keys(&told_gone(&again, true)).len(), 2, "told twice, and there once");
-        let back = told_gone(&again, false);
+        assert_eq!(keys(&build_out_of_service_patch(&again, true)).len(), 2, "told twice, and there once");
+        let back = build_out_of_service_patch(&again, false);
         assert_eq!(
             (keys(&back), &back["metadata"]["labels"][DESTROYED]),
             (vec!["node.kubernetes.io/unreachable".to_owned()], &Value::Null)

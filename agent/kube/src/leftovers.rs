@@ -1,4 +1,5 @@
-//! Finds and removes Muster's temporary objects: test pods and their results, reboot orders, and repair Secrets.
+//! Finds and removes Muster's temporary objects: test pods and their results, reboot orders, and the test Secrets
+//! that a server writes while it repairs its encryption keys ("repair Secrets").
 
 use muster_core::types::labels::POD_TEST;
 use muster_core::types::url_encoded;
@@ -15,17 +16,18 @@ use crate::{KubeApi, KubeError, KubeReader, NodeInfo, PAGE_BYTES, refused};
 /// The prefix of a repair Secret's name. The name of a server follows it.
 pub const REPAIR_SECRET_PREFIX: &str = "muster-repair-";
 
-fn locate_secret(node: &str) -> String {
+fn repair_secret_path(node: &str) -> String {
     format!("{NAMESPACE}/secrets/{REPAIR_SECRET_PREFIX}{node}")
 }
 
-/// The kinds of Muster's temporary annotations on a Node. A reboot order counts only once it is no longer open.
+/// The kinds of Muster's temporary annotations on a Node. A reboot order counts only once it is no longer pending.
 fn list_annotations(node: &NodeInfo) -> Vec<LeftoverKind> {
     let mut kinds = Vec::new();
     if node.annotations.contains_key(POD_TEST) {
         kinds.push(LeftoverKind::TestAnswer);
     }
-    if node.annotations.contains_key(REBOOT) && node.boot_id.is_some() && !has_open_reboot(node) {
+    let is_reboot_over = node.boot_id.is_some() && !has_open_reboot(node);
+    if node.annotations.contains_key(REBOOT) && is_reboot_over {
         kinds.push(LeftoverKind::RebootOrder);
     }
     kinds
@@ -38,8 +40,8 @@ impl KubeReader<'_> {
             found.push(Leftover { kind, node: node.to_owned(), version: version.to_owned() });
         };
 
-        let marked = format!("{NAMESPACE}/pods?labelSelector={}", url_encoded(POD_TEST));
-        for pod in self.read_items::<Object>(&marked).await? {
+        let test_pods_path = format!("{NAMESPACE}/pods?labelSelector={}", url_encoded(POD_TEST));
+        for pod in self.read_items::<Object>(&test_pods_path).await? {
             if let Some(node) = pod.metadata.name.strip_prefix(TEST_POD_PREFIX) {
                 add(LeftoverKind::TestPod, node, &pod.metadata.resource_version);
             }
@@ -53,7 +55,7 @@ impl KubeReader<'_> {
                 continue;
             }
             // Get each Secret by its name, because a list would also return the users' Secrets.
-            match self.find_object::<Object>(&locate_secret(&node.name)).await {
+            match self.find_object::<Object>(&repair_secret_path(&node.name)).await {
                 Ok(Some(secret)) => {
                     add(LeftoverKind::RepairSecret, &node.name, &secret.metadata.resource_version)
                 }
@@ -80,7 +82,7 @@ impl KubeApi<'_> {
                 self.send_delete(&path, &options, PAGE_BYTES).await?
             }
             LeftoverKind::RepairSecret => {
-                self.send_delete(&locate_secret(node), &options, PAGE_BYTES).await?
+                self.send_delete(&repair_secret_path(node), &options, PAGE_BYTES).await?
             }
             LeftoverKind::TestAnswer => self.remove_annotation(leftover, POD_TEST).await?,
             LeftoverKind::RebootOrder => self.remove_annotation(leftover, REBOOT).await?,

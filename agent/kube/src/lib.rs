@@ -43,7 +43,7 @@ use self::objects::{List, Object, Refusal};
 
 /// The annotation in which a k3s server publishes the hash of its encryption keys for Secrets.
 pub const ENCRYPTION_HASH: &str = "k3s.io/encryption-config-hash";
-/// Most bytes of one page of nodes: 50 of them, each some ten kilobytes.
+/// The size limit for a page of 50 Nodes, of some ten kilobytes each. Other small reads use it, too.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// Nodes per request, to keep memory small.
 const PAGE_SIZE: usize = 50;
@@ -63,7 +63,6 @@ pub const FLANNEL_ADDRESSES: [&str; 2] =
     ["flannel.alpha.coreos.com/public-ip", "flannel.alpha.coreos.com/public-ipv6"];
 /// k3s gives this label to a server's Node, once after each start.
 pub const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
-/// Label prefix of roles.
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 
 #[derive(Debug, thiserror::Error)]
@@ -96,11 +95,8 @@ pub struct NodeInfo {
     pub roles: Vec<String>,
     /// Internal addresses.
     pub addresses: Vec<String>,
-    /// Name of its etcd member.
     pub etcd_name: Option<String>,
-    /// Whether it is being deleted.
     pub deleting: bool,
-    /// Version of its kubelet.
     pub version: Option<String>,
     /// The boot of its machine in which its kubelet last reported.
     pub boot_id: Option<String>,
@@ -108,13 +104,11 @@ pub struct NodeInfo {
     pub reported: Option<String>,
     /// The kubelet's own reason, if it reports that the Node is not Ready.
     pub not_ready: Option<String>,
-    /// Its pod CIDRs.
     pub pods: Vec<String>,
     pub labels: BTreeMap<String, String>,
     /// Muster's own annotations, k3s's about its etcd member, keys and flags, and flannel's addresses.
     pub annotations: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
-    /// Whether volumes are attached to it.
     pub volumes: bool,
     /// Whether orders were left out of its labels and annotations, because an agent could have written them.
     pub has_ignored_orders: bool,
@@ -146,13 +140,14 @@ impl From<Node> for NodeInfo {
                 _ => NodeReady::Unheard(condition.reason.as_deref().map(brief).unwrap_or_default().into()),
             }),
         };
-        let not_ready = condition.filter(|one| one.status == "False").map(|one| {
-            let letters = one.message.iter().flat_map(|message| message.chars());
+        let not_ready = condition.filter(|condition| condition.status == "False").map(|condition| {
+            let letters = condition.message.iter().flat_map(|message| message.chars());
             letters.filter(|c| !c.is_control()).take(300).collect()
         });
-        let (annotations, labels) = (node.metadata.annotations, node.metadata.labels);
+        let annotations = node.metadata.annotations;
+        let labels = node.metadata.labels;
         let internal = node.status.addresses.into_iter().filter(|address| address.kind == "InternalIP");
-        let kept = |key: &str| {
+        let is_used_annotation = |key: &str| {
             key.starts_with("muster.internal/")
                 || key.starts_with("etcd.k3s.cattle.io/")
                 || key == ENCRYPTION_HASH
@@ -177,7 +172,7 @@ impl From<Node> for NodeInfo {
             pods: node.spec.pod_networks,
             taints: node.spec.taints,
             volumes: !node.status.volumes_attached.is_empty(),
-            annotations: annotations.into_iter().filter(|(key, _)| kept(key)).collect(),
+            annotations: annotations.into_iter().filter(|(key, _)| is_used_annotation(key)).collect(),
             labels,
             has_ignored_orders: false,
             has_ignored_promotion: false,
@@ -190,20 +185,20 @@ impl KubeReader<'_> {
     pub async fn read<T: DeserializeOwned>(
         &self,
         path: &str,
-        most_bytes: usize,
+        max_bytes: usize,
         what: &str,
     ) -> Result<T, KubeError> {
-        self.read_with(path, most_bytes, what, |body| serde_json::from_slice(body)).await
+        self.read_with(path, max_bytes, what, |body| serde_json::from_slice(body)).await
     }
 
     async fn read_with<T>(
         &self,
         path: &str,
-        most_bytes: usize,
+        max_bytes: usize,
         what: &str,
         parse: fn(&[u8]) -> serde_json::Result<T>,
     ) -> Result<T, KubeError> {
-        let answer = self.get(path, most_bytes).await?;
+        let answer = self.get(path, max_bytes).await?;
         if answer.status != 200 {
             return Err(refused(what, &answer));
         }
@@ -211,8 +206,8 @@ impl KubeReader<'_> {
     }
 
     /// Reads an object; absent only when the API says that there is none.
-    async fn find<T: DeserializeOwned>(&self, path: &str, most_bytes: usize, what: String) -> Known<T> {
-        match self.get(path, most_bytes).await {
+    async fn find<T: DeserializeOwned>(&self, path: &str, max_bytes: usize, what: String) -> Known<T> {
+        match self.get(path, max_bytes).await {
             Ok(answer) if answer.status == 200 => {
                 Known::of_result(what, serde_json::from_slice(&answer.body))
             }
@@ -278,6 +273,7 @@ impl KubeReader<'_> {
         Ok((!plans.is_empty()).then_some(UpgradePlans::Other))
     }
 
+    /// A Node as the API stores it, so its orders may be forged.
     async fn node_as_written(&self, name: &str) -> Known<NodeInfo> {
         self.find(&format!("/api/v1/nodes/{name}"), 1024 * 1024, format!("node {name}")).await
     }
@@ -289,16 +285,17 @@ impl KubeReader<'_> {
     /// When a page is missing. No partial list is returned.
     pub async fn nodes_as_written(&self, selector: &str) -> Result<Vec<NodeInfo>, KubeError> {
         let what = "the list of nodes";
-        let mut first = format!("/api/v1/nodes?limit={PAGE_SIZE}");
+        let mut first_page_path = format!("/api/v1/nodes?limit={PAGE_SIZE}");
         if !selector.is_empty() {
-            first = format!("{first}&labelSelector={}", url_encoded(selector));
+            first_page_path = format!("{first_page_path}&labelSelector={}", url_encoded(selector));
         }
-        let (mut nodes, mut path) = (Vec::new(), first.clone());
+        let mut nodes = Vec::new();
+        let mut path = first_page_path.clone();
         for _ in 0..MAX_PAGES {
-            let (page, more) = self.read_with(&path, PAGE_BYTES, what, read_page).await?;
+            let (page, continue_token) = self.read_with(&path, PAGE_BYTES, what, read_page).await?;
             nodes.extend(page);
-            let Some(more) = more else { return Ok(nodes) };
-            path = format!("{first}&continue={more}");
+            let Some(continue_token) = continue_token else { return Ok(nodes) };
+            path = format!("{first_page_path}&continue={continue_token}");
         }
         Err(KubeError::Status {
             what: what.to_owned(),
@@ -309,12 +306,12 @@ impl KubeReader<'_> {
 }
 
 impl KubeApi<'_> {
-    /// Deletes the node of that name if it still is the one with this uid. On a server's node k3s then
-    /// removes its etcd member and its password secret. True when it was there.
+    /// Deletes a Node if it still has this uid, and returns whether it existed. For a server, k3s then removes the
+    /// etcd member and the node password. First, the Node's local volumes are changed so that pods do not start on
+    /// empty directories if another machine takes the name.
     ///
     /// # Errors
-    /// When the API refused (409: another node has the name now), or when it is not known whether it accepted
-    /// the request.
+    /// When the API refused (409: another node has the name now), or when the outcome is unknown.
     pub async fn delete_node(&self, name: &str, uid: &str) -> Result<bool, KubeError> {
         self.require_directories(name).await;
         self.delete(&format!("/api/v1/nodes/{name}"), uid, &format!("the deletion of node {name}")).await

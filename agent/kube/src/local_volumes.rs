@@ -48,7 +48,7 @@ impl KubeReader<'_> {
         let is_here = |volume: &&Volume| list_pins(volume).any(|pin| pin.selects(node));
         let list = self.find(VOLUMES, LIST_BYTES, "the volumes".to_owned()).await;
 
-        list.map(|list: List<Volume>| list.items.iter().filter(is_here).filter_map(name_claim).collect())
+        list.map(|list: List<Volume>| list.items.iter().filter(is_here).filter_map(full_claim_name).collect())
     }
 
     /// The node of each claim that has a local volume.
@@ -57,7 +57,9 @@ impl KubeReader<'_> {
         let nodes = self.nodes_as_written("").await?;
 
         let in_use = volumes.items.iter().filter(|volume| !volume.status.is_released());
-        Ok(in_use.filter_map(|volume| Some((name_claim(volume)?, find_machine(volume, &nodes)?.0))).collect())
+        Ok(in_use
+            .filter_map(|volume| Some((full_claim_name(volume)?, find_machine(volume, &nodes)?.0)))
+            .collect())
     }
 
     /// The local claims of the whole cluster. Without any, this takes three small requests.
@@ -70,8 +72,12 @@ impl KubeReader<'_> {
 
     async fn summarise_volumes(&self) -> Result<ClaimList, KubeError> {
         let volumes: List<Volume> = self.read(VOLUMES, LIST_BYTES, "the volumes").await?;
-        if !volumes.items.iter().any(|volume| list_pins(volume).next().is_some() || is_replicated(volume)) {
-            return Ok(summarise(&volumes.items, &[], &[], &self.nodes(LOCAL_CLAIMS).await?));
+        let may_be_on_node_disks =
+            |volume: &Volume| list_pins(volume).next().is_some() || is_replicated(volume);
+        if !volumes.items.iter().any(may_be_on_node_disks) {
+            // Claims and classes do not matter then, but some Nodes may still list claims from earlier.
+            let labelled_nodes = self.nodes(LOCAL_CLAIMS).await?;
+            return Ok(summarise(&volumes.items, &[], &[], &labelled_nodes));
         }
 
         let mut claims: List<VolumeClaim> =
@@ -92,14 +98,15 @@ impl KubeReader<'_> {
         if !claim.metadata.is_deleted() {
             return Ok(false);
         }
-        let freed = volumes
+        let freed_volume = volumes
             .iter()
             .find(|volume| volume.is_bound_to(claim) && volume.metadata.annotation(REPLACEMENT).is_some());
-        let Some((namespace, name)) = freed.and_then(Volume::claim) else { return Ok(false) };
+        let Some((namespace, name)) = freed_volume.and_then(Volume::claim) else { return Ok(false) };
 
         Ok(self.list_waiting_pods(namespace, name).await?.iter().any(|pod| !pod.metadata.is_deleted()))
     }
 
+    /// The scheduled pods that use the claim, and that a controller would recreate.
     async fn list_waiting_pods(&self, namespace: &str, claim: &str) -> Result<Vec<Pod>, KubeError> {
         let mut pods = self.list_users(namespace, claim).await?;
         pods.retain(|pod| is_replaceable_user(pod, claim));
@@ -146,17 +153,20 @@ impl KubeApi<'_> {
         let claims_path = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims");
         let claim_path = format!("{claims_path}/{name}");
 
-        // The copy must also have the fields that Muster does not know.
-        let whole: Option<Value> =
+        // Read raw JSON, because the new claim must also get the fields that Muster does not parse.
+        let raw_claim: Option<Value> =
             self.find(&claim_path, OBJECT_BYTES, "the claim".into()).await.into_result()?;
-        let claim =
-            whole.as_ref().map(VolumeClaim::deserialize).transpose().context("the claim cannot be read")?;
-        match claim.zip(whole) {
-            Some((claim, whole)) if volume.is_bound_to(&claim) => {
-                // Save the new claim on the volume. `Retain` keeps a provisioner from deleting both once it is
-                // released.
+        let claim = raw_claim
+            .as_ref()
+            .map(VolumeClaim::deserialize)
+            .transpose()
+            .context("the claim cannot be read")?;
+        match claim.zip(raw_claim) {
+            Some((claim, raw_claim)) if volume.is_bound_to(&claim) => {
+                // Save the new claim on the volume. Without `Retain`, a provisioner would delete the volume, and the
+                // saved claim with it, as soon as the old claim is gone.
                 let patch = json!({
-                    "metadata": { "annotations": { REPLACEMENT: unbind(&whole).to_string() } },
+                    "metadata": { "annotations": { REPLACEMENT: unbind(&raw_claim).to_string() } },
                     "spec": { "persistentVolumeReclaimPolicy": "Retain" },
                 });
                 self.put(WriteMode::Merge, &volume_path, &patch, "the change of the volume").await?;
@@ -214,10 +224,10 @@ impl Pin<'_> {
     }
 }
 
-/// The labels that may tie a volume to one machine. A volume with several alternatives has none.
+/// The labels that may tie a volume to one machine. There are none if its node affinity has alternative terms.
 fn list_pins(volume: &Volume) -> impl Iterator<Item = Pin<'_>> {
     let terms = volume.node_terms();
-    let only_term = terms.first().filter(|_| terms.len() == 1);
+    let only_term = if terms.len() == 1 { terms.first() } else { None };
 
     let rules =
         only_term.into_iter().flat_map(|term| term.match_expressions.iter().chain(&term.match_fields));
@@ -230,8 +240,8 @@ fn list_pins(volume: &Volume) -> impl Iterator<Item = Pin<'_>> {
 
 /// The name of the one machine that can use a volume, and whether it has a Node.
 fn find_machine(volume: &Volume, nodes: &[NodeInfo]) -> Option<(String, bool)> {
-    let with_node = list_pins(volume).find(|pin| nodes.iter().any(|node| pin.selects(node)));
-    let Some(pin) = with_node else {
+    let matching_pin = list_pins(volume).find(|pin| nodes.iter().any(|node| pin.selects(node)));
+    let Some(pin) = matching_pin else {
         return list_pins(volume).find(Pin::names_machine).map(|pin| (brief(pin.value), false));
     };
 
@@ -240,11 +250,12 @@ fn find_machine(volume: &Volume, nodes: &[NodeInfo]) -> Option<(String, bool)> {
     selected.next().is_none().then(|| (only.name.clone(), true))
 }
 
+/// Whether the volume is Longhorn's, which keeps replicas on the nodes' own disks.
 fn is_replicated(volume: &Volume) -> bool {
     volume.metadata.annotation(PROVISIONER) == Some(LONGHORN)
 }
 
-fn name_claim(volume: &Volume) -> Option<String> {
+fn full_claim_name(volume: &Volume) -> Option<String> {
     volume.claim().map(|(namespace, name)| brief(&format!("{namespace}/{name}")))
 }
 
@@ -257,33 +268,36 @@ fn summarise(
     let describe = |volume: &Volume| {
         let (node, has_node) = find_machine(volume, nodes)?;
         let is_provisioned = volume.metadata.annotation(PROVISIONER).is_some();
-        let named = nodes.iter().find(|one| one.name == node);
-        let its_node = named.filter(|_| is_provisioned);
+        let current_node = nodes.iter().find(|candidate| candidate.name == node);
+        // A volume that a user has created is not tied to the Node's machine, because its disk may move.
+        let tied_node = if is_provisioned { current_node } else { None };
+        // The machine instance that holds the data, if it has been recorded.
         let holder = volume.metadata.annotation(INSTANCE).map(Instance::from);
         Some(LocalClaim {
-            predates_node: holder.is_none() && its_node.is_some_and(|one| predates(volume, one)),
+            predates_node: holder.is_none() && tied_node.is_some_and(|node| predates(volume, node)),
             holder,
             directory: volume.directory().map(brief),
             creates_directory: volume.creates_directory(),
             lacks_directory: false,
-            is_node_down: named.is_some_and(is_down),
-            instance_of_node: its_node.and_then(|one| Some(one.annotations.get(INSTANCE)?.as_str().into())),
-            node_uid: its_node.map(|one| one.uid.clone()),
-            name: name_claim(volume)?,
+            is_node_down: current_node.is_some_and(is_down),
+            instance_of_node: tied_node
+                .and_then(|node| Some(node.annotations.get(INSTANCE)?.as_str().into())),
+            node_uid: tied_node.map(|node| node.uid.clone()),
+            name: full_claim_name(volume)?,
             volume: volume.metadata.name.clone(),
             node,
             has_node,
             is_expendable: is_expendable(volume, claims, classes)?,
         })
     };
-    let named = nodes.iter().filter(|node| node.annotations.contains_key(LOCAL_CLAIMS));
+    let annotated_nodes = nodes.iter().filter(|node| node.annotations.contains_key(LOCAL_CLAIMS));
     let has_needed_replicas =
         |volume: &&Volume| is_replicated(volume) && is_expendable(volume, claims, classes) == Some(false);
 
     ClaimList {
-        replicated: volumes.iter().filter(has_needed_replicas).filter_map(name_claim).collect(),
+        replicated: volumes.iter().filter(has_needed_replicas).filter_map(full_claim_name).collect(),
         claims: volumes.iter().filter_map(describe).collect(),
-        named: named.map(|node| (node.name.clone(), read_named_claims(node))).collect(),
+        named: annotated_nodes.map(|node| (node.name.clone(), read_named_claims(node))).collect(),
         ..ClaimList::default()
     }
 }
@@ -302,32 +316,35 @@ fn is_down(node: &NodeInfo) -> bool {
     matches!(node.ready, Known::Yes(NodeReady::Unheard(_))) && (is_old || node.is_out_of_service())
 }
 
-/// Whether the volume's data may be discarded. `None` if nobody needs it: its claim is deleted, or ends with its
-/// pod.
+/// Whether the volume's data may be discarded. `None` if nobody needs it, because its claim is deleted
+/// or is owned by a pod.
 fn is_expendable(volume: &Volume, claims: &[VolumeClaim], classes: &[Object]) -> Option<bool> {
-    let is_freed = volume.metadata.annotation(REPLACEMENT).is_some();
+    let is_being_freed = volume.metadata.annotation(REPLACEMENT).is_some();
     let Some(claim) = claims.iter().find(|claim| volume.is_bound_to(claim)) else {
-        return (is_freed && !volume.metadata.is_deleted()).then_some(true);
+        // If Muster has deleted the claim, the volume stays expendable so that the freeing gets finished.
+        return (is_being_freed && !volume.metadata.is_deleted()).then_some(true);
     };
 
     // Times in this format sort like their texts.
     let stuck_before = clock::utc(clock::wall_seconds() - DELETION_SECONDS);
     let is_stuck = claim.metadata.deletion_timestamp.as_ref().is_some_and(|at| *at < stuck_before);
-    if is_stuck && is_freed {
+    // Muster cannot finish freeing the claim, so it must be reported like a claim whose data is needed.
+    if is_stuck && is_being_freed {
         return Some(false);
     }
     if claim.metadata.is_deleted() || claim.metadata.find_owner("Pod").is_some() {
         return None;
     }
 
-    let class = classes.iter().find(|one| Some(&one.metadata.name) == claim.spec.storage_class_name.as_ref());
+    let class =
+        classes.iter().find(|class| Some(&class.metadata.name) == claim.spec.storage_class_name.as_ref());
     let mark = claim.metadata.annotation(EXPENDABLE).or_else(|| class?.metadata.annotation(EXPENDABLE));
     Some(mark == Some("true"))
 }
 
 /// A copy of a claim without everything that ties it to its volume and its machine.
 fn unbind(claim: &Value) -> Value {
-    const BINDING: [&str; 3] =
+    const BINDING_PREFIXES: [&str; 3] =
         ["pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/storage-provisioner"];
 
     let mut copy = json!({ "apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": claim["spec"] });
@@ -336,7 +353,7 @@ fn unbind(claim: &Value) -> Value {
     }
 
     if let Some(annotations) = copy["metadata"]["annotations"].as_object_mut() {
-        annotations.retain(|key, _| !BINDING.iter().any(|prefix| key.starts_with(prefix)));
+        annotations.retain(|key, _| !BINDING_PREFIXES.iter().any(|prefix| key.starts_with(prefix)));
     }
     if let Some(spec) = copy["spec"].as_object_mut() {
         spec.remove("volumeName");

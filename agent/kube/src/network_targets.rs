@@ -1,6 +1,6 @@
-//! Finds the addresses that a machine probes to test the pod network. No list here grows with the cluster. The
-//! parameter `controller` is a client with the certificate of k3s's network policy controller, which may read
-//! more.
+//! Finds the addresses that a machine probes to test the pod network. No list here grows with the cluster.
+//! `controller` is a client with the certificate of k3s's network policy controller, which may read more than a
+//! kubelet. ServiceLB is k3s's load balancer: for each LoadBalancer Service, its pods forward host ports.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -99,7 +99,7 @@ fn find_service_of(pod: &Pod) -> Option<(String, String)> {
 
 /// Whether a pod is unschedulable because its host port is taken. The scheduler says so only in its message.
 fn lacks_free_port(pod: &Pod) -> bool {
-    let message = pod.status.conditions.find("PodScheduled").and_then(|one| one.message.as_ref());
+    let message = pod.status.conditions.find("PodScheduled").and_then(|condition| condition.message.as_ref());
     message.is_some_and(|message| message.contains("free ports"))
 }
 
@@ -109,18 +109,13 @@ fn parse_address(ip: Option<&str>, port: u16) -> Option<SocketAddr> {
 
 fn read_policies(policies: &[Object<PolicySpec>]) -> Policies {
     let restricts = |direction: &str| {
-        let mut all = policies.iter().flat_map(|one| &one.spec.policy_types);
-        all.any(|kind| kind == direction)
+        policies.iter().flat_map(|policy| &policy.spec.policy_types).any(|kind| kind == direction)
     };
     Policies { ingress: restricts("Ingress"), egress: restricts("Egress") }
 }
 
 /// The address at which the node of this ServiceLB pod must answer HTTP. `None` if it may rightly refuse a client.
-fn find_visitors_address(
-    pod: &Pod,
-    service: &Object<ServiceSpec>,
-    endpoints: &Endpoints,
-) -> Option<SocketAddr> {
+fn find_http_address(pod: &Pod, service: &Object<ServiceSpec>, endpoints: &Endpoints) -> Option<SocketAddr> {
     let spec = &service.spec;
     let is_restricted =
         !spec.load_balancer_source_ranges.is_empty() || service.metadata.annotation(SOURCE_RANGES).is_some();
@@ -142,7 +137,7 @@ impl KubeReader<'_> {
         Ok(read_policies(&self.read_items(&path).await?))
     }
 
-    /// Looks among one machine's pods for ServiceLB's pod on a web port.
+    /// The address at which the machine with these pods must answer HTTP, if ServiceLB forwards a web port there.
     async fn find_ingress(&self, controller: &Self, pods: &[Pod]) -> Result<Option<SocketAddr>, KubeError> {
         let has_web_port = |pod: &&Pod| {
             pod.status.container_statuses.iter().any(|container| WEB_CONTAINERS.contains(&&*container.name))
@@ -157,7 +152,7 @@ impl KubeReader<'_> {
         if controller.find_policies(&namespace).await?.ingress {
             return Ok(None);
         }
-        Ok(find_visitors_address(pod, &service, &endpoints))
+        Ok(find_http_address(pod, &service, &endpoints))
     }
 
     async fn list_system_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError> {
@@ -165,8 +160,8 @@ impl KubeReader<'_> {
         self.read_items(&format!("{PODS}&fieldSelector={selector}")).await
     }
 
-    /// The address of the cluster's DNS. `None` while DNS may still be starting: no pod is ready, and none crashes
-    /// here.
+    /// The address of the cluster's DNS. `None` while DNS may still be starting: no DNS pod is ready, and none
+    /// on this machine has been restarted.
     async fn find_dns_address(
         &self,
         controller: &Self,
@@ -174,7 +169,7 @@ impl KubeReader<'_> {
     ) -> Result<Option<SocketAddr>, KubeError> {
         let endpoints: Option<Endpoints> = controller.find_object(DNS_ENDPOINTS).await?;
         let is_ready =
-            endpoints.iter().flat_map(|one| &one.subsets).any(|subset| !subset.addresses.is_empty());
+            endpoints.iter().flat_map(|dns| &dns.subsets).any(|subset| !subset.addresses.is_empty());
         if !is_ready && !own_pods.iter().any(is_restarted_dns) {
             return Ok(None);
         }
@@ -198,7 +193,8 @@ impl KubeReader<'_> {
             let path = format!("/api/v1/namespaces/{namespace}/services/{name}");
             let Some(service) = self.find_object::<Value>(&path).await? else { continue };
             if service["status"]["loadBalancer"]["ingress"][0].is_null() {
-                let address = parse_address(service["spec"]["clusterIP"].as_str(), 0);
+                let no_port = 0;
+                let address = parse_address(service["spec"]["clusterIP"].as_str(), no_port);
                 return Ok(address.map(|at| (Target::PortlessService(format!("{namespace}/{name}")), at)));
             }
         }
@@ -280,7 +276,7 @@ mod tests {
             ),
         ] {
             let endpoints = serde_json::from_value(json!({ "subsets": subsets })).unwrap();
-            let address = find_visitors_address(&pod, &stored(json!({ "spec": spec })), &endpoints);
+            let address = find_http_address(&pod, &stored(json!({ "spec": spec })), &endpoints);
             assert_eq!(address.is_some(), is_visited, "{spec} {subsets}");
         }
     }

@@ -34,14 +34,14 @@ pub struct List<T> {
 #[serde(default, rename_all = "camelCase")]
 pub struct ListMetadata {
     #[serde(rename = "continue")]
-    next: Option<String>,
+    continue_token: Option<String>,
     pub remaining_item_count: usize,
 }
 
 impl ListMetadata {
     /// The token for the next page. A complete list of custom resources has an empty one.
     pub fn next_page(&self) -> Option<&str> {
-        self.next.as_deref().filter(|token| !token.is_empty())
+        self.continue_token.as_deref().filter(|token| !token.is_empty())
     }
 }
 

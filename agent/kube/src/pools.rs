@@ -20,7 +20,7 @@ use super::taints::{Tenants, parse};
 use super::{KubeApi, KubeReader, NODE_ARGUMENTS, NodeInfo};
 
 /// The most values that are read for a flag. A worker publishes its own flags, so their number needs a limit.
-const MOST_FLAGS: usize = 100;
+const MAX_FLAG_VALUES: usize = 100;
 
 /// What Muster has set on a Node, as recorded in the annotation [`APPLIED`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,13 +56,13 @@ fn read_arguments(node: &NodeInfo) -> Option<Vec<String>> {
 }
 
 impl Flags {
-    /// Parses a command line. A worker can publish any, so reserved labels and system taints are skipped.
+    /// Parses a command line. A worker can forge its own, so reserved labels and system taints are skipped.
     fn of(arguments: &[String]) -> Self {
         let is_server = arguments.first().is_some_and(|command| command == "server");
         let mut flags = Self { is_server, ..Self::default() };
         for text in list_values(arguments, "--node-label") {
-            let whole = if text.contains('=') { text.to_owned() } else { format!("{text}=") };
-            flags.labels.extend(labels::parse(&whole).ok().filter(|(key, _)| !labels::is_reserved(key)));
+            let assignment = if text.contains('=') { text.to_owned() } else { format!("{text}=") };
+            flags.labels.extend(labels::parse(&assignment).ok().filter(|(key, _)| !labels::is_reserved(key)));
         }
         for text in list_values(arguments, "--node-taint").filter(|text| !labels::is_system_taint(text)) {
             flags.taints.extend(parse(text).map(|taint| taint.to_string()));
@@ -73,10 +73,10 @@ impl Flags {
 
 fn list_values<'a>(arguments: &'a [String], flag: &'a str) -> impl Iterator<Item = &'a str> {
     let pairs = arguments.windows(2).filter(move |pair| pair[0] == flag);
-    pairs.flat_map(|pair| pair[1].split(',')).take(MOST_FLAGS)
+    pairs.flat_map(|pair| pair[1].split(',')).take(MAX_FLAG_VALUES)
 }
 
-/// The pool that a Node's machine names.
+/// The pool that a machine has chosen in its settings, and has put in a label of its Node.
 pub fn pool_of(node: &NodeInfo) -> Option<&str> {
     node.labels.get(POOL_LABEL).map(String::as_str)
 }
@@ -86,7 +86,7 @@ pub fn list_weakened(node: &NodeInfo) -> Vec<String> {
     Applied::read(node).unwrap_or_default().weakened
 }
 
-/// The labels and taints that a Node lacks, and its startup taint, each as a phrase.
+/// The labels and taints that a Node lacks, and the startup taint if it still has that, each as a phrase.
 pub fn list_differences(node: &NodeInfo, pools: &Pools, pool: Option<&str>) -> Vec<String> {
     let mut wanted = pools.for_node(node.is_server(), pool);
     wanted.labels.extend(pool.map(|pool| (POOL_LABEL.to_owned(), pool.to_owned())));
@@ -109,6 +109,7 @@ pub fn list_differences(node: &NodeInfo, pools: &Pools, pool: Option<&str>) -> V
     differences
 }
 
+/// Whether it is the taint that keeps pods off a new Node until the Node has its pools' labels and taints.
 fn is_startup_taint(taint: &Taint) -> bool {
     taint.to_string() == STARTUP_TAINT
 }
@@ -131,7 +132,8 @@ fn has_key_and_effect(taints: &[Taint], taint: &Taint) -> bool {
 /// Computes the changes that give a Node what its pools and flags ask for.
 pub struct NodeUpdate<'a> {
     node: &'a NodeInfo,
-    before: Applied,
+    applied: Applied,
+    /// The wanted labels and taints, from the pool of the Node's role and from its named pool.
     pool: Pool,
     flags: Option<Flags>,
     zone: Option<&'a str>,
@@ -143,55 +145,58 @@ impl<'a> NodeUpdate<'a> {
     pub fn new(node: &'a NodeInfo, pools: &Pools, zone: Option<&'a str>) -> Self {
         let mut pool = pools.for_node(node.is_server(), pool_of(node));
         let record = Applied::read(node);
-        let is_first_look = record.is_none();
+        let lacks_record = record.is_none();
         // Muster 0.7.0 set labels without a record, so without one the pool's labels count as Muster's.
-        let mut before =
+        let mut applied =
             record.unwrap_or_else(|| Applied { labels: pool.labels.clone(), ..Applied::default() });
 
         // Keep the labels from a server's time as an agent, because the pods on the Node may select them.
-        for (key, value) in pools.for_node(false, pool_of(node)).labels {
-            if before.labels.get(&key) == Some(&value) {
+        let is_server = false;
+        for (key, value) in pools.for_node(is_server, pool_of(node)).labels {
+            if applied.labels.get(&key) == Some(&value) {
                 pool.labels.entry(key).or_insert(value);
             }
         }
 
         let published = read_arguments(node).as_deref().map(Flags::of);
-        let runs_server = published.as_ref().map(|flags| flags.is_server);
-        let flags = published.or_else(|| before.flags.clone());
-        if let (None, Some(flags)) = (&before.flags, &flags) {
-            // The kubelet has registered these taints, so a missing one was removed on purpose. Muster adopts them
-            // only at its first look, because later a worker could list an administrator's taint to get it
-            // removed.
-            if is_first_look {
-                before.taints.extend(flags.taints.iter().cloned());
+        let has_server_flags = published.as_ref().map(|flags| flags.is_server);
+        let flags = published.or_else(|| applied.flags.clone());
+        if applied.flags.is_none()
+            && let Some(flags) = &flags
+        {
+            // The kubelet applied the first flags when it registered, so they count as applied. Their taints become
+            // Muster's only on a Node without a record: later, a worker could list an administrator's taint in its
+            // flags, and then drop it there to make Muster remove it.
+            if lacks_record {
+                applied.taints.extend(flags.taints.iter().cloned());
             }
-            before.flags = Some(flags.clone());
+            applied.flags = Some(flags.clone());
         }
 
         let is_pool_unknown = pool_of(node).is_some_and(|name| pools.find_named(name).is_none());
-        let is_incomplete = runs_server != Some(node.is_server()) || is_pool_unknown;
-        Self { node, before, pool, flags, zone, is_incomplete }
+        let is_incomplete = has_server_flags != Some(node.is_server()) || is_pool_unknown;
+        Self { node, applied, pool, flags, zone, is_incomplete }
     }
 
     /// Keeps everything that Muster has set. A server uses this while its own settings may not be the cluster's.
     pub fn without_removals(mut self) -> Self {
-        for (key, value) in &self.before.labels {
+        for (key, value) in &self.applied.labels {
             if self.node.labels.get(key) == Some(value) {
                 self.pool.labels.insert(key.clone(), value.clone());
             }
         }
 
-        let weakened = parse_all(&self.before.weakened);
-        let mut kept = self.before.weakened.clone();
+        let weakened = parse_all(&self.applied.weakened);
+        let mut kept_taints = self.applied.weakened.clone();
         for taint in &self.node.taints {
-            if self.before.taints.contains(&taint.to_string())
-                && weakened.iter().all(|one| one.key != taint.key)
+            if self.applied.taints.contains(&taint.to_string())
+                && weakened.iter().all(|other| other.key != taint.key)
             {
-                kept.push(taint.to_string());
+                kept_taints.push(taint.to_string());
             }
         }
-        kept.append(&mut self.pool.taints);
-        self.pool.taints = kept;
+        kept_taints.append(&mut self.pool.taints);
+        self.pool.taints = kept_taints;
         self
     }
 
@@ -202,10 +207,10 @@ impl<'a> NodeUpdate<'a> {
             return None;
         }
         let mut update = Self::new(node, pools, None);
-        update.before.flags = Some(Flags::default());
+        update.applied.flags = Some(Flags::default());
         for (_, list) in k3s.agent_config.iter().filter(|(key, _)| plain_key(key) == "node-taint") {
             let texts = items(list).filter_map(Value::as_str).flat_map(|text| text.split(','));
-            update.before.taints.extend(texts.filter_map(parse).map(|taint| taint.to_string()));
+            update.applied.taints.extend(texts.filter_map(parse).map(|taint| taint.to_string()));
         }
         Some(update)
     }
@@ -215,9 +220,9 @@ impl<'a> NodeUpdate<'a> {
     fn list_wanted_taints(&self) -> Vec<Taint> {
         let mut texts = self.pool.taints.clone();
         for text in self.flags.iter().flat_map(|flags| &flags.taints) {
-            let is_new = !self.before.flags.iter().any(|flags| flags.taints.contains(text));
+            let is_new = !self.applied.flags.iter().any(|flags| flags.taints.contains(text));
             let is_there = self.node.taints.iter().any(|taint| taint.to_string() == *text);
-            if is_new || is_there || self.before.weakened.contains(text) {
+            if is_new || is_there || self.applied.weakened.contains(text) {
                 texts.push(text.clone());
             }
         }
@@ -228,13 +233,13 @@ impl<'a> NodeUpdate<'a> {
         self.list_wanted_taints().iter().any(|wanted| !has_taint(&self.node.taints, wanted))
     }
 
-    /// The taint with the effect that it gets now. A weakened one stays so while its pods may only be drained or
-    /// down.
+    /// The taint with the effect that it gets now. While the Node is cordoned or down, its pods may be away only
+    /// for a while, so a weakened taint stays weakened.
     fn choose_effect(&self, wanted: &Taint, tenants: &Tenants) -> Taint {
-        if tenants.may_be_away && self.before.weakened.contains(&wanted.to_string()) {
-            let is_its_form =
-                |taint: &&Taint| taint.key == wanted.key && self.before.taints.contains(&taint.to_string());
-            if let Some(present) = self.node.taints.iter().find(is_its_form) {
+        if tenants.may_be_away && self.applied.weakened.contains(&wanted.to_string()) {
+            let is_weakened_form =
+                |taint: &&Taint| taint.key == wanted.key && self.applied.taints.contains(&taint.to_string());
+            if let Some(present) = self.node.taints.iter().find(is_weakened_form) {
                 return present.clone();
             }
         }
@@ -244,7 +249,7 @@ impl<'a> NodeUpdate<'a> {
     /// The Node's next taints. Those that others have set stay, even if a wanted one has the same key and effect.
     fn plan_taints(&self, tenants: &Tenants, record: &mut Applied) -> Vec<Taint> {
         let mut taints = self.node.taints.clone();
-        taints.retain(|taint| !self.before.taints.contains(&taint.to_string()) && !is_startup_taint(taint));
+        taints.retain(|taint| !self.applied.taints.contains(&taint.to_string()) && !is_startup_taint(taint));
 
         for wanted in self.list_wanted_taints() {
             if has_key_and_effect(&taints, &wanted) {
@@ -263,21 +268,21 @@ impl<'a> NodeUpdate<'a> {
         taints
     }
 
-    /// The labels to set, and with `null` those to remove. One whose value somebody has changed is no longer Muster's.
+    /// The labels to set, and with `null` those to remove. A label that somebody has changed is no longer Muster's.
     fn plan_labels(&self, record: &mut Applied) -> Map<String, Value> {
         let present = &self.node.labels;
         let mut changes = Map::new();
 
-        // Labels from flags are removed only within one role, because after a change of role pods may still select
-        // them.
+        // After a change of role, the labels from the old role's flags stay, because pods may still select them.
         let has_same_role =
             |earlier: &&Flags| self.flags.iter().all(|flags| flags.is_server == earlier.is_server);
-        let of_flags = self.before.flags.iter().filter(has_same_role).flat_map(|flags| &flags.labels);
-        for (key, value) in self.before.labels.iter().chain(of_flags) {
+        let earlier_flag_labels =
+            self.applied.flags.iter().filter(has_same_role).flat_map(|flags| &flags.labels);
+        for (key, value) in self.applied.labels.iter().chain(earlier_flag_labels) {
             if present.get(key) == Some(value) && !self.pool.labels.contains_key(key) {
-                let next = self.flags.as_ref().and_then(|flags| flags.labels.get(key));
-                if next != Some(value) {
-                    changes.insert(key.clone(), json!(next));
+                let flag_value = self.flags.as_ref().and_then(|flags| flags.labels.get(key));
+                if flag_value != Some(value) {
+                    changes.insert(key.clone(), json!(flag_value));
                 }
             }
         }
@@ -287,12 +292,13 @@ impl<'a> NodeUpdate<'a> {
             if !is_there {
                 changes.insert(key.clone(), json!(value));
             }
-            if !is_there || self.before.labels.get(key) == Some(value) {
+            // A label that somebody else had already set does not become Muster's.
+            if !is_there || self.applied.labels.get(key) == Some(value) {
                 record.labels.insert(key.clone(), value.clone());
             }
         }
 
-        // The zone is not recorded, because it is unknown while its machine is off, and must stay then.
+        // The zone label is not recorded, or it would be removed whenever the machine is off and its zone unknown.
         if let Some(zone) = self.zone
             && !self.pool.labels.contains_key(zones::LABEL)
             && present.get(zones::LABEL).is_none_or(|label| label != zone)
@@ -312,8 +318,10 @@ impl<'a> NodeUpdate<'a> {
         let taints = self.plan_taints(tenants, &mut record);
 
         let present = &self.node.taints;
-        let has_taints = taints.len() == present.len() && taints.iter().all(|one| has_taint(present, one));
-        if labels.is_empty() && has_taints && Applied::read(self.node).as_ref() == Some(&record) {
+        let has_same_taints =
+            taints.len() == present.len() && taints.iter().all(|taint| has_taint(present, taint));
+        let has_same_record = Applied::read(self.node).as_ref() == Some(&record);
+        if labels.is_empty() && has_same_taints && has_same_record {
             return None;
         }
 
@@ -323,7 +331,7 @@ impl<'a> NodeUpdate<'a> {
         if !labels.is_empty() {
             patch["metadata"]["labels"] = labels.into();
         }
-        if !has_taints {
+        if !has_same_taints {
             patch["spec"] = json!({ "taints": taints });
         }
         Some(patch)

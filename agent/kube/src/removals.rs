@@ -52,8 +52,7 @@ impl KubeReader<'_> {
 }
 
 impl KubeApi<'_> {
-    /// # Errors
-    /// With the status 409 if the ConfigMap has changed since `listed` was read.
+    /// Changes the entries to `wanted`. Fails with 409 if the ConfigMap has changed since `listed` was read.
     pub async fn write_removals(&self, listed: &ListedRemovals, wanted: &Removals) -> Result<(), KubeError> {
         let mut data: BTreeMap<&str, Option<String>> = BTreeMap::new();
         for id in listed.removals.0.keys().chain(wanted.0.keys()) {
@@ -71,6 +70,7 @@ impl KubeApi<'_> {
         self.write_entries(listed, ids.map(|id| (id.as_str(), None)).collect()).await
     }
 
+    /// Sets the entries in `data`, and deletes those that are `None`.
     async fn write_entries(
         &self,
         listed: &ListedRemovals,

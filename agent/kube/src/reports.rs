@@ -1,4 +1,4 @@
-//! The ConfigMaps in which a server publishes its status, its settings and the end of its decision log.
+//! The ConfigMaps in which a server publishes its status, its settings and the last lines of its decision log.
 
 use std::io::Read;
 use std::time::UNIX_EPOCH;

@@ -29,7 +29,7 @@ struct Status {
 }
 
 /// Parses the list and keeps the usable snapshots, because k3s lists its failed attempts, too.
-fn usable(body: &[u8]) -> serde_json::Result<Vec<Snapshot>> {
+fn parse_usable_snapshots(body: &[u8]) -> serde_json::Result<Vec<Snapshot>> {
     let list: List<SnapshotFile> = serde_json::from_slice(body)?;
     let ready = list.items.into_iter().filter(|file| file.status.ready_to_use == Some(true));
     let snapshot = |file: SnapshotFile| {
@@ -41,7 +41,7 @@ fn usable(body: &[u8]) -> serde_json::Result<Vec<Snapshot>> {
 impl KubeReader<'_> {
     pub async fn snapshots(&self) -> Result<Vec<Snapshot>, KubeError> {
         let path = "/apis/k3s.cattle.io/v1/etcdsnapshotfiles";
-        self.read_with(path, 8 * PAGE_BYTES, "the list of snapshots", usable).await
+        self.read_with(path, 8 * PAGE_BYTES, "the list of snapshots", parse_usable_snapshots).await
     }
 }
 
@@ -60,7 +60,7 @@ mod tests {
         let (local, remote) =
             (json!({ "nodeName": "a" }), json!({ "nodeName": "s3", "s3": { "bucket": "b" } }));
         let list = json!({ "items": [file(local, true), file(remote.clone(), false), file(remote, true)] });
-        let found = usable(list.to_string().as_bytes()).unwrap();
+        let found = parse_usable_snapshots(list.to_string().as_bytes()).unwrap();
         assert_eq!(found.iter().map(|one| one.in_s3).collect::<Vec<_>>(), [false, true]);
     }
 }

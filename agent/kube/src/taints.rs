@@ -17,7 +17,7 @@ const EFFECTS: [&str; 3] = [PREFER_NO_SCHEDULE, NO_SCHEDULE, "NoExecute"];
 const FIRST_NODES: &str = "/api/v1/nodes?limit=200";
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 
-/// Everything on a Node that a new taint could harm.
+/// The pods that a new taint on a Node could harm.
 #[derive(Default)]
 pub(crate) struct Tenants {
     all: Vec<Tenant>,
@@ -40,8 +40,9 @@ impl KubeReader<'_> {
         others.items.retain(|other| other.metadata.name != node.name);
 
         let mut tenants = Tenants::of(pods, &claims, &others.items);
-        let own: Node = self.read_object(&format!("/api/v1/nodes/{}", node.name)).await?;
-        tenants.add_waiting(self.list_pods_on("").await?, &own, &others.items);
+        let this_node: Node = self.read_object(&format!("/api/v1/nodes/{}", node.name)).await?;
+        let unscheduled_pods = self.list_pods_on("").await?;
+        tenants.add_waiting(unscheduled_pods, &this_node, &others.items);
         Ok(tenants)
     }
 }
@@ -49,11 +50,11 @@ impl KubeReader<'_> {
 impl Tenants {
     pub(crate) fn of(pods: Vec<Pod>, local_claims: &[String], other_nodes: &[Node]) -> Self {
         let mut tenants = Vec::new();
-        let mut unused = local_claims.to_vec();
+        let mut unused_claims = local_claims.to_vec();
         for pod in pods.into_iter().filter(|pod| !pod.has_ended() && !pod.belongs_to_node()) {
             let namespace = &pod.metadata.namespace;
             let claims: Vec<String> = pod.list_claims().map(|name| format!("{namespace}/{name}")).collect();
-            unused.retain(|claim| !claims.contains(claim));
+            unused_claims.retain(|claim| !claims.contains(claim));
 
             let has_local_volume = claims.iter().any(|claim| local_claims.contains(claim));
             let has_other_node = other_nodes.iter().any(|node| pod.spec.scheduling.allows(node));
@@ -63,21 +64,22 @@ impl Tenants {
             });
         }
         // An unused local volume stands for a future pod that has no tolerations.
-        if !unused.is_empty() {
+        if !unused_claims.is_empty() {
             tenants.push(Tenant { scheduling: Scheduling::default(), is_pinned: true });
         }
         Self { all: tenants, may_be_away: false }
     }
 
-    /// Adds the pods without a Node that only this one would accept, as after a drain or a reboot.
+    /// Adds the unscheduled pods that only `node` would accept. Such pods wait after a drain or a reboot.
     fn add_waiting(&mut self, pods: Vec<Pod>, node: &Node, other_nodes: &[Node]) {
         self.may_be_away = !node.is_available();
         for pod in pods.into_iter().filter(|pod| pod.spec.node_name.is_none() && !pod.belongs_to_node()) {
             let scheduling = pod.spec.scheduling;
-            // A new Node still has Muster's startup taint, so no waiting pod fits it.
-            let is_passable =
+            // Kubernetes's own taints, such as a cordon's, are temporary, so they are ignored. Muster's startup taint
+            // is not ignored, so a new Node gets no tenants here.
+            let allows_pod =
                 |taint: &Taint| labels::is_system_taint(&taint.key) || scheduling.tolerates(taint);
-            let fits = scheduling.selects(node) && node.spec.taints.iter().all(is_passable);
+            let fits = scheduling.selects(node) && node.spec.taints.iter().all(allows_pod);
             if fits && !other_nodes.iter().any(|other| scheduling.allows(other)) {
                 self.all.push(Tenant { scheduling, is_pinned: true });
             }

@@ -19,7 +19,7 @@ use super::{KubeApi, KubeError, refused};
 pub(crate) const TEST_POD_PREFIX: &str = "muster-test-";
 const PODS: &str = "/api/v1/namespaces/kube-system/pods";
 const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
-const MOST_BYTES: usize = 16 << 20;
+const MAX_BYTES: usize = 16 << 20;
 /// Longer than the 30 s that the API waits for a webhook, because only then does its error name the webhook.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(35);
 /// The pod's `activeDeadlineSeconds`, which stops it if the server that runs the test has died.
@@ -73,9 +73,10 @@ fn runs_with_address(pod: &Pod) -> bool {
 
 /// Whether the Node is at its pod limit. The scheduler could then evict a pod of a lower priority for the test.
 fn is_full(node: &Node, pods: &[Pod]) -> bool {
-    let others = pods.iter().filter(|pod| !pod.has_ended() && !pod.metadata.labels.contains_key(POD_TEST));
-    let most = node.status.allocatable.pods.as_ref().and_then(|most| most.parse().ok());
-    most.is_some_and(|most: usize| others.count() >= most)
+    let other_pods =
+        pods.iter().filter(|pod| !pod.has_ended() && !pod.metadata.labels.contains_key(POD_TEST));
+    let limit = node.status.allocatable.pods.as_ref().and_then(|text| text.parse().ok());
+    limit.is_some_and(|limit: usize| other_pods.count() >= limit)
 }
 
 /// Judges a test pod that does not run. `warning` is its newest Warning event.
@@ -83,20 +84,23 @@ fn judge_pod(pod: &Pod, warning: Option<String>) -> Progress {
     let PodStatus { reason, message, conditions, .. } = &pod.status;
     let message = message.as_deref().unwrap_or_default();
 
-    // `judge_node` found no fault, so an unschedulable pod means a full Node, or a policy that changed the pod.
+    // A full Node, or an admission policy that changed the pod, is no fault of the Node, so the test is skipped.
+    // That does not apply if only a taint keeps the pod from being scheduled.
     let mentions =
         |condition: &Condition, word| condition.message.as_ref().is_some_and(|text| text.contains(word));
-    let is_held = |condition: &&Condition| match condition.reason.as_deref() {
+    let is_full_or_gated = |condition: &&Condition| match condition.reason.as_deref() {
         Some("Unschedulable") => !mentions(condition, "taint") || mentions(condition, "Insufficient"),
         other => other == Some("SchedulingGated"),
     };
-    if let Some(condition) = conditions.0.iter().find(is_held) {
+    if let Some(condition) = conditions.0.iter().find(is_full_or_gated) {
         return Progress::Skipped(condition.message.clone().unwrap_or_default());
     }
+    // The kubelet has rejected the pod for lack of a resource, as in `OutOfmemory`.
     if reason.as_ref().is_some_and(|reason| reason.starts_with("OutOf")) {
         return Progress::Skipped(message.to_owned());
     }
-    // Its sandbox has started from the same image, so a policy has changed the pod's image or demands a pull.
+    // The pod's sandbox has started from the same pause image, so the image is there. An image error then means
+    // that an admission policy has changed the pod's image, or demands a pull.
     if let Some(reason) = pod.list_wait_reasons().find(|reason| reason.contains("Image")) {
         return Progress::Skipped(reason.to_owned());
     }
@@ -108,8 +112,8 @@ fn judge_pod(pod: &Pod, warning: Option<String>) -> Progress {
     }
 }
 
-/// Judges a refusal to create the pod. A policy's denial skips the test. A dead webhook fails it, as it blocks all
-/// pods.
+/// Judges a refusal to create the pod. A policy's denial skips the test. A dead webhook fails the
+/// test, because it blocks all pods, and so does a new cluster that has no default service account yet.
 fn judge_refusal(status: u16, message: String) -> Progress {
     let is_new_cluster = message.contains("error looking up service account");
     let is_policy = matches!(status, 400 | 403 | 422) || message.contains("denied the request");
@@ -141,65 +145,66 @@ impl TestPod<'_> {
     /// # Errors
     /// If the API cannot be read, which says nothing about the Node.
     pub async fn advance(&self) -> Result<Progress, KubeError> {
-        let node: Node = self.api.read(&self.node_path(), MOST_BYTES, "the Node").await?;
+        let node: Node = self.api.read(&self.node_path(), MAX_BYTES, "the Node").await?;
         if let Some(progress) = judge_node(&node) {
             return Ok(progress);
         }
 
         let selector = url_encoded(&format!("spec.nodeName={}", self.assignment.node));
         let path = format!("/api/v1/pods?resourceVersion=0&fieldSelector={selector}");
-        let pods: List<Pod> = self.api.read(&path, MOST_BYTES, "the list of pods").await?;
+        let pods: List<Pod> = self.api.read(&path, MAX_BYTES, "the list of pods").await?;
         let since = clock::utc(self.assignment.since);
         let is_new = |pod: &Pod| pod.status.start_time.as_ref().is_some_and(|start| *start >= since);
         if pods.items.iter().any(|pod| is_new(pod) && runs_with_address(pod)) {
-            return Ok(self.reach_kubelet().await);
+            return Ok(self.check_kubelet_access().await);
         }
         if is_full(&node, &pods.items) {
             return Ok(Progress::Skipped("the Node is full".to_owned()));
         }
 
-        match self.api.read::<Pod>(&self.pod_path(), MOST_BYTES, "the test pod").await {
+        match self.api.read::<Pod>(&self.pod_path(), MAX_BYTES, "the test pod").await {
             Err(KubeError::Status { status: 404, .. }) => self.create(&node).await,
             pod => self.follow_pod(&node, &pod?).await,
         }
     }
 
     async fn follow_pod(&self, node: &Node, pod: &Pod) -> Result<Progress, KubeError> {
+        // The label holds the start time of the test for which the pod was created.
         if pod.metadata.labels.get(POD_TEST) != Some(&self.assignment.since.to_string()) {
             self.delete().await?;
             return Ok(Progress::Waiting("the pod of an earlier test is still there"));
         }
         if runs_with_address(pod) {
-            return Ok(self.reach_kubelet().await);
+            return Ok(self.check_kubelet_access().await);
         }
 
-        let of_pod = format!("involvedObject.uid={},type=Warning", pod.metadata.uid);
-        let mut warning = self.find_event("kube-system", &of_pod).await?;
+        let pod_selector = format!("involvedObject.uid={},type=Warning", pod.metadata.uid);
+        let mut warning = self.find_newest_event("kube-system", &pod_selector).await?;
         if node.spec.pod_network.is_none() {
-            let of_node = format!("involvedObject.name={},reason=CIDRNotAvailable", self.assignment.node);
-            let event = self.find_event("default", &of_node).await?;
+            let node_selector =
+                format!("involvedObject.name={},reason=CIDRNotAvailable", self.assignment.node);
+            let event = self.find_newest_event("default", &node_selector).await?;
             warning =
                 event.map(|event| format!("its Node has no address range for pods ({event})")).or(warning);
         }
 
-        // Delete an ended pod so that a new one is created, because the kubelet never retries one that it has
-        // rejected.
+        // The kubelet never retries a pod that it has rejected, so delete it, and let the next call create another.
         if pod.has_ended() {
             self.delete().await?;
         }
         Ok(judge_pod(pod, warning))
     }
 
-    async fn find_event(&self, namespace: &str, selector: &str) -> Result<Option<String>, KubeError> {
+    async fn find_newest_event(&self, namespace: &str, selector: &str) -> Result<Option<String>, KubeError> {
         let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector={}", url_encoded(selector));
-        let events: List<Event> = self.api.read(&path, MOST_BYTES, "the list of Events").await?;
+        let events: List<Event> = self.api.read(&path, MAX_BYTES, "the list of Events").await?;
 
         let causes = events.items.iter().filter(|event| event.reason.as_deref() != Some("BackOff"));
         Ok(causes.max_by_key(|event| &event.last_timestamp).map(describe_event))
     }
 
-    async fn reach_kubelet(&self) -> Progress {
-        let cause = match self.api.get(&format!("{}/proxy/healthz", self.node_path()), MOST_BYTES).await {
+    async fn check_kubelet_access(&self) -> Progress {
+        let cause = match self.api.get(&format!("{}/proxy/healthz", self.node_path()), MAX_BYTES).await {
             Ok(answer) if answer.status == 200 => return Progress::Passed,
             Ok(answer) => super::message(&answer),
             Err(error) => chain(&error),
@@ -211,8 +216,7 @@ impl TestPod<'_> {
     }
 
     async fn create(&self, node: &Node) -> Result<Progress, KubeError> {
-        // The tested machine itself reports the image, so only pause images are allowed, or a worker could run
-        // anything.
+        // The tested machine itself names the image. Allow only pause images, or a worker could run anything.
         let image = &self.assignment.image;
         if !image.contains("pause") {
             return Ok(Progress::Skipped("its pause image has an unusual name".to_owned()));
@@ -220,7 +224,7 @@ impl TestPod<'_> {
 
         let manifest = self.build_manifest(node).to_string().into_bytes();
         let answer =
-            self.api.write_within(CREATE_TIMEOUT, WriteMode::Create, PODS, manifest, MOST_BYTES).await?;
+            self.api.write_within(CREATE_TIMEOUT, WriteMode::Create, PODS, manifest, MAX_BYTES).await?;
 
         Ok(match answer.status {
             200..=202 | 409 => Progress::Waiting("the pod has not started"),
@@ -263,7 +267,7 @@ impl TestPod<'_> {
 
     pub async fn delete(&self) -> Result<(), KubeError> {
         let options = json!({ "kind": "DeleteOptions", "apiVersion": "v1" });
-        let answer = self.api.send_delete(&self.pod_path(), &options, MOST_BYTES).await?;
+        let answer = self.api.send_delete(&self.pod_path(), &options, MAX_BYTES).await?;
 
         match answer.status {
             200 | 202 | 404 => Ok(()),
@@ -271,12 +275,13 @@ impl TestPod<'_> {
         }
     }
 
-    /// Writes or removes the answer. It goes through the Node's status, which webhooks for Nodes rarely check.
+    /// Writes the test's result into an annotation of the Node, or removes it. The patch goes to the `status`
+    /// subresource, which webhooks for Nodes rarely check.
     pub async fn write_answer(&self, answer: Option<&PodAnswer>) -> Result<(), KubeError> {
         let value = answer.map(|answer| json!(answer).to_string());
         let patch = json!({ "metadata": { "annotations": { POD_TEST: value } } }).to_string().into_bytes();
         let path = format!("{}/status", self.node_path());
-        let written = self.api.write(WriteMode::Merge, &path, patch, MOST_BYTES).await?;
+        let written = self.api.write(WriteMode::Merge, &path, patch, MAX_BYTES).await?;
 
         match written.status {
             200 | 404 => Ok(()),

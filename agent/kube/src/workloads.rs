@@ -1,5 +1,5 @@
-//! Checks that the local k3s works: whether the cluster can be read through it, and which system workloads
-//! run.
+//! Checks that the local k3s works: whether the cluster can be read through it, and which system workloads run.
+//! It also reports the grace periods of this machine's pods, and a pod that is stuck while it starts.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,12 @@ use super::objects::pod::Pod;
 use super::objects::{List, Object};
 use super::{KubeError, KubeReader};
 
-/// The longest list that is read, in bytes.
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 const SYSTEM: &str = "kube-system";
 /// A list that tests whether the server can decrypt every Secret: without a resource version, it must read them
 /// all from the datastore. No Secret has this label, so none reaches Muster. Muster writes no test Secret, because
 /// one that is encrypted with a wrong key would break the other servers.
-const NO_SECRETS: &str = "/api/v1/secrets?labelSelector=muster.internal%2Fnone";
+const SECRETS_DECRYPTION_PROBE: &str = "/api/v1/secrets?labelSelector=muster.internal%2Fnone";
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -44,9 +43,9 @@ pub struct Workloads {
 pub async fn check(api: &KubeReader<'_>, role: K3sRole, node: &str) -> anyhow::Result<Workloads> {
     let mut found = BTreeMap::new();
     if role == K3sRole::Server {
-        read::<IgnoredAny>(api, NO_SECRETS, "Secrets").await?;
+        read::<IgnoredAny>(api, SECRETS_DECRYPTION_PROBE, "Secrets").await?;
         let path = format!("/apis/apps/v1/namespaces/{SYSTEM}/deployments");
-        found.extend(deployments(read(api, &path, "Deployments").await?));
+        found.extend(judge_deployments(read(api, &path, "Deployments").await?));
         found.extend(read_helm_jobs(api).await.context("Jobs cannot be read through it")?);
     }
     let path = format!(
@@ -56,7 +55,7 @@ pub async fn check(api: &KubeReader<'_>, role: K3sRole, node: &str) -> anyhow::R
     let pods: List<Pod> = read(api, &path, "pods").await?;
     let grace_seconds = collect_grace_periods(&pods);
     let stuck_pod = find_stuck_pod(&pods, clock::wall_seconds());
-    found.extend(daemons(pods));
+    found.extend(judge_daemon_sets(pods));
     Ok(Workloads { running: found, grace_seconds, stuck_pod })
 }
 
@@ -78,10 +77,10 @@ fn find_stuck_pod(pods: &List<Pod>, now_unix: i64) -> Option<String> {
     const REASONS: [&str; 4] =
         ["ContainerCreating", "PodInitializing", "CreateContainerError", "RunContainerError"];
 
-    let latest_start = clock::utc(now_unix - STUCK_AFTER_SECONDS);
+    let stuck_before = clock::utc(now_unix - STUCK_AFTER_SECONDS);
     let stuck = pods.items.iter().filter(|pod| {
         let waits = pod.list_wait_reasons().any(|reason| REASONS.contains(&reason));
-        let is_recent = pod.status.start_time.as_ref().is_some_and(|start| *start >= latest_start);
+        let is_recent = pod.status.start_time.as_ref().is_some_and(|start| *start >= stuck_before);
         waits && !is_recent && !pod.metadata.labels.contains_key(POD_TEST)
     });
     stuck.max_by_key(|pod| &pod.status.start_time).map(|pod| pod.metadata.uid.clone())
@@ -104,23 +103,22 @@ async fn read<T: DeserializeOwned>(api: &KubeReader<'_>, path: &str, kind: &str)
     list.with_context(|| format!("{kind} cannot be read through it"))
 }
 
-/// Whether each Deployment has an available pod. One is enough: a rollout that hangs next to an old pod is
-/// harmless.
-fn deployments(list: List<Deployment>) -> impl Iterator<Item = (String, bool)> {
-    let wanted = list.items.into_iter().filter(|one| one.spec.replicas != Some(0));
-    wanted
-        .map(|one| (format!("deployment {SYSTEM}/{}", one.metadata.name), one.status.available_replicas > 0))
+/// Whether each Deployment has an available pod. One pod is enough, because a rollout that hangs next
+/// to an old pod is harmless.
+fn judge_deployments(list: List<Deployment>) -> impl Iterator<Item = (String, bool)> {
+    let wanted = list.items.into_iter().filter(|deployment| deployment.spec.replicas != Some(0));
+    let label = |name: &str| format!("deployment {SYSTEM}/{name}");
+    wanted.map(move |deployment| (label(&deployment.metadata.name), deployment.status.available_replicas > 0))
 }
 
 /// Whether each system DaemonSet has a ready pod here. A `system-` priority class counts too, because network and
 /// storage plugins often have a namespace of their own.
-fn daemons(pods: List<Pod>) -> BTreeMap<String, bool> {
+fn judge_daemon_sets(pods: List<Pod>) -> BTreeMap<String, bool> {
     let mut found = BTreeMap::new();
     for Object { metadata, spec, status } in pods.items {
         let is_system = metadata.namespace == SYSTEM
             || spec.priority_class_name.is_some_and(|name| name.starts_with("system-"));
-        let owner = metadata.find_owner("DaemonSet");
-        if let Some(owner) = owner.filter(|_| is_system) {
+        if is_system && let Some(owner) = metadata.find_owner("DaemonSet") {
             let is_ready = status.conditions.is_ready();
             *found.entry(format!("daemonset {}/{}", metadata.namespace, owner.name)).or_default() |= is_ready;
         }
@@ -142,13 +140,13 @@ mod tests {
 
     #[test]
     fn a_deployment_runs_with_one_available_pod() {
-        let one = |name, replicas, status| json!({ "metadata": { "name": name }, "spec": { "replicas": replicas }, "status": status });
+        let deployment = |name, replicas, status| json!({ "metadata": { "name": name }, "spec": { "replicas": replicas }, "status": status });
         let all = [
-            one("a", 2, json!({ "availableReplicas": 1 })),
-            one("b", 1, json!({})),
-            one("off", 0, json!({})),
+            deployment("a", 2, json!({ "availableReplicas": 1 })),
+            deployment("b", 1, json!({})),
+            deployment("off", 0, json!({})),
         ];
-        let found: Vec<_> = deployments(list(&all)).collect();
+        let found: Vec<_> = judge_deployments(list(&all)).collect();
         assert_eq!(
             found,
             [("deployment kube-system/a".to_owned(), true), ("deployment kube-system/b".to_owned(), false)]
@@ -164,7 +162,7 @@ mod tests {
                 "status": { "conditions": [{ "type": "Ready", "status": ready }] },
             })
         };
-        let found = daemons(list(&[
+        let found = judge_daemon_sets(list(&[
             pod(SYSTEM, "DaemonSet", "", "True"),
             pod(SYSTEM, "DaemonSet", "", "False"),
             pod("calico", "DaemonSet", "system-node-critical", "False"),

@@ -10,7 +10,7 @@
 //! There is no signature: anyone who can write the file can rewrite all of it.
 //!
 //! Repairs and refusals are synced to the disk before the step is taken. Other lines are not, because the votes
-//! that they describe are safe in the ledger (Muster's state file), which is always synced.
+//! that they describe are safe in the ledger, which is always synced.
 
 pub mod chain;
 pub mod derive;
@@ -24,8 +24,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::store::{DecisionError, DecisionLog, TORN};
 
-/// Most texts of evidence that one line holds.
-const MOST_EVIDENCE: usize = 16;
+const MAX_EVIDENCE_ITEMS: usize = 16;
 
 /// What sort of decision it was.
 #[derive(
@@ -87,7 +86,7 @@ pub struct Decision {
     /// The stable name of the rule.
     #[serde(default)]
     pub rule: String,
-    /// The text, with values.
+    /// The description for the operator.
     #[serde(default)]
     pub detail: String,
     /// The evidence: one fact each.
@@ -96,7 +95,6 @@ pub struct Decision {
 }
 
 impl Decision {
-    /// A decision without evidence.
     pub fn new(
         kind: Kind,
         subject: impl Into<String>,
@@ -120,7 +118,7 @@ impl Decision {
             subject: brief(&self.subject),
             rule: brief(&self.rule),
             detail: brief(&self.detail),
-            evidence: self.evidence.iter().take(MOST_EVIDENCE).map(|fact| brief(fact)).collect(),
+            evidence: self.evidence.iter().take(MAX_EVIDENCE_ITEMS).map(|fact| brief(fact)).collect(),
         }
     }
 }

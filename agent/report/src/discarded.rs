@@ -7,65 +7,65 @@ use muster_core::types::{Unread, mebibytes};
 use muster_sys::edge::fs;
 use serde::Serialize;
 
-/// The suffix of such a directory, followed by its number.
-const MARK: &str = "discarded-";
+/// What precedes the number in the name of such a directory.
+const NAME_PREFIX: &str = "discarded-";
 
 /// A directory with data that was moved aside.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct DiscardedDir {
     pub path: PathBuf,
-    /// Its number. The highest one at a place is the newest.
+    /// Among the directories with the same parent and prefix, the highest number is the newest.
     pub number: u64,
     /// Its size on the disk.
     pub bytes: u64,
     pub newest: bool,
 }
 
-/// All such directories for this data directory, the oldest first at each place. They lie next to it, or inside it
-/// where the data is on a file system of its own.
+/// All discarded directories of k3s's data directory `data`, the oldest first in each parent. They lie next to
+/// `data`, or inside it where the data is on a file system of its own.
 pub fn list(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
     Ok(find(data)?.into_iter().map(|aside| DiscardedDir { bytes: size(&aside.path), ..aside }).collect())
 }
 
 /// [`list`] without the sizes, which take time.
 pub fn find(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
-    let own = data.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    let beside = data.parent().unwrap_or(Path::new("/"));
+    let data_name = data.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    let data_parent = data.parent().unwrap_or(Path::new("/"));
     let mut found = Vec::new();
-    for (place, prefix) in [
-        (beside.to_owned(), format!("{own}-{MARK}")),
-        (data.to_owned(), MARK.to_owned()),
-        (data.join("server/db"), MARK.to_owned()),
+    for (parent_dir, prefix) in [
+        (data_parent.to_owned(), format!("{data_name}-{NAME_PREFIX}")),
+        (data.to_owned(), NAME_PREFIX.to_owned()),
+        (data.join("server/db"), NAME_PREFIX.to_owned()),
         // k3s itself moves the database there when it restores a backup.
         (data.join("server/db"), "etcd-old-".to_owned()),
-        (data.join("agent/containerd"), MARK.to_owned()),
+        (data.join("agent/containerd"), NAME_PREFIX.to_owned()),
     ] {
-        let Some(names) = fs::known_names(&place).into_result()? else { continue };
-        let mut here: Vec<DiscardedDir> = names
+        let Some(names) = fs::known_names(&parent_dir).into_result()? else { continue };
+        let mut siblings: Vec<DiscardedDir> = names
             .iter()
             .filter_map(|name| {
                 let number = name.strip_prefix(&prefix)?.parse().ok()?;
-                Some(DiscardedDir { bytes: 0, path: place.join(name), number, newest: false })
+                Some(DiscardedDir { bytes: 0, path: parent_dir.join(name), number, newest: false })
             })
             .collect();
-        here.sort_by_key(|aside| aside.number);
-        if let Some(newest) = here.last_mut() {
+        siblings.sort_by_key(|aside| aside.number);
+        if let Some(newest) = siblings.last_mut() {
             newest.newest = true;
         }
-        found.extend(here);
+        found.extend(siblings);
     }
     Ok(found)
 }
 
-/// The totals of `list`.
+/// The totals of `list`, and the size of the database that is in use.
 pub fn sum(data: &Path) -> Result<Discarded, Unread> {
     let found = list(data)?;
-    let within = found.iter().filter(|aside| aside.path.starts_with(data.join("server/db")));
-    let within: u64 = within.map(|aside| aside.bytes).sum();
+    let in_database_dir = found.iter().filter(|aside| aside.path.starts_with(data.join("server/db")));
+    let discarded_database_bytes: u64 = in_database_dir.map(|aside| aside.bytes).sum();
     Ok(Discarded {
         count: found.len(),
         bytes: found.iter().map(|aside| aside.bytes).sum(),
-        in_use: size(&data.join("server/db")).saturating_sub(within),
+        in_use: size(&data.join("server/db")).saturating_sub(discarded_database_bytes),
     })
 }
 

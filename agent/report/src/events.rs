@@ -9,7 +9,7 @@ use muster_core::status::Status;
 use muster_core::types::{Instant, MusterStage, Phase, Rule, brief};
 
 /// The most Events that one machine creates in an hour.
-const MOST_PER_HOUR: usize = 60;
+const MAX_EVENTS_PER_HOUR: usize = 60;
 /// An Event is not repeated within this time, and one that could not be delivered is dropped after it.
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -43,17 +43,24 @@ fn reason(remedy: &Remedy) -> Option<&'static str> {
 /// The Events of one machine that wait for the API.
 #[derive(Debug, Default)]
 pub struct EventQueue {
-    /// The release with which k3s last served, and the last stage of an upgrade of Muster.
-    k3s: Option<String>,
-    muster: Option<MusterStage>,
-    /// The Events of the last hour, with their time since boot and whether they were delivered.
-    recent: VecDeque<(Instant, Event, bool)>,
+    last_serving_release: Option<String>,
+    last_muster_upgrade_stage: Option<MusterStage>,
+    /// The Events of the last hour.
+    recent: VecDeque<QueuedEvent>,
+}
+
+#[derive(Debug)]
+struct QueuedEvent {
+    event: Event,
+    queued_at: Instant,
+    is_delivered: bool,
 }
 
 impl EventQueue {
     /// Queues the Events of a tick.
     pub fn note(&mut self, now: Instant, report: &Report, status: &Status) {
         let own = &*status.node.name;
+        // The node, reason and message of each Event.
         let mut found: Vec<(&str, &'static str, String)> = Vec::new();
         for (act, outcome) in &report.done {
             let is_done = *outcome == Outcome::Done;
@@ -98,19 +105,21 @@ impl EventQueue {
         }
     }
 
-    /// The upgrades that have ended since the last tick.
+    /// The reason and message for each upgrade that has ended since the last tick.
     fn upgrades(&mut self, status: &Status) -> Vec<(&'static str, String)> {
         let mut found = Vec::new();
         let release = &status.k3s.version;
         if status.phase == Phase::Serving
-            && self.k3s.replace(release.clone()).is_some_and(|before| before != *release)
+            && self.last_serving_release.replace(release.clone()).is_some_and(|before| before != *release)
         {
             found.push(("K3sUpgraded", format!("upgraded to k3s {release}")));
         }
         let progress = status.wanted.muster.as_ref();
-        let before = std::mem::replace(&mut self.muster, progress.map(|progress| progress.stage));
-        if let Some(progress) =
-            progress.filter(|now| now.stage == MusterStage::Done && before == Some(MusterStage::Trial))
+        let was_on_trial = self.last_muster_upgrade_stage == Some(MusterStage::Trial);
+        self.last_muster_upgrade_stage = progress.map(|progress| progress.stage);
+        if was_on_trial
+            && let Some(progress) = progress
+            && progress.stage == MusterStage::Done
         {
             found.push(("MusterUpgraded", format!("upgraded to Muster {}", progress.release.version)));
         }
@@ -118,32 +127,32 @@ impl EventQueue {
     }
 
     fn push(&mut self, now: Instant, event: Event) {
-        self.recent.retain(|(at, ..)| now - *at < HOUR);
-        // A long remedy is reported at every tick with a new count of seconds, so ignore digits when looking for a
-        // recent duplicate.
+        self.recent.retain(|queued| now - queued.queued_at < HOUR);
+        // A long remedy is reported at every tick with a new count of seconds, so digits are ignored between
+        // Events that are less than two minutes apart.
         let without_digits = |event: &Event| event.message.replace(|c: char| c.is_ascii_digit(), "");
         let is_same = |other: &Event| {
-            (&other.node, other.reason) == (&event.node, event.reason)
-                && (other.message == event.message
-                    || event.unix.abs_diff(other.unix) < 120
-                        && without_digits(other) == without_digits(&event))
+            let is_repeat =
+                event.unix.abs_diff(other.unix) < 120 && without_digits(other) == without_digits(&event);
+            let has_same_message = other.message == event.message || is_repeat;
+            other.node == event.node && other.reason == event.reason && has_same_message
         };
-        if self.recent.len() < MOST_PER_HOUR && !self.recent.iter().any(|(_, other, _)| is_same(other)) {
-            self.recent.push_back((now, event, false));
+        if self.recent.len() < MAX_EVENTS_PER_HOUR && !self.recent.iter().any(|queued| is_same(&queued.event))
+        {
+            self.recent.push_back(QueuedEvent { event, queued_at: now, is_delivered: false });
         }
     }
 
     /// The oldest Event that was not delivered.
     pub fn pending(&self, now: Instant) -> Option<&Event> {
-        let waits = |(at, _, delivered): &&(Instant, Event, bool)| !delivered && now - *at < HOUR;
-        self.recent.iter().find(waits).map(|(_, event, _)| event)
+        let is_pending = |queued: &&QueuedEvent| !queued.is_delivered && now - queued.queued_at < HOUR;
+        self.recent.iter().find(is_pending).map(|queued| &queued.event)
     }
 
     pub fn mark_delivered(&mut self, event: &Event) {
-        self.recent
-            .iter_mut()
-            .filter(|(_, one, _)| one == event)
-            .for_each(|(.., delivered)| *delivered = true);
+        for queued in self.recent.iter_mut().filter(|queued| queued.event == *event) {
+            queued.is_delivered = true;
+        }
     }
 }
 

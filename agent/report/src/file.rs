@@ -1,4 +1,4 @@
-//! The status file: the agent's state, for people and programs on this machine.
+//! The status file: Muster's state, for people and programs on this machine.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,8 @@ pub fn status_path(run_dir: &Path) -> PathBuf {
 
 /// Writes the status file. It has no secrets, and every user may read it.
 ///
-/// On a full disk the main fields overwrite the old file, because an agent with an old status looks dead.
+/// On a full disk no new file can be created, so a short status overwrites the old file in place. Otherwise the
+/// status would grow old, and Muster would look dead.
 pub fn write_status(path: &Path, status: &Status) {
     // Reserves the expected length: with thousands of machines, a growing buffer would take twice the memory.
     let mut text = Vec::with_capacity(8_192 + 320 * status.peers.len());
@@ -21,11 +22,11 @@ pub fn write_status(path: &Path, status: &Status) {
     }
     text.push(b'\n');
     let directory = path.parent().unwrap_or(Path::new("/"));
-    let made = fs::create_directory(directory, 0o755);
-    let Err(error) = made.and_then(|()| fs::write_volatile(path, &text, 0o644)) else { return };
-    let short = fs::overwrite_volatile(path, status.short().to_string().as_bytes());
-    let short = matches!(short, Ok(true));
-    tracing::warn!(error = %chain(&error), short, "the status file was not written whole");
+    let created = fs::create_directory(directory, 0o755);
+    let Err(error) = created.and_then(|()| fs::write_volatile(path, &text, 0o644)) else { return };
+    let overwritten = fs::overwrite_volatile(path, status.short().to_string().as_bytes());
+    let wrote_short_status = matches!(overwritten, Ok(true));
+    tracing::warn!(error = %chain(&error), short = wrote_short_status, "the status file was not written whole");
 }
 
 #[cfg(test)]

@@ -13,16 +13,14 @@ use muster_sys::wrap::wrap;
 use super::decisions::chain::Entry;
 use super::decisions::{Decision, Kind};
 
-/// How many events the status has.
 pub const SHOWN: usize = 6;
-/// A shorter silence, in seconds, is no event: a restart of Muster takes about as long.
-const SHORT_SILENCE: u64 = 20;
+/// A shorter silence is no event: a restart of Muster takes about as long.
+const MIN_SILENCE_SECONDS: u64 = 20;
 /// If Muster was down for more seconds than this, its last status is too old to compare with.
-const LONGEST_RESTART: u64 = 60;
+const MAX_RESTART_SECONDS: u64 = 60;
 /// Within this many seconds of its start, Muster learns of the machines that were already silent.
-const FIRST_GOSSIP: u64 = 5;
-/// The rate limit, a leaky bucket: one event drains from it in this time. So flapping machines cannot fill the
-/// log.
+const FIRST_GOSSIP_SECONDS: u64 = 5;
+/// A leaky bucket keeps flapping machines from filling the log. One event drains from it in this time.
 const DRAIN_TIME: Duration = Duration::from_secs(600);
 /// The bucket's capacity for events about agents, and for all events.
 const AGENT_EVENT_BURST: u32 = 40;
@@ -44,83 +42,94 @@ pub fn section(status: &Status, width: usize) -> String {
     if lines.is_empty() { lines } else { format!("\nLast events (UTC). For more: muster log\n{lines}") }
 }
 
-/// What is remembered of one name.
+/// What is remembered about the machine with a given name.
 #[derive(Debug, Default)]
 struct Machine {
     /// The role in which it last served.
     role: Option<Role>,
     /// Whether it was seen joining. Otherwise it may be an old member that this machine has only just heard of.
-    joins: bool,
-    /// Whether its silence has been logged.
-    silent: bool,
-    /// Whether another server has taken its place.
+    was_seen_joining: bool,
+    is_silence_noted: bool,
     replaced: bool,
-    k3s: Option<String>,
-    muster: Option<String>,
+    k3s_version: Option<String>,
+    muster_version: Option<String>,
 }
 
 /// A rule, and the words that follow the machine's name.
 type Change = (&'static str, String);
 
 impl Machine {
-    fn changes(&mut self, now: &StatusPeer, status: &Status) -> Vec<Change> {
+    /// Updates what is remembered, and returns what has changed.
+    fn update(&mut self, peer: &StatusPeer, status: &Status) -> Vec<Change> {
         let mut found = Vec::new();
         // A machine that shuts down may be off before it can report that it has left.
         let went_while_leaving =
-            !now.live && now.why == Rule::Leaving && !status.k3s.voters.contains_key(&now.name);
-        if now.has_left() || went_while_leaving {
-            found.extend(std::mem::take(self).role.map(|_| ("left", "left the cluster".to_owned())));
-        } else if !now.live {
-            let is_lasting = has_lasting_silence(now, status);
-            if self.role.is_none() && is_lasting && now.role == Role::Server && now.phase == Phase::Serving {
-                // It was already off when Muster started, so the time is unknown and no event is logged.
-                (self.role, self.silent) = (Some(Role::Server), true);
+            !peer.live && peer.why == Rule::Leaving && !status.k3s.voters.contains_key(&peer.name);
+        if peer.has_left() || went_while_leaving {
+            if self.role.is_some() {
+                found.push(("left", "left the cluster".to_owned()));
             }
-            if self.role.is_some()
-                && is_lasting
-                && now.why != Rule::Leaving
-                && !std::mem::replace(&mut self.silent, true)
-            {
-                found.push(match () {
-                    () if now.reboots => ("rebooting", "went down to reboot".to_owned()),
-                    () if status.k3s.without_muster.contains(&now.name) => {
-                        ("silent", "stopped answering, but k3s still ran there".to_owned())
-                    }
-                    () => ("silent", "stopped answering".to_owned()),
-                });
-            }
-        } else if now.phase == Phase::Joining {
-            self.joins = true;
-        } else if now.phase == Phase::Serving && now.runs_k3s() {
-            let role = if now.role == Role::Server { "a server" } else { "an agent" };
+            *self = Self::default();
+        } else if !peer.live {
+            found.extend(self.note_silence(peer, status));
+        } else if peer.phase == Phase::Joining {
+            self.was_seen_joining = true;
+        } else if peer.phase == Phase::Serving && peer.runs_k3s() {
+            let role = if peer.role == Role::Server { "a server" } else { "an agent" };
             found.extend(match self.role {
-                None if self.joins => Some(("joined", format!("joined as {role}"))),
-                Some(before) if before != now.role && !self.silent => {
+                None if self.was_seen_joining => Some(("joined", format!("joined as {role}"))),
+                Some(before) if before != peer.role && !self.is_silence_noted => {
                     Some(("role-changed", format!("became {role}")))
                 }
-                _ if self.silent => Some(("back", format!("came back as {role}"))),
-                Some(_) if self.joins => Some(("rejoined", format!("rejoined as {role}"))),
+                _ if self.is_silence_noted => Some(("back", format!("came back as {role}"))),
+                Some(_) if self.was_seen_joining => Some(("rejoined", format!("rejoined as {role}"))),
                 _ => None,
             });
-            for (program, before, runs) in
-                [("k3s", &self.k3s, &now.k3s_version), ("Muster", &self.muster, &now.version)]
-            {
-                if let Some((before, runs)) =
-                    before.as_ref().zip(runs.as_ref()).filter(|(before, runs)| before != runs)
+            for (program, old, new) in [
+                ("k3s", &self.k3s_version, &peer.k3s_version),
+                ("Muster", &self.muster_version, &peer.version),
+            ] {
+                if let (Some(old), Some(new)) = (old, new)
+                    && old != new
                 {
-                    found.push(("version-changed", format!("went from {program} {before} to {runs}")));
+                    found.push(("version-changed", format!("went from {program} {old} to {new}")));
                 }
             }
-            let (k3s, muster) =
-                (now.k3s_version.clone().or(self.k3s.take()), now.version.clone().or(self.muster.take()));
-            *self = Self { role: Some(now.role), k3s, muster, ..Self::default() };
+            let k3s_version = peer.k3s_version.clone().or(self.k3s_version.take());
+            let muster_version = peer.version.clone().or(self.muster_version.take());
+            *self = Self { role: Some(peer.role), k3s_version, muster_version, ..Self::default() };
         }
         found
+    }
+
+    /// Reports a lasting silence, once.
+    fn note_silence(&mut self, peer: &StatusPeer, status: &Status) -> Option<Change> {
+        if !has_lasting_silence(peer, status) {
+            return None;
+        }
+        if self.role.is_none() {
+            // It was already off when Muster started, so the time is unknown and no event is logged.
+            if peer.role == Role::Server && peer.phase == Phase::Serving {
+                (self.role, self.is_silence_noted) = (Some(Role::Server), true);
+            }
+            return None;
+        }
+        if self.is_silence_noted || peer.why == Rule::Leaving {
+            return None;
+        }
+        self.is_silence_noted = true;
+        Some(if peer.reboots {
+            ("rebooting", "went down to reboot".to_owned())
+        } else if status.k3s.without_muster.contains(&peer.name) {
+            ("silent", "stopped answering, but k3s still ran there".to_owned())
+        } else {
+            ("silent", "stopped answering".to_owned())
+        })
     }
 }
 
 fn has_lasting_silence(peer: &StatusPeer, status: &Status) -> bool {
-    peer.reboots || peer.silent_seconds >= Some(SHORT_SILENCE.min(status.wanted.grace_seconds))
+    peer.reboots || peer.silent_seconds >= Some(MIN_SILENCE_SECONDS.min(status.wanted.grace_seconds))
 }
 
 #[derive(Debug, Default)]
@@ -143,13 +152,15 @@ impl History {
     /// Continues from the last status of the previous run, so that a restart of Muster does not hide the death of
     /// a server.
     pub fn resume(last: &Status, now_unix: i64) -> Self {
-        if now_unix.abs_diff(last.written_unix) > LONGEST_RESTART {
+        if now_unix.abs_diff(last.written_unix) > MAX_RESTART_SECONDS {
             return Self::default();
         }
 
-        let run_seconds = last.timeline.last().map_or(0.0, |phase| phase.at_seconds + phase.seconds) as u64;
+        let uptime_seconds =
+            last.timeline.last().map_or(0.0, |phase| phase.at_seconds + phase.seconds) as u64;
         let has_just_fallen_silent = |peer: &StatusPeer| {
-            !has_lasting_silence(peer, last) && peer.silent_seconds.unwrap_or(0) + FIRST_GOSSIP < run_seconds
+            !has_lasting_silence(peer, last)
+                && peer.silent_seconds.unwrap_or(0) + FIRST_GOSSIP_SECONDS < uptime_seconds
         };
         let machines = by_name(last)
             .into_values()
@@ -163,29 +174,30 @@ impl History {
     /// The events since the last status.
     pub fn observe(&mut self, now: Instant, status: &Status) -> Vec<Decision> {
         let mut found = self.find_cluster_events(status);
-        // Machines with the same change share a line.
+        // Machines with the same change share a line. The key begins with `is_agent`, so servers come first.
         let mut changes: BTreeMap<(bool, Change), Vec<&str>> = BTreeMap::new();
-        let (own, machines) = (status.own(), by_name(status));
+        let own = status.own();
         let machines: Vec<&StatusPeer> =
-            machines.into_values().filter(|one| one.name != own.name).chain([&own]).collect();
+            by_name(status).into_values().filter(|machine| machine.name != own.name).chain([&own]).collect();
         for machine in &machines {
             if !self.machines.contains_key(&machine.name) {
                 self.machines.insert(machine.name.clone(), Machine::default());
             }
             let Some(known) = self.machines.get_mut(&machine.name) else { continue };
-            for change in known.changes(machine, status) {
+            for change in known.update(machine, status) {
                 changes.entry((machine.role != Role::Server, change)).or_default().push(&machine.name);
             }
         }
         let mut agent_events = Vec::new();
         for ((is_agent, (rule, words)), names) in changes {
-            let (who, adds_server) = (listed(&names), !is_agent && matches!(rule, "joined" | "role-changed"));
+            let who = listed(&names);
+            let adds_server = !is_agent && matches!(rule, "joined" | "role-changed");
             let words = match names.len() {
                 1 => words,
                 _ => words.replace("a server", "servers").replace("an agent", "agents"),
             };
             let replaced =
-                if adds_server { self.replaced(names.len(), &machines, status) } else { Vec::new() };
+                if adds_server { self.mark_replaced(names.len(), &machines, status) } else { Vec::new() };
             let text = match status.wanted.spares {
                 _ if replaced.is_empty() => format!("{who} {words}"),
                 0 => format!("{who} replaced {} as a server; no spare is left", replaced.join(", ")),
@@ -195,24 +207,21 @@ impl History {
                     counted(spares, "spare")
                 ),
             };
-            if is_agent { &mut agent_events } else { &mut found }.push(Decision::new(
-                Kind::Cluster,
-                who,
-                rule,
-                text,
-            ));
+            let events = if is_agent { &mut agent_events } else { &mut found };
+            events.push(Decision::new(Kind::Cluster, who, rule, text));
         }
-        let is_server = |one: &Machine| one.role == Some(Role::Server);
+        let is_server = |machine: &Machine| machine.role == Some(Role::Server);
         let servers =
-            machines.iter().filter(|one| one.live && self.machines.get(&one.name).is_some_and(is_server));
+            machines.iter().filter(|peer| peer.live && self.machines.get(&peer.name).is_some_and(is_server));
         if servers.count() >= status.wanted.servers {
-            // No place is vacant, so a later server replaces none of these.
-            self.replaced(usize::MAX, &machines, status);
+            // No server is missing, so a server that joins later must not count as a lost server's successor.
+            self.mark_replaced(usize::MAX, &machines, status);
         }
+        // Forget the machines that the status no longer lists, except for servers that await a successor.
         if self.machines.len() > machines.len() {
-            let listed: BTreeSet<&str> = machines.iter().map(|one| &*one.name).collect();
-            let awaits_successor = |one: &Machine| is_server(one) && !one.replaced;
-            self.machines.retain(|name, one| listed.contains(&**name) || awaits_successor(one));
+            let listed: BTreeSet<&str> = machines.iter().map(|machine| &*machine.name).collect();
+            let awaits_successor = |machine: &Machine| is_server(machine) && !machine.replaced;
+            self.machines.retain(|name, machine| listed.contains(&**name) || awaits_successor(machine));
         }
         found.retain(|_| self.passes_rate_limit(now, EVENT_BURST));
         found.extend(agent_events.into_iter().filter(|_| self.passes_rate_limit(now, AGENT_EVENT_BURST)));
@@ -243,7 +252,7 @@ impl History {
         }
         let own = status.own();
         if let Some(restorer) =
-            status.peers.iter().chain([&own]).find(|one| one.live && one.why == Rule::RestoringBackup)
+            status.peers.iter().chain([&own]).find(|peer| peer.live && peer.why == Rule::RestoringBackup)
             && self.restorer.replace(restorer.name.clone()).as_ref() != Some(&restorer.name)
         {
             note(
@@ -252,7 +261,8 @@ impl History {
                 format!("{} began to restore the lost cluster from a backup", restorer.name),
             );
         }
-        // A machine that joins later learns of an old recovery.
+        // A recovery is logged only if its number rises while this machine is a member. Otherwise a machine that
+        // joins later would log an old recovery as new.
         let recoveries = own.runs_k3s().then(|| recovery::number(status.recovery.as_deref()));
         if let Some(recovery) = &status.recovery
             && self.recoveries.is_some_and(|known| known < recovery.number)
@@ -269,8 +279,11 @@ impl History {
         }
         if !status.k3s.voters.keys().eq(&self.voters) {
             let before = std::mem::replace(&mut self.voters, status.k3s.voters.keys().cloned().collect());
-            // A machine that is no longer a server forgets all voters.
-            for name in before.difference(&self.voters).filter(|_| !self.voters.is_empty()) {
+            // An empty list means that this machine is no longer a server, and not that all voters were removed.
+            if self.voters.is_empty() {
+                return found;
+            }
+            for name in before.difference(&self.voters) {
                 let is_there = |peer: &StatusPeer| peer.live || peer.has_left() || peer.why == Rule::Leaving;
                 let is_silent = *name != status.node.name
                     && !status.peers.iter().any(|peer| peer.name == *name && is_there(peer));
@@ -279,30 +292,31 @@ impl History {
                 if is_silent {
                     // It may have been off since before Muster started.
                     let machine = self.machines.entry(name.clone()).or_default();
-                    (machine.role, machine.silent) = (Some(Role::Server), true);
+                    (machine.role, machine.is_silence_noted) = (Some(Role::Server), true);
                 }
             }
         }
         found
     }
 
-    /// Marks up to `most` lost servers as replaced, and returns their names.
-    fn replaced(&mut self, most: usize, machines: &[&StatusPeer], status: &Status) -> Vec<String> {
+    /// Marks up to `limit` lost servers as replaced, and returns their names.
+    fn mark_replaced(&mut self, limit: usize, machines: &[&StatusPeer], status: &Status) -> Vec<String> {
         let is_gone = |name: &String| {
-            !status.k3s.voters.contains_key(name) && !machines.iter().any(|one| one.live && one.name == *name)
+            !status.k3s.voters.contains_key(name)
+                && !machines.iter().any(|peer| peer.live && peer.name == *name)
         };
         let servers =
-            self.machines.iter_mut().filter(|(_, one)| one.role == Some(Role::Server) && !one.replaced);
-        let gone = servers.filter(|(name, _)| is_gone(name)).take(most);
-        gone.map(|(name, one)| {
-            one.replaced = true;
+            self.machines.iter_mut().filter(|(_, old)| old.role == Some(Role::Server) && !old.replaced);
+        let gone = servers.filter(|(name, _)| is_gone(name)).take(limit);
+        gone.map(|(name, machine)| {
+            machine.replaced = true;
             name.clone()
         })
         .collect()
     }
 
-    fn passes_rate_limit(&mut self, now: Instant, most: u32) -> bool {
-        let has_room = self.bucket_empty_at - now < DRAIN_TIME * most;
+    fn passes_rate_limit(&mut self, now: Instant, burst: u32) -> bool {
+        let has_room = self.bucket_empty_at - now < DRAIN_TIME * burst;
         if has_room {
             self.bucket_empty_at = self.bucket_empty_at.max(now) + DRAIN_TIME;
         }
@@ -313,7 +327,7 @@ impl History {
 fn describe_revision(revision: &StatusRevision) -> String {
     let StatusRevision { number, by, changes, undone, restores } = revision;
     let names: Vec<&str> = changes.iter().map(String::as_str).collect();
-    // Workers do not get the names, and Muster 0.3.0 lists none.
+    // Workers do not learn which settings have changed, and Muster 0.3.0 does not list them.
     let changes = if names.is_empty() { "the settings".to_owned() } else { listed(&names) };
 
     if *undone {
@@ -334,7 +348,7 @@ fn describe_recovery(recovery: &Recovery) -> String {
     }
 }
 
-/// The identity that was heard last under each name.
+/// The peers by name. If a name has had several identities, the most recently heard identity wins.
 fn by_name(status: &Status) -> BTreeMap<&str, &StatusPeer> {
     let mut newest: BTreeMap<&str, &StatusPeer> = BTreeMap::new();
     for peer in &status.peers {
@@ -452,11 +466,11 @@ mod tests {
 
     #[test]
     fn a_restart_neither_hides_a_death_nor_repeats_it() {
-        let events_after_restart = |silent_seconds: Option<u64>, run_seconds: u64, gap_seconds: i64| {
+        let events_after_restart = |silent_seconds: Option<u64>, uptime_seconds: u64, gap_seconds: i64| {
             let mut last = cluster();
             (last.peers[1].live, last.peers[1].silent_seconds) = (silent_seconds.is_none(), silent_seconds);
             let timeline =
-                serde_json::json!([{ "phase": "serving", "at_seconds": 0, "seconds": run_seconds }]);
+                serde_json::json!([{ "phase": "serving", "at_seconds": 0, "seconds": uptime_seconds }]);
             last.timeline = serde_json::from_value(timeline).unwrap();
 
             Watcher(History::resume(&last, last.written_unix + gap_seconds), last).after(silence(1, 25))

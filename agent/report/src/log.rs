@@ -40,13 +40,13 @@ fn levels(wanted: Option<&str>) -> Targets {
         let parts: Vec<&str> = text.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
         parts.join(",").parse().ok()
     };
-    let usual = || {
+    let defaults = || {
         Targets::new()
             .with_default(Level::INFO)
             .with_target("chitchat", Level::WARN)
             .with_target("object_store", Level::WARN)
     };
-    wanted.and_then(parse).unwrap_or_else(usual)
+    wanted.and_then(parse).unwrap_or_else(defaults)
 }
 
 #[cfg(test)]

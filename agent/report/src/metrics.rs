@@ -42,7 +42,7 @@ pub fn text(status: &Status) -> String {
     let phases = PHASES.map(|phase| (phase.word(), u8::from(phase == status.phase)));
     page.gauges("muster_phase", "1 for the phase of this node, 0 for the others.", "phase", phases);
     let help = "1 with the rule that muster why names first; absent when there is none.";
-    page.gauges("muster_why", help, "rule", status.why.first().map(|why| (rule(&why.rule), 1)));
+    page.gauges("muster_why", help, "rule", status.why.first().map(|why| (rule_label(&why.rule), 1)));
     let frozen = status.why.iter().any(|why| why.is_any(&FROZEN));
     let help = "1 while nothing is done because there may be two clusters.";
     page.gauge("muster_frozen", help, u8::from(frozen));
@@ -54,10 +54,10 @@ pub fn text(status: &Status) -> String {
     let peers = [("live", live), ("silent", status.peers.len() - live)];
     page.gauges("muster_peers", "Other nodes ever heard since Muster started.", "state", peers);
     let help = "Whether the own etcd member votes; absent when unknown or no server.";
-    page.known("muster_voter", help, k3s.voter.map(u8::from));
+    page.gauge_if_known("muster_voter", help, k3s.voter.map(u8::from));
     let help = "Whether the own API is ready; absent when unknown or no server.";
-    page.known("muster_api_ready", help, k3s.api.map(u8::from));
-    page.known(
+    page.gauge_if_known("muster_api_ready", help, k3s.api.map(u8::from));
+    page.gauge_if_known(
         "muster_node_ready",
         "Whether the own node is Ready; absent when unknown.",
         k3s.ready.map(u8::from),
@@ -70,49 +70,49 @@ pub fn text(status: &Status) -> String {
         page.gauge("muster_backup_timestamp_seconds", help, backup.taken_unix);
         page.gauge("muster_backup_copies", "Machines that have it.", backup.on.len());
         let help = "When a backup was last tested in a sandbox, seconds since 1970; absent if none was.";
-        page.known("muster_restore_drill_success_timestamp_seconds", help, backup.drilled_unix);
+        page.gauge_if_known("muster_restore_drill_success_timestamp_seconds", help, backup.drilled_unix);
         page.gauge("muster_backup_stored", "Whether it is in the bucket.", u8::from(backup.stored));
     }
-    vitals(&mut page, &status.vitals);
-    findings(&mut page, status);
-    gossip(&mut page, status);
-    decisions(&mut page, status);
+    write_vitals(&mut page, &status.vitals);
+    write_findings(&mut page, status);
+    write_gossip(&mut page, status);
+    write_decisions(&mut page, status);
     page.0
 }
 
 /// The health of k3s. Unknown values are left out.
-fn vitals(page: &mut MetricsText, seen: &StatusVitals) {
-    if let Some(datastore) = &seen.datastore {
+fn write_vitals(page: &mut MetricsText, vitals: &StatusVitals) {
+    if let Some(datastore) = &vitals.datastore {
         let help = "Whether the external database that keeps the cluster answers.";
-        page.known("muster_datastore_answers", help, datastore.answers.map(u8::from));
+        page.gauge_if_known("muster_datastore_answers", help, datastore.answers.map(u8::from));
         let help = "When a backup of the external database was last reported, seconds since 1970.";
-        page.known("muster_datastore_backup_timestamp_seconds", help, datastore.backed_up_unix);
+        page.gauge_if_known("muster_datastore_backup_timestamp_seconds", help, datastore.backed_up_unix);
     }
     let help = "How often this machine was repaired in the last week.";
-    page.gauge("muster_repairs", help, seen.repairs.unwrap_or_default());
-    if let Some(etcd) = &seen.etcd {
-        page.known("muster_etcd_size_bytes", "The database of etcd on the disk.", etcd.bytes);
-        page.known("muster_etcd_in_use_bytes", "The part of it that holds data.", etcd.in_use_bytes);
-        page.known("muster_etcd_quota_bytes", "What it may grow to.", etcd.quota_bytes);
+    page.gauge("muster_repairs", help, vitals.repairs.unwrap_or_default());
+    if let Some(etcd) = &vitals.etcd {
+        page.gauge_if_known("muster_etcd_size_bytes", "The database of etcd on the disk.", etcd.bytes);
+        page.gauge_if_known("muster_etcd_in_use_bytes", "The part of it that holds data.", etcd.in_use_bytes);
+        page.gauge_if_known("muster_etcd_quota_bytes", "What it may grow to.", etcd.quota_bytes);
         let help = "In what time 99 of 100 writes of the last minutes were on the disk.";
-        page.known("muster_etcd_write_p99_seconds", help, etcd.write_p99_seconds);
+        page.gauge_if_known("muster_etcd_write_p99_seconds", help, etcd.write_p99_seconds);
         if !etcd.alarms.is_empty() {
             let alarms = etcd.alarms.iter().map(|alarm| (alarm, 1));
             page.gauges("muster_etcd_alarm", "1 for each alarm that etcd has raised.", "alarm", alarms);
         }
     }
-    if !seen.certificates.is_empty() {
+    if !vitals.certificates.is_empty() {
         let help = "When a certificate of k3s ends, seconds since 1970.";
-        page.gauges("muster_certificate_expires_timestamp_seconds", help, "file", &seen.certificates);
+        page.gauges("muster_certificate_expires_timestamp_seconds", help, "file", &vitals.certificates);
     }
 }
 
 /// The findings of `muster health --all`, without those that need a request to other machines.
-fn findings(page: &mut MetricsText, status: &Status) {
+fn write_findings(page: &mut MetricsText, status: &Status) {
     let context = FindingContext { now_unix: status.written_unix, ..FindingContext::default() };
     let found = findings::findings(status, &context);
     let series: BTreeSet<(String, &str)> =
-        found.iter().map(|finding| (rule(&finding.why.rule), finding.fixed_by.word())).collect();
+        found.iter().map(|finding| (rule_label(&finding.why.rule), finding.fixed_by.word())).collect();
     page.head(
         "muster_finding",
         "gauge",
@@ -123,7 +123,7 @@ fn findings(page: &mut MetricsText, status: &Status) {
     }
 }
 
-fn gossip(page: &mut MetricsText, status: &Status) {
+fn write_gossip(page: &mut MetricsText, status: &Status) {
     let counters = &status.gossip;
     for (name, help, value) in [
         ("sent_bytes", "UDP payload sent.", counters.sent_bytes),
@@ -152,7 +152,7 @@ fn gossip(page: &mut MetricsText, status: &Status) {
     }
 }
 
-fn decisions(page: &mut MetricsText, status: &Status) {
+fn write_decisions(page: &mut MetricsText, status: &Status) {
     let log = &status.decisions;
     page.head("muster_decisions_total", "counter", "Decisions since Muster started.");
     for kind in Kind::ALL {
@@ -163,10 +163,10 @@ fn decisions(page: &mut MetricsText, status: &Status) {
     page.gauge("muster_decision_log_last", "Number of the last line of the decision log.", log.last);
 }
 
-/// A rule's name as a label. An invalid name is left out.
-fn rule(name: &str) -> String {
-    let is_part = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-._".contains(c);
-    if name.len() <= 64 && name.chars().all(is_part) { name.to_owned() } else { "other".to_owned() }
+/// A rule's name as a label. An invalid name becomes `other`.
+fn rule_label(name: &str) -> String {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-._".contains(c);
+    if name.len() <= 64 && name.chars().all(is_allowed) { name.to_owned() } else { "other".to_owned() }
 }
 
 struct MetricsText(String);
@@ -206,8 +206,7 @@ impl MetricsText {
         let _ = writeln!(self.0, "{name} {value}");
     }
 
-    /// Writes a gauge, or nothing if its value is unknown.
-    fn known(&mut self, name: &str, help: &str, value: Option<impl Display>) {
+    fn gauge_if_known(&mut self, name: &str, help: &str, value: Option<impl Display>) {
         if let Some(value) = value {
             self.gauge(name, help, value);
         }

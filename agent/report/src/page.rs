@@ -22,14 +22,10 @@ use super::decisions::Kind;
 use super::decisions::chain::Entry;
 
 const STYLE: &str = include_str!("page/style.css");
-/// The page reloads after this many seconds.
 const RELOAD_SECONDS: u64 = 10;
-/// Muster writes its status every few seconds, so it counts as hanging if the status is older than this, in
-/// seconds.
-const OLD: i64 = 30;
-/// How far back the changes go.
-const HOUR: i64 = 3_600;
-/// Most findings under one rule, and most changes.
+/// Muster writes its status every few seconds, so it counts as hanging if the status is older than this.
+const HUNG_AFTER_SECONDS: i64 = 30;
+const CHANGES_WINDOW_SECONDS: i64 = 3_600;
 const MAX_FINDINGS_PER_RULE: usize = 3;
 const MAX_CHANGES: usize = 12;
 
@@ -41,30 +37,32 @@ pub fn policy() -> String {
     )
 }
 
-/// The state of the cluster: healthy, being fixed by Muster, or in need of a person.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HealthLevel {
     Healthy,
-    Fixed,
-    You,
+    BeingFixed,
+    NeedsOperator,
 }
 
 impl HealthLevel {
     fn of(status: &Status, findings: &[Finding], age: i64) -> Self {
-        let is = |fixed_by| findings.iter().any(|finding| finding.fixed_by == fixed_by);
-        match () {
-            () if age > OLD || status.phase == Phase::Parked || is(FixedBy::You) => Self::You,
-            () if status.phase != Phase::Serving || is(FixedBy::Muster) => Self::Fixed,
-            () => Self::Healthy,
+        let has_finding_for = |fixed_by| findings.iter().any(|finding| finding.fixed_by == fixed_by);
+        let is_stuck = age > HUNG_AFTER_SECONDS || status.phase == Phase::Parked;
+        if is_stuck || has_finding_for(FixedBy::You) {
+            Self::NeedsOperator
+        } else if status.phase != Phase::Serving || has_finding_for(FixedBy::Muster) {
+            Self::BeingFixed
+        } else {
+            Self::Healthy
         }
     }
 
     /// The level's class in the style sheet, its sign, its meaning, and the colour of its icon.
-    fn shown(self) -> (&'static str, &'static str, &'static str, &'static str) {
+    fn appearance(self) -> (&'static str, &'static str, &'static str, &'static str) {
         match self {
             Self::Healthy => ("well", "✓", "Healthy", "%23226e49"),
-            Self::Fixed => ("coming", "…", "Muster is working on it", "%238a5a00"),
-            Self::You => ("unwell", "!", "Needs you", "%23b3322a"),
+            Self::BeingFixed => ("coming", "…", "Muster is working on it", "%238a5a00"),
+            Self::NeedsOperator => ("unwell", "!", "Needs you", "%23b3322a"),
         }
     }
 }
@@ -72,8 +70,8 @@ impl HealthLevel {
 /// Renders the page. `now` is Unix time in seconds, and the decisions are sorted with the newest last.
 pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64) -> String {
     let age = now.saturating_sub(status.written_unix);
-    let (class, sign, word, colour) = HealthLevel::of(status, findings, age).shown();
-    let line = if age > OLD {
+    let (class, sign, word, colour) = HealthLevel::of(status, findings, age).appearance();
+    let line = if age > HUNG_AFTER_SECONDS {
         let ago = span(age.unsigned_abs());
         format!("Muster on {} is hung. This is its last status, from {ago} ago", status.node.name)
     } else {
@@ -101,10 +99,10 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
                     p class="where" {
                         span { "Cluster " b { (name(&status.cluster)) } } " "
                         span { "as " b { (name(&status.node.name)) } " knows it" } " "
-                        span { (clock(now)) " UTC" }
+                        span { (utc_time_of_day(now)) " UTC" }
                     }
                     p.level { i aria-hidden="true" { (sign) } (word) }
-                    h1 { (title(&unbroken(&line))) }
+                    h1 { (title(&join_numbers_to_units(&line))) }
                 }
                 main {
                     @if !findings.is_empty() { (what_to_do(findings)) }
@@ -138,7 +136,7 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
 
 fn what_to_do(findings: &[Finding]) -> Markup {
     let by_rule = findings.chunk_by(|a, b| (a.fixed_by, &a.why.rule) == (b.fixed_by, &b.why.rule));
-    let shown = |fixed_by| match fixed_by {
+    let class_sign_and_label = |fixed_by| match fixed_by {
         FixedBy::You => ("unwell", "!", "For you"),
         FixedBy::Muster => ("coming", "…", "Muster is fixing it"),
         FixedBy::Nobody => ("unknown", "–", "Good to know"),
@@ -149,7 +147,7 @@ fn what_to_do(findings: &[Finding]) -> Markup {
             ul {
                 @for all in by_rule {
                     @for (number, finding) in all.iter().take(MAX_FINDINGS_PER_RULE).enumerate() {
-                        @let (class, sign, who) = shown(finding.fixed_by);
+                        @let (class, sign, who) = class_sign_and_label(finding.fixed_by);
                         li class=(class) {
                             p.who { i aria-hidden="true" { (sign) } (who) }
                             div {
@@ -177,8 +175,9 @@ fn what_to_do(findings: &[Finding]) -> Markup {
 /// The section on etcd's voting members: those that this machine has on record, and peers that say they vote.
 fn voters(status: &Status) -> Markup {
     let own = &status.node.name;
+    // Each voter's name and problem. A problem is a class in the style sheet, a sign and a text.
     let mut all = Vec::new();
-    let describe_vote = |votes: Option<bool>| match votes {
+    let find_problem = |votes: Option<bool>| match votes {
         Some(true) => None,
         Some(false) => Some(("unwell", "!", "does not vote")),
         None => Some(("unknown", "?", "not known")),
@@ -186,26 +185,27 @@ fn voters(status: &Status) -> Markup {
     for voter in status.k3s.voters.keys() {
         let mut live = status.peers.iter().filter(|peer| peer.live && peer.name == *voter);
         let state = match (voter == own, live.next()) {
-            (true, _) => describe_vote(status.k3s.voter),
-            (false, Some(peer)) => describe_vote(peer.voter),
+            (true, _) => find_problem(status.k3s.voter),
+            (false, Some(peer)) => find_problem(peer.voter),
             (false, None) => Some(("silent", "×", "silent")),
         };
         all.push((voter.as_str(), state));
     }
-    let votes =
+    let voting_peers =
         status.peers.iter().filter(|peer| peer.live && peer.voter == Some(true)).map(|peer| &peer.name);
-    for voter in votes.chain(Some(own).filter(|_| status.k3s.voter == Some(true))) {
+    let own_if_voting = (status.k3s.voter == Some(true)).then_some(own);
+    for voter in voting_peers.chain(own_if_voting) {
         if !status.k3s.voters.contains_key(voter) {
             all.push((voter.as_str(), None));
         }
     }
-    let vote = all.iter().filter(|(_, state)| state.is_none()).count();
-    let unknown = all.iter().filter(|(_, state)| state.is_some_and(|(mark, ..)| mark == "unknown")).count();
+    let voting = all.iter().filter(|(_, state)| state.is_none()).count();
+    let unknown = all.iter().filter(|(_, state)| state.is_some_and(|(class, ..)| class == "unknown")).count();
     html! {
         section {
             h2 { "Who " (serves_how(status, 1)) }
             p.lead {
-                @if all.is_empty() { "Not known" } @else { (vote) " of " (all.len().max(status.wanted.servers)) }
+                @if all.is_empty() { "Not known" } @else { (voting) " of " (all.len().max(status.wanted.servers)) }
                 @if unknown > 0 { ", " (unknown) " not known" }
             }
             (listed("names", &all, 12, "muster status", |(voter, state)| html! {
@@ -264,7 +264,7 @@ fn this_machine(status: &Status) -> Markup {
     html! {
         section {
             h2 { "This machine" }
-            p.lead { (capital(status.phase.word())) " for " (time(status.since_seconds.max(0.0) as u64)) }
+            p.lead { (capitalise(status.phase.word())) " for " (time(status.since_seconds.max(0.0) as u64)) }
             p { (name(&node.name)) ", " (role) ", " (address) }
             @if !reasons.is_empty() { h3 { (heading) } }
             (listed("why", &reasons, MAX_FINDINGS_PER_RULE, "muster why", |(why, next)| html! {
@@ -280,10 +280,10 @@ fn this_machine(status: &Status) -> Markup {
 }
 
 fn changes(status: &Status, decisions: &[Entry], now: i64) -> Markup {
-    let lately =
-        |entry: &&Entry| (0..HOUR).contains(&now.saturating_sub(entry.unix_ms.div_euclid(1_000)).max(0));
-    let newest: Vec<&Entry> =
-        decisions.iter().rev().filter(lately).filter(|entry| entry.decision.kind != Kind::Cluster).collect();
+    let is_recent =
+        |entry: &&Entry| now.saturating_sub(entry.unix_ms.div_euclid(1_000)) < CHANGES_WINDOW_SECONDS;
+    let recent = decisions.iter().rev().filter(is_recent);
+    let newest: Vec<&Entry> = recent.filter(|entry| entry.decision.kind != Kind::Cluster).collect();
     html! {
         section.changes {
             h2 { "Changed in the last hour" }
@@ -293,7 +293,7 @@ fn changes(status: &Status, decisions: &[Entry], now: i64) -> Markup {
             }
             (listed("log", &newest[..newest.len().min(MAX_CHANGES)], MAX_CHANGES, "", |entry| html! {
                 @let decision = &entry.decision;
-                time { (clock(entry.unix_ms.div_euclid(1_000))) }
+                time { (utc_time_of_day(entry.unix_ms.div_euclid(1_000))) }
                 div {
                     // Show the subject only if the sentence does not begin with it.
                     b { @if !decision.detail.starts_with(&decision.subject) { (name(&decision.subject)) } }
@@ -326,21 +326,21 @@ fn ago(now: i64, unix: i64) -> String {
 
 fn backup(status: &Status, now: i64) -> Markup {
     const MAX_HOLDERS: usize = 6;
-    // If a database has the cluster, the backup has only files.
-    let files = status.vitals.datastore.is_some();
+    // With an external database, Muster backs up only files.
+    let has_only_files = status.vitals.datastore.is_some();
     html! {
         section {
-            h2 { "Newest backup" @if files { " of the configuration" } }
+            h2 { "Newest backup" @if has_only_files { " of the configuration" } }
             @if let Some(backup) = &status.backup {
                 p.lead { (ago(now, backup.taken_unix)) " ago" }
                 dl {
                     dt { "On" }
                     dd {
-                        @for (at, on) in backup.on.iter().take(MAX_HOLDERS).enumerate() { @if at > 0 { ", " } (name(on)) }
+                        @for (i, node) in backup.on.iter().take(MAX_HOLDERS).enumerate() { @if i > 0 { ", " } (name(node)) }
                         @if backup.on.is_empty() { "not known" } @else if backup.on.len() > MAX_HOLDERS { " and others" }
                     }
                     dt { "In a bucket" } dd { @if backup.stored { "yes" } @else { "no" } }
-                    @if !files {
+                    @if !has_only_files {
                         dt { "Restore tested" }
                         dd { @if let Some(at) = backup.drilled_unix { (ago(now, at)) " ago" } @else { "never" } }
                     }
@@ -355,31 +355,30 @@ fn backup(status: &Status, now: i64) -> Markup {
     }
 }
 
-/// A list of at most `most` items. If there are more, it names the command `rest` that shows them all.
-fn listed<T>(class: &str, items: &[T], most: usize, rest: &str, item: impl Fn(&T) -> Markup) -> Markup {
+/// A list of at most `limit` items. If there are more, it names the `command` that shows them all.
+fn listed<T>(class: &str, items: &[T], limit: usize, command: &str, render: impl Fn(&T) -> Markup) -> Markup {
     html! {
         @if !items.is_empty() {
             ul class=(class) {
-                @for one in items.iter().take(most) { li { (item(one)) } }
-                @if items.len() > most { li.more { "and " (items.len() - most) " more: " code { (rest) } } }
+                @for item in items.iter().take(limit) { li { (render(item)) } }
+                @if items.len() > limit { li.more { "and " (items.len() - limit) " more: " code { (command) } } }
             }
         }
     }
 }
 
-fn capital(word: &str) -> String {
+fn capitalise(word: &str) -> String {
     let mut letters = word.chars();
     letters.next().map_or_else(String::new, |first| first.to_uppercase().chain(letters).collect())
 }
 
-/// A time for people that stays on one line.
+/// A duration as text that stays on one line.
 fn time(seconds: u64) -> String {
     span(seconds).replace(' ', "\u{a0}")
 }
 
-/// Uses non-breaking spaces after numbers. Not for texts with commands, because a shell does not accept such
-/// spaces.
-fn unbroken(text: &str) -> String {
+/// Uses non-breaking spaces after numbers. Not for texts with commands, because a shell rejects such spaces.
+fn join_numbers_to_units(text: &str) -> String {
     let mut last = ' ';
     let keep = |c| {
         let after_number = c == ' ' && last.is_ascii_digit();
@@ -389,8 +388,7 @@ fn unbroken(text: &str) -> String {
     text.chars().map(keep).collect()
 }
 
-/// The time of day in UTC.
-fn clock(unix: i64) -> String {
+fn utc_time_of_day(unix: i64) -> String {
     let seconds = unix.rem_euclid(86_400);
     format!("{:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
 }

@@ -14,7 +14,7 @@ use super::survival::survival_lines;
 use super::table::{LISTED, backup_line, datastore_line, holder, is_about, is_healthy, queue_line};
 
 /// The most problems that are shown in full.
-const MOST_PROBLEMS: usize = 5;
+const MAX_PROBLEMS: usize = 5;
 
 /// The status in lines of at most `width` characters, as far as the names allow.
 pub fn summary(status: &Status, width: usize) -> String {
@@ -28,14 +28,15 @@ pub fn summary(status: &Status, width: usize) -> String {
     for fact in facts {
         text.push_str(&wrap(&fact, "", "  ", width));
     }
+    // A finding that needs no fix is only named at the end, except for a pause.
     let is_remark =
         |problem: &Finding| problem.fixed_by == FixedBy::Nobody && problem.why.rule != Rule::Paused;
     let (remarks, problems): (Vec<_>, Vec<_>) = problems(status).into_iter().partition(is_remark);
-    for problem in problems.iter().take(MOST_PROBLEMS) {
+    for problem in problems.iter().take(MAX_PROBLEMS) {
         let _ = write!(text, "\n{}", entry(status, problem, width));
     }
     let rest: Vec<&str> =
-        problems.iter().skip(MOST_PROBLEMS).chain(&remarks).map(|one| &*one.why.rule).collect();
+        problems.iter().skip(MAX_PROBLEMS).chain(&remarks).map(|finding| &*finding.why.rule).collect();
     if !rest.is_empty() {
         let line = format!("Also noted: {}. To read more: muster health --all", listed(&rest));
         let _ = write!(text, "\n{}", wrap(&line, "", "  ", width));
@@ -45,20 +46,20 @@ pub fn summary(status: &Status, width: usize) -> String {
 
 fn table(status: &Status, machines: &[StatusPeer]) -> String {
     let is_own = |machine: &StatusPeer| machine.id == status.node.id;
-    let (counted, shown): (Vec<_>, Vec<_>) = machines
+    let (omitted, shown): (Vec<_>, Vec<_>) = machines
         .iter()
         .partition(|machine| machines.len() > LISTED && is_healthy(machine) && !is_own(machine));
-    let known = |text: Option<&String>| text.map_or_else(|| "-".to_owned(), |text| brief(text));
+    let or_dash = |text: Option<&String>| text.map_or_else(|| "-".to_owned(), |text| brief(text));
     let has_pools = machines.iter().any(|machine| !machine.pool.is_empty());
     let rows = shown.into_iter().map(|machine| {
         [
             format!("{}{}", machine.name, if is_own(machine) { " (this)" } else { "" }),
             if machine.address.is_unspecified() { "-".to_owned() } else { machine.address.to_string() },
             describe_role(machine).to_owned(),
-            known(Some(&machine.pool).filter(|pool| !pool.is_empty())),
+            if machine.pool.is_empty() { "-".to_owned() } else { brief(&machine.pool) },
             machine.state().to_owned(),
-            known(machine.k3s_version.as_ref().filter(|_| machine.runs_k3s())),
-            known(machine.version.as_ref()),
+            if machine.runs_k3s() { or_dash(machine.k3s_version.as_ref()) } else { "-".to_owned() },
+            or_dash(machine.version.as_ref()),
         ]
     });
     let head = ["MACHINE", "ADDRESS", "ROLE", "POOL", "STATE", "K3S", "MUSTER"].map(str::to_owned);
@@ -71,8 +72,8 @@ fn table(status: &Status, machines: &[StatusPeer]) -> String {
         };
         columns(&Vec::from_iter(rows.into_iter().map(without_pool)))
     };
-    if !counted.is_empty() {
-        let _ = writeln!(text, "and {} healthy agents: --output json lists them", counted.len());
+    if !omitted.is_empty() {
+        let _ = writeln!(text, "and {} healthy agents: --output json lists them", omitted.len());
     }
     text
 }
@@ -91,10 +92,11 @@ fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
         return Vec::new();
     }
     let servers = machines.iter().filter(|machine| machine.role == Role::Server && machine.serves());
+    // Prefer this machine, if it is a server.
     let server = servers.min_by_key(|machine| machine.id != status.node.id);
     let url = status.wanted.api.first().cloned().or_else(|| Some(server_url(server?.address)));
-    let held = status.floating_address.as_ref().map(|floating| format!(", {}", holder(floating)));
-    let api = url.map(|url| format!("API: {url}{}", held.unwrap_or_default()));
+    let holder_text = status.floating_address.as_ref().map(|floating| format!(", {}", holder(floating)));
+    let api = url.map(|url| format!("API: {url}{}", holder_text.unwrap_or_default()));
     let backup = backup_line(status).unwrap_or_else(|| match status.wanted.backup_seconds {
         0 => "last backup: not known; this machine makes none".to_owned(),
         3_600 => "last backup: none yet; Muster makes one every hour".to_owned(),
@@ -111,6 +113,7 @@ fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
 /// The problems to show: the cluster's findings, plus this machine's own reasons where no finding says the same.
 fn problems(status: &Status) -> Vec<Finding> {
     let mut found = findings(status, &FindingContext { now_unix: status.written_unix, ..Default::default() });
+    // The headline already names the missing founders.
     if awaited_founders(status).is_some() {
         found.retain(|finding| Some(&finding.why) != status.why.first());
     }
@@ -118,11 +121,13 @@ fn problems(status: &Status) -> Vec<Finding> {
     if found.iter().any(|finding| finding.why.rule == Rule::QuorumLost) {
         found.retain(|finding| !finding.why.is_any(&[Rule::ServerSilent, Rule::NodeNotReady]));
     }
-    for why in status.why.iter().skip(usize::from(status.phase != Phase::Serving)) {
+    // Unless this machine is serving, the findings already cover its first reason.
+    let covered_reasons = usize::from(status.phase != Phase::Serving);
+    for why in status.why.iter().skip(covered_reasons) {
         let same = |finding: &Finding| is_about(why, &finding.why) || is_same_problem(why, &finding.why);
         match found.iter().position(same).map(|at| &mut found[at]) {
-            // Once the grace period is over, take this machine's advice, which says why the replacement has not
-            // happened.
+            // A silent server should be replaced once its grace period is over. Take this machine's advice then,
+            // because it says why that has not happened.
             Some(same)
                 if same.fixed_by == FixedBy::Muster
                     && same.since_seconds > Some(status.wanted.grace_seconds) =>

@@ -1,17 +1,19 @@
-//! The status lines on what the cluster would survive: how many servers may fail, whether there is a spare (an
-//! agent that can replace a server), and whether its data has a copy elsewhere.
+//! The status lines on what the cluster would survive: how many servers may fail, whether there is a spare, and
+//! whether its data has a copy elsewhere.
 
 use muster_core::decide::heal::quorum::majority;
 use muster_core::gossip::Role;
 use muster_core::status::Status;
 use muster_core::types::{Phase, brief, counted};
 
-const MOST_NAMED_VOLUMES: usize = 3;
+const MAX_NAMED_VOLUMES: usize = 3;
 
 /// The lines, or none unless this machine is a working server, because only those know the facts.
 pub(super) fn survival_lines(status: &Status) -> Vec<String> {
-    let serves = status.node.role == Role::Server && status.phase == Phase::Serving;
-    if !serves || status.only_watches() || status.awaits_servers() {
+    let is_working_server = status.node.role == Role::Server && status.phase == Phase::Serving;
+    // During an adoption, or just after a start, this machine may not hear all servers, and would count too few.
+    let may_miss_servers = status.only_watches() || status.awaits_servers();
+    if !is_working_server || may_miss_servers {
         return Vec::new();
     }
 
@@ -34,7 +36,8 @@ fn count_or_none(count: usize, noun: &str) -> String {
 fn count_tolerated_failures(status: &Status) -> usize {
     let machines = status.machines();
     let servers =
-        machines.iter().filter(|one| one.role == Role::Server && one.live && one.voter == Some(true));
+        machines.iter().filter(|peer| peer.role == Role::Server && peer.live && peer.voter == Some(true));
+    // With an external database there is no quorum, so one server is enough.
     if status.vitals.datastore.is_some() {
         return servers.count().saturating_sub(1);
     }
@@ -72,8 +75,8 @@ fn describe_volumes(status: &Status) -> Option<String> {
     for (node, claims) in by_node {
         volumes.extend(claims.iter().map(|claim| format!("{} on {}", brief(claim), brief(node))));
     }
-    if volumes.len() > MOST_NAMED_VOLUMES {
-        let more = volumes.split_off(MOST_NAMED_VOLUMES).len();
+    if volumes.len() > MAX_NAMED_VOLUMES {
+        let more = volumes.split_off(MAX_NAMED_VOLUMES).len();
         volumes.push(format!("and {more} more in --output json"));
     }
     (!volumes.is_empty()).then(|| format!("volumes on one node only: {}", volumes.join(", ")))

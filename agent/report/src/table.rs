@@ -12,7 +12,7 @@ use muster_core::types::{Phase, Rule, Why, brief, columns, listed, span, yes_or_
 use super::discarded::words;
 use super::survival::survival_lines;
 
-/// With more machines than this, healthy agents are counted and not listed.
+/// With more machines than this, healthy agents are only counted.
 pub(super) const LISTED: usize = 24;
 
 /// The long status without its first line: this node, its reasons, the table of all nodes, the certificate.
@@ -28,17 +28,19 @@ pub fn status_table(status: &Status) -> String {
         span(status.since_seconds.max(0.0) as u64)
     );
     text.push_str(&merged_reasons(status));
-    let (own, live) = (status.own(), live_names(status));
-    let many = status.peers.len() > LISTED;
-    let (counted, mut shown): (Vec<&StatusPeer>, Vec<&StatusPeer>) = status
+    let own = status.own();
+    // A silent peer is left out if a live machine has its name, because it was replaced.
+    let live = live_names(status);
+    let is_large_cluster = status.peers.len() > LISTED;
+    let (omitted, mut shown): (Vec<&StatusPeer>, Vec<&StatusPeer>) = status
         .peers
         .iter()
         .filter(|peer| peer.live || !live.contains(&*peer.name))
-        .partition(|peer| many && is_healthy(peer));
+        .partition(|peer| is_large_cluster && is_healthy(peer));
     shown.sort_by_cached_key(|peer| peer.sort_key());
     let row = |name: String, peer: &StatusPeer| {
         let phase = match (peer.live, peer.in_other_cluster) {
-            (false, _) => silence(peer.silent_seconds),
+            (false, _) => describe_silence(peer.silent_seconds),
             (true, true) => peer.state().to_owned(),
             (true, false) => peer.phase.word().to_owned(),
         };
@@ -66,12 +68,14 @@ pub fn status_table(status: &Status) -> String {
         };
         text.push_str(&columns(&Vec::from_iter(rows.into_iter().map(without_pool))));
     }
-    if !counted.is_empty() {
-        let _ = writeln!(text, "and {} healthy agents: --output json lists them", counted.len());
+    if !omitted.is_empty() {
+        let _ = writeln!(text, "and {} healthy agents: --output json lists them", omitted.len());
     }
     let machines = status.machines();
-    text.push_str(&versions("k3s", &machines, |one| one.k3s_version.as_deref().filter(|_| one.runs_k3s())));
-    text.push_str(&versions("Muster", &machines, |one| one.version.as_deref()));
+    text.push_str(&version_line("k3s", &machines, |peer| {
+        if peer.runs_k3s() { peer.k3s_version.as_deref() } else { None }
+    }));
+    text.push_str(&version_line("Muster", &machines, |peer| peer.version.as_deref()));
     if let Some(commit) = &status.commit {
         let _ = writeln!(text, "commit of Muster on this machine: {}", brief(commit));
     }
@@ -105,18 +109,22 @@ pub fn status_table(status: &Status) -> String {
 }
 
 /// One line with the versions of a program. It names the machines if they differ.
-fn versions(program: &str, machines: &[StatusPeer], of: fn(&StatusPeer) -> Option<&str>) -> String {
+fn version_line(
+    program: &str,
+    machines: &[StatusPeer],
+    version_of: fn(&StatusPeer) -> Option<&str>,
+) -> String {
     let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for machine in machines {
-        if let Some(version) = of(machine) {
+        if let Some(version) = version_of(machine) {
             names.entry(version).or_default().push(&machine.name);
         }
     }
-    let one = |(version, on): (&&str, &Vec<&str>)| match names.len() {
+    let describe = |(version, on): (&&str, &Vec<&str>)| match names.len() {
         1 => brief(version),
         _ => format!("{} on {}", brief(version), listed(on)),
     };
-    let all: Vec<String> = names.iter().map(one).collect();
+    let all: Vec<String> = names.iter().map(describe).collect();
     if all.is_empty() { String::new() } else { format!("version of {program}: {}\n", all.join("; ")) }
 }
 
@@ -160,36 +168,37 @@ pub(super) fn backup_line(status: &Status) -> Option<String> {
 
 /// The reasons, one paragraph each, then the problems that block nothing.
 pub fn why_text(status: &Status) -> String {
-    reasons(status, &status.why.iter().collect::<Vec<_>>(), &findings::silent(status))
+    format_reasons(status, &status.why.iter().collect::<Vec<_>>(), &findings::silent(status))
 }
 
-/// The reasons, with only one entry for each silent server. This machine's healing may report the same server with
-/// a different duration, so the two entries are merged.
+/// The reasons, with only one entry for each silent server. A finding and a reason from this machine's healing may
+/// both report that server, with different durations.
 fn merged_reasons(status: &Status) -> String {
     let mut silent = findings::silent(status);
     let found = findings::findings(status, &FindingContext::default());
-    let mut own = Vec::new();
+    let mut own_reasons = Vec::new();
     for why in &status.why {
         match found.iter().find(|finding| is_about(why, &finding.why)) {
             Some(same) if silent.contains(&same.why) => {}
+            // Until the server is due for replacement, show the finding instead of the reason.
             Some(same) if same.since_seconds <= Some(status.wanted.grace_seconds) => {
                 silent.push(same.why.clone())
             }
-            _ => own.push(why),
+            _ => own_reasons.push(why),
         }
     }
-    reasons(status, &own, &silent)
+    format_reasons(status, &own_reasons, &silent)
 }
 
 /// Whether a reason from this machine's healing is about the server that a finding reports as silent. A reason
 /// that names no machine fits any.
-pub(super) fn is_about(healer: &Why, finding: &Why) -> bool {
-    healer.is_any(&[Rule::ServerSilent, Rule::NoSpare])
+pub(super) fn is_about(reason: &Why, finding: &Why) -> bool {
+    reason.is_any(&[Rule::ServerSilent, Rule::NoSpare])
         && finding.is_any(&[Rule::ServerSilent, Rule::Rebooting])
-        && (healer.machine.is_none() || healer.machine == finding.machine)
+        && (reason.machine.is_none() || reason.machine == finding.machine)
 }
 
-fn reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {
+fn format_reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {
     let mut text = String::new();
     let others: Vec<&Why> = silent.iter().chain(&status.host).chain(&status.notes).collect();
     for why in own {
@@ -211,12 +220,11 @@ fn reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {
     text
 }
 
-/// Whether an agent is healthy.
 pub(super) fn is_healthy(peer: &StatusPeer) -> bool {
     peer.serves() && peer.role == Role::Agent && peer.why.is_empty()
 }
 
-fn silence(seconds: Option<u64>) -> String {
+fn describe_silence(seconds: Option<u64>) -> String {
     seconds.map_or_else(|| "not heard yet".to_owned(), |seconds| format!("silent for {}", span(seconds)))
 }
 

@@ -13,14 +13,19 @@ const SWITCHES: &str = "alsologtostderr cluster-init cluster-reset debug disable
 
 /// Splits a command as systemd does.
 pub(super) fn words(command: &str) -> Vec<String> {
-    let (mut all, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut all = Vec::new();
+    let mut word: Option<String> = None;
+    let mut open_quote = None;
     let mut characters = command.chars();
     while let Some(next) = characters.next() {
         match next {
             '\\' => word.get_or_insert_default().extend(characters.next()),
-            '"' | '\'' if quote.is_none() => (quote, word) = (Some(next), word.or(Some(String::new()))),
-            _ if quote == Some(next) => quote = None,
-            _ if quote.is_none() && next.is_whitespace() => all.extend(word.take()),
+            '"' | '\'' if open_quote.is_none() => {
+                open_quote = Some(next);
+                word.get_or_insert_default();
+            }
+            _ if open_quote == Some(next) => open_quote = None,
+            _ if open_quote.is_none() && next.is_whitespace() => all.extend(word.take()),
             _ => word.get_or_insert_default().push(next),
         }
     }
@@ -33,13 +38,15 @@ pub(super) fn words(command: &str) -> Vec<String> {
 pub(super) fn stray_word(words: &[String]) -> Option<String> {
     let name = |word: &String| brief(word.split('=').next().unwrap_or_default());
     let mut rest = words.iter().skip_while(|word| *word != "server" && *word != "agent");
-    let (mut last, mut is_switch) = (name(rest.next()?), false);
+    let mut previous_flag = name(rest.next()?);
+    let mut is_switch = false;
     // Stop at a `$VARIABLE`, because it may expand to any number of words.
     while let Some(word) = rest.next().filter(|word| !word.starts_with('$')) {
         if word.starts_with('-') {
-            let (flag, has_value) = (word.trim_start_matches('-'), word.contains('='));
-            (last, is_switch) = (name(word), SWITCHES.split_whitespace().any(|switch| switch == flag));
-            if !is_switch && !has_value {
+            previous_flag = name(word);
+            is_switch = SWITCHES.split_whitespace().any(|switch| switch == word.trim_start_matches('-'));
+            let is_value_next = !is_switch && !word.contains('=');
+            if is_value_next {
                 rest.next();
             }
             continue;
@@ -47,12 +54,14 @@ pub(super) fn stray_word(words: &[String]) -> Option<String> {
         let ignored: Vec<String> = rest.filter(|word| word.starts_with("--")).map(name).collect();
         if !ignored.is_empty() {
             return Some(format!(
-                "k3s ignores every flag after the stray word that follows {last}. To keep k3s as it runs, delete that \
+                "k3s ignores every flag after the stray word that follows {previous_flag}. To keep k3s as it runs, delete that \
                  word and these flags: {}",
                 ignored.join(", ")
             ));
         }
-        let text = format!("k3s ignores the word after {last}, and that switch is on. Delete the word");
+        // No flag is lost. But in `--switch false`, the word looks like a value, while the switch is on.
+        let text =
+            format!("k3s ignores the word after {previous_flag}, and that switch is on. Delete the word");
         return (is_switch && word != "true").then_some(text);
     }
     None

@@ -53,9 +53,10 @@ const REPLACED: [&str; 10] = [
     "write-kubeconfig-mode",
 ];
 /// Flags that Muster writes from settings of its own, and that k3s takes as lists with commas.
-const LISTS: [&str; 6] = ["cluster-cidr", "cluster-dns", "disable", "node-ip", "service-cidr", "tls-san"];
+const MANAGED_LISTS: [&str; 6] =
+    ["cluster-cidr", "cluster-dns", "disable", "node-ip", "service-cidr", "tls-san"];
 /// Single-valued flags that Muster writes from settings of its own.
-const SINGLES: [&str; 4] = ["advertise-address", "cluster-domain", "flannel-backend", "node-name"];
+const MANAGED_SINGLES: [&str; 4] = ["advertise-address", "cluster-domain", "flannel-backend", "node-name"];
 
 /// The normalised values of each flag. `Debug` omits the values, because k3s masks only some secrets.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +75,9 @@ fn long_name(name: &str) -> String {
 /// Parses the Node's argument list. k3s splits every word that begins with a dash at its first `=`, even the value
 /// of another flag, so such a value is joined again.
 fn parse(words: Vec<String>) -> BTreeMap<String, Vec<String>> {
-    let (mut flags, mut words) = (BTreeMap::<_, Vec<_>>::new(), words.into_iter().peekable());
+    let mut flags = BTreeMap::<_, Vec<_>>::new();
+    let mut words = words.into_iter().peekable();
+    // Skip `server` or `agent`.
     words.next_if(|role| !role.starts_with('-'));
     while let Some(word) = words.next() {
         let Some(name) = word.strip_prefix('-').map(|name| long_name(name.trim_start_matches('-'))) else {
@@ -83,6 +86,7 @@ fn parse(words: Vec<String>) -> BTreeMap<String, Vec<String>> {
             }
             continue;
         };
+        // The value of an `-arg` flag is another program's flag, so it may begin with a dash.
         let value = words.next_if(|next| name.ends_with("-arg") || !next.starts_with('-'));
         let mut value = value.unwrap_or_else(|| "true".to_owned());
         if let Some(rest) = words.next_if(|next| value.starts_with('-') && !next.starts_with('-')) {
@@ -100,18 +104,19 @@ impl K3sFlags {
         let mut flags = parse(serde_json::from_str(node.annotations.get(NODE_ARGUMENTS)?).ok()?);
         let variables: BTreeMap<String, String> =
             serde_json::from_str(node.annotations.get(NODE_ENVIRONMENT)?).ok()?;
-        // Only the variables that Muster's unit unsets become flags. The others stay in effect.
-        for (name, value) in variables.into_iter().filter(|(name, _)| UNSET.split(' ').any(|one| one == name))
-        {
+        // Only the variables that Muster's systemd unit unsets must become flags. The others stay in effect.
+        let is_unset = |name: &str| UNSET.split(' ').any(|unset| unset == name);
+        for (name, value) in variables.into_iter().filter(|(name, _)| is_unset(name)) {
             let flag = name.trim_start_matches("K3S_").to_ascii_lowercase().replace('_', "-");
             flags.entry(long_name(&flag)).or_insert(vec![value]);
         }
-        let mut flags = Self::spelled(flags);
+        let mut flags = Self::normalised(flags);
         flags.0.insert("node-name".to_owned(), vec![node.name.clone()]);
-        // A Node lists an address of each family, even if its pods have only one.
+        // A Node lists an address of each IP family even in a single-stack cluster, so keep one for each pod CIDR.
         let addresses = flags.0.entry("node-ip".to_owned()).or_insert_with(|| node.addresses.clone());
         addresses.truncate(node.pods.len().max(1));
         let address = addresses.first()?.clone();
+        // Add k3s's defaults.
         if node.is_server() {
             let external = flags.values("node-external-ip").first().and_then(|all| all.split(',').next());
             let (pods, services) = match address.contains(':') {
@@ -134,7 +139,7 @@ impl K3sFlags {
     /// Whether `node-ip` is set. Otherwise k3s chooses an address at each start.
     pub fn pins_address(node: &NodeInfo) -> bool {
         let words = node.annotations.get(NODE_ARGUMENTS).and_then(|text| serde_json::from_str(text).ok());
-        Self::spelled(parse(words.unwrap_or_default())).has("node-ip")
+        Self::normalised(parse(words.unwrap_or_default())).has("node-ip")
     }
 
     /// The absolute paths in the values of the flags that Muster passes through to k3s.
@@ -146,19 +151,20 @@ impl K3sFlags {
     /// The flags that the keys of a `config.yaml` give.
     pub fn of_keys(keys: &BTreeMap<String, Value>) -> Self {
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        Self::spelled(
+        Self::normalised(
             keys.iter().map(|(key, value)| (key.clone(), items(value).map(text).collect())).collect(),
         )
     }
 
     /// Normalises the flags: splits lists, keeps the last value of a flag that Muster manages, and drops defaults.
-    fn spelled(mut flags: BTreeMap<String, Vec<String>>) -> Self {
+    fn normalised(mut flags: BTreeMap<String, Vec<String>>) -> Self {
         flags.retain(|name, values| {
-            if LISTS.contains(&name.as_str()) {
+            if MANAGED_LISTS.contains(&name.as_str()) {
                 let parts = values.iter().flat_map(|text| text.split(',')).map(str::trim);
-                let plain = |part: &str| networks(&[part.to_owned()]);
-                let spell = |part: &str| if name.ends_with("-cidr") { plain(part) } else { part.to_owned() };
-                *values = parts.filter(|part| !part.is_empty()).map(spell).collect();
+                let normalise_cidr = |part: &str| networks(&[part.to_owned()]);
+                let normalise =
+                    |part: &str| if name.ends_with("-cidr") { normalise_cidr(part) } else { part.to_owned() };
+                *values = parts.filter(|part| !part.is_empty()).map(normalise).collect();
             } else if !is_for_operators(name) {
                 *values =
                     values.pop().filter(|last| !last.is_empty() && last != "false").into_iter().collect();
@@ -178,13 +184,15 @@ impl K3sFlags {
 
     /// The flags that Muster has no setting for and passes through unchanged, as keys of a `config.yaml`.
     pub fn handed_on(&self) -> BTreeMap<String, Value> {
-        let is_own =
-            |name: &str| REPLACED.contains(&name) || LISTS.contains(&name) || SINGLES.contains(&name);
+        let is_managed = |name: &str| {
+            REPLACED.contains(&name) || MANAGED_LISTS.contains(&name) || MANAGED_SINGLES.contains(&name)
+        };
+        let is_repeatable = |name: &str| name.ends_with("-arg") || name.starts_with("node-");
         let value = |name: &str, values: &[String]| match values {
-            [one] if !name.ends_with("-arg") && !name.starts_with("node-") => Value::from(one.as_str()),
+            [single] if !is_repeatable(name) => Value::from(single.as_str()),
             several => Value::from(several),
         };
-        let others = self.0.iter().filter(|(name, _)| !is_own(name));
+        let others = self.0.iter().filter(|(name, _)| !is_managed(name));
         others.map(|(name, values)| (name.clone(), value(name, values))).collect()
     }
 
@@ -203,6 +211,7 @@ impl K3sFlags {
             let [old, new] = [self, after].map(|flags| BTreeSet::from_iter(flags.values(name)));
             match name {
                 "tls-san" => old.is_subset(&new),
+                // Here the order matters, because the first IP family is the primary one.
                 "cluster-cidr" | "cluster-dns" | "node-ip" | "service-cidr" => {
                     self.values(name) == after.values(name)
                 }
@@ -214,7 +223,7 @@ impl K3sFlags {
         changed.map(|name| brief(name)).collect()
     }
 
-    /// Why Muster cannot start k3s with these flags. Each text completes "NODE …", and holds no value.
+    /// Why Muster cannot start k3s with these flags. Each text follows a node's name, and quotes no value.
     pub fn refusals(&self) -> Vec<String> {
         if self.has("datastore-endpoint") {
             return vec![
@@ -229,14 +238,14 @@ impl K3sFlags {
             ];
         }
         let mut keys = self.handed_on();
-        let s3 = self.s3_refusal();
+        let s3_refusal = self.s3_refusal();
         keys.retain(|name, _| !name.starts_with("etcd-s3-"));
         let refused = refused_k3s_keys(&keys).into_iter();
         let refused =
-            refused.map(|(name, reason)| format!("sets {}. {}", brief(name), way_out(name, &reason)));
-        let mut found: Vec<String> = refused.chain(s3).collect();
+            refused.map(|(name, reason)| format!("sets {}. {}", brief(name), advise_removal(name, &reason)));
+        let mut found: Vec<String> = refused.chain(s3_refusal).collect();
         let is_masked =
-            |name: &&String| is_for_operators(name) && self.values(name).iter().any(|one| one == MASK);
+            |name: &&String| is_for_operators(name) && self.values(name).iter().any(|value| value == MASK);
         let masked = keys.keys().filter(is_masked);
         found.extend(
             masked.map(|name| format!("sets the secret {}. Move it into a file or a Secret", brief(name))),
@@ -251,24 +260,26 @@ impl K3sFlags {
     }
 
     fn s3_refusal(&self) -> Option<String> {
-        let others: Vec<&str> =
+        let s3_flags: Vec<&str> =
             self.0.keys().map(String::as_str).filter(|name| hides_s3_secret(name)).collect();
-        let has_key = others.iter().any(|name| name.ends_with("-key") || name.ends_with("-token"));
-        let cause = match (self.has(S3_SECRET) && !others.is_empty(), has_key) {
-            (true, _) => format!("sets {S3_SECRET}, which k3s ignores next to other etcd-s3-* flags"),
-            (false, true) => "has the keys for S3 in flags".to_owned(),
-            (false, false) => return None,
+        let has_key = s3_flags.iter().any(|name| name.ends_with("-key") || name.ends_with("-token"));
+        let cause = if self.has(S3_SECRET) && !s3_flags.is_empty() {
+            format!("sets {S3_SECRET}, which k3s ignores next to other etcd-s3-* flags")
+        } else if has_key {
+            "has the keys for S3 in flags".to_owned()
+        } else {
+            return None;
         };
         Some(format!(
             "{cause}. Move ALL of these into a Secret in kube-system (https://docs.k3s.io/cli/etcd-snapshot): {}. Keep \
              etcd-s3, and name the Secret in {S3_SECRET}. After the restart, test it: k3s etcd-snapshot save",
-            brief(&others.join(", "))
+            brief(&s3_flags.join(", "))
         ))
     }
 }
 
 /// Advice on removing a flag from a running cluster. `reason` is why Muster's settings refuse the flag.
-fn way_out(flag: &str, reason: &str) -> String {
+fn advise_removal(flag: &str, reason: &str) -> String {
     match flag {
         "bind-address" | "apiserver-bind-address" => {
             "Muster needs k3s on all addresses. Remove the flag, and close port 6443 in a firewall where it must stay closed"

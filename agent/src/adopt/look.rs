@@ -24,25 +24,26 @@ pub fn with_its_data(paths: Paths, role: K3sRole) -> Paths {
 
 /// The API as k3s's own administrator reaches it on a server, or its kubelet on an agent.
 pub fn local_api<'a>(http: &'a Http, paths: &Paths, role: K3sRole) -> anyhow::Result<KubeApi<'a>> {
-    let (file, usual) = match role {
+    let (file, default_url) = match role {
         K3sRole::Server => ("server/cred/admin.kubeconfig", "https://127.0.0.1:6443"),
         K3sRole::Agent => ("agent/kubelet.kubeconfig", "https://127.0.0.1:6444"),
     };
     let text = fs::known_text(&paths.data_dir.join(file));
-    let named =
+    let configured =
         text.yes().and_then(|text| text.lines().find_map(|line| line.trim().strip_prefix("server: ")));
-    KubeApi::through(http, role, paths, named.unwrap_or(usual)).into_result()?.ok_or_else(|| {
+    KubeApi::through(http, role, paths, configured.unwrap_or(default_url)).into_result()?.ok_or_else(|| {
         let place = paths.data_dir.display();
         anyhow!("no k3s {role} runs here, and none has data in {place}. Run this command on a server")
     })
 }
 
-/// Why the API does not answer. It looks for expired certificates, with which k3s runs on but refuses its admin.
+/// Why the API does not answer. With an expired certificate, k3s keeps running but refuses its admin.
 pub fn explain_silent_api(paths: &Paths, role: K3sRole) -> String {
     let now = muster_sys::edge::clock::wall_seconds();
     let certificates = muster_host::certificates(&paths.data_dir);
     let expired = certificates.yes().into_iter().flatten().filter(|certificate| certificate.ends <= now);
 
+    // Report a CA rather than another certificate.
     match expired.max_by_key(|certificate| certificate.is_ca()) {
         Some(certificate @ CertificateSeen { path, .. }) if certificate.is_ca() => {
             format!("the CA {path} has expired. Replace it (https://docs.k3s.io/cli/certificate)")
@@ -59,18 +60,20 @@ pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<Found> {
     let api = local_api(http, paths, K3sRole::Server)?;
     let nodes = api.nodes("").await.with_context(|| explain_silent_api(paths, K3sRole::Server))?;
     let has_etcd_role = nodes.iter().any(|node| node.roles.iter().any(|role| role == "etcd"));
-    let machines: Vec<Machine> = nodes.into_iter().map(machine).collect();
+    let machines: Vec<Machine> = nodes.into_iter().map(describe_node).collect();
     let is_there = |file: &str| fs::known_there(&paths.data_dir.join("server/db").join(file)).into_result();
-    let (has_log, has_sqlite) = (is_there("etcd/member/wal")?.is_some(), is_there("state.db")?.is_some());
-    let servers = || machines.iter().filter(|one| one.server).filter_map(|one| one.flags.as_ref());
-    let names_datastore = servers().any(|flags| flags.has("datastore-endpoint"));
+    let has_etcd_log = is_there("etcd/member/wal")?.is_some();
+    let has_sqlite = is_there("state.db")?.is_some();
+    let server_flags = || machines.iter().filter(|node| node.server).filter_map(|node| node.flags.as_ref());
+    let has_datastore_flag = server_flags().any(|flags| flags.has("datastore-endpoint"));
     // As in k3s, an existing etcd log wins over every flag.
-    let storage = if has_log || has_etcd_role && !names_datastore {
-        Storage::Etcd(etcd(http, paths, &api, has_log && has_sqlite).await)
-    } else if servers().next().is_none() {
+    let storage = if has_etcd_log || (has_etcd_role && !has_datastore_flag) {
+        let beside_sqlite = has_etcd_log && has_sqlite;
+        Storage::Etcd(inspect_etcd(http, paths, &api, beside_sqlite).await)
+    } else if server_flags().next().is_none() {
         // A sqlite file proves nothing here, because it may be left over from an earlier setup.
         anyhow::bail!("no server lists its flags on a Node, so the datastore is not known");
-    } else if has_sqlite && !names_datastore {
+    } else if has_sqlite && !has_datastore_flag {
         Storage::Sqlite
     } else {
         Storage::External
@@ -79,7 +82,7 @@ pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<Found> {
     Ok(Found { data_dir: paths.data_dir.clone(), storage, machines, certificates })
 }
 
-fn machine(node: NodeInfo) -> Machine {
+fn describe_node(node: NodeInfo) -> Machine {
     Machine {
         address: node.addresses.iter().find_map(|address| address.parse().ok()),
         server: node.is_server(),
@@ -92,7 +95,7 @@ fn machine(node: NodeInfo) -> Machine {
     }
 }
 
-async fn etcd(http: &Http, paths: &Paths, api: &KubeApi<'_>, beside_sqlite: bool) -> Etcd {
+async fn inspect_etcd(http: &Http, paths: &Paths, api: &KubeApi<'_>, beside_sqlite: bool) -> Etcd {
     let local = EtcdReader::local(http, paths).required("this server has no etcd");
     let local = || local.as_ref().map_err(|cause| anyhow!("{cause}"));
     let (members, state, snapshots) =

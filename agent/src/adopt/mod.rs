@@ -89,24 +89,25 @@ pub struct Machine {
 /// Why Muster cannot take this cluster over, as far as the server `name` can see.
 pub fn refusals(found: &Found, paths: &Paths, name: &str) -> anyhow::Result<Vec<String>> {
     let mut all = Vec::new();
-    for one in &found.machines {
+    for peer in &found.machines {
         let unlisted = || vec!["does not list its flags on its Node. Restart k3s there".to_owned()];
-        let mut reasons = one.flags.as_ref().map_or_else(unlisted, K3sFlags::refusals);
-        reasons.extend(too_old(&one.k3s_version).into_iter().chain(other_etcd_address(found, one)));
-        if one.name == name {
-            let misnamed = running::find(paths).and_then(|found| found.refusal(paths));
-            reasons.extend(match (misnamed, service::foreign_unit(paths, K3sRole::Server).into_result()?) {
+        let mut reasons = peer.flags.as_ref().map_or_else(unlisted, K3sFlags::refusals);
+        reasons.extend(too_old(&peer.k3s_version).into_iter().chain(other_etcd_address(found, peer)));
+        if peer.name == name {
+            let unit_name_refusal = running::find(paths).and_then(|k3s| k3s.refusal(paths));
+            let foreign_unit = service::foreign_unit(paths, K3sRole::Server).into_result()?;
+            reasons.extend(match (unit_name_refusal, foreign_unit) {
                 (Some(reason), _) => vec![reason],
                 (None, Some(_)) => service::refusals(paths, K3sRole::Server)?,
                 (None, None) => vec!["does not run k3s as /etc/systemd/system/k3s.service".to_owned()],
             });
             match &found.storage {
-                Storage::Sqlite => reasons.extend(sqlite::refusals(paths, &one.k3s_version)?),
+                Storage::Sqlite => reasons.extend(sqlite::refusals(paths, &peer.k3s_version)?),
                 Storage::External if reasons.is_empty() => reasons.push("has no etcd or sqlite".to_owned()),
                 Storage::External | Storage::Etcd(_) => {}
             }
         }
-        all.extend(reasons.iter().map(|reason| format!("{} {reason}", one.name)));
+        all.extend(reasons.iter().map(|reason| format!("{} {reason}", peer.name)));
     }
     Ok(all)
 }
@@ -123,11 +124,11 @@ fn too_old(release: &str) -> Option<String> {
 
 /// Refuses a machine whose Node address differs from its etcd address, as a VPN or cloud controller may cause
 /// without `node-ip`. Muster would move etcd to the Node's address, and k3s would not find its own member.
-fn other_etcd_address(found: &Found, one: &Machine) -> Option<String> {
+fn other_etcd_address(found: &Found, peer: &Machine) -> Option<String> {
     let Storage::Etcd(etcd) = &found.storage else { return None };
-    let member = etcd.members.yes()?.iter().find(|member| Some(&member.name) == one.member.as_ref())?;
+    let member = etcd.members.yes()?.iter().find(|member| Some(&member.name) == peer.member.as_ref())?;
     let etcd: IpAddr = url_host(member.peer_urls.first()?).parse().ok()?;
-    let node: IpAddr = one.flags.as_ref()?.values("node-ip").first()?.parse().ok()?;
+    let node: IpAddr = peer.flags.as_ref()?.values("node-ip").first()?.parse().ok()?;
     (etcd != node).then(|| {
         format!("has the address {node} as a Node, and {etcd} in etcd. Muster needs one for both. Set node-ip to {etcd}")
     })
@@ -135,17 +136,20 @@ fn other_etcd_address(found: &Found, one: &Machine) -> Option<String> {
 
 /// The files that the servers rely on, and that a machine promoted to server later would lack.
 pub fn only_on_servers(found: &Found, paths: &Paths) -> Vec<String> {
-    let flags = found.machines.iter().filter(|one| one.server).filter_map(|one| one.flags.as_ref());
+    let flags = found.machines.iter().filter(|peer| peer.server).filter_map(|peer| peer.flags.as_ref());
     let mut files: BTreeSet<PathBuf> = flags.flat_map(K3sFlags::named_paths).map(PathBuf::from).collect();
-    // Skip logs and k3s's own data, except files directly in `server`, where guides tell operators to put
-    // policies.
+    // Skip logs and k3s's own data, except files directly in `server`, where guides tell operators to put policies.
     let is_policy = |path: &PathBuf| path.parent() == Some(&found.data_dir.join("server"));
     files.retain(|path| {
-        is_policy(path) || !path.starts_with(&found.data_dir) && !path.starts_with("/var/log")
+        let is_data_or_log = path.starts_with(&found.data_dir) || path.starts_with("/var/log");
+        is_policy(path) || !is_data_or_log
     });
     files.retain(|path| {
-        fs::known_metadata(path).assume_absent("it only gives a warning").is_some_and(|about| about.is_file())
+        fs::known_metadata(path)
+            .assume_absent("an unreadable file is only left out of a warning")
+            .is_some_and(|metadata| metadata.is_file())
     });
+    // Add the operator's files that k3s reads without a flag.
     files.extend(list_implicit(paths).into_iter().map(|file| file.path));
     files.iter().map(|path| path.display().to_string()).collect()
 }

@@ -18,7 +18,7 @@ use muster_sys::edge::fs::state::StateFile;
 use serde::{Deserialize, Serialize};
 
 use super::flags::K3sFlags;
-use super::service::{gate_drop_in, unit_file};
+use super::service::{gate_drop_in_path, unit_file};
 
 /// The saved flags and files. No `Debug`, because the files contain tokens.
 #[derive(Serialize, Deserialize)]
@@ -41,12 +41,12 @@ impl Original {
         if let Some(target) = fs::known_link(path).into_result()? {
             return Ok(Self::Link(target));
         }
-        let Some(at) = fs::known_metadata(path).into_result()? else { return Ok(Self::Absent) };
+        let Some(metadata) = fs::known_metadata(path).into_result()? else { return Ok(Self::Absent) };
         let hex = hex::encode(fs::read(path)?.unwrap_or_default());
-        Ok(Self::File { hex, mode: at.mode() & 0o7777, owner: (at.uid(), at.gid()) })
+        Ok(Self::File { hex, mode: metadata.mode() & 0o7777, owner: (metadata.uid(), metadata.gid()) })
     }
 
-    fn put(&self, path: &Path) -> anyhow::Result<()> {
+    fn restore(&self, path: &Path) -> anyhow::Result<()> {
         if !matches!(self, Self::Absent) {
             fs::create_directory(fs::directory_of(path), 0o755)?;
         }
@@ -63,6 +63,7 @@ impl Original {
 pub(crate) const FILE: StateFile<Originals> =
     StateFile::json("k3s-originals.json", "the adoption can then not be undone");
 
+/// What `muster adopt --undo` needs to remove only what the adoption has added.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Before {
     /// Muster's files and directories that were there before the adoption.
@@ -75,7 +76,7 @@ pub(crate) const BEFORE: StateFile<Before> =
     StateFile::json("before-adoption.json", "the adoption can then not be undone");
 
 /// The operator's drop-ins or environment files.
-fn extra(paths: &Paths, wanted: ForeignKind) -> anyhow::Result<impl Iterator<Item = PathBuf> + use<>> {
+fn extra_files(paths: &Paths, wanted: ForeignKind) -> anyhow::Result<impl Iterator<Item = PathBuf> + use<>> {
     let files = extra_config_files(paths).into_result()?.unwrap_or_default();
     Ok(files.into_iter().filter(move |(kind, _)| *kind == wanted).map(|(_, path)| path))
 }
@@ -100,11 +101,11 @@ impl Originals {
             kubelet::directory(paths).join(kubelet::CONFIG_COPY),
             muster_k3s::provider_id::path(paths),
             foreign_service::copy_path(paths),
-            gate_drop_in(paths, role, false).path,
+            gate_drop_in_path(paths, role),
         ];
-        names.extend(extra(paths, ForeignKind::ConfigDropIn)?);
+        names.extend(extra_files(paths, ForeignKind::ConfigDropIn)?);
         names.extend(
-            extra(paths, ForeignKind::Environment)?.filter(|path| !fs::known_there(path).is_absent()),
+            extra_files(paths, ForeignKind::Environment)?.filter(|path| !fs::known_there(path).is_absent()),
         );
         names.push(unit_file(paths, role));
         let files = names.into_iter().map(|path| Original::of(&path).map(|file| (path, file)));
@@ -119,17 +120,17 @@ impl Originals {
         self.files.last().is_some_and(|(unit, _)| *unit == unit_file(paths, role))
     }
 
-    /// Removes the configuration that the saved flags replace. Variables such as proxies stay.
+    /// Removes the files and `K3S_` variables that the saved flags replace. Other variables, such as proxies, stay.
     pub fn clear_away(&self, paths: &Paths) -> anyhow::Result<()> {
-        for path in extra(paths, ForeignKind::ConfigDropIn)?.chain([paths.config()]) {
+        for path in extra_files(paths, ForeignKind::ConfigDropIn)?.chain([paths.config()]) {
             fs::remove_synced(&path)?;
         }
-        for path in extra(paths, ForeignKind::Environment)? {
+        for path in extra_files(paths, ForeignKind::Environment)? {
             let text = text_for_k3s(&path).into_result()?.unwrap_or_default();
             if !variables_of(&text).is_empty() {
-                let kept: String =
+                let other_lines: String =
                     text.split_inclusive('\n').filter(|line| variables_of(line).is_empty()).collect();
-                fs::write_atomic(&path, kept.as_bytes(), 0o600)?;
+                fs::write_atomic(&path, other_lines.as_bytes(), 0o600)?;
             }
         }
         Ok(())
@@ -138,8 +139,10 @@ impl Originals {
     /// Restores every file, and deletes the saved copies. The unit is removed first and restored last, so that a
     /// reboot in between does not start k3s with half of the files.
     pub fn put_back(self, paths: &Paths) -> anyhow::Result<()> {
-        self.files.last().map_or(Ok(()), |(unit, _)| fs::remove_synced(unit))?;
-        self.files.iter().try_for_each(|(path, file)| file.put(path))?;
+        if let Some((unit, _)) = self.files.last() {
+            fs::remove_synced(unit)?;
+        }
+        self.files.iter().try_for_each(|(path, file)| file.restore(path))?;
         Ok(fs::remove_synced(&FILE.path(&paths.state_dir))?)
     }
 }

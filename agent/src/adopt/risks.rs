@@ -32,7 +32,8 @@ impl Assessment {
             Storage::Sqlite => all.sqlite(found),
             Storage::External => all.unchecked.push("the external datastore and its backups".to_owned()),
         }
-        let down: Vec<&str> = found.machines.iter().filter(|one| !one.ready).map(|one| &*one.name).collect();
+        let down: Vec<&str> =
+            found.machines.iter().filter(|node| !node.ready).map(|node| &*node.name).collect();
         if let Some(first) = down.first() {
             all.add(
                 "node-not-ready",
@@ -49,7 +50,7 @@ impl Assessment {
     }
 
     /// The fact's value. An unknown fact is added to `unchecked`.
-    fn checked<'a, T>(&mut self, fact: &'a Known<T>) -> Option<&'a T> {
+    fn value_or_unchecked<'a, T>(&mut self, fact: &'a Known<T>) -> Option<&'a T> {
         if let Known::Unknown(unread) = fact {
             self.unchecked.push(format!("{} ({})", unread.what, unread.cause));
         }
@@ -74,7 +75,7 @@ impl Assessment {
     }
 
     fn etcd(&mut self, found: &Found, etcd: &Etcd, now_unix: i64) {
-        if let Some(alarms) = self.checked(&etcd.alarms).filter(|alarms| !alarms.is_empty()) {
+        if let Some(alarms) = self.value_or_unchecked(&etcd.alarms).filter(|alarms| !alarms.is_empty()) {
             self.add(
                 "etcd-alarm",
                 format!("etcd raised the alarm {}: the cluster takes no changes", alarms.join(", ")),
@@ -89,21 +90,21 @@ impl Assessment {
                 "keep a copy of that file, and check that your objects are there. If they are, rename it",
             );
         }
-        self.first_servers(found);
-        if let Some(snapshots) = self.checked(&etcd.snapshots) {
+        self.check_join_flags(found);
+        if let Some(snapshots) = self.value_or_unchecked(&etcd.snapshots) {
             self.snapshots(found, snapshots, now_unix);
         }
-        if let Some(members) = self.checked(&etcd.members) {
+        if let Some(members) = self.value_or_unchecked(&etcd.members) {
             self.members(&found.machines, members);
         }
     }
 
-    /// Flags each server that would create a new cluster after losing its data, because it lacks `server` or a
-    /// token.
-    fn first_servers(&mut self, found: &Found) {
-        let servers: Vec<&Machine> = found.machines.iter().filter(|one| one.server).collect();
+    /// Reports each server that would create a new cluster after losing its data, for lack of `server` or a token.
+    fn check_join_flags(&mut self, found: &Found) {
+        let servers: Vec<&Machine> = found.machines.iter().filter(|node| node.server).collect();
         for server in &servers {
             let others = servers.iter().filter(|other| other.name != server.name);
+            // The advice names another server to join, preferably a Ready one.
             let Some(other) = others.min_by_key(|other| !other.ready) else { return };
             let Some(flags) = &server.flags else {
                 self.unchecked.push(format!("the flags of {} (its Node does not have them)", server.name));
@@ -114,23 +115,24 @@ impl Assessment {
                 .as_ref()
                 .and_then(|flags| flags.values("https-listen-port").last()?.parse().ok())
                 .unwrap_or(6443);
-            let at = other
+            let endpoint = other
                 .address
                 .map_or(format!("{}:{port}", other.name), |ip| SocketAddr::new(ip, port).to_string());
-            let url = (!flags.has("server")).then(|| format!("\"server: https://{at}\""));
-            let token =
-                format!("\"token:\" with the text of {}", found.data_dir.join("server/token").display());
-            let lacks: Vec<String> = url
-                .into_iter()
-                .chain((!flags.has("token") && !flags.has("token-file")).then_some(token))
-                .collect();
-            if !lacks.is_empty() {
-                let (name, lacks) = (&server.name, lacks.join(" and "));
+            let mut missing_keys = Vec::new();
+            if !flags.has("server") {
+                missing_keys.push(format!("\"server: https://{endpoint}\""));
+            }
+            if !flags.has("token") && !flags.has("token-file") {
+                let token_file = found.data_dir.join("server/token");
+                missing_keys.push(format!("\"token:\" with the text of {}", token_file.display()));
+            }
+            if !missing_keys.is_empty() {
+                let (name, missing_keys) = (&server.name, missing_keys.join(" and "));
                 self.add(
                     "second-cluster",
                     format!("{name} would create a new, empty cluster if it lost its data"),
                     format!(
-                        "on {name}, add {lacks} to /etc/rancher/k3s/config.yaml, and run systemctl restart k3s. \
+                        "on {name}, add {missing_keys} to /etc/rancher/k3s/config.yaml, and run systemctl restart k3s. \
                          Make the same change in the script that installs {name}"
                     ),
                 );
@@ -141,10 +143,10 @@ impl Assessment {
     fn snapshots(&mut self, found: &Found, snapshots: &[Snapshot], now_unix: i64) {
         // Times in this format sort as text.
         let limit = utc(now_unix - OLDEST_SNAPSHOT);
-        let recent: Vec<&Snapshot> = snapshots.iter().filter(|one| one.taken >= limit).collect();
+        let recent: Vec<&Snapshot> = snapshots.iter().filter(|snapshot| snapshot.taken >= limit).collect();
         let token = found.data_dir.join("server/token");
         if recent.is_empty() {
-            let detail = match snapshots.iter().map(|one| &one.taken).max() {
+            let detail = match snapshots.iter().map(|snapshot| &snapshot.taken).max() {
                 Some(newest) => format!("the newest snapshot of etcd is from {}", brief(newest)),
                 None => "k3s lists no snapshot of etcd".to_owned(),
             };
@@ -153,7 +155,7 @@ impl Assessment {
                 detail,
                 format!("run k3s etcd-snapshot save --data-dir {}. k3s takes one every 12 hours, unless that is switched off", found.data_dir.display()),
             );
-        } else if !recent.iter().any(|one| one.in_s3) {
+        } else if !recent.iter().any(|snapshot| snapshot.in_s3) {
             self.add(
                 "snapshots-local",
                 "k3s keeps its recent snapshots only on the servers' own disks",
@@ -168,13 +170,13 @@ impl Assessment {
     fn members(&mut self, machines: &[Machine], members: &[ListedMember]) {
         let voters: Vec<&ListedMember> = members.iter().filter(|member| !member.is_learner).collect();
         // A Node may lack the annotation with its member's name.
-        let node = |member: &ListedMember| {
-            let is_its_node = |one: &&Machine| {
-                one.member.as_ref().map_or(one.name == member.node_name(), |name| *name == member.name)
-            };
-            machines.iter().find(is_its_node)
+        let has_node = |member: &ListedMember| {
+            machines.iter().any(|node| match &node.member {
+                Some(name) => *name == member.name,
+                None => node.name == member.node_name(),
+            })
         };
-        for member in voters.iter().filter(|member| node(member).is_none()) {
+        for member in voters.iter().filter(|member| !has_node(member)) {
             self.add(
                 "member-without-node",
                 format!("the etcd member {} counts for the quorum, and has no Node", brief(&member.name)),
@@ -200,9 +202,9 @@ impl Assessment {
     }
 
     fn certificates(&mut self, found: &Found, now_unix: i64) {
-        let all = self.checked(&found.certificates).into_iter().flatten();
-        let ending = all.filter(|one| one.ends - now_unix < RENEWED_WITHIN);
-        let (authorities, leaves): (Vec<_>, Vec<_>) = ending.partition(|one| one.is_ca());
+        let all = self.value_or_unchecked(&found.certificates).into_iter().flatten();
+        let expiring = all.filter(|certificate| certificate.ends - now_unix < RENEWED_WITHIN);
+        let (authorities, leaves): (Vec<_>, Vec<_>) = expiring.partition(|certificate| certificate.is_ca());
         for (group, next) in [
             (
                 authorities,
@@ -213,7 +215,7 @@ impl Assessment {
                 "restart k3s on one machine after the other, servers first. That renews their certificates",
             ),
         ] {
-            let Some(first) = group.into_iter().min_by_key(|one| one.ends) else { continue };
+            let Some(first) = group.into_iter().min_by_key(|certificate| certificate.ends) else { continue };
             let time = span((first.ends - now_unix).unsigned_abs());
             let when = if first.ends > now_unix {
                 format!("expires in {time}")

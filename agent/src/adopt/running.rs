@@ -1,4 +1,4 @@
-//! Finds k3s by its process, whatever its unit is called.
+//! Finds k3s by its process, whatever its unit is called, and tells the operator how to rename an unusual unit.
 
 use std::path::{Path, PathBuf};
 
@@ -24,29 +24,39 @@ pub struct Running {
 /// The k3s that a service runs on this machine. A k3s in a container is ignored, as part of another cluster.
 pub fn find(paths: &Paths) -> Option<Running> {
     let processes = paths.root.join("proc");
-    fs::known_names(&processes).assume_absent("k3s's unit shows it, too")?.iter().find_map(|pid| {
+    let pids = fs::known_names(&processes).assume_absent("without /proc, k3s is still found by its unit")?;
+    pids.iter().find_map(|pid| {
         let process = processes.join(pid);
         let read = |name: &str| fs::read_text(&process.join(name)).ok().flatten();
-        read("comm").filter(|name| name.starts_with("k3s"))?;
+        if !read("comm")?.starts_with("k3s") {
+            return None;
+        }
         let role = match read("cmdline")?.split(['\0', ' ']).skip(1).find(|word| !word.starts_with('-'))? {
             "server" => K3sRole::Server,
             "agent" => K3sRole::Agent,
             _ => return None,
         };
-        let groups = read("cgroup")?;
-        let service = groups.lines().find_map(|line| line.rsplit('/').next()?.strip_suffix(".service"))?;
-        let working = fs::known_link(&process.join("cwd")).assume_absent("k3s's files name it, too");
-        let working = working.filter(|working| role == K3sRole::Server && working.ends_with("server"));
-        let data_dir = working.and_then(|working| working.parent().map(Path::to_owned));
+        let cgroups = read("cgroup")?;
+        let service = cgroups.lines().find_map(|line| line.rsplit('/').next()?.strip_suffix(".service"))?;
+        let working_dir = fs::known_link(&process.join("cwd"))
+            .assume_absent("k3s's configuration then gives the data directory");
+        let data_dir = match working_dir {
+            Some(dir) if role == K3sRole::Server && dir.ends_with("server") => {
+                dir.parent().map(Path::to_owned)
+            }
+            _ => None,
+        };
         Some(Running { role, service: service.to_owned(), data_dir })
     })
 }
 
 impl Running {
     /// Why Muster cannot adopt this unit, with the commands that give it the usual name and place. The text
-    /// completes "NODE …".
+    /// follows the node's name.
     pub fn refusal(&self, paths: &Paths) -> Option<String> {
-        let (role, old, new) = (self.role, &self.service, self.role.service());
+        let role = self.role;
+        let old = &self.service;
+        let new = role.service();
         let is_there = |path: &PathBuf| !fs::known_entry(path).is_absent();
         let wanted = unit_file(paths, role);
         let places = UNIT_DIRECTORIES.map(|place| paths.root.join(place).join(format!("{old}.service")));
@@ -57,14 +67,13 @@ impl Running {
         if *unit == wanted {
             return None;
         }
-        let (word, target) = (shell_word(Path::new(old)), shell_word(&wanted));
-        let mut steps = vec![format!("systemctl disable --now {word}")];
+        let quoted_old = shell_word(Path::new(old));
+        let target = shell_word(&wanted);
+        let mut steps = vec![format!("systemctl disable --now {quoted_old}")];
         // Move a unit in /etc, but only copy a package's unit. The copy in /etc overrides it.
-        steps.push(format!(
-            "{} -b {} {target}",
-            if *unit == places[0] { "mv" } else { "cp" },
-            shell_word(unit)
-        ));
+        let command = if *unit == places[0] { "mv" } else { "cp" };
+        steps.push(format!("{command} -b {} {target}", shell_word(unit)));
+        // Rename the unit's environment files and drop-ins, too. `@` stands for the unit's name.
         for pattern in
             ["systemd/system/@.service.env", "systemd/system/@.service.d", "default/@", "sysconfig/@"]
         {
@@ -72,7 +81,7 @@ impl Running {
             if from != to && is_there(&from) {
                 steps.push(format!("mv -bT {} {}", shell_word(&from), shell_word(&to)));
                 if pattern.ends_with(".env") {
-                    steps.push(format!("sed -i s/{word}.service.env/{new}.service.env/ {target}"));
+                    steps.push(format!("sed -i s/{quoted_old}.service.env/{new}.service.env/ {target}"));
                 }
             }
         }

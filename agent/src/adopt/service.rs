@@ -1,5 +1,5 @@
-//! Inspects the systemd service with which another tool runs k3s here, and adds the gate to it: Muster's check
-//! before every start, which keeps k3s from creating a second cluster.
+//! Inspects the systemd service with which another tool runs k3s here, and adds the gate to it. It also finds
+//! that k3s's data directory and Node name.
 
 use std::path::{Path, PathBuf};
 
@@ -42,19 +42,22 @@ pub fn gate_drop_in(paths: &Paths, role: K3sRole, to_etcd: bool) -> WantedFile {
          ExecCondition={muster} gate {role} --watched --state-dir {state} --k3s-data-dir {data}\n{}",
         if to_etcd { "Environment=K3S_CLUSTER_INIT=true\n" } else { "" }
     );
-    let path = unit_file(paths, role).with_extension("service.d").join("50-muster-gate.conf");
-    WantedFile { path, content: Secret::new(text), mode: 0o644 }
+    WantedFile { path: gate_drop_in_path(paths, role), content: Secret::new(text), mode: 0o644 }
+}
+
+pub(super) fn gate_drop_in_path(paths: &Paths, role: K3sRole) -> PathBuf {
+    unit_file(paths, role).with_extension("service.d").join("50-muster-gate.conf")
 }
 
 pub fn remove_gate(paths: &Paths, role: K3sRole) -> anyhow::Result<()> {
-    let path = gate_drop_in(paths, role, false).path;
+    let path = gate_drop_in_path(paths, role);
     fs::remove_synced(&path)?;
     // The directory stays if it has other drop-ins.
     let _ = fs::remove_directory(fs::directory_of(&path));
     Ok(())
 }
 
-/// Lists what would be lost or harmed if Muster's unit replaced this one. Each text completes "NODE …".
+/// Lists what would be lost or harmed if Muster's unit replaced this one. Each text follows the node's name.
 pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
     let file = unit_file(paths, role);
     let text = foreign_unit(paths, role).required(&format!("{} is gone", file.display()))?;
@@ -70,18 +73,21 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
         }
         "ExecStartPre" => value.contains("modprobe") || value.contains("nm-cloud-setup"),
         "EnvironmentFile" => {
-            let named = value.trim_start_matches('-').replace("%N", role.service());
-            let own = format!("/etc/systemd/system/{}.service.env", role.service());
-            named == own
-                || ["default", "sysconfig"].iter().any(|at| named == format!("/etc/{at}/{}", role.service()))
+            let env_file = value.trim_start_matches('-').replace("%N", role.service());
+            let installers_file = format!("/etc/systemd/system/{}.service.env", role.service());
+            env_file == installers_file
+                || ["default", "sysconfig"]
+                    .iter()
+                    .any(|dir| env_file == format!("/etc/{dir}/{}", role.service()))
         }
         key => USUAL_KEYS.split_whitespace().any(|usual| usual == key),
     };
-    let (shown, binary) = (file.display(), paths.binary.display().to_string());
+    let shown_path = file.display();
+    let binary = paths.binary.display().to_string();
     let file_and_line = |key: &str, value: &str| {
         let start = value.split(' ').next().unwrap_or_default();
-        let at = text.lines().position(|line| line.trim_start().starts_with(key) && line.contains(start));
-        format!("{shown}:{}", at.unwrap_or(0) + 1)
+        let index = text.lines().position(|line| line.trim_start().starts_with(key) && line.contains(start));
+        format!("{shown_path}:{}", index.unwrap_or(0) + 1)
     };
     let describe_lost_line = |(key, value): &(&str, &str)| {
         if let Some(name) = variables_of(value).first() {
@@ -93,7 +99,7 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
             );
         }
         format!(
-            "has {} in {}, and Muster replaces that file. Move the line, with its [section], into {shown}.d/own.conf",
+            "has {} in {}, and Muster replaces that file. Move the line, with its [section], into {shown_path}.d/own.conf",
             brief(key),
             file_and_line(key, value)
         )
@@ -102,18 +108,19 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
         lines.iter().filter(|line| !is_usual(line)).map(describe_lost_line).collect();
     if !lines.contains(&("KillMode", "process")) {
         found.push(format!(
-            "lacks KillMode=process in {shown}, so a restart of k3s would end its pods. Add it"
+            "lacks KillMode=process in {shown_path}, so a restart of k3s would end its pods. Add it"
         ));
     }
     let command = lines.iter().rfind(|(key, _)| *key == "ExecStart").map_or("", |(_, command)| command);
-    let (words, at) = (command_line::words(command), file_and_line("ExecStart", command));
+    let words = command_line::words(command);
+    let location = file_and_line("ExecStart", command);
     if words.first() != Some(&binary) {
         found.push(format!(
-            "does not run k3s from {binary}. Copy k3s there, and begin the command in {at} with that path"
+            "does not run k3s from {binary}. Copy k3s there, and begin the command in {location} with that path"
         ));
     }
-    found.extend(command_line::stray_word(&words).map(|text| format!("has a mistake in {at}: {text}")));
-    let gate = gate_drop_in(paths, role, false).path;
+    found.extend(command_line::stray_word(&words).map(|text| format!("has a mistake in {location}: {text}")));
+    let gate = gate_drop_in_path(paths, role);
     for (kind, path) in extra_config_files(paths).into_result()?.unwrap_or_default() {
         if kind == ForeignKind::UnitDropIn && path != gate {
             let keys = variables_of(&text_for_k3s(&path).into_result()?.unwrap_or_default());

@@ -34,17 +34,18 @@ pub fn of_machine(flags: &K3sFlags, data_dir: &Path) -> Value {
 
 /// The settings of the first adopted server, whose flags are `own`. `muster invite` passes them to the others.
 pub fn of_group(found: &Found, own: &K3sFlags) -> Value {
-    let of_role = |server: bool| found.machines.iter().filter(move |one| one.server == server);
-    let (servers, seeds) = (shared(of_role(true)), of_role(true).filter_map(|one| one.address));
-    let mut agents = shared(of_role(false)).unwrap_or_else(|| servers.clone().unwrap_or_default());
-    agents = agents.only(|name, _| is_for_agents(name));
-    let servers = servers.unwrap_or_default();
+    let servers = || found.machines.iter().filter(|node| node.server);
+    let agents = found.machines.iter().filter(|node| !node.server);
+    let server_flags = shared(servers()).unwrap_or_default();
+    // In a cluster without agents, future agents get those of the servers' flags that apply to them.
+    let agent_flags =
+        shared(agents).unwrap_or_else(|| server_flags.clone()).only(|name, _| is_for_agents(name));
 
     let mut all = of_machine(own, &found.data_dir);
     // `| 1` rounds up to an odd number of servers.
-    all["servers"] = json!(of_role(true).count() | 1);
+    all["servers"] = json!(servers().count() | 1);
     all["founding"] = json!("never");
-    all["seeds"] = json!(seeds.collect::<Vec<_>>());
+    all["seeds"] = json!(servers().filter_map(|node| node.address).collect::<Vec<_>>());
     let k3s = &mut all["k3s"];
     for flag in ["cluster-cidr", "service-cidr", "cluster-dns", "cluster-domain", "flannel-backend"] {
         if own.has(flag) {
@@ -52,24 +53,26 @@ pub fn of_group(found: &Found, own: &K3sFlags) -> Value {
         }
     }
     k3s["disable"] = json!(own.values("disable"));
-    // Clients may reach any server under a name that only one has so far.
-    let names = of_role(true).filter_map(|one| one.flags.as_ref()).flat_map(|flags| flags.values("tls-san"));
+    // Give every server the TLS names of all servers, because clients may later reach any server under them.
+    let names = servers().filter_map(|node| node.flags.as_ref()).flat_map(|flags| flags.values("tls-san"));
     k3s["tls-san"] = json!(names.collect::<std::collections::BTreeSet<_>>());
-    (k3s["token-file"], k3s["agent-token-file"]) = (json!(SERVER_TOKEN), json!(AGENT_TOKEN));
-    (k3s["server-config"], k3s["agent-config"]) = (json!(servers.handed_on()), json!(agents.handed_on()));
+    k3s["token-file"] = json!(SERVER_TOKEN);
+    k3s["agent-token-file"] = json!(AGENT_TOKEN);
+    k3s["server-config"] = json!(server_flags.handed_on());
+    k3s["agent-config"] = json!(agent_flags.handed_on());
     all
 }
 
 /// The flags that these machines have in common. For a single machine, those that do not look machine-specific.
 fn shared<'a>(machines: impl Iterator<Item = &'a Machine>) -> Option<K3sFlags> {
-    let all: Vec<&K3sFlags> = machines.filter_map(|one| one.flags.as_ref()).collect();
-    let is_personal = |name: &str, value: &str| {
+    let all: Vec<&K3sFlags> = machines.filter_map(|node| node.flags.as_ref()).collect();
+    let is_machine_specific = |name: &str, value: &str| {
         // `flannel-iface` is machine-specific unless it is a VPN, which new machines must use, too.
         let is_local_interface = name == "flannel-iface" && kind_of(value) != LinkKind::Vpn;
         name.starts_with("node-") || is_local_interface || value.contains("provider-id")
     };
     Some((*all.first()?).clone().only(|name, value| match all.len() {
-        1 => !is_personal(name, value),
+        1 => !is_machine_specific(name, value),
         _ => all.iter().all(|other| other.values(name).contains(value)),
     }))
 }
@@ -82,7 +85,9 @@ pub fn own_keys(flags: &K3sFlags, settings: &K3sSettings, role: K3sRole) -> BTre
     let mut keys = rest.handed_on();
     let names: Vec<&String> =
         flags.values("tls-san").iter().filter(|name| !settings.tls_san.contains(name)).collect();
-    keys.extend((!names.is_empty()).then(|| ("tls-san".to_owned(), json!(names))));
+    if !names.is_empty() {
+        keys.insert("tls-san".to_owned(), json!(names));
+    }
     keys
 }
 

@@ -16,7 +16,8 @@ use muster_sys::edge::{clock, fs};
 use tokio::task::JoinSet;
 
 /// sqlite's database, and its log of changes that are not in it yet.
-const FILES: [&str; 2] = ["state.db", "state.db-wal"];
+const FILES: [&str; 2] = [DATABASE_FILE, "state.db-wal"];
+const DATABASE_FILE: &str = "state.db";
 /// The directory of the safety copy, next to sqlite's files.
 pub const COPY: &str = "sqlite-copy";
 /// etcd's initial revision, above any that sqlite has reached. This forces a client that resumes a watch to list
@@ -25,11 +26,11 @@ const FIRST_REVISION: u64 = 100_000_000_000;
 /// The number of concurrent writers in `force_snapshot`. etcd syncs their entries in one batch.
 const WRITERS: usize = 16;
 /// The releases of May 2025, in which the migration fails (k3s#12478).
-const UNABLE: [&str; 4] = ["v1.30.13+", "v1.31.9+", "v1.32.5+", "v1.33.1+"];
+const BROKEN_RELEASES: [&str; 4] = ["v1.30.13+", "v1.31.9+", "v1.32.5+", "v1.33.1+"];
 /// etcd allocates two logs of 64 MB, and k3s needs room to work.
 const SPARE_BYTES: u64 = 256 << 20;
 /// etcd's default quota. A larger sqlite file is mostly history, which k3s does not move.
-const ETCD_BYTES: u64 = 2 << 30;
+const ETCD_QUOTA_BYTES: u64 = 2 << 30;
 /// Estimated migration speeds on an SSD and an SD card, including Muster's copy and k3s's rewrite of the file.
 const MIB_PER_SECOND: [u64; 2] = [25, 2];
 
@@ -63,25 +64,29 @@ pub fn outage(paths: &Paths) -> anyhow::Result<String> {
 /// How much of an unfinished copy is written, in steps of 10 percent.
 pub fn percent_copied(paths: &Paths) -> Option<u64> {
     // Once etcd has its directory, the copy is whole, and k3s changes the original.
-    fs::known_there(&directory(paths).join("etcd/member")).is_absent().then_some(())?;
+    if !fs::known_there(&directory(paths).join("etcd/member")).is_absent() {
+        return None;
+    }
     let copy = directory(paths).join(COPY);
-    let names = fs::known_names(&copy).assume_absent("it only shows progress")?;
+    let names = fs::known_names(&copy).assume_absent("no progress is shown then")?;
     let files = names.iter().map(|name| fs::known_metadata(&copy.join(name)));
     let copied: u64 =
-        files.filter_map(|file| Some(file.assume_absent("it only shows progress")?.len())).sum();
+        files.filter_map(|file| Some(file.assume_absent("less progress is shown then")?.len())).sum();
     Some((copied * 10).checked_div(size(paths).ok()?)? * 10).filter(|percent| *percent < 100)
 }
 
-/// Why the move would fail. Each text completes "NODE …".
+/// Why the migration would fail. Each text follows the node's name.
 pub fn refusals(paths: &Paths, release: &str) -> anyhow::Result<Vec<String>> {
-    let (db, mut found) = (directory(paths), Vec::new());
-    if UNABLE.iter().any(|unable| release.starts_with(unable)) {
+    let db = directory(paths);
+    let mut found = Vec::new();
+    if BROKEN_RELEASES.iter().any(|broken| release.starts_with(broken)) {
         found.push(format!("runs k3s {release}, which cannot move from sqlite to etcd. Upgrade it first"));
     }
-    // The copy, etcd's database and etcd's log.
-    let (size, system) = (size(paths)?, nix::sys::statvfs::statvfs(&db)?);
-    let needed = size + 2 * size.min(ETCD_BYTES) + SPARE_BYTES;
-    if u128::from(system.blocks_available()) * u128::from(system.fragment_size()) < needed.into() {
+    let size = size(paths)?;
+    let file_system = nix::sys::statvfs::statvfs(&db)?;
+    // Room for the safety copy, for etcd's database and for etcd's log.
+    let needed = size + 2 * size.min(ETCD_QUOTA_BYTES) + SPARE_BYTES;
+    if u128::from(file_system.blocks_available()) * u128::from(file_system.fragment_size()) < needed.into() {
         found.push(format!(
             "needs {} MiB in {} to move from sqlite to etcd. Make room",
             needed >> 20,
@@ -97,12 +102,12 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
     let member = db.join("etcd/member");
     ensure!(fs::known_there(&member.join("wal")).is_absent(), "{} has data of etcd already", db.display());
     ensure!(
-        fs::known_there(&db.join(FILES[0])).into_result()?.is_some(),
+        fs::known_there(&db.join(DATABASE_FILE)).into_result()?.is_some(),
         "{} has no {}",
         db.display(),
-        FILES[0]
+        DATABASE_FILE
     );
-    // An interrupted copy leaves a part.
+    // Remove what an interrupted attempt has copied.
     if fs::known_there(&db.join(COPY)).into_result()?.is_some() {
         fs::remove_tree(&db.join(COPY))?;
     }
@@ -123,13 +128,15 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
 }
 
 /// Whether a migrated etcd has no snapshot yet. A new member would then replay the log, which lacks
-/// `FIRST_REVISION`, and silently end up with other revisions and data. After a snapshot it gets the database
-/// instead.
+/// `FIRST_REVISION`, and silently get other revisions and data. After a snapshot it gets the database instead.
 pub fn lacks_snapshot(paths: &Paths) -> bool {
     let db = directory(paths);
-    let names = || fs::known_names(&db.join("etcd/member/snap")).assume_absent("the take-over then waits");
-    !fs::known_there(&db.join("state.db.migrated")).is_absent()
-        && !names().into_iter().flatten().any(|name| name.ends_with(".snap"))
+    let names = || {
+        fs::known_names(&db.join("etcd/member/snap")).assume_absent("the take-over then waits for a snapshot")
+    };
+    let has_snapshot = || names().into_iter().flatten().any(|name| name.ends_with(".snap"));
+    let may_be_migrated = !fs::known_there(&db.join("state.db.migrated")).is_absent();
+    may_be_migrated && !has_snapshot()
 }
 
 /// Adds empty entries to etcd's log until etcd writes a snapshot. With k3s's settings that takes 10,000.
@@ -154,9 +161,9 @@ pub async fn force_snapshot(http: Arc<Http>, paths: Paths) -> anyhow::Result<()>
 pub fn take_back(paths: &Paths) -> anyhow::Result<()> {
     let db = directory(paths);
     let is_there = |name: &str| fs::known_there(&db.join(name)).into_result().map(|found| found.is_some());
-    if is_there(FILES[0])? && is_there("etcd/member")? {
+    if is_there(DATABASE_FILE)? && is_there("etcd/member")? {
         fs::rename(&db.join("etcd"), &db.join(format!("etcd-unfinished-{}", clock::wall_seconds())))?;
-    } else if is_there(FILES[0])? && is_there(COPY)? {
+    } else if is_there(DATABASE_FILE)? && is_there(COPY)? {
         fs::remove_tree(&db.join(COPY))?;
     }
     Ok(())

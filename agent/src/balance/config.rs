@@ -2,18 +2,16 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-/// The API's port.
 const API_PORT: u16 = 6443;
 /// The first line of a file that Muster writes.
 pub const KEPT: &str = "# Muster keeps this file: what you write here is overwritten.\n";
 
 /// The servers of the example that some distributions put into HAProxy's file.
-const EXAMPLES: [&str; 5] =
+const EXAMPLE_SERVERS: [&str; 5] =
     ["127.0.0.1:4331", "127.0.0.1:5001", "127.0.0.1:5002", "127.0.0.1:5003", "127.0.0.1:5004"];
 
-/// HAProxy's frontend and backends, under its defaults. `bind` is where it listens, `port` is where servers
-/// report whether they are ready. Node names are DNS names, which HAProxy accepts unescaped, as it does
-/// addresses.
+/// HAProxy's frontend and backends, under its defaults. `bind` is where it listens, and `port` is where
+/// servers report their readiness. A server's name is a DNS name or an address, so it needs no escaping.
 pub fn haproxy(servers: &[(String, IpAddr)], bind: &str, port: u16) -> String {
     let line =
         |(name, ip): &(String, IpAddr)| format!("    server {name} {}\n", SocketAddr::new(*ip, API_PORT));
@@ -27,7 +25,7 @@ pub fn haproxy(servers: &[(String, IpAddr)], bind: &str, port: u16) -> String {
     )
 }
 
-/// The whole file of HAProxy on a balancer with this address.
+/// The whole `haproxy.cfg` of a dedicated balancer machine, whose address is `own`.
 pub fn haproxy_of_balancer(servers: &[IpAddr], own: IpAddr, port: u16) -> String {
     let servers: Vec<_> = servers.iter().map(|ip| (ip.to_string(), *ip)).collect();
     let bind = if own.is_ipv4() { "0.0.0.0:6443" } else { ":::6443 v4v6" };
@@ -44,7 +42,9 @@ pub struct Keepalived<'a> {
     /// This machine's address.
     pub own: IpAddr,
     pub interface: &'a str,
+    /// The addresses of the other machines that run Keepalived.
     pub others: &'a [IpAddr],
+    /// The path of Muster's binary.
     pub muster: &'a str,
 }
 
@@ -53,18 +53,18 @@ impl Keepalived<'_> {
     /// moves only if that check fails. The machine with the highest IP address has the highest priority.
     pub fn text(&self) -> String {
         let Self { floating, own, interface, others, muster } = self;
-        let higher = others.iter().filter(|other| *other > own).count().min(100);
+        let higher_peers = others.iter().filter(|other| *other > own).count().min(100);
         let peers: String = others.iter().map(|other| format!("        {other}\n")).collect();
-        let peers = match others.is_empty() {
-            // Without a peer, Keepalived would have to use multicast.
-            true => peers,
+        let uses_multicast = others.is_empty();
+        let peers = match uses_multicast {
+            true => String::new(),
             false => format!("    unicast_src_ip {own}\n    unicast_peer {{\n{peers}    }}\n"),
         };
         let prefix = if floating.is_ipv4() { 32 } else { 128 };
         // With multicast, Keepalived 2.0 accepts only a link-local address as the first IPv6 address (`vrrp.c`),
         // so add one that no other machine uses.
-        let first = match others.is_empty() && floating.is_ipv6() {
-            true => format!("        fe80::4d75:7374:6572:{:x}/128 dev {interface}\n", router(*floating)),
+        let link_local = match uses_multicast && floating.is_ipv6() {
+            true => format!("        fe80::4d75:7374:6572:{:x}/128 dev {interface}\n", router_id(*floating)),
             false => String::new(),
         };
         format!(
@@ -72,16 +72,16 @@ impl Keepalived<'_> {
              vrrp_script api {{\n    script \"{muster} address check\"\n    interval 1\n    timeout 3\n    fall 2\n    rise 2\n    init_fail\n}}\n\n\
              vrrp_instance api {{\n    state BACKUP\n    nopreempt\n    interface {interface}\n    virtual_router_id {}\n\
              \x20   priority {}\n    advert_int 1\n{peers}\
-             \x20   virtual_ipaddress {{\n{first}        {floating}/{prefix} dev {interface}\n    }}\n\
+             \x20   virtual_ipaddress {{\n{link_local}        {floating}/{prefix} dev {interface}\n    }}\n\
              \x20   track_script {{\n        api\n    }}\n}}\n",
-            router(*floating),
-            200 - higher,
+            router_id(*floating),
+            200 - higher_peers,
         )
     }
 }
 
 /// The virtual router id, 1 to 255. By common practice it is the last byte of the address.
-fn router(address: IpAddr) -> u8 {
+fn router_id(address: IpAddr) -> u8 {
     let last = match address {
         IpAddr::V4(v4) => v4.octets()[3],
         IpAddr::V6(v6) => v6.octets()[15],
@@ -93,18 +93,22 @@ fn router(address: IpAddr) -> u8 {
 /// like the files that come with packages. Those of Fedora, RHEL and Alpine are examples with made-up
 /// servers.
 pub fn may_replace(text: &str) -> bool {
-    const SERVES: [&str; 7] =
+    const SERVICE_KEYWORDS: [&str; 7] =
         ["frontend", "listen", "backend", "vrrp_instance", "virtual_server", "vrrp_sync_group", "include"];
-    let serves = |line: &str| line.split_whitespace().next().is_some_and(|word| SERVES.contains(&word));
+    let defines_service =
+        |line: &str| line.split_whitespace().next().is_some_and(|word| SERVICE_KEYWORDS.contains(&word));
     let words = |line: &'_ str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
     let servers =
         || text.lines().map(words).filter(|words| words.first().is_some_and(|word| word == "server"));
-    // Recognise the packaged examples of HAProxy and of Keepalived.
-    let example = text.contains("Example configuration for a possible web application")
-        && servers().all(|words| words.get(2).is_some_and(|at| EXAMPLES.contains(&at.as_str())))
-        || text.contains("acassen@firewall.loc")
-            && text.split_whitespace().any(|word| word == "192.168.200.16");
-    text.starts_with(KEPT.trim_end()) || example || !text.lines().any(serves)
+    let is_haproxy_example = text.contains("Example configuration for a possible web application")
+        && servers()
+            .all(|words| words.get(2).is_some_and(|address| EXAMPLE_SERVERS.contains(&address.as_str())));
+    let is_keepalived_example =
+        text.contains("acassen@firewall.loc") && text.split_whitespace().any(|word| word == "192.168.200.16");
+    text.starts_with(KEPT.trim_end())
+        || is_haproxy_example
+        || is_keepalived_example
+        || !text.lines().any(defines_service)
 }
 
 #[cfg(test)]

@@ -11,7 +11,6 @@ use tokio::sync::watch;
 /// After this many failed checks in a row, a server gets no new connections.
 const MAX_FAILED_CHECKS: u32 = 2;
 
-/// The result of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckResult {
     /// The server's API accepts requests.
@@ -25,15 +24,15 @@ pub enum CheckResult {
 #[derive(Debug, Clone, Copy, Default)]
 struct Backend {
     /// Whether it belongs to the cluster now.
-    member: bool,
-    good: bool,
-    misses: u32,
-    open: usize,
+    is_member: bool,
+    is_healthy: bool,
+    failed_checks: u32,
+    open_connections: usize,
 }
 
 impl Backend {
-    fn takes(self) -> bool {
-        self.member && self.good
+    fn is_usable(self) -> bool {
+        self.is_member && self.is_healthy
     }
 }
 
@@ -41,24 +40,25 @@ impl Backend {
 struct Servers(BTreeMap<SocketAddr, Backend>);
 
 impl Servers {
+    /// A former member is remembered until its last connection has closed.
     fn set(&mut self, members: &[SocketAddr]) {
         for at in members {
             self.0.entry(*at).or_default();
         }
         for (at, server) in &mut self.0 {
-            server.member = members.contains(at);
+            server.is_member = members.contains(at);
         }
-        self.0.retain(|_, server| server.member || server.open > 0);
+        self.0.retain(|_, server| server.is_member || server.open_connections > 0);
     }
 
     fn record_check(&mut self, at: SocketAddr, result: CheckResult) {
         let Some(server) = self.0.get_mut(&at) else { return };
         match result {
-            CheckResult::Ready => (server.good, server.misses) = (true, 0),
-            CheckResult::Leaves => server.good = false,
+            CheckResult::Ready => (server.is_healthy, server.failed_checks) = (true, 0),
+            CheckResult::Leaves => server.is_healthy = false,
             CheckResult::Silent => {
-                server.misses = server.misses.saturating_add(1);
-                server.good &= server.misses < MAX_FAILED_CHECKS;
+                server.failed_checks = server.failed_checks.saturating_add(1);
+                server.is_healthy &= server.failed_checks < MAX_FAILED_CHECKS;
             }
         }
     }
@@ -66,15 +66,17 @@ impl Servers {
     /// The servers in the order to try: healthy ones first, by fewest connections. Unhealthy ones follow as a last
     /// resort, because their check may be wrong.
     fn order(&self) -> Vec<SocketAddr> {
-        let members = self.0.iter().filter(|(_, server)| server.member);
-        let mut order: Vec<_> = members.map(|(at, server)| ((!server.takes(), server.open), *at)).collect();
+        let members = self.0.iter().filter(|(_, server)| server.is_member);
+        let mut order: Vec<_> =
+            members.map(|(at, server)| ((!server.is_usable(), server.open_connections), *at)).collect();
         order.sort_unstable();
         order.into_iter().map(|(_, at)| at).collect()
     }
 
     /// Whether this server's connections should be closed: it takes no requests, and another server does.
-    fn is_left(&self, at: SocketAddr) -> bool {
-        !self.0.get(&at).is_some_and(|server| server.takes()) && self.0.values().any(|server| server.takes())
+    fn should_move_clients(&self, at: SocketAddr) -> bool {
+        !self.0.get(&at).is_some_and(|server| server.is_usable())
+            && self.0.values().any(|server| server.is_usable())
     }
 }
 
@@ -102,13 +104,13 @@ impl Pool {
 
     pub fn record_check(&self, at: SocketAddr, result: CheckResult) {
         let mut servers = self.servers();
-        let takes = |servers: &Servers| servers.0.get(&at).is_some_and(|server| server.takes());
-        let before = takes(&servers);
+        let is_usable = |servers: &Servers| servers.0.get(&at).is_some_and(|server| server.is_usable());
+        let was_usable = is_usable(&servers);
         servers.record_check(at, result);
-        let now = takes(&servers);
+        let is_usable_now = is_usable(&servers);
         drop(servers);
-        if before != now {
-            tracing::info!(server = %at, takes_connections = now, "an API server was looked at");
+        if was_usable != is_usable_now {
+            tracing::info!(server = %at, takes_connections = is_usable_now, "an API server was looked at");
             self.changed.send_replace(());
         }
     }
@@ -116,7 +118,7 @@ impl Pool {
     /// Counts a connection to a server until the returned slot is dropped.
     pub(super) fn open(self: &Arc<Self>, at: SocketAddr) -> ConnectionSlot {
         if let Some(server) = self.servers().0.get_mut(&at) {
-            server.open += 1;
+            server.open_connections += 1;
         }
         ConnectionSlot { pool: Arc::clone(self), at }
     }
@@ -133,7 +135,7 @@ impl ConnectionSlot {
     /// Completes when this connection should be closed, so that its client reconnects to another server.
     pub(super) async fn left(&self) {
         let mut changed = self.pool.changed.subscribe();
-        while !self.pool.servers().is_left(self.at) {
+        while !self.pool.servers().should_move_clients(self.at) {
             // The sender lives as long as the pool.
             let _ = changed.changed().await;
         }
@@ -144,8 +146,8 @@ impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut servers = self.pool.servers();
         if let Some(server) = servers.0.get_mut(&self.at) {
-            server.open = server.open.saturating_sub(1);
-            if !server.member && server.open == 0 {
+            server.open_connections = server.open_connections.saturating_sub(1);
+            if !server.is_member && server.open_connections == 0 {
                 servers.0.remove(&self.at);
             }
         }
@@ -173,7 +175,7 @@ mod tests {
     fn the_server_with_the_fewest_connections_takes_the_next_one() {
         let mut servers = three();
         for (one, open) in [(1, 7), (2, 3), (3, 5)] {
-            servers.0.get_mut(&at(one)).unwrap().open = open;
+            servers.0.get_mut(&at(one)).unwrap().open_connections = open;
         }
         assert_eq!(servers.order(), [at(2), at(3), at(1)]);
         servers.record_check(at(2), CheckResult::Leaves);
@@ -184,13 +186,13 @@ mod tests {
     fn one_missed_answer_moves_nothing_and_a_second_one_does() {
         let mut servers = three();
         servers.record_check(at(1), CheckResult::Silent);
-        assert!(!servers.is_left(at(1)));
+        assert!(!servers.should_move_clients(at(1)));
         servers.record_check(at(1), CheckResult::Silent);
-        assert!(servers.is_left(at(1)));
+        assert!(servers.should_move_clients(at(1)));
         servers.record_check(at(1), CheckResult::Ready);
-        assert!(!servers.is_left(at(1)));
+        assert!(!servers.should_move_clients(at(1)));
         servers.record_check(at(1), CheckResult::Silent);
-        assert!(!servers.is_left(at(1)), "it begins anew after a good answer");
+        assert!(!servers.should_move_clients(at(1)), "it begins anew after a good answer");
     }
 
     #[test]
@@ -199,10 +201,10 @@ mod tests {
         for one in 1..=3 {
             servers.record_check(at(one), CheckResult::Leaves);
         }
-        assert!(!servers.is_left(at(1)));
+        assert!(!servers.should_move_clients(at(1)));
         assert_eq!(servers.order().len(), 3);
         servers.record_check(at(3), CheckResult::Ready);
-        assert!(servers.is_left(at(1)) && !servers.is_left(at(3)));
+        assert!(servers.should_move_clients(at(1)) && !servers.should_move_clients(at(3)));
     }
 
     #[tokio::test]

@@ -1,4 +1,5 @@
-//! A TCP proxy in front of several API servers. It does not decrypt anything.
+//! A TCP proxy in front of several API servers. It does not decrypt anything. When a server becomes unhealthy, the
+//! proxy closes its connections at a quiet moment, so that the clients reconnect to another server.
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
@@ -21,13 +22,11 @@ use tokio::task::JoinSet;
 use super::pool::{CheckResult, ConnectionSlot, Pool};
 use super::quiet;
 
-/// How long a server may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a connection to an unhealthy server may stay busy before it is closed anyway.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Seconds without a sign of life after which the other side counts as dead.
 const KEEPALIVE_SECONDS: u32 = 30;
-/// Most connections at one time.
 const MAX_CONNECTIONS: usize = 20_000;
 /// File descriptors that are reserved for the rest of this program.
 const RESERVED_FILES: u64 = 512;
@@ -48,18 +47,18 @@ enum Side {
 #[derive(Debug, Default)]
 struct Activity {
     /// When the last bytes were sent, in milliseconds since the boot.
-    last: AtomicU64,
+    last_sent_at: AtomicU64,
     awaits_response: AtomicBool,
 }
 
 impl Activity {
     fn note(&self, side: Side) {
-        self.last.store(clock::since_boot().as_millis() as u64, Ordering::Relaxed);
+        self.last_sent_at.store(clock::since_boot().as_millis() as u64, Ordering::Relaxed);
         self.awaits_response.store(side == Side::Client, Ordering::Relaxed);
     }
 
     fn is_quiet(&self) -> bool {
-        let last = Instant::from_millis(self.last.load(Ordering::Relaxed));
+        let last = Instant::from_millis(self.last_sent_at.load(Ordering::Relaxed));
         !self.awaits_response.load(Ordering::Relaxed) && quiet::is_safe_to_close(clock::now() - last)
     }
 }
@@ -95,8 +94,8 @@ impl Proxy {
         self.at
     }
 
-    /// Closes every connection, if possible while all are idle. A disconnected client reconnects at once;
-    /// otherwise it may wait for half a minute.
+    /// Closes every connection, if possible while all are idle. A client whose connection is closed reconnects at
+    /// once, while a client that is not told may wait for half a minute.
     pub async fn end(mut self, drain_timeout: Duration) {
         // Ask Linux, because it also knows the clients that k3s accepted at this address while no proxy listened.
         let is_quiet = || sockets::list_activity(self.at).is_ok_and(|all| quiet::are_quiet(&all));
@@ -116,10 +115,10 @@ fn max_connections() -> usize {
 
 async fn accept(listener: TcpListener, pool: Arc<Pool>, mut ended: oneshot::Receiver<()>) {
     let mut open = JoinSet::new();
-    let room = Arc::new(Semaphore::new(max_connections()));
+    let permits = Arc::new(Semaphore::new(max_connections()));
     loop {
         let next = async {
-            let slot = Arc::clone(&room).acquire_owned().await;
+            let slot = Arc::clone(&permits).acquire_owned().await;
             (listener.accept().await, slot)
         };
         tokio::select! {
@@ -130,7 +129,7 @@ async fn accept(listener: TcpListener, pool: Arc<Pool>, mut ended: oneshot::Rece
                 Ok((client, _)) => {
                     let pool = Arc::clone(&pool);
                     open.spawn(async move {
-                        carry(&client, &pool).await;
+                        forward_connection(&client, &pool).await;
                         drop(slot);
                     });
                 }
@@ -149,21 +148,22 @@ async fn accept(listener: TcpListener, pool: Arc<Pool>, mut ended: oneshot::Rece
 }
 
 /// Forwards one connection until it ends, or until its client should reconnect to another server.
-async fn carry(client: &TcpStream, pool: &Arc<Pool>) {
+async fn forward_connection(client: &TcpStream, pool: &Arc<Pool>) {
     let Some((server, slot)) = dial(pool).await else { return };
     for stream in [client, &server] {
-        if let Err(error) = prepare(stream) {
+        if let Err(error) = set_socket_options(stream) {
             tracing::debug!(%error, "a connection is carried without a look whether its ends live");
         }
     }
     let activity = Activity::default();
     // Count a new connection as awaiting a response, because its client is about to send a request.
     activity.note(Side::Client);
-    let (asks, answers) = (|| activity.note(Side::Client), || activity.note(Side::Server));
+    let note_request = || activity.note(Side::Client);
+    let note_response = || activity.note(Side::Server);
     tokio::select! {
         // If one side fails, the other one is closed, too.
-        _ = async { tokio::try_join!(pump(client, &server, &asks), pump(&server, client, &answers)) } => {}
-        () = left(&slot, &activity) => {}
+        _ = async { tokio::try_join!(pump(client, &server, &note_request), pump(&server, client, &note_response)) } => {}
+        () = await_moment_to_move(&slot, &activity) => {}
     }
 }
 
@@ -180,7 +180,7 @@ async fn dial(pool: &Arc<Pool>) -> Option<(TcpStream, ConnectionSlot)> {
 }
 
 /// Sets the socket to send small responses at once and to detect a dead peer.
-fn prepare(stream: &TcpStream) -> io::Result<()> {
+fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     setsockopt(stream, sockopt::KeepAlive, &true)?;
     setsockopt(stream, sockopt::TcpKeepIdle, &(KEEPALIVE_SECONDS / 2))?;
@@ -191,16 +191,16 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Completes when the connection should move to another server and no response is pending on it.
-async fn left(slot: &ConnectionSlot, activity: &Activity) {
+async fn await_moment_to_move(slot: &ConnectionSlot, activity: &Activity) {
     slot.left().await;
     quiet::wait_until(|| activity.is_quiet(), MOVE_TIMEOUT).await;
 }
 
-/// Copies the bytes of one side to the other.
+/// Copies the bytes of one side to the other, and calls `note` whenever some arrive.
 async fn pump(from: &TcpStream, to: &TcpStream, note: &impl Fn()) -> io::Result<()> {
     loop {
         from.readable().await?;
-        match BUFFER.with_borrow_mut(|buffer| portion(from, to, buffer)) {
+        match BUFFER.with_borrow_mut(|buffer| copy_available(from, to, buffer)) {
             Ok(Some(rest)) => {
                 note();
                 write(to, &rest).await?;
@@ -218,7 +218,7 @@ async fn pump(from: &TcpStream, to: &TcpStream, note: &impl Fn()) -> io::Result<
 }
 
 /// Copies the available bytes. Returns those that `to` did not accept at once, or `None` at the end of the stream.
-fn portion(from: &TcpStream, to: &TcpStream, buffer: &mut [u8]) -> io::Result<Option<Vec<u8>>> {
+fn copy_available(from: &TcpStream, to: &TcpStream, buffer: &mut [u8]) -> io::Result<Option<Vec<u8>>> {
     let read = from.try_read(buffer)?;
     if read == 0 {
         return Ok(None);

@@ -13,15 +13,15 @@ pub(super) const SERVER_IDLE_TIME: Duration = Duration::from_millis(30);
 const CLIENT_IDLE_TIME: Duration = Duration::from_millis(500);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A request that is in flight during the close is lost. A client that polls at a steady pace is furthest
-/// from its next request just after a response.
+/// A request that is in flight during the close is lost. Two moments after the server's last bytes make that
+/// unlikely: just after them, when a polling client is furthest from its next request, and after a long silence.
 pub(super) fn is_safe_to_close(silence: Duration) -> bool {
     (SERVER_IDLE_TIME..2 * SERVER_IDLE_TIME).contains(&silence) || silence >= CLIENT_IDLE_TIME
 }
 
-/// Whether all these connections of a server can be closed now.
+/// Whether all these connections can be closed now. They are seen from the server's side.
 pub(super) fn are_quiet(connections: &[Activity]) -> bool {
-    let silence = connections.iter().map(|one| one.since_sent).min();
+    let silence = connections.iter().map(|connection| connection.since_sent).min();
 
     !connections.iter().any(may_await_response) && silence.is_none_or(is_safe_to_close)
 }

@@ -30,26 +30,25 @@ const STOP_REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 struct ReadyState {
     /// Whether the API is ready. `None` until Muster has checked, so that its own restart drains no connections.
-    serves: Option<bool>,
+    is_api_ready: Option<bool>,
     /// Since when this machine has been leaving the cluster: it takes no new connections.
-    goes: Option<Instant>,
+    leaving_since: Option<Instant>,
     /// After a stop was announced: the time at which the balancers will have drained this server.
-    leaves: Option<Instant>,
-    /// When Muster's own balancer last checked. The next field is for all other balancers.
-    asked_by_muster: Option<Instant>,
-    asked_by_others: Option<Instant>,
+    drained_at: Option<Instant>,
+    /// When Muster's own balancer last checked the API, and when any other balancer did.
+    muster_checked_at: Option<Instant>,
+    others_checked_at: Option<Instant>,
     /// Whether the web ports should get traffic. `None` until Muster has decided; until then only the ports count.
     web: Option<WebTraffic>,
-    /// Since when `web` has had its value.
-    web_since: Instant,
-    asked_for_web: Option<Instant>,
+    web_changed_at: Instant,
+    web_checked_at: Option<Instant>,
 }
 
 /// The time that balancers need to send their clients elsewhere.
 struct Drain {
-    takes: Duration,
+    duration: Duration,
     /// Since when the balancers have been getting "not ready"; `None` if they have not.
-    began: Option<Instant>,
+    began_at: Option<Instant>,
 }
 
 fn is_recent(check: Option<Instant>, now: Instant) -> bool {
@@ -58,25 +57,27 @@ fn is_recent(check: Option<Instant>, now: Instant) -> bool {
 
 impl ReadyState {
     fn is_ready(&self, now: Instant) -> bool {
-        self.serves == Some(true) && self.goes.is_none() && self.announced_stop(now).is_none()
+        self.is_api_ready == Some(true) && self.leaving_since.is_none() && self.announced_stop(now).is_none()
     }
 
     fn takes_web_traffic(&self, now: Instant) -> bool {
         match self.web {
             Some(WebTraffic::Refused) => false,
             Some(WebTraffic::Accepted) => self.announced_stop(now).is_none(),
+            // `Needed` means that no other server could take the traffic.
             Some(WebTraffic::Needed) | None => true,
         }
     }
 
     fn set_web(&mut self, web: WebTraffic, now: Instant) {
         if self.web.replace(web) != Some(web) {
-            self.web_since = now;
+            self.web_changed_at = now;
         }
     }
 
+    /// When the drain for the announced stop ends. `None` without an announcement, or if it has expired.
     fn announced_stop(&self, now: Instant) -> Option<Instant> {
-        self.leaves.filter(|until| now < *until + STOP_REQUEST_LIFETIME)
+        self.drained_at.filter(|until| now < *until + STOP_REQUEST_LIFETIME)
     }
 
     /// Whether k3s may stop now. The first call announces the stop, which starts the drain.
@@ -86,31 +87,32 @@ impl ReadyState {
         }
 
         let drains: Vec<Drain> = self.api_drain(now).into_iter().chain(self.web_drain(now)).collect();
-        let until = drains.iter().map(|drain| drain.began.unwrap_or(now) + drain.takes).max();
-        if drains.iter().any(|drain| drain.began.is_none()) {
-            self.leaves = until;
+        let until = drains.iter().map(|drain| drain.began_at.unwrap_or(now) + drain.duration).max();
+        // An announcement is needed only if some balancer is still being told "ready".
+        if drains.iter().any(|drain| drain.began_at.is_none()) {
+            self.drained_at = until;
         }
         until.is_none_or(|until| now >= until)
     }
 
     fn api_drain(&self, now: Instant) -> Option<Drain> {
-        let takes = if is_recent(self.asked_by_others, now) {
+        let duration = if is_recent(self.others_checked_at, now) {
             BALANCER_DRAIN_TIME
-        } else if is_recent(self.asked_by_muster, now) {
+        } else if is_recent(self.muster_checked_at, now) {
             OWN_DRAIN_TIME
         } else {
             return None;
         };
-        (self.serves == Some(true)).then_some(Drain { takes, began: self.goes })
+        (self.is_api_ready == Some(true)).then_some(Drain { duration, began_at: self.leaving_since })
     }
 
     fn web_drain(&self, now: Instant) -> Option<Drain> {
-        let began = match self.web? {
-            WebTraffic::Refused => Some(self.web_since),
+        let began_at = match self.web? {
+            WebTraffic::Refused => Some(self.web_changed_at),
             WebTraffic::Accepted => None,
             WebTraffic::Needed => return None,
         };
-        is_recent(self.asked_for_web, now).then_some(Drain { takes: BALANCER_DRAIN_TIME, began })
+        is_recent(self.web_checked_at, now).then_some(Drain { duration: BALANCER_DRAIN_TIME, began_at })
     }
 }
 
@@ -124,10 +126,10 @@ impl Ready {
     }
 
     /// Sets whether the API serves, and whether this machine is leaving the cluster.
-    pub fn set(&self, serves: bool, goes: bool) {
+    pub fn set(&self, is_api_ready: bool, is_leaving: bool) {
         let mut state = self.state();
-        state.serves = Some(serves);
-        state.goes = goes.then(|| state.goes.unwrap_or_else(clock::now));
+        state.is_api_ready = Some(is_api_ready);
+        state.leaving_since = is_leaving.then(|| state.leaving_since.unwrap_or_else(clock::now));
     }
 
     pub fn set_web(&self, web: WebTraffic) {
@@ -136,7 +138,7 @@ impl Ready {
 
     /// Whether a balancer checks a web port of this machine.
     pub fn is_web_balanced(&self) -> bool {
-        is_recent(self.state().asked_for_web, clock::now())
+        is_recent(self.state().web_checked_at, clock::now())
     }
 
     pub fn is_stop_announced(&self) -> bool {
@@ -152,7 +154,8 @@ impl Ready {
     /// Records that k3s was stopped and will start again.
     pub fn stopped(&self) {
         let mut state = self.state();
-        (state.serves, state.leaves) = (Some(false), None);
+        state.is_api_ready = Some(false);
+        state.drained_at = None;
         if state.web == Some(WebTraffic::Accepted) {
             state.set_web(WebTraffic::Refused, clock::now());
         }
@@ -165,11 +168,11 @@ impl Ready {
         }
         let now = clock::now();
         let mut state = self.state();
-        state.serves?;
+        state.is_api_ready?;
         match request.uri().query() {
-            Some(BY_MUSTER) => state.asked_by_muster = Some(now),
+            Some(BY_MUSTER) => state.muster_checked_at = Some(now),
             Some(LOOKS_ONLY) => {}
-            _ => state.asked_by_others = Some(now),
+            _ => state.others_checked_at = Some(now),
         }
         Some(respond(state.is_ready(now)))
     }
@@ -186,7 +189,7 @@ impl Ready {
     fn check_web_port(&self, at: SocketAddr) -> PendingResponse {
         let now = clock::now();
         let mut state = self.state();
-        state.asked_for_web = Some(now);
+        state.web_checked_at = Some(now);
 
         let takes_traffic = state.takes_web_traffic(now);
         Box::pin(async move { respond(takes_traffic && accepts_connections(at).await) })
@@ -215,9 +218,9 @@ mod tests {
             [(None, None, 0), (Some(98), None, 4), (Some(98), Some(95), 12), (Some(98), Some(20), 4)]
         {
             let mut state = ReadyState {
-                serves: Some(true),
-                asked_by_muster: by_muster.map(at),
-                asked_by_others: by_others.map(at),
+                is_api_ready: Some(true),
+                muster_checked_at: by_muster.map(at),
+                others_checked_at: by_others.map(at),
                 ..ReadyState::default()
             };
             assert!(state.is_ready(at(100)));
@@ -231,11 +234,11 @@ mod tests {
     #[test]
     fn a_server_that_does_not_stop_after_all_takes_requests_again() {
         let mut state =
-            ReadyState { serves: Some(true), asked_by_muster: Some(at(99)), ..ReadyState::default() };
+            ReadyState { is_api_ready: Some(true), muster_checked_at: Some(at(99)), ..ReadyState::default() };
         assert!(!state.may_stop(at(100)));
         assert!(!state.is_ready(at(133)));
         assert!(state.is_ready(at(134)));
-        state.asked_by_muster = Some(at(140));
+        state.muster_checked_at = Some(at(140));
         assert!(!state.may_stop(at(141)), "its next wish begins anew");
         assert!(!state.is_ready(at(141)));
     }
@@ -244,9 +247,9 @@ mod tests {
     fn a_server_on_its_way_out_says_so_at_once_and_waits_from_then_on() {
         let asked = Some(at(99));
         let mut state = ReadyState {
-            serves: Some(true),
-            goes: Some(at(100)),
-            asked_by_others: asked,
+            is_api_ready: Some(true),
+            leaving_since: Some(at(100)),
+            others_checked_at: asked,
             ..ReadyState::default()
         };
         assert!(!state.is_ready(at(100)));
@@ -255,18 +258,21 @@ mod tests {
 
     #[test]
     fn a_server_that_does_not_serve_waits_for_nobody() {
-        let mut state =
-            ReadyState { serves: Some(false), asked_by_others: Some(at(99)), ..ReadyState::default() };
+        let mut state = ReadyState {
+            is_api_ready: Some(false),
+            others_checked_at: Some(at(99)),
+            ..ReadyState::default()
+        };
         assert!(state.may_stop(at(100)));
     }
 
     #[test]
     fn an_agent_waits_for_the_balancer_of_its_web_ports_unless_it_is_needed() {
         let agent = |web, since| ReadyState {
-            serves: Some(false),
+            is_api_ready: Some(false),
             web: Some(web),
-            web_since: at(since),
-            asked_for_web: Some(at(99)),
+            web_changed_at: at(since),
+            web_checked_at: Some(at(99)),
             ..ReadyState::default()
         };
 

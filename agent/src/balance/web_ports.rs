@@ -34,7 +34,7 @@ pub async fn accepts_connections(at: SocketAddr) -> bool {
     false
 }
 
-/// Debounces the checks of a port, so that the floating address (the virtual IP) does not move to whichever server
+/// Debounces the checks of a port, so that the floating address does not move to whichever server
 /// first notices a change of the ingress.
 #[derive(Debug, Default)]
 pub struct PortHistory {
@@ -47,11 +47,13 @@ impl PortHistory {
     pub fn record(&mut self, now: Instant, is_open: bool) -> Option<bool> {
         if !is_open {
             self.open_since = None;
-            return self.last_open.is_none_or(|at| now >= at + CLOSING_PERIOD).then_some(false);
+            let has_stayed_closed = self.last_open.is_none_or(|at| now >= at + CLOSING_PERIOD);
+            return has_stayed_closed.then_some(false);
         }
 
         self.last_open = Some(now);
-        (now >= *self.open_since.get_or_insert(now) + OPENING_PERIOD).then_some(true)
+        let has_stayed_open = now >= *self.open_since.get_or_insert(now) + OPENING_PERIOD;
+        has_stayed_open.then_some(true)
     }
 }
 

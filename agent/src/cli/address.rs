@@ -16,7 +16,7 @@ use crate::balance::config::haproxy;
 use crate::features::address::programs::is_elsewhere;
 use crate::features::address::{fallback, leftover};
 
-const READY: &str = "https://127.0.0.1:6443/readyz";
+const READYZ_URL: &str = "https://127.0.0.1:6443/readyz";
 /// How long an API may take to answer.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -48,14 +48,14 @@ pub(super) enum Balancer {
 
 pub(super) fn address(ctx: &Invocation, command: &AddressCommand) -> anyhow::Result<u8> {
     let AddressCommand::Config { balancer: Balancer::Haproxy } = command else { return check(ctx) };
-    let port = ctx.settings()?.gossip_port;
+    let gossip_port = ctx.settings()?.gossip_port;
     let status = ctx.status()?;
-    let servers = servers(&status);
+    let servers = list_servers(&status);
     ensure!(!servers.is_empty(), "no server is known yet: muster why says what this machine waits for");
     let servers: Vec<_> = servers.into_iter().map(|(name, ip)| (name.to_owned(), ip)).collect();
     let cluster: String = status.cluster.chars().filter(|letter| !letter.is_control()).collect();
     println!("# The Kubernetes API of the cluster {cluster}, by: muster address config haproxy");
-    print!("{}", haproxy(&servers, ":::6443 v4v6", port));
+    print!("{}", haproxy(&servers, ":::6443 v4v6", gossip_port));
     Ok(DONE)
 }
 
@@ -65,18 +65,18 @@ pub(super) fn keep(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 /// `muster answer-checks`: answers the balancers' checks of the web ports after Muster has exited.
-pub(super) async fn answer_checks(own: SocketAddr) -> anyhow::Result<u8> {
-    let _server = fallback::answer_checks(own);
+pub(super) async fn answer_checks(node_address: SocketAddr) -> anyhow::Result<u8> {
+    let _server = fallback::answer_checks(node_address);
     std::future::pending().await
 }
 
 /// The servers by name. Unreachable ones stay in the list, because the balancer detects when they are back.
-fn servers(status: &Status) -> BTreeMap<&str, IpAddr> {
-    let own = (status.node.role == Role::Server).then_some(&status.node);
-    let own = own.and_then(|node| Some((node.name.as_str(), node.address?)));
+fn list_servers(status: &Status) -> BTreeMap<&str, IpAddr> {
+    let this_server = (status.node.role == Role::Server).then_some(&status.node);
+    let this_server = this_server.and_then(|node| Some((node.name.as_str(), node.address?)));
     let peers = status.peers.iter().filter(|peer| peer.role == Role::Server);
     let voters = status.k3s.voters.iter().map(|(name, at)| (name.as_str(), *at));
-    voters.chain(peers.map(|peer| (peer.name.as_str(), peer.address))).chain(own).collect()
+    voters.chain(peers.map(|peer| (peer.name.as_str(), peer.address))).chain(this_server).collect()
 }
 
 /// `muster address check`. The request has no client certificate, so 401 and 403 also prove that an API answers.
@@ -84,8 +84,8 @@ fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let run_dir = ctx.run_dir();
     ensure!(!is_elsewhere(&run_dir), "another machine has the floating address");
     let http = Http::new();
-    let ask = HttpRequest::anonymous(READY, API_TIMEOUT, 4_096);
-    match runtime()?.block_on(http.get(&ask)) {
+    let request = HttpRequest::anonymous(READYZ_URL, API_TIMEOUT, 4_096);
+    match runtime()?.block_on(http.get(&request)) {
         Ok(answer) if matches!(answer.status, 200 | 401 | 403) => Ok(DONE),
         Ok(answer) => {
             bail!("an API answers at this machine's port 6443 that it is not ready: {}", answer.status)

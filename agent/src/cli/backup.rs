@@ -1,6 +1,5 @@
-//! `muster backup`: makes, lists, shows, tests and unpacks backups. The store is the bucket that holds them. A
-//! drill restores a backup in a local sandbox, and a rehearsal tries a change of settings or release on that
-//! restored copy.
+//! `muster backup`: makes, lists, shows, tests and unpacks backups. A drill restores a backup in a local sandbox,
+//! and a rehearsal tries a change of settings or release on that restored copy.
 
 mod check;
 mod copies;
@@ -122,14 +121,14 @@ struct BackupRow<'a> {
 }
 
 pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result<u8> {
-    // In the sandbox there is neither a configuration nor a token.
+    // `Count` runs in the drill's sandbox, which has no settings to load.
     if let BackupCommand::Count { room } = &command {
         runtime()?.block_on(drill::count(room))?;
         return Ok(DONE);
     }
     let settings = ctx.settings_here()?;
     match command {
-        BackupCommand::Now => now(ctx, &settings),
+        BackupCommand::Now => make_now(ctx, &settings),
         BackupCommand::Save { id, to } => save::save(ctx, &settings, id, &to),
         BackupCommand::Note => note(&settings),
         BackupCommand::List => list(ctx, &settings),
@@ -148,15 +147,15 @@ pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result
             Ok(DONE)
         }
         BackupCommand::Verify { id } => verify(ctx, &settings, &id),
-        BackupCommand::Drill { id } => tried(ctx, &settings, &id),
-        BackupCommand::Count { .. } => Ok(FAILED),
+        BackupCommand::Drill { id } => run_drill(ctx, &settings, &id),
+        BackupCommand::Count { .. } => Ok(FAILED), // Handled above.
         BackupCommand::Get { id, to } => {
             let found = LocalBackup::get(ctx, &settings, &id)?;
             std::fs::DirBuilder::new()
                 .create(&to)
                 .with_context(|| format!("cannot create {}", to.display()))?;
-            let closed = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-            std::fs::set_permissions(&to, closed)?;
+            let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+            std::fs::set_permissions(&to, owner_only)?;
             let (about, manifest) = found.open(Some(&to))?;
             describe(&about, &manifest);
             paragraph!(
@@ -187,31 +186,31 @@ fn note(settings: &Settings) -> anyhow::Result<u8> {
     let record = ledger::peek(&settings.state_dir)?;
     let certificate = record.and_then(|record| record.certificate);
     let certificate = certificate.context("this machine is in no cluster yet: see muster why")?;
-    let place = muster_database::database_address(datastore)?;
+    let database = muster_database::database_address(datastore)?;
     let noted = runtime()?.block_on(async {
         // Never write into a database that belongs to another cluster.
-        match muster_database::inspect(&place, Passwords::of(settings).server.expose()).await {
+        match muster_database::inspect(&database, Passwords::of(settings).server.expose()).await {
             Known::Unknown(unread) => Known::Unknown(unread),
-            Known::Yes(seen)
-                if seen.cluster.as_deref().is_some_and(|uid| cluster_of(uid) == certificate.cluster_id) =>
+            Known::Yes(found)
+                if found.cluster.as_deref().is_some_and(|uid| cluster_of(uid) == certificate.cluster_id) =>
             {
-                muster_database::note_backup(&place, clock::wall_seconds()).await
+                muster_database::note_backup(&database, clock::wall_seconds()).await
             }
             Known::Yes(_) | Known::Absent => Known::Absent,
         }
     });
     match noted {
         Known::Yes(()) => {
-            paragraph!("Noted: {place} was backed up now. muster status shows the age of that.")
+            paragraph!("Noted: {database} was backed up now. muster status shows the age of that.")
         }
-        Known::Absent => bail!("{place} does not hold the cluster of this machine. Nothing was noted"),
+        Known::Absent => bail!("{database} does not hold the cluster of this machine. Nothing was noted"),
         Known::Unknown(unread) => bail!("{unread}. Nothing was noted"),
     }
     Ok(DONE)
 }
 
-/// The warning for a backup while etcd writes to files that were replaced.
-fn replaced_data(reasons: &[Why]) -> Option<&'static str> {
+/// The warning to print if k3s's data directory was replaced while etcd still has the old files open.
+fn warn_of_replaced_data(reasons: &[Why]) -> Option<&'static str> {
     reasons.iter().any(|why| why.rule == Rule::DataReplaced).then_some(
         "k3s's data directory was replaced while k3s ran. With a k3s older than v1.36.3, this backup may lack the newest \
          writes, or fail after 10 minutes. There, save your objects with kubectl get before k3s restarts.",
@@ -227,18 +226,18 @@ fn make_backup(ctx: &Invocation, settings: &Settings, reason: Reason) -> anyhow:
     let record = record(&settings.state_dir)?;
     let certificate = record.certificate.context("this machine is in no cluster yet: see muster why")?;
     let status = ctx.status()?;
-    if let Some(warning) = replaced_data(&status.why) {
+    if let Some(warning) = warn_of_replaced_data(&status.why) {
         eprintln!("muster: {warning}");
     }
     let maker = BackupMaker::new(settings, &status.node.name).context(WORKS_ONLY)?;
     // A broken store must not prevent a backup.
     let maker = maker.with_store(store(settings).unwrap_or_default());
     maker.follow(&status);
-    let taken = runtime()?.block_on(maker.make(&Http::new(), &certificate, &status.k3s.version, reason));
-    taken.map_err(|cause| anyhow!("no backup was made: {cause:#}"))
+    let result = runtime()?.block_on(maker.make(&Http::new(), &certificate, &status.k3s.version, reason));
+    result.map_err(|cause| anyhow!("no backup was made: {cause:#}"))
 }
 
-fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
+fn make_now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     let about = taken(ctx, settings)?;
     let (_, manifest) = LocalBackup::get(ctx, settings, &about.id)?.open(None)?;
     if ctx.json {
@@ -269,9 +268,12 @@ fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
 fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     let found = BackupDir::new(&settings.state_dir).list().into_result()?.unwrap_or_default();
     let status = ctx.status().ok();
-    let own = found.iter().map(|(about, _)| about.id.clone()).collect();
-    let copies =
-        status.as_ref().map(|status| Copies::collect(settings, status, own)).transpose()?.unwrap_or_default();
+    let own_ids = found.iter().map(|(about, _)| about.id.clone()).collect();
+    let copies = status
+        .as_ref()
+        .map(|status| Copies::collect(settings, status, own_ids))
+        .transpose()?
+        .unwrap_or_default();
     let newest = status.and_then(|status| status.backup);
     let rows = found.iter().rev().map(|(about, bytes)| BackupRow {
         about,
@@ -291,7 +293,7 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
             [
                 row.about.id.clone(),
                 age(row.about.taken_unix),
-                // A backup that holds only files has no revision.
+                // This is etcd's revision. A backup that holds only files has none.
                 if row.about.revision == 0 { "-".to_owned() } else { row.about.revision.to_string() },
                 row.bytes.div_ceil(1 << 20).to_string(),
                 row.about.by.clone(),
@@ -336,13 +338,13 @@ fn list_store(store: &Store) -> anyhow::Result<()> {
     let is_foreign = |id: &str| contents.iter().flat_map(|all| &all.foreign).any(|backup| backup.id == id);
 
     println!("In the bucket: {}", counted(all.len(), "backup"));
-    for one in all.iter().rev() {
+    for backup in all.iter().rev() {
         let note = match &latest {
-            Ok(Some(latest)) if latest.id == one.id => "  latest",
-            _ if is_foreign(&one.id) => "  of another history",
+            Ok(Some(latest)) if latest.id == backup.id => "  latest",
+            _ if is_foreign(&backup.id) => "  of another history",
             _ => "",
         };
-        println!("  {}  {} MiB{note}", one.id, one.bytes.div_ceil(1 << 20));
+        println!("  {}  {} MiB{note}", backup.id, backup.bytes.div_ceil(1 << 20));
     }
     if let Err(cause) = latest {
         paragraph!("None of them counts as the latest: {cause}");
@@ -390,33 +392,31 @@ fn print_omitted(manifest: &Manifest) {
     volumes::print_local_claims(manifest);
 }
 
-/// `muster backup drill`.
-fn tried(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {
-    let drilled = bring_back(ctx, settings, id, |id| {
+fn run_drill(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {
+    let result = bring_back(ctx, settings, id, |id| {
         paragraph!(
             "Muster restores backup {id} in a sandbox, which takes a minute, or several with gigabytes of \
              data. Nothing in it reaches the cluster."
         );
     })?;
-    println!("{}", drilled_text(&drilled));
-    Ok(if drilled.failed.is_none() { DONE } else { FAILED })
+    println!("{}", drilled_text(&result));
+    Ok(if result.failed.is_none() { DONE } else { FAILED })
 }
 
-/// Describes the result of a drill in one sentence.
-pub(super) fn drilled_text(drilled: &DrillResult) -> String {
-    let DrillResult { objects, seconds, failed, .. } = drilled;
+pub(super) fn drilled_text(result: &DrillResult) -> String {
+    let DrillResult { objects, seconds, failed, .. } = result;
     match failed {
         None => format!("It can be restored: its API counted {objects} objects, after {seconds} s."),
         Some(cause) => format!("It cannot be restored: {cause}."),
     }
 }
 
-/// Restores a backup in a local sandbox. `say` first gets the backup's resolved name.
+/// Restores a backup in a local sandbox. `announce` first gets the backup's resolved name.
 pub(super) fn bring_back(
     ctx: &Invocation,
     settings: &Settings,
     id: &str,
-    say: impl FnOnce(&str),
+    announce: impl FnOnce(&str),
 ) -> anyhow::Result<DrillResult> {
     if let Some(cause) = outside(settings) {
         bail!(cause);
@@ -424,9 +424,9 @@ pub(super) fn bring_back(
     let finder = finder(settings)?;
     let (id, peers) = place(ctx, settings, id)?;
     let Known::Yes(init) = systemd::detect() else { bail!("the sandbox needs systemd") };
-    say(&id);
-    let drilled = runtime()?.block_on(drill::run(settings, &finder, &id, &peers, init.as_ref()));
-    drilled.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause:#}"))
+    announce(&id);
+    let result = runtime()?.block_on(drill::run(settings, &finder, &id, &peers, init.as_ref()));
+    result.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause:#}"))
 }
 
 /// Makes a backup, and tries a change on it in a sandbox. It fails only if the change causes a failure. If the
@@ -443,15 +443,19 @@ pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehear
         println!("There is no rehearsal, because nothing changes that the sandbox can try.");
         return Ok(());
     }
-    let tried = || {
-        outside(settings).map_or(Ok(()), |cause| Err(anyhow!(cause)))?;
+    let try_rehearsal = || {
+        if let Some(cause) = outside(settings) {
+            bail!(cause);
+        }
         let init = systemd::detect().into_result()?.context("the sandbox needs systemd")?;
-        let (id, finder) = (taken(ctx, settings)?.id, finder(settings)?);
+        let id = taken(ctx, settings)?.id;
+        let finder = finder(settings)?;
         println!("Muster rehearses it in a sandbox, on backup {id}.");
-        let today = ctx.load().map(|now| Rehearsal::of(&now.settings, &now.revision))?;
-        runtime()?.block_on(drill::rehearse(settings, &finder, &id, init.as_ref(), [rehearsal, &today]))
+        // The present settings are the baseline: a failure that they share is not the fault of the change.
+        let baseline = ctx.load().map(|loaded| Rehearsal::of(&loaded.settings, &loaded.revision))?;
+        runtime()?.block_on(drill::rehearse(settings, &finder, &id, init.as_ref(), [rehearsal, &baseline]))
     };
-    match tried() {
+    match try_rehearsal() {
         Ok(None) if !rehearsal.starts_k3s() => {
             println!("k3s knows the names of the control plane's arguments.")
         }
@@ -471,7 +475,7 @@ pub(super) fn rehearse_release(
     settings: &Settings,
     k3s: &K3sSettings,
 ) -> anyhow::Result<()> {
-    let fetched = || {
+    let download = || {
         let scratch = BackupDir::new(&settings.state_dir).scratch_dir()?;
         let (target, lock) = (scratch.path().join("k3s"), scratch.path().join("lock"));
         let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
@@ -481,7 +485,7 @@ pub(super) fn rehearse_release(
         let verified = runtime()?.block_on(fetch::install(&wanted, &RunBinary, &progress))?;
         anyhow::Ok((scratch, verified))
     };
-    match fetched() {
+    match download() {
         Ok((scratch, verified)) => {
             let binary = scratch.path().join("k3s");
             let rehearsal = Rehearsal::of_release(settings, &ctx.load()?.revision, binary.clone());
@@ -499,9 +503,9 @@ pub(super) fn rehearse_release(
 
 fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {
     let found = LocalBackup::get(ctx, settings, id)?;
-    let room = found.backup_dir.scratch_dir()?;
-    let checked = found.open(Some(room.path())).and_then(|(about, manifest)| {
-        verify_database(room.path(), &about, &manifest)?;
+    let scratch = found.backup_dir.scratch_dir()?;
+    let checked = found.open(Some(scratch.path())).and_then(|(about, manifest)| {
+        verify_database(scratch.path(), &about, &manifest)?;
         Ok((about, manifest))
     });
     match &checked {
@@ -521,7 +525,8 @@ fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8>
 }
 
 fn finder(settings: &Settings) -> anyhow::Result<Finder> {
-    let (backup_dir, key) = (BackupDir::new(&settings.state_dir), settings.backup_key().context(WORKS_ONLY)?);
+    let backup_dir = BackupDir::new(&settings.state_dir);
+    let key = settings.backup_key().context(WORKS_ONLY)?;
     Ok(Finder { backup_dir, key, store: store(settings)?, http: Arc::new(Http::new()) })
 }
 
@@ -540,7 +545,7 @@ mod tests {
     #[test]
     fn a_backup_of_replaced_data_begins_with_a_warning() {
         let reasons = [Why::new(Rule::Serving, "", ""), Why::new(Rule::DataReplaced, "", "")];
-        assert!(replaced_data(&reasons).is_some_and(|warning| warning.contains("kubectl get")));
-        assert_eq!(replaced_data(&reasons[..1]), None);
+        assert!(warn_of_replaced_data(&reasons).is_some_and(|warning| warning.contains("kubectl get")));
+        assert_eq!(warn_of_replaced_data(&reasons[..1]), None);
     }
 }

@@ -34,12 +34,12 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
     } else if verbose {
         print!("{}", terminal::screen::fitted(&table(&shown)));
     } else {
-        let (defaults, mut set): (Vec<_>, Vec<_>) =
+        let (defaults, mut explicit): (Vec<_>, Vec<_>) =
             shown.into_iter().partition(|row| row.origin.starts_with("default"));
-        set.iter_mut().for_each(|row| row.origin = row.origin.replacen("/etc/muster/", "", 1));
+        explicit.iter_mut().for_each(|row| row.origin = row.origin.replacen("/etc/muster/", "", 1));
         println!(
             "{}\nFiles without a path are in /etc/muster.\n{} other settings have their defaults. To see them, add --verbose.",
-            table(&set),
+            table(&explicit),
             defaults.len()
         );
         overridden.iter().for_each(|line| paragraph!("{}.", line.text));
@@ -52,14 +52,13 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
 /// `muster config check`: prints each fault of the configuration or the host on one line, and fails if there is
 /// any. Remarks are only advice. A machine's first boot runs this before or while Muster's service starts.
 pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
-    // Load the settings. The JSON key `holds` below says whether the check passed; this `holds` is a summary line.
     let root = std::path::Path::new("/");
     let env = Env::of_command();
     let mut remarks = Vec::new();
-    let (problems, holds, settings): (Vec<String>, _, _) = match load(root, &env, &ctx.flags) {
+    let (problems, summary, settings): (Vec<String>, _, _) = match load(root, &env, &ctx.flags) {
         Ok(loaded) => {
             let settings = loaded.settings;
-            let holds = format!(
+            let summary = format!(
                 "cluster = {}, servers = {}, {} from {}",
                 settings.cluster,
                 settings.servers,
@@ -72,18 +71,19 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
             let unprotected = loaded.unprotected.iter();
             remarks.extend(unprotected.map(|(what, command)| format!("{what}. Run: {command}")));
             remarks.extend(warn_of_undated_token(&settings));
-            remarks.extend(one_of_many(&settings));
-            remarks.extend(self_verified(&settings));
-            (Vec::new(), holds, Some(settings))
+            remarks.extend(warn_of_unnamed_founder(&settings));
+            remarks.extend(warn_of_unpinned_checksum(&settings));
+            (Vec::new(), summary, Some(settings))
         }
+        // Only the token is missing, which is no fault on a single machine.
         Err(errors) if errors.lone_token().is_some() => {
-            let holds = "one machine, which will make a token of its own".to_owned();
-            (Vec::new(), holds, load_without_token(root, &env, &ctx.flags).ok())
+            let summary = "one machine, which will make a token of its own".to_owned();
+            (Vec::new(), summary, load_without_token(root, &env, &ctx.flags).ok())
         }
         Err(errors) => (errors.lines(), String::new(), None),
     };
     // Check this machine against the settings, unless `--config-dir` points to another machine's configuration.
-    let local_settings = settings.filter(|_| ctx.flags.config_dir.is_none());
+    let local_settings = if ctx.flags.config_dir.is_none() { settings } else { None };
     let unreadable: Vec<Why> = local_settings
         .iter()
         .flat_map(|local_settings| unreadable::reasons(&Paths::of(local_settings)))
@@ -96,21 +96,21 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let address_errors: Vec<String> = address_errors.map(|cause| cause.to_string()).collect();
     let k3s_conflict = local_settings.as_ref().and_then(find_conflict);
     if k3s_conflict.is_none() {
-        remarks.extend(local_settings.iter().flat_map(without_effect));
+        remarks.extend(local_settings.iter().flat_map(list_ineffective_settings));
     }
     // Permanent obstacles on the host fail the check. The other obstacles are only remarks.
     let obstacles = local_settings.map(|settings| before_start(&super::host::wanted_here(ctx, &settings)));
-    let Obstacles { permanent: mut host, others } = obstacles.unwrap_or_default();
+    let Obstacles { permanent: mut host_faults, others } = obstacles.unwrap_or_default();
     remarks.extend(others.iter().map(|why| format!("k3s cannot start yet: {}; {}", why.detail, why.next)));
     // A file that cannot be read may also be reported as the conflict, so the duplicate is dropped.
-    host.extend(k3s_conflict.filter(|why| unreadable.iter().all(|other| other.detail != why.detail)));
-    host.extend(unreadable);
-    let host: Vec<String> =
-        host.iter().map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next)).collect();
+    host_faults.extend(k3s_conflict.filter(|why| unreadable.iter().all(|other| other.detail != why.detail)));
+    host_faults.extend(unreadable);
+    let host_faults: Vec<String> =
+        host_faults.iter().map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next)).collect();
     let problems = [problems, address_errors].concat();
-    let is_valid = problems.is_empty() && host.is_empty();
+    let is_valid = problems.is_empty() && host_faults.is_empty();
     if ctx.json {
-        let all: Vec<&String> = problems.iter().chain(&host).collect();
+        let all: Vec<&String> = problems.iter().chain(&host_faults).collect();
         let mut document = serde_json::json!({ "holds": is_valid, "problems": all });
         if !remarks.is_empty() {
             document["remarks"] = remarks.clone().into();
@@ -118,7 +118,7 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
         print_json(&document)?;
     } else {
         if is_valid {
-            println!("the configuration is right: {holds}");
+            println!("the configuration is right: {summary}");
         }
         for remark in &remarks {
             paragraph!("remark: {remark}");
@@ -127,7 +127,7 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     for problem in &problems {
         eprintln!("muster: configuration-refused: {problem}");
     }
-    for problem in &host {
+    for problem in &host_faults {
         eprintln!("muster: {problem}");
     }
     Ok(if is_valid { DONE } else { FAILED })
@@ -145,12 +145,12 @@ fn warn_of_undated_token(settings: &Settings) -> Option<String> {
     })
 }
 
-/// Warns if a single founder (a machine that may create the cluster) is enough, but none is named although the
-/// machine looks for peers. A new machine then waits, because each peer could create its own cluster.
-fn one_of_many(settings: &Settings) -> Option<String> {
-    let alone = settings.founders == 1 && settings.listed_founders.is_empty();
+/// Warns if a single founder is enough, but none is named although the machine looks for peers. A new machine then
+/// waits, because each peer could create its own cluster.
+fn warn_of_unnamed_founder(settings: &Settings) -> Option<String> {
+    let has_one_unnamed_founder = settings.founders == 1 && settings.listed_founders.is_empty();
     let may_create_cluster = settings.founding == FoundingMode::Auto && settings.role == WantedRole::Auto;
-    (alone && may_create_cluster && settings.looks_for_peers()).then(|| {
+    (has_one_unnamed_founder && may_create_cluster && settings.looks_for_peers()).then(|| {
         "A new machine waits with these settings (one-founder-many-machines), because each machine that has them could create a cluster of its \
          own. Name the one that creates it, on all machines: founders = [\"ADDRESS\"]."
             .to_owned()
@@ -158,7 +158,7 @@ fn one_of_many(settings: &Settings) -> Option<String> {
 }
 
 /// Warns of download sources for k3s that also supply the checksum, which therefore proves nothing.
-fn self_verified(settings: &Settings) -> Option<String> {
+fn warn_of_unpinned_checksum(settings: &Settings) -> Option<String> {
     let sources = release::self_verified(&settings.k3s);
     (!sources.is_empty()).then(|| {
         format!(
@@ -172,15 +172,15 @@ fn self_verified(settings: &Settings) -> Option<String> {
 /// Finds a value in k3s's own files that Muster's settings lack. It is reported only while this machine could
 /// still create a cluster, which would not have that value.
 fn find_conflict(settings: &Settings) -> Option<Why> {
-    let may_create_cluster = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
     let record = muster_sys::ledger::peek(&settings.state_dir).ok()?;
     let paths = Paths::of(settings);
-    blocks_founding(record.as_ref(), &settings.k3s, &paths, &|host| settings.names_host(host))
-        .filter(|_| may_create_cluster)
+    let conflict = blocks_founding(record.as_ref(), &settings.k3s, &paths, &|host| settings.names_host(host));
+    let may_create_cluster = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
+    if may_create_cluster { conflict } else { None }
 }
 
 /// Remarks on settings that have no effect: keys that Muster overrides, changes that it holds back, and typos.
-fn without_effect(settings: &Settings) -> Vec<String> {
+fn list_ineffective_settings(settings: &Settings) -> Vec<String> {
     let paths = Paths::of(settings);
     let mut k3s = settings.k3s.clone();
     k3s.tls_san.extend(settings.api_addresses.iter().map(|url| url_host(url).to_owned()));
@@ -190,9 +190,10 @@ fn without_effect(settings: &Settings) -> Vec<String> {
         && let (Some(certificate), Data::Member { role, .. }) = (&record.certificate, &record.data)
         && let Some(role) = K3sRole::of(*role)
     {
-        let kept = Permanent::read(&settings.state_dir, &certificate.ca_hash);
-        ignored.extend(kept.contradicted(&paths).map(|hazard| hazard.why()));
-        ignored.extend(held::hold(kept.flags(), &mut k3s, role, &paths));
+        // A cluster keeps some values for life, such as its networks, so later changes to them are held back.
+        let permanent = Permanent::read(&settings.state_dir, &certificate.ca_hash);
+        ignored.extend(permanent.contradicted(&paths).map(|hazard| hazard.why()));
+        ignored.extend(held::hold(permanent.flags(), &mut k3s, role, &paths));
     }
     ignored.iter().map(|why| format!("{}; {}", why.detail, why.next)).chain(misspelt_flags(&paths)).collect()
 }

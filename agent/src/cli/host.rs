@@ -1,5 +1,5 @@
 //! `muster plan`, `apply`, `revert` and `doctor`: the commands that inspect and prepare only the host, either the
-//! running machine or an image that is mounted at `root`.
+//! running machine or an image that is mounted at `root`. Also two probes that the service runs outside its sandbox.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -30,16 +30,16 @@ use crate::features::address::stranger::find_occupant;
 const LIVE_ROOT: &str = "/";
 
 pub(super) fn plan(ctx: &Invocation, root: &Path) -> anyhow::Result<u8> {
-    let root = &image(root)?;
-    let (wanted, _) = wanted(ctx, root)?;
+    let root = &resolve_root(root)?;
+    let (wanted, _) = load_wanted(ctx, root)?;
     let plan = muster_host::plan(&read_facts(root, &wanted), &wanted);
     ctx.print(&plan, || muster_host::render_table(&plan))?;
     Ok(DONE)
 }
 
 pub(super) fn apply(ctx: &Invocation, root: &Path) -> anyhow::Result<u8> {
-    let root = &image(root)?;
-    let (wanted, state_dir) = wanted(ctx, root)?;
+    let root = &resolve_root(root)?;
+    let (wanted, state_dir) = load_wanted(ctx, root)?;
     let mut machine = LocalMachine::at(root, &state_dir);
     let prepared = runtime()?.block_on(muster_host::prepare(&mut machine, &wanted));
     let prepared = match prepared {
@@ -52,22 +52,22 @@ pub(super) fn apply(ctx: &Invocation, root: &Path) -> anyhow::Result<u8> {
     ctx.print(&prepared, || {
         muster_host::render_reports(&prepared.reports) + &muster_host::render_table(&prepared.plan)
     })?;
-    let failed = failed(&prepared, root == Path::new(LIVE_ROOT));
+    let failed = count_fatal_failures(&prepared, root == Path::new(LIVE_ROOT));
     if failed > 0 {
         eprintln!("muster: {failed} of {} steps failed: see above", prepared.reports.len());
     }
     Ok(if failed == 0 && prepared.plan.may_run() { DONE } else { FAILED })
 }
 
-/// The number of failed steps, if the command fails as a whole. In an image every step must succeed. On a
-/// machine, optional steps may fail, but not all steps.
-fn failed(prepared: &Prepared, live: bool) -> usize {
+/// The number of failed steps, or 0 if the failures are tolerated. They are tolerated on a running machine as long
+/// as one step has succeeded, and never in an image.
+fn count_fatal_failures(prepared: &Prepared, is_live: bool) -> usize {
     let failed = prepared.reports.iter().filter(|report| !report.succeeded()).count();
-    if live && failed < prepared.reports.len() { 0 } else { failed }
+    if is_live && failed < prepared.reports.len() { 0 } else { failed }
 }
 
 pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result<u8> {
-    let root = &image(root)?;
+    let root = &resolve_root(root)?;
     // The changes on disk must be undone even if the configuration is invalid now, so a load error is ignored.
     let state_dir = match load_without_token(root, &Env::of_process(), &ctx.flags) {
         Ok(settings) => settings.state_dir,
@@ -76,13 +76,13 @@ pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result
     if root == Path::new(LIVE_ROOT) {
         let tree = Tree::new(root);
         let enabled = muster_host::probe_as(&tree, Scope::Image).files.enabled;
-        let starts = |unit: &str| enabled.yes().is_none_or(|enabled| enabled.contains(unit));
+        let may_be_enabled = |unit: &str| enabled.yes().is_none_or(|enabled| enabled.contains(unit));
         let k3s = K3sState {
             runs: muster_host::k3s_process(&tree),
             has_data: has_data(&state_dir),
-            starts: starts("k3s.service") || starts("k3s-agent.service"),
+            starts_at_boot: may_be_enabled("k3s.service") || may_be_enabled("k3s-agent.service"),
         };
-        if let Some(refused) = k3s.refuses(yes) {
+        if let Some(refused) = k3s.find_revert_blocker(yes) {
             eprintln!("muster: {refused}");
             return Ok(FAILED);
         }
@@ -105,29 +105,27 @@ struct K3sState {
     runs: Known<String>,
     /// Whether k3s has data of Muster's cluster here.
     has_data: bool,
-    /// Whether k3s starts at boot.
-    starts: bool,
+    starts_at_boot: bool,
 }
 
 impl K3sState {
-    /// The reason to refuse the revert, if there is one.
-    fn refuses(&self, yes: bool) -> Option<String> {
-        let lose = "without these settings its pods lose their network";
+    fn find_revert_blocker(&self, yes: bool) -> Option<String> {
+        let consequence = "without these settings its pods lose their network";
         match &self.runs {
             Known::Yes(process) if self.has_data => Some(format!(
-                "k3s runs on this machine ({process}), and {lose}. Nothing was changed.\nTo take this \
+                "k3s runs on this machine ({process}), and {consequence}. Nothing was changed.\nTo take this \
                  machine out of its cluster first: muster leave --yes\nTo end k3s here for good, and the \
                  cluster if this is its last server: for unit in muster k3s k3s-agent; do systemctl disable \
                  --now $unit; done"
             )),
             Known::Yes(process) => Some(format!(
-                "k3s runs on this machine ({process}), and {lose}. Muster has no record of this k3s. Do not \
+                "k3s runs on this machine ({process}), and {consequence}. Muster has no record of this k3s. Do not \
                  stop it: a cluster may depend on it. Nothing was changed; the settings do it no harm"
             )),
             Known::Unknown(unread) => {
                 Some(format!("{unread}, so Muster cannot tell whether k3s runs here. Nothing was changed"))
             }
-            Known::Absent if self.has_data && self.starts && !yes => Some(
+            Known::Absent if self.has_data && self.starts_at_boot && !yes => Some(
                 "this machine is a member of a cluster, and k3s will start here again. It then needs what this command undoes.\n\
                  Nothing was changed. To do it anyway: muster revert --yes"
                     .to_owned(),
@@ -137,18 +135,18 @@ impl K3sState {
     }
 }
 
-/// The advice for a machine whose address cannot be chosen.
 const NO_ADDRESS_ADVICE: &str = "set interface or node-ip in the configuration, or give the machine the address; Muster looks again by itself";
 
 pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> anyhow::Result<u8> {
     let root = Path::new(LIVE_ROOT);
     let env = Env::of_process();
-    // A missing token is no error on a single machine (`lone_token`), because that machine makes its own.
     let loaded = load(root, &env, &ctx.flags);
     let shown = loaded.as_ref().map_or_else(|errors| &errors.shown, |loaded| &loaded.shown).clone();
-    // Nor is it one on a machine without any settings, which gets its token from `muster up` or an invitation.
+    // A missing token is no error on a machine without any Muster settings, which gets it from `muster up` or an
+    // invitation. Nor is it an error on a single machine (`lone_token`), which makes its own.
     let is_fresh = loaded.as_ref().is_err_and(|errors| errors.lacks_only_token()) && ctx.is_on_workstation();
     let errors = loaded.err().filter(|errors| errors.lone_token().is_none() && !is_fresh);
+    // Besides the wanted state, `wanted` carries the findings that the diagnosis cannot read from the host itself.
     let (mut wanted, data_dir, state_dir, address) = match load_without_token(root, &env, &ctx.flags) {
         Ok(settings) => {
             let mut wanted = wanted_here(ctx, &settings);
@@ -162,7 +160,7 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
             let address = match node_address(&settings) {
                 Ok(choice) => {
                     let description = choice.to_string();
-                    wanted.foreign = foreign_holder(&settings, choice.ip);
+                    wanted.foreign = find_foreign_holder(&settings, choice.ip);
                     wanted.interface = Some(choice.interface);
                     description
                 }
@@ -192,8 +190,8 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
         (errors.to_string(), harmless)
     });
     (wanted.shared, wanted.voters) = status::host_warnings(ctx);
-    let aside = discarded::sum(&data_dir).ok().filter(muster_core::status::Discarded::is_large);
-    wanted.aside = aside.map(|aside| discarded::words(aside.count, aside.bytes));
+    let old_data = discarded::sum(&data_dir).ok().filter(muster_core::status::Discarded::is_large);
+    wanted.aside = old_data.map(|data| discarded::words(data.count, data.bytes));
     let mut facts = read_facts(root, &wanted);
     // Find the processes that use the ports of k3s, its local API (6444) and the ingress.
     let ports: Vec<u16> = muster_host::PEER_PORTS.into_iter().chain([6444, 80, 443]).collect();
@@ -210,12 +208,12 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
     let diagnosis = muster_host::diagnose(&facts, &wanted, address);
     ctx.print(&diagnosis, || muster_host::render_diagnosis(&diagnosis, verbose))?;
     // The diagnosis is open if it depends on facts that only root can read. The exit code then gives no verdict.
-    Ok(if diagnosis.is_open() { FAILED } else { code(diagnosis.fit, diagnosis.suffices()) })
+    Ok(if diagnosis.is_open() { FAILED } else { doctor_exit_code(diagnosis.fit, diagnosis.suffices()) })
 }
 
 /// Describes a machine that uses the floating address, but is not a server of any cluster. Also `None` if this
 /// user lacks the privilege to probe.
-fn foreign_holder(settings: &Settings, node: IpAddr) -> Option<(String, &'static str)> {
+fn find_foreign_holder(settings: &Settings, node: IpAddr) -> Option<(String, &'static str)> {
     let occupant = find_occupant(settings, node).filter(|occupant| occupant.ca_hash.is_none())?;
     Some(address_in_use(settings.floating_address?, occupant.mac))
 }
@@ -231,7 +229,7 @@ fn lacks_token(problem: &ConfigError, unprivileged: bool) -> bool {
 }
 
 /// The doctor's exit code: success if the machine `suffices` for its configured role, otherwise the role it fits.
-fn code(fit: SuitableRole, suffices: bool) -> u8 {
+fn doctor_exit_code(fit: SuitableRole, suffices: bool) -> u8 {
     match fit {
         _ if suffices => DONE,
         SuitableRole::Server | SuitableRole::Agent => AGENT_ONLY,
@@ -274,7 +272,7 @@ fn has_data(state_dir: &Path) -> bool {
 }
 
 /// Canonicalises `--root`. A directory without a system is refused, because the image is probably not mounted.
-fn image(root: &Path) -> anyhow::Result<PathBuf> {
+fn resolve_root(root: &Path) -> anyhow::Result<PathBuf> {
     let real = root
         .canonicalize()
         .map_err(|error| anyhow!("there is no image at {}: {error}. Nothing was changed", root.display()))?;
@@ -294,14 +292,15 @@ fn read_facts(root: &Path, wanted: &HostWanted) -> HostFacts {
 
 /// The wanted state of the host, and the state directory. No token is needed, because machines and images are
 /// prepared before they have one. An invalid configuration is an error, and never replaced by the defaults.
-fn wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
+fn load_wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
     let settings = load_without_token(root, &Env::of_process(), &ctx.flags).map_err(|errors| {
         anyhow!("the configuration has an error. Nothing was changed.\n{}", errors.lines().join("\n"))
     })?;
     let wanted = if root == Path::new(LIVE_ROOT) {
         wanted_here(ctx, &settings)
     } else {
-        HostWanted::of(&settings, false, true)
+        let (k3s_runs, muster_runs) = (false, true);
+        HostWanted::of(&settings, k3s_runs, muster_runs)
     };
     Ok((wanted, settings.state_dir))
 }
@@ -309,8 +308,9 @@ fn wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)
 /// The wanted state of this machine, for the release that runs here or will be installed. Every command
 /// that judges the machine starts from it.
 pub(super) fn wanted_here(ctx: &Invocation, settings: &Settings) -> HostWanted {
-    let wanted = HostWanted::of(settings, has_data(&settings.state_dir), true);
-    // Once a cluster is known, its servers decide the release, and the agent reports it.
+    let muster_runs = true;
+    let wanted = HostWanted::of(settings, has_data(&settings.state_dir), muster_runs);
+    // Once a cluster is known, its servers decide the release, and Muster's status reports it.
     let reported = if wanted.knows_cluster || wanted.k3s_runs { status::k3s_release(ctx) } else { None };
     let to_install = || Some(runtime().ok()?.block_on(muster_host::release_to_install(&settings.k3s)));
     HostWanted {
@@ -333,7 +333,7 @@ mod tests {
             (SuitableRole::Agent, false, 5),
             (SuitableRole::Neither, false, 6),
         ] {
-            assert_eq!(code(fit, suffices), number, "{fit:?}, {suffices}");
+            assert_eq!(doctor_exit_code(fit, suffices), number, "{fit:?}, {suffices}");
         }
     }
 
@@ -341,12 +341,12 @@ mod tests {
     fn an_image_must_be_there_and_each_of_its_steps_must_succeed() {
         let place = tempfile::tempdir().unwrap();
         for (root, words) in [("no/such", "there is no image at"), ("", "is the image mounted?")] {
-            let message = image(&place.path().join(root)).unwrap_err().to_string();
+            let message = resolve_root(&place.path().join(root)).unwrap_err().to_string();
             assert!(message.contains(words) && message.contains("Nothing was changed"), "{message}");
         }
         std::fs::create_dir(place.path().join("etc")).unwrap();
-        assert_eq!(image(place.path()).unwrap(), place.path().canonicalize().unwrap());
-        assert_eq!(image(Path::new("/proc/self/root/")).unwrap(), Path::new("/"));
+        assert_eq!(resolve_root(place.path()).unwrap(), place.path().canonicalize().unwrap());
+        assert_eq!(resolve_root(Path::new("/proc/self/root/")).unwrap(), Path::new("/"));
 
         let plan = muster_host::plan(
             &muster_host::probe_as(&Tree::new(place.path()), Scope::Image),
@@ -364,14 +364,18 @@ mod tests {
             [(vec![], 0, 0), (vec![good()], 0, 0), (vec![bad(), good()], 1, 0), (vec![bad(), bad()], 2, 2)]
         {
             let prepared = Prepared { plan: plan.clone(), reports };
-            assert_eq!((failed(&prepared, false), failed(&prepared, true)), (image, live), "{prepared:?}");
+            assert_eq!(
+                (count_fatal_failures(&prepared, false), count_fatal_failures(&prepared, true)),
+                (image, live),
+                "{prepared:?}"
+            );
         }
     }
 
     #[test]
     fn nothing_is_undone_under_a_k3s_that_runs_and_a_member_is_asked_about() {
         let runs = || Known::Yes("k3s-server, process 47".to_owned());
-        for (what, runs, has_data, starts, yes, words) in [
+        for (what, runs, has_data, starts_at_boot, yes, words) in [
             ("a bare machine", Known::Absent, false, false, false, None),
             ("k3s serves", runs(), true, true, true, Some("muster leave --yes")),
             ("somebody else's k3s serves", runs(), false, true, true, Some("Do not stop it")),
@@ -387,7 +391,7 @@ mod tests {
                 Some("Muster cannot tell"),
             ),
         ] {
-            let message = K3sState { runs, has_data, starts }.refuses(yes);
+            let message = K3sState { runs, has_data, starts_at_boot }.find_revert_blocker(yes);
             match words {
                 None => assert_eq!(message, None, "{what}"),
                 Some(words) => {

@@ -7,7 +7,7 @@ use muster_host::image::{self, ImageOptions};
 use super::args::ImageArgs;
 
 impl ImageArgs {
-    fn order(&self, this_machine: bool) -> ImageOptions {
+    fn to_options(&self, this_machine: bool) -> ImageOptions {
         ImageOptions {
             root: self.root.clone(),
             keep: self.keep.clone(),
@@ -18,13 +18,14 @@ impl ImageArgs {
 }
 
 pub(super) fn seal(ctx: &Invocation, args: &ImageArgs, this_machine: bool) -> anyhow::Result<u8> {
-    let sealed = image::seal(&args.order(this_machine))?;
+    let sealed = image::seal(&args.to_options(this_machine))?;
     ctx.print(&sealed, || image::render_sealed(&sealed))?;
     Ok(if sealed.verified.findings.is_empty() { DONE } else { FAILED })
 }
 
 pub(super) fn verify(ctx: &Invocation, args: &ImageArgs) -> anyhow::Result<u8> {
-    let verified = image::verify(&args.order(false))?;
+    let this_machine = false;
+    let verified = image::verify(&args.to_options(this_machine))?;
     ctx.print(&verified, || image::render_verified(&verified))?;
     Ok(if verified.findings.is_empty() { DONE } else { FAILED })
 }

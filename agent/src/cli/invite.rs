@@ -16,7 +16,6 @@ use muster_config::{Env, ExplicitSetting, Flags};
 use muster_core::config::k3s_flags::{describes_one_machine, plain_key};
 use muster_core::gossip::Role;
 use muster_core::k3s::facts::digest_of;
-use muster_core::types::Secret;
 use muster_k3s::settings::explicit_settings;
 use muster_sys::edge::fs;
 use serde_json::{Value as Json, json};
@@ -45,7 +44,7 @@ struct Invitation<'a> {
     sum: String,
     files: Vec<(PathBuf, Zeroizing<String>)>,
     /// The arguments of `muster adopt`, if the machine may already be a node of this cluster.
-    adopts: Option<String>,
+    adopt_arguments: Option<String>,
 }
 
 pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
@@ -58,40 +57,46 @@ pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 }
 
 fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
-    let ServingServer { settings: own, status, record, .. } = ServingServer::here(ctx, "muster invite")?;
+    let ServingServer { settings, status, record, .. } = ServingServer::here(ctx, "muster invite")?;
     // `kept` is set if this machine's files differ from the values that the cluster keeps for life.
     if let Some(why) = ctx.load()?.kept {
         bail!("{}, so a new machine would get wrong settings. First: {}", why.detail, why.next);
     }
     if args.worker {
-        refuse_shared_password(&own.k3s)?;
+        refuse_shared_password(&settings.k3s)?;
     }
     if let Some(pool) = &ctx.flags.pool {
         ensure!(
-            own.pools.find_named(pool).is_some(),
+            settings.pools.find_named(pool).is_some(),
             "the cluster has no pool {pool}. To create it: muster config set pools.{pool}.labels '[]'"
         );
     }
-    let keys = own.cluster_keys().context("this machine has no cluster token")?;
-    let token =
-        own.token.cluster().filter(|_| !args.worker).map_or(keys.worker_token.expose(), Secret::expose);
+    let keys = settings.cluster_keys().context("this machine has no cluster token")?;
+    let token = match settings.token.cluster() {
+        Some(cluster_token) if !args.worker => cluster_token.expose(),
+        _ => keys.worker_token.expose(),
+    };
     let machines = status.machines();
-    let servers: Vec<IpAddr> =
-        machines.iter().filter(|one| one.live && one.role == Role::Server).map(|one| one.address).collect();
+    let servers = machines.iter().filter(|machine| machine.live && machine.role == Role::Server);
+    let servers: Vec<IpAddr> = servers.map(|server| server.address).collect();
     let mut files = files(Path::new("/"), &Env::of_process(), &ctx.flags, &servers, args.worker)?;
     files.push((TOKEN_FILE.into(), Zeroizing::new(token.to_owned())));
     let program = fs::read(Path::new("/proc/self/exe"))?.context("this binary cannot be read")?;
     let address = status.node.address.context("the address of this server is not known yet")?;
-    let server = SocketAddr::new(address, own.gossip_port);
-    let is_adopted = machines.iter().any(|one| one.adoption.is_some());
-    let ca = record.certificate.as_ref().filter(|_| is_adopted).map(|certificate| &certificate.ca_hash);
-    let adopts = ca.map(|ca| format!("--invited {ca}{}", if args.worker { " --worker" } else { "" }));
+    let server = SocketAddr::new(address, settings.gossip_port);
+    let is_adopted = machines.iter().any(|machine| machine.adoption.is_some());
+    let worker_flag = if args.worker { " --worker" } else { "" };
+    let adopt_arguments = match &record.certificate {
+        Some(certificate) if is_adopted => Some(format!("--invited {}{worker_flag}", certificate.ca_hash)),
+        _ => None,
+    };
+    // `store` saves the binary where this server offers it for download, and returns its checksum.
     let script = script(&Invitation {
-        cluster: &own.cluster,
+        cluster: &settings.cluster,
         server,
-        sum: store(&own.state_dir, &program)?,
+        sum: store(&settings.state_dir, &program)?,
         files,
-        adopts,
+        adopt_arguments,
     });
     muster_client::cli::output::hide_from_other_users();
     print!("{}", *if args.cloud_init { wrap_invitation(&script) } else { script });
@@ -99,14 +104,17 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
         eprintln!("muster: cannot write the invitation: {cause}");
         return Ok(FAILED);
     }
-    let (has, wants) = (servers.len(), own.servers);
+    let live_count = servers.len();
+    let wanted_count = settings.servers;
     match () {
         () if status.only_watches() => {
             eprintln!("A machine of this cluster keeps its role. A new one waits for the take-over.")
         }
         () if args.worker => eprintln!("The new machine becomes an agent, with the worker token only."),
-        () if has < wants => eprintln!("The new machine becomes a server: the cluster has {has} of {wants}."),
-        () if wants == 1 => {
+        () if live_count < wanted_count => {
+            eprintln!("The new machine becomes a server: the cluster has {live_count} of {wanted_count}.")
+        }
+        () if wanted_count == 1 => {
             eprintln!("The new machine becomes an agent. For three servers, first: muster up --servers 3")
         }
         () => eprintln!("The new machine becomes an agent. If a server dies, it can take its place."),
@@ -115,7 +123,7 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 }
 
 /// The settings that the new machine gets. A worker gets no secret of the servers or of a cloud.
-fn copied(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetting> {
+fn select_for_new_machine(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetting> {
     // `interface` is copied, so that a machine without that interface stops instead of using another network.
     settings.retain(|setting| !setting.is_of_one_machine() || setting.key == "interface");
     for table in settings.iter_mut().filter(|setting| setting.key.ends_with("-config")) {
@@ -127,10 +135,12 @@ fn copied(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetti
 /// Removes the flags that describe only this machine, such as `provider-id`, from a table of k3s flags.
 pub(super) fn without_own_flags(table: &mut Json) {
     let Json::Object(flags) = table else { return };
-    let is_own =
+    let is_provider_id =
         |argument: &Json| argument.as_str().is_some_and(|text| plain_key(text).starts_with("provider-id="));
-    flags.retain(|name, value| !describes_one_machine(name) && !is_own(value));
-    flags.values_mut().filter_map(Json::as_array_mut).for_each(|list| list.retain(|one| !is_own(one)));
+    flags.retain(|name, value| !describes_one_machine(name) && !is_provider_id(value));
+    for list in flags.values_mut().filter_map(Json::as_array_mut) {
+        list.retain(|argument| !is_provider_id(argument));
+    }
 }
 
 /// The new machine's `muster.toml`, and the files that the settings refer to. Settings made with `muster config`
@@ -150,15 +160,16 @@ fn files(
     if let Some(pool) = &flags.pool {
         document["pool"] = pool.as_str().into();
     }
-    // `own` has only this machine's local settings. `all` also has those of `muster config`.
-    let [own, all] =
-        [&env.clone().without_cluster(), env].map(|env| copied(explicit_settings(root, env, flags), worker));
-    for setting in &own {
+    let select = |env: &Env| select_for_new_machine(explicit_settings(root, env, flags), worker);
+    let local_settings = select(&env.clone().without_cluster());
+    let settings_with_revision = select(env);
+    for setting in &local_settings {
+        // Turn the dotted key into nested tables.
         *setting.key.split('.').fold(&mut document, |table, name| &mut table[name]) = setting.value.clone();
     }
     let mut files: Vec<(PathBuf, _)> = Vec::new();
-    for setting in own.iter().chain(&all) {
-        if let Some(path) = setting.file().filter(|path| files.iter().all(|(has, _)| has != path)) {
+    for setting in local_settings.iter().chain(&settings_with_revision) {
+        if let Some(path) = setting.file().filter(|path| files.iter().all(|(added, _)| added != path)) {
             let text = fs::read_text(path)?
                 .with_context(|| format!("{} names {}, which is not there", setting.key, path.display()))?;
             ensure!(
@@ -182,7 +193,7 @@ fn files(
 
 /// Fills in the script's template. Files are here-documents, so that no secret appears on a command line.
 fn script(invitation: &Invitation<'_>) -> Zeroizing<String> {
-    let Invitation { cluster, server, sum, files, adopts } = invitation;
+    let Invitation { cluster, server, sum, files, adopt_arguments } = invitation;
     let token =
         files.iter().find(|(path, _)| path == Path::new(TOKEN_FILE)).map_or("", |(_, text)| text.trim_end());
     let values = [
@@ -195,17 +206,18 @@ fn script(invitation: &Invitation<'_>) -> Zeroizing<String> {
         ("@PROCESSOR@", std::env::consts::ARCH.to_owned()),
     ];
     let template = values.iter().fold(SCRIPT.to_owned(), |text, (name, value)| text.replace(name, value));
-    let adopts = adopts.as_ref().map(|arguments| format!("  \"$program\" adopt {arguments}\n"));
-    let mut puts = Zeroizing::new(adopts.unwrap_or_default());
+    let adopt_arguments =
+        adopt_arguments.as_ref().map(|arguments| format!("  \"$program\" adopt {arguments}\n"));
+    let mut commands = Zeroizing::new(adopt_arguments.unwrap_or_default());
     for (path, text) in files {
-        let mut end = "END_OF_FILE".to_owned();
-        while text.contains(&end) {
-            end.push('_');
+        let mut eof = "END_OF_FILE".to_owned();
+        while text.contains(&eof) {
+            eof.push('_');
         }
         let text = text.strip_suffix('\n').unwrap_or(text);
-        let _ = writeln!(puts, "  put {} <<'{end}'\n{text}\n{end}", quoted(&path.to_string_lossy()));
+        let _ = writeln!(commands, "  put {} <<'{eof}'\n{text}\n{eof}", quoted(&path.to_string_lossy()));
     }
-    Zeroizing::new(template.replace("@FILES@", &puts))
+    Zeroizing::new(template.replace("@FILES@", &commands))
 }
 
 #[cfg(test)]
@@ -313,7 +325,7 @@ mod tests {
             cluster: "lab",
             server: ([127, 0, 0, 1], 0).into(),
             sum: "0".into(),
-            adopts: None,
+            adopt_arguments: None,
             files,
         });
         let shell = async |flag: &str, text: &str| {

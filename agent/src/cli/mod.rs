@@ -54,7 +54,7 @@ use self::args::{Cli, Command, ConfigCommand, FoundingCommand, ImageCommand, Tok
 /// The whole command line, for the generator of manual pages and completions.
 pub fn command() -> clap::Command {
     // `--founders` gets its own help, because the setting's help shows a syntax that only files accept.
-    let founders = |arg: clap::Arg| {
+    let set_founders_help = |arg: clap::Arg| {
         const HELP: &str = "The machines that create the cluster, such as 10.0.0.11,10.0.0.12,10.0.0.13";
         if arg.get_long() != Some("founders") {
             return arg;
@@ -63,27 +63,28 @@ pub fn command() -> clap::Command {
         arg.hide_short_help(false).help(HELP).long_help(format!("{HELP}. {more}"))
     };
     let command =
-        args::help::grouped(with_texts(<Cli as clap::CommandFactory>::command()).mut_args(founders));
+        args::help::grouped(with_texts(<Cli as clap::CommandFactory>::command()).mut_args(set_founders_help));
     let settings: Vec<clap::Arg> = command
         .get_arguments()
         .filter(|arg| arg.is_global_set() && !matches!(arg.get_long(), Some("output" | "ssh")))
         .cloned()
         .collect();
-    command.mut_subcommands(|inner| with_settings(remote::add_flags(inner), &settings))
+    command.mut_subcommands(|subcommand| with_settings(remote::add_flags(subcommand), &settings))
 }
 
 /// Adds the settings' flags to a subcommand. Only `muster up` shows all of them in its help, because the help of
 /// the other commands would become three times as long.
 fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Command {
-    let shown = command.get_name() == "up";
-    let needed: &[&str] = match command.get_name() {
+    let shows_all = command.get_name() == "up";
+    let shown_flags: &[&str] = match command.get_name() {
         "user-data" => &["token-file", "servers", "founders", "machines", "founding"],
         "kubeconfig" | "status" | "why" | "health" => &["token-file"],
         _ => &[],
     };
-    let is_shown = |arg: &clap::Arg| shown || arg.get_long().is_some_and(|name| needed.contains(&name));
+    let is_shown =
+        |arg: &clap::Arg| shows_all || arg.get_long().is_some_and(|name| shown_flags.contains(&name));
     let command = command.args(settings.iter().map(|arg| arg.clone().hide(!is_shown(arg))));
-    if shown || command.has_subcommands() || command.get_after_long_help().is_some() {
+    if shows_all || command.has_subcommands() || command.get_after_long_help().is_some() {
         return command;
     }
     let after = command.get_after_help().map(|text| format!("{text}\n\n")).unwrap_or_default();
@@ -100,8 +101,8 @@ fn parse(line: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<
 
 /// Prints the help that was asked for, or what is wrong with the command line.
 fn report_usage(error: &clap::Error) -> ExitCode {
-    let Some(instead) = args::unknown::instead(error) else { error.exit() };
-    eprintln!("muster: {instead}");
+    let Some(advice) = args::unknown::instead(error) else { error.exit() };
+    eprintln!("muster: {advice}");
     ExitCode::from(USAGE)
 }
 
@@ -116,8 +117,11 @@ pub fn main() -> ExitCode {
     }
     let is_service = parsed.as_ref().is_ok_and(|cli| cli.command.is_of_a_service());
 
-    let through_ssh = ssh::run_if_asked(Env::of_process().ssh().filter(|_| !is_service));
-    through_ssh.unwrap_or_else(|| parsed.map_or_else(|error| report_usage(&error), execute))
+    // `MUSTER_SSH` must not send a service's command to another machine.
+    if let Some(code) = ssh::run_if_asked(Env::of_process().ssh().filter(|_| !is_service)) {
+        return code;
+    }
+    parsed.map_or_else(|error| report_usage(&error), execute)
 }
 
 fn execute(mut cli: Cli) -> ExitCode {

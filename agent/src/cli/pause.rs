@@ -19,7 +19,7 @@ use muster_sys::edge::clock;
 use crate::engine::requests;
 
 /// The longest pause, so that a forgotten one still ends.
-const LONGEST_DAYS: u64 = 30;
+const MAX_DAYS: u64 = 30;
 /// The reason's length is limited, because every server gossips it.
 const MAX_REASON_CHARS: usize = 200;
 /// How long the servers may take to receive an order.
@@ -38,7 +38,7 @@ pub(super) struct PauseArgs {
 fn seconds(text: &str) -> anyhow::Result<u64> {
     let seconds = milliseconds(text)?.unsigned_abs() / 1_000;
     ensure!(seconds > 0, "to end a pause: muster resume");
-    ensure!(seconds <= LONGEST_DAYS * 86_400, "a pause lasts at most {LONGEST_DAYS} days");
+    ensure!(seconds <= MAX_DAYS * 86_400, "a pause lasts at most {MAX_DAYS} days");
     Ok(seconds)
 }
 
@@ -53,13 +53,14 @@ pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
     else {
         return Ok(FAILED);
     };
-    finish(ctx, &after, || {
+    conclude(ctx, &after, || {
         let mut lines = vec![format!(
             "Paused for {}: no replacement, planned restart or reboot begins. Backups and the floating address continue.",
             span(args.seconds)
         )];
         lines
             .extend(before.paused().map(|old| format!("This replaces an earlier pause ({}).", old.origin())));
+        // `over_on` lists the servers by whose clocks the pause has already ended.
         if !after.over_on.is_empty() {
             lines.push(format!(
                 "The clock of {} is ahead of this server's. Correct the clocks: the pause may end early if this server stops.",
@@ -73,14 +74,18 @@ pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
 
 pub(super) fn resume(ctx: &Invocation) -> anyhow::Result<u8> {
     let before = server_status(ctx, "muster resume")?;
-    // Send the order even if no pause is known here, because an unreachable server may be the only one with one.
+    // Send the order even if no pause is known here, because an unreachable server may still know of a pause.
     let Some(after) = order_pause(ctx, &before, "", 0)? else { return Ok(FAILED) };
-    finish(ctx, &after, || {
+    conclude(ctx, &after, || {
         let Some(old) = before.paused() else { return vec!["The cluster is not paused.".to_owned()] };
-        let silent = before.machines().into_iter().filter(|one| one.role == Role::Server && !one.live);
-        let silent = silent.map(|one| format!("{} does not answer, and may be replaced now.", one.name));
-        let ended = format!("The pause has ended ({}).", old.origin());
-        [ended].into_iter().chain(silent.filter(|_| before.wanted.heals)).collect()
+        let mut lines = vec![format!("The pause has ended ({}).", old.origin())];
+        if before.wanted.heals {
+            let silent = before.machines().into_iter().filter(|peer| peer.role == Role::Server && !peer.live);
+            lines.extend(
+                silent.map(|peer| format!("{} does not answer, and may be replaced now.", peer.name)),
+            );
+        }
+        lines
     })
 }
 
@@ -100,13 +105,14 @@ fn order_pause(
     seconds: u64,
 ) -> anyhow::Result<Option<StatusPause>> {
     let cluster = status.certificate.as_ref().context("this machine knows no cluster")?.cluster_id.clone();
-    let (state_dir, own) = (ctx.state_dir(), &status.node.name);
+    let state_dir = ctx.state_dir();
     // Orders are numbered, and the new one must outrank both the one in force and one that is still pending.
-    let waiting = requests::read::<Pause>(&state_dir)
-        .assume_absent("a damaged request is replaced")
+    let pending_number = requests::read::<Pause>(&state_dir)
+        .assume_absent("a pending request that cannot be read is overwritten by this one")
         .map(|order| order.number);
-    let known = waiting.max(status.pause.as_ref().map(|pause| pause.number)).unwrap_or(0);
-    let order = Pause::after(known, clock::wall_seconds(), cluster, own, reason, seconds);
+    let highest_number = pending_number.max(status.pause.as_ref().map(|pause| pause.number)).unwrap_or(0);
+    let order =
+        Pause::after(highest_number, clock::wall_seconds(), cluster, &status.node.name, reason, seconds);
 
     let follow = Follow { timeout: Some(DELIVERY_TIMEOUT), prints_receipt: false, ..Follow::default() };
     let answer = submit_and_follow(
@@ -119,14 +125,14 @@ fn order_pause(
         return Ok(None);
     }
 
-    let shown = ctx.status()?.pause.filter(|shown| shown.number >= order.number);
-    shown
+    let in_force = ctx.status()?.pause.filter(|in_force| in_force.number >= order.number);
+    in_force
         .context("Muster has not taken the request yet. It does when it runs: systemctl status muster")
         .map(Some)
 }
 
 /// Prints the result. The exit code is `WAITING` if a server has not received the order yet.
-fn finish(ctx: &Invocation, pause: &StatusPause, lines: impl Fn() -> Vec<String>) -> anyhow::Result<u8> {
+fn conclude(ctx: &Invocation, pause: &StatusPause, lines: impl Fn() -> Vec<String>) -> anyhow::Result<u8> {
     if ctx.json {
         print_json(pause)?;
     } else {

@@ -52,34 +52,34 @@ fn parse_claim(text: &str) -> Result<ClaimName, &'static str> {
 pub(super) fn rebind(ctx: &Invocation, args: &RebindArgs) -> anyhow::Result<u8> {
     require_root("muster rebind looks for the volume's directory on this machine")?;
     let (http, runtime) = (Http::new(), runtime()?);
-    let own = ctx.status()?;
+    let status = ctx.status()?;
     // An agent does not see every machine in gossip, so with a kubeconfig the live members come from a server.
-    let (api, live) = match &args.kubeconfig {
+    let (api, live_members) = match &args.kubeconfig {
         Some(file) => {
             let remote = Remote::open(&Target::of_file(file.clone()))?;
             (remote.api(&http), list_live_members(&remote.read_status_for_order()?))
         }
         None => {
             ensure!(
-                !is_old(&own),
+                !is_old(&status),
                 "Muster has stopped here, or hangs: restart its service. Nothing was changed"
             );
             let api = runtime.block_on(ready_api(ctx, &http)).context(
                 "this machine is not a server that is ready. Nothing was changed. Add --kubeconfig FILE, with the \
                  output of muster kubeconfig on a server",
             )?;
-            (api, list_live_members(&own))
+            (api, list_live_members(&status))
         }
     };
 
-    let checked = runtime.block_on(check(&api, &args.claim, &own.node.name, &live));
+    let checked = runtime.block_on(check(&api, &args.claim, &status.node.name, &live_members));
     let (plan, target) = checked.map_err(|cause| anyhow!("{cause:#}. Nothing was changed"))?;
     describe(&args.claim, &plan, &target);
     if !args.yes {
         return Ok(unconfirmed());
     }
 
-    runtime.block_on(api.rebind(&plan, &target, &live)).map_err(|cause| {
+    runtime.block_on(api.rebind(&plan, &target, &live_members)).map_err(|cause| {
         anyhow!("{cause:#}. No data was deleted, but the claim may have no volume until you run this command again")
     })?;
     paragraph!("\nDone: the claim is bound to {}. If you have stopped its pod, start it again.", target.name);
@@ -92,19 +92,19 @@ fn list_live_members(status: &Status) -> Vec<String> {
     members.map(|peer| peer.name.clone()).chain([status.node.name.clone()]).collect()
 }
 
-/// Plans the rebind to the Node `here`, and checks that the data is present and that no pod may still write it.
+/// Plans the rebind to the Node `node_name`, and checks that the data is present and that no pod may still write it.
 async fn check(
     api: &KubeApi<'_>,
     claim: &ClaimName,
-    here: &str,
-    live: &[String],
+    node_name: &str,
+    live_members: &[String],
 ) -> anyhow::Result<(Rebind, NodeInfo)> {
     let plan = api.plan_rebind(&claim.namespace, &claim.name).await?;
-    let target = api.node(here).await.into_result()?;
-    let target = target.with_context(|| format!("this machine, {here}, has no Node in the cluster"))?;
+    let target = api.node(node_name).await.into_result()?;
+    let target = target.with_context(|| format!("this machine, {node_name}, has no Node in the cluster"))?;
 
     require_data(Path::new(&plan.directory))?;
-    api.refuse_writers(&plan, here, live).await?;
+    api.refuse_writers(&plan, node_name, live_members).await?;
     Ok((plan, target))
 }
 

@@ -1,4 +1,5 @@
-//! `muster relay`: the machine's end of `--ssh`. It receives one command line with its files, and runs it.
+//! `muster relay`: the machine's end of `--ssh`. It receives one command line with its files, and runs it. On an agent,
+//! a command that needs a server is answered with the servers' addresses, so that the client tries there.
 
 use std::io::{self, Write};
 use std::net::IpAddr;
@@ -43,7 +44,7 @@ fn serve(connection: &str) -> anyhow::Result<ExitCode> {
     if request.prefers_json {
         cli.output.get_or_insert(OutputKind::Json);
     }
-    if let Err(refusal) = check_fit(&cli) {
+    if let Err(refusal) = check_allowed_over_ssh(&cli) {
         reply(&Reply::Start { only_shows: true, prints_secret: false })?;
         return Err(refusal);
     }
@@ -58,13 +59,15 @@ fn serve(connection: &str) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
 
-    let is_for_people = cli.output != Some(OutputKind::Json) && !prints_secret(&cli.command);
+    let is_read_by_operator = cli.output != Some(OutputKind::Json) && !prints_secret(&cli.command);
     let code = run_with_files(cli, &ctx.state_dir())?;
 
     if code == ExitCode::from(FAILED) && !is_root() {
         eprintln!("This did not run as root. Log in as root, or as a user whose sudo needs no password.");
     }
-    if is_for_people && !request.is_default && output::has_recommended_command() {
+    // With `MUSTER_SSH`, a command that Muster has recommended works as printed. Otherwise it needs `--ssh`.
+    let has_ssh_flag = !request.is_default;
+    if is_read_by_operator && has_ssh_flag && output::has_recommended_command() {
         eprintln!(
             "From here, add --ssh {} to a muster command, or --ssh with the machine that it is for.",
             request.destination
@@ -77,7 +80,7 @@ fn reply(message: &Reply) -> anyhow::Result<()> {
     send(&mut io::stdout().lock(), message)
 }
 
-fn check_fit(cli: &Cli) -> anyhow::Result<()> {
+fn check_allowed_over_ssh(cli: &Cli) -> anyhow::Result<()> {
     ensure!(cli.kubeconfig.is_none(), "give either --ssh or --kubeconfig");
     ensure!(
         !matches!(cli.command, Command::UserData(_)),
@@ -119,21 +122,22 @@ fn find_other_servers(ctx: &Invocation, command: &Command) -> Option<Vec<IpAddr>
 
     // In an outage, commands that read backups stay here, because this machine may have the only copy of a backup.
     let reads_backups = matches!(command, Command::Backup(backup) if !matches!(backup, BackupCommand::Now | BackupCommand::Note));
-    let is_useful = servers.first()?.serves() || !reads_backups;
-    is_useful.then(|| servers.iter().map(|server| server.address).collect())
+    let should_redirect = servers.first()?.serves() || !reads_backups;
+    should_redirect.then(|| servers.iter().map(|server| server.address).collect())
 }
 
 /// Runs the command on temporary copies of the workstation's input files, and sends its result file back. The
 /// command's messages still show the workstation's paths.
 fn run_with_files(mut cli: Cli, state_dir: &Path) -> anyhow::Result<ExitCode> {
-    let mut staged = Vec::new();
+    // Dropping a temporary directory deletes it, so these are kept until the command has ended.
+    let mut staging_dirs = Vec::new();
     let mut fetch = |typed: String| -> anyhow::Result<PathBuf> {
         reply(&Reply::NeedFile { typed })?;
         let staging = make_staging(state_dir)?;
         let (path, origin) = files::receive_input(&mut io::stdin().lock(), &staging.path().join("input"))?;
 
         output::rename_file(&path, origin);
-        staged.push(staging);
+        staging_dirs.push(staging);
         Ok(path)
     };
     for input in list_inputs(&mut cli.command) {

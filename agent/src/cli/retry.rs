@@ -31,47 +31,48 @@ pub(super) fn retry(ctx: &Invocation, args: RetryArgs) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
     require_root("muster retry changes this machine")?;
     let now_unix = clock::wall_seconds();
-    let done = forget(&ctx.state_dir(), args, now_unix)?;
-    if done.is_empty() {
+    let effects = forget(&ctx.state_dir(), args, now_unix)?;
+    if effects.is_empty() {
         paragraph!(
             "This machine has nothing to retry. To see what it waits for: muster why. To repeat an upgrade, give its command again."
         );
     }
-    done.iter().copied().for_each(screen::paragraph);
+    effects.iter().copied().for_each(screen::paragraph);
 
-    let steps = done.iter().map(|effect| Step::new(true, "Forget a failure", *effect)).collect();
+    let steps = effects.iter().map(|effect| Step::new(true, "Forget a failure", *effect)).collect();
     ctx.print(&Receipt::from_steps(OrderId::new(OrderKind::Retry, now_unix), steps, None), String::new)?;
     Ok(DONE)
 }
 
 /// Deletes the records of failures that block an action, and returns a message for each on what happens next.
-fn forget(state: &Path, args: RetryArgs, now_unix: i64) -> anyhow::Result<Vec<&'static str>> {
+fn forget(state_dir: &Path, args: RetryArgs, now_unix: i64) -> anyhow::Result<Vec<&'static str>> {
+    // Each row has: whether to delete the record, its file, and the message.
     let records = [
         (
             true,
-            last_good::FAILED.path(state),
+            last_good::FAILED.path(state_dir),
             "k3s restarts with the settings that failed, in this machine's turn.",
         ),
         (
-            daily_limit(&recent_reboots::read(state, now_unix)).is_some(),
-            recent_reboots::FILE.path(state),
+            daily_limit(&recent_reboots::read(state_dir, now_unix)).is_some(),
+            recent_reboots::FILE.path(state_dir),
             "This machine's earlier reboots no longer count against the daily limit.",
         ),
         (
             args.skip_workloads,
-            trial::WORKING.path(state),
+            trial::WORKING.path(state_dir),
             "This machine no longer waits for the workloads that ran before.",
         ),
-        (args.forget_repairs, REPAIRS.path(state), "This machine's earlier repairs no longer count."),
+        (args.forget_repairs, REPAIRS.path(state_dir), "This machine's earlier repairs no longer count."),
     ];
-    let mut done = Vec::new();
+    let mut effects = Vec::new();
     for (should_forget, path, effect) in records {
         if should_forget && !fs::known_there(&path).is_absent() {
             fs::remove(&path)?;
-            done.push(effect);
+            effects.push(effect);
         }
     }
-    Ok(done)
+    Ok(effects)
 }
 
 #[cfg(test)]

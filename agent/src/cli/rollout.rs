@@ -36,7 +36,8 @@ impl<'a> ServingServer<'a> {
     pub(super) fn here(ctx: &'a Invocation, command: &str) -> anyhow::Result<Self> {
         require_root(&format!("{command} changes the cluster"))?;
         let settings = ctx.settings()?;
-        let (record, status) = (record(&settings.state_dir)?, ctx.status()?);
+        let record = record(&settings.state_dir)?;
+        let status = ctx.status()?;
         let cluster = own::serving_server(&record, current(&status)).map_err(anyhow::Error::msg)?.clone();
         Ok(Self { ctx, settings, record, status, cluster })
     }
@@ -57,14 +58,14 @@ impl<'a> ServingServer<'a> {
 
     /// Whether the restarts may begin. If they take the API down, that needs `--yes`, and a hint is printed.
     pub(super) fn may_restart(&self, yes: bool, command: &str) -> bool {
-        let may = yes || !self.restart_stops_api();
-        if !may {
+        let may_begin = yes || !self.restart_stops_api();
+        if !may_begin {
             paragraph!(
                 "With fewer than three running servers, the API is down for some seconds while k3s restarts. Pods keep running."
             );
             println!("Nothing was changed. To begin: {command} --yes");
         }
-        may
+        may_begin
     }
 
     /// Takes a backup, unless the cluster is in an external database.

@@ -66,8 +66,10 @@ fn repair(ctx: &Invocation) -> anyhow::Result<u8> {
     require_root("muster secrets repair changes the cluster")?;
     let settings = ctx.settings_here()?;
     own::key_repair(&record(&settings.state_dir)?, &settings).map_err(anyhow::Error::msg)?;
-    let (paths, node) = (&Paths::of(&settings), &ctx.status()?.node.name);
-    let (http, password) = (&Http::new(), &Passwords::of(&settings).server);
+    let paths = &Paths::of(&settings);
+    let node = &ctx.status()?.node.name;
+    let http = &Http::new();
+    let password = &Passwords::of(&settings).server;
     let loopback = loopback(&settings.k3s.service_cidr);
     let api = KubeApi::local(http, K3sRole::Server, paths, SocketAddr::new(loopback, API_SERVER_PORT));
     let (Known::Yes(api), Known::Yes(etcd)) = (api, EtcdReader::local(http, paths)) else {
@@ -76,9 +78,9 @@ fn repair(ctx: &Invocation) -> anyhow::Result<u8> {
     let repair =
         KeyRepair { paths, node, supervisor: EncryptionApi { http, paths, loopback, password }, api, etcd };
     match runtime()?.block_on(repair.run(|step| eprintln!("{step}")))? {
-        Repaired::Partly(left) => {
-            let some = left[..left.len().min(5)].join(", ");
-            println!("Secrets that another server must rewrite: {}, such as {some}", left.len());
+        Repaired::Partly(remaining) => {
+            let examples = remaining[..remaining.len().min(5)].join(", ");
+            println!("Secrets that another server must rewrite: {}, such as {examples}", remaining.len());
             println!("Run muster secrets repair on the other servers, then here again.");
             Ok(WAITING)
         }
@@ -101,13 +103,15 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
     let server = ServingServer::here(ctx, "muster secrets rotate")?;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let paths = Paths::of(settings);
-    let state = || key_file::state(&paths).assume_absent("the command then fails");
+    let read_key_state =
+        || key_file::state(&paths).assume_absent("without it, no rotation starts or counts as done");
     // `from` is the key state before the rotation. If a request is pending already, only follow that rotation.
     let from = match requests::read::<KeysRequest>(state_dir) {
-        Known::Yes(begun) => begun.from,
+        Known::Yes(pending) => pending.from,
         Known::Absent | Known::Unknown(_) => {
             check(&server, &paths)?;
-            let from = state().context("k3s's state of encryption cannot be read. Nothing was changed")?;
+            let from =
+                read_key_state().context("k3s's state of encryption cannot be read. Nothing was changed")?;
             if !server.may_restart(yes, "muster secrets rotate") {
                 return Ok(FAILED);
             }
@@ -120,7 +124,7 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
     let is_over = || fs::known_there(&requests::path::<KeysRequest>(state_dir)).is_absent();
     let follow = Follow { timeout: Some(ROTATION_TIMEOUT), ..Follow::default() };
     let answer = follow_order(ctx, follow, &mut |status| {
-        read_key_rotation(status, is_over(), &from, state().as_ref())
+        read_key_rotation(status, is_over(), &from, read_key_state().as_ref())
     })?;
 
     match answer.code {
@@ -138,7 +142,7 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
 fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     require_root("muster secrets rotate changes the cluster")?;
     let settings = ctx.settings_here()?;
-    // Refuse to cancel now, because only the request keeps other operations from disturbing the rewrite.
+    // While k3s rewrites the Secrets, the pending request is all that keeps other operations from disturbing it.
     if key_file::state(&Paths::of(&settings)).yes().is_some_and(KeyState::is_rewriting) {
         bail!("k3s is rewriting the Secrets, which is the last step. Nothing was changed");
     }
@@ -156,21 +160,22 @@ fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {
     let ServingServer { settings, status, .. } = server;
     let (http, password) = (&Http::new(), &Passwords::of(settings).server);
     let api = EncryptionApi { http, paths, loopback: loopback(&settings.k3s.service_cidr), password };
-    let is_first = key_file::count(paths) == Known::Yes(0) && encryption::is_wanted(&settings.k3s, paths);
-    if is_first && key_file::state(paths).is_absent() {
+    let needs_first_key =
+        key_file::count(paths) == Known::Yes(0) && encryption::is_wanted(&settings.k3s, paths);
+    if needs_first_key && key_file::state(paths).is_absent() {
         bail!(
             "k3s was started without secrets-encryption. Nothing was changed. First, on each server: systemctl restart k3s"
         );
     }
     let encryption = runtime()?.block_on(api.status());
     let encryption = encryption.map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
-    // A cluster's first key is disabled until every server has it, so a first rotation has begun.
-    let is_begun = key_file::count(paths) == Known::Yes(1) && encryption.stage == "prepare";
+    // A single key in k3s's stage "prepare" means that an earlier run began to add the cluster's first key.
+    let is_adding_first_key = key_file::count(paths) == Known::Yes(1) && encryption.stage == "prepare";
     let others = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
     let others = others.map(|peer| (&*peer.name, peer.k3s_version.as_deref()));
     let rotation = KeyRotation {
         active_key: encryption.enable.then_some(&*encryption.active_key),
-        is_first: is_first || is_begun,
+        is_first: needs_first_key || is_adding_first_key,
         servers: others.chain([(&*status.node.name, Some(&*status.k3s.version))]).collect(),
     };
     rotation.check().map_err(anyhow::Error::msg)?;

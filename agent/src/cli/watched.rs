@@ -1,5 +1,5 @@
 //! Commands on a machine whose k3s belongs to another installer. In this first stage of adopting a cluster, Muster
-//! only watches k3s and backs it up. The gate is Muster's check before every start of k3s.
+//! only watches k3s and backs it up.
 
 use std::time::Duration;
 
@@ -20,10 +20,10 @@ use crate::cli::local_k3s::LocalK3s;
 use crate::engine::requests;
 
 /// How long k3s must stay ready after it has migrated from SQLite to etcd, because it may flap at first.
-const SETTLING: Duration = Duration::from_secs(5);
+const SETTLE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Whether Muster watches this machine's k3s, or was asked to. The systemd drop-in that installs the gate shows
-/// this even if the ledger (Muster's record of this machine) is damaged.
+/// this even if the ledger is damaged.
 pub(super) fn watched(paths: &Paths) -> Known<()> {
     let is_asked = matches!(requests::read(&paths.state_dir), Known::Yes(AdoptRequest::Watch { .. }));
     let in_ledger = matches!(ledger::peek(&paths.state_dir), Ok(Some(record)) if record.adopting().is_some());
@@ -36,7 +36,7 @@ pub(super) fn watched(paths: &Paths) -> Known<()> {
 }
 
 pub(super) fn is_watched(ctx: &Invocation) -> bool {
-    watched(&ctx.local_k3s().0).assume_absent("it only chooses a screen").is_some()
+    watched(&ctx.local_k3s().0).assume_absent("the answer only selects which progress is displayed").is_some()
 }
 
 /// Fails on a watched machine. It guards the commands that need a k3s that Muster manages.
@@ -49,9 +49,9 @@ pub(super) fn refuse_if_watched(ctx: &Invocation) -> anyhow::Result<()> {
 pub(super) fn follow_until_watched(ctx: &Invocation) -> anyhow::Result<u8> {
     let paths = ctx.local_k3s().0;
     let has_file = |name| fs::known_there(&sqlite::directory(&paths).join(name));
-    let sqlite =
-        fs::any_there(["state.db", sqlite::COPY].map(has_file)).assume_absent("it only delays the end");
-    let settle = if sqlite.is_some() { SETTLING } else { Duration::ZERO };
+    let sqlite_files = fs::any_there(["state.db", sqlite::COPY].map(has_file));
+    let may_migrate = sqlite_files.assume_absent("at worst, the command ends a little early").is_some();
+    let settle = if may_migrate { SETTLE_PERIOD } else { Duration::ZERO };
 
     let follow = Follow { settle, prints_receipt: false, ..Follow::default() };
     let answer = follow_order(ctx, follow, &mut |status| {

@@ -18,13 +18,11 @@ use super::DrillParticipants;
 
 /// Name of the Lease in `kube-system`.
 const LEASE: &str = "muster-drill";
-/// The pause between two rounds.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 /// A holder that has not renewed its Lease for this long is gone. It is longer than an election in etcd
 /// takes.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many times `read_lease` tries each address.
-const FIRST_ATTEMPTS: usize = 3;
+const READ_ATTEMPTS_PER_ENDPOINT: usize = 3;
 
 /// The results of one kind of request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,18 +32,17 @@ pub struct Answers {
     pub failed: u64,
     /// Longest time until a good answer came, further attempts included, in milliseconds.
     pub longest_wait_ms: u64,
-    /// When the current run of failed requests began.
     #[serde(skip)]
-    since: Option<Instant>,
+    failing_since: Option<Instant>,
 }
 
 impl Answers {
-    fn record(&mut self, sent: Instant, ended: Instant, good: bool) {
-        let since = *self.since.get_or_insert(sent);
+    fn record(&mut self, sent: Instant, ended: Instant, succeeded: bool) {
+        let failing_since = *self.failing_since.get_or_insert(sent);
         self.asked += 1;
-        self.longest_wait_ms = self.longest_wait_ms.max((ended - since).as_millis() as u64);
-        if good {
-            self.since = None;
+        self.longest_wait_ms = self.longest_wait_ms.max((ended - failing_since).as_millis() as u64);
+        if succeeded {
+            self.failing_since = None;
         } else {
             self.failed += 1;
         }
@@ -62,7 +59,6 @@ pub struct ClientReport {
 }
 
 impl ClientReport {
-    /// The report as text for people.
     pub fn text(&self) -> String {
         let mut text = format!("  A client used the API through {}:\n", self.through.join(", "));
         for (what, answers) in [("reads", &self.reads), ("writes", &self.writes)] {
@@ -82,7 +78,6 @@ pub struct DrillClient {
     paths: Paths,
     /// Addresses of the API, as URLs.
     endpoints: Vec<String>,
-    /// The index of the endpoint in use.
     endpoint: usize,
     /// The holder that this client writes into the Lease.
     pub holder: String,
@@ -104,25 +99,25 @@ impl DrillClient {
 
     /// Reads the Lease, if there is one. Every address is tried a few times.
     pub async fn read_lease(&mut self) -> anyhow::Result<Option<lease::LeaseSeen>> {
-        let mut attempts = FIRST_ATTEMPTS * self.endpoints.len().max(1);
+        let mut attempts = READ_ATTEMPTS_PER_ENDPOINT * self.endpoints.len().max(1);
         loop {
             let http = Http::new();
             let unread = match self.api(&http)?.lease(LEASE).await.into_result() {
                 Ok(seen) => return Ok(seen),
                 Err(unread) => unread,
             };
-            self.next();
+            self.switch_endpoint();
             tokio::time::sleep(ROUND_PAUSE).await;
             attempts -= 1;
             ensure!(attempts > 0, unread);
         }
     }
 
-    /// Replaces the Lease `over`. An empty `holder` releases it. Returns false if another client was faster.
-    pub async fn write(&mut self, over: Option<&lease::LeaseSeen>, holder: &str) -> anyhow::Result<bool> {
+    /// Replaces the `previous` Lease. An empty `holder` releases it. Returns false if another client was faster.
+    pub async fn write(&mut self, previous: Option<&lease::LeaseSeen>, holder: &str) -> anyhow::Result<bool> {
         let http = Http::new();
         let written =
-            self.api(&http)?.write_lease(LEASE, over, holder, &clock::wall_text(), HOLDER_TIMEOUT).await;
+            self.api(&http)?.write_lease(LEASE, previous, holder, &clock::wall_text(), HOLDER_TIMEOUT).await;
         match written {
             Ok(()) => Ok(true),
             Err(KubeError::Status { status: 409, .. }) => Ok(false),
@@ -132,7 +127,7 @@ impl DrillClient {
 
     /// Takes the Lease for this drill.
     pub async fn begin(&mut self) -> anyhow::Result<()> {
-        let (seen, is_holder_alive) = self.holder_now().await?;
+        let (seen, is_holder_alive) = self.probe_holder().await?;
         if is_holder_alive {
             let by = seen.and_then(|seen| seen.holder).unwrap_or_default();
             bail!("another drill runs now: {by}");
@@ -142,17 +137,18 @@ impl DrillClient {
         Ok(())
     }
 
-    /// Adds `node` to the servers that wait for a quorum drill, which begins once `needed` servers have joined.
+    /// Adds `node` to the servers that wait to stop k3s together (a quorum drill). They are listed in the Lease's
+    /// holder field, and the drill begins once `needed` servers have joined.
     pub async fn join(&mut self, node: &str, needed: usize) -> anyhow::Result<()> {
         loop {
-            let (seen, is_holder_alive) = self.holder_now().await?;
+            let (seen, is_holder_alive) = self.probe_holder().await?;
             let holder = seen.as_ref().and_then(|seen| seen.holder.as_deref());
-            let waiting = match holder.filter(|_| is_holder_alive) {
-                Some(holder) => match DrillParticipants::read(holder).filter(|found| !found.begins) {
-                    Some(found) => found,
-                    None => bail!("another drill runs now: {holder}"),
+            let waiting = match holder {
+                Some(holder) if is_holder_alive => match DrillParticipants::read(holder) {
+                    Some(participants) if !participants.begins => participants,
+                    _ => bail!("another drill runs now: {holder}"),
                 },
-                None => DrillParticipants::default(),
+                _ => DrillParticipants::default(),
             };
             if self.write(seen.as_ref(), &waiting.with(node, needed).text()).await? {
                 return Ok(());
@@ -162,7 +158,7 @@ impl DrillClient {
 
     /// Returns the Lease, and whether its holder is alive. A live holder writes constantly, so this watches for a
     /// change for up to `HOLDER_TIMEOUT` instead of comparing clocks between machines.
-    async fn holder_now(&mut self) -> anyhow::Result<(Option<lease::LeaseSeen>, bool)> {
+    async fn probe_holder(&mut self) -> anyhow::Result<(Option<lease::LeaseSeen>, bool)> {
         let first = self.read_lease().await?;
         let Some(before) = first.as_ref().filter(|seen| seen.holder.is_some()) else {
             return Ok((first, false));
@@ -181,7 +177,6 @@ impl DrillClient {
         Ok((first, false))
     }
 
-    /// Releases the Lease.
     pub async fn end(&mut self) {
         if let Ok(Some(seen)) = self.read_lease().await
             && seen.is_held_by(&self.holder)
@@ -192,43 +187,42 @@ impl DrillClient {
     }
 
     /// Reads and writes until it is dropped. Each round makes a connection of its own, as `kubectl` does.
-    pub async fn use_api(&mut self, seen: &mut ClientReport) -> Infallible {
-        seen.through.clone_from(&self.endpoints);
+    pub async fn use_api(&mut self, report: &mut ClientReport) -> Infallible {
+        report.through.clone_from(&self.endpoints);
         loop {
-            if !self.turn(seen).await {
-                self.next();
+            if !self.run_round(report).await {
+                self.switch_endpoint();
             }
             tokio::time::sleep(ROUND_PAUSE).await;
         }
     }
 
     /// One read and one write; true when both had an answer.
-    async fn turn(&mut self, seen: &mut ClientReport) -> bool {
+    async fn run_round(&mut self, report: &mut ClientReport) -> bool {
         let http = Http::new();
         let Ok(api) = self.api(&http) else { return false };
         let sent = clock::now();
         let read = api.lease(LEASE).await;
         let was_read = !matches!(read, Known::Unknown(_));
-        seen.reads.record(sent, clock::now(), was_read);
+        report.reads.record(sent, clock::now(), was_read);
         if let Known::Yes(lease) = read {
             self.last = Some(lease);
         }
-        let Some(over) = self.last.as_ref().filter(|last| last.is_held_by(&self.holder)) else {
+        let Some(previous) = self.last.as_ref().filter(|last| last.is_held_by(&self.holder)) else {
             return was_read;
         };
         // Count a failed read's time towards this write, which it delayed. Otherwise an outage would seem shorter.
         let sent = if was_read { clock::now() } else { sent };
         let written =
-            api.write_lease(LEASE, Some(over), &self.holder, &clock::wall_text(), HOLDER_TIMEOUT).await;
+            api.write_lease(LEASE, Some(previous), &self.holder, &clock::wall_text(), HOLDER_TIMEOUT).await;
         // A conflict is not counted, because it means that an earlier, unanswered write succeeded after all.
         if !matches!(written, Err(KubeError::Status { status: 409, .. })) {
-            seen.writes.record(sent, clock::now(), written.is_ok());
+            report.writes.record(sent, clock::now(), written.is_ok());
         }
         was_read && written.is_ok()
     }
 
-    /// Switches to the next endpoint.
-    fn next(&mut self) {
+    fn switch_endpoint(&mut self) {
         self.endpoint = (self.endpoint + 1) % self.endpoints.len().max(1);
     }
 }
@@ -240,8 +234,9 @@ mod tests {
     #[test]
     fn a_wait_lasts_from_the_first_request_to_the_first_good_answer() {
         let mut answers = Answers::default();
-        let mut record =
-            |sent, ended, good| answers.record(Instant::from_millis(sent), Instant::from_millis(ended), good);
+        let mut record = |sent, ended, succeeded| {
+            answers.record(Instant::from_millis(sent), Instant::from_millis(ended), succeeded)
+        };
         record(0, 10, true);
         record(200, 1_200, false);
         record(1_400, 1_500, false);

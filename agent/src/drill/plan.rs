@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use muster_core::decide::heal::quorum::majority;
 
-/// How many servers must stop before the quorum is lost.
 pub fn shortfall(voters: usize) -> usize {
     (voters + 1).saturating_sub(majority(voters))
 }
@@ -13,19 +12,17 @@ pub fn shortfall(voters: usize) -> usize {
 /// The machines of a drill that breaks the quorum, as listed in the drill Lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DrillParticipants {
-    /// Their names.
     pub nodes: BTreeSet<String>,
-    /// Whether enough servers have joined, so that the drill begins.
     pub begins: bool,
 }
 
-const WAITS: &str = "quorum waits:";
-const BEGINS: &str = "quorum begins:";
+const WAITING_PREFIX: &str = "quorum waits:";
+const BEGUN_PREFIX: &str = "quorum begins:";
 
 impl DrillParticipants {
     /// Parses the holder of the Lease. `None` if another drill holds it.
     pub fn read(holder: &str) -> Option<Self> {
-        let (names, begins) = match (holder.strip_prefix(WAITS), holder.strip_prefix(BEGINS)) {
+        let (names, begins) = match (holder.strip_prefix(WAITING_PREFIX), holder.strip_prefix(BEGUN_PREFIX)) {
             (Some(names), _) => (names, false),
             (_, Some(names)) => (names, true),
             _ => return None,
@@ -36,7 +33,7 @@ impl DrillParticipants {
     /// Formats the participants as the Lease's holder.
     pub fn text(&self) -> String {
         let nodes: Vec<&str> = self.nodes.iter().map(String::as_str).collect();
-        format!("{} {}", if self.begins { BEGINS } else { WAITS }, nodes.join(" "))
+        format!("{} {}", if self.begins { BEGUN_PREFIX } else { WAITING_PREFIX }, nodes.join(" "))
     }
 
     /// Adds a machine. The drill begins when the last needed machine is added.

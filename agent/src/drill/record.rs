@@ -48,7 +48,6 @@ pub const LAST: StateFile<DrillRecord> =
     StateFile::json("last-drill.json", "only the report of the last drill is lost");
 
 impl DrillRecord {
-    /// Saves the record, replacing the last one.
     pub fn keep(&self, state_dir: &Path) -> Result<(), FsError> {
         LAST.replace(state_dir, self)
     }
@@ -58,7 +57,6 @@ impl DrillRecord {
         LAST.read(state_dir).into_result()
     }
 
-    /// The whole record as text for people.
     pub fn text(&self, now_unix: i64) -> String {
         let events: String = self.events.iter().map(|line| format!("  {line}\n")).collect();
         let result = self.result(now_unix);
@@ -76,8 +74,8 @@ impl DrillRecord {
             DrillOutcome::Failed => "failed",
         };
         let mut text = format!("Drill {} on {}, {ago} ago: {outcome}\n", self.drill, self.node);
-        if let Some(seen) = &self.client {
-            text.push_str(&seen.text());
+        if let Some(report) = &self.client {
+            text.push_str(&report.text());
         }
         if let Some(seconds) = self.well_after_seconds {
             let _ =

@@ -46,12 +46,13 @@ impl RealWorld {
                     .live()
                     .find(|claim| claim.address == address)
                     .and_then(|claim| claim.token.password.as_ref());
-                let accepted = password_id
+                let peer_passwords = password_id
                     .map_or_else(|| self.k3s.history.all().last(), |id| self.k3s.history.by_id(id));
-                let (password, newest) =
-                    (&accepted.unwrap_or(&self.k3s.passwords).server, self.k3s.permanent());
-                let is_ours = |shown: &CaHash| {
-                    *shown == ca || newest.is_some_and(|kept| kept.is_of(&ca) && kept.has(shown))
+                let password = &peer_passwords.unwrap_or(&self.k3s.passwords).server;
+                // After a CA rotation, the server presents a successor of `ca`, which the permanent settings list.
+                let permanent = self.k3s.permanent().filter(|permanent| permanent.is_of(&ca));
+                let is_ours = |served: &CaHash| {
+                    *served == ca || permanent.is_some_and(|permanent| permanent.has(served))
                 };
                 self.peers.supervisors.ask_members(address, is_ours, password).await.into_result()?;
                 Outcome::Done
@@ -59,15 +60,15 @@ impl RealWorld {
             Act::Configure { wanted } => self.configure(&wanted).await?,
             Act::Start { role } => match K3sRole::of(role) {
                 Some(role) => self.k3s.start(role).await,
-                None => undecided(),
+                None => refuse_without_role(),
             },
             Act::Stop { role } => match K3sRole::of(role) {
                 Some(role) => self.stop(role).await,
-                None => undecided(),
+                None => refuse_without_role(),
             },
             Act::Enable { role } => match K3sRole::of(role) {
                 Some(role) => self.k3s.enable(role).await,
-                None => undecided(),
+                None => refuse_without_role(),
             },
             Act::Retire { role } => match K3sRole::of(role) {
                 Some(K3sRole::Agent) if !self.peers.listener.has_traffic_left() => Outcome::Begun,
@@ -87,7 +88,7 @@ impl RealWorld {
                     self.drivers.prepare_for_k3s_stop().await;
                     self.k3s.repair(role, cause).await?
                 }
-                None => undecided(),
+                None => refuse_without_role(),
             },
             // A drill simulates a crash, so clients get no warning.
             Act::StopForDrill { .. } => self.k3s.stop(K3sRole::Server).await,
@@ -98,7 +99,7 @@ impl RealWorld {
             Act::Adopt { wanted } => self.adopt(&wanted).await?,
             Act::StopInTurn { role } => match K3sRole::of(role) {
                 Some(role) => self.stop_in_turn(role).await,
-                None => undecided(),
+                None => refuse_without_role(),
             },
             Act::Halt => self.stop(K3sRole::Server).await,
             Act::RaiseDatabase => self.database.raise().await?,
@@ -141,12 +142,10 @@ impl RealWorld {
         // An adopted k3s keeps choosing the interface, unless its own flags name one.
         let is_adopting = lock(&self.ledger).record().adopting().is_some();
         let peers = self.peers.view.borrow().clone();
-        let cluster = peers.live();
-        let interface = pods::interface_for_k3s(
-            netif::interface_of(self.node.address),
-            if is_adopting { Some(false) } else { muster_k3s::config::own::names_interface(&self.k3s.paths) },
-            cluster,
-        );
+        let own_interface = netif::interface_of(self.node.address);
+        let is_configured =
+            if is_adopting { Some(false) } else { muster_k3s::config::own::names_interface(&self.k3s.paths) };
+        let interface = pods::interface_for_k3s(own_interface, is_configured, peers.live());
         NodeNames {
             name: self.node.name.clone(),
             address: self.node.address,
@@ -163,12 +162,12 @@ impl RealWorld {
     ) -> Result<Option<K3sSpec>, SpecError> {
         let node = self.node_names();
         let (paths, passwords) = (&self.k3s.paths, &self.k3s.passwords);
-        let encrypting = |spec: K3sSpec| Some(spec.with_encryption(self.encrypts(k3s)));
+        let add_encryption = |spec: K3sSpec| Some(spec.with_encryption(self.encrypts(k3s)));
         match wanted {
-            K3sWanted::Provisional => K3sSpec::founder(&node, k3s, paths, passwords).map(encrypting),
+            K3sWanted::Provisional => K3sSpec::founder(&node, k3s, paths, passwords).map(add_encryption),
             K3sWanted::InCluster { role: Role::Server, server, ca } => {
                 let ca = self.k3s.token_ca(ca);
-                K3sSpec::disarmed_server(&node, k3s, paths, passwords, &ca, *server).map(encrypting)
+                K3sSpec::disarmed_server(&node, k3s, paths, passwords, &ca, *server).map(add_encryption)
             }
             K3sWanted::InCluster { role: Role::Agent, server: Some(server), ca } => {
                 let ca = self.k3s.token_ca(ca);
@@ -217,11 +216,11 @@ impl RealWorld {
 
     async fn stop(&mut self, role: K3sRole) -> Outcome {
         self.drivers.prepare_for_k3s_stop().await;
-        let is_given_up = lock(&self.ledger).record().goes_back_to_a_backup();
-        if is_given_up { self.k3s.abort(role).await } else { self.k3s.stop(role).await }
+        let is_data_abandoned = lock(&self.ledger).record().goes_back_to_a_backup();
+        if is_data_abandoned { self.k3s.abort(role).await } else { self.k3s.stop(role).await }
     }
 }
 
-fn undecided() -> Outcome {
+fn refuse_without_role() -> Outcome {
     Outcome::Refused("no role is decided".to_owned())
 }

@@ -1,5 +1,5 @@
 //! Notices that this machine's address has changed while Muster runs, as with a new DHCP lease. Gossip, the
-//! floating address and k3s's configuration all depend on it, so Muster restarts, and its usual rules take over.
+//! floating address and k3s's configuration all depend on it, so Muster restarts, and then handles the new address.
 //!
 //! **A member adopts a new address only if it replaces the old one on the same interface.** A server whose address
 //! changes gives up its etcd member, and an unplugged cable or a restarted VPN must not cause that.
@@ -20,8 +20,8 @@ const SETTLE_PERIOD: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(super) struct AddressWatch {
     /// The node's address as it was first seen, with its interface and prefix.
-    first: Option<Address>,
-    checked: Instant,
+    original: Option<Address>,
+    checked_at: Instant,
     /// The change at the last check, and since when it has been there.
     change: Option<(Change, Instant)>,
 }
@@ -36,12 +36,12 @@ enum Change {
 
 impl AddressWatch {
     pub(super) fn needs_restart(&self) -> bool {
-        self.settled() == Some(Change::Replaced)
+        self.settled_change() == Some(Change::Replaced)
     }
 
     pub(super) fn fault(&self) -> Option<Why> {
-        let Change::Gone(address) = self.settled()? else { return None };
-        let interface = &self.first.as_ref()?.interface;
+        let Change::Gone(address) = self.settled_change()? else { return None };
+        let interface = &self.original.as_ref()?.interface;
         Some(Why::new(
             Rule::NoNodeAddress,
             format!("this machine has lost its address {address} on {interface}"),
@@ -50,14 +50,14 @@ impl AddressWatch {
         ))
     }
 
-    fn settled(&self) -> Option<Change> {
+    fn settled_change(&self) -> Option<Change> {
         let (change, since) = self.change?;
-        (self.checked >= since + SETTLE_PERIOD).then_some(change)
+        (self.checked_at >= since + SETTLE_PERIOD).then_some(change)
     }
 
     fn record(&mut self, change: Option<Change>) {
         if self.change.map(|(last, _)| last) != change {
-            self.change = change.map(|change| (change, self.checked));
+            self.change = change.map(|change| (change, self.checked_at));
         }
     }
 }
@@ -65,38 +65,38 @@ impl AddressWatch {
 impl RealWorld {
     pub(super) fn watch_address(&mut self, now: Instant) {
         let (node, watch) = (&self.node, &mut self.address_watch);
-        if watch.first.is_some() && now < watch.checked + INTERVAL {
+        if watch.original.is_some() && now < watch.checked_at + INTERVAL {
             return;
         }
         let Ok(all) = netif::addresses() else { return };
-        watch.checked = now;
-        let Some(first) = &watch.first else {
-            watch.first = all.into_iter().find(|one| one.ip == node.address);
+        watch.checked_at = now;
+        let Some(original) = &watch.original else {
+            watch.original = all.into_iter().find(|address| address.ip == node.address);
             return;
         };
 
         let choose = || choose_address(&self.settings, &node.peers, false).ok();
-        let change = find_change(first, node.second, &all, choose);
+        let change = find_change(original, node.second, &all, choose);
         watch.record(change);
     }
 }
 
-/// Compares the node's original address (`first`) and its `second` address with `all` current ones. `choose`
+/// Compares the node's `original` and `second` (dual-stack) address with `all` current addresses. `choose`
 /// returns the address that Muster would choose after a restart.
 fn find_change(
-    first: &Address,
+    original: &Address,
     second: Option<IpAddr>,
     all: &[Address],
     choose: impl FnOnce() -> Option<Choice>,
 ) -> Option<Change> {
-    let find = |ip: IpAddr| all.iter().find(|one| one.ip == ip);
-    let gone = [Some(first.ip), second].into_iter().flatten().find(|ip| find(*ip).is_none());
-    if gone.is_none() && all.contains(first) {
+    let find = |ip: IpAddr| all.iter().find(|address| address.ip == ip);
+    let gone = [Some(original.ip), second].into_iter().flatten().find(|ip| find(*ip).is_none());
+    if gone.is_none() && all.contains(original) {
         return None;
     }
 
     let chosen = choose().and_then(|choice| find(choice.ip));
-    if chosen.is_some_and(|chosen| chosen.ip == first.ip || is_successor(chosen, first)) {
+    if chosen.is_some_and(|chosen| chosen.ip == original.ip || is_successor(chosen, original)) {
         return Some(Change::Replaced);
     }
     gone.map(Change::Gone)
@@ -124,14 +124,14 @@ mod tests {
 
     /// The change for a member that began with 10.0.0.1 on eth0. The default route uses the first interface.
     fn find_change_with(addresses: &[&str], configured: &[IpAddr]) -> Option<Change> {
-        let first = parse("eth0 10.0.0.1/24");
+        let original = parse("eth0 10.0.0.1/24");
         let all: Vec<Address> = addresses.iter().map(|text| parse(text)).collect();
-        let route = all.first().map(|one| one.interface.as_str());
+        let route = all.first().map(|address| address.interface.as_str());
         let facts = AddressFacts { addresses: &all, route, toward_peers: &[] };
-        let kept = [first.ip];
+        let kept = [original.ip];
         let settings = AddressSettings { ips: configured, kept: &kept, ..AddressSettings::default() };
 
-        find_change(&first, None, &all, || netif::choose(facts, settings).ok())
+        find_change(&original, None, &all, || netif::choose(facts, settings).ok())
     }
 
     #[test]
@@ -159,7 +159,7 @@ mod tests {
     fn a_change_counts_only_once_it_has_lasted() {
         let mut watch = AddressWatch::default();
         let mut restarts_at = |second, change| {
-            watch.checked = Instant::from_secs(second);
+            watch.checked_at = Instant::from_secs(second);
             watch.record(change);
             watch.needs_restart()
         };

@@ -1,5 +1,7 @@
 //! Adoption takes over a k3s that another installer has set up, and may migrate it from sqlite to etcd. This file
-//! reads the facts and changes k3s's files for each step. `decide/adoption.rs` decides the steps.
+//! reads the facts and changes k3s's files for each step. `decide/adoption.rs` decides the steps: after
+//! `Watching`, each `Switch` (k3s's service, or its datastore) goes through `Switching`, `Trying` and, if that
+//! fails, `Reverting`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,8 +29,9 @@ use crate::adopt::{service, settings, sqlite};
 /// The last adoption step for which this process has changed files, and the result.
 pub(super) type Work = Option<(AdoptionStep, Result<(), String>)>;
 
-/// Presumes that Muster was stopped while it copied sqlite's file, so that k3s goes back to sqlite: a second copy
-/// would prolong the outage, and might be interrupted too. In any other step, `read_adoption` drops this result.
+/// The result that Muster starts and stops with: a failed copy of sqlite's file. If the adoption is at that step,
+/// k3s goes back to sqlite, because a second copy would prolong the outage, and might be interrupted too. At any
+/// other step, `read_adoption` drops this result.
 pub(super) fn interrupted_copy() -> Work {
     Some((Switching(Switch::Datastore), Err("Muster was stopped while it copied sqlite's file".to_owned())))
 }
@@ -38,21 +41,21 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl RealWorld {
     /// Before Muster exits, starts a k3s that is stopped for its migration to etcd. Without a running Muster, the
-    /// gate (the check before every start of k3s) would keep k3s stopped.
+    /// gate would keep k3s stopped.
     pub(super) async fn end_move(&mut self) {
-        let step = |real: &Self| {
-            let ledger = lock(&real.ledger);
+        let migration_step = |world: &Self| {
+            let ledger = lock(&world.ledger);
             let moving = ledger.record().adoption.as_ref().filter(|adoption| adoption.sqlite);
             moving.map(|adoption| adoption.step).filter(|step| *step != Watching)
         };
         (self.sqlite_job, self.adoption_work) = (Default::default(), interrupted_copy());
         let settings = self.settings.clone();
         let resume = async {
-            while let Some(step) = step(self) {
+            while let Some(step) = migration_step(self) {
                 let report = Box::pin(tick(self, &settings)).await;
-                // k3s finishes its own part without Muster.
-                if step == Trying(Switch::Datastore) && report.plan.commit.is_none() && report.done.is_empty()
-                {
+                let was_idle = report.plan.commit.is_none() && report.done.is_empty();
+                // k3s has been started, and finishes the migration without Muster.
+                if step == Trying(Switch::Datastore) && was_idle {
                     break;
                 }
                 self.wait(report.plan.wake).await;
@@ -65,7 +68,7 @@ impl RealWorld {
 
     pub(super) fn read_adoption(&mut self, record: &Record, request: Option<AdoptRequest>) -> AdoptionSeen {
         let step = record.adopting();
-        self.adoption_work.take_if(|(done, _)| Some(*done) != step);
+        self.adoption_work.take_if(|(worked_step, _)| Some(*worked_step) != step);
         let obstacle = match (step, record.role().and_then(K3sRole::of)) {
             (Some(Watching), Some(role)) => Some(self.obstacle(record, role)),
             (Some(Trying(Switch::Service)), Some(role)) => Some(self.difference_after_start(role)),
@@ -78,11 +81,11 @@ impl RealWorld {
         if step == Some(Watching) && obstacle.is_absent() && sqlite::lacks_snapshot(&self.k3s.paths) {
             obstacle = Known::unknown("etcd's first snapshot", "Muster is making etcd write it");
         }
-        let disk = self.k3s.facts().map(|facts| &facts.disk).filter(|_| step.is_some());
+        let disk = if step.is_some() { self.k3s.facts().map(|facts| &facts.disk) } else { None };
         let (wal, sqlite) = disk.map(|disk| (disk.wal.clone(), disk.sqlite.clone())).unwrap_or_default();
         let work = self.adoption_work.as_ref().map(|(_, result)| result.clone());
-        let moves = step == Some(Trying(Switch::Datastore));
-        let sqlite_mib = moves.then(|| sqlite::mib(&self.k3s.paths).ok()).flatten().unwrap_or(0);
+        let is_migrating = step == Some(Trying(Switch::Datastore));
+        let sqlite_mib = if is_migrating { sqlite::mib(&self.k3s.paths).unwrap_or(0) } else { 0 };
         AdoptionSeen { request, obstacle, wal, sqlite, sqlite_mib, work, ..AdoptionSeen::default() }
     }
 
@@ -90,7 +93,7 @@ impl RealWorld {
         K3sFlags::of(self.k3s.facts()?.live.yes()?.node.yes()?)
     }
 
-    /// k3s's settings with another `config.yaml` of the operator.
+    /// The settings that k3s would have if `file` were the operator's `config.yaml`.
     fn resolve_with(&self, file: Option<OperatorsFile>) -> K3sSettings {
         let mut loaded = self.loaded.clone();
         loaded.set_k3s_file(file);
@@ -98,7 +101,7 @@ impl RealWorld {
     }
 
     /// The flags that only the installer's files have. Those files are about to be replaced.
-    fn list_own_flags(&self, flags: &K3sFlags, role: K3sRole) -> BTreeMap<String, serde_json::Value> {
+    fn list_installer_flags(&self, flags: &K3sFlags, role: K3sRole) -> BTreeMap<String, serde_json::Value> {
         settings::own_keys(flags, &self.resolve_with(None), role)
     }
 
@@ -111,13 +114,14 @@ impl RealWorld {
         {
             return Ok(Some(format!("{} {refusal}", self.node.name)));
         }
-        let (role_now, certificate) =
+        let (ledger_role, certificate) =
             record.role().zip(record.certificate.as_ref()).context("there is no cluster")?;
         let (server, ca) = (Some(self.node.address), certificate.ca_hash.clone());
-        let (path, keys) = (own::kept_file(&self.k3s.paths), self.list_own_flags(&flags, role));
+        let (path, keys) = (own::kept_file(&self.k3s.paths), self.list_installer_flags(&flags, role));
         let k3s =
             self.resolve_with(Some(OperatorsFile { path, keys, is_drop_in: false, text: String::new() }));
-        let differences = match self.spec_with(&K3sWanted::InCluster { role: role_now, server, ca }, &k3s) {
+        let differences = match self.spec_with(&K3sWanted::InCluster { role: ledger_role, server, ca }, &k3s)
+        {
             Ok(spec) => {
                 flags.differences(&K3sFlags::of_keys(&spec.context("it has no role")?.keys)).join(", ")
             }
@@ -131,9 +135,12 @@ impl RealWorld {
     /// Compares k3s's original flags with those that it reports once it has started from Muster's files.
     fn difference_after_start(&self, role: K3sRole) -> anyhow::Result<Option<String>> {
         let paths = &self.k3s.paths;
-        let is_new =
+        let uses_musters_token_file =
             |flags: &K3sFlags| flags.values("token-file") == [paths.token_file(role).display().to_string()];
-        let now = self.running_flags().filter(is_new).context("its Node does not show the new ones yet")?;
+        let now = self
+            .running_flags()
+            .filter(uses_musters_token_file)
+            .context("its Node does not show the new ones yet")?;
         let differences =
             Originals::read(paths).required("the old ones are gone")?.flags.differences(&now).join(", ");
         let text =
@@ -176,10 +183,12 @@ impl RealWorld {
             _ => {}
         }
         if step != Switching(Switch::Service) {
-            let gate = service::gate_drop_in(paths, role, step == Switching(Switch::Datastore));
-            // Skip the reload only if this process has done it: an earlier one may have died between write and
-            // reload.
-            if place::put(&[gate])?.is_empty() && self.adoption_work == Some((Watching, Ok(()))) {
+            let migrates_to_etcd = step == Switching(Switch::Datastore);
+            let is_unchanged =
+                place::put(&[service::gate_drop_in(paths, role, migrates_to_etcd)])?.is_empty();
+            // An unchanged file is not enough: an earlier process may have died between the write and the reload.
+            let has_reloaded = self.adoption_work == Some((Watching, Ok(())));
+            if is_unchanged && has_reloaded {
                 return Ok(Outcome::AlreadySo);
             }
         }
@@ -195,7 +204,7 @@ impl RealWorld {
         let paths = &self.k3s.paths.clone();
         let saved = Originals::save(paths, role, self.running_flags())?;
         saved.clear_away(paths)?;
-        own::write_kept(paths, &self.list_own_flags(&saved.flags, role))?;
+        own::write_kept(paths, &self.list_installer_flags(&saved.flags, role))?;
         self.configure(wanted).await?;
         fs::remove(&foreign_service::copy_path(paths))?;
         service::remove_gate(paths, role)

@@ -1,5 +1,5 @@
-//! The Kubernetes and etcd clients that a driver (the code that does a feature's I/O) can move into a background
-//! task. Reading is always possible. Writing needs an `Admitted` step: one that has passed the engine's checks.
+//! The Kubernetes and etcd clients that a driver can move into a background task. Reading is always possible.
+//! Writing needs an `Admitted` step.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -26,13 +26,11 @@ pub(super) fn locate_api(loopback: IpAddr, role: K3sRole) -> SocketAddr {
 pub(crate) struct Reader {
     pub(crate) http: Arc<Http>,
     pub(crate) paths: Paths,
-    /// This machine's address.
     pub(crate) own: IpAddr,
     /// Where k3s's ports on this machine answer.
     pub(crate) loopback: IpAddr,
     /// Selects the certificate for Kubernetes.
     pub(crate) role: K3sRole,
-    /// Wakes the control loop.
     pub(crate) wake: Arc<Notify>,
 }
 
@@ -45,8 +43,7 @@ impl Reader {
         Ok(EtcdReader::local(&self.http, &self.paths).required(NO_ETCD)?)
     }
 
-    /// A driver's only way to a client that changes etcd. A background reader has no admitted step, so it gets
-    /// none.
+    /// A driver's only way to a client that changes etcd. A sensor has no admitted step, so it cannot call this.
     pub(crate) fn etcd_for(&self, _step: &Admitted<impl Step>) -> anyhow::Result<EtcdApi<'_>> {
         Ok(EtcdApi::local(&self.http, &self.paths).required(NO_ETCD)?)
     }

@@ -1,5 +1,4 @@
-//! What a driver (the code that does a feature's I/O) may use of this machine: `Context` to read, and `Controls`
-//! while it performs a step.
+//! What a driver may use of this machine: `Context` to read, and `Controls` while it performs a step.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -28,7 +27,6 @@ use super::listen::Listener;
 use super::node::Node;
 use super::store_search::BackupStore;
 
-/// A driver's read-only access to this machine.
 pub(crate) struct Context<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) node: &'a Node,
@@ -59,12 +57,11 @@ impl Context<'_> {
         self.mailbox.clone()
     }
 
-    /// The claim (signed state) that this machine last published in gossip.
+    /// The claim that this machine last published in gossip.
     pub(crate) fn claim(&self) -> Option<&Claim> {
         self.claim
     }
 
-    /// The other machines as they are now.
     pub(crate) fn peers(&self) -> Arc<PeerView> {
         self.view.borrow().clone()
     }
@@ -128,24 +125,24 @@ impl<'a> Deref for Controls<'a> {
 
 impl Controls<'_> {
     /// Leaves the rest of this step to the runner, as a job. The runner does not repeat the step while the job runs. It
-    /// reports a failure, and tries again as the step declares. After a success, `keep` gives the result to the driver.
+    /// reports a failure, and tries again as the step declares. On success, `store_result` updates the driver.
     #[must_use]
     pub(crate) fn start_job<D: 'static, T: Send + 'static>(
         &mut self,
         work: impl Future<Output = anyhow::Result<T>> + Send + 'static,
-        keep: impl FnOnce(&mut D, T) + Send + 'static,
+        store_result: impl FnOnce(&mut D, T) + Send + 'static,
     ) -> Outcome {
         self.job = Some(Box::pin(async move {
             let result = work.await?;
             let delivery: Delivery = Box::new(move |driver| {
-                keep(driver.downcast_mut().expect("a job names its own driver"), result)
+                store_result(driver.downcast_mut().expect("a job names its own driver"), result)
             });
             Ok(delivery)
         }));
         Outcome::Begun
     }
 
-    /// See [`Listener::has_traffic_left`].
+    /// Whether load balancers have sent their clients elsewhere. The first call announces that k3s will stop.
     pub(crate) fn has_traffic_left(&self) -> bool {
         self.listener().has_traffic_left()
     }
@@ -154,12 +151,11 @@ impl Controls<'_> {
         leadership::pass_on(self.http, self.k3s(), &self.node.name, self.view).await;
     }
 
-    /// Tells the other features that k3s is about to stop.
     pub(crate) async fn prepare_for_k3s_stop(&self) {
         self.others.prepare_for_k3s_stop().await;
     }
 
-    /// See [`K3s::stop_out_of_turn`].
+    /// Stops the k3s server at once, without waiting for systemd's order of units.
     pub(crate) async fn stop_server(&mut self) -> Outcome {
         self.prepare_for_k3s_stop().await;
         self.context.k3s.stop_out_of_turn().await

@@ -1,5 +1,6 @@
 //! Inspects the cluster's external SQL database in the background, and takes the lock in it that lets one machine
-//! create the cluster. "Revision" here is the database's counter of changes, not a version of the settings.
+//! create the cluster. Also detects that the database was restored from a backup, and then raises its revision.
+//! "Revision" here is the database's counter of changes, not a version of the settings.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -20,9 +21,7 @@ use tokio::sync::Notify;
 
 use super::tasks::{Output, Probe, Sensor};
 
-/// The delay between two inspections of the database.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(3);
-/// How often the revision is written to the disk.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One line: the cluster's id, and the revision.
@@ -39,49 +38,56 @@ pub(super) const REVISION: StateFile<(String, i64)> = StateFile {
 /// Tracks the highest revision that this machine has seen in its cluster's database. A lower revision shows that
 /// the database was restored from a backup.
 #[derive(Default)]
-struct Revision {
+struct RevisionTracker {
     state_dir: PathBuf,
     cluster: Option<ClusterId>,
-    known: i64,
-    /// The saved revision, and when it was saved.
+    highest: i64,
     saved: Option<(i64, Instant)>,
-    /// Whether the last inspection suggested a restore. It takes two, because one may have reached a lagging
-    /// replica.
-    doubted: bool,
+    /// Whether the last inspection suggested a restore. Two inspections in a row must agree, because a single
+    /// one may have reached a lagging replica.
+    suspects_restore: bool,
 }
 
-impl Revision {
+impl RevisionTracker {
     fn of(state_dir: PathBuf, cluster: Option<ClusterId>) -> Self {
-        let saved = REVISION.read(&state_dir).assume_absent("the file is reported and kept");
-        let saved = saved.filter(|(of, _)| cluster.as_ref().is_some_and(|cluster| cluster.as_str() == of));
-        Self { state_dir, cluster, known: saved.map_or(0, |(_, known)| known), saved: None, doubted: false }
+        let saved = REVISION.read(&state_dir).assume_absent("the status reports a damaged file");
+        let saved = saved.filter(|(saved_id, _)| cluster.as_ref().is_some_and(|id| id.as_str() == saved_id));
+        Self {
+            state_dir,
+            cluster,
+            highest: saved.map_or(0, |(_, highest)| highest),
+            saved: None,
+            suspects_restore: false,
+        }
     }
 
     /// Sets `seen.restored` by comparing the inspected revision with the highest known one.
     fn compare(&mut self, seen: &mut DatabaseSeen) {
+        // The published reading omits the revision, because every change of a reading wakes the loop.
         let current = std::mem::take(&mut seen.revision);
         let cluster = seen.cluster.as_deref().map(cluster_of);
         if cluster.is_none() || cluster != self.cluster {
             return;
         }
-        let looks_restored = self.known > 0 && muster_database::is_restored(self.known, current, seen.raised);
-        seen.restored = looks_restored && self.doubted;
-        self.doubted = looks_restored;
+        let looks_restored =
+            self.highest > 0 && muster_database::is_restored(self.highest, current, seen.raised);
+        seen.restored = looks_restored && self.suspects_restore;
+        self.suspects_restore = looks_restored;
         if !looks_restored {
             self.record(current);
         }
     }
 
     /// Records the highest revision, and saves it once a minute.
-    fn record(&mut self, now: i64) {
-        self.known = now;
-        let at = clock::now();
-        if self.saved.is_some_and(|(saved, since)| saved == now || at - since < SAVE_INTERVAL) {
+    fn record(&mut self, revision: i64) {
+        self.highest = revision;
+        let now = clock::now();
+        if self.saved.is_some_and(|(saved, saved_at)| saved == revision || now - saved_at < SAVE_INTERVAL) {
             return;
         }
         let Some(cluster) = &self.cluster else { return };
-        if REVISION.try_write(&self.state_dir, &(cluster.as_str().to_owned(), now)) {
-            self.saved = Some((now, at));
+        if REVISION.try_write(&self.state_dir, &(cluster.as_str().to_owned(), revision)) {
+            self.saved = Some((revision, now));
         }
     }
 }
@@ -89,7 +95,7 @@ impl Revision {
 struct Inspector {
     settings: DatastoreSettings,
     token: Secret,
-    revision: Arc<Mutex<Revision>>,
+    revision: Arc<Mutex<RevisionTracker>>,
 }
 
 impl Sensor for Inspector {
@@ -110,17 +116,17 @@ impl Sensor for Inspector {
 pub(super) struct Database {
     settings: Option<DatastoreSettings>,
     pub(super) token: Secret,
-    revision: Arc<Mutex<Revision>>,
+    revision: Arc<Mutex<RevisionTracker>>,
     state_dir: PathBuf,
     probe: Probe<Inspector>,
     /// The cluster that this machine knew on the last tick.
-    known: Option<ClusterId>,
+    cluster: Option<ClusterId>,
 }
 
 impl Database {
     pub(super) fn new(settings: &Settings, token: Secret, wake: &Arc<Notify>) -> Self {
         let (state_dir, settings) = (settings.state_dir.clone(), settings.k3s.datastore.clone());
-        Self { settings, token, revision: Arc::default(), state_dir, probe: Probe::new(wake), known: None }
+        Self { settings, token, revision: Arc::default(), state_dir, probe: Probe::new(wake), cluster: None }
     }
 
     pub(super) fn is_used(&self) -> bool {
@@ -142,9 +148,9 @@ impl Database {
             return Known::Absent;
         }
         let cluster = record.certificate.as_ref().map(|certificate| &certificate.cluster_id);
-        if self.known.as_ref() != cluster {
-            self.known = cluster.cloned();
-            *lock(&self.revision) = Revision::of(self.state_dir.clone(), self.known.clone());
+        if self.cluster.as_ref() != cluster {
+            self.cluster = cluster.cloned();
+            *lock(&self.revision) = RevisionTracker::of(self.state_dir.clone(), self.cluster.clone());
             self.stop();
         }
         if tasks::inspects_database(record, settings) { self.seen(now) } else { uninspected() }
@@ -159,7 +165,7 @@ impl Database {
         let seen = muster_database::inspect(place, self.token.expose()).await;
         self.probe.output.update(|last| {
             *last = Some(seen);
-            false
+            false // The loop need not be woken.
         });
     }
 
@@ -175,17 +181,16 @@ impl Database {
         })
     }
 
-    /// Takes the lock for creating the cluster. `instead` names a holder that is permanently gone, whose lock is
-    /// released first.
-    pub(super) async fn hold(&self, me: &Founder, instead: Option<&str>) -> anyhow::Result<Outcome> {
+    /// Takes the lock for creating the cluster. The lock of a `dead_holder` is released first.
+    pub(super) async fn hold(&self, me: &Founder, dead_holder: Option<&str>) -> anyhow::Result<Outcome> {
         let founder = self.seen(clock::now()).yes().and_then(|seen| seen.founder.clone());
         let place = self.place().context("cannot read the database")?;
-        if let Some(gone) = founder.filter(|founder| Some(&*founder.node) == instead) {
+        if let Some(gone) = founder.filter(|founder| Some(&*founder.node) == dead_holder) {
             muster_database::free(&place, &gone).await.into_result()?;
         }
-        let held = muster_database::hold(&place, me).await;
+        let holder = muster_database::hold(&place, me).await;
         self.inspect(&place).await;
-        Ok(match held.required("the database did not report who creates the cluster in it")? {
+        Ok(match holder.required("the database did not report who creates the cluster in it")? {
             founder if founder == *me => Outcome::Done,
             founder => Outcome::Refused(format!("{} creates the cluster in the database", founder.name)),
         })
@@ -194,11 +199,11 @@ impl Database {
     /// Raises the revision of a restored database above every revision seen before.
     pub(super) async fn raise(&self) -> anyhow::Result<Outcome> {
         let place = self.place()?;
-        let known = lock(&self.revision).known;
-        let now = muster_database::raise(&place, known)
+        let highest = lock(&self.revision).highest;
+        let raised = muster_database::raise(&place, highest)
             .await
             .required("the database did not report its counter of changes")?;
-        lock(&self.revision).record(now);
+        lock(&self.revision).record(raised);
         self.probe.output.amend(|last| {
             if let Some(Known::Yes(seen)) = last {
                 seen.restored = false;
@@ -207,7 +212,6 @@ impl Database {
         Ok(Outcome::Done)
     }
 
-    /// Releases the lock for creating the cluster.
     pub(super) async fn free(&self, me: &Founder) -> anyhow::Result<Outcome> {
         let place = self.place().context("cannot read the database")?;
         let freed = muster_database::free(&place, me).await;
@@ -248,10 +252,10 @@ mod tests {
     fn the_revision_outlasts_a_restart_and_a_damaged_one_is_not_overwritten() {
         let state = tempfile::tempdir().unwrap();
         let (path, cluster) = (REVISION.path(state.path()), cluster_of("uid"));
-        let open = || Revision::of(state.path().to_owned(), Some(cluster.clone()));
+        let open = || RevisionTracker::of(state.path().to_owned(), Some(cluster.clone()));
         open().record(900);
         assert_eq!(fs::read_text(&path).unwrap(), Some(format!("{} 900\n", cluster.as_str())));
-        assert_eq!(open().known, 900);
+        assert_eq!(open().highest, 900);
         fs::write_atomic(&path, b"half", 0o600).unwrap();
         open().record(5);
         assert_eq!(fs::read_text(&path).unwrap().as_deref(), Some("half"));

@@ -1,4 +1,5 @@
-//! A drill that a command asked for. The agent carries it out, so that it ends even if the command is killed.
+//! A drill is a deliberate outage: k3s or the floating address is held off for a while. `muster drill` requests it
+//! with a file (a `Hold`), and Muster's service carries it out, so that it ends even if the command is killed.
 
 use muster_core::decide::heal::{DrillTarget, Hold};
 use muster_core::k3s::K3sRole;
@@ -9,13 +10,11 @@ use super::RealWorld;
 use crate::engine::requests;
 
 impl RealWorld {
-    /// The current drill, if any.
     pub(super) fn drill(&self, now: Instant) -> Option<Hold> {
         let text = fs::known_text(&requests::path::<Hold>(&self.settings.run_dir));
         Hold::read(&text, now, self.settings.healing.grace)
     }
 
-    /// Deletes the file of a finished or unreadable drill.
     pub(super) fn delete_finished_drill(&self) {
         let file = fs::known_there(&requests::path::<Hold>(&self.settings.run_dir));
         if !file.is_absent() && self.drill(clock::now()).is_none() {

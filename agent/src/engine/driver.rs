@@ -35,7 +35,6 @@ pub(crate) trait Driver: Sized + 'static {
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Self::Feature;
 
-    /// Starts and stops its sensors.
     fn update_sensors(&mut self, _seen: View<'_, Self::Feature>, _context: &Context<'_>) {}
 
     /// Performs one step. The loop waits for this call, so slow work belongs in [`Controls::start_job`].
@@ -62,7 +61,7 @@ pub(crate) trait Driver: Sized + 'static {
     /// Fills in the values that the engine needs from this feature.
     fn supply(&self, _seen: View<'_, Self::Feature>, _supplies: &mut Supplies) {}
 
-    /// Adds to the status what no decision reads.
+    /// Adds facts to the status that are only for display.
     fn show(&mut self, _seen: View<'_, Self::Feature>, _context: &Context<'_>, _status: &mut Status) {}
 
     /// The handler for this feature's requests from other machines, on the gossip port.
@@ -75,7 +74,6 @@ pub(crate) trait Driver: Sized + 'static {
         false
     }
 
-    /// Called just before k3s stops.
     async fn prepare_for_k3s_stop(&self) {}
 
     /// Called just before Muster stops. Probes and jobs end by themselves.
@@ -102,13 +100,11 @@ pub(crate) struct Tick<'a> {
 /// The features' input for the engine's own effects. No decision reads it, so it may hold secrets.
 #[derive(Default)]
 pub(crate) struct Supplies {
-    /// The ID of the passwords for k3s's next configuration.
     pub(crate) passwords: Option<String>,
-    /// The token that this machine sends with; none with a worker token.
+    /// The cluster token in use. `None` on a machine with a worker token.
     pub(crate) token: Option<Secret>,
-    /// After a change of the token: the one that gossip sends with, and another that it accepts.
+    /// After a change of the token: the token that encrypts outgoing gossip, and a second token that is still accepted.
     pub(crate) gossip_tokens: Option<(Secret, Option<Secret>)>,
-    /// The group that the binding for administrators names.
     pub(crate) bound_admins: Option<String>,
     /// The other machines that this server has recorded as removed. `None` if its record is unknown.
     pub(crate) removed: Option<BTreeSet<NodeId>>,
@@ -118,6 +114,6 @@ pub(crate) struct Supplies {
     pub(crate) local_claims: Vec<String>,
     /// The settings that workstations are shown.
     pub(crate) settings: Option<Arc<Loaded>>,
-    /// Warnings about this machine that a receipt (the answer to an operator's command) may include.
+    /// Warnings about this machine that a receipt may include.
     pub(crate) warnings: Vec<Why>,
 }

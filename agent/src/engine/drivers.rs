@@ -1,5 +1,4 @@
-//! Holds the drivers (the code that does each feature's I/O) as trait objects, so that the engine can call them
-//! without knowing their types.
+//! Holds the drivers as trait objects, so that the engine can call them without knowing their types.
 
 use std::any::Any;
 use std::pin::Pin;
@@ -74,8 +73,7 @@ impl Drivers {
         self.running.iter().filter_map(|driver| driver.route(context)).collect()
     }
 
-    /// The index in `running` of the driver that performs this step.
-    fn find_place(&self, step: &FeatureStep) -> usize {
+    fn find_driver_index(&self, step: &FeatureStep) -> usize {
         self.list.names().position(|name| name == step.feature).expect("every feature has a driver")
     }
 
@@ -84,14 +82,16 @@ impl Drivers {
         for (step, result) in self.jobs.take_ended() {
             let outcome = match result {
                 Ok(deliver) => {
-                    let place = self.find_place(&step);
-                    deliver(&mut *self.running[place] as &mut dyn Any);
+                    let index = self.find_driver_index(&step);
+                    deliver(&mut *self.running[index] as &mut dyn Any);
                     Outcome::Done
                 }
                 Err(error) => {
                     let cause = format!("{error:#}");
                     let attempts = context.retries.attempts();
-                    if attempts.iter().all(|attempt| attempt.failure.as_ref() != Some(&cause)) {
+                    let is_new_failure =
+                        attempts.iter().all(|attempt| attempt.failure.as_ref() != Some(&cause));
+                    if is_new_failure {
                         tracing::warn!(rule = %step.declare().failure, "{cause}");
                     }
                     Outcome::Failed(cause)
@@ -110,7 +110,7 @@ impl Drivers {
     pub(super) fn update_sensors(&mut self, seen: &Observed, context: Context<'_>) {
         let attempted = Vec::from_iter(context.retries.attempts().iter().map(|attempt| attempt.step.clone()));
         for step in &attempted {
-            if self.running[self.find_place(step)].is_obsolete(step, seen, &context) {
+            if self.running[self.find_driver_index(step)].is_obsolete(step, seen, &context) {
                 self.jobs.cancel(step);
                 context.retries.forget(step);
                 context.wake.notify_one();
@@ -130,12 +130,12 @@ impl Drivers {
         seen: &Observed,
         context: Context<'_>,
     ) -> anyhow::Result<Outcome> {
-        let place = self.find_place(&step);
-        let (before, rest) = self.running.split_at_mut(place);
-        let (own, after) = rest.split_at_mut(1);
+        let index = self.find_driver_index(&step);
+        let (before, rest) = self.running.split_at_mut(index);
+        let (performer, after) = rest.split_at_mut(1);
 
-        let mut controls = Controls { context, others: &Others { before, after }, job: None };
-        let outcome = own[0].perform(act, seen, &mut controls).await?;
+        let mut controls = Controls { context, others: &OtherDrivers { before, after }, job: None };
+        let outcome = performer[0].perform(act, seen, &mut controls).await?;
         if let Some(work) = controls.job.take() {
             self.jobs.begin(step.clone(), work, controls.wake);
             controls.context.retries.record_job(step);
@@ -164,14 +164,13 @@ impl Drivers {
     }
 }
 
-/// All drivers but the one that performs a step.
-struct Others<'a> {
+struct OtherDrivers<'a> {
     before: &'a [Box<dyn AnyDriver>],
     after: &'a [Box<dyn AnyDriver>],
 }
 
 #[async_trait(?Send)]
-impl PrepareForK3sStop for Others<'_> {
+impl PrepareForK3sStop for OtherDrivers<'_> {
     async fn prepare_for_k3s_stop(&self) {
         for driver in self.before.iter().chain(self.after) {
             driver.prepare_for_k3s_stop().await;

@@ -1,5 +1,6 @@
 //! Watches this machine's autoscaling group, extends its lifecycle hooks, and answers `GET /arrived`, which tells
 //! the group that a new machine is ready. Completing a hook is called consent, and the feature `consent` does it.
+//! `Answers` is what this machine tells its group, such as that it has arrived.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -99,12 +100,13 @@ impl Group {
         self.link.run_if(self.has_cloud, || CloudLink {
             clouds: Cloud::all(settings, settings.gossip_port),
             provider_id: None,
-            retry: FIRST_RETRY,
+            retry_delay: FIRST_RETRY,
             answers: self.answers.subscribe(),
         });
 
         let has_arrived = answers.has_arrived && !seen.discovery.group.in_warm_pool;
-        // A server that has served also passes during an outage, because an older Muster saved no arrival.
+        // An older Muster saved no arrival. After an upgrade, a server that has served must still pass during an
+        // outage, or its group might replace it.
         if has_arrived || (seen.record.served && group::is_server_in_outage(seen)) {
             self.probe.0.store(true, Ordering::Relaxed);
         }
@@ -137,8 +139,7 @@ struct CloudReading {
 }
 
 impl CloudReading {
-    /// Drops a pending consent when the facts behind it change or are unknown, because a sent one cannot be
-    /// revoked.
+    /// Drops a pending consent when its facts change or are unknown, because a consent cannot be revoked once sent.
     fn withdraw_consent(&mut self) {
         if let Some(group) = &mut self.group {
             group.due_consent = None;
@@ -151,7 +152,7 @@ struct CloudLink {
     /// The configured clouds. Once the provider ID is known, the first is the one that runs this machine.
     clouds: Vec<Cloud>,
     provider_id: Option<String>,
-    retry: Duration,
+    retry_delay: Duration,
     answers: watch::Receiver<Answers>,
 }
 
@@ -159,13 +160,13 @@ impl Sensor for CloudLink {
     type Reading = CloudReading;
 
     async fn read(&mut self, output: &Output<CloudReading>) -> Duration {
-        // Discovery reports a metadata service that fails.
         let Some(cloud) = self.clouds.first_mut() else { return POLL_INTERVAL };
         if self.provider_id.is_none() {
             let Ok(id) = cloud.read_provider_id().await else {
+                // Try the next cloud. The failure is not reported here, because discovery reports it.
                 self.clouds.rotate_left(1);
-                let longer = POLL_INTERVAL.min(self.retry * 2);
-                return std::mem::replace(&mut self.retry, longer);
+                let next_delay = POLL_INTERVAL.min(self.retry_delay * 2);
+                return std::mem::replace(&mut self.retry_delay, next_delay);
             };
             output.amend(|reading| reading.provider_id = Some(id.clone()));
             self.provider_id = Some(id);
@@ -180,6 +181,7 @@ impl Sensor for CloudLink {
 
         match timeout(POLL_INTERVAL, self.answers.changed()).await {
             Ok(Err(_closed)) => POLL_INTERVAL,
+            // The answers have changed, or the interval has already passed in this wait.
             Ok(Ok(())) | Err(_) => Duration::ZERO,
         }
     }
@@ -227,7 +229,7 @@ mod tests {
         let mut link = CloudLink {
             clouds: Cloud::all(&ours, ours.gossip_port),
             provider_id: Some("aws:///eu-west-1a/i-1".into()),
-            retry: FIRST_RETRY,
+            retry_delay: FIRST_RETRY,
             answers: group.answers.subscribe(),
         };
 

@@ -34,7 +34,7 @@ impl Health {
         lock(&self.stuck_pod).clone()
     }
 
-    /// The minor version of etcd's cluster.
+    /// The minor number of etcd's cluster version, such as 5 for 3.5.
     pub(crate) fn etcd_version(&self, now: Instant) -> Option<u32> {
         self.vitals.get(now).etcd_version()
     }

@@ -1,4 +1,5 @@
-//! The jobs of the features' steps. The engine owns them, so the runner learns of every end.
+//! The background jobs of the features' steps. The engine owns them, and not the drivers, so that the runner
+//! always learns how a job ended.
 
 use std::any::Any;
 use std::pin::Pin;

@@ -17,20 +17,20 @@ const PAUSE_PER_LEASE: Duration = Duration::from_millis(20);
 struct Renewal {
     version: String,
     /// When this version was first seen, by this machine's clock, because the kubelet's clock may be wrong.
-    first_seen: Instant,
+    first_seen_at: Instant,
 }
 
 #[derive(Default)]
 pub(crate) struct KubeletLeases {
     renewals: BTreeMap<String, Renewal>,
-    listed: Instant,
+    listed_at: Instant,
 }
 
 impl KubeletLeases {
     pub(crate) async fn refresh(&mut self, api: &KubeReader<'_>) {
         let now = clock::now();
         let count = u32::try_from(self.renewals.len()).unwrap_or(u32::MAX);
-        if now < self.listed + PAUSE_PER_LEASE * count {
+        if now < self.listed_at + PAUSE_PER_LEASE * count {
             return;
         }
 
@@ -44,17 +44,17 @@ impl KubeletLeases {
     }
 
     fn record_versions(&mut self, versions: BTreeMap<String, String>, now: Instant) {
-        self.listed = now;
+        self.listed_at = now;
         self.renewals.retain(|name, renewal| versions.get(name) == Some(&renewal.version));
 
         for (name, version) in versions {
-            self.renewals.entry(name).or_insert(Renewal { version, first_seen: now });
+            self.renewals.entry(name).or_insert(Renewal { version, first_seen_at: now });
         }
     }
 
     /// The names of at most `limit` overdue Nodes, preferring those that have stopped renewing most recently.
     pub(crate) fn list_overdue(&self, limit: usize) -> BTreeSet<String> {
-        let measure_silence = |renewal: &Renewal| self.listed - renewal.first_seen;
+        let measure_silence = |renewal: &Renewal| self.listed_at - renewal.first_seen_at;
 
         let mut overdue = Vec::from_iter(&self.renewals);
         overdue.retain(|(_, renewal)| OVERDUE.contains(&measure_silence(renewal)));

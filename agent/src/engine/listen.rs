@@ -3,10 +3,10 @@
 //! ```text
 //! GET /ready       whether the API here takes requests  balance::Ready
 //! GET /ready/80    whether a web port takes traffic     balance::Ready
-//! GET /arrived     whether this machine has arrived     group
-//! GET /status      this machine's status, sealed        report::status_endpoint
+//! GET /arrived     whether a new machine is ready       group
+//! GET /status      this machine's status, encrypted     report::status_endpoint
 //! GET /address     the servers, for a balancer          features::address
-//! GET /token       the token that followed another one  features::token
+//! GET /token       the successor of a rotated token     features::token
 //! GET /revisions   the cluster's settings               features::revisions
 //! GET /programs/X  a new Muster                         features::muster_upgrade
 //! GET /k3s/X       k3s, or its image archive            k3s::release::share
@@ -40,7 +40,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
 /// A request handler. It returns `None` if the request is for another route.
 pub(crate) type Route = Box<dyn Fn(&Request<Incoming>) -> Option<PendingResponse> + Send + Sync>;
 
-/// A route that answers at once.
 pub(crate) fn route(
     answer: impl Fn(&Request<Incoming>) -> Option<Response<Body>> + Send + Sync + 'static,
 ) -> Route {
@@ -51,7 +50,7 @@ pub(crate) fn route(
 pub(crate) struct Listener {
     server: Option<HttpServer>,
     pub(crate) ready: Arc<Ready>,
-    refused: Arc<Mutex<Option<BTreeSet<IpAddr>>>>,
+    removed_addresses: Arc<Mutex<Option<BTreeSet<IpAddr>>>>,
     reboot_began: Option<Instant>,
     wake: Arc<Notify>,
 }
@@ -61,39 +60,42 @@ impl Listener {
         Self {
             server: None,
             ready: Arc::default(),
-            refused: Arc::default(),
+            removed_addresses: Arc::default(),
             reboot_began: None,
             wake: Arc::clone(wake),
         }
     }
 
     /// Must be called within a runtime.
-    pub(super) fn begin(&mut self, port: u16, own: IpAddr, routes: Vec<Route>) {
-        // Version 0.1.0 used the gossip port only for UDP, so it accepted any number.
+    pub(super) fn begin(&mut self, port: u16, own_address: IpAddr, routes: Vec<Route>) {
+        // Version 0.1.0 used the gossip port only for UDP, so an old configuration may name one of k3s's TCP ports.
         if HELD_BY_K3S.contains(&port) {
             let cause = format!("gossip-port is {port}, and k3s needs TCP port {port} itself");
             self.server = Some(HttpServer::failed(cause));
             return;
         }
 
-        let (ready, refused) = (Arc::clone(&self.ready), Arc::clone(&self.refused));
-        let answers: Handler = Arc::new(move |request| {
+        let (ready, removed_addresses) = (Arc::clone(&self.ready), Arc::clone(&self.removed_addresses));
+        let handler: Handler = Arc::new(move |request| {
             let answer =
-                ready.answer(request).map(respond_now).or_else(|| ready.answer_for_web(request, own));
-            let answer = answer.or_else(|| refuse_caller(request, lock(&refused).as_ref()).map(respond_now));
+                ready.answer(request).map(respond_now).or_else(|| ready.answer_for_web(request, own_address));
+            let answer =
+                answer.or_else(|| refuse_caller(request, lock(&removed_addresses).as_ref()).map(respond_now));
             let answer = answer.or_else(|| routes.iter().find_map(|route| route(request)));
             answer.unwrap_or_else(|| respond_now(response(StatusCode::NOT_FOUND, "there is no such page\n")))
         });
-        self.server =
-            Some(HttpServer::start(SocketAddr::new(any_address(own), port), answers, CONNECTION_TIMEOUT));
+        self.server = Some(HttpServer::start(
+            SocketAddr::new(any_address(own_address), port),
+            handler,
+            CONNECTION_TIMEOUT,
+        ));
     }
 
     /// Sets the addresses of removed machines. `None` means that they are unknown, so every caller is refused.
     pub(super) fn refuse(&self, addresses: Option<BTreeSet<IpAddr>>) {
-        *lock(&self.refused) = addresses;
+        *lock(&self.removed_addresses) = addresses;
     }
 
-    /// Why the listener could not be started, if it failed.
     pub(crate) fn failure(&self) -> Option<String> {
         self.server.as_ref()?.failure()
     }
@@ -131,6 +133,6 @@ fn refuse_caller(request: &Request<Incoming>, removed: Option<&BTreeSet<IpAddr>>
         .then(|| response(StatusCode::FORBIDDEN, "this machine was removed from the cluster\n"))
 }
 
-pub(crate) fn any_address(own: IpAddr) -> IpAddr {
-    if own.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() }
+pub(crate) fn any_address(own_address: IpAddr) -> IpAddr {
+    if own_address.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() }
 }

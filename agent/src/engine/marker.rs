@@ -16,7 +16,7 @@ pub(crate) const MARK: &str = "muster-redundant.json";
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Mark {
-    /// The branch of the cluster's history that also holds the data.
+    /// The part of the cluster's history, between two recoveries, that also holds the data.
     #[serde(rename = "lineage")]
     pub(crate) branch: Branch,
     pub(crate) moved_unix: i64,

@@ -1,5 +1,5 @@
-//! Implements `World`, the control loop's interface to the outside, for a real machine: the ledger (Muster's
-//! durable state file) on disk, gossip on the network, and k3s through the init system.
+//! Implements `World`, the control loop's interface to the outside, for a real machine: the ledger on disk,
+//! gossip on the network, and k3s through the init system.
 //!
 //! [`RealWorld`] owns everything. `observe` reads, `act` performs steps, `tasks` lists and runs the background
 //! work, and `start` builds it all from the configuration. The features come in through `driver`.
@@ -71,7 +71,8 @@ pub use self::drivers::DriverList;
 pub use self::start::begin;
 pub(crate) use self::tasks::record_panics;
 
-/// The ledger is shared with gossip, which takes a new generation number from it when its task must be restarted.
+/// The ledger is shared with gossip, which takes a new generation from it whenever its task restarts. Peers
+/// prefer the claim with the higher generation.
 pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
 
 pub struct RealWorld {
@@ -140,14 +141,13 @@ impl RealWorld {
         (&mut self.drivers, context)
     }
 
-    /// Whether Muster restarts without the service manager, which pauses first and starts nothing during a shutdown.
-    /// That is for a server or an agent, and for a new machine that has got the cluster's settings.
+    /// Whether Muster restarts itself instead of exiting. The service manager would pause first, and starts nothing
+    /// during a shutdown. True for a server or an agent, and for a new machine that has got the cluster's settings.
     pub(crate) fn restarts_in_place(&self) -> bool {
         let record = lock(&self.ledger).record().clone();
-        record.role().is_some() || record.certificate.is_some() && self.drivers.is_outdated()
+        record.role().is_some() || (record.certificate.is_some() && self.drivers.is_outdated())
     }
 
-    /// The address of the gossip socket.
     pub fn gossip_address(&self) -> SocketAddr {
         self.peers.gossip.address()
     }

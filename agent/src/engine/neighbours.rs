@@ -16,7 +16,7 @@ use super::RealWorld;
 use super::tasks::Job;
 
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
-const MOST_AT_ONCE: usize = 64;
+const MAX_CONCURRENT_PROBES: usize = 64;
 
 #[derive(Default)]
 pub(super) struct NeighbourCheck {
@@ -41,23 +41,26 @@ impl RealWorld {
             return;
         }
 
-        let mut strangers = self.peers.discovery.list_cloud_addresses();
-        strangers.retain(|address| !seen.has_peer_at(*address));
+        let mut unknown_addresses = self.peers.discovery.list_cloud_addresses();
+        unknown_addresses.retain(|address| !seen.has_peer_at(*address));
         if check.asked_at.is_none() {
-            if strangers.is_empty() {
+            if unknown_addresses.is_empty() {
                 return;
             }
+            // Until the first probe ends, any of these machines may be a server.
             check.found = Neighbours::Unknown;
         }
         check.asked_at = Some(seen.now);
-        check.job.begin(&self.wake, find_server(Arc::clone(&self.http), strangers, check.found.clone()));
+        check
+            .job
+            .begin(&self.wake, find_server(Arc::clone(&self.http), unknown_addresses, check.found.clone()));
     }
 }
 
 async fn find_server(http: Arc<Http>, addresses: Vec<IpAddr>, before: Neighbours) -> Neighbours {
     let mut answers = Vec::new();
 
-    for batch in addresses.chunks(MOST_AT_ONCE) {
+    for batch in addresses.chunks(MAX_CONCURRENT_PROBES) {
         let mut requests = JoinSet::new();
         for &address in batch {
             let http = Arc::clone(&http);

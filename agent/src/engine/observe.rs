@@ -1,5 +1,4 @@
-//! Takes the [`Readings`] of one tick of the control loop from the ledger (Muster's durable state file), gossip,
-//! k3s and the probes.
+//! Takes the [`Readings`] of one tick of the control loop from the ledger, gossip, k3s and the probes.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -114,13 +113,14 @@ impl RealWorld {
 
     /// Local faults that block nothing. They go straight to the status, and no decision reads them.
     fn warnings(&mut self, peers: &PeerView, record: &Record) -> Vec<Why> {
-        // k3s's warnings are about files that Muster writes, so they are dropped while Muster adopts a foreign
-        // k3s.
         let damage = state_files::damage(&self.drivers.list, &self.settings.state_dir);
-        let of_k3s =
-            self.k3s.warnings(self.node.address, damage).into_iter().filter(|_| record.adopting().is_none());
+        let mut k3s_warnings = self.k3s.warnings(self.node.address, damage);
+        // These warnings are about files that Muster writes, so they do not apply while it adopts a foreign k3s.
+        if record.adopting().is_some() {
+            k3s_warnings.clear();
+        }
         let duplicates = self.peers.duplicates.detect(self.node.address, peers);
-        self.host.warnings().into_iter().chain(duplicates).chain(of_k3s).collect()
+        self.host.warnings().into_iter().chain(duplicates).chain(k3s_warnings).collect()
     }
 
     fn host_seen(&mut self, now: Instant, peers: &PeerView, record: &Record) -> HostSeen {
@@ -137,15 +137,19 @@ impl RealWorld {
             seen.public_address = netif::find_public_address(own).unwrap_or(Some(own));
         }
         self.k3s.report_foreign_k3s(record, &mut seen);
-        let heard = || peers.peers.values().map(|peer| &peer.claim);
-        let is_ours = |host: &str| {
-            let is = |name: &str, address: IpAddr| name == host || host.parse() == Ok(address);
+        let peer_claims = || peers.peers.values().map(|peer| &peer.claim);
+        let is_cluster_host = |host: &str| {
+            let matches_host = |name: &str, address: IpAddr| name == host || host.parse() == Ok(address);
             self.settings.names_host(host)
-                || is(&self.node.name, self.node.address)
-                || heard().any(|claim| is(&claim.name, claim.address))
+                || matches_host(&self.node.name, self.node.address)
+                || peer_claims().any(|claim| matches_host(&claim.name, claim.address))
         };
-        seen.blocks_server.extend(self.k3s.blocks_founding(record, &is_ours));
-        seen.blocks_server.extend(other_family(&self.settings.k3s.cluster_cidr, self.node.address, record));
+        seen.blocks_server.extend(self.k3s.blocks_founding(record, &is_cluster_host));
+        seen.blocks_server.extend(family_mismatch(
+            &self.settings.k3s.cluster_cidr,
+            self.node.address,
+            record,
+        ));
         seen
     }
 
@@ -162,7 +166,8 @@ impl RealWorld {
         (annul, PermissionSeen { today: muster_sys::edge::date::today(), opened, store })
     }
 
-    /// Reads the other requests of operators. `notice` is the cloud's termination notice.
+    /// Reads the other requests of operators; a request's type selects its file. `notice` is the cloud's
+    /// termination notice.
     fn read_requests(
         &self,
         now: Instant,
@@ -170,7 +175,7 @@ impl RealWorld {
         notice: Option<String>,
         faults: &mut Vec<Why>,
     ) -> Requests {
-        let (state, run, mut unread) = (&self.settings.state_dir, &self.settings.run_dir, Vec::new());
+        let (state, run) = (&self.settings.state_dir, &self.settings.run_dir);
         faults.extend(self.drivers.list.requests.iter().filter_map(|file| (file.find_fault)(state)));
         // A request in the run directory comes from a power-off. It is more urgent, so it is read first.
         let (leave, unread_leave) =
@@ -182,9 +187,12 @@ impl RealWorld {
                 }
                 Err(fault) => (None, Some(fault)),
             };
-        let (recover, fold) = (or_report(current(state, record), &mut unread), current(state, record));
-        // `Requests::unread` holds only one fault, so a second one becomes a warning.
-        let fold = or_report(fold, if unread.is_empty() { &mut unread } else { &mut *faults });
+        let mut unread = Vec::new();
+        let recover = or_report(current(state, record), &mut unread);
+        // To fold is to give up this cluster and join another. `Requests::unread` holds only one fault, so a second
+        // fault becomes a warning.
+        let fold =
+            or_report(current(state, record), if unread.is_empty() { &mut unread } else { &mut *faults });
         Requests {
             leave,
             stays: None,
@@ -194,7 +202,7 @@ impl RealWorld {
             fold,
             unread: unread.into_iter().next(),
             drill: self.drill(now),
-            notice: notice.filter(|_| self.settings.healing.notices),
+            notice: if self.settings.healing.notices { notice } else { None },
         }
     }
 }
@@ -205,7 +213,7 @@ fn or_report<R>(found: Result<Option<R>, Why>, unread: &mut Vec<Why>) -> Option<
 }
 
 /// Before a cluster is known: why k3s would refuse this address with the configured pod networks.
-fn other_family(pods: &str, address: IpAddr, record: &Record) -> Option<Why> {
+fn family_mismatch(pods: &str, address: IpAddr, record: &Record) -> Option<Why> {
     let is_ipv4 = !pods.split(',').next().unwrap_or_default().contains(':');
     if !record.is_new() || address.is_ipv4() == is_ipv4 {
         return None;
@@ -224,13 +232,17 @@ mod tests {
     #[test]
     fn a_machine_with_ipv6_alone_is_told_both_networks_before_anything_is_founded() {
         let (new, v6) = (Record::new("lab"), "fd00::1".parse().unwrap());
-        let why = other_family("10.42.0.0/16", v6, &new).unwrap();
+        let why = family_mismatch("10.42.0.0/16", v6, &new).unwrap();
         for key in ["cluster-cidr = \"fd42::/56\"", "service-cidr = \"fd43::/112\""] {
             assert!(why.next.contains(key), "{why:?}");
         }
-        assert_eq!(other_family("fd42::/56", v6, &new), None);
-        assert!(other_family("fd42::/56,10.42.0.0/16", "10.0.0.1".parse().unwrap(), &new).is_some());
+        assert_eq!(family_mismatch("fd42::/56", v6, &new), None);
+        assert!(family_mismatch("fd42::/56,10.42.0.0/16", "10.0.0.1".parse().unwrap(), &new).is_some());
         let member = Record { data: Data::Discarding { reason: String::new() }, ..new };
-        assert_eq!(other_family("10.42.0.0/16", v6, &member), None, "whoever was in a cluster keeps its own");
+        assert_eq!(
+            family_mismatch("10.42.0.0/16", v6, &member),
+            None,
+            "whoever was in a cluster keeps its own"
+        );
     }
 }

@@ -1,10 +1,8 @@
 //! Remembers the gossip keys of the cluster's former tokens. A machine that still has such a token is told that it
-//! is retired, so it creates no second cluster. Servers pass retired keys on in their claims (the state that they
-//! gossip).
+//! is retired, so it creates no second cluster. Servers pass retired keys on in their claims.
 //!
-//! ```text
-//! every key that opened here --a majority of the servers sends with another one--> retired --claims--> every member
-//! ```
+//! A key is retired once a majority of the servers sends with another key. In `GossipKeys`, `seal` encrypts
+//! outgoing gossip, and `open` has the other keys that are accepted.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -27,12 +25,10 @@ const MAX_KEYS: usize = 64;
 /// The file's content: gossip keys in hexadecimal. No token can be computed from them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredKeys {
-    /// The cluster that the keys belong to.
     cluster: ClusterId,
     /// Keys with which this machine has received gossip, until they are retired.
     #[serde(default)]
     used: BTreeSet<String>,
-    /// Keys that the cluster no longer uses.
     #[serde(default)]
     retired: BTreeSet<String>,
 }
@@ -54,14 +50,14 @@ pub(crate) struct OldTokens {
     name: String,
     /// None with a worker token.
     keys: Option<GossipKeys>,
-    /// The keys of the earlier tokens that the current token contains, which are never forgotten. They include the
-    /// first token's, because unlike its successors, that token could create a cluster.
-    carried: BTreeSet<String>,
-    memory: Option<StoredKeys>,
-    /// Whether `memory` is saved in its file.
+    /// A token contains its predecessors. These are their keys, which `MAX_KEYS` never drops. The first token's key
+    /// matters most, because only that token could create a cluster.
+    inherited_keys: BTreeSet<String>,
+    stored: Option<StoredKeys>,
+    /// Whether `stored` is saved in its file.
     written: bool,
     /// Whether the keys have changed since `update` last returned them to gossip.
-    turned: bool,
+    has_new_keys: bool,
 }
 
 impl OldTokens {
@@ -70,10 +66,10 @@ impl OldTokens {
             state_dir: settings.state_dir.clone(),
             name: settings.cluster.clone(),
             keys: settings.token.cluster().map(|_| gossip_keys(settings)),
-            carried: settings
+            inherited_keys: settings
                 .token
                 .cluster()
-                .map(|token| carried_keys(&settings.cluster, token))
+                .map(|token| derive_inherited_keys(&settings.cluster, token))
                 .unwrap_or_default(),
             ..Self::default()
         }
@@ -85,8 +81,8 @@ impl OldTokens {
         let ring = KeyRing::gossip(&self.name, &GroupToken::Cluster(token.clone()), other);
         let open: Vec<KeyBytes> = ring.iter().skip(1).map(|key| *key.expose()).collect();
         if (&keys.seal, &keys.open) != (ring.sealing().expose(), &open) {
-            (keys.seal, keys.open, self.turned) = (*ring.sealing().expose(), open, true);
-            self.carried = carried_keys(&self.name, &token);
+            (keys.seal, keys.open, self.has_new_keys) = (*ring.sealing().expose(), open, true);
+            self.inherited_keys = derive_inherited_keys(&self.name, &token);
         }
     }
 
@@ -95,68 +91,74 @@ impl OldTokens {
     pub(crate) fn update(&mut self, record: &Record, peers: &PeerView, retires: bool) -> Option<GossipKeys> {
         let keys = self.keys.as_ref()?;
         let cluster = &record.certificate.as_ref()?.cluster_id;
-        let known = self.memory.take().filter(|memory| memory.cluster == *cluster);
+        let known = self.stored.take().filter(|stored| stored.cluster == *cluster);
         let before = known.unwrap_or_else(|| self.read(cluster));
-        let mut memory = before.clone();
+        let mut stored = before.clone();
         let ring: BTreeSet<String> = std::iter::once(&keys.seal).chain(&keys.open).map(hex::encode).collect();
-        memory.used.extend(ring.iter().cloned());
+        stored.used.extend(ring.iter().cloned());
         let members = peers.peers.values().map(|peer| &peer.claim).filter(|claim| claim.is_of(cluster));
         for sealed in members.flat_map(|claim| &claim.token.past) {
-            memory.retired.extend(past::open(keys, &self.name, sealed).map(hex::encode));
+            stored.retired.extend(past::open(keys, &self.name, sealed).map(hex::encode));
         }
         if retires {
-            memory.retired.extend(memory.used.difference(&ring).cloned());
-            memory.used.clone_from(&ring);
+            stored.retired.extend(stored.used.difference(&ring).cloned());
+            stored.used.clone_from(&ring);
         }
-        memory.retired.retain(|key| !ring.contains(key));
-        while memory.retired.len() > MAX_KEYS
-            && let Some(key) = memory.retired.difference(&self.carried).last().cloned()
+        stored.retired.retain(|key| !ring.contains(key));
+        while stored.retired.len() > MAX_KEYS
+            && let Some(key) = stored.retired.difference(&self.inherited_keys).last().cloned()
         {
-            memory.retired.remove(&key);
+            stored.retired.remove(&key);
         }
-        if memory != before || !self.written {
+        if stored != before || !self.written {
             // The next tick retries. The ledger reports what is wrong with the disk.
-            let written = FILE.write(&self.state_dir, &memory);
-            if let (Err(error), true) = (&written, self.written) {
+            let written = FILE.write(&self.state_dir, &stored);
+            if self.written
+                && let Err(error) = &written
+            {
                 tracing::warn!(error = %chain(error), "the retired tokens could not be written");
             }
             self.written = written.is_ok();
         }
-        let retired =
-            |memory: &StoredKeys| memory.retired.iter().filter_map(|key| raw(key)).collect::<Vec<KeyBytes>>();
-        let (now, changed) = (retired(&memory), memory.retired.len() != keys.retired.len());
-        self.memory = Some(memory);
-        if !std::mem::take(&mut self.turned) && !changed && now == keys.retired {
+        let retired: Vec<KeyBytes> = stored.retired.iter().filter_map(|key| decode_key(key)).collect();
+        let has_retired_changed = stored.retired.len() != keys.retired.len() || retired != keys.retired;
+        self.stored = Some(stored);
+        let has_new_keys = std::mem::take(&mut self.has_new_keys);
+        if !has_new_keys && !has_retired_changed {
             return None;
         }
-        let next = GossipKeys { seal: keys.seal, open: keys.open.clone(), retired: now };
+        let next = GossipKeys { seal: keys.seal, open: keys.open.clone(), retired };
         self.keys = Some(next.clone());
         Some(next)
     }
 
     /// Reads this cluster's keys. Unreadable ones are learned again from the other members.
     fn read(&self, cluster: &ClusterId) -> StoredKeys {
-        let memory = FILE.read(&self.state_dir).assume_absent("the file is reported and kept");
+        let stored = FILE.read(&self.state_dir).assume_absent("the status reports a damaged file");
         let none =
             || StoredKeys { cluster: cluster.clone(), used: BTreeSet::new(), retired: BTreeSet::new() };
-        memory.filter(|memory| memory.cluster == *cluster).unwrap_or_else(none)
+        stored.filter(|stored| stored.cluster == *cluster).unwrap_or_else(none)
     }
 
     /// The retired keys, encrypted with the current one, for a server to gossip.
     pub(crate) fn sealed_keys(&self, role: Role) -> Vec<String> {
-        let keys = self.keys.iter().filter(|_| role == Role::Server);
-        keys.flat_map(|keys| keys.retired.iter().filter_map(|old| past::seal(keys, &self.name, old)))
-            .collect()
+        match &self.keys {
+            Some(keys) if role == Role::Server => {
+                keys.retired.iter().filter_map(|old| past::seal(keys, &self.name, old)).collect()
+            }
+            _ => Vec::new(),
+        }
     }
 }
 
-fn carried_keys(cluster: &str, token: &Secret) -> BTreeSet<String> {
-    let key_of =
-        |age| hex::encode(KeyRing::gossip(cluster, &GroupToken::Cluster(age), None).sealing().expose());
+fn derive_inherited_keys(cluster: &str, token: &Secret) -> BTreeSet<String> {
+    let key_of = |earlier_token| {
+        hex::encode(KeyRing::gossip(cluster, &GroupToken::Cluster(earlier_token), None).sealing().expose())
+    };
     successor::token_history(token).into_iter().map(key_of).collect()
 }
 
-fn raw(digits: &str) -> Option<KeyBytes> {
+fn decode_key(digits: &str) -> Option<KeyBytes> {
     hex::decode(digits).ok()?.try_into().ok()
 }
 
@@ -268,7 +270,7 @@ mod tests {
             let retired = retired(tokens.update(&record(1), &PeerView::default(), true)).unwrap();
             assert!(retired.contains(&key_of(&first)) && retired.contains(&last), "month {month}");
         }
-        let stored = tokens.memory.unwrap();
+        let stored = tokens.stored.unwrap();
         assert_eq!((stored.used.len(), stored.retired.len()), (1, MAX_KEYS));
     }
 

@@ -18,9 +18,9 @@ pub(super) struct Peers {
     pub(super) gossip: Gossip,
     pub(super) old_tokens: OldTokens,
     pub(super) view: watch::Receiver<Arc<PeerView>>,
-    /// The claim (the signed state that this machine gossips) that was last published.
     pub(super) claim: Option<Claim>,
-    /// Whether gossip must start again, because the ledger has skipped generations after a rollback.
+    /// Whether gossip must start again, because a rollback of the ledger was detected. The ledger has then raised
+    /// its generation, the number by which peers tell newer claims from older ones.
     pub(super) is_outdated: bool,
     /// The settings that all machines must share, with their hash.
     pub(super) shared: Arc<HashedParameters>,
@@ -30,7 +30,7 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// Publishes the claim under the next counter, if its content has changed.
+    /// Publishes the claim under the next counter, if its content has changed. Also updates `GET /ready`.
     pub(super) fn publish(&mut self, mut claim: Claim) {
         let last = self.claim.as_ref().filter(|last| last.generation == claim.generation);
         claim.counter = last.map_or(0, |last| last.counter);

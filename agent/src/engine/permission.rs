@@ -1,4 +1,4 @@
-//! Reads the inputs of the permission to create a cluster: the date, and an operator's request.
+//! Submits an operator's request that allows the machines to create a cluster, either empty or from a backup.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,9 +8,10 @@ use muster_sys::edge::clock;
 
 use crate::engine::requests;
 
-/// How long an operator's request holds. Machines that take part by then finish the founding.
+/// How long an operator's request holds. A founding that has begun by then is still finished.
 pub(crate) const REQUEST_LIFETIME: Duration = Duration::from_secs(3_600);
-/// An order to restore alone moves into the ledger at once. A refused one must not take effect later.
+/// The same for a restore without the votes of other machines. It is short, because such a request is either
+/// recorded in the ledger at once or refused, and a refused request must not take effect later.
 pub(crate) const LONE_REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 
 /// Leaves a request for the local agent to allow a founding.
@@ -23,18 +24,20 @@ pub(crate) fn request_opening(
     let is_alone = restore.as_ref().is_some_and(|restore| restore.is_alone);
     let until = clock::now() + if is_alone { LONE_REQUEST_LIFETIME } else { REQUEST_LIFETIME };
     let until_ms = u64::try_from(until.since_origin().as_millis()).unwrap_or(u64::MAX);
-    let (restores, replaces, is_copy) =
-        restore.map_or((None, None, false), |one| (Some(one.backup), one.replaces, one.is_copy));
+    let (restores, replaces, is_copy) = restore
+        .map_or((None, None, false), |restore| (Some(restore.backup), restore.replaces, restore.is_copy));
     let request =
         OpenRequest { era, until_ms, reason: reason.to_owned(), restores, replaces, is_copy, is_alone };
     requests::submit_for_this_boot(run_dir, &request)
 }
 
-/// See [`OpenRequest`].
 pub(crate) struct OrderedRestore {
     pub(crate) backup: String,
+    /// A machine that restored this cluster before, and that the operator has declared destroyed.
     pub(crate) replaces: Option<String>,
+    /// Whether the restored cluster is a copy, which writes nothing to the store.
     pub(crate) is_copy: bool,
+    /// Whether this machine restores without the votes of other machines.
     pub(crate) is_alone: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Runs k3s's reset of etcd, either to recover from a lost quorum or to restore a backup.
+//! Runs k3s's reset of etcd, either to recover from a lost quorum or to restore a backup. Also reads from
+//! etcd's files how far a member without a quorum has got.
 //!
 //! As a child process of Muster, the reset would share Muster's sandbox and die with it, so it runs as a service
 //! of its own, with a time limit. Its log and its files tell whether it succeeded, never its exit code.
@@ -53,7 +54,7 @@ impl RestoreClaimed {
     }
 }
 
-/// The error that this release, the backup's, must be installed first, because the installed k3s is older or
+/// The error that the backup's k3s release must be installed first, because the installed k3s is older or
 /// cannot start on the backup's data.
 #[derive(Debug, thiserror::Error)]
 #[error("it was made with k3s {0}, which is installed first")]
@@ -79,7 +80,7 @@ pub(super) struct EtcdFiles {
 #[derive(Default)]
 pub(super) struct Reset {
     job: Job<anyhow::Result<()>>,
-    begun: Option<Instant>,
+    begun_at: Option<Instant>,
     failure: Option<String>,
     /// The machine that has the right to restore the cluster.
     pub(super) restorer: Option<String>,
@@ -94,6 +95,7 @@ pub(super) struct Reset {
     pub(super) settings: Option<K3sSettings>,
     /// Muster's own flags, which also apply to those settings.
     pub(super) flags: Flags,
+    /// The IDs of the backups that have no intact copy.
     damaged: BTreeSet<String>,
     /// The backup that `failure` is about.
     backup: String,
@@ -133,7 +135,7 @@ impl Reset {
         work: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
         if self.job.begin(wake, work) {
-            (self.begun, self.failure) = (Some(clock::now()), None);
+            (self.begun_at, self.failure) = (Some(clock::now()), None);
         }
     }
 
@@ -151,7 +153,6 @@ impl Reset {
         self.failure = None;
     }
 
-    /// The reset's progress.
     async fn seen(&mut self, files: &ResetFiles, k3s: &K3s) -> ResetSeen {
         if self.runs() {
             return ResetSeen::Running;
@@ -160,9 +161,9 @@ impl Reset {
             self.awaits_release = false;
             self.failure = None;
         }
-        let since = self.begun.map(|begun| clock::now() - begun);
+        let elapsed = self.begun_at.map(|begun_at| clock::now() - begun_at);
         if let Some(cause) = self.failure.clone() {
-            return ResetSeen::Failed(cause, since);
+            return ResetSeen::Failed(cause, elapsed);
         }
         match k3s.init.state(reset::SERVICE).await {
             Known::Yes(state) if !state.is_down() => return ResetSeen::Running,
@@ -178,7 +179,7 @@ impl Reset {
         match reset::judge(log.as_deref(), &wal) {
             reset::ResetOutcome::NotRun => ResetSeen::NotRun,
             reset::ResetOutcome::Succeeded => ResetSeen::Succeeded,
-            reset::ResetOutcome::Failed(cause) => ResetSeen::Failed(brief(&cause), since),
+            reset::ResetOutcome::Failed(cause) => ResetSeen::Failed(brief(&cause), elapsed),
         }
     }
 }
@@ -237,7 +238,7 @@ impl RealWorld {
     /// Copies the snapshots aside, then writes and starts the reset's service.
     pub(super) fn reset_etcd(&mut self, number: u64, attempt: u32) -> anyhow::Result<Outcome> {
         let record = lock(&self.ledger).record().clone();
-        let Some(ca) = record.certificate.map(|one| one.ca_hash.clone()) else {
+        let Some(ca) = record.certificate.map(|certificate| certificate.ca_hash.clone()) else {
             return Ok(Outcome::Refused("there is no certificate".to_owned()));
         };
         let backup = record.recovery.as_ref().and_then(|recovery| recovery.restores.as_ref());
@@ -257,6 +258,7 @@ impl RealWorld {
         let log = files.log.clone();
         let (paths, init) = (self.k3s.paths.clone(), Arc::clone(&self.k3s.init));
         self.reset.begin(&self.wake, async move {
+            // If an interrupted reset only has to be completed, no new reset is run.
             if unfinished::finish_reset(paths.data_dir.clone(), log.clone()).await? {
                 return Ok(());
             }
@@ -267,10 +269,12 @@ impl RealWorld {
                     tracing::warn!(copied, "snapshots were copied aside before etcd's members are reset");
                 }
                 // Files of an earlier attempt would be taken for this one's, or make k3s refuse it.
-                for left in [&files.log, &paths.data_dir.join("server/db/reset-flag")] {
-                    fs::remove(left)?;
+                for leftover in [&files.log, &paths.data_dir.join("server/db/reset-flag")] {
+                    fs::remove(leftover)?;
                 }
-                if let Some(snapshot) = restores.filter(|_| spec.encrypts()) {
+                if spec.encrypts()
+                    && let Some(snapshot) = restores
+                {
                     muster_k3s::secrets::key_file::before_restore(&paths, &snapshot)?;
                 }
                 place::put(&rendered)?;
@@ -290,13 +294,13 @@ pub(super) async fn start(init: &dyn Init, log: &Path) -> anyhow::Result<()> {
     init.start(reset::SERVICE).await?;
     let until = clock::now() + START_TIMEOUT;
     while clock::now() < until {
-        let up = init
+        let is_up = init
             .state(reset::SERVICE)
             .await
-            .assume_absent("it is read again")
+            .assume_absent("the loop reads the state again")
             .is_some_and(|state| !state.is_down());
         // A service that has already ended has left its log.
-        if up || fs::known_there(log).assume_absent("it is read again").is_some() {
+        if is_up || fs::known_there(log).assume_absent("the loop looks for the log again").is_some() {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(100)).await;

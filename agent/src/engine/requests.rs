@@ -25,15 +25,14 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
 pub(crate) trait Request: Serialize + DeserializeOwned {
-    /// The request's file. Its advice is shown if the file is unreadable. A drill (a simulated failure) has no
-    /// advice, because it then simply ends.
+    /// The request's file name, and the advice that is shown if the file is unreadable.
     const FILE: StateFile<Self>;
 }
 
 macro_rules! requests {
-    ($($of:ty: $file:literal, $again:literal;)*) => {
+    ($($of:ty: $file:literal, $advice:literal;)*) => {
         $(impl Request for $of {
-            const FILE: StateFile<Self> = StateFile::json($file, $again);
+            const FILE: StateFile<Self> = StateFile::json($file, $advice);
         })*
 
         pub(crate) const FILES: &[&str] = &[$($file),*];
@@ -53,6 +52,7 @@ requests! {
     FoldRequest: "fold.json", "nothing is done for it, and the file is kept; run the command again, or delete the file";
     Pause: "pause.json", "run the command again: muster pause, or muster resume";
     AdoptRequest: "adopt.json", "run the command again: muster adopt";
+    // A drill simulates a failure. It needs no advice, because it simply ends if its file is unreadable.
     Hold: "drill.json", "";
 }
 
@@ -118,10 +118,10 @@ pub(crate) fn reported<R: Request>(directory: &Path) -> Result<Option<R>, Why> {
 
 /// Reads a request, unless it has expired.
 pub(crate) fn current<R: Request + Expires>(directory: &Path, record: &Record) -> Result<Option<R>, Why> {
-    Ok(reported(directory)?.filter(|request| counts(request, directory, record)))
+    Ok(reported(directory)?.filter(|request| is_current(request, directory, record)))
 }
 
-fn counts<R: Request + Expires>(request: &R, directory: &Path, record: &Record) -> bool {
+fn is_current<R: Request + Expires>(request: &R, directory: &Path, record: &Record) -> bool {
     let file = fs::known_metadata(&path::<R>(directory)).assume_absent("the file has just been read");
     let written_unix = file.map(|file| file.mtime());
     request.counts(record, ReadAt { monotonic: clock::now(), unix: clock::wall_seconds(), written_unix })
@@ -145,7 +145,7 @@ pub(crate) fn finish<R: Request>(directory: &Path) {
 }
 
 fn delete_if_expired<R: Request + Expires>(directory: &Path, record: &Record) {
-    if matches!(read::<R>(directory), Known::Yes(one) if !counts(&one, directory, record)) {
+    if matches!(read::<R>(directory), Known::Yes(request) if !is_current(&request, directory, record)) {
         finish::<R>(directory);
     }
 }

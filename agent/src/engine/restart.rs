@@ -13,6 +13,7 @@ use super::RealWorld;
 impl RealWorld {
     pub(super) fn read_restarts(&mut self, now: Instant, record: &Record) -> RestartSeen {
         let leader = self.vitals(now).etcd.and_then(|etcd| etcd.leader);
+        let files_changed_at = self.k3s.on_disk.1;
         RestartSeen {
             leaf_ends: self.k3s.leaf_ends(),
             restarted: self.k3s.restarted,
@@ -21,7 +22,7 @@ impl RealWorld {
             changed: self.k3s.changed.clone(),
             // The hazards concern files that Muster writes, so they do not apply while it adopts a foreign k3s.
             hazards: if record.adopting().is_none() { self.k3s.start_hazards() } else { Vec::new() },
-            ready_since: Some(self.k3s.on_disk.1),
+            ready_since: Some(files_changed_at),
             servers: self.settings.servers,
             settings: self.k3s.last_good.read(),
             health: MachineHealth::default(),
@@ -29,10 +30,10 @@ impl RealWorld {
         }
     }
 
-    /// Restarts k3s, once no load balancer sends clients here. Until then every tick checks again that the restart
-    /// is safe. `next` switches to the staged release.
-    pub(super) async fn restart(&mut self, role: K3sRole, next: bool) -> anyhow::Result<Outcome> {
-        // The clients of an only machine have nowhere else to go.
+    /// Restarts k3s, once no load balancer sends clients here. Until then it returns `Begun`, so that every tick
+    /// checks again that the restart is safe. `upgrades` switches to the staged release.
+    pub(super) async fn restart(&mut self, role: K3sRole, upgrades: bool) -> anyhow::Result<Outcome> {
+        // A machine without peers does not wait, because its clients have nowhere else to go.
         let is_alone = self.peers.view.borrow().peers.is_empty();
         if !is_alone && !self.peers.listener.has_traffic_left() {
             return Ok(Outcome::Begun);
@@ -47,6 +48,6 @@ impl RealWorld {
         {
             self.publish(Claim { voter: None, api: None, ready: None, ..last }).await;
         }
-        self.k3s.restart(role, next).await
+        self.k3s.restart(role, upgrades).await
     }
 }

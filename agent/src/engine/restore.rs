@@ -39,16 +39,15 @@ use crate::engine::state_files::RESTORED_RELEASE;
 use crate::revisions::check::Checker;
 use crate::revisions::restored::{apply, read_k3s_settings};
 
-/// The inputs of a restore.
 struct RestoreJob {
     backup: String,
     finder: Finder,
+    /// The live peers that have a copy of the backup.
     peers: Vec<SocketAddr>,
     terms: RestoreTerms,
     passwords: Passwords,
     history: PasswordHistory,
-    /// The installed release of k3s.
-    k3s: String,
+    installed_release: String,
     accepts_older_patch: bool,
     paths: Paths,
     files: ResetFiles,
@@ -77,20 +76,20 @@ impl RealWorld {
         }
         self.reset.sealed = None;
         let view = self.peers.view.borrow().clone();
-        let has = |peer: &&muster_core::gossip::Peer| {
+        let has_backup = |peer: &&muster_core::gossip::Peer| {
             peer.live && peer.claim.backup.as_ref().is_some_and(|backups| backups.newest == backup)
         };
         let files = restore_files(&self.k3s.paths, ballot);
-        let at =
+        let gossip_address =
             |peer: &muster_core::gossip::Peer| SocketAddr::new(peer.claim.address, self.settings.gossip_port);
         let record = lock(&self.ledger).record().clone();
         let job = RestoreJob {
             former_node: if record.restores_alone() { record.node_name } else { None },
-            peers: view.peers.values().filter(has).map(at).collect(),
+            peers: view.peers.values().filter(has_backup).map(gossip_address).collect(),
             terms,
             passwords: self.k3s.passwords.clone(),
             history: self.k3s.history.clone(),
-            k3s: self.k3s.version(),
+            installed_release: self.k3s.version(),
             accepts_older_patch: self.reset.accepts_older_patch,
             node: self.node_names(),
             settings: self.settings.k3s.clone(),
@@ -104,6 +103,7 @@ impl RealWorld {
         let init = Arc::clone(&self.k3s.init);
         self.reset.begin(&self.wake, async move {
             let log = job.files.log.clone();
+            // If an earlier attempt's reset only needed finishing, nothing else is left to do.
             if unfinished::finish_reset(job.paths.data_dir.clone(), log.clone()).await? {
                 return Ok(());
             }
@@ -132,7 +132,7 @@ impl RealWorld {
         Ok(())
     }
 
-    /// Makes the right to restore final, once the cluster serves here and before anybody votes for it.
+    /// Makes the right to restore final, once the cluster serves here and before the other founders approve it.
     pub(crate) async fn seal(&mut self, backup: &str, folder: Option<&str>) -> Outcome {
         let store = self.backups.finder.clone().and_then(|finder| finder.store);
         let done = seal(store.as_deref(), folder, self.node.id.as_str()).await;
@@ -156,15 +156,15 @@ async fn seal(store: Option<&Store>, folder: Option<&str>, node: &str) -> anyhow
     }
 }
 
-/// Empties the directory `room`, and unpacks a backup into it.
-fn unpack(id: &str, file: &Path, key: &BackupKey, room: &Path) -> anyhow::Result<(About, Manifest)> {
-    fs::remove_tree(room)?;
-    fs::create_directory(room, 0o700)?;
+/// Empties the directory `unpack_dir`, and unpacks a backup into it.
+fn unpack(id: &str, file: &Path, key: &BackupKey, unpack_dir: &Path) -> anyhow::Result<(About, Manifest)> {
+    fs::remove_tree(unpack_dir)?;
+    fs::create_directory(unpack_dir, 0o700)?;
 
     // A backup whose key this machine lacks must not count as damaged, because falling back to an older one would
     // lose data.
     let has_key = || pack::about(file).is_ok_and(|about| key.of_file(about.token.as_deref(), "").is_some());
-    let cause = match pack::open(file, key, Some(room)) {
+    let cause = match pack::open(file, key, Some(unpack_dir)) {
         Ok((about, manifest)) if about.id == id => return Ok((about, manifest)),
         Ok((about, _)) => format!("its file holds {}", about.id),
         Err(error @ (PackError::Damaged(_) | PackError::Foreign)) => error.to_string(),
@@ -176,16 +176,16 @@ fn unpack(id: &str, file: &Path, key: &BackupKey, room: &Path) -> anyhow::Result
 
 impl RestoreJob {
     async fn prepare(self) -> anyhow::Result<()> {
-        self.take_right().await?;
+        self.take_right_to_restore().await?;
 
         let scratch = self.finder.backup_dir.scratch_dir()?;
-        let room = scratch.path().join("open");
-        let (about, manifest) = self.open_intact_copy(scratch.path(), &room).await?;
-        tokio::task::spawn_blocking(move || self.lay_out(&room, about, &manifest)).await?
+        let unpack_dir = scratch.path().join("open");
+        let (about, manifest) = self.open_intact_copy(scratch.path(), &unpack_dir).await?;
+        tokio::task::spawn_blocking(move || self.place_backup(&unpack_dir, about, &manifest)).await?
     }
 
     /// Takes the right to restore, so that two halves of a partitioned network do not both restore the cluster.
-    async fn take_right(&self) -> anyhow::Result<()> {
+    async fn take_right_to_restore(&self) -> anyhow::Result<()> {
         let RestoreTerms { folder, restorer, heard, replaces, is_ordered, .. } = &self.terms;
         let Some(folder) = folder else { return Ok(()) };
         let store = self.finder.store.as_ref().context("there is no bucket")?;
@@ -201,13 +201,13 @@ impl RestoreJob {
     }
 
     /// Tries the nearest copy, then each peer's, then the store's.
-    async fn open_intact_copy(&self, scratch: &Path, room: &Path) -> anyhow::Result<(About, Manifest)> {
+    async fn open_intact_copy(&self, scratch: &Path, unpack_dir: &Path) -> anyhow::Result<(About, Manifest)> {
         let mut file = self.finder.find(&self.backup, &self.peers, scratch).await?;
         // One peer at a time, and finally no peer, which means the store.
         let mut sources = self.peers.chunks(1).chain([&[][..]]);
         loop {
-            let (id, key, room) = (self.backup.clone(), self.finder.key.clone(), room.to_owned());
-            let damage = match tokio::task::spawn_blocking(move || unpack(&id, &file, &key, &room)).await? {
+            let (id, key, target) = (self.backup.clone(), self.finder.key.clone(), unpack_dir.to_owned());
+            let damage = match tokio::task::spawn_blocking(move || unpack(&id, &file, &key, &target)).await? {
                 Err(error) if error.is::<DamagedBackup>() => error,
                 result => return result,
             };
@@ -227,7 +227,7 @@ impl RestoreJob {
     }
 
     /// Puts the snapshot and k3s's files in place, after removing what an earlier attempt left.
-    fn lay_out(self, room: &Path, about: About, manifest: &Manifest) -> anyhow::Result<()> {
+    fn place_backup(self, unpack_dir: &Path, about: About, manifest: &Manifest) -> anyhow::Result<()> {
         let id = &about.id;
         ensure!(
             manifest.has_cluster(),
@@ -237,24 +237,25 @@ impl RestoreJob {
             manifest.opens_with(&self.history),
             "backup {id} needs the k3s token that it was made with, and this machine has another"
         );
-        let is_behind = Release::parse(&self.k3s) < Release::parse(&about.k3s);
-        if step(&about.k3s, &self.k3s).is_err() || is_behind && !self.accepts_older_patch {
+        let can_read_data = step(&about.k3s, &self.installed_release).is_ok();
+        let is_older_than_backup = Release::parse(&self.installed_release) < Release::parse(&about.k3s);
+        if !can_read_data || (is_older_than_backup && !self.accepts_older_patch) {
             RESTORED_RELEASE.replace(&self.paths.state_dir, &about.k3s)?;
             bail!(NeedsRelease(about.k3s));
         }
 
-        let source = room.join(SNAPSHOT);
-        let mut gone = self.terms.gone_nodes.clone();
+        let source = unpack_dir.join(SNAPSHOT);
+        let mut gone_nodes = self.terms.gone_nodes.clone();
         let members = snapshot::list_members(&source)?;
         // An agent that restores its cluster keeps its Node, with the labels and taints that people gave it. The
         // Secret with its node password is still removed, because the password is new.
-        let kept = self.former_node.as_deref().filter(|name| !members.contains(*name));
+        let kept_node = self.former_node.as_deref().filter(|name| !members.contains(*name));
         if self.terms.forgets_members {
-            gone.extend(members);
+            gone_nodes.extend(members);
         }
-        let is_kept = |key: &[u8]| kept.is_some() && snapshot::name_of_node(key) == kept;
+        let is_kept = |key: &[u8]| kept_node.is_some() && snapshot::name_of_node(key) == kept_node;
         let is_left_out =
-            |key: &[u8]| snapshot::is_of_a_machine(key, |name| gone.contains(name)) && !is_kept(key);
+            |key: &[u8]| snapshot::is_of_a_machine(key, |name| gone_nodes.contains(name)) && !is_kept(key);
         let target = restored(&self.paths, &self.backup);
         let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);
         snapshot::prepare(&source, &target, &is_left_out, &rekey)?;
@@ -263,7 +264,7 @@ impl RestoreJob {
         let is_retry = fs::known_there(&self.files.log).into_result()?.is_some();
         discard::clear_for_restore(&self.paths, is_retry)?;
         fs::remove_synced(&self.files.log)?;
-        self.configure_reset(room, &target)?;
+        self.configure_reset(unpack_dir, &target)?;
 
         let choice = Choice::Inherited(about.reserves_memory);
         if let Err(error) = memory_reserve::put(&self.paths, K3sRole::Server, choice) {
@@ -272,14 +273,14 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Writes the files with which k3s restores the snapshot, under the settings of the backup in `room`.
-    fn configure_reset(&self, room: &Path, snapshot: &Path) -> anyhow::Result<()> {
+    /// Writes the files with which k3s restores the snapshot, under the settings of the backup in `unpack_dir`.
+    fn configure_reset(&self, unpack_dir: &Path, snapshot: &Path) -> anyhow::Result<()> {
         let paths = &self.paths;
         let server = paths.data_dir.join("server");
         fs::create_directory(&server, 0o700)?;
 
         let checker = Checker { paths, env: Env::of_process(), flags: &self.flags, address: None };
-        apply(&checker, revision::FILE.read(&room.join("files")).into_result()?.as_ref())?;
+        apply(&checker, revision::FILE.read(&unpack_dir.join("files")).into_result()?.as_ref())?;
         let backed_up = read_k3s_settings(&checker)?;
         let settings = backed_up.as_ref().unwrap_or(&self.settings);
 
@@ -289,8 +290,7 @@ impl RestoreJob {
             key_file::before_restore(paths, snapshot)?;
         }
 
-        // Write the token to k3s's own file, because a reset on an empty machine takes none from the
-        // configuration.
+        // Write k3s's own token file, because a reset on an empty machine ignores the token in the configuration.
         let token = Secret::new(format!("{}\n", self.passwords.server.expose()));
         place::put(&[WantedFile { path: server.join("token"), content: token, mode: 0o600 }])?;
         place::put(&reset::files(&spec, paths, &self.files, Some(snapshot), self.init))?;

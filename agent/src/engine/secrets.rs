@@ -25,14 +25,14 @@ impl RealWorld {
         }
         self.settings.k3s = self.loaded.settings.k3s.clone();
         self.k3s.settings = self.loaded.settings.k3s.clone();
-        // The backup's settings were merged with the old file, so drop them. A restore under way reads them again.
+        // Drop the settings of a restored backup, which were merged with the old file. A restore reads them again.
         self.reset.settings = None;
     }
 
     /// The settings for k3s, without the changes that are held back because they need more than a restart.
     pub(crate) fn k3s_settings(&self, wanted: &K3sWanted) -> K3sSettings {
         let mut settings = self.reset.settings.as_ref().unwrap_or(&self.settings.k3s).clone();
-        if self.joins() {
+        if self.is_joining_as_server() {
             // k3s admits a server only with the cluster's values. An allowed change follows afterwards.
             settings.allow_change.clear();
         }
@@ -44,31 +44,40 @@ impl RealWorld {
         settings
     }
 
-    fn joins(&self) -> bool {
+    fn is_joining_as_server(&self) -> bool {
         matches!(lock(&self.ledger).record().data, Data::Joining { role: Role::Server, .. })
     }
 
     /// Whether k3s gets `secrets-encryption`. A server with keys keeps the flag whatever the settings say, and a
-    /// member whose data cannot be seen keeps its configured value.
+    /// member whose data directory does not show whether it has keys keeps the value in k3s's configuration.
     pub(crate) fn encrypts(&self, settings: &K3sSettings) -> bool {
         let (paths, is_member) = (&self.k3s.paths, lock(&self.ledger).record().is_member_server());
         let wanted = encryption::is_wanted(settings, paths);
         match encryption::has_keys(paths) {
             Some(has_keys) => has_keys || wanted,
-            None => encryption::as_configured(paths).filter(|_| is_member).unwrap_or(wanted),
+            None if is_member => encryption::as_configured(paths).unwrap_or(wanted),
+            None => wanted,
         }
     }
 
     /// Sets `secrets-encryption` as the cluster needs it, and keeps any server but a new cluster's first from
-    /// making a key. `joins` says whether the cluster that this server joins encrypts.
-    pub(crate) fn with_clusters_keys(&self, spec: K3sSpec, joins: Option<bool>) -> anyhow::Result<K3sSpec> {
+    /// making a key. `peer_encrypts` is the flag of the server that this one joins through, if it is joining.
+    pub(crate) fn with_clusters_keys(
+        &self,
+        spec: K3sSpec,
+        peer_encrypts: Option<bool>,
+    ) -> anyhow::Result<K3sSpec> {
         let has_started = encryption::has_keys(&self.k3s.paths).is_some();
         let is_fresh = !has_started && !lock(&self.ledger).record().is_member_server();
-        if joins.is_none() && is_fresh && spec.role == K3sRole::Server && self.database.is_used() {
+        let is_server = spec.role == K3sRole::Server;
+        let is_joining = peer_encrypts.is_some();
+        let is_fresh_database_server = is_fresh && is_server && self.database.is_used();
+        if is_fresh_database_server && !is_joining {
             return self.with_keys_of_database(spec);
         }
-        let encrypts = joins.unwrap_or(spec.encrypts());
-        if encrypts && spec.role == K3sRole::Server && (joins.is_some() || has_started) {
+        let encrypts = peer_encrypts.unwrap_or(spec.encrypts());
+        let cluster_exists = is_joining || has_started;
+        if encrypts && is_server && cluster_exists {
             key_file::prevent_own_key(&self.k3s.paths)?;
         }
         Ok(spec.with_encryption(encrypts))
@@ -88,22 +97,24 @@ impl RealWorld {
         Ok(spec.with_encryption(encrypts))
     }
 
-    /// Asks the server through which this one joins for its flags, and returns whether it encrypts Secrets.
-    /// `None` unless a server joins without data.
+    /// Fetches and adopts the flags of the server through which this machine joins, and returns whether that server
+    /// encrypts Secrets. `None` unless this machine joins as a server, and has no data yet.
     pub(crate) async fn fetch_cluster_flags(&mut self, wanted: &K3sWanted) -> anyhow::Result<Option<bool>> {
         let K3sWanted::InCluster { role: Role::Server, server: Some(server), ca } = wanted else {
             return Ok(None);
         };
-        if !self.joins() || encryption::has_keys(&self.k3s.paths).is_some() {
+        if !self.is_joining_as_server() || encryption::has_keys(&self.k3s.paths).is_some() {
             return Ok(None);
         }
         let base = server_url(*server);
-        let shown = SupervisorApi::new(&self.http).cacerts(&base).await;
-        let kept = self.k3s.permanent().filter(|kept| kept.is_of(ca));
-        let shown =
-            shown.yes().filter(|shown| shown.hash() == ca || kept.is_some_and(|kept| kept.has(shown.hash())));
-        let shown = shown.with_context(|| format!("{base} does not show the cluster's CA"))?;
-        let flags = encryption::of_server(&self.http, &base, shown, &self.k3s.passwords.agent).await?;
+        let served_ca = SupervisorApi::new(&self.http).cacerts(&base).await;
+        // Trust the CA that the cluster was created with, or one that a rotation has added since.
+        let permanent = self.k3s.permanent().filter(|permanent| permanent.is_of(ca));
+        let trusted_ca = served_ca
+            .yes()
+            .filter(|served| served.hash() == ca || permanent.is_some_and(|saved| saved.has(served.hash())));
+        let trusted_ca = trusted_ca.with_context(|| format!("{base} does not show the cluster's CA"))?;
+        let flags = encryption::of_server(&self.http, &base, trusted_ca, &self.k3s.passwords.agent).await?;
         self.k3s.join_with(flags.held);
         Ok(Some(flags.encrypts))
     }

@@ -30,7 +30,7 @@ use super::tasks::{Output, Sensor};
 
 /// The delay after a failure that a mirror or an operator may fix.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
-/// The settings do not change while Muster runs, so a rehearsal with a result is not repeated.
+/// The interval after a final result, which cannot change because the settings are fixed while Muster runs.
 const IDLE_INTERVAL: Duration = Duration::from_secs(86_400);
 
 pub(super) struct SettingsCheck {
@@ -39,6 +39,7 @@ pub(super) struct SettingsCheck {
     flags_failure: Option<String>,
     rehearsals: u32,
     began: Instant,
+    /// The server that is asked whether it accepts this machine's k3s password.
     password_server: watch::Receiver<Option<IpAddr>>,
     rehearsal: Rehearsal,
     settings: Settings,
@@ -134,8 +135,7 @@ impl SettingsCheck {
         CheckResult::Passed
     }
 
-    /// Rehearses the flags, and records a rejection in `flags_failure`. An error means that the rehearsal must be
-    /// repeated.
+    /// Records a rejection of the flags in `flags_failure`. An error means that the rehearsal must be repeated.
     async fn rehearse(&mut self) -> anyhow::Result<()> {
         if self.init.kind() != InitKind::Systemd {
             tracing::warn!("this machine's flags are not rehearsed, because the sandbox needs systemd");
@@ -169,8 +169,7 @@ impl SettingsCheck {
         super::database::inspect_with(datastore, self.database_token.expose()).await
     }
 
-    /// Asks a server whether it accepts `k3s.token-file`. The password is sent only if the server has the
-    /// cluster's CA.
+    /// Asks a server whether it accepts `k3s.token-file`. Only a server with the cluster's CA gets the password.
     async fn is_password_accepted(&self) -> anyhow::Result<bool> {
         let Some(password) = &self.settings.k3s.token else { return Ok(true) };
         let server = *self.password_server.borrow();

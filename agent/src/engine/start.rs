@@ -1,5 +1,5 @@
-//! Builds [`RealWorld`], the engine's state, from the settings: address, ledger (Muster's durable state file),
-//! gossip and probes. A failure reports its cause and leaves nothing half-done, so the caller can retry.
+//! Builds [`RealWorld`], the engine's state, from the settings: chooses the node's name and address, opens the
+//! ledger, and starts gossip and discovery. A failure leaves nothing half-done, so the caller can retry.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
@@ -64,22 +64,24 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     let settings = &loaded.settings;
     // A member cannot start without k3s's configuration, which has the name and the address that it must keep.
     if let Known::Unknown(unread) = fs::known_bytes(&Paths::of(settings).config())
-        && saved_record(settings).is_some_and(|record| record.is_member())
+        && read_saved_record(settings).is_some_and(|record| record.is_member())
     {
         return Err(K3sFault::Unreadable(unread).why());
     }
-    let kept = kept_name(settings);
-    if kept.is_none() && settings.node_name.is_none() {
-        let is_member = saved_record(settings).is_some_and(|record| record.is_member());
-        hides_name(&Paths::of(settings), is_member).map_err(|unread| K3sFault::Unreadable(unread).why())?;
+    let member_name = kept_name(settings);
+    if member_name.is_none() && settings.node_name.is_none() {
+        let is_member = read_saved_record(settings).is_some_and(|record| record.is_member());
+        ensure_k3s_config_parses(&Paths::of(settings), is_member)
+            .map_err(|unread| K3sFault::Unreadable(unread).why())?;
     }
-    let name = kept.map_or_else(|| node_name(settings), Ok)?;
-    // Use a blocking thread, because names may take seconds to resolve.
+    let name = member_name.map_or_else(|| node_name(settings), Ok)?;
+    // Use a blocking thread, because the peers' names may take seconds to resolve.
     let copy = settings.clone();
-    let peers = tokio::task::spawn_blocking(move || peers_at(&copy)).await;
-    let peers = peers.map_err(|error| no_address(&AddressError::Unreadable(error.to_string())))?;
-    let chosen = choose_address(settings, &peers, clock::since_boot() < INTERFACE_TIMEOUT);
-    let chosen = chosen.map_err(|error| no_address(&error))?;
+    let peers = tokio::task::spawn_blocking(move || find_peer_hints(&copy)).await;
+    let peers = peers.map_err(|error| explain_no_address(&AddressError::Unreadable(error.to_string())))?;
+    let is_booting = clock::since_boot() < INTERFACE_TIMEOUT;
+    let chosen = choose_address(settings, &peers, is_booting);
+    let chosen = chosen.map_err(|error| explain_no_address(&error))?;
     tracing::info!(address = %chosen, "node address");
     let init = match systemd::detect() {
         Known::Yes(init) => init,
@@ -202,10 +204,9 @@ fn list_own_routes(real: &RealWorld, status: Arc<StatusEndpoint>) -> Vec<Route> 
 
 /// By this time after boot, every expected interface is up.
 const INTERFACE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest time for names to resolve.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn no_address(error: &AddressError) -> Why {
+fn explain_no_address(error: &AddressError) -> Why {
     let (rule, next) = match error {
         AddressError::NoRoute => (Rule::NoDefaultRoute, ADD_A_ROUTE),
         AddressError::NotHere(..) => {
@@ -225,15 +226,18 @@ fn no_address(error: &AddressError) -> Why {
 
 /// Appends to an error about the node's address where `node-ip` and `interface` are set.
 pub fn with_origins(error: &str, shown: &[ShownSetting]) -> String {
-    let set =
-        shown.iter().filter(|one| ["node-ip", "interface"].contains(&&*one.key) && one.origin != "default");
-    set.fold(error.to_owned(), |text, one| format!("{text}; {} is set in {}", one.key, one.origin))
+    let configured = shown
+        .iter()
+        .filter(|setting| ["node-ip", "interface"].contains(&&*setting.key) && setting.origin != "default");
+    configured.fold(error.to_owned(), |text, setting| {
+        format!("{text}; {} is set in {}", setting.key, setting.origin)
+    })
 }
 
 /// The node's address under these settings, as `muster run` and `muster doctor` choose it. Waits some seconds
 /// at most for names to resolve.
 pub fn node_address(settings: &Settings) -> Result<netif::Choice, AddressError> {
-    choose_address(settings, &peers_at(settings), false)
+    choose_address(settings, &find_peer_hints(settings), /* booting */ false)
 }
 
 impl RealWorld {
@@ -241,7 +245,7 @@ impl RealWorld {
     /// A machine that is in a cluster, or is creating one, keeps its address for as long as it has it.
     pub(super) fn has_better_address(&self, record: &Record) -> bool {
         record.is_new()
-            && choose_address(&self.settings, &self.node.peers, false)
+            && choose_address(&self.settings, &self.node.peers, /* booting */ false)
                 .is_ok_and(|choice| (choice.ip, choice.second) != (self.node.address, self.node.second))
     }
 }
@@ -251,8 +255,9 @@ pub(super) fn choose_address(
     peers: &netif::PeerHints,
     booting: bool,
 ) -> Result<netif::Choice, AddressError> {
-    let kept = kept_address(settings);
-    let for_k3s = for_k3s(settings).map(|file| addresses(&file)).unwrap_or_default();
+    let kept = read_configured_addresses(settings);
+    let operators_addresses =
+        read_operators_config(settings).map(|file| addresses(&file)).unwrap_or_default();
     let founders: Vec<IpAddr> = settings.listed_founders.iter().copied().collect();
     let wanted = netif::AddressSettings {
         ips: &settings.node_ips,
@@ -261,7 +266,7 @@ pub(super) fn choose_address(
         founders: &founders,
         is_invited: settings.founding == FoundingMode::Never
             && settings.seeds.iter().any(|seed| matches!(seed, Seed::Address(_))),
-        for_k3s: &for_k3s,
+        for_k3s: &operators_addresses,
         v6_first: settings.k3s.cluster_cidr.split(',').next().is_some_and(|pods| pods.contains(':')),
         both: settings.k3s.cluster_cidr.contains(','),
         floating: settings.floating_address,
@@ -271,9 +276,9 @@ pub(super) fn choose_address(
 
 /// The addresses with which Muster has set k3s up on this machine, if it has. They are kept, because a member that
 /// changed its address would have to join again.
-fn kept_address(settings: &Settings) -> Vec<IpAddr> {
-    let file = kept_file(settings, |data| !matches!(data, Data::None | Data::Discarding { .. }));
-    let adopted = || ADDRESSES.read(&settings.state_dir).assume_absent("its damage is reported");
+fn read_configured_addresses(settings: &Settings) -> Vec<IpAddr> {
+    let file = read_generated_config(settings, |data| !matches!(data, Data::None | Data::Discarding { .. }));
+    let adopted = || ADDRESSES.read(&settings.state_dir).assume_absent("damage is reported elsewhere");
     file.as_ref().map(addresses).or_else(adopted).unwrap_or_default()
 }
 
@@ -281,28 +286,27 @@ fn addresses(file: &ConfigFile) -> Vec<IpAddr> {
     file.node_ip.iter().filter_map(|ip| ip.parse().ok()).collect()
 }
 
-/// The operator's own k3s configuration on this machine.
-fn for_k3s(settings: &Settings) -> Option<ConfigFile> {
+fn read_operators_config(settings: &Settings) -> Option<ConfigFile> {
     own::users_config(&Paths::of(settings))
 }
 
 /// The name with which k3s is set up on this machine. A member keeps it when its host gets another one: its
 /// Node, and the volumes that are bound to it, have that name. It also keeps it when its data is moved aside.
-/// A machine that has never joined may have been renamed because the name was taken.
+/// A machine that has never joined keeps no name, because it may have been renamed to resolve a conflict.
 pub(crate) fn kept_name(settings: &Settings) -> Option<String> {
-    let member = |data: &Data| {
+    let is_member = |data: &Data| {
         matches!(data, Data::Provisional { .. } | Data::Member { .. } | Data::Recovering { .. })
     };
     if settings.node_name.is_some() {
         return None;
     }
-    let of_last_membership = || saved_record(settings)?.node_name;
-    kept_file(settings, member).and_then(|file| file.node_name).or_else(of_last_membership)
+    let name_in_ledger = || read_saved_record(settings)?.node_name;
+    read_generated_config(settings, is_member).and_then(|file| file.node_name).or_else(name_in_ledger)
 }
 
 /// Fails if a configuration file of k3s does not parse. That file may name this node, so the host name must not be
 /// used instead.
-fn hides_name(paths: &Paths, is_member: bool) -> Result<(), Unread> {
+fn ensure_k3s_config_parses(paths: &Paths, is_member: bool) -> Result<(), Unread> {
     let path = paths.config();
     let parse = |text: String| Known::of_result(path.display().to_string(), muster_k3s::parse_config(&text));
     if is_member {
@@ -311,14 +315,14 @@ fn hides_name(paths: &Paths, is_member: bool) -> Result<(), Unread> {
     unreadable::of_users_file(paths).map_or(Ok(()), Err)
 }
 
-fn saved_record(settings: &Settings) -> Option<Record> {
+fn read_saved_record(settings: &Settings) -> Option<Record> {
     muster_sys::ledger::known(&settings.state_dir).assume_absent("the agent parks for an unreadable ledger")
 }
 
-/// k3s's configuration as Muster wrote it, if `holds` is true for the ledger's state of the data.
-fn kept_file(settings: &Settings, holds: impl Fn(&Data) -> bool) -> Option<ConfigFile> {
-    let data = saved_record(settings)?.data;
-    if !holds(&data) {
+/// k3s's configuration as Muster wrote it, if `is_relevant` is true for the ledger's state of the data.
+fn read_generated_config(settings: &Settings, is_relevant: impl Fn(&Data) -> bool) -> Option<ConfigFile> {
+    let data = read_saved_record(settings)?.data;
+    if !is_relevant(&data) {
         return None;
     }
     let text = fs::known_text(&Paths::of(settings).config());
@@ -327,7 +331,7 @@ fn kept_file(settings: &Settings, holds: impl Fn(&Data) -> bool) -> Option<Confi
 }
 
 /// The addresses at which the configuration expects peers. Names are resolved to find the route to them.
-fn peers_at(settings: &Settings) -> netif::PeerHints {
+fn find_peer_hints(settings: &Settings) -> netif::PeerHints {
     let mut peers = netif::PeerHints::default();
     let mut names: Vec<(String, u16)> = Vec::new();
     for seed in &settings.seeds {
@@ -338,10 +342,11 @@ fn peers_at(settings: &Settings) -> netif::PeerHints {
     }
     let configured =
         settings.discovery.dns.iter().filter(|dns| dns.servers.is_empty()).flat_map(|dns| &dns.names);
+    // A name that begins with an underscore is an SRV record, and not a host.
     let hosts = configured.filter(|name| !name.starts_with('_'));
     names.extend(hosts.map(|name| (name.clone(), settings.gossip_port)));
     peers.resolved = resolved(&names, RESOLVE_TIMEOUT);
-    // If only names lead to peers, waiting for one to resolve costs nothing.
+    // If only names lead to peers, the choice of an address may wait for them: no cluster can form before anyway.
     if settings.founders > 1 && !settings.discovery.looks() {
         peers.names = names.into_iter().map(|(name, _)| name).collect();
     }
@@ -361,7 +366,7 @@ fn resolved(names: &[(String, u16)], timeout: Duration) -> Vec<SocketAddr> {
     let (found, answers) = std::sync::mpsc::channel();
     for name in names {
         let (name, found) = (name.clone(), found.clone());
-        // The system's resolver has its own timeout.
+        // A thread that misses the deadline is left to end at the resolver's own timeout.
         std::thread::spawn(move || {
             let _ = found.send(name.to_socket_addrs().map(Iterator::collect::<Vec<_>>).unwrap_or_default());
         });
@@ -369,15 +374,15 @@ fn resolved(names: &[(String, u16)], timeout: Duration) -> Vec<SocketAddr> {
     drop(found);
     let end = clock::now() + timeout;
     let mut all = Vec::new();
-    while let Ok(some) = answers.recv_timeout(end - clock::now()) {
-        all.extend(some);
+    while let Ok(addresses) = answers.recv_timeout(end - clock::now()) {
+        all.extend(addresses);
     }
     all
 }
 
 /// The node's name, lower-cased as Kubernetes wants it.
 pub(crate) fn node_name(settings: &Settings) -> Result<String, Why> {
-    let configured = settings.node_name.clone().or_else(|| for_k3s(settings)?.node_name);
+    let configured = settings.node_name.clone().or_else(|| read_operators_config(settings)?.node_name);
     let name = match configured {
         Some(name) => name,
         None => nix::unistd::gethostname()
@@ -391,7 +396,7 @@ pub(crate) fn node_name(settings: &Settings) -> Result<String, Why> {
         .map_err(|reason| Why::new(Rule::HostName, unfit_name(&name, &reason.to_string()), NAME_THE_NODE))
 }
 
-fn no_ledger(error: &LedgerError) -> Why {
+fn describe_ledger_error(error: &LedgerError) -> Why {
     let cause = chain(error);
     match error {
         LedgerError::Damaged { newer: true, .. } => Why::new(
@@ -412,15 +417,14 @@ fn no_ledger(error: &LedgerError) -> Why {
 
 fn open_ledger(settings: &Settings) -> Result<Ledger, Why> {
     let mut ledger = Ledger::open(&settings.state_dir, &settings.cluster, &fingerprint())
-        .map_err(|error| no_ledger(&error))?;
+        .map_err(|error| describe_ledger_error(&error))?;
     if let Some(part) = ledger.cloned_from {
         tracing::warn!(
             differs = part,
             "the ledger was another machine's: put aside, and a new identity was made"
         );
     }
-    // Starting gossip saves this flag in the ledger, which locks older versions of Muster out before k3s's files
-    // change.
+    // Starting gossip saves this flag, which locks older versions of Muster out before k3s's files change.
     ledger.has_new_passwords = PasswordHistory::of(settings).has_changed();
     Ok(ledger)
 }
@@ -472,7 +476,7 @@ fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed
     let ledger = Arc::clone(ledger);
     let memory =
         move || Ok(lock(&ledger).record().peers.values().map(|peer| peer.address).collect::<Vec<_>>());
-    let means = SourceInputs {
+    let source_inputs = SourceInputs {
         port: settings.gossip_port,
         keys: gossip_keys(settings),
         prober: gossip.prober(),
@@ -482,7 +486,7 @@ fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed
     // Only jitter depends on this. A kernel without randomness fails the start elsewhere.
     let dice = || clock::random().map_or(0, u64::from_be_bytes);
     let joins = !settings.may_found(gossip.address().ip()) && role != Some(muster_core::gossip::Role::Server);
-    let around = DiscoveryInputs {
+    let discovery_inputs = DiscoveryInputs {
         own: gossip.address(),
         size: GroupSize {
             // Even in a cluster of one server, a machine that joins must find that server.
@@ -495,7 +499,7 @@ fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed
         dice: Arc::new(dice),
         changed: Arc::clone(changed),
     };
-    Discovery::start(muster_discovery::sources(settings, means), around)
+    Discovery::start(muster_discovery::sources(settings, source_inputs), discovery_inputs)
 }
 
 /// The keys for messages between members and machines that do not gossip.
@@ -505,8 +509,9 @@ fn directory_keys(settings: &Settings) -> Option<DirectoryKeys> {
         return Some(DirectoryKeys::of_worker(workers.directory));
     };
     let previous = settings.previous_token.as_ref();
-    let open = previous.map(|token| *ClusterKeys::derive(&settings.cluster, token).worker_gossip.expose());
-    let open = open.into_iter().collect();
+    let previous_key =
+        previous.map(|token| *ClusterKeys::derive(&settings.cluster, token).worker_gossip.expose());
+    let open = previous_key.into_iter().collect();
     // A worker that polls with an older token is told so, and then asks for the new one.
     let mut retired = Vec::new();
     for older in successor::password_sources(settings.token.cluster()?).iter().skip(1) {
@@ -539,7 +544,7 @@ mod tests {
         fs::create_directory(&paths.config_dir(), 0o700).unwrap();
         let starts = |text: &str| {
             fs::write_atomic(&paths.config(), text.as_bytes(), 0o600).unwrap();
-            [false, true].map(|is_member| hides_name(&paths, is_member).is_ok())
+            [false, true].map(|is_member| ensure_k3s_config_parses(&paths, is_member).is_ok())
         };
         let broken = "node-name: db1\ntls-san: [a\n";
         assert_eq!(starts("node-name: db1\n"), [true, true]);

@@ -10,12 +10,12 @@ use muster_sys::edge::fs::state::{AnyStateFile, StateFile};
 use super::drivers::DriverList;
 pub(crate) use super::k3s::repair::REPAIRS;
 
-/// The release that a restore has needed instead of the one in this machine's image.
+/// The k3s release of the backup being restored, if the release in this machine's image cannot restore it.
 pub(crate) const RESTORED_RELEASE: StateFile<String> =
     StateFile::json("restored-release.json", "it is not needed once the restored cluster serves");
 
 /// The engine's own state files. Each feature's driver lists its own in `STATE_FILES`.
-const OF_KERNEL: &[&dyn AnyStateFile] = &[
+const ENGINE_FILES: &[&dyn AnyStateFile] = &[
     &super::old_tokens::FILE,
     &permanent::FILE,
     &last_good::GOOD,
@@ -37,7 +37,7 @@ const OF_KERNEL: &[&dyn AnyStateFile] = &[
 ];
 
 fn list_all(drivers: &DriverList) -> impl Iterator<Item = &'static dyn AnyStateFile> {
-    OF_KERNEL.iter().chain(&drivers.state_files).copied()
+    ENGINE_FILES.iter().chain(&drivers.state_files).copied()
 }
 
 /// The names of the state files and of the requests, for the integration tests in `tests/lab`.
@@ -108,7 +108,7 @@ mod tests {
         declared.retain(|line| !line.contains(" OVERVIEW: "));
         let drivers = crate::features::list();
         let listed = list_all(&drivers).count() + drivers.requests.len();
-        assert_eq!(declared.len(), listed, "add the new file to OF_KERNEL or its driver: {declared:#?}");
+        assert_eq!(declared.len(), listed, "add the new file to ENGINE_FILES or its driver: {declared:#?}");
     }
 
     #[test]

@@ -43,12 +43,12 @@ impl BackupStore {
         let Some(store) = self.finder.as_ref().and_then(|finder| finder.store.as_ref()) else { return };
         self.search.run_if(tasks::searches_store(seen, settings), || Search {
             store: Arc::clone(store),
-            restores: settings.backups.restores_automatically(),
+            restores_automatically: settings.backups.restores_automatically(),
             cache: Default::default(),
         });
     }
 
-    /// The store's content, while this machine knows no cluster or may have lost it.
+    /// The store's contents. They are searched only while this machine knows no cluster, or may have lost it.
     pub(super) fn read(&self, settings: &Settings) -> Known<Arc<StoreContents>> {
         let Some(finder) = &self.finder else { return Known::Absent };
         if settings.k3s.datastore.is_some() {
@@ -69,7 +69,7 @@ impl BackupStore {
 struct Search {
     store: Arc<Store>,
     /// Whether new machines automatically restore a cluster whose heartbeat in the store has stopped.
-    restores: bool,
+    restores_automatically: bool,
     cache: DescriptionCache,
 }
 
@@ -82,7 +82,7 @@ impl Sensor for Search {
             Ok(contents) => Known::Yes(contents.into()),
             Err(StoreError::Denied(cause)) => {
                 tracing::info!(cause, "this machine may not look for backups in the bucket");
-                StoreContents::denied(self.restores, cause)
+                StoreContents::denied(self.restores_automatically, cause)
             }
             Err(error) => Known::unknown("the bucket", error.to_string()),
         }));

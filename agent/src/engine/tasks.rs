@@ -1,11 +1,11 @@
 //! Background work that the loop never waits for. A [`Probe`] repeats while it is wanted, and a [`Job`] runs
-//! once. Both stop when their owner is dropped.
+//! once. Both stop when their owner is dropped. Below, the healer is the one server that manages cluster-wide objects.
 //!
 //! | probe | in | runs | interval | maximum age |
 //! |---|---|---|---|---|
 //! | database | `database.rs` | on a server or a possible one | 3 s | 15 s |
 //! | survey | `heal/survey.rs` | on a server that serves | 1 or 3 s | 12 s |
-//! | instances | `heal/instances.rs` | with a cloud, while machines are silent | 5 s to 2 min | |
+//! | instances | `heal/instances.rs` | with a cloud, while machines are unreachable | 5 s to 2 min | |
 //! | vitals | `report/vitals.rs` | on a server whose k3s runs | 30 s | |
 //! | ports | `host/probes.rs` | after the host was prepared | see there | |
 //! | hazards of the host | `host/probes.rs` | on a member | 10 min; 60 s while it has one | |
@@ -20,7 +20,7 @@
 //!
 //! | probe | in | runs | interval | maximum age |
 //! |---|---|---|---|---|
-//! | local volumes | `local_volumes.rs` | on a server that serves | 60 s; 4 s while a machine ends | 150 s |
+//! | local volumes | `local_volumes.rs` | on a server that serves | 60 s; 4 s during a termination | 150 s |
 //! | add-ons | `add_ons.rs` | on the healer | 60 s; 3 s after a change, and in a drain | |
 //! | web ports | `address/traffic.rs` | on a server | 5 s; 1 s while they are closed | |
 //! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s under the alarm | |
@@ -115,7 +115,7 @@ impl<T> Output<T> {
         self.update(|last| std::mem::replace(last, reading) != *last);
     }
 
-    /// Renews the reading, and wakes the loop if `change` returns true.
+    /// Changes the reading, resets its age, and wakes the loop if `change` returns true.
     pub(crate) fn update(&self, change: impl FnOnce(&mut T) -> bool) {
         let changed = self.latest.send_if_modified(|(at, reading)| {
             *at = clock::now();
@@ -149,7 +149,7 @@ impl<S: Sensor> Probe<S> {
         Self { output: Output { latest, wake: Arc::clone(wake) }, task: None }
     }
 
-    /// The latest reading; unknown if it is too old.
+    /// The latest reading, or the default if it is older than `MAX_AGE`.
     pub(crate) fn get(&self, now: Instant) -> S::Reading {
         let (at, reading) = &*self.output.latest.borrow();
         if now - *at <= S::MAX_AGE { reading.clone() } else { Default::default() }
@@ -157,7 +157,7 @@ impl<S: Sensor> Probe<S> {
 
     /// Starts, restarts or stops the task.
     pub(crate) fn run_if(&mut self, wanted: bool, sensor: impl FnOnce() -> S) {
-        // A task ends only when it panics. The pause keeps one that panics at once from spinning.
+        // A task ends only when it panics. `RESTART_DELAY` prevents a busy loop of panics.
         let panicked = self.task.as_ref().is_some_and(|task| task.0.is_finished());
         if self.is_running() && (panicked || !wanted) {
             self.stop();
@@ -197,8 +197,7 @@ impl<T> Default for Job<T> {
 }
 
 impl<T: Send + 'static> Job<T> {
-    /// Starts a job that wakes the loop when it ends. Returns false while another one runs or its result is
-    /// uncollected.
+    /// Starts a job that wakes the loop when it ends. Returns false until the previous job's result is collected.
     pub(crate) fn begin(
         &mut self,
         wake: &Arc<Notify>,

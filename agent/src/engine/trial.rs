@@ -22,10 +22,10 @@ pub(crate) const WORKING: StateFile<BTreeSet<String>> = StateFile::json("k3s-wor
 impl RealWorld {
     pub(crate) fn read_trial(&mut self) -> TrialReading {
         let node = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes());
-        let working = || WORKING.read(&self.settings.state_dir);
-        let check = self.health.check.poll().map(|check| (check, working()));
-        let (untried, settings_version) =
-            (self.k3s.last_good.untried(), self.k3s.last_good.written.version());
+        let read_saved_workloads = || WORKING.read(&self.settings.state_dir);
+        let check = self.health.check.poll().map(|check| (check, read_saved_workloads()));
+        let untried = self.k3s.last_good.untried();
+        let settings_version = self.k3s.last_good.written.version();
         TrialReading { kubelet: node.and_then(|node| node.version.clone()), check, untried, settings_version }
     }
 
@@ -39,12 +39,13 @@ impl RealWorld {
             return;
         }
         let role = if seen.record.is_member_server() { K3sRole::Server } else { K3sRole::Agent };
-        let (surveyor, node) = (Surveyor { role, ..self.surveyor() }, self.node.name.clone());
+        let kube_client = Surveyor { role, ..self.surveyor() };
+        let node = self.node.name.clone();
         let run_dir = self.settings.run_dir.clone();
         let stuck_pod = std::sync::Arc::clone(&self.health.stuck_pod);
         self.health.check.begin(&self.wake, async move {
             let began = clock::now();
-            let found = match surveyor.reader().required("k3s has not written its certificates") {
+            let found = match kube_client.reader().required("k3s has not written its certificates") {
                 Ok(api) => workloads::check(&api, role, &node).await.map_err(|cause| format!("{cause:#}")),
                 Err(missing) => Err(missing.to_string()),
             };

@@ -19,6 +19,7 @@ impl RealWorld {
         self.k3s.save_mounts();
         self.k3s.last_run.save();
         self.k3s.last_good.save(self.memory.settings_verdict.take());
+        // With an external database, the gate lets a server start only while it has a permit file.
         if self.database.is_used()
             && let Err(error) = permit::give(&self.k3s.paths, bar(seen).is_none())
         {
@@ -32,6 +33,7 @@ impl RealWorld {
             (request.delete_expired)(&self.settings.state_dir, &seen.record);
         }
         self.delete_finished_drill();
+        // An order from `muster remove` arrives in gossip or on this machine's Node, and becomes a request to leave.
         if seen.peers.removed.contains(&self.node.id)
             && let Err(error) = super::heal::leave_order::obey_removal(&self.settings.state_dir)
         {
@@ -47,7 +49,8 @@ impl RealWorld {
 
     /// Starts and stops the background tasks, and tells them what they need to know.
     pub(super) fn update_tasks(&mut self, seen: &Observed) {
-        let (surveyor, surveys, members) = (self.surveyor(), tasks::surveys(seen), seen.own_members());
+        let surveyor = self.surveyor();
+        let members = seen.own_members();
         let questions = Questions {
             ask: members.iter().filter_map(|member| member.address).collect(),
             names: members.iter().map(|member| member.node.clone()).collect(),
@@ -63,7 +66,7 @@ impl RealWorld {
         self.health.vitals.run_if(tasks::reads_vitals(seen), || Vitals(surveyor.clone().into()));
         self.watch_memory(seen);
         self.peers.listener.refuse(seen.peers.list_removed_addresses());
-        self.survey.run_if(surveys, surveyor, questions);
+        self.survey.run_if(tasks::surveys(seen), surveyor, questions);
         self.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);
         if !seen.needs_own_drain() {
             self.survey.forget_drain(&self.node.name);
@@ -78,8 +81,7 @@ impl RealWorld {
         self.database.run_if(tasks::inspects_database(&seen.record, &self.settings));
     }
 
-    /// Lets the features' drivers start and stop their background readers, and applies the values that they
-    /// supply.
+    /// Lets the drivers start and stop their sensors, and applies the values that the drivers supply.
     pub(super) fn update_drivers(&mut self, seen: &Observed) {
         let (drivers, context) = self.split_off_drivers();
         drivers.update_sensors(seen, context);
@@ -92,8 +94,8 @@ impl RealWorld {
         if let Some((token, other)) = supplies.gossip_tokens.take() {
             self.peers.old_tokens.switch_to(token, other.as_ref());
         }
-        let retires = is_used_by_most(seen.view(), &self.settings);
-        if let Some(keys) = self.peers.old_tokens.update(&seen.record, &seen.peers, retires) {
+        let may_retire_old_tokens = is_used_by_most(seen.view(), &self.settings);
+        if let Some(keys) = self.peers.old_tokens.update(&seen.record, &seen.peers, may_retire_old_tokens) {
             self.peers.gossip.rotate(&keys);
         }
     }

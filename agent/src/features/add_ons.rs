@@ -1,6 +1,5 @@
 //! The driver for k3s's add-ons, CoreDNS and Traefik: reads their objects in the background, and performs the
-//! changes that the feature plans. The "mandate" is the set of conditions under which this server manages the
-//! add-ons. Without one it does nothing.
+//! changes that the feature plans. Only a server for which `find_preconditions` returns a value manages them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +24,8 @@ const STEADY_INTERVAL: Duration = Duration::from_secs(60);
 const BUSY_INTERVAL: Duration = Duration::from_secs(3);
 /// How long Kubernetes may take to react to a change.
 const BUSY_PERIOD: Duration = Duration::from_secs(45);
-/// The delay before the next reading after the mandate has changed.
-const MANDATE_DELAY: Duration = Duration::from_secs(1);
+/// The delay before the next reading after the preconditions have changed.
+const NEW_PRECONDITIONS_DELAY: Duration = Duration::from_secs(1);
 /// The time limit for a change. It is short, because the control loop waits for the change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -35,10 +34,11 @@ const NO_ADMIN: &str = "there is no admin certificate";
 pub(super) struct AddOnDriver {
     probe: Probe<AddOnSensor>,
     pace: watch::Sender<Pace>,
-    mandate: Option<Preconditions>,
+    preconditions: Option<Preconditions>,
+    /// Plans the steps that spread the add-ons' pods over the machines.
     spreader: Spreader,
     /// The objects from which this tick's steps follow.
-    found: Option<Arc<AddOnObjects>>,
+    objects: Option<Arc<AddOnObjects>>,
     /// Readings that began before this time are ignored, because they predate the last change.
     valid_from: Instant,
 }
@@ -46,8 +46,8 @@ pub(super) struct AddOnDriver {
 /// When the sensor reads.
 #[derive(Clone, Copy, Default)]
 struct Pace {
-    /// When the mandate or an add-on last changed.
-    changed: Instant,
+    /// When the preconditions or an add-on last changed.
+    changed_at: Instant,
     is_draining: bool,
     /// The delay between an update of this value and the next reading.
     delay: Duration,
@@ -60,17 +60,17 @@ impl Driver for AddOnDriver {
         Self {
             probe: Probe::new(context.wake),
             pace: watch::Sender::default(),
-            mandate: None,
+            preconditions: None,
             spreader: Spreader::default(),
-            found: None,
+            objects: None,
             valid_from: Instant::ZERO,
         }
     }
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> AddOns {
-        let (began, found) = self.probe.get(tick.now);
-        self.found = found.filter(|_| began >= self.valid_from);
-        let cluster = self.found.as_ref().map(|found| found.seen.clone());
+        let (began, objects) = self.probe.get(tick.now);
+        self.objects = if began >= self.valid_from { objects } else { None };
+        let cluster = self.objects.as_ref().map(|objects| objects.seen.clone());
         if let Some(cluster) = &cluster {
             self.spreader.record_reading(cluster);
         }
@@ -78,24 +78,24 @@ impl Driver for AddOnDriver {
     }
 
     fn update_sensors(&mut self, seen: View<'_, AddOns>, context: &Context<'_>) {
-        let before = std::mem::replace(&mut self.mandate, find_preconditions(seen, context.settings));
-        let Some(mandate) = &self.mandate else {
+        let before = std::mem::replace(&mut self.preconditions, find_preconditions(seen, context.settings));
+        let Some(preconditions) = &self.preconditions else {
             self.spreader = Spreader::default();
             return self.probe.stop();
         };
-        if before.as_ref() != Some(mandate) {
+        if before.as_ref() != Some(preconditions) {
             self.pace.send_replace(Pace {
-                changed: seen.now,
-                is_draining: mandate.is_draining,
-                delay: MANDATE_DELAY,
+                changed_at: seen.now,
+                is_draining: preconditions.is_draining,
+                delay: NEW_PRECONDITIONS_DELAY,
             });
         }
 
-        // Drop a reading that needs no step, so that the next mandate does not act on one that is a minute old.
-        if let Some(found) = &self.found
-            && self.spreader.list_steps(mandate, &found.seen).is_empty()
+        // Drop a reading that needs no step. Otherwise, new preconditions could act on it when it is a minute old.
+        if let Some(objects) = &self.objects
+            && self.spreader.list_steps(preconditions, &objects.seen).is_empty()
         {
-            self.probe.output.amend(|(_, last)| drop(last.take_if(|last| Arc::ptr_eq(last, found))));
+            self.probe.output.amend(|(_, last)| drop(last.take_if(|last| Arc::ptr_eq(last, objects))));
         }
         self.probe.run_if(true, || AddOnSensor { reader: context.reader(), pace: self.pace.subscribe() });
     }
@@ -106,19 +106,19 @@ impl Driver for AddOnDriver {
         _: View<'_, AddOns>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
-        let found = self.found.as_ref().context("the add-ons were not read")?;
+        let objects = self.objects.as_ref().context("the add-ons were not read")?;
         let writer = controls.reader().into_writer(&step)?;
         let (api, step) = (writer.kube().required(NO_ADMIN)?, step.get());
 
-        let result = timeout(CHANGE_TIMEOUT, api.change_add_ons(found, step)).await;
+        let result = timeout(CHANGE_TIMEOUT, api.change_add_ons(objects, step)).await;
         self.pace.send_modify(|pace| pace.delay = BUSY_INTERVAL);
         // After a failure the reading stays valid, so the step is planned again.
         result.context("the API did not answer in time")??;
 
         tracing::info!(?step, "an add-on of k3s was changed");
-        self.spreader.record_success(step, &found.seen);
+        self.spreader.record_success(step, &objects.seen);
         self.valid_from = clock::now();
-        self.pace.send_modify(|pace| pace.changed = self.valid_from);
+        self.pace.send_modify(|pace| pace.changed_at = self.valid_from);
         Ok(Outcome::Done)
     }
 }
@@ -140,16 +140,16 @@ impl Sensor for AddOnSensor {
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let (began, pace) = (clock::now(), *self.pace.borrow_and_update());
-        let found = self
+        let objects = self
             .read_objects()
             .await
             .inspect_err(|error| tracing::debug!("the add-ons were not read: {error:#}"));
         output.update(|last| {
-            *last = (began, found.ok().map(Arc::new));
+            *last = (began, objects.ok().map(Arc::new));
             last.1.is_some()
         });
 
-        let is_busy = pace.is_draining || clock::now() < pace.changed + BUSY_PERIOD;
+        let is_busy = pace.is_draining || clock::now() < pace.changed_at + BUSY_PERIOD;
         let interval = if is_busy { BUSY_INTERVAL } else { STEADY_INTERVAL };
         match timeout(interval, self.pace.changed()).await {
             Ok(Ok(())) => self.pace.borrow().delay,

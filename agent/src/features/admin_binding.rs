@@ -18,18 +18,18 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const NO_ADMIN: &str = "there is no admin certificate";
 
-async fn read_bound(api: &KubeReader<'_>) -> anyhow::Result<Bound> {
+async fn read_bound_group(api: &KubeReader<'_>) -> anyhow::Result<Bound> {
     let Some(binding) = api.find_admin_binding().await? else { return Ok(Bound::Nobody) };
     Ok(binding.group().map_or(Bound::Other, |group| Bound::Group(group.to_owned())))
 }
 
-struct Watch(Reader);
+struct BindingSensor(Reader);
 
-impl Sensor for Watch {
+impl Sensor for BindingSensor {
     type Reading = Bound;
 
     async fn read(&mut self, output: &Output<Bound>) -> Duration {
-        let bound = async { read_bound(&self.0.kube().required(NO_ADMIN)?).await }.await;
+        let bound = async { read_bound_group(&self.0.kube().required(NO_ADMIN)?).await }.await;
         // The last reading stays after a failure, because each step reads the binding again.
         let Ok(bound) = bound else { return RETRY_DELAY };
         output.publish(bound);
@@ -38,26 +38,25 @@ impl Sensor for Watch {
 }
 
 pub(super) struct BindingDriver {
-    watch: Probe<Watch>,
+    probe: Probe<BindingSensor>,
 }
 
 impl Driver for BindingDriver {
     type Feature = AdminBinding;
 
     async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
-        Self { watch: Probe::new(context.wake) }
+        Self { probe: Probe::new(context.wake) }
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> AdminBinding {
-        // Prefer the token that this machine gossips, because during a rotation it is newer than the one in the
-        // settings.
+        // Prefer the token that this machine gossips, because during a rotation the settings have an older one.
         let claimed = context.claim().and_then(|claim| claim.token.uses.clone());
         let token = Some(claimed.unwrap_or_else(|| context.settings.token_id()));
-        AdminBinding { token, bound: self.watch.get(tick.now) }
+        AdminBinding { token, bound: self.probe.get(tick.now) }
     }
 
     fn update_sensors(&mut self, seen: View<'_, AdminBinding>, context: &Context<'_>) {
-        self.watch.run_if(is_managed_here(seen), || Watch(context.reader()));
+        self.probe.run_if(is_managed_here(seen), || BindingSensor(context.reader()));
     }
 
     async fn perform(
@@ -75,10 +74,10 @@ impl Driver for BindingDriver {
             }
             let (BindingStep::Create { group } | BindingStep::Replace { group }) = &step;
             api.create_admin_binding(group).await?;
-            read_bound(&api).await
+            read_bound_group(&api).await
         };
 
-        Ok(controls.start_job(work, |driver: &mut Self, bound| driver.watch.output.publish(bound)))
+        Ok(controls.start_job(work, |driver: &mut Self, bound| driver.probe.output.publish(bound)))
     }
 
     fn supply(&self, seen: View<'_, AdminBinding>, supplies: &mut Supplies) {

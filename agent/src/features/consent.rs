@@ -29,8 +29,7 @@ impl Driver for ConsentDriver {
     }
 
     fn update_sensors(&mut self, seen: View<'_, Consents>, _: &Context<'_>) {
-        // Forget the consent once it is no longer due, because the group may ask again after a stay in its warm
-        // pool.
+        // Forget a consent that is no longer due, because the group asks again if the machine leaves a warm pool.
         if seen.discovery.group.due_consent.is_none() {
             self.given = None;
         }
@@ -52,6 +51,7 @@ async fn send(consent: Consent, clouds: Vec<Cloud>) -> anyhow::Result<Consent> {
     for mut cloud in clouds {
         match cloud.give_consent(&consent).await {
             Ok(true) => return Ok(consent),
+            // The group belongs to another cloud.
             Ok(false) => {}
             Err(denial @ GroupFailure::Denied { .. }) => {
                 bail!("this machine cannot answer its group: {denial}; {HOOK_PERMISSIONS}")

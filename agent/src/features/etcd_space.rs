@@ -32,19 +32,25 @@ struct Reading {
     alarms: Vec<Alarm>,
 }
 
+impl Reading {
+    fn has_room(&self) -> bool {
+        self.alarms.is_empty() && self.usage.is_some_and(|usage| !usage.is_nearly_full())
+    }
+}
+
 struct SpaceSensor {
     reader: Reader,
     quota: u64,
-    quota_due: Instant,
+    next_quota_read_at: Instant,
 }
 
 impl SpaceSensor {
     async fn ask_etcd(&mut self) -> Option<Reading> {
         let now = clock::now();
-        if now >= self.quota_due {
+        if now >= self.next_quota_read_at {
             let metrics = etcd_metrics(&self.reader.http, self.reader.loopback).await;
             self.quota = metrics.yes()?.quota.filter(|quota| *quota > 0)?;
-            self.quota_due = now + QUOTA_INTERVAL;
+            self.next_quota_read_at = now + QUOTA_INTERVAL;
         }
 
         let etcd = self.reader.etcd().ok()?;
@@ -59,13 +65,14 @@ impl Sensor for SpaceSensor {
 
     async fn read(&mut self, output: &Output<Reading>) -> Duration {
         let reading = self.ask_etcd().await.unwrap_or_default();
-        if reading.alarms.is_empty() && reading.usage.is_some_and(|usage| !usage.is_nearly_full()) {
+        if reading.has_room() {
+            // Nothing needs doing, so do not wake the loop.
             output.amend(|last| *last = reading);
             return USUAL_INTERVAL;
         }
 
         let is_urgent = reading.usage.is_none() || !reading.alarms.is_empty();
-        self.quota_due = Instant::ZERO;
+        self.next_quota_read_at = Instant::ZERO;
         output.publish(reading);
         if is_urgent { URGENT_INTERVAL } else { USUAL_INTERVAL }
     }
@@ -110,19 +117,19 @@ impl Driver for SpaceDriver {
             self.failure.clone_from(&attempt.failure);
         }
 
-        let Reading { usage, alarms } = self.probe.get(tick.now);
-        if usage.is_some_and(|usage| !usage.has_much_data()) {
+        let reading = self.probe.get(tick.now);
+        if reading.usage.is_some_and(|usage| !usage.has_much_data()) {
             self.largest.clear();
         }
-        if alarms.is_empty() && usage.is_some_and(|usage| !usage.is_nearly_full()) {
+        if reading.has_room() {
             self.failure = None;
         }
-        self.seen.record_reading(tick.now, usage, alarms);
+        self.seen.record_reading(tick.now, reading.usage, reading.alarms);
         self.seen.clone()
     }
 
     fn update_sensors(&mut self, seen: View<'_, EtcdSpace>, context: &Context<'_>) {
-        let sensor = || SpaceSensor { reader: context.reader(), quota: 0, quota_due: Instant::ZERO };
+        let sensor = || SpaceSensor { reader: context.reader(), quota: 0, next_quota_read_at: Instant::ZERO };
         self.probe.run_if(is_watched(seen), sensor);
     }
 
@@ -138,7 +145,7 @@ impl Driver for SpaceDriver {
         controls.wake.notify_one();
 
         let work = run_step(step, controls.reader(), usage.quota);
-        Ok(controls.start_job(work, Self::keep_result))
+        Ok(controls.start_job(work, Self::record_result))
     }
 
     fn show(&mut self, seen: View<'_, EtcdSpace>, _: &Context<'_>, status: &mut Status) {
@@ -156,14 +163,15 @@ impl Driver for SpaceDriver {
             status.vitals.etcd.get_or_insert_default();
         }
         let Some(etcd) = &mut status.vitals.etcd else { return };
-        etcd.frees_space = is_enabled(seen) && self.failure.is_none() && self.largest.is_empty();
+        let is_stuck = self.failure.is_some() || !self.largest.is_empty();
+        etcd.frees_space = is_enabled(seen) && !is_stuck;
         etcd.not_freed = self.failure.as_deref().map(brief);
         etcd.largest.clone_from(&self.largest);
     }
 }
 
 impl SpaceDriver {
-    fn keep_result(&mut self, StepResult { usage, largest }: StepResult) {
+    fn record_result(&mut self, StepResult { usage, largest }: StepResult) {
         // Discard the reading, because one from before the step would trigger the step again.
         self.probe.stop();
         self.seen.record_success(clock::now(), usage);
@@ -197,7 +205,7 @@ async fn run_step(step: Admitted<SpaceStep>, reader: Reader, quota: u64) -> anyh
         SpaceStep::Disarm { member } => etcd.clear_alarm(member).await?,
         SpaceStep::Measure => {
             let kinds = tokio::task::spawn_blocking(move || find_largest_kinds(&database)).await?;
-            // Drop the error: it would report damage, although etcd may only have reused a page meanwhile.
+            // Hide the cause. It would report a damaged file, although etcd may only have changed it during the read.
             largest = Some(kinds.ok().context("the objects in the database could not be counted")?);
         }
     }

@@ -36,7 +36,7 @@ impl Sensor for HostCheck {
 
 struct HostPortCheck {
     paths: Paths,
-    turn: usize,
+    pod_index: usize,
 }
 
 impl Sensor for HostPortCheck {
@@ -44,8 +44,11 @@ impl Sensor for HostPortCheck {
     type Reading = bool;
 
     async fn read(&mut self, output: &Output<bool>) -> Duration {
-        let is_flushed = host_ports::is_flushed(&self.paths.root, &self.paths.data_dir, self.turn).await;
-        self.turn += usize::from(!is_flushed);
+        let is_flushed = host_ports::is_flushed(&self.paths.root, &self.paths.data_dir, self.pod_index).await;
+        // Each reading checks one pod. Stay with a pod whose rules are missing, until they are back.
+        if !is_flushed {
+            self.pod_index += 1;
+        }
         output.publish(is_flushed);
         UPKEEP_INTERVAL
     }
@@ -65,15 +68,16 @@ impl Driver for UpkeepDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> HostUpkeep {
-        let off = self.check.get(tick.now);
+        let drifted = self.check.get(tick.now);
         // Leave out the settings that are in backoff after a failed repair.
-        let changed = &off - &self.upkeep.resting(tick.now);
-        self.upkeep.record(tick.now, &Checked::without_repairs(off));
+        let changed = &drifted - &self.upkeep.resting(tick.now);
+        self.upkeep.record(tick.now, &Checked::without_repairs(drifted));
         HostUpkeep { changed, lacks_host_ports: self.ports.get(tick.now) }
     }
 
     fn update_sensors(&mut self, seen: View<'_, HostUpkeep>, context: &Context<'_>) {
-        self.ports.run_if(is_watched(seen), || HostPortCheck { paths: context.k3s().paths.clone(), turn: 0 });
+        self.ports
+            .run_if(is_watched(seen), || HostPortCheck { paths: context.k3s().paths.clone(), pod_index: 0 });
 
         let Some(wanted) = context.host_profile() else { return self.check.stop() };
         self.check
@@ -94,15 +98,15 @@ impl Driver for UpkeepDriver {
 
         // There is no profile while Muster prepares the host again, so there is nothing to correct.
         let Some(wanted) = controls.host_profile() else { return Ok(Outcome::AlreadySo) };
-        let resting = self.upkeep.resting(seen.now);
+        let in_backoff = self.upkeep.resting(seen.now);
         let mut machine = LocalMachine::live(&controls.settings.state_dir);
 
         let work = async move {
-            repair(&mut machine, &wanted, &resting)
+            repair(&mut machine, &wanted, &in_backoff)
                 .await
                 .context("the settings of this host were not corrected")
         };
-        Ok(controls.start_job(work, Self::keep_result))
+        Ok(controls.start_job(work, Self::record_result))
     }
 
     fn supply(&self, _: View<'_, HostUpkeep>, supplies: &mut Supplies) {
@@ -111,11 +115,11 @@ impl Driver for UpkeepDriver {
 }
 
 impl UpkeepDriver {
-    fn keep_result(&mut self, found: Checked) {
+    fn record_result(&mut self, found: Checked) {
         let now = clock::now();
         self.upkeep.record(now, &found);
-        // Clear the corrected settings from the reading, or they would trigger the step again.
-        self.check.output.amend(|off| *off = self.upkeep.resting(now));
+        // Keep only the failed repairs in the reading, or the corrected settings would trigger the step again.
+        self.check.output.amend(|drifted| *drifted = self.upkeep.resting(now));
     }
 }
 

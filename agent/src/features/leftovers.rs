@@ -14,7 +14,8 @@ use crate::engine::driver::{Driver, Launch, Tick};
 use crate::engine::tasks::{Output, Probe, Sensor};
 
 const SEARCH_INTERVAL: Duration = Duration::from_secs(300);
-/// Used after the list has changed: a removal changes its Node's version, so other leftovers there are read again.
+/// Used after the list has changed. Removing a leftover from a Node changes the Node's resourceVersion, so its other
+/// leftovers can be removed only after a new search.
 const BUSY_INTERVAL: Duration = Duration::from_secs(15);
 const NO_ADMIN: &str = "there is no admin certificate";
 
@@ -59,6 +60,7 @@ impl Driver for LeftoverDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Leftovers {
+        // Without a claim yet, assume that this server's own pod test runs, so that its pod is not deleted.
         let is_tested = context.claim().is_none_or(|claim| claim.restart.pod_test.is_some());
         Leftovers { found: self.search.get(tick.now), is_tested }
     }

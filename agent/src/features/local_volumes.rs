@@ -26,14 +26,14 @@ const URGENT_INTERVAL: Duration = Duration::from_secs(4);
 pub(super) struct VolumeDriver {
     probe: Probe<Lister>,
     is_urgent: watch::Sender<bool>,
-    silent_machines: usize,
+    unreachable_count: usize,
 }
 
 impl Driver for VolumeDriver {
     type Feature = LocalVolumes;
 
     async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
-        Self { probe: Probe::new(context.wake), is_urgent: watch::Sender::default(), silent_machines: 0 }
+        Self { probe: Probe::new(context.wake), is_urgent: watch::Sender::default(), unreachable_count: 0 }
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> LocalVolumes {
@@ -50,11 +50,12 @@ impl Driver for VolumeDriver {
 
     fn update_sensors(&mut self, seen: View<'_, LocalVolumes>, context: &Context<'_>) {
         let is_urgent = local_volumes::is_urgent(seen);
-        // List again when a machine goes silent, to record its volumes' instance before a replacement takes its
-        // name.
-        let silent =
+        // List again when a cloud machine becomes unreachable, to record which instance holds its volumes before a
+        // replacement takes its name.
+        let unreachable =
             seen.peers.peers.values().filter(|peer| !peer.live && peer.claim.instance.is_some()).count();
-        let has_lost_one = std::mem::replace(&mut self.silent_machines, silent) < silent;
+        let has_lost_one = unreachable > self.unreachable_count;
+        self.unreachable_count = unreachable;
         self.is_urgent
             .send_if_modified(|last| std::mem::replace(last, is_urgent) != is_urgent || has_lost_one);
 
@@ -92,7 +93,9 @@ async fn take_step(step: Admitted<VolumeStep>, context: &Context<'_>) -> anyhow:
             // Require the admission policy, or any agent could have forged the instance on the volume's Node.
             api.require_protection(&context.node.name).await?;
             let claims = add_machines(api.list_local_claims().await?, context).claims;
-            if !claims.iter().any(|one| one.volume == volume && one.is_expendable && !one.is_in_cluster()) {
+            let may_still_be_freed =
+                claims.iter().any(|pvc| pvc.volume == volume && pvc.is_expendable && !pvc.is_in_cluster());
+            if !may_still_be_freed {
                 return Ok(Outcome::Refused(format!(
                     "{claim} is not expendable any more, or its machine is back"
                 )));
@@ -119,6 +122,7 @@ impl Sensor for Lister {
     const DELAY: Duration = Duration::from_secs(1);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        // An urgent list is marked as only seconds old, so it is dropped when the next request fails.
         let is_recent = *self.is_urgent.borrow_and_update();
         if let Known::Yes(api) = self.reader.kube() {
             match api.list_local_claims().await {

@@ -27,7 +27,6 @@ use crate::engine::driver::{Driver, Launch, Tick};
 use crate::engine::listen::{Route, route};
 use crate::engine::requests::{self, RequestFile};
 
-/// The largest program, in bytes.
 pub(crate) const MAX_PROGRAM_BYTES: usize = 128 << 20;
 const DIRECTORY: &str = "programs";
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -54,7 +53,7 @@ fn sum_of(bytes: &[u8]) -> String {
     hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
 }
 
-fn own_sum(release: &MusterRelease) -> Option<&String> {
+fn sum_for_own_arch(release: &MusterRelease) -> Option<&String> {
     release.sums.get(&Arch::here()?.to_string())
 }
 
@@ -71,7 +70,7 @@ fn read_checked(path: &Path, sum: &str) -> Option<Vec<u8>> {
 
 /// The program of a release for this machine, if it is here and undamaged.
 pub(crate) fn stored(state_dir: &Path, release: &MusterRelease) -> Option<Vec<u8>> {
-    let sum = own_sum(release)?;
+    let sum = sum_for_own_arch(release)?;
     read_checked(&path(state_dir, sum)?, sum)
 }
 
@@ -83,17 +82,16 @@ fn answer<T>(state_dir: &Path, request: &Request<T>) -> Option<Response<Body>> {
 /// How far this machine is with the newest release of its cluster.
 pub(crate) fn progress(state_dir: &Path, record: &Record) -> Option<MusterProgress> {
     record.certificate.as_ref()?;
-    let own: MusterProgress = requests::current(state_dir, record).ok()??;
-    let is_done = has_caught_up(own.stage, own.release.compared_to_own());
-    Some(if is_done { own.release.at(MusterStage::Done, "") } else { own })
+    let saved: MusterProgress = requests::current(state_dir, record).ok()??;
+    let is_done = has_caught_up(saved.stage, saved.release.compared_to_own());
+    Some(if is_done { saved.release.at(MusterStage::Done, "") } else { saved })
 }
 
-/// Whether a package, an image or an operator has made the upgrade needless. `release` is the order of the
-/// upgrade's version relative to the running one.
-fn has_caught_up(stage: MusterStage, release: Ordering) -> bool {
+/// Whether a package, an image or an operator has made the upgrade needless.
+fn has_caught_up(stage: MusterStage, wanted_vs_running: Ordering) -> bool {
     match stage {
-        MusterStage::Skipped => release.is_le(),
-        MusterStage::Ready | MusterStage::Failed => release.is_lt(),
+        MusterStage::Skipped => wanted_vs_running.is_le(),
+        MusterStage::Ready | MusterStage::Failed => wanted_vs_running.is_lt(),
         MusterStage::Fetching | MusterStage::Trial | MusterStage::Done | MusterStage::Unknown => false,
     }
 }
@@ -118,7 +116,7 @@ impl Driver for MusterDriver {
     ) -> anyhow::Result<Outcome> {
         Ok(match step.into_inner() {
             MusterStep::Fetch { release, from } => self.fetch_muster(controls, *release, &from),
-            MusterStep::Try => self.try_muster(controls),
+            MusterStep::Try => self.begin_trial(controls),
         })
     }
 
@@ -139,8 +137,7 @@ impl MusterDriver {
         release: MusterRelease,
         from: &[IpAddr],
     ) -> Outcome {
-        // Refuse if the progress file is unreadable, because it may record that this release has already failed
-        // here.
+        // Refuse if the progress file is unreadable, because it may record that this release has failed here.
         if let Known::Unknown(unread) = requests::read::<MusterProgress>(&controls.settings.state_dir) {
             return Outcome::Refused(unread.to_string());
         }
@@ -148,6 +145,7 @@ impl MusterDriver {
             && result.release == release
         {
             return match save_progress(controls, &result) {
+                // A result that is still at `Fetching` means that the download has failed.
                 Outcome::Done if result.stage == MusterStage::Fetching => Outcome::Failed(result.cause),
                 Outcome::Done => Outcome::Done,
                 unsaved => {
@@ -167,11 +165,13 @@ impl MusterDriver {
         controls.start_job(work, |driver: &mut Self, result| driver.fetched = Some(result))
     }
 
-    fn try_muster(&mut self, context: &Context<'_>) -> Outcome {
-        let own =
+    fn begin_trial(&mut self, context: &Context<'_>) -> Outcome {
+        let saved =
             requests::read::<MusterProgress>(&context.settings.state_dir).assume_absent("no trial begins");
-        let Some(own) = own.filter(|own| own.stage == MusterStage::Ready) else { return Outcome::AlreadySo };
-        let outcome = save_progress(context, &own.release.at(MusterStage::Trial, ""));
+        let Some(saved) = saved.filter(|saved| saved.stage == MusterStage::Ready) else {
+            return Outcome::AlreadySo;
+        };
+        let outcome = save_progress(context, &saved.release.at(MusterStage::Trial, ""));
         self.begins_trial = outcome == Outcome::Done;
         outcome
     }
@@ -193,8 +193,8 @@ impl Download {
     /// server that others fetch from. Only a failure for its own architecture counts.
     async fn run(self, release: MusterRelease) -> MusterProgress {
         let directory = self.state_dir.join(DIRECTORY);
-        for name in &fs::known_names(&directory).assume_absent("older programs then stay").unwrap_or_default()
-        {
+        let names = fs::known_names(&directory).assume_absent("old binaries are then not deleted");
+        for name in &names.unwrap_or_default() {
             if release.sums.values().all(|sum| sum != name)
                 && let Err(error) = fs::remove(&directory.join(name))
             {
@@ -204,10 +204,12 @@ impl Download {
         let mut failure = None;
         for sum in release.sums.values() {
             let fetched = self.fetch(sum).await;
-            failure = failure.or(fetched.err().filter(|_| own_sum(&release) == Some(sum)));
+            if sum_for_own_arch(&release) == Some(sum) {
+                failure = failure.or(fetched.err());
+            }
         }
         let running = fs::own_program().unwrap_or_default();
-        let installed = match own_sum(&release) {
+        let installed = match sum_for_own_arch(&release) {
             None => Installed::OtherProcessor,
             Some(sum) if read_checked(&running, sum).is_some() => Installed::Already,
             _ if running == Path::new(PACKAGED) => Installed::ByPackage,

@@ -46,6 +46,7 @@ struct Search {
 }
 
 impl Search {
+    /// Publishes the names of the outdated Nodes, and returns the interval until the next search.
     async fn publish_outdated(&self, output: &Output<Vec<String>>) -> anyhow::Result<Duration> {
         let api = self.reader.kube().required(NO_ADMIN)?;
         let nodes = api.nodes_as_written("").await?;
@@ -53,8 +54,7 @@ impl Search {
 
         let mut outdated = Vec::new();
         for node in nodes.iter().filter(|node| !node.deleting) {
-            // A Node that cannot be checked counts as outdated, so that `perform` repeats the requests and reports
-            // why.
+            // A Node that cannot be checked counts as outdated, so that `perform` retries and reports the error.
             if !matches!(api.plan_update(&wanted.for_node(node)).await, Ok(None)) {
                 outdated.push(node.name.clone());
             }
@@ -130,7 +130,8 @@ impl Driver for PoolDriver {
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
         let writer = controls.reader().into_writer(&step)?;
-        let (UpdateNodes(names), wanted) = (step.into_inner(), self.wanted.borrow().clone());
+        let UpdateNodes(names) = step.into_inner();
+        let wanted = self.wanted.borrow().clone();
         let work = async move {
             let api = writer.kube().required(NO_ADMIN)?;
             // One Node that refuses must not hold up the others.

@@ -18,8 +18,7 @@ const NO_ADMIN: &str = "there is no admin certificate";
 struct PolicyCheck {
     reader: Reader,
     node: String,
-    /// Cached once true, because only a restart of k3s changes it, and each test leaves a refusal in the audit
-    /// log.
+    /// Cached once true, because only a restart of k3s changes it, and each test adds a refusal to the audit log.
     is_enforced: bool,
 }
 

@@ -25,9 +25,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct PasswordDriver {
     read_at: Option<Instant>,
-    last: Option<BTreeSet<String>>,
+    last_ids: Option<BTreeSet<String>>,
     /// The IDs that both of the last two readings had, and that are therefore on disk.
-    lasting: Option<BTreeSet<String>>,
+    durable_ids: Option<BTreeSet<String>>,
 }
 
 impl Driver for PasswordDriver {
@@ -42,22 +42,24 @@ impl Driver for PasswordDriver {
         if !k3s.history.has_changed() {
             return Passwords::default();
         }
-        let settled = self.lasting == self.last && self.last == Some([k3s.history.newest().id()].into());
-        let interval = if settled { IDLE_INTERVAL } else { CHANGE_INTERVAL };
+        let has_only_newest = self.last_ids == Some([k3s.history.newest().id()].into());
+        let is_rotation_done = has_only_newest && self.durable_ids == self.last_ids;
+        let interval = if is_rotation_done { IDLE_INTERVAL } else { CHANGE_INTERVAL };
+        // Only a voter reads the entries from its local etcd.
         if !tick.k3s.votes() {
             *self = Self::default();
         } else if self.read_at.is_none_or(|at| tick.now - at >= interval) {
             let reader = context.reader();
             let entries = async { reader.etcd().ok()?.bootstrap_entries().await.ok() }.await;
             let ids: Option<BTreeSet<String>> = entries.map(|entries| entries.into_keys().collect());
-            let lasting = ids.as_ref().zip(self.last.as_ref()).map(|(ids, before)| ids & before);
-            *self = Self { read_at: Some(clock::now()), last: ids, lasting };
+            let durable_ids = ids.as_ref().zip(self.last_ids.as_ref()).map(|(ids, before)| ids & before);
+            *self = Self { read_at: Some(clock::now()), last_ids: ids, durable_ids };
         }
         let ids = Some(PasswordsSeen {
             known: k3s.history.all().map(spec::Passwords::id).collect(),
             configured: k3s.history.configured(&k3s.paths).map(spec::Passwords::id),
             running: k3s.history.running(&k3s.paths).map(spec::Passwords::id),
-            stored: self.lasting.clone(),
+            stored: self.durable_ids.clone(),
         });
         Passwords { ids }
     }

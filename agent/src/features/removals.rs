@@ -34,9 +34,9 @@ struct Saved {
     machines: Removals,
 }
 
-struct Watch(Reader);
+struct ConfigMapSensor(Reader);
 
-impl Watch {
+impl ConfigMapSensor {
     /// Reads the ConfigMap, but only under Muster's admission policy. Without that, anybody might have written it.
     async fn read_protected(&mut self) -> anyhow::Result<ListedRemovals> {
         let api = self.0.kube().required(NO_ADMIN)?;
@@ -45,7 +45,7 @@ impl Watch {
     }
 }
 
-impl Sensor for Watch {
+impl Sensor for ConfigMapSensor {
     type Reading = Option<ListedRemovals>;
     const MAX_AGE: Duration = Duration::from_secs(20);
 
@@ -60,8 +60,8 @@ impl Sensor for Watch {
 
 pub(super) struct RemovalDriver {
     saved: Known<Saved>,
-    watch: Probe<Watch>,
-    /// The reading that this tick decides on.
+    probe: Probe<ConfigMapSensor>,
+    /// The content of the ConfigMap that this tick decides on.
     listed: Option<ListedRemovals>,
 }
 
@@ -70,7 +70,7 @@ impl Driver for RemovalDriver {
     const STATE_FILES: &[&dyn AnyStateFile] = &[&FILE];
 
     async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
-        Self { saved: FILE.read(&context.settings.state_dir), watch: Probe::new(context.wake), listed: None }
+        Self { saved: FILE.read(&context.settings.state_dir), probe: Probe::new(context.wake), listed: None }
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> RemovedMachines {
@@ -78,10 +78,11 @@ impl Driver for RemovalDriver {
             self.saved = FILE.read(&context.settings.state_dir);
         }
         // A former server does not learn that a removal was cancelled, so it ignores its file.
-        let certificate = tick.record.certificate.as_ref().filter(|_| tick.record.is_member_server());
+        let certificate =
+            if tick.record.is_member_server() { tick.record.certificate.as_ref() } else { None };
         let saved =
             self.saved.yes().filter(|saved| certificate.is_some_and(|own| own.ca_hash == saved.ca_hash));
-        self.listed = self.watch.get(tick.now);
+        self.listed = self.probe.get(tick.now);
         RemovedMachines {
             saved: saved.map(|saved| saved.machines.clone()).unwrap_or_default(),
             is_file_unreadable: certificate.is_some() && self.saved.is_unknown(),
@@ -91,7 +92,7 @@ impl Driver for RemovalDriver {
     }
 
     fn update_sensors(&mut self, seen: View<'_, RemovedMachines>, context: &Context<'_>) {
-        self.watch.run_if(seen.record.is_member_server(), || Watch(context.reader()));
+        self.probe.run_if(seen.record.is_member_server(), || ConfigMapSensor(context.reader()));
     }
 
     async fn perform(
@@ -116,7 +117,7 @@ impl Driver for RemovalDriver {
             api.write_removals(&listed, &machines).await?;
             Ok(api.read_removals().await?)
         };
-        Ok(controls.start_job(work, |driver: &mut Self, listed| driver.watch.output.publish(Some(listed))))
+        Ok(controls.start_job(work, |driver: &mut Self, listed| driver.probe.output.publish(Some(listed))))
     }
 
     fn supply(&self, seen: View<'_, RemovedMachines>, supplies: &mut Supplies) {

@@ -1,6 +1,6 @@
 //! Fetches, saves and applies revisions (versions of the cluster's settings and files). Every machine has a "copy"
 //! of the revisions in `revisions.json`, which only this service writes, and a "stamp" is a copy's version.
-//! `RevisionKeeper` decides what to do, and this file does its I/O. A "claim" is the state that a machine gossips.
+//! `RevisionKeeper` decides what to do, and this file does its I/O.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -80,11 +80,10 @@ impl RevisionStore for Disk<'_> {
         let record = &self.seen.record;
         let is_server = record.role() == Some(Role::Server) || matches!(record.data, Data::Recovering { .. });
 
-        // Only servers get the servers' static pods, because the kubelet of a spare (a standby agent) would run
-        // them.
-        let mut part = revision.clone();
-        part.files.retain(|name, _| is_server || FileKind::of(name) != Some(FileKind::ServerPod));
-        cluster_files::put(self.paths, &part)
+        // Only servers get the servers' static pods, because the kubelet of a spare would run them.
+        let mut local_part = revision.clone();
+        local_part.files.retain(|name, _| is_server || FileKind::of(name) != Some(FileKind::ServerPod));
+        cluster_files::put(self.paths, &local_part)
     }
 
     fn objection(&self, revision: &Revision, is_proposal: bool) -> Option<String> {
@@ -142,9 +141,9 @@ pub(super) struct RevisionDriver {
     missing_file: Option<Why>,
     import_warning: Option<Why>,
     compared_at: Option<Instant>,
-    /// The machines that have a newer copy. They are asked round-robin, by the counter `requests`.
+    /// The machines that have a newer copy. They are asked round-robin.
     sources: Vec<(IpAddr, Stamp)>,
-    requests: usize,
+    fetch_count: usize,
     /// The copy fetched from one of `sources`, until the keeper has taken it.
     fetched: Option<Revisions>,
     /// The stamp of a copy that a command or a restore has left in `REQUEST`, until the keeper has taken it.
@@ -181,7 +180,7 @@ impl Driver for RevisionDriver {
             import_warning: None,
             compared_at: None,
             sources: Vec::new(),
-            requests: 0,
+            fetch_count: 0,
             fetched: None,
             requested: None,
             image: Probe::new(context.wake),
@@ -199,7 +198,7 @@ impl Driver for RevisionDriver {
             self.requested = request.assume_absent("the keeper cannot take it").map(|copy| copy.stamp);
         }
 
-        self.describe()
+        self.build_facts()
     }
 
     async fn perform(
@@ -222,7 +221,7 @@ impl Driver for RevisionDriver {
             )
         });
         self.has_stepped = true;
-        self.announce(seen, controls);
+        self.update_overview_and_wake(seen, controls);
         Ok(Outcome::AlreadySo)
     }
 
@@ -231,11 +230,10 @@ impl Driver for RevisionDriver {
     }
 
     fn show(&mut self, seen: View<'_, ClusterSettings>, context: &Context<'_>, status: &mut Status) {
-        // No step runs while another tool manages k3s, so update the overview here, because commands still read
-        // it.
+        // No step runs while another tool manages k3s. Commands still read the overview, so update it here.
         if !std::mem::take(&mut self.has_stepped) {
             self.fault = None;
-            self.announce(seen, context);
+            self.update_overview_and_wake(seen, context);
         }
         status.revision = self.keeper.last_change();
         status.notes.extend(self.why(seen.shared()));
@@ -252,11 +250,11 @@ impl Driver for RevisionDriver {
 }
 
 impl RevisionDriver {
-    fn describe(&self) -> ClusterSettings {
+    fn build_facts(&self) -> ClusterSettings {
         let newest = self.sources.iter().map(|(_, stamp)| stamp).max();
         ClusterSettings {
             revision: self.keeper.seen(self.requested.as_ref()),
-            lacks_copy: newest.filter(|_| self.fetched.is_none()).cloned(),
+            lacks_copy: if self.fetched.is_none() { newest.cloned() } else { None },
         }
     }
 
@@ -265,9 +263,9 @@ impl RevisionDriver {
         if self.sources.is_empty() {
             return Outcome::AlreadySo;
         }
-        self.requests += 1;
+        self.fetch_count += 1;
         let from = SocketAddr::new(
-            self.sources[self.requests % self.sources.len()].0,
+            self.sources[self.fetch_count % self.sources.len()].0,
             controls.settings.gossip_port,
         );
         let exchange = Arc::clone(&self.exchange);
@@ -287,9 +285,11 @@ impl RevisionDriver {
         if let Known::Yes(copy) = REQUEST.read(state) {
             let stamp = copy.stamp.clone();
             self.keeper.take_request(seen, disk, copy)?;
-            // Keep a refused request unless it is `Rolling`. After a restore it is the only copy, whereas a
-            // command has already ended with the refusal.
-            if stamp.stage == Stage::Rolling || self.keeper.claim.refuses != Some(stamp) {
+            // Keep a refused request from a restore, because it is the only copy. A refused request from a command
+            // can go, because the command has already reported the refusal.
+            let is_from_command = stamp.stage == Stage::Rolling;
+            let is_refused = self.keeper.claim.refuses == Some(stamp);
+            if is_from_command || !is_refused {
                 fs::remove(&REQUEST.path(state))?;
             }
         }
@@ -321,12 +321,12 @@ impl RevisionDriver {
     }
 
     /// Updates the overview (a file that commands read), and wakes the loop if there is something new to gossip.
-    fn announce(&mut self, seen: View<'_, ClusterSettings>, context: &Context<'_>) {
+    fn update_overview_and_wake(&mut self, seen: View<'_, ClusterSettings>, context: &Context<'_>) {
         if seen.record.is_member_server() {
             self.read_image_release(context);
             self.write_overview(seen.shared(), &context.settings.run_dir);
         }
-        if *seen.own != self.describe() {
+        if *seen.own != self.build_facts() {
             context.wake.notify_one();
         }
     }
@@ -357,8 +357,8 @@ impl RevisionDriver {
             .restart
             .revision
             .as_ref()
-            .filter(|its| its.stamp == self.keeper.claim.stamp)
-            .and_then(|its| its.files.as_ref());
+            .filter(|their_revision| their_revision.stamp == self.keeper.claim.stamp)
+            .and_then(|their_revision| their_revision.files.as_ref());
         let may_be_server = other.eligible || other.role == Role::Server;
         theirs
             .map(|theirs| local_files::list_lacking(&self.local_files, theirs, may_be_server))
@@ -370,7 +370,7 @@ impl RevisionDriver {
         let is_server = seen.record.is_member_server();
         let loaded = &mut self.loaded;
         if let Some(in_force) =
-            self.keeper.stored().map(Revisions::in_force).filter(|now| **now != loaded.revision)
+            self.keeper.stored().map(Revisions::in_force).filter(|revision| **revision != loaded.revision)
         {
             Arc::make_mut(loaded).revision = in_force.clone();
         }
@@ -378,15 +378,15 @@ impl RevisionDriver {
         Arc::make_mut(loaded).set_k3s_file(own::read_users_file(paths));
 
         let registries = fs::known_text(&paths.config_dir().join(REGISTRIES));
-        let registries = registries.assume_absent("that is reported, and differs").unwrap_or_default();
+        let registries = registries.assume_absent("that is reported elsewhere").unwrap_or_default();
         self.keeper.claim.digests = digests(&loaded.shown, &registries);
 
-        let stored = self.keeper.stored().filter(|_| is_server);
+        let stored = if is_server { self.keeper.stored() } else { None };
         self.keeper.claim.ignored_keys =
             stored.map(|stored| import::list_ignored_keys(paths, loaded, stored)).unwrap_or_default();
 
         self.keeper.claim.new_files =
-            loaded.sources.find_change_to_import(&loaded.revision).filter(|_| is_server);
+            if is_server { loaded.sources.find_change_to_import(&loaded.revision) } else { None };
         self.import_warning = import::report_ignored_line(paths, loaded)
             .or_else(|| import::report_differing_key(loaded, seen.core.running_for()));
 
@@ -412,16 +412,16 @@ impl RevisionDriver {
             name: claim.name.clone(),
             role: claim.role,
             // Sanitise the texts of another machine, because a command prints them.
-            revision: claim.restart.revision.as_deref().map(|its| RevisionClaim {
-                cause: brief(&its.cause),
-                overrides: brief(&its.overrides),
-                ..its.clone()
+            revision: claim.restart.revision.as_deref().map(|their_revision| RevisionClaim {
+                cause: brief(&their_revision.cause),
+                overrides: brief(&their_revision.overrides),
+                ..their_revision.clone()
             }),
             differs: [
                 progress::differences(seen, claim),
                 list_other_parts(
                     &self.keeper.claim.digests,
-                    claim.restart.revision.as_ref().map_or("", |its| &its.digests),
+                    claim.restart.revision.as_ref().map_or("", |their_revision| &their_revision.digests),
                     claim.token.worker,
                 )
                 .into_iter()
@@ -438,8 +438,10 @@ impl RevisionDriver {
             awaited: awaited.into_iter().map(brief).collect(),
             machines: [own].into_iter().chain(others).collect(),
         };
-        let write = |bytes: Vec<u8>| fs::write_volatile(&OVERVIEW.path(run_dir), &bytes, 0o600).is_ok();
-        if self.overview.as_ref() != Some(&overview) && serde_json::to_vec(&overview).is_ok_and(write) {
+        if self.overview.as_ref() != Some(&overview)
+            && let Ok(bytes) = serde_json::to_vec(&overview)
+            && fs::write_volatile(&OVERVIEW.path(run_dir), &bytes, 0o600).is_ok()
+        {
             self.overview = Some(overview);
         }
     }

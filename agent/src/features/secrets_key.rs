@@ -39,7 +39,8 @@ impl Driver for KeysDriver {
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> SecretsKey {
         let probed_at = context.k3s().probed_at();
         if probed_at.is_none() || probed_at != self.probed_at {
-            (self.keys, self.probed_at) = (read_keys(context), probed_at);
+            self.keys = read_keys(context);
+            self.probed_at = probed_at;
         }
         let request = requests::current(&context.settings.state_dir, tick.record).ok().flatten();
         SecretsKey { keys: self.keys.clone(), request, ..SecretsKey::default() }
@@ -79,6 +80,7 @@ async fn change_keys(controls: &mut Controls<'_>, step: KeyStep) -> Outcome {
         password: &controls.k3s().history.in_use(&controls.k3s().paths).server,
     };
     let outcome = api.run_step(step).await.map_or_else(Outcome::failed, |()| Outcome::Done);
+    // The step may have changed k3s, so drop the cached facts about it.
     controls.forget_k3s();
     outcome
 }

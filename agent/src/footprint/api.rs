@@ -1,6 +1,6 @@
 //! The table of Muster's writes to the Kubernetes API, from which `docs/footprint.md` is generated. Each entry
-//! says why Muster writes, what stops it, and how to undo it. `whole` affects whole objects, and `patch` only the
-//! listed fields.
+//! says why Muster writes, what stops it, and how to undo it. The helpers are `whole(verbs, resource, object)`
+//! for whole objects, and `patch(resource, object, fields)`. An empty `stopped_by` means that no setting stops it.
 
 use muster_core::footprint::Field::{Annotation, Condition, Finalizers, Label, Spec};
 use muster_core::footprint::Verb::{Create, Delete, Patch, Update};

@@ -11,7 +11,7 @@ use muster_k3s::Paths;
 const UNINSTALL: &str = "`muster uninstall`";
 const REVERT: &str = "`muster revert`";
 
-fn quote<P: AsRef<Path>>(paths: impl IntoIterator<Item = P>) -> String {
+fn quote_paths<P: AsRef<Path>>(paths: impl IntoIterator<Item = P>) -> String {
     let mut quoted: Vec<String> = Vec::new();
     for path in paths {
         let path = format!("`{}`", path.as_ref().display());
@@ -29,14 +29,15 @@ fn row(what: impl Into<String>, [why, stopped_by, undone]: [&'static str; 3]) ->
 
 pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
     let paths = Paths::under(Path::new("/"));
-    let has_own_place = |kind: &FileKind| !matches!(kind, FileKind::File | FileKind::ServerFile);
-    let places: Vec<PathBuf> = FileKind::all().filter(has_own_place).map(|kind| kind.place(&paths)).collect();
-    let prepared = quote([MODULES_FILE, SYSCTL_FILE, NETWORK_MANAGER_FILE, LOGIND_FILE]);
+    let has_fixed_location = |kind: &FileKind| !matches!(kind, FileKind::File | FileKind::ServerFile);
+    let revision_file_locations: Vec<PathBuf> =
+        FileKind::all().filter(has_fixed_location).map(|kind| kind.place(&paths)).collect();
+    let host_config_files = quote_paths([MODULES_FILE, SYSCTL_FILE, NETWORK_MANAGER_FILE, LOGIND_FILE]);
 
     vec![
         row(
             format!(
-                "Swap, kernel modules, sysctls, and routing rules that block the metadata service; `/etc/fstab`, {prepared}"
+                "Swap, kernel modules, sysctls, and routing rules that block the metadata service; `/etc/fstab`, {host_config_files}"
             ),
             ["[The host](host.md) is prepared. `muster plan` shows each change first", "`host.skip`", REVERT],
         ),
@@ -55,12 +56,12 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
         row(
             format!(
                 "{}, its links `kubectl`, `crictl` and `ctr`, and the services `k3s` and `k3s-agent`",
-                quote([&paths.binary])
+                quote_paths([&paths.binary])
             ),
             ["k3s is installed. Another installer's k3s stays as it is until you adopt it", "", UNINSTALL],
         ),
         row(
-            format!("{}, and the files `muster-*` next to it", quote([paths.config()])),
+            format!("{}, and the files `muster-*` next to it", quote_paths([paths.config()])),
             [
                 "They hold k3s's role, flags and tokens. Your own `config.yaml` is kept as `config.user.yaml`",
                 "",
@@ -68,7 +69,7 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
             ],
         ),
         row(
-            format!("Files `*muster*` in {}", quote([paths.data_dir.join("agent/etc")])),
+            format!("Files `*muster*` in {}", quote_paths([paths.data_dir.join("agent/etc")])),
             ["They configure the kubelet and containerd", "Your own flags and files win", UNINSTALL],
         ),
         row(
@@ -80,15 +81,15 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
             ],
         ),
         row(
-            format!("The mode of {}, from 0700 to 0755", quote(paths.config_dir().ancestors().take(2))),
+            format!("The mode of {}, from 0700 to 0755", quote_paths(paths.config_dir().ancestors().take(2))),
             ["A group must reach the kubeconfig", "Off without `write-kubeconfig-group`", "`chmod`"],
         ),
         row(
-            format!("Archives in {}", quote([paths.data_dir.join("agent/images")])),
+            format!("Archives in {}", quote_paths([paths.data_dir.join("agent/images")])),
             ["They have the images of the k3s release", "Off unless a source has such an archive", UNINSTALL],
         ),
         row(
-            format!("{}, and files that a setting names", quote(places)),
+            format!("{}, and files that a setting names", quote_paths(revision_file_locations)),
             [
                 "`muster config put` carries your files to every machine",
                 "Only that command, `config apply` and `up --settings` write them, and only `--prune` removes yours",
@@ -98,8 +99,8 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
         row(
             format!(
                 "k3s's own files in {}, {}, and what its pods leave behind",
-                quote([&paths.data_dir]),
-                quote([paths.node_password()])
+                quote_paths([&paths.data_dir]),
+                quote_paths([paths.node_password()])
             ),
             [
                 "Damaged or outdated data is moved aside to `discarded-N`, and a backup is restored. Your files and volumes stay",
@@ -108,7 +109,7 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
             ],
         ),
         row(
-            format!("{} and its services", quote([&paths.muster])),
+            format!("{} and its services", quote_paths([&paths.muster])),
             [
                 "`muster up` installs the binary, and an upgrade replaces it",
                 "Only those commands write it",

@@ -16,31 +16,31 @@ use serde_json::Value;
 
 use super::{FIRST, SECOND, sample};
 
-/// A round trip: deserialises a value as its format's type, and serialises it again.
-type Through = fn(&Value) -> Result<Value, serde_json::Error>;
+/// Deserialises a value as its format's type, and serialises it again.
+type RoundTrip = fn(&Value) -> Result<Value, serde_json::Error>;
 
-fn through<T: Serialize + DeserializeOwned>(value: &Value) -> Result<Value, serde_json::Error> {
+fn round_trip<T: Serialize + DeserializeOwned>(value: &Value) -> Result<Value, serde_json::Error> {
     serde_json::to_value(serde_json::from_value::<T>(value.clone())?)
 }
 
 /// The formats whose enums may grow, because a reader keeps and skips an unknown line of the journal or the log.
-const OPEN: [&str; 2] = ["decision", "host-journal"];
+const OPEN_FORMATS: [&str; 2] = ["decision", "host-journal"];
 
-const FORMATS: [(&str, Through); 10] = [
-    ("annul", through::<AnnulRequest>),
-    ("claim", through::<Claim>),
-    ("decision", through::<Entry>),
-    ("fold", through::<FoldRequest>),
-    ("host-journal", through::<muster_host::JournalRecord>),
-    ("leave", through::<LeaveRequest>),
-    ("ledger", through::<muster_core::ledger::Record>),
-    ("parameters", through::<Parameters>),
-    ("recover", through::<RecoverRequest>),
-    ("status", through::<Status>),
+const FORMATS: [(&str, RoundTrip); 10] = [
+    ("annul", round_trip::<AnnulRequest>),
+    ("claim", round_trip::<Claim>),
+    ("decision", round_trip::<Entry>),
+    ("fold", round_trip::<FoldRequest>),
+    ("host-journal", round_trip::<muster_host::JournalRecord>),
+    ("leave", round_trip::<LeaveRequest>),
+    ("ledger", round_trip::<muster_core::ledger::Record>),
+    ("parameters", round_trip::<Parameters>),
+    ("recover", round_trip::<RecoverRequest>),
+    ("status", round_trip::<Status>),
 ];
 
 /// Adds to `found` each field of `sample` that is missing or changed in `written`, the result of a round trip.
-pub(super) fn missing(path: &str, sample: &Value, written: &Value, found: &mut Vec<String>) {
+pub(super) fn collect_lost_fields(path: &str, sample: &Value, written: &Value, found: &mut Vec<String>) {
     match (sample, written) {
         // A null is equivalent to a field that is left out.
         (Value::Null, _) => {}
@@ -48,15 +48,15 @@ pub(super) fn missing(path: &str, sample: &Value, written: &Value, found: &mut V
             for (name, value) in sample {
                 let path = format!("{path}.{name}");
                 match written.get(name) {
-                    Some(now) => missing(&path, value, now, found),
+                    Some(rewritten) => collect_lost_fields(&path, value, rewritten, found),
                     None if value.is_null() => {}
                     None => found.push(format!("{path} is gone")),
                 }
             }
         }
         (Value::Array(sample), Value::Array(written)) if sample.len() == written.len() => {
-            for (value, now) in sample.iter().zip(written) {
-                missing(&format!("{path}[]"), value, now, found);
+            for (value, rewritten) in sample.iter().zip(written) {
+                collect_lost_fields(&format!("{path}[]"), value, rewritten, found);
             }
         }
         _ if sample == written => {}
@@ -64,15 +64,17 @@ pub(super) fn missing(path: &str, sample: &Value, written: &Value, found: &mut V
     }
 }
 
-fn formats() -> Vec<(&'static str, Through, Vec<Value>)> {
+fn load_formats() -> Vec<(&'static str, RoundTrip, Vec<Value>)> {
     let mut samples: BTreeMap<String, Vec<Value>> =
         serde_json::from_str(&sample(FIRST, "fields.json")).unwrap();
     let later: BTreeMap<String, Vec<Value>> = serde_json::from_str(&sample(SECOND, "fields.json")).unwrap();
     for (name, more) in later {
         samples.get_mut(&name).unwrap_or_else(|| panic!("{name} is no format")).extend(more);
     }
-    let known: Vec<_> =
-        FORMATS.iter().map(|(name, through)| (*name, *through, samples.remove(*name).unwrap())).collect();
+    let known: Vec<_> = FORMATS
+        .iter()
+        .map(|(name, round_trip)| (*name, *round_trip, samples.remove(*name).unwrap()))
+        .collect();
     assert!(samples.is_empty(), "samples without a format: {:?}", samples.keys());
     known
 }
@@ -80,10 +82,10 @@ fn formats() -> Vec<(&'static str, Through, Vec<Value>)> {
 #[test]
 fn everything_released_is_read_and_written_again_with_every_field() {
     let mut found = Vec::new();
-    for (name, through, samples) in formats() {
+    for (name, round_trip, samples) in load_formats() {
         for sample in samples {
-            match through(&sample) {
-                Ok(written) => missing(name, &sample, &written, &mut found),
+            match round_trip(&sample) {
+                Ok(written) => collect_lost_fields(name, &sample, &written, &mut found),
                 Err(error) => found.push(format!("{name}: a released one cannot be read: {error}: {sample}")),
             }
         }
@@ -93,18 +95,18 @@ fn everything_released_is_read_and_written_again_with_every_field() {
 
 /// Collects the position of every string in `value` in two forms: a dotted path, which is the same for all entries
 /// of a list, and a JSON pointer.
-fn words(path: &str, pointer: &str, value: &Value, found: &mut Vec<(String, String)>) {
+fn find_strings(path: &str, pointer: &str, value: &Value, found: &mut Vec<(String, String)>) {
     match value {
         Value::String(_) => found.push((path.to_owned(), pointer.to_owned())),
         Value::Array(items) => {
             for (at, item) in items.iter().enumerate() {
-                words(&format!("{path}[]"), &format!("{pointer}/{at}"), item, found);
+                find_strings(&format!("{path}[]"), &format!("{pointer}/{at}"), item, found);
             }
         }
         Value::Object(fields) => {
             for (name, value) in fields {
                 let escaped = name.replace('~', "~0").replace('/', "~1");
-                words(&format!("{path}.{name}"), &format!("{pointer}/{escaped}"), value, found);
+                find_strings(&format!("{path}.{name}"), &format!("{pointer}/{escaped}"), value, found);
             }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
@@ -113,29 +115,30 @@ fn words(path: &str, pointer: &str, value: &Value, found: &mut Vec<(String, Stri
 
 /// The variants of each closed enum, by path. They are found by putting an unknown word in place of each string,
 /// and reading the expected variants from serde's error.
-fn closed() -> BTreeMap<String, BTreeSet<String>> {
-    let mut closed: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for (name, through, samples) in formats().into_iter().filter(|(name, ..)| !OPEN.contains(name)) {
+fn closed_enums() -> BTreeMap<String, BTreeSet<String>> {
+    let mut closed_enums: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for (name, round_trip, samples) in
+        load_formats().into_iter().filter(|(name, ..)| !OPEN_FORMATS.contains(name))
+    {
         for sample in samples {
-            let mut places = Vec::new();
-            words(name, "", &sample, &mut places);
-            for (place, pointer) in places {
+            let mut positions = Vec::new();
+            find_strings(name, "", &sample, &mut positions);
+            for (path, pointer) in positions {
                 let mut changed = sample.clone();
                 *changed.pointer_mut(&pointer).unwrap() = "word-of-tomorrow".into();
-                let Err(error) = through(&changed) else { continue };
+                let Err(error) = round_trip(&changed) else { continue };
                 let message = error.to_string();
                 let Some((_, list)) = message.split_once("unknown variant `word-of-tomorrow`, expected ")
                 else {
                     continue;
                 };
-                closed
-                    .entry(place)
-                    .or_default()
-                    .extend(list.split('`').skip(1).step_by(2).map(str::to_owned));
+                // serde puts each variant in backticks.
+                let variants = list.split('`').skip(1).step_by(2).map(str::to_owned);
+                closed_enums.entry(path).or_default().extend(variants);
             }
         }
     }
-    closed
+    closed_enums
 }
 
 /// Tests the checks themselves, because a check that cannot fail proves nothing.
@@ -149,12 +152,17 @@ fn a_format_that_was_broken_is_noticed() {
     }
     let sample = serde_json::json!({ "name": "node1", "votes": "yes", "gone": 1, "never": null });
     let mut found = Vec::new();
-    missing("x", &sample, &through::<Later>(&sample).unwrap(), &mut found);
+    collect_lost_fields("x", &sample, &round_trip::<Later>(&sample).unwrap(), &mut found);
     assert_eq!(found, ["x.gone is gone", "x.name is gone"]);
     found.clear();
-    missing("x", &sample, &serde_json::json!({ "name": "node1", "votes": true, "gone": 1 }), &mut found);
+    collect_lost_fields(
+        "x",
+        &sample,
+        &serde_json::json!({ "name": "node1", "votes": true, "gone": 1 }),
+        &mut found,
+    );
     assert_eq!(found, ["x.votes was \"yes\" and is true"]);
-    assert!(closed()["ledger.data.is"].contains("member"), "closed lists are seen");
+    assert!(closed_enums()["ledger.data.is"].contains("member"), "closed lists are seen");
 }
 
 /// An older program refuses the whole file, or the whole claim, because of one unknown word.
@@ -162,13 +170,13 @@ fn a_format_that_was_broken_is_noticed() {
 fn no_closed_list_has_a_word_more_than_when_it_was_released() {
     let released: BTreeMap<String, BTreeSet<String>> =
         serde_json::from_str(&sample(FIRST, "closed.json")).unwrap();
-    for (place, words) in closed() {
-        let Some(known) = released.get(&place) else {
-            panic!("{place} takes only {words:?}: give the list a word for \"unknown\" (#[serde(other)])");
+    for (path, words) in closed_enums() {
+        let Some(known) = released.get(&path) else {
+            panic!("{path} takes only {words:?}: give the list a word for \"unknown\" (#[serde(other)])");
         };
         assert_eq!(
             &words, known,
-            "{place} is a closed list, and older programs refuse what is new in it: say it in a new field, or under a new key"
+            "{path} is a closed list, and older programs refuse what is new in it: say it in a new field, or under a new key"
         );
     }
 }

@@ -36,7 +36,7 @@ fn a_datagram_is_sealed_as_it_was() {
     ))
     .unwrap();
     // The first 21 bytes (version, key ID, session) match. Only the counter, and so the ciphertext, differ.
-    // `Challenged` shows that the receiver could decrypt the datagram.
+    // A receiver challenges a new session only after it has decrypted the datagram, so `Challenged` is success.
     assert_eq!((&out[0].bytes[..21], out[0].bytes.len()), (&released[..21], released.len()));
     for datagram in [&released, &out[0].bytes] {
         let mut receiver = Sealer::new(&GossipKeys::single(*keys.gossip.expose()), "lab", [9; 16], [9; 32]);
@@ -58,12 +58,12 @@ fn a_value_is_signed_as_it_was() {
 
 #[test]
 fn a_machine_has_the_identity_hashes_that_it_had() {
-    let print = Fingerprint {
+    let machine = Fingerprint {
         machine_id: Some("f38c83d5f655464a9fe9e97ca566975e".into()),
         product_uuid: Some("4C4C4544-0031-4A10-8052-B7C04F4A4D32".into()),
     };
     let hashes =
-        IdentityHashes::of(&IdentityHashKey::derive("lab", &token()), &print, Some("52:54:00:12:34:56"));
+        IdentityHashes::of(&IdentityHashKey::derive("lab", &token()), &machine, Some("52:54:00:12:34:56"));
     let expected = IdentityHashes {
         id: Some(14_112_911_735_881_201_753),
         uuid: Some(7_391_448_575_045_938_684),

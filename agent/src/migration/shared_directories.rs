@@ -1,6 +1,6 @@
-//! Opens the shared directories that Muster 0.6.0 and older made private, under their service's umask.
-//!
-//! An owner may have closed a directory, too. So it is opened only if it hides nothing, or a setting needs that.
+//! Muster 0.6.0 and older created shared directories in `/etc` with mode 0700, because of the service's umask. This
+//! changes them to 0755. An operator may have chosen 0700 on purpose, so a directory is changed only if it holds
+//! nothing but Muster's file, or if a group must reach the kubeconfig through it.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -10,16 +10,17 @@ use muster_k3s::Paths;
 use muster_k3s::config::config_file::musters_keys;
 use muster_sys::edge::fs;
 
-/// Runs whenever k3s's configuration is written, because a setting may come long after the upgrade.
+/// Runs whenever k3s's configuration is written, because `write-kubeconfig-group` may be set long after the upgrade.
 pub(crate) fn reopen(paths: &Paths) -> anyhow::Result<()> {
     for file in [LOGIND_FILE, MODULES_FILE, NETWORK_MANAGER_FILE, SYSCTL_FILE] {
         let file = paths.root.join(file.trim_start_matches('/'));
         let directory = fs::directory_of(&file);
-        if is_private(directory)? && is_alone(&file)? {
+        if is_private(directory)? && is_only_entry_in_directory(&file)? {
             fs::set_mode(directory, 0o755)?;
         }
     }
 
+    // `/etc/rancher/k3s` and `/etc/rancher`.
     for directory in paths.config_dir().ancestors().take(2) {
         if is_private(directory)? && shares_kubeconfig(paths) {
             fs::set_mode(directory, 0o755)?;
@@ -32,7 +33,7 @@ fn is_private(directory: &Path) -> anyhow::Result<bool> {
     Ok(fs::known_entry(directory).into_result()?.is_some_and(|entry| entry.mode() & 0o7777 == 0o700))
 }
 
-fn is_alone(file: &Path) -> anyhow::Result<bool> {
+fn is_only_entry_in_directory(file: &Path) -> anyhow::Result<bool> {
     let names = fs::known_names(fs::directory_of(file)).into_result()?.unwrap_or_default();
     Ok(matches!(&names[..], [name] if file.ends_with(name)))
 }

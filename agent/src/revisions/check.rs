@@ -1,5 +1,4 @@
-//! Checks whether this machine can run with a revision: a proposed version of the cluster's settings and files.
-//! Every machine runs this check before a change is rolled out.
+//! Checks whether this machine can run with a proposed revision. Every machine does so before the rollout.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -42,17 +41,19 @@ impl Checker<'_> {
         let loaded = self.load_with(revision)?;
         check_floating_address(&loaded.settings, self.paths, self.address)?;
 
+        // A pruned file is one that the revision removes. It has no content, so only its path is checked.
         for name in revision.pruned_files() {
             cluster_files::check(self.paths, &name, "")?;
         }
 
-        let own = explicit_settings(&self.paths.root, &self.env, self.flags);
+        let explicit = explicit_settings(&self.paths.root, &self.env, self.flags);
         for (name, text) in &revision.files {
             cluster_files::check(self.paths, name, text)?;
 
             let path = path_of(self.paths, name)?;
-            if let Some(token) = own.iter().find(|one| !one.is_of_cluster() && one.file() == Some(&path)) {
-                bail!("{} is this machine's {}, which no revision may replace", path.display(), token.key);
+            let mut per_machine = explicit.iter().filter(|setting| !setting.is_of_cluster());
+            if let Some(setting) = per_machine.find(|setting| setting.file() == Some(&path)) {
+                bail!("{} is this machine's {}, which no revision may replace", path.display(), setting.key);
             }
         }
         Ok(loaded)
@@ -74,16 +75,19 @@ impl Checker<'_> {
             ensure!(was_doubted && !changed.contains(&*doubt.key), "{}", doubt.text);
         }
 
-        // Reject a new change to a value that is fixed for life, or to a flag that needs more than a restart.
-        if let Some(kept) = after.kept.as_ref().filter(|kept| before.kept.as_ref() != Some(kept)) {
-            bail!(describe(kept));
+        // Reject a new attempt to change a value that is fixed for the cluster's life, such as the pod network.
+        if let Some(warning) = &after.kept
+            && before.kept != after.kept
+        {
+            bail!(describe(warning));
         }
 
-        let held_before = self.list_held(&before, record);
+        // Reject a new change to a flag of k3s that needs more than a restart.
+        let held_before = self.list_held_changes(&before, record);
         let is_new = |held: &&HeldChange| {
             !held_before.iter().any(|earlier| earlier.name == held.name && earlier.wanted == held.wanted)
         };
-        if let Some(held) = self.list_held(&after, record).iter().find(is_new) {
+        if let Some(held) = self.list_held_changes(&after, record).iter().find(is_new) {
             bail!(describe(&held.why));
         }
 
@@ -111,7 +115,7 @@ impl Checker<'_> {
         Ok(after)
     }
 
-    /// Refuses a new floating address that is in use, unless this cluster answers there, as with kube-vip.
+    /// Refuses a new floating address that is in use, unless this cluster's API answers there, as through kube-vip.
     pub(crate) fn check_address_is_free(
         &self,
         settings: &Settings,
@@ -119,8 +123,8 @@ impl Checker<'_> {
         mut peers: impl Iterator<Item = IpAddr>,
     ) -> anyhow::Result<()> {
         let Some((floating, node)) = settings.floating_address.zip(self.address) else { return Ok(()) };
-        // Skip the probe under a root other than `/`, which has no network, and if a peer has the address, because
-        // that peer rejects the change itself.
+        // Skip the probe if the files are under a root other than `/`, because such a root has no network to probe.
+        // Skip it also if the address is a peer's own, because that peer rejects the change itself.
         if self.paths.root != Path::new("/") || peers.any(|peer| peer == floating) {
             return Ok(());
         }
@@ -132,13 +136,13 @@ impl Checker<'_> {
         let Some(occupant) = find_occupant(settings, node) else { return Ok(()) };
 
         let own_ca = record.certificate.as_ref().map(|certificate| &certificate.ca_hash);
-        let (by, _) = address_in_use(floating, occupant.mac);
-        ensure!(occupant.ca_hash.as_ref() == own_ca, "{by}. A floating address must be free");
+        let (problem, _advice) = address_in_use(floating, occupant.mac);
+        ensure!(occupant.ca_hash.as_ref() == own_ca, "{problem}. A floating address must be free");
         Ok(())
     }
 
     /// The changes of k3s's flags that Muster would hold back, because they need more than a restart.
-    fn list_held(&self, loaded: &Loaded, record: &Record) -> Vec<HeldChange> {
+    fn list_held_changes(&self, loaded: &Loaded, record: &Record) -> Vec<HeldChange> {
         let Some(certificate) = &record.certificate else { return Vec::new() };
         let Some(role) = record.role().and_then(K3sRole::of) else { return Vec::new() };
 
@@ -159,10 +163,11 @@ pub(crate) fn check_floating_address(
     own: Option<IpAddr>,
 ) -> anyhow::Result<()> {
     let Some(floating) = settings.floating_address else { return Ok(()) };
-    let of_k3s = musters_keys(paths).and_then(|keys| keys.get("node-ip").map(texts)).unwrap_or_default();
+    let k3s_node_ips =
+        musters_keys(paths).and_then(|keys| keys.get("node-ip").map(texts)).unwrap_or_default();
 
     ensure!(
-        own != Some(floating) && !of_k3s.contains(&floating.to_string()),
+        own != Some(floating) && !k3s_node_ips.contains(&floating.to_string()),
         "api.floating-address = \"{floating}\" is this machine's own address. A floating address must be free"
     );
     Ok(())

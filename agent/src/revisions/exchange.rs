@@ -1,6 +1,6 @@
 //! Transfers the cluster's settings (`Revisions`) between machines over HTTP. The answer is encrypted with a key
-//! from the cluster token, or from the worker token for workers (agents that never become servers). It is signed
-//! with a key that workers lack, so they cannot forge it.
+//! derived from the cluster token or, for workers, from the worker token. It is signed with a key that only members
+//! (servers and spares) have, so a worker cannot forge it.
 //!
 //! ```text
 //! GET /revisions           everything
@@ -32,7 +32,9 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::signature::Ed25519KeyPair;
 
-/// The path for members and the one for workers. A parameter `at` is an index into this array.
+/// The two audiences, as indices into the arrays of paths, keys and cached answers.
+const MEMBERS: usize = 0;
+const WORKERS: usize = 1;
 const PATHS: [&str; 2] = ["/revisions", "/revisions/workers"];
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -40,6 +42,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn for_workers(revisions: &Revisions) -> Revisions {
     let mut copy = Revisions { earlier: None, older: Vec::new(), is_partial: true, ..revisions.clone() };
     for revision in [&mut copy.before, &mut copy.after] {
+        // The list of files to delete (prune) is stored among the values, so save it and put it back afterwards.
         let pruned = revision.is_complete().then(|| revision.pruned_files());
         keep_for_workers(&mut revision.values);
         revision.files.retain(|name, _| agents_need(name));
@@ -66,15 +69,15 @@ fn keep_for_workers(values: &mut BTreeMap<String, serde_json::Value>) {
     values.retain(|name, _| is_for_workers(name, all.iter().map(String::as_str)));
 }
 
-/// A file's inode and the time of its last change.
+/// A file's inode, and its modification time in seconds and nanoseconds.
 type FileVersion = (u64, i64, i64);
 
 pub(crate) struct Exchange {
     cluster: String,
-    /// The keys for [`PATHS`]. A worker has only the second.
+    /// The encryption key for each audience. A worker lacks the members' key.
     keys: [Option<SealingKey>; 2],
     /// The identity of the members' signing key. Only answers with its signature are accepted.
-    members: NodeId,
+    trusted_signer: NodeId,
     signer: Option<Signer>,
     state_dir: PathBuf,
     /// The cached answer for each path, and the version of the file from which they were made.
@@ -88,14 +91,16 @@ fn cipher(key: &SealingKey) -> Option<LessSafeKey> {
 
 impl Exchange {
     pub(crate) fn new(settings: &Settings) -> Self {
-        let (members, workers) = (settings.cluster_keys(), settings.worker_keys());
+        let members = settings.cluster_keys();
+        let workers = settings.worker_keys();
+        // For members, `directory` is the seed of the signing key. For workers, it is only that key's identity.
         let pair = members
             .as_ref()
             .and_then(|keys| Ed25519KeyPair::from_seed_unchecked(keys.directory.expose()).ok());
         Self {
             cluster: settings.cluster.clone(),
             keys: [members.map(|keys| keys.gossip), Some(workers.gossip)],
-            members: workers.directory,
+            trusted_signer: workers.directory,
             signer: pair.map(Signer::new),
             state_dir: settings.state_dir.clone(),
             offers: Mutex::default(),
@@ -103,50 +108,57 @@ impl Exchange {
     }
 
     /// The encrypted answer for a path. It is cached until the file changes, because anybody may ask for it.
-    fn offer(&self, at: usize) -> Option<Bytes> {
+    fn offer(&self, audience: usize) -> Option<Bytes> {
         let file = fs::known_metadata(&FILE.path(&self.state_dir)).assume_absent("nothing is offered")?;
-        let (version, mut offers) = ((file.ino(), file.mtime(), file.mtime_nsec()), lock(&self.offers));
-        if offers.0 != version {
+        let version = (file.ino(), file.mtime(), file.mtime_nsec());
+        let mut offers = lock(&self.offers);
+        let (cached_version, answers) = &mut *offers;
+        if *cached_version != version {
             let all = FILE.read(&self.state_dir).assume_absent("nothing is offered")?;
-            *offers =
-                (version, [self.seal(0, &all).filter(|_| !all.is_partial), self.seal(1, &for_workers(&all))]);
+            // A former worker has only the workers' part, which members must not take for the whole.
+            let for_members = if all.is_partial { None } else { self.seal(MEMBERS, &all) };
+            *answers = [for_members, self.seal(WORKERS, &for_workers(&all))];
+            *cached_version = version;
         }
-        offers.1[at].clone()
+        answers[audience].clone()
     }
 
-    fn seal(&self, at: usize, revisions: &Revisions) -> Option<Bytes> {
-        let (signer, key) = (self.signer.as_ref()?, cipher(self.keys[at].as_ref()?)?);
-        let (nonce, mut bytes): ([u8; NONCE_LEN], _) =
-            (clock::random().ok()?, serde_json::to_vec(revisions).ok()?);
+    fn seal(&self, audience: usize, revisions: &Revisions) -> Option<Bytes> {
+        let signer = self.signer.as_ref()?;
+        let key = cipher(self.keys[audience].as_ref()?)?;
+        let nonce: [u8; NONCE_LEN] = clock::random().ok()?;
+        let mut bytes = serde_json::to_vec(revisions).ok()?;
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut bytes).ok()?;
-        Some(signer.sign(&self.cluster, PATHS[at], &(hex::encode(nonce) + &hex::encode(bytes))).into())
+        Some(signer.sign(&self.cluster, PATHS[audience], &(hex::encode(nonce) + &hex::encode(bytes))).into())
     }
 
     /// Verifies, decrypts and parses an answer that `seal` made.
-    fn open(&self, at: usize, answer: &[u8]) -> Option<Revisions> {
+    fn open(&self, audience: usize, answer: &[u8]) -> Option<Revisions> {
         let text = std::str::from_utf8(answer).ok()?;
-        let (_, text) =
-            signed::open(&self.cluster, PATHS[at], text).ok().filter(|(by, _)| *by == self.members)?;
+        let (signed_by, text) = signed::open(&self.cluster, PATHS[audience], text).ok()?;
+        if signed_by != self.trusted_signer {
+            return None;
+        }
         let mut bytes = hex::decode(text).ok()?;
         let (nonce, sealed) = bytes.split_at_mut_checked(NONCE_LEN)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
-        let plain = cipher(self.keys[at].as_ref()?)?.open_in_place(nonce, Aad::empty(), sealed).ok()?;
+        let plain = cipher(self.keys[audience].as_ref()?)?.open_in_place(nonce, Aad::empty(), sealed).ok()?;
         serde_json::from_slice(plain).ok()
     }
 
     /// Serves a request for one of the two paths. `None` for any other request, and while there is no revision.
     pub(crate) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
-        let at = PATHS.iter().position(|path| *path == request.uri().path())?;
-        Some(Response::new(Body::from(self.offer(at)?)))
+        let audience = PATHS.iter().position(|path| *path == request.uri().path())?;
+        Some(Response::new(Body::from(self.offer(audience)?)))
     }
 
     pub(crate) async fn fetch(&self, http: &Http, from: SocketAddr) -> anyhow::Result<Revisions> {
-        let at = usize::from(self.keys[0].is_none());
-        let url = format!("http://{from}{}", PATHS[at]);
+        let audience = if self.keys[MEMBERS].is_some() { MEMBERS } else { WORKERS };
+        let url = format!("http://{from}{}", PATHS[audience]);
         // The answer is at most 4 times the size of a revision, and hexadecimal doubles that.
         let answer = http.get(&HttpRequest::anonymous(&url, TIMEOUT, 8 * MAX_BYTES)).await?;
         ensure!(answer.status == 200, "{url} answers {}", answer.status);
-        self.open(at, &answer.body).context("the answer is not from a member")
+        self.open(audience, &answer.body).context("the answer is not from a member")
     }
 }
 
@@ -182,7 +194,7 @@ mod tests {
         all.imported = Some(Imported { values: all.after.values.clone(), at_unix: 0 });
         all.history[0].undone = Some(Failure { machine: "a".into(), cause: "bad flag hunter2".into() });
         FILE.write(state.path(), &all).unwrap();
-        let [whole, part] = [0, 1].map(|at| server.offer(at).unwrap());
+        let [whole, part] = [0, 1].map(|audience| server.offer(audience).unwrap());
         assert!(server.open(0, &whole) == Some(all.clone()));
         assert!(!String::from_utf8_lossy(&part).contains(&hex::encode("hunter2")));
         assert!(worker.open(0, &whole).is_none() && worker.open(1, &whole).is_none());

@@ -1,6 +1,6 @@
 //! Imports the settings in the servers' own files into the cluster's stored settings (`Revisions`), so that all
 //! machines follow them. It also finds lines in this machine's files that have no effect, because the cluster's
-//! settings override them. A machine's claim is the state that it gossips.
+//! settings override them.
 
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
@@ -16,24 +16,25 @@ use muster_k3s::Paths;
 use muster_sys::edge::{clock, fs};
 
 /// How many ignored keys a machine reports, because its claim must stay small.
-const MOST_IGNORED_KEYS: usize = 4;
-/// How long a server may differ without a warning, because servers differ during every instance refresh.
+const MAX_IGNORED_KEYS: usize = 4;
+/// How long a server's files may differ from the cluster's settings without a warning. They differ during every
+/// instance refresh, in which a cloud replaces the machines one at a time.
 const REFRESH_GRACE: Duration = Duration::from_secs(3_600);
 
 /// The cluster's settings with this server's files imported, if an import is due: right after this server has
 /// created the cluster, or when the servers agree on files that differ from the last import.
 pub(crate) fn find_copy(seen: View<'_>, keeper: &RevisionKeeper, loaded: &Loaded) -> Option<Revisions> {
-    let read = |at_unix| Imported { values: loaded.sources.list_importable(), at_unix };
+    let import_at = |at_unix| Imported { values: loaded.sources.list_importable(), at_unix };
     let Some(stored) = keeper.stored() else {
         let ca = &seen.record.certificate.as_ref()?.ca_hash;
         return import::has_just_founded(seen)
-            .then(|| Revisions::of_new_cluster(ca, &seen.node.name, read(0)));
+            .then(|| Revisions::of_new_cluster(ca, &seen.node.name, import_at(0)));
     };
 
-    // Compare the values, too, because the claim may be from before the last import.
+    // Compare the values, too, because the claim on which `is_agreed` relies may be older than the last import.
     let is_due = import::is_agreed(seen, &keeper.claim)
         && stored.imported.as_ref()?.values != loaded.sources.list_importable();
-    is_due.then(|| stored.clone().import(read(clock::wall_seconds())))
+    is_due.then(|| stored.clone().import(import_at(clock::wall_seconds())))
 }
 
 /// The keys whose line in a file has no effect, although the file was written after the cluster's value last changed.
@@ -41,18 +42,21 @@ pub(crate) fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisio
     let mut keys = Vec::new();
     for line in &loaded.overridden {
         // `seeds` is exempt, because a new machine needs that line to find the cluster in the first place.
-        if !matches!(line.winner, SetBy::Revision(_)) || line.key == "seeds" || keys.contains(&line.key) {
+        let is_overridden_by_revision = matches!(line.winner, SetBy::Revision(_));
+        if !is_overridden_by_revision || line.key == "seeds" || keys.contains(&line.key) {
             continue;
         }
-        let concerns_it = |name: &String| plain_key(name) == line.key || name == PRUNE;
+        // Find the last change of this key, or else the oldest known change. A change of `PRUNE` affects every key,
+        // because it decides whether the revision replaces the machines' own settings.
+        let affects_key = |name: &String| plain_key(name) == line.key || name == PRUNE;
         let mut changes = stored.history.iter().rev().filter(|change| change.undone.is_none());
-        let change = changes.find(|change| change.names.iter().any(concerns_it)).or(stored.history.first());
+        let change = changes.find(|change| change.names.iter().any(affects_key)).or(stored.history.first());
 
-        if change.is_some_and(|change| is_newer(paths, line, change.at_unix)) {
+        if change.is_some_and(|change| is_file_newer(paths, line, change.at_unix)) {
             keys.push(line.key.clone());
         }
     }
-    keys.truncate(MOST_IGNORED_KEYS);
+    keys.truncate(MAX_IGNORED_KEYS);
     keys
 }
 
@@ -61,8 +65,8 @@ pub(crate) fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisio
 pub(crate) fn report_ignored_line(paths: &Paths, loaded: &Loaded) -> Option<Why> {
     let at_unix = loaded.sources.imported.as_ref()?.at_unix;
     let line = loaded.overridden.iter().find(|line| {
-        let matters = line.key != "servers" && is_for_workers(&line.key, [].into_iter());
-        line.winner == SetBy::Imported && matters && is_newer(paths, line, at_unix)
+        let affects_workers = line.key != "servers" && is_for_workers(&line.key, std::iter::empty());
+        line.winner == SetBy::Imported && affects_workers && is_file_newer(paths, line, at_unix)
     })?;
 
     let detail = format!("{} sets {}, and the cluster has another value", line.path.display(), line.key);
@@ -89,10 +93,10 @@ pub(crate) fn report_differing_key(loaded: &Loaded, running_for: Duration) -> Op
     Some(Why::new(Rule::SettingsDiffer, detail, next))
 }
 
-fn is_newer(paths: &Paths, line: &Overridden, than_unix: i64) -> bool {
+fn is_file_newer(paths: &Paths, line: &Overridden, than_unix: i64) -> bool {
     let file = paths.root.join(line.path.strip_prefix("/").unwrap_or(&line.path));
     fs::known_metadata(&file)
-        .assume_absent("it only gives a warning")
+        .assume_absent("at worst a warning is missed")
         .is_some_and(|file| file.mtime() > than_unix)
 }
 

@@ -1,5 +1,5 @@
-//! Finds the files that this machine's settings refer to, and those of them that it lacks. A revision is a version
-//! of the cluster's settings. It can "carry" files to the machines, and "prune" the machines' own.
+//! Finds the files that this machine's settings refer to, and those of them that it lacks. A revision can
+//! "carry" (distribute) files to the machines, and "prune" (remove) the machines' own files.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,10 +20,10 @@ use serde_json::Value;
 pub(super) fn read_drop_ins(paths: &Paths, revision: &Revision) -> Vec<BTreeMap<String, Value>> {
     let pruned: Vec<PathBuf> =
         revision.pruned_files().iter().filter_map(|name| path_of(paths, name).ok()).collect();
-    let own = own::drop_ins(paths).into_iter();
-    let own = own.filter(|file| !is_carried(paths, revision, &file.path) && !pruned.contains(&file.path));
+    let local = own::drop_ins(paths).into_iter();
+    let local = local.filter(|file| !is_carried(paths, revision, &file.path) && !pruned.contains(&file.path));
     let carried = revision.files.iter().filter(|(name, _)| name.starts_with(DROP_INS));
-    own.map(|file| file.keys).chain(carried.filter_map(|(_, text)| read_mapping(text).ok())).collect()
+    local.map(|file| file.keys).chain(carried.filter_map(|(_, text)| read_mapping(text).ok())).collect()
 }
 
 /// The files that Muster's settings, k3s's flags and `registries.yaml` refer to.
@@ -34,6 +34,7 @@ pub(crate) fn list_named(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
     }
 
     let k3s = &loaded.settings.k3s;
+    // The second argument says whether agents read these flags, too.
     collector.add_flags(&k3s.server_config, false);
     collector.add_flags(&k3s.agent_config, true);
     for flags in read_drop_ins(paths, &loaded.revision) {
@@ -51,18 +52,21 @@ pub(crate) fn is_carried(paths: &Paths, revision: &Revision, path: &Path) -> boo
 
 /// The files that this machine needs, now or as a server, and does not have once these settings are in force.
 pub(crate) fn list_missing(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
+    let is_balancer = loaded.settings.balances;
     let mut files = list_named(paths, loaded);
     files.retain(|file| file.is_for_agents || loaded.settings.role != WantedRole::Agent);
-    files.retain(|file| !loaded.settings.balances && !is_carried(paths, &loaded.revision, &file.path));
+    files.retain(|file| !is_balancer && !is_carried(paths, &loaded.revision, &file.path));
     if files.is_empty() {
         return files;
     }
 
     // A file that exists only because an earlier revision installed it will be removed, so it counts as missing.
-    let placed = REPLACED.read(&paths.state_dir).assume_absent("no file is removed while it is damaged");
-    let brought = placed.iter().flatten().filter(|(_, original)| original.is_none());
-    let leaving: Vec<PathBuf> = brought.filter_map(|(name, _)| path_of(paths, name).ok()).collect();
+    let originals =
+        REPLACED.read(&paths.state_dir).assume_absent("no file is removed while this record is damaged");
+    let added_by_revision = originals.iter().flatten().filter(|(_, original)| original.is_none());
+    let to_be_removed: Vec<PathBuf> =
+        added_by_revision.filter_map(|(name, _)| path_of(paths, name).ok()).collect();
 
-    files.retain(|file| leaving.contains(&file.path) || fs::known_metadata(&file.path).is_absent());
+    files.retain(|file| to_be_removed.contains(&file.path) || fs::known_metadata(&file.path).is_absent());
     files
 }

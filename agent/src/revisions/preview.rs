@@ -1,5 +1,4 @@
-//! Predicts what a change of the cluster's settings does, by rendering k3s's configuration before and after it. A
-//! revision is one version of those settings and their files.
+//! Predicts what a change of the cluster's settings does, by rendering k3s's configuration before and after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -45,7 +44,7 @@ pub(crate) struct Effects {
 
 /// Everything that k3s reads only when it starts. k3s must restart if this differs before and after a change.
 #[derive(PartialEq)]
-struct Rendered {
+struct StartupInputs {
     flags: BTreeMap<String, Vec<Value>>,
     /// The settings behind the datastore's endpoint. They stand in for it, as its password file may not exist yet.
     database: Option<DatastoreSettings>,
@@ -55,15 +54,18 @@ struct Rendered {
 impl Effects {
     pub(crate) fn of(paths: &Paths, ca: &CaHash, before: &Loaded, after: &Loaded) -> anyhow::Result<Self> {
         let cluster = read_cluster(paths, before, &after.revision.files.keys().cloned().collect());
-        let (was, will_be) = (cluster.state(&before.revision), cluster.state(&after.revision));
+        let old_state = cluster.state(&before.revision);
+        let new_state = cluster.state(&after.revision);
 
-        let differs = |role| {
-            anyhow::Ok(render(paths, ca, before, &was, role)? != render(paths, ca, after, &will_be, role)?)
+        let needs_restart = |role| {
+            anyhow::Ok(
+                render(paths, ca, before, &old_state, role)? != render(paths, ca, after, &new_state, role)?,
+            )
         };
         let mut effects = Self {
-            changes: list_differences(&was, &will_be),
-            restarts_servers: differs(K3sRole::Server)?,
-            restarts_agents: differs(K3sRole::Agent)?,
+            changes: list_differences(&old_state, &new_state),
+            restarts_servers: needs_restart(K3sRole::Server)?,
+            restarts_agents: needs_restart(K3sRole::Agent)?,
             closes_api_connections: before.settings.floating_address.is_some()
                 && !before.can_switch_to(after),
             servers: Some(after.settings.servers).filter(|servers| *servers != before.settings.servers),
@@ -80,14 +82,14 @@ impl Effects {
 
         // Older releases accepted invalid manifests. Those count as empty, because k3s made no objects from them.
         let objects_in = |text: &String| list_objects(text).unwrap_or_default();
-        for name in was.differences(&will_be) {
+        for name in old_state.differences(&new_state) {
             let kind = FileKind::of(name);
             if !matches!(kind, Some(FileKind::Manifest | FileKind::ServerPod | FileKind::StaticPod)) {
                 continue;
             }
 
-            let old = was.files.get(name).map(objects_in).unwrap_or_default();
-            match will_be.files.get(name).map(objects_in) {
+            let old = old_state.files.get(name).map(objects_in).unwrap_or_default();
+            match new_state.files.get(name).map(objects_in) {
                 None if kind == Some(FileKind::Manifest) => effects.orphaned.extend(old),
                 new => effects.deleted.extend(&old - &new.unwrap_or_default()),
             }
@@ -103,7 +105,7 @@ fn render(
     loaded: &Loaded,
     state: &Revision,
     role: K3sRole,
-) -> anyhow::Result<Rendered> {
+) -> anyhow::Result<StartupInputs> {
     let Loaded { settings, revision, .. } = loaded;
     // No revision changes a machine's name or address, so any will do.
     let address = IpAddr::from(Ipv4Addr::UNSPECIFIED);
@@ -118,17 +120,19 @@ fn render(
     };
     ignore_startup_taint(&mut spec.keys);
 
-    let mut text =
+    // The settings as one text, which is searched below for the paths of the files that they refer to.
+    let mut settings_text =
         json!([spec.keys, read_drop_ins(paths, revision), state.files.get(REGISTRIES)]).to_string();
     let mut database = None;
     if role == K3sRole::Server {
+        // `backup_within` only controls a warning of Muster's, so a change of it must not count.
         database = k3s.datastore.map(|all| DatastoreSettings { backup_within: Default::default(), ..all });
         let rows = loaded.shown.iter().filter(|row| row.key.starts_with("k3s.datastore."));
-        text.extend(rows.map(|row| row.value.to_string()));
+        settings_text.extend(rows.map(|row| row.value.to_string()));
     }
 
-    // Registries and drop-ins always count. Any other file counts only if the revision delivers or removes it, as
-    // in the record that Muster makes at each start of k3s.
+    // Registries and drop-ins always count. Any other file counts only if the revision delivers or removes it. This
+    // matches the record of files that Muster makes at each start of k3s, to decide later whether k3s must restart.
     let is_always_recorded =
         |name: &str| matches!(FileKind::of(name), Some(FileKind::Registries | FileKind::DropIn));
     let mut files = state.files.clone();
@@ -136,17 +140,10 @@ fn render(
     for name in revision.pruned_files().into_iter().filter(|name| !is_always_recorded(name)) {
         files.insert(name, String::new());
     }
-    files.retain(|name, _| is_read_at_start(paths, name, &text));
+    files.retain(|name, _| is_read_at_start(paths, name, &settings_text));
 
-    Ok(Rendered {
-        flags: spec
-            .keys
-            .iter()
-            .map(|(flag, value)| (flag.clone(), items(value).cloned().collect()))
-            .collect(),
-        database,
-        files,
-    })
+    let flags = spec.keys.iter().map(|(flag, value)| (flag.clone(), items(value).cloned().collect()));
+    Ok(StartupInputs { flags: flags.collect(), database, files })
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use super::REQUEST;
 use super::exchange::Exchange;
 
 /// How many peers are asked in one round, voting servers first.
-const MOST_ASKED: usize = 7;
+const MAX_PEERS_PER_ROUND: usize = 7;
 const FETCH_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -45,29 +45,30 @@ impl Rescue {
 
     fn save_newest(&mut self, env: &Env, flags: &Flags) -> anyhow::Result<bool> {
         let settings = load(Path::new("/"), &env.clone().without_cluster(), flags)?.settings;
-        let state = &settings.state_dir;
-        let record = ledger::peek(state)?.unwrap_or_default();
+        let state_dir = &settings.state_dir;
+        let record = ledger::peek(state_dir)?.unwrap_or_default();
         let Some(certificate) = &record.certificate else { return Ok(false) };
-        let saved = match FILE.read(state) {
+        let saved_stamp = match FILE.read(state_dir) {
             Known::Absent => return Ok(false),
-            Known::Yes(saved) => Some(saved.stamp),
+            Known::Yes(copy) => Some(copy.stamp),
             Known::Unknown(_) => None,
         };
 
         self.poll_peers(&settings, &record);
         // A damaged file has no stamp to compare with, so wait for all answers and take the newest.
-        if saved.is_none() && !self.fetches.is_empty() {
+        if saved_stamp.is_none() && !self.fetches.is_empty() {
             return Ok(false);
         }
 
-        // A local request is taken only if it is an undo, because only a running loop can admit a change.
-        let request = REQUEST.read(state).assume_absent("the command reports that it gets no answer");
+        // A command on this machine leaves its copy in `REQUEST`. An undo is accepted. New settings on trial are not,
+        // because only a running loop can admit a change.
+        let request = REQUEST.read(state_dir).assume_absent("the command reports that it gets no answer");
         let copies = self.fetched.drain(..).chain(request.filter(|copy| !copy.is_on_trial()));
         let newer =
-            copies.filter(|copy| copy.ca == certificate.ca_hash && Some(&copy.stamp) > saved.as_ref());
+            copies.filter(|copy| copy.ca == certificate.ca_hash && Some(&copy.stamp) > saved_stamp.as_ref());
         let Some(newest) = newer.max_by_key(|copy| copy.stamp.clone()) else { return Ok(false) };
 
-        FILE.replace(state, &newest)?;
+        FILE.replace(state_dir, &newest)?;
         tracing::info!(stamp = ?newest.stamp, "the cluster's settings");
         Ok(true)
     }
@@ -87,7 +88,8 @@ impl Rescue {
 
         let mut peers: Vec<_> = record.peers.values().collect();
         peers.sort_by_key(|peer| !peer.voter);
-        let addresses: Vec<SocketAddr> = peers.iter().take(MOST_ASKED).map(|peer| peer.address).collect();
+        let addresses: Vec<SocketAddr> =
+            peers.iter().take(MAX_PEERS_PER_ROUND).map(|peer| peer.address).collect();
 
         let exchange = Arc::new(Exchange::new(settings));
         let http = Arc::new(Http::new());

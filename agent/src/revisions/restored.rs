@@ -22,6 +22,7 @@ use super::named_files::{list_missing, list_named};
 /// Saves the settings of a backup and installs its files, replacing those of an earlier attempt.
 pub(crate) fn apply(checker: &Checker<'_>, revisions: Option<&Revisions>) -> anyhow::Result<()> {
     let state_dir = &checker.paths.state_dir;
+    // `REQUEST` is the file from which the control loop takes its next revisions, as it does after a command.
     match revisions {
         Some(revisions) => REQUEST.replace(state_dir, revisions)?,
         None => fs::remove(&REQUEST.path(state_dir))?,
@@ -46,7 +47,7 @@ pub(crate) fn read_k3s_settings(checker: &Checker<'_>) -> anyhow::Result<Option<
     Ok(Some(K3sSettings { tls_san, ..settings.k3s }))
 }
 
-/// Loads this machine's settings with only the k3s and API part of the backup's revision (its settings and files).
+/// Loads this machine's settings with only the k3s and API part of the backup's revision.
 fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loaded> {
     let paths = checker.paths;
     let mut part = whole.clone();
@@ -55,10 +56,11 @@ fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loade
     let loaded = checker.load_with(&part)?;
 
     // Leave out the files of Muster's own settings, such as the bucket's key, which may have changed since.
-    let mut musters = list_named(paths, &loaded);
-    musters.retain(|file| check_key(&file.setting).is_ok() && !file.setting.starts_with("k3s."));
-    let is_musters = |path: &Path| musters.iter().any(|file| file.path == path);
-    part.files.retain(|name, _| path_of(paths, name).is_ok_and(|path| !is_musters(&path)));
+    // Muster's own settings are the valid keys of a revision (`check_key`) that do not begin with `k3s.`.
+    let mut muster_files = list_named(paths, &loaded);
+    muster_files.retain(|file| check_key(&file.setting).is_ok() && !file.setting.starts_with("k3s."));
+    let is_muster_file = |path: &Path| muster_files.iter().any(|file| file.path == path);
+    part.files.retain(|name, _| path_of(paths, name).is_ok_and(|path| !is_muster_file(&path)));
 
     // Drop each setting whose file was lost with the machines, because k3s would never start with it.
     for lost in list_missing(paths, &loaded) {
@@ -70,6 +72,7 @@ fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loade
         );
         part.values.retain(|_, value| !value.to_string().contains(&*path));
     }
+    // The list of files to delete (prune) is stored among the values, so the filter above dropped it. Put it back.
     if whole.is_complete() {
         part.complete(whole.pruned_files());
     }

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use crate::edge::fs;
 
-/// Checks that the page has this text between the marks of this name. With `MUSTER_BLESS` set it is written
-/// there.
+/// Checks that the page has `wanted` between the HTML comments `NAME: begin` and `NAME: end`. If `MUSTER_BLESS` is
+/// set, it writes `wanted` there instead.
 pub fn assert_section(page: &str, name: &str, wanted: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(page);
     let text = fs::read_text(&path).unwrap().unwrap_or_default();
@@ -23,7 +23,7 @@ pub fn assert_section(page: &str, name: &str, wanted: &str) {
     );
 }
 
-/// The source files of every crate of the agent, without the table of rules.
+/// The source files of every crate of the agent, except the table of rules: tests search them for each rule's use.
 pub fn sources() -> Vec<PathBuf> {
     let agent = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let below = std::fs::read_dir(agent).unwrap().map(|entry| entry.unwrap().path());

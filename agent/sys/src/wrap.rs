@@ -9,19 +9,19 @@ const GLUE: char = '\u{a0}';
 
 /// The text in lines of at most `width` characters, each with its line end. A command stays on one line, so
 /// that it can be copied.
-pub fn wrap(text: &str, first: &str, rest: &str, width: usize) -> String {
+pub fn wrap(text: &str, first_indent: &str, later_indent: &str, width: usize) -> String {
     let options = Options::new(width)
-        .initial_indent(first)
-        .subsequent_indent(rest)
+        .initial_indent(first_indent)
+        .subsequent_indent(later_indent)
         .break_words(false)
         .word_splitter(WordSplitter::NoHyphenation);
-    let glued = glue_commands(text, width.saturating_sub(rest.len()));
+    let glued = glue_commands(text, width.saturating_sub(later_indent.len()));
     textwrap::fill(&glued, options).replace(GLUE, " ") + "\n"
 }
 
 /// Breaks only the lines that are too long, and indents their rest further.
 pub fn fit(text: &str, width: usize) -> String {
-    let line = |line: &str| {
+    let fit_line = |line: &str| {
         let words = line.trim_start_matches(' ');
         let indent = &line[..line.len() - words.len()];
         match line.trim_end().chars().count() > width {
@@ -29,13 +29,13 @@ pub fn fit(text: &str, width: usize) -> String {
             false => line.to_owned(),
         }
     };
-    text.split_inclusive('\n').map(line).collect()
+    text.split_inclusive('\n').map(fit_line).collect()
 }
 
 /// Replaces the spaces in each command with `GLUE`, so that it is not wrapped. A command reaches to the end of its
 /// clause. One that is longer than `room` is left to be wrapped.
 fn glue_commands(text: &str, room: usize) -> String {
-    let clause = |clause: &str| {
+    let glue_clause = |clause: &str| {
         let starts_word = |at: &usize| clause[..*at].chars().next_back().is_none_or(|before| before == ' ');
         let start = COMMANDS.iter().filter_map(|command| clause.find(command).filter(starts_word)).min();
         match start.map(|at| clause.split_at(at)) {
@@ -47,11 +47,12 @@ fn glue_commands(text: &str, room: usize) -> String {
     };
     let mut glued = String::new();
     let mut from = 0;
+    // A clause ends at a space that follows punctuation.
     for (at, _) in text.match_indices(' ').filter(|(at, _)| text[..*at].ends_with(['.', ',', ';', ':'])) {
-        glued.push_str(&clause(&text[from..at]));
+        glued.push_str(&glue_clause(&text[from..at]));
         from = at;
     }
-    glued + &clause(&text[from..])
+    glued + &glue_clause(&text[from..])
 }
 
 #[cfg(test)]

@@ -59,19 +59,19 @@ pub async fn fetch_authority(server: &str, key: &AccessKey) -> Result<Authority,
             status => Err(FetchError::NotReady(status)),
         }
     };
-    let open = async |file: AccessFile, trust: &Trust| {
+    let get_decrypted = async |file: AccessFile, trust: &Trust| {
         let sealed = get(key.file_name(file).expose(), trust).await?.ok_or(FetchError::OtherToken)?;
         key.open(file, &sealed)
             .ok_or_else(|| FetchError::Unverified("the token does not open its answer".to_owned()))
     };
 
-    // The first two requests cannot verify TLS yet. The token authenticates the server CA, which verifies the
-    // third.
+    // The first two requests, for the index page and the server CA, cannot verify TLS yet. The server CA is trusted
+    // because the token decrypts it, and it then verifies the third request.
     if get("", &Trust::Anyone).await?.as_deref() != Some(COMPLETE) {
         return Err(FetchError::NotOffered);
     }
-    let server_ca = open(AccessFile::ServerCa, &Trust::Anyone).await?;
-    let authority = open(AccessFile::ClientCa, &Trust::Only(server_ca.to_vec())).await?;
+    let server_ca = get_decrypted(AccessFile::ServerCa, &Trust::Anyone).await?;
+    let authority = get_decrypted(AccessFile::ClientCa, &Trust::Only(server_ca.to_vec())).await?;
 
     // Drop the parser's error, because it could quote the CA's private key.
     serde_json::from_slice(&authority)

@@ -43,7 +43,7 @@ pub struct Authority {
     pub server_ca: String,
     pub client_ca: String,
     pub client_ca_key: String,
-    /// Why backups do not reach the bucket. It is sent along because a user may look at nothing but this command.
+    /// Why backups do not reach the bucket. `muster kubeconfig` prints it, as users may run no other command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store_failure: Option<String>,
     /// `None` if no server maintains the admins' role binding: Muster only watches k3s, or is older than 0.8.0.

@@ -25,7 +25,7 @@ pub struct Offer {
     directory: PathBuf,
     token: Option<Secret>,
     store_failure: Option<String>,
-    bound_admins: Option<String>,
+    bound_admin_group: Option<String>,
     refresh_at: Instant,
     is_failing: bool,
 }
@@ -38,7 +38,7 @@ impl Offer {
             directory: run_dir.join("access"),
             token: None,
             store_failure: None,
-            bound_admins: None,
+            bound_admin_group: None,
             refresh_at: Instant::ZERO,
             is_failing: false,
         }
@@ -52,11 +52,11 @@ impl Offer {
         }
     }
 
-    /// Records the group in the administrators' role binding. The next `update` writes whether it is the current
-    /// one.
+    /// Records the group in the administrators' role binding. The next `update` writes whether that group
+    /// belongs to the current token.
     pub fn note_bound_admins(&mut self, group: Option<&str>) {
-        if self.bound_admins.as_deref() != group {
-            self.bound_admins = group.map(str::to_owned);
+        if self.bound_admin_group.as_deref() != group {
+            self.bound_admin_group = group.map(str::to_owned);
             self.refresh_at = Instant::ZERO;
         }
     }
@@ -89,7 +89,7 @@ impl Offer {
         let mut authority = Authority::read(&self.cluster, &self.k3s_data_dir)?;
         authority.store_failure.clone_from(&self.store_failure);
         let group = find_admin_group(&self.cluster, token);
-        authority.admins = Some(Admins { is_bound: self.bound_admins.as_ref() == Some(&group), group });
+        authority.admins = Some(Admins { is_bound: self.bound_admin_group.as_ref() == Some(&group), group });
 
         let index = self.directory.join(INDEX);
         fs::create_directory(&self.directory, 0o700)?;
@@ -101,11 +101,11 @@ impl Offer {
         self.write_sealed(key, AccessFile::ServerCa, authority.server_ca.as_bytes())?;
         fs::write_volatile(&index, COMPLETE, 0o600)?;
 
-        let served = self.k3s_data_dir.join("server/static");
-        let link = served.join(DIRECTORY);
-        let target = fs::known_link(&link).assume_absent("the link is then made again");
+        let static_dir = self.k3s_data_dir.join("server/static");
+        let link = static_dir.join(DIRECTORY);
+        let target = fs::known_link(&link).assume_absent("an unreadable link is created again");
         if target.as_ref() != Some(&self.directory) {
-            fs::create_directory(&served, 0o700)?;
+            fs::create_directory(&static_dir, 0o700)?;
             fs::link_atomic(&self.directory, &link)?;
         }
         Ok(())
@@ -117,11 +117,11 @@ impl Offer {
         fs::write_volatile(&path, &sealed, 0o600).map_err(|error| self.hide_name(&error))
     }
 
-    /// Removes the offered files whose names are not in `kept`. If any go, it empties the index to mark the offer
+    /// Removes the offered files whose names are not in `kept_names`. If any go, it empties the index to mark the offer
     /// incomplete.
-    fn withdraw_except(&self, kept: &[Secret]) -> anyhow::Result<()> {
+    fn withdraw_except(&self, kept_names: &[Secret]) -> anyhow::Result<()> {
         let mut names = fs::known_names(&self.directory).into_result()?.unwrap_or_default();
-        names.retain(|name| name != INDEX && kept.iter().all(|kept| kept.expose() != name));
+        names.retain(|name| name != INDEX && kept_names.iter().all(|kept| kept.expose() != name));
         if names.is_empty() {
             return Ok(());
         }

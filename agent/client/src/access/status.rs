@@ -86,18 +86,18 @@ fn unpack(content: &[u8], now_unix: i64) -> Option<Status> {
     /// Seconds. A smaller difference between the clocks is ignored, because it may be the request's latency.
     const MIN_CLOCK_OFFSET: u64 = 5;
 
-    let (machines_now, json) = content.split_first_chunk()?;
+    let (machine_clock, json) = content.split_first_chunk()?;
     let mut status: Status = serde_json::from_slice(json).ok()?;
 
-    let offset = now_unix.saturating_sub(i64::from_be_bytes(*machines_now));
+    let offset = now_unix.saturating_sub(i64::from_be_bytes(*machine_clock));
     if offset.unsigned_abs() >= MIN_CLOCK_OFFSET {
         status.written_unix = status.written_unix.saturating_add(offset);
     }
     Some(status)
 }
 
-/// Asks with the members' key. A worker refuses that and names its cluster, so it is asked again with the workers'
-/// key.
+/// Asks with the key that servers and spares derive from the cluster token. A worker lacks that key, so it refuses
+/// and sends the cluster's name, from which the workers' key is derived for a second request.
 pub async fn fetch_status(
     machine: &MachineAddress,
     cluster_token: &Secret,

@@ -8,16 +8,16 @@ use muster_sys::edge::fs;
 use super::terminal::Terminal;
 
 /// Commands that messages recommend, and that need a machine of the cluster.
-const RECOMMENDED: &str = "backup config discarded doctor fold founding health leave log pause reboot recover remove reset resume \
+const MACHINE_COMMANDS: &str = "backup config discarded doctor fold founding health leave log pause reboot recover remove reset resume \
                            retry secrets status uninstall up upgrade why";
 
 pub const NOT_RUNNING: &str = "Muster is not running here. To start it: muster up";
 pub const ON_WORKSTATION: &str =
     "Muster is not running here. To run this command on a machine of the cluster, add --ssh USER@MACHINE";
 
-/// Whether this is a workstation: it is not Linux, or the session is local and Muster has no files here.
+/// Whether this is a workstation: it is not Linux, or Muster has no files here and `--ssh` did not start the command.
 pub fn is_workstation() -> bool {
-    !cfg!(target_os = "linux") || !Terminal::is_remote() && has_no_traces(Path::new("/"))
+    !cfg!(target_os = "linux") || (!Terminal::is_remote() && has_no_muster_files(Path::new("/")))
 }
 
 /// Whether the user has named the configuration, the state or the status of a Muster on this computer.
@@ -29,7 +29,7 @@ pub(super) fn names_directory(flags: &Flags, env: &Env) -> bool {
 }
 
 /// Whether Muster has no configuration or state under `root`. The empty directories of a package do not count.
-fn has_no_traces(root: &Path) -> bool {
+fn has_no_muster_files(root: &Path) -> bool {
     let is_empty = |directory: &&str| {
         let names = fs::known_names(&root.join(directory));
         names.is_absent() || names.yes().is_some_and(|names| names.iter().all(|name| name == "conf.d"))
@@ -45,7 +45,7 @@ pub fn not_running() -> &'static str {
 pub(super) fn recommends_command(text: &str) -> bool {
     text.split("muster ").skip(1).any(|rest| {
         let word = rest.split(|c: char| !c.is_ascii_lowercase()).next().unwrap_or_default();
-        RECOMMENDED.split(' ').any(|command| command == word)
+        MACHINE_COMMANDS.split(' ').any(|command| command == word)
     })
 }
 
@@ -58,12 +58,12 @@ mod tests {
         for trace in ["etc/muster/token", "etc/muster/conf.d/50-up.toml", "var/lib/muster/ledger.json"] {
             let root = tempfile::tempdir().unwrap();
             for directory in ["etc/muster/conf.d", "var/lib/muster"] {
-                assert!(has_no_traces(root.path()));
+                assert!(has_no_muster_files(root.path()));
                 std::fs::create_dir_all(root.path().join(directory)).unwrap();
             }
 
             std::fs::write(root.path().join(trace), "").unwrap();
-            assert!(!has_no_traces(root.path()), "{trace}");
+            assert!(!has_no_muster_files(root.path()), "{trace}");
         }
     }
 

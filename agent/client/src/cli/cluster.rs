@@ -21,14 +21,16 @@ pub struct Cluster<'a> {
 
 impl<'a> Cluster<'a> {
     pub(super) fn of_kubeconfig(remote: &Remote, status: Status, http: &'a Http) -> anyhow::Result<Self> {
-        // The ledger only tells of an adoption or a recovery, and a server publishes no status during either.
+        // A workstation has no ledger, so the record is empty. The checks read it only to detect an adoption or a
+        // recovery, and a server that publishes a status is in neither.
         Ok(Self { status, record: Record::new(""), api: remote.api(http), runtime: super::runtime()? })
     }
 }
 
-/// Waits until an order on this Node would count. The servers remove one that is written earlier.
+/// Waits until the admission policy that prevents forged orders protects this Node. The servers remove any order
+/// that is written before then.
 pub(super) async fn await_protection(status: &Status, api: &KubeApi<'_>, node: &str) -> anyhow::Result<()> {
-    // Such a cluster has no policy, and obeys without one.
+    // Older servers install no policy, and obey orders without it.
     if status.servers_predate(Version::V0_8) {
         return Ok(());
     }

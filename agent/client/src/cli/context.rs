@@ -1,4 +1,4 @@
-//! The context of a command: its options, and this machine's settings, status and ledger (its durable state file).
+//! The context of a command: its options, and this machine's settings, status and ledger.
 
 use std::path::{Path, PathBuf};
 
@@ -56,23 +56,23 @@ impl Invocation {
         Ok(self.load()?.settings)
     }
 
-    /// Like `settings`, but if they fail to load and Muster has never run here, the error says the latter.
+    /// Like `settings`, but on failure it prefers the ledger's error, such as "Muster has not run on this machine".
     pub fn settings_here(&self) -> anyhow::Result<Settings> {
         self.settings().or_else(|error| self.record().and(Err(error)))
     }
 
     /// The state directory, even if the rest of the configuration is invalid: what is on disk must stay readable.
     pub fn state_dir(&self) -> PathBuf {
-        let shown = match load_with(self.k3s_files, Path::new("/"), &Env::of_command(), &self.flags) {
+        let parsed = match load_with(self.k3s_files, Path::new("/"), &Env::of_command(), &self.flags) {
             Ok(loaded) => return loaded.settings.state_dir,
             Err(errors) => errors.shown,
         };
-        let row = shown.iter().find(|row| row.key == "state-dir").and_then(|row| row.value.as_str());
-        PathBuf::from(row.unwrap_or("/var/lib/muster"))
+        let setting = parsed.iter().find(|setting| setting.key == "state-dir");
+        PathBuf::from(setting.and_then(|setting| setting.value.as_str()).unwrap_or("/var/lib/muster"))
     }
 
-    /// The directory of the status file. With an invalid configuration it is the default one, where Muster reports
-    /// why.
+    /// The directory of the status file. With an invalid configuration it is the default directory, because
+    /// Muster reports the configuration's errors there.
     pub fn run_dir(&self) -> PathBuf {
         let given = self.flags.run_dir.clone().map(PathBuf::from);
         given.or_else(|| Some(self.settings().ok()?.run_dir)).unwrap_or_else(|| "/run/muster".into())

@@ -38,12 +38,11 @@ pub const FAILED: u8 = 1;
 pub const USAGE: u8 = 2;
 /// `why`, `up`, `health --ready`: the node waits for something, or is degraded.
 pub const WAITING: u8 = 3;
-/// `why`, `up`, `health`: the node is parked, so it does nothing until an operator acts or the reported cause is
-/// gone.
+/// `why`, `up`, `health`: the node is parked.
 pub const PARKED: u8 = 4;
-/// `doctor`: the machine may be an agent, and is not configured as one.
+/// `doctor`: the machine is fit only to be an agent, but is not configured as one.
 pub const AGENT_ONLY: u8 = 5;
-/// `doctor`: the machine may be neither server nor agent.
+/// `doctor`: the machine is fit to be neither server nor agent.
 pub const NEITHER: u8 = 6;
 
 /// How to print.
@@ -70,11 +69,11 @@ pub fn wants_json(flag: Option<OutputKind>) -> anyhow::Result<bool> {
     }
 }
 
-/// Turns a command's result into an exit code, and prints its error. `only_shows` marks a read-only command.
-pub fn exit_code(result: anyhow::Result<u8>, only_shows: bool) -> ExitCode {
+/// Turns a command's result into an exit code, and prints its error.
+pub fn exit_code(result: anyhow::Result<u8>, is_read_only: bool) -> ExitCode {
     match result {
         // A read-only command fails if its output was lost. Other commands have made their change regardless.
-        Ok(DONE) if only_shows && output::lost().is_some() => {
+        Ok(DONE) if is_read_only && output::lost().is_some() => {
             eprintln!("muster: cannot write the output: {}", output::lost().unwrap_or_default());
             ExitCode::from(FAILED)
         }
@@ -86,7 +85,7 @@ pub fn exit_code(result: anyhow::Result<u8>, only_shows: bool) -> ExitCode {
     }
 }
 
-/// Reads the ledger, this machine's durable state file. Fails if Muster has never run here.
+/// Reads the ledger. Fails if Muster has never run here.
 pub fn record(state_dir: &std::path::Path) -> anyhow::Result<Record> {
     let record = ledger::peek(state_dir)?;
     record.ok_or_else(|| match advice::is_workstation() {

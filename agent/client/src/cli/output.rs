@@ -1,4 +1,6 @@
 //! Printing that survives a closed or full output, so that a command never panics halfway through a change.
+//! The crate's `print!` macros end here. Output can also be captured, diverted to standard error, or have its file
+//! paths replaced, and control characters are always removed.
 
 use std::fmt::Arguments;
 use std::io::{self, Write};
@@ -11,19 +13,17 @@ use muster_sys::edge::os;
 
 use super::advice::recommends_command;
 
-/// The first reason why something could not be printed.
-static LOST: OnceLock<String> = OnceLock::new();
-/// Whether standard output is reserved for JSON.
-static IS_DIVERTED: AtomicBool = AtomicBool::new(false);
-static HAS_RECOMMENDED: AtomicBool = AtomicBool::new(false);
-/// Local paths, each with the name that messages show instead, because the user knows the file by that name.
-static RENAMED: Mutex<Vec<(String, String)>> = Mutex::new(Vec::new());
-static CAPTURED: Mutex<Option<String>> = Mutex::new(None);
+static FIRST_WRITE_ERROR: OnceLock<String> = OnceLock::new();
+static IS_STDOUT_ONLY_FOR_JSON: AtomicBool = AtomicBool::new(false);
+static HAS_RECOMMENDED_COMMAND: AtomicBool = AtomicBool::new(false);
+/// Local paths, each with the name that messages show instead, such as an uploaded file's path on the workstation.
+static SHOWN_FILE_NAMES: Mutex<Vec<(String, String)>> = Mutex::new(Vec::new());
+static CAPTURED_STDOUT: Mutex<Option<String>> = Mutex::new(None);
 
 /// Prints to standard output, if it can.
 pub fn say(text: Arguments<'_>, end: &str) {
     let text = prepare(text);
-    if IS_DIVERTED.load(Ordering::Relaxed) {
+    if IS_STDOUT_ONLY_FOR_JSON.load(Ordering::Relaxed) {
         let _ = write(&mut io::stderr().lock(), format_args!("{text}"), end);
     } else {
         write_stdout(&text, end);
@@ -32,7 +32,7 @@ pub fn say(text: Arguments<'_>, end: &str) {
 
 /// Sends everything but JSON to standard error from now on.
 pub fn divert_text() {
-    IS_DIVERTED.store(true, Ordering::Relaxed);
+    IS_STDOUT_ONLY_FOR_JSON.store(true, Ordering::Relaxed);
 }
 
 /// Prints a line of JSON to standard output, with the paths from `rename_file` replaced.
@@ -43,7 +43,7 @@ pub fn say_json(json: &str) {
             &serde_json::Value::from(&**name).to_string(),
         )
     };
-    let json = lock(&RENAMED).iter().fold(json.to_owned(), rename);
+    let json = lock(&SHOWN_FILE_NAMES).iter().fold(json.to_owned(), rename);
     write_stdout(&json, "\n");
 }
 
@@ -54,41 +54,41 @@ pub fn tell(text: Arguments<'_>) {
 
 /// From now on, messages show this name in place of the path.
 pub fn rename_file(path: &Path, name: String) {
-    lock(&RENAMED).push((path.display().to_string(), name));
+    lock(&SHOWN_FILE_NAMES).push((path.display().to_string(), name));
 }
 
 /// Replaces the paths from `rename_file` in a text.
 pub fn with_users_names(text: String) -> String {
-    lock(&RENAMED).iter().fold(text, |text, (path, name)| text.replace(path, name))
+    lock(&SHOWN_FILE_NAMES).iter().fold(text, |text, (path, name)| text.replace(path, name))
 }
 
 /// Runs `work`, and returns its result with the text that it would have printed to standard output.
 pub fn capture<T>(work: impl FnOnce() -> T) -> (T, String) {
-    *lock(&CAPTURED) = Some(String::new());
+    *lock(&CAPTURED_STDOUT) = Some(String::new());
     let result = work();
-    (result, lock(&CAPTURED).take().unwrap_or_default())
+    (result, lock(&CAPTURED_STDOUT).take().unwrap_or_default())
 }
 
 /// Whether a message has named a command that needs a machine of the cluster.
 pub fn has_recommended_command() -> bool {
-    HAS_RECOMMENDED.load(Ordering::Relaxed)
+    HAS_RECOMMENDED_COMMAND.load(Ordering::Relaxed)
 }
 
 /// Resets `has_recommended_command`, after messages whose commands nobody needs to run.
 pub fn forget_recommendations() {
-    HAS_RECOMMENDED.store(false, Ordering::Relaxed);
+    HAS_RECOMMENDED_COMMAND.store(false, Ordering::Relaxed);
 }
 
 fn prepare(text: Arguments<'_>) -> String {
     let text = with_users_names(text.to_string());
-    HAS_RECOMMENDED.fetch_or(recommends_command(&text), Ordering::Relaxed);
+    HAS_RECOMMENDED_COMMAND.fetch_or(recommends_command(&text), Ordering::Relaxed);
     text
 }
 
 fn write_stdout(text: &str, end: &str) {
-    match &mut *lock(&CAPTURED) {
+    match &mut *lock(&CAPTURED_STDOUT) {
         Some(captured) => captured.extend([text, end]),
-        None => note(write(&mut io::stdout().lock(), format_args!("{text}"), end)),
+        None => remember_error(write(&mut io::stdout().lock(), format_args!("{text}"), end)),
     }
 }
 
@@ -99,10 +99,10 @@ pub fn hide_from_other_users() {
     }
 }
 
-/// Why some of the output is missing, if it is.
+/// Flushes standard output, and returns why some of the output is missing, if it is.
 pub fn lost() -> Option<&'static str> {
-    note(io::stdout().flush());
-    LOST.get().map(String::as_str)
+    remember_error(io::stdout().flush());
+    FIRST_WRITE_ERROR.get().map(String::as_str)
 }
 
 fn write(stream: &mut impl Write, text: Arguments<'_>, end: &str) -> io::Result<()> {
@@ -119,9 +119,9 @@ pub fn without_escapes(text: &str) -> String {
     text.char_indices().map(|(at, c)| if is_escape(at, c) || reorders_text(c) { ' ' } else { c }).collect()
 }
 
-fn note(written: io::Result<()>) {
+fn remember_error(written: io::Result<()>) {
     if let Err(error) = written {
-        LOST.get_or_init(|| error.to_string());
+        FIRST_WRITE_ERROR.get_or_init(|| error.to_string());
     }
 }
 

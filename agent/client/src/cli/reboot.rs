@@ -1,5 +1,5 @@
 //! `muster reboot`: orders a rolling reboot by annotating each Node with its current boot ID, and follows the
-//! progress. The machines apply the same rules as for a reboot after an OS update.
+//! progress. The order is open until the boot ID changes. The rules are those for a reboot after an OS update.
 
 use std::time::Duration;
 
@@ -52,24 +52,24 @@ pub fn reboot_by_kubeconfig(ctx: &Invocation, remote: &Remote, args: &RebootArgs
 pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyhow::Result<u8> {
     let Cluster { status, api, runtime, .. } = cluster;
     let nodes = runtime.block_on(api.nodes_as_written(""))?;
-    let annotate = |node: &NodeInfo, boot: Option<&str>| {
-        let fields = json!({ "metadata": { "annotations": { REBOOT: boot } } });
+    let set_order = |node: &NodeInfo, boot_id: Option<&str>| {
+        let fields = json!({ "metadata": { "annotations": { REBOOT: boot_id } } });
         runtime.block_on(api.merge_node(&node.name, fields, Some(&node.uid))).context("run the command again")
     };
-    let named = named(&nodes, &args.names)?;
+    let selected = select_nodes(&nodes, &args.names)?;
     if args.cancel {
-        let open: Vec<NodeInfo> = named.into_iter().filter(has_open_reboot).collect();
-        open.iter().try_for_each(|node| annotate(node, None))?;
-        match &*open {
+        let pending: Vec<NodeInfo> = selected.into_iter().filter(has_open_reboot).collect();
+        pending.iter().try_for_each(|node| set_order(node, None))?;
+        match &*pending {
             [] => println!("No machine waits for a reboot from muster reboot."),
-            _ => paragraph!("The reboot of {} is cancelled, unless it has begun.", names(&open)),
+            _ => paragraph!("The reboot of {} is cancelled, unless it has begun.", join_names(&pending)),
         }
         return Ok(DONE);
     }
     reserve_stdout(ctx);
-    let (ordered, left_out) =
-        choose(&status, named, args.all).map_err(|cause| anyhow!("Nothing was changed. {cause}"))?;
-    left_out.iter().chain(&announcement(ctx, &status, &ordered)).for_each(|line| screen::paragraph(line));
+    let (ordered, skip_notes) =
+        plan(&status, selected, args.all).map_err(|cause| anyhow!("Nothing was changed. {cause}"))?;
+    skip_notes.iter().chain(&announcement(ctx, &status, &ordered)).for_each(|line| screen::paragraph(line));
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
@@ -77,29 +77,29 @@ pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyh
     if let Some(first) = ordered.first() {
         runtime.block_on(await_protection(&status, &api, &first.name))?;
     }
-    let submit = || ordered.iter().try_for_each(|node| annotate(node, node.boot_id.as_deref()));
-    let mut current = None;
-    let mut next_list = Instant::ZERO;
+    let submit = || ordered.iter().try_for_each(|node| set_order(node, node.boot_id.as_deref()));
+    let mut current_nodes = None;
+    let mut next_list_at = Instant::ZERO;
     let answer = submit_and_follow(ctx, Follow { wait: args.wait, ..Follow::default() }, submit, |status| {
-        if clock::now() >= next_list {
-            current = runtime.block_on(api.nodes_as_written("")).ok();
-            next_list = clock::now() + LIST_INTERVAL;
+        if clock::now() >= next_list_at {
+            current_nodes = runtime.block_on(api.nodes_as_written("")).ok();
+            next_list_at = clock::now() + LIST_INTERVAL;
         }
-        receipt(status, &ordered, current.as_deref())
+        build_receipt(status, &ordered, current_nodes.as_deref())
     })?;
 
     Ok(answer.conclude(
-        &format!("Done: {} rebooted.", names(&ordered)),
+        &format!("Done: {} rebooted.", join_names(&ordered)),
         "To see the progress: muster status. To stop: muster reboot --cancel",
     ))
 }
 
-fn names(nodes: &[NodeInfo]) -> String {
+fn join_names(nodes: &[NodeInfo]) -> String {
     listed(&nodes.iter().map(|node| &*node.name).collect::<Vec<_>>())
 }
 
 /// The Nodes with these names, or all Nodes if `names` is empty.
-fn named(nodes: &[NodeInfo], names: &[String]) -> anyhow::Result<Vec<NodeInfo>> {
+fn select_nodes(nodes: &[NodeInfo], names: &[String]) -> anyhow::Result<Vec<NodeInfo>> {
     if let Some(name) = names.iter().find(|name| nodes.iter().all(|node| node.name != **name)) {
         bail!("there is no Node {}. Nothing was changed. To see the names: muster status", brief(name));
     }
@@ -107,9 +107,9 @@ fn named(nodes: &[NodeInfo], names: &[String]) -> anyhow::Result<Vec<NodeInfo>> 
 }
 
 /// The Nodes to reboot, servers first. With `all`, also a message for each machine that is left out.
-fn choose(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(Vec<NodeInfo>, Vec<String>)> {
-    let boots = Vec::from_iter(nodes.iter().map(|node| (&*node.name, node.boot_id.as_deref())));
-    let left_out = reboots(status, &boots, all).map_err(anyhow::Error::msg)?;
+fn plan(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(Vec<NodeInfo>, Vec<String>)> {
+    let boot_ids = Vec::from_iter(nodes.iter().map(|node| (&*node.name, node.boot_id.as_deref())));
+    let left_out = reboots(status, &boot_ids, all).map_err(anyhow::Error::msg)?;
     let mut ordered = Vec::from_iter(nodes.into_iter().filter(|node| !left_out.contains_key(&node.name)));
     ordered.sort_by_key(|node| !node.is_server());
     Ok((ordered, left_out.into_values().collect()))
@@ -117,16 +117,17 @@ fn choose(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(V
 
 /// The paragraphs that tell the operator what will happen, before the confirmation.
 fn announcement(ctx: &Invocation, status: &Status, ordered: &[NodeInfo]) -> Vec<String> {
-    let what = match ordered {
+    let summary = match ordered {
         [one] => format!("{} reboots when all servers are healthy. Its pods move away first.", one.name),
         _ => format!(
             "{} reboot one at a time, while all servers are healthy. Their pods move away first.",
-            names(ordered)
+            join_names(ordered)
         ),
     };
-    let own = ctx.remote.is_none() && ordered.iter().any(|node| node.name == status.node.name);
-    let own = own.then(|| "The reboot of this machine ends this command, and nothing else.".to_owned());
-    [what].into_iter().chain(own).chain(pause_note(status)).collect()
+    let reboots_self = ctx.remote.is_none() && ordered.iter().any(|node| node.name == status.node.name);
+    let self_note =
+        reboots_self.then(|| "The reboot of this machine ends this command, and nothing else.".to_owned());
+    [summary].into_iter().chain(self_note).chain(pause_note(status)).collect()
 }
 
 fn pause_note(status: &Status) -> Option<String> {
@@ -136,7 +137,7 @@ fn pause_note(status: &Status) -> Option<String> {
 
 /// The progress of the reboots. `ordered` has the Nodes from before the order, and `nodes` the current list, if
 /// readable.
-fn receipt(status: &Status, ordered: &[NodeInfo], nodes: Option<&[NodeInfo]>) -> Receipt {
+fn build_receipt(status: &Status, ordered: &[NodeInfo], nodes: Option<&[NodeInfo]>) -> Receipt {
     let compare = |before: &NodeInfo| {
         let name = before.name.clone();
         let Some(node) = nodes.into_iter().flatten().find(|node| node.name == name) else {
@@ -187,15 +188,15 @@ mod tests {
             (|status| drop(status.peers.remove(1)), "fewer than three servers"),
         ];
         let nodes = || vec![node(2, "old", &[]), node(4, "old", &[])];
-        assert_eq!(choose(&cluster(), nodes(), false).unwrap().0, nodes());
+        assert_eq!(plan(&cluster(), nodes(), false).unwrap().0, nodes());
         for (change, cause) in changes {
             let mut status = cluster();
             change(&mut status);
-            assert!(choose(&status, nodes(), false).unwrap_err().to_string().contains(cause), "{cause}");
-            let (ordered, left_out) = choose(&status, nodes(), true).unwrap();
-            assert!(names(&ordered) == "node4" && left_out[0].contains(cause), "{cause}");
+            assert!(plan(&status, nodes(), false).unwrap_err().to_string().contains(cause), "{cause}");
+            let (ordered, left_out) = plan(&status, nodes(), true).unwrap();
+            assert!(join_names(&ordered) == "node4" && left_out[0].contains(cause), "{cause}");
         }
-        assert!(named(&nodes(), &["node9".to_owned()]).is_err());
+        assert!(select_nodes(&nodes(), &["node9".to_owned()]).is_err());
     }
 
     #[test]
@@ -203,7 +204,8 @@ mod tests {
         let code = |now: Option<NodeInfo>| {
             let nodes = now.map(|node| [node]);
             let state =
-                receipt(&cluster(), &[node(2, "old", &[])], nodes.as_ref().map(|nodes| &nodes[..])).state;
+                build_receipt(&cluster(), &[node(2, "old", &[])], nodes.as_ref().map(|nodes| &nodes[..]))
+                    .state;
             state.is_final().then_some(if state == State::Done { DONE } else { FAILED })
         };
         assert_eq!(code(None), None);

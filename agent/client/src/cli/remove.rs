@@ -67,7 +67,7 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
     let Cluster { status, record, api, runtime } = &cluster;
     let machine = args.find_machine(status)?;
     let machine = machine.as_ref();
-    let name = machine.map_or(&*args.name, |one| &one.name);
+    let name = machine.map_or(&*args.name, |peer| &peer.name);
 
     // Validate the name, because it becomes part of a URL.
     muster_config::node_name(name)
@@ -98,7 +98,7 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
     let has_volumes = |node: &NodeInfo| runtime.block_on(api.may_hold_volumes(node));
     let removal = plan(status, record, machine, &node, has_volumes(&node))
         .map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
-    let at = machine.map(|one| format!(" at {}", one.address)).unwrap_or_default();
+    let at = machine.map(|peer| format!(" at {}", peer.address)).unwrap_or_default();
     screen::paragraph(&match &removal {
         Removal::Leave(_) => format!(
             "{name}{at} is {}. Its pods move to other machines, k3s stops there, and its Node is deleted. {}",
@@ -127,8 +127,8 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
     let now_unix = clock::wall_seconds();
     let request = LeaveRequest::by_person("muster remove", args.ignore_budgets, now_unix);
     if let (Removal::Leave(identity), Some(target)) = (&removal, machine) {
-        let by = if ctx.remote.is_some() { "workstation" } else { status.node.name.as_str() };
-        let annotation = write_leave_order(identity, by, now_unix, args.ignore_budgets);
+        let ordered_by = if ctx.remote.is_some() { "workstation" } else { status.node.name.as_str() };
+        let annotation = write_leave_order(identity, ordered_by, now_unix, args.ignore_budgets);
         let fields = json!({ "metadata": { "annotations": { LEAVE: annotation } } });
         let submit = || Ok(runtime.block_on(api.merge_node(name, fields, Some(&node.uid)))?);
         let code = order_remote_leave(ctx, &request, target, submit)?;
@@ -139,13 +139,14 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
     }
 
     // Read the Node again, because a server that leaves deletes its own Node.
-    let now = runtime.block_on(api.node(name));
-    if !now.is_absent() {
+    let current_node = runtime.block_on(api.node(name));
+    if !current_node.is_absent() {
         let admitted = if removal == Removal::DeleteSilentNode {
             // Check again, because the machine may have returned while the operator was asked to confirm.
-            let now = required(now, "the Node is gone")?;
-            describe_node(status, &now, has_volumes(&now)).admit_deletion(record)
+            let current_node = required(current_node, "the Node is gone")?;
+            describe_node(status, &current_node, has_volumes(&current_node)).admit_deletion(record)
         } else {
+            // The machine has left, so there is no evidence that its Node is still in use.
             admit_removal(record, None)
         };
         let admitted = admitted.map_err(|refusal| anyhow!("the Node was not deleted: {refusal}"))?;
@@ -181,7 +182,7 @@ async fn delete_node(api: &KubeApi<'_>, node: &NodeInfo, _: Admitted<to::DeleteN
     Ok(())
 }
 
-/// Tells the machine to leave, and waits. Prints the receipt (the result) only on failure, because on success the
+/// Tells the machine to leave, and waits. Prints the receipt only on failure, because on success the
 /// caller still has to delete the Node.
 fn order_remote_leave(
     ctx: &Invocation,
@@ -203,21 +204,22 @@ fn order_remote_leave(
 /// Tells the operator how many servers remain without the machine `name`, and whether an agent replaces it.
 pub fn consequence(status: &Status, name: &str) -> String {
     let machines = status.machines();
-    let left = machines.iter().filter(|one| one.role == Role::Server && one.live && one.name != name).count();
-    if !machines.iter().any(|one| one.role == Role::Server && one.name == name) {
+    let servers = || machines.iter().filter(|peer| peer.role == Role::Server);
+    let remaining = servers().filter(|server| server.live && server.name != name).count();
+    if !servers().any(|server| server.name == name) {
         return "The servers stay as they are.".to_owned();
     }
-    let then = match () {
-        () if left >= status.wanted.servers => "",
-        () if status.wanted.heals && status.wanted.spares > 0 => {
-            " An agent then becomes a server in its place."
-        }
-        () if left < 3 && !status.k3s.voters.is_empty() => {
-            " No agent takes its place, so the API stops if one more server fails."
-        }
-        () => " No agent takes its place.",
+    let uses_etcd = !status.k3s.voters.is_empty();
+    let outlook = if remaining >= status.wanted.servers {
+        ""
+    } else if status.wanted.heals && status.wanted.spares > 0 {
+        " An agent then becomes a server in its place."
+    } else if remaining < 3 && uses_etcd {
+        " No agent takes its place, so the API stops if one more server fails."
+    } else {
+        " No agent takes its place."
     };
-    format!("{} will be left.{then}", counted(left, "running server"))
+    format!("{} will be left.{outlook}", counted(remaining, "running server"))
 }
 
 /// Decides whether the machine is told to leave or only its Node is deleted. Fails if the removal is refused.

@@ -1,4 +1,4 @@
-//! Puts the file of `muster backup save` in its place, on a machine or on a workstation.
+//! Copies the backup that `muster backup save` made to its destination, on a machine or on a workstation.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
@@ -18,7 +18,8 @@ struct Header {
 }
 
 fn read_header(path: &Path) -> Option<Header> {
-    fs::known_file(path).assume_absent("it is then not replaced")?;
+    fs::known_file(path)
+        .assume_absent("a file that cannot be inspected counts as no backup, so it is not replaced")?;
     let mut lines = BufReader::new(File::open(path).ok()?.take(MAX_HEADER_BYTES)).lines();
     lines.next()?.ok()?.strip_prefix("muster-backup ")?;
     serde_json::from_str(&lines.next()?.ok()?).ok()

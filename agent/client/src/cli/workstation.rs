@@ -30,7 +30,8 @@ pub fn read_token_file(path: &Path) -> anyhow::Result<Option<GroupToken>> {
 
     let mistake = match token_file::around(&text) {
         None => {
-            let token = GroupToken::parse(text.trim(), true);
+            let allows_worker_token = true;
+            let token = GroupToken::parse(text.trim(), allows_worker_token);
             return token.map(Some).with_context(|| format!("{shown} has no valid token"));
         }
         Some(SurroundingText::Example) => "is the text of an example",
@@ -47,7 +48,7 @@ pub fn read_token_file(path: &Path) -> anyhow::Result<Option<GroupToken>> {
 pub fn is_stream(path: &Path) -> bool {
     path == Path::new("-")
         || fs::known_metadata(path)
-            .assume_absent("reading it fails, too")
+            .assume_absent("the path is then read as a file, which reports the error")
             .is_some_and(|file| os::is_pipe(&file))
 }
 
@@ -100,7 +101,7 @@ pub fn print_worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
         ctx.flags.config_dir.is_some() || !fs::known_there(Path::new("/etc/muster")).is_absent();
     let path = match &ctx.flags.token_file {
         Some(path) if !is_configured || is_stream(Path::new(path)) => path,
-        _ => return worker_token(ctx),
+        _ => return print_configured_worker_token(ctx),
     };
 
     let token = read_cluster_token(Path::new(path))?;
@@ -124,7 +125,7 @@ pub fn new_token(ctx: &Invocation, founds_for: u16) -> anyhow::Result<u8> {
 }
 
 /// Prints the worker token that is derived from this machine's cluster token.
-fn worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
+fn print_configured_worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
     let keys = ctx.settings()?.cluster_keys();
     let keys = keys.context(
         "this machine has a worker token itself, and prints no token. Run this on a machine with the cluster token, or copy the \

@@ -1,4 +1,4 @@
-//! The value of `backup.bucket`.
+//! Parses the value of `backup.bucket`.
 
 use anyhow::{bail, ensure};
 use muster_core::config::StoreService;
@@ -8,15 +8,15 @@ const AZURE_FORM: &str = "name the storage account and the container, such as \"
 
 /// The service, the bucket, and the folder in it.
 pub(super) fn parse(text: &str) -> anyhow::Result<(StoreService, String, String)> {
-    let (service, place) = match text.split_once("://") {
+    let (service, path) = match text.split_once("://") {
         None => (StoreService::S3, text),
-        Some(("s3", place)) => (StoreService::S3, place),
-        Some(("gs", place)) => (StoreService::Google, place),
-        Some(("az", place)) => {
-            let Some((account, place)) = place.trim_matches('/').split_once('/') else { bail!(AZURE_FORM) };
-            let is_plain = account.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
-            ensure!(is_plain && (3..=24).contains(&account.len()), AZURE_FORM);
-            (StoreService::Azure { account: account.to_owned() }, place)
+        Some(("s3", path)) => (StoreService::S3, path),
+        Some(("gs", path)) => (StoreService::Google, path),
+        Some(("az", path)) => {
+            let Some((account, path)) = path.trim_matches('/').split_once('/') else { bail!(AZURE_FORM) };
+            let has_valid_characters = account.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
+            ensure!(has_valid_characters && (3..=24).contains(&account.len()), AZURE_FORM);
+            (StoreService::Azure { account: account.to_owned() }, path)
         }
         Some(_) => bail!(
             "{FORMS}. The service's URL belongs in backup.endpoint. For Google, write \"gs://my-backups\", and for \
@@ -24,18 +24,20 @@ pub(super) fn parse(text: &str) -> anyhow::Result<(StoreService, String, String)
         ),
     };
 
-    let place = place.trim_matches('/');
-    let (bucket, folder) = place.split_once('/').unwrap_or((place, ""));
-    let is_plain = bucket.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-._".contains(c));
-    ensure!(is_plain && (3..=63).contains(&bucket.len()), FORMS);
+    let path = path.trim_matches('/');
+    let (bucket, folder) = path.split_once('/').unwrap_or((path, ""));
+    let has_valid_characters =
+        bucket.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-._".contains(c));
+    ensure!(has_valid_characters && (3..=63).contains(&bucket.len()), FORMS);
 
-    let is_plain = folder.chars().all(|c| c.is_ascii_alphanumeric() || "-._/".contains(c));
+    let has_valid_characters = folder.chars().all(|c| c.is_ascii_alphanumeric() || "-._/".contains(c));
     ensure!(
-        is_plain && folder.len() <= 200 && folder.split('/').all(|part| part != ".."),
+        has_valid_characters && folder.len() <= 200 && folder.split('/').all(|part| part != ".."),
         "a folder is named with letters, digits and - . _ /"
     );
 
-    // A URL drops a part that is a dot. In S3, an empty part belongs to the names of stored backups.
+    // Drop `.` segments, as a URL would. Drop empty segments (`a//b`) too, except in S3, where they are part of the
+    // names of backups that are stored already.
     let is_kept = |part: &&str| *part != "." && (!part.is_empty() || service == StoreService::S3);
     let folder = folder.split('/').filter(is_kept).collect::<Vec<_>>().join("/");
     Ok((service, bucket.to_owned(), folder))

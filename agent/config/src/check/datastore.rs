@@ -38,17 +38,17 @@ impl Checker<'_> {
         let database = self.text(Key::DatastoreDatabase, identifier);
         let user = self.text(Key::DatastoreUser, identifier);
         let password = self.text(Key::DatastorePasswordFile, names::absolute);
-        for (key, what) in [
+        for (key, reason) in [
             (Key::DatastoreHost, "the name or address of the database server is missing"),
             (Key::DatastorePasswordFile, "the file with the user's password is missing"),
         ] {
             if self.merged.get(key).is_none() {
-                self.refuse(key, "", what);
+                self.refuse(key, "", reason);
             }
         }
         let tls = self.keyword(Key::DatastoreTls) == "on";
         let authority = self.text(Key::DatastoreCaFile, names::absolute);
-        let client = self.pair();
+        let client = self.client_certificate();
         let backup_within = self.whole(Key::DatastoreBackupWithinH, |hours| match hours {
             0..=8_760 => Ok(Duration::from_secs(3_600 * hours)),
             _ => bail!("use 0 to 8760 hours"),
@@ -69,7 +69,7 @@ impl Checker<'_> {
     }
 
     /// The client certificate and its key. Setting only one of them is an error.
-    fn pair(&mut self) -> Option<(PathBuf, PathBuf)> {
+    fn client_certificate(&mut self) -> Option<(PathBuf, PathBuf)> {
         let certificate = self.text(Key::DatastoreCertFile, names::absolute);
         let key = self.text(Key::DatastoreKeyFile, names::absolute);
         match (&certificate, &key) {

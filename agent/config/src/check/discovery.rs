@@ -18,11 +18,11 @@ pub(crate) fn is_told(merged: &Merged) -> bool {
     lists.iter().any(|key| !merged.list(*key).is_empty())
         || merged.text(Key::DiscoveryMdns) == Some("on")
         || merged.get(Key::DiscoveryFile).is_some()
-        || FINDS.iter().any(|(_, key)| merged.text(*key).is_some_and(|find| find != "none"))
+        || FIND_KEYS.iter().any(|(_, key)| merged.text(*key).is_some_and(|find| find != "none"))
 }
 
 /// Each cloud with its key `discovery.CLOUD.find`, which says which of its machines are peers.
-const FINDS: [(CloudKind, Key); 6] = [
+const FIND_KEYS: [(CloudKind, Key); 6] = [
     (CloudKind::Aws, Key::DiscoveryAwsFind),
     (CloudKind::Gcp, Key::DiscoveryGcpFind),
     (CloudKind::Azure, Key::DiscoveryAzureFind),
@@ -32,15 +32,15 @@ const FINDS: [(CloudKind, Key); 6] = [
 ];
 
 impl Checker<'_> {
-    /// `lone` is whether this is a standalone machine, which looks for no peers by default.
-    pub(super) fn discovery(&mut self, lone: bool) -> Option<DiscoverySettings> {
+    /// A standalone machine looks for no peers by default.
+    pub(super) fn discovery(&mut self, is_standalone: bool) -> Option<DiscoverySettings> {
         let names = self.list(Key::DiscoveryDnsNames, service_name);
         let servers = self.list(Key::DiscoveryDnsServers, name_server);
         let rate = self.whole(Key::DiscoverySweepRate, |rate| match rate {
             16..=10_000 => Ok(u32::try_from(rate)?),
             _ => bail!("use 16 to 10000 probes per second"),
         });
-        let sweep = self.sweep(lone);
+        let sweep = self.sweep(is_standalone);
         let mdns = self.keyword(Key::DiscoveryMdns) == "on";
         let timeout = self.whole(Key::DiscoveryExecTimeoutMs, |number| match number {
             100..=60_000 => Ok(Duration::from_millis(number)),
@@ -53,7 +53,7 @@ impl Checker<'_> {
             self.refuse(Key::DiscoveryExecCommand, "***", format!("the program: {reason}"));
         }
         let file = self.text(Key::DiscoveryFile, names::absolute);
-        let clouds = FINDS.iter().filter_map(|(kind, key)| self.cloud(*kind, *key)).collect();
+        let clouds = FIND_KEYS.iter().filter_map(|(kind, key)| self.cloud(*kind, *key)).collect();
         let (rate, timeout) = (rate?, timeout?);
         Some(DiscoverySettings {
             dns: (!names.is_empty()).then_some(DnsSettings { names, servers }),
@@ -67,10 +67,11 @@ impl Checker<'_> {
 
     /// The networks to sweep. Without any other source of peers, the default is the local network, so that a
     /// machine with only a token finds its cluster.
-    fn sweep(&mut self, lone: bool) -> Vec<SweepNetwork> {
-        let is_configured = is_told(self.merged) || super::names_peers(self.merged);
+    fn sweep(&mut self, is_standalone: bool) -> Vec<SweepNetwork> {
+        let has_other_source = is_told(self.merged) || super::names_peers(self.merged);
+        let sweeps_by_default = !has_other_source && !is_standalone;
         if self.merged.get(Key::DiscoverySweepNetworks).is_none() {
-            return if is_configured || lone { Vec::new() } else { vec![SweepNetwork::LocalIfPrivate] };
+            return if sweeps_by_default { vec![SweepNetwork::LocalIfPrivate] } else { Vec::new() };
         }
         self.list(Key::DiscoverySweepNetworks, |text| {
             if text == "local" {
@@ -86,29 +87,28 @@ impl Checker<'_> {
     }
 
     fn cloud(&mut self, kind: CloudKind, key: Key) -> Option<CloudSettings> {
-        let find = self.text(key, |text| find(kind, text));
+        let find = self.text(key, |text| parse_filter(kind, text));
         // Each cloud has only some of these keys in its section.
         let section = key.name().trim_end_matches("find");
         let sibling = |names: &[&str]| names.iter().find_map(|name| Key::named(&format!("{section}{name}")));
-        let (region, credential) = (sibling(&["region"]), sibling(&["credential-id"]));
-        let file = sibling(&["token-file", "secret-file"]);
+        let secret_file_key = sibling(&["token-file", "secret-file"]);
         let endpoint = sibling(&["endpoint", "auth-url"]).and_then(|key| self.text(key, names::web_url));
         let metadata = sibling(&["metadata"]).and_then(|key| self.text(key, names::web_url));
-        let region = region.and_then(|key| self.text(key, plain_word));
-        let token_file = file.and_then(|key| self.text(key, names::absolute));
-        let credential = credential.and_then(|key| self.text(key, plain_word));
-        let (find, find_text) = (find?, self.merged.text(key)?);
-        if find != InstanceFilter::Metadata
-            && let Some(file) = file
-            && self.merged.get(file).is_none()
+        let region = sibling(&["region"]).and_then(|key| self.text(key, plain_word));
+        let token_file = secret_file_key.and_then(|key| self.text(key, names::absolute));
+        let credential = sibling(&["credential-id"]).and_then(|key| self.text(key, plain_word));
+        let find = find?;
+        let find_text = self.merged.text(key)?;
+        let uses_cloud_api = find != InstanceFilter::Metadata;
+        if uses_cloud_api
+            && let Some(secret_file_key) = secret_file_key
+            && self.merged.get(secret_file_key).is_none()
         {
-            let reason = format!("it needs {}: a file with what the API asks for", file.name());
+            let reason = format!("it needs {}: a file with what the API asks for", secret_file_key.name());
             self.refuse(key, find_text, reason);
         }
-        if kind == CloudKind::OpenStack
-            && find != InstanceFilter::Metadata
-            && (endpoint.is_none() || credential.is_none())
-        {
+        let lacks_login = endpoint.is_none() || credential.is_none();
+        if kind == CloudKind::OpenStack && uses_cloud_api && lacks_login {
             let reason = "it needs discovery.openstack.auth-url and discovery.openstack.credential-id";
             self.refuse(key, find_text, reason);
         }
@@ -117,9 +117,9 @@ impl Checker<'_> {
 }
 
 /// Parses the value of a cloud's `find` key: `none`, `group`, or a filter such as `tag:NAME=VALUE`.
-fn find(kind: CloudKind, text: &str) -> anyhow::Result<InstanceFilter> {
+fn parse_filter(kind: CloudKind, text: &str) -> anyhow::Result<InstanceFilter> {
     let has_groups = matches!(kind, CloudKind::Aws | CloudKind::Gcp | CloudKind::Azure);
-    let word = match kind {
+    let filter_type = match kind {
         CloudKind::Gcp | CloudKind::Hetzner => "label",
         CloudKind::OpenStack => "metadata",
         _ => "tag",
@@ -128,7 +128,7 @@ fn find(kind: CloudKind, text: &str) -> anyhow::Result<InstanceFilter> {
     let allowed = || {
         let group = if has_groups { "group, " } else { "" };
         let value = if has_values { "=VALUE" } else { "" };
-        format!("valid values are {group}{word}:NAME{value}, and none for the metadata service alone")
+        format!("valid values are {group}{filter_type}:NAME{value}, and none for the metadata service alone")
     };
     let is_valid = |text: &str| {
         (1..=255).contains(&text.len())
@@ -141,7 +141,8 @@ fn find(kind: CloudKind, text: &str) -> anyhow::Result<InstanceFilter> {
         "group" if has_groups => return Ok(InstanceFilter::Group),
         _ => {}
     }
-    let rest = text.strip_prefix(word).and_then(|rest| rest.strip_prefix(':')).with_context(allowed)?;
+    let rest =
+        text.strip_prefix(filter_type).and_then(|rest| rest.strip_prefix(':')).with_context(allowed)?;
     match rest.split_once('=') {
         Some((name, value)) if has_values && is_valid(name) && is_valid(value) => {
             Ok(InstanceFilter::Tag(name.to_owned(), Some(value.to_owned())))

@@ -12,11 +12,11 @@ use crate::check::names;
 use crate::keys::{Key, Value};
 
 /// The most founders that may be listed. More make the vote slower and no safer.
-const MOST_LISTED: usize = 15;
+const MAX_LISTED_FOUNDERS: usize = 15;
 /// The largest `machines`. Gossip cannot collect more votes in reasonable time.
-const MOST_MACHINES: u64 = 500;
+const MAX_MACHINES: u64 = 500;
 /// An example line that fits a group of any size.
-const LIST: &str = "founders = [\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]";
+const EXAMPLE_LIST: &str = "founders = [\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]";
 
 pub(super) struct Founders {
     /// The votes that are needed to create the cluster.
@@ -29,12 +29,12 @@ impl Checker<'_> {
     /// The founders, if they and the number of servers are valid.
     pub(super) fn founders(&mut self, servers: Option<usize>) -> Option<Founders> {
         if let Some(Value::List(_)) = self.merged.get(Key::Founders).map(|set| &set.value) {
-            return self.listed(servers);
+            return self.check_founder_list(servers);
         }
         let min_votes = self.whole(Key::Machines, |machines| match machines {
             0 => bail!("at least 1 machine boots"),
-            n if n > MOST_MACHINES => {
-                bail!("use 1 to {MOST_MACHINES}. For more machines write {LIST} instead")
+            n if n > MAX_MACHINES => {
+                bail!("use 1 to {MAX_MACHINES}. For more machines write {EXAMPLE_LIST} instead")
             }
             n => Ok(votes_among(usize::try_from(n)?)),
         });
@@ -56,7 +56,7 @@ impl Checker<'_> {
     }
 
     /// Validates `founders` where it is a list of addresses.
-    fn listed(&mut self, servers: Option<usize>) -> Option<Founders> {
+    fn check_founder_list(&mut self, servers: Option<usize>) -> Option<Founders> {
         if let Some(machines) = self.merged.whole(Key::Machines) {
             let reason = "the list of founders is enough for a cluster of any size. Remove machines";
             self.refuse(Key::Machines, &machines.to_string(), reason);
@@ -67,15 +67,15 @@ impl Checker<'_> {
             return None;
         }
         let reason = match listed.len() {
-            0 => format!("the list is empty. Name the machines that create the cluster: {LIST}"),
+            0 => format!("the list is empty. Name the machines that create the cluster: {EXAMPLE_LIST}"),
             1 if servers.is_some_and(|servers| servers != 1) => {
                 "one machine is allowed only with servers = 1: if it lost its disk, it would create a second \
                  cluster next to the other servers. Name three machines"
                     .to_owned()
             }
-            count @ 1..=MOST_LISTED => return Some(Founders { votes: votes_of_list(count), listed }),
+            count @ 1..=MAX_LISTED_FOUNDERS => return Some(Founders { votes: votes_of_list(count), listed }),
             count => format!(
-                "{count} machines are listed, and the limit is {MOST_LISTED}. Three are enough for a cluster of any size"
+                "{count} machines are listed, and the limit is {MAX_LISTED_FOUNDERS}. Three are enough for a cluster of any size"
             ),
         };
         self.refuse(Key::Founders, if given.is_empty() { "[]" } else { &given }, reason);

@@ -13,77 +13,79 @@ use crate::problem::MOST_PROBLEMS;
 /// unknown key, and an agent does not start. A key that resembles no known flag is left alone, because it may
 /// belong to a newer release.
 pub fn misspelt(table: &BTreeMap<String, Value>) -> Vec<(String, &'static str)> {
-    let near = |key: &str| {
+    let find_similar = |key: &str| {
+        if key.len() <= 5 || whose(key).is_some() {
+            return None;
+        }
         let distance = |flag: &&str| strsim::damerau_levenshtein(key, flag);
-        let unknown = key.len() > 5 && whose(key).is_none();
-        free()
-            .filter(|flag| unknown && flag.len().abs_diff(key.len()) <= 2 && distance(flag) <= 2)
-            .min_by_key(distance)
+        free().filter(|flag| flag.len().abs_diff(key.len()) <= 2 && distance(flag) <= 2).min_by_key(distance)
     };
     // Limit the work on a huge table. k3s has only about 120 flags.
     let keys = table.keys().take(1_000);
-    keys.filter_map(|key| Some((key.clone(), near(plain_key(key))?))).take(MOST_PROBLEMS).collect()
+    keys.filter_map(|key| Some((key.clone(), find_similar(plain_key(key))?))).take(MOST_PROBLEMS).collect()
 }
 
 /// An argument of etcd or of a Kubernetes component that an operator must not set, because k3s or Muster does.
 struct Argument {
     /// The flag of k3s that passes it on, such as `etcd-arg`.
-    of: &'static str,
-    /// Name of the argument; one that ends in `-` means all that begin with it.
+    flag: &'static str,
+    /// A name that ends in `-` is a prefix.
     name: &'static str,
     /// Whether it decides which cluster the node is in. If so, files that Muster did not write must not have
     /// it either.
-    decides: bool,
+    decides_cluster: bool,
     why: &'static str,
 }
 
-const fn argument(of: &'static str, name: &'static str, decides: bool, why: &'static str) -> Argument {
-    Argument { of, name, decides, why }
+const fn deciding(flag: &'static str, name: &'static str, why: &'static str) -> Argument {
+    Argument { flag, name, decides_cluster: true, why }
 }
 
-const ONE_EACH: &str = "with it every start makes a cluster of one member out of the data";
-const WHICH: &str = "k3s tells etcd which cluster it is in";
-const PLACE: &str = "k3s reads its own directory to tell whether it is already a member";
-const SHOWN: &str = "it decides which data the API shows";
+const fn reserved(flag: &'static str, name: &'static str, why: &'static str) -> Argument {
+    Argument { flag, name, decides_cluster: false, why }
+}
+
+const SPLITS_CLUSTER: &str = "with it every start makes a cluster of one member out of the data";
+const SELECTS_CLUSTER: &str = "k3s tells etcd which cluster it is in";
+const MOVES_DATA: &str = "k3s reads its own directory to tell whether it is already a member";
+const SELECTS_DATA: &str = "it decides which data the API shows";
 
 /// Reserved arguments. k3s applies `etcd-arg` to etcd's configuration at every start (`ToConfigFile` of its
 /// executor).
 const ARGUMENTS: [Argument; 25] = [
-    argument("etcd-arg", "force-new-cluster", true, ONE_EACH),
-    argument("etcd-arg", "force-new-cluster-", true, ONE_EACH),
-    argument("etcd-arg", "initial-", true, WHICH),
-    argument("etcd-arg", "discovery", true, WHICH),
-    argument("etcd-arg", "discovery-", true, WHICH),
-    argument("etcd-arg", "config-file", true, WHICH),
-    argument("etcd-arg", "name", true, "k3s and Muster know a member by its name"),
-    argument("etcd-arg", "data-dir", true, PLACE),
-    argument("etcd-arg", "wal-dir", true, PLACE),
-    argument("etcd-arg", "advertise-", true, ADDRESS),
-    argument("etcd-arg", "listen-", false, ADDRESS),
-    argument(
+    deciding("etcd-arg", "force-new-cluster", SPLITS_CLUSTER),
+    deciding("etcd-arg", "force-new-cluster-", SPLITS_CLUSTER),
+    deciding("etcd-arg", "initial-", SELECTS_CLUSTER),
+    deciding("etcd-arg", "discovery", SELECTS_CLUSTER),
+    deciding("etcd-arg", "discovery-", SELECTS_CLUSTER),
+    deciding("etcd-arg", "config-file", SELECTS_CLUSTER),
+    deciding("etcd-arg", "name", "k3s and Muster know a member by its name"),
+    deciding("etcd-arg", "data-dir", MOVES_DATA),
+    deciding("etcd-arg", "wal-dir", MOVES_DATA),
+    deciding("etcd-arg", "advertise-", ADDRESS),
+    reserved("etcd-arg", "listen-", ADDRESS),
+    reserved(
         "etcd-arg",
         "strict-reconfig-check",
-        false,
         "etcd must keep refusing changes that would break the quorum",
     ),
-    argument(
+    reserved(
         "etcd-arg",
         "unsafe-no-fsync",
-        false,
         "a power cut would lose writes that this member has acknowledged",
     ),
-    argument("kube-apiserver-arg", "etcd-servers", true, SHOWN),
-    argument("kube-apiserver-arg", "etcd-servers-", true, SHOWN),
-    argument("kube-apiserver-arg", "etcd-prefix", true, SHOWN),
-    argument("kube-apiserver-arg", "storage-backend", true, SHOWN),
-    argument("kube-apiserver-arg", "advertise-address", false, ADDRESS),
-    argument("kube-apiserver-arg", "bind-address", false, ADDRESS),
-    argument("kube-apiserver-arg", "secure-port", false, ADDRESS),
-    argument("kube-apiserver-arg", "service-cluster-ip-range", false, SERVICES),
-    argument("kube-controller-manager-arg", "cluster-cidr", false, NETWORK),
-    argument("kube-controller-manager-arg", "service-cluster-ip-range", false, SERVICES),
-    argument("kubelet-arg", "hostname-override", false, "use node-name"),
-    argument("kubelet-arg", "node-ip", false, "use node-ip"),
+    deciding("kube-apiserver-arg", "etcd-servers", SELECTS_DATA),
+    deciding("kube-apiserver-arg", "etcd-servers-", SELECTS_DATA),
+    deciding("kube-apiserver-arg", "etcd-prefix", SELECTS_DATA),
+    deciding("kube-apiserver-arg", "storage-backend", SELECTS_DATA),
+    reserved("kube-apiserver-arg", "advertise-address", ADDRESS),
+    reserved("kube-apiserver-arg", "bind-address", ADDRESS),
+    reserved("kube-apiserver-arg", "secure-port", ADDRESS),
+    reserved("kube-apiserver-arg", "service-cluster-ip-range", SERVICES),
+    reserved("kube-controller-manager-arg", "cluster-cidr", NETWORK),
+    reserved("kube-controller-manager-arg", "service-cluster-ip-range", SERVICES),
+    reserved("kubelet-arg", "hostname-override", "use node-name"),
+    reserved("kubelet-arg", "node-ip", "use node-ip"),
 ];
 
 /// The keys of `k3s.server-config` or `k3s.agent-config` that are refused, as written, each with the reason.
@@ -122,13 +124,13 @@ fn refusal(key: &str, value: &Value) -> Option<String> {
     if !can_be_flag(value) {
         return Some("k3s takes text, a number, true, false or a list of those".to_owned());
     }
-    let found = arguments(key, value).next()?;
+    let found = find_reserved(key, value).next()?;
     Some(format!("Muster manages its argument {}: {}", found.name.trim_end_matches('-'), found.why))
 }
 
 /// The first argument of a key that decides which cluster the node is in.
 pub fn deciding_argument(key: &str, value: &Value) -> Option<&'static str> {
-    arguments(key, value).find(|argument| argument.decides).map(|argument| argument.name)
+    find_reserved(key, value).find(|argument| argument.decides_cluster).map(|argument| argument.name)
 }
 
 /// The reserved arguments in a value.
@@ -136,11 +138,12 @@ pub fn deciding_argument(key: &str, value: &Value) -> Option<&'static str> {
 /// Names are matched as each component does: etcd's without regard to case, those of Kubernetes with `_` for
 /// `-`. Releases of k3s differ in whether a comma begins another argument, so the text after a comma is
 /// checked too.
-fn arguments<'a>(key: &'a str, value: &'a Value) -> impl Iterator<Item = &'static Argument> + 'a {
+fn find_reserved<'a>(key: &'a str, value: &'a Value) -> impl Iterator<Item = &'static Argument> + 'a {
     strings(value).flat_map(|text| text.split(',')).filter_map(move |text| {
         let name = argument_name(text);
-        let is = |owned: &str| name == owned || owned.ends_with('-') && name.starts_with(owned);
-        ARGUMENTS.iter().find(|argument| argument.of == key && is(argument.name))
+        let matches =
+            |pattern: &str| name == pattern || (pattern.ends_with('-') && name.starts_with(pattern));
+        ARGUMENTS.iter().find(|argument| argument.flag == key && matches(argument.name))
     })
 }
 
@@ -149,7 +152,7 @@ pub(super) fn strings(value: &Value) -> impl Iterator<Item = &str> {
     value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter().filter_map(Value::as_str)
 }
 
-/// The name in `name=value`. A `+` or `-` after it makes k3s add to its own value.
+/// The normalised name in `name=value`, without the trailing `+` or `-` that makes k3s add to its own value.
 pub fn argument_name(argument: &str) -> String {
     let name = argument.split('=').next().unwrap_or_default();
     name.trim_matches(|c: char| c == '-' || c == '+' || c.is_whitespace())
@@ -228,9 +231,9 @@ mod tests {
                 json!(format!("a=b, {}", name.replace('-', "_"))),
             ];
             for value in spellings {
-                let said = reason(owned.of, value.clone());
-                assert!(said.is_some_and(|said| said.contains(owned.why)), "{} = {value}", owned.of);
-                assert_eq!(deciding_argument(owned.of, &value).is_some(), owned.decides, "{value}");
+                let said = reason(owned.flag, value.clone());
+                assert!(said.is_some_and(|said| said.contains(owned.why)), "{} = {value}", owned.flag);
+                assert_eq!(deciding_argument(owned.flag, &value).is_some(), owned.decides_cluster, "{value}");
             }
         }
         assert_eq!(reason("etcd-arg", json!([1, true])), None);

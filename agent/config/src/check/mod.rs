@@ -44,7 +44,6 @@ use super::show::{key_of, masked_text};
 pub const HELD_BY_K3S: [u16; 15] =
     [2379, 2380, 2381, 2382, 5001, 6443, 6444, 10010, 10248, 10249, 10250, 10256, 10257, 10258, 10259];
 
-/// The secrets that were read along with the values.
 #[derive(Debug, Clone)]
 pub(super) struct Secrets {
     pub(super) token: GroupToken,
@@ -53,12 +52,11 @@ pub(super) struct Secrets {
     pub(super) k3s_agent: Option<Secret>,
 }
 
-/// The message for a template variable that was not replaced.
 const NOT_REPLACED: &str =
     "this is a variable that was not replaced: cloud-init and Muster replace none. Write its value there";
 
 /// UDP ports that k3s's own network takes: VXLAN, and WireGuard for both families.
-const TAKEN_PORTS: [u64; 3] = [8472, 51820, 51821];
+const K3S_UDP_PORTS: [u64; 3] = [8472, 51820, 51821];
 const EMBEDDED_REGISTRY_PORT: u16 = 5001;
 
 /// Checks every value. Returns the errors in the order of the keys, and the accepted values that are probably
@@ -72,15 +70,18 @@ pub(super) fn settings(
         Some(settings) if check.problems.is_empty() => Ok(settings),
         _ => Err(check.problems),
     };
-    check.doubts.extend(unreplaced(merged).filter(|_| settings.is_ok()));
+    if settings.is_ok() {
+        check.doubts.extend(find_unreplaced_variables(merged));
+    }
     (settings, check.doubts)
 }
 
-/// Valid values that still contain a template variable. A program's arguments may have their own variables.
-fn unreplaced(merged: &Merged) -> impl Iterator<Item = ConfigError> {
+/// Warns of values that still contain a template variable. `discovery.exec.command` is exempt, because a command may
+/// have variables of its own.
+fn find_unreplaced_variables(merged: &Merged) -> impl Iterator<Item = ConfigError> {
     let find = |key: Key| {
-        let set = &merged.get(key)?.value;
-        let texts: Vec<&str> = match set {
+        let setting = &merged.get(key)?.value;
+        let texts: Vec<&str> = match setting {
             Value::Text(text) => vec![text],
             Value::Whole(_) => Vec::new(),
             Value::List(items) => items.iter().map(String::as_str).collect(),
@@ -88,8 +89,8 @@ fn unreplaced(merged: &Merged) -> impl Iterator<Item = ConfigError> {
         };
         let text = texts.into_iter().find(|text| muster_sys::template::is_unreplaced(text))?;
         // The text around the variable may be a secret.
-        let plain = !matches!(set, Value::Table(_)) && masked_text(key, text) == text;
-        let value = if plain { format!("\"{text}\"") } else { "***".to_owned() };
+        let is_safe_to_show = !matches!(setting, Value::Table(_)) && masked_text(key, text) == text;
+        let value = if is_safe_to_show { format!("\"{text}\"") } else { "***".to_owned() };
         Some(ConfigError::unfit(merged, key, value, NOT_REPLACED))
     };
     Key::ALL.iter().copied().filter(|key| *key != Key::DiscoveryExecCommand).filter_map(find)
@@ -141,11 +142,12 @@ impl<'a> Checker<'a> {
         let day = |text: &str| parse_day(text).context("use a day, such as \"2026-12-31\"");
         let founding_until = self.text(Key::FoundingUntil, day);
         let gossip_port = self.whole(Key::GossipPort, |port| {
-            ensure!(!TAKEN_PORTS.contains(&port), "this UDP port is taken by k3s's own network");
+            ensure!(!K3S_UDP_PORTS.contains(&port), "this UDP port is taken by k3s's own network");
             names::port(port)
         });
+        // If the port was refused, any port will do to check the seeds.
         let seeds = self.seeds(founders.as_ref(), gossip_port.unwrap_or(1));
-        self.doubts(Key::Seeds, names::range);
+        self.warn_of_items(Key::Seeds, names::range);
         for key in [Key::TokenFile, Key::PreviousTokenFile, Key::K3sTokenFile, Key::K3sAgentTokenFile] {
             self.text(key, names::absolute);
         }
@@ -176,7 +178,8 @@ impl<'a> Checker<'a> {
         let secrets = secrets?;
         if let GroupToken::Worker(_) = secrets.token {
             // Backups are encrypted with a key that such a machine does not have.
-            (backups.on, backups.store) = (false, None);
+            backups.on = false;
+            backups.store = None;
         }
         let founders = founders?;
         Some(Settings {
@@ -245,11 +248,11 @@ impl<'a> Checker<'a> {
     }
 
     fn servers(&mut self) -> Option<usize> {
-        // A worker is not told whether the cluster has an external database.
-        let votes = self.merged.get(Key::DatastoreKind).is_none() && !self.merged.never_serves();
+        // Only etcd needs an odd number. A worker accepts any, because it is not told of an external database.
+        let needs_odd_number = self.merged.get(Key::DatastoreKind).is_none() && !self.merged.never_serves();
         self.whole(Key::Servers, |servers| match servers {
             0 => bail!("at least 1 server is needed; valid values are odd numbers"),
-            n if n % 2 == 0 && votes => bail!(
+            n if n % 2 == 0 && needs_odd_number => bail!(
                 "valid values are odd numbers: {n} voters survive no more failures than {}, and need one more vote for every write",
                 n - 1
             ),
@@ -275,7 +278,7 @@ impl<'a> Checker<'a> {
             Ok(listen)
         })?;
 
-        // Muster starts first at a boot, and would keep k3s from starting.
+        // Muster starts before k3s at boot, so by taking one of its ports it would keep k3s from starting.
         if self.is_port_needed(listen.port()) {
             let reason = "k3s or Muster's gossip needs this port, so the metrics cannot have it. Use another, such as 7847";
             self.doubts.push(self.refusal(Key::MetricsListen, &listen.to_string(), reason));
@@ -293,7 +296,7 @@ impl<'a> Checker<'a> {
 
     fn host(&mut self) -> HostSettings {
         let skip = self.list(Key::HostSkip, names::host_row).into_iter().collect();
-        self.doubts(Key::HostSkip, misspelt_row);
+        self.warn_of_items(Key::HostSkip, misspelt_row);
         let modules = self.list(Key::HostModules, |text| {
             let module = words::keyword(Key::HostModules, text);
             module.map_err(|valid| anyhow!("{valid}; modules that k3s always needs are loaded anyway"))
@@ -382,11 +385,15 @@ impl<'a> Checker<'a> {
         let credentials = self.text(Key::BackupCredentialsFile, names::absolute);
         let authority = self.text(Key::BackupCaFile, names::absolute);
         let restores = self.keyword(Key::BackupRestore) == "latest";
-        if let (None, Some(url)) = (self.merged.text(Key::BackupBucket), &endpoint) {
+        if self.merged.text(Key::BackupBucket).is_none()
+            && let Some(url) = &endpoint
+        {
             self.refuse(Key::BackupEndpoint, url, "backup.bucket is missing");
         }
         let (service, bucket, folder) = place?;
-        if let Some(file) = credentials.as_ref().filter(|_| service != StoreService::S3) {
+        if service != StoreService::S3
+            && let Some(file) = &credentials
+        {
             let advice = "gs:// and az:// use the machine's identity. Remove this setting";
             self.refuse(Key::BackupCredentialsFile, &file.display().to_string(), advice);
         }
@@ -413,13 +420,14 @@ impl<'a> Checker<'a> {
         let disable = self.list(Key::K3sDisable, names::component);
         let tls_san = self.list(Key::K3sTlsSan, names::san);
         let datastore = self.datastore();
-        let server_config = self.raw(Key::K3sServerConfig);
-        let agent_config = self.raw(Key::K3sAgentConfig);
+        let server_config = self.check_k3s_flags(Key::K3sServerConfig);
+        let agent_config = self.check_k3s_flags(Key::K3sAgentConfig);
         let is_worker = self.merged.never_serves();
+        // An entry is a flag that takes a manual procedure to change, or a flag in use that is newer than this Muster.
         let allow_change = self.list(Key::K3sAllowChange, |text| {
-            let names: Vec<&str> = procedures().map(|one| one.name()).collect();
+            let names: Vec<&str> = procedures().map(|procedure| procedure.name()).collect();
             let mut flags = server_config.keys().chain(agent_config.keys());
-            // A worker does not get the servers' flags.
+            // A worker does not get the servers' flags, so it assumes that they use this one.
             let is_used = is_worker || flags.any(|flag| plain_key(flag) == text);
             let is_newer = whose(text).is_none() && is_used;
             ensure!(is_newer || names.contains(&text), "valid values are {}", names.join(", "));
@@ -451,8 +459,8 @@ impl<'a> Checker<'a> {
         })
     }
 
-    /// Raw keys for k3s. None may be one that Muster manages.
-    fn raw(&mut self, key: Key) -> BTreeMap<String, serde_json::Value> {
+    /// Checks a table of flags that are passed on to k3s. Flags that Muster manages are refused.
+    fn check_k3s_flags(&mut self, key: Key) -> BTreeMap<String, serde_json::Value> {
         let table = self.merged.table(key);
         let place = self.merged.origin(key);
         let refused = |name: &str, reason| {
@@ -472,9 +480,11 @@ impl<'a> Checker<'a> {
         table
     }
 
-    /// Warns of list items that are probably mistakes. `meant` returns the warning for such an item.
-    fn doubts(&mut self, key: Key, meant: impl Fn(&str) -> Option<String>) {
-        for (text, reason) in self.merged.list(key).iter().filter_map(|text| Some((text, meant(text)?))) {
+    /// Warns of list items that are probably mistakes.
+    fn warn_of_items(&mut self, key: Key, find_warning: impl Fn(&str) -> Option<String>) {
+        for (text, reason) in
+            self.merged.list(key).iter().filter_map(|text| Some((text, find_warning(text)?)))
+        {
             self.doubts.push(self.refusal(key, text, reason));
         }
     }
@@ -490,10 +500,10 @@ impl<'a> Checker<'a> {
         } else {
             format!("{reason:#}")
         };
-        let number = key.kind() == ValueKind::WholeOrList && value.parse::<u64>().is_ok();
-        let plain = key.kind() == ValueKind::Whole || number || ["***", "[]"].contains(&value);
+        let is_number = key.kind() == ValueKind::WholeOrList && value.parse::<u64>().is_ok();
+        let is_unquoted = key.kind() == ValueKind::Whole || is_number || ["***", "[]"].contains(&value);
         let value = match masked_text(key, value) {
-            value if plain || value == "***" => value,
+            value if is_unquoted || value == "***" => value,
             value => format!("\"{}\"", shortened(&value)),
         };
         ConfigError::refused(self.merged, key, value, reason)
@@ -541,10 +551,10 @@ impl<'a> Checker<'a> {
 /// Suggests the host check that a misspelt name in `host.skip` probably means. A name that resembles none may
 /// belong to another version of Muster.
 fn misspelt_row(name: &str) -> Option<String> {
-    let near = words::nearest_row(name);
-    let close = strsim::damerau_levenshtein(name, near) <= (name.len() / 4).max(1);
-    (near != name && row(name).is_none() && close)
-        .then(|| format!("there is no such row. Did you mean \"{near}\"?"))
+    let nearest = words::nearest_row(name);
+    let is_close = strsim::damerau_levenshtein(name, nearest) <= (name.len() / 4).max(1);
+    (nearest != name && row(name).is_none() && is_close)
+        .then(|| format!("there is no such row. Did you mean \"{nearest}\"?"))
 }
 
 #[cfg(test)]

@@ -13,11 +13,11 @@ const API_PORT: u16 = 6443;
 
 /// Parses a seed, the address of a known peer, with advice for common mistakes. People often add the API's port,
 /// which is then replaced by the gossip port.
-pub fn peer(text: &str, port: u16) -> anyhow::Result<Seed> {
+pub fn peer(text: &str, gossip_port: u16) -> anyhow::Result<Seed> {
     if let Some((_, rest)) = text.split_once("://") {
         let host = rest.split('/').next().unwrap_or_default();
         let host = host.strip_suffix(":6443").unwrap_or(host);
-        seed(host, port)?;
+        seed(host, gossip_port)?;
         bail!("a seed is an address or a name alone. Write \"{host}\"");
     }
     if let Ok(network) = text.parse::<IpNet>() {
@@ -27,14 +27,14 @@ pub fn peer(text: &str, port: u16) -> anyhow::Result<Seed> {
         );
     }
     let parts: Vec<&str> = text.split([',', ';', ' ']).filter(|part| !part.is_empty()).collect();
-    if parts.len() > 1 && parts.iter().all(|part| seed(part, port).is_ok()) {
+    if parts.len() > 1 && parts.iter().all(|part| seed(part, gossip_port).is_ok()) {
         let parts: Vec<String> = parts.iter().map(|part| format!("\"{part}\"")).collect();
         bail!("each seed has quotes of its own. Write {}", parts.join(", "));
     }
-    let mut seed = seed(text, port)?;
+    let mut seed = seed(text, gossip_port)?;
     match &mut seed {
-        Seed::Address(address) if address.port() == API_PORT => address.set_port(port),
-        Seed::Name(_, named) if *named == API_PORT => *named = port,
+        Seed::Address(address) if address.port() == API_PORT => address.set_port(gossip_port),
+        Seed::Name(_, given_port) if *given_port == API_PORT => *given_port = gossip_port,
         _ => {}
     }
     Ok(seed)
@@ -44,8 +44,8 @@ pub fn peer(text: &str, port: u16) -> anyhow::Result<Seed> {
 pub fn range(text: &str) -> Option<String> {
     let (first, last) = text.split_once('-')?;
     let first: Ipv4Addr = first.parse().ok()?;
-    let numbers = !last.is_empty() && last.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    numbers.then(|| {
+    let is_range = !last.is_empty() && last.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    is_range.then(|| {
         let [a, b, c, d] = first.octets();
         let next = Ipv4Addr::new(a, b, c, d.saturating_add(1));
         format!("a range is not a seed. Write each address: \"{first}\", \"{next}\", ...")
@@ -55,22 +55,22 @@ pub fn range(text: &str) -> Option<String> {
 /// A seed: address, `address:port`, `[v6]:port`, host name or `host:port`; without a port the gossip port is
 /// taken.
 pub fn seed(text: &str, port: u16) -> anyhow::Result<Seed> {
-    let allowed = "use an address or a name, with or without :port";
+    let advice = "use an address or a name, with or without :port";
     if let Some(address) = address_and_port(text, port) {
-        ensure!(address.port() != 0, "port 0 cannot be reached; {allowed}");
+        ensure!(address.port() != 0, "port 0 cannot be reached; {advice}");
         if address.ip().is_unspecified() || address.ip().is_multicast() {
-            bail!("a seed is one machine, not a wildcard or multicast address; {allowed}");
+            bail!("a seed is one machine, not a wildcard or multicast address; {advice}");
         }
         return Ok(Seed::Address(address));
     }
     let (host, port) = match text.rsplit_once(':') {
         None => (text, port),
         Some((host, number)) => match number.parse() {
-            Ok(0) | Err(_) => bail!("the port must be a number from 1 to 65535; {allowed}"),
+            Ok(0) | Err(_) => bail!("the port must be a number from 1 to 65535; {advice}"),
             Ok(port) => (host, port),
         },
     };
-    let host = dns_name(host).map_err(|reason| anyhow!("{reason}; {allowed}"))?;
+    let host = dns_name(host).map_err(|reason| anyhow!("{reason}; {advice}"))?;
     Ok(Seed::Name(host, port))
 }
 
@@ -105,7 +105,7 @@ pub fn dns_name(text: &str) -> anyhow::Result<String> {
     Ok(text.to_owned())
 }
 
-/// Longest value of a label.
+/// Longest value of a Kubernetes label.
 const LONGEST_LABEL: usize = 63;
 
 /// Parses a node name as Kubernetes accepts it (RFC 1123 subdomain). `localhost` is refused, because every
@@ -113,10 +113,12 @@ const LONGEST_LABEL: usize = 63;
 pub fn node_name(text: &str) -> anyhow::Result<String> {
     let is_valid =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.';
-    let edge = |byte: Option<u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric());
-    let parts = text
-        .split('.')
-        .all(|part| (1..=63).contains(&part.len()) && edge(part.bytes().next()) && edge(part.bytes().last()));
+    let is_alphanumeric = |byte: Option<u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric());
+    let are_parts_valid = text.split('.').all(|part| {
+        (1..=63).contains(&part.len())
+            && is_alphanumeric(part.bytes().next())
+            && is_alphanumeric(part.bytes().last())
+    });
     // The kubelet makes it the value of the label `kubernetes.io/hostname`.
     if text.len() > LONGEST_LABEL {
         let short =
@@ -126,7 +128,7 @@ pub fn node_name(text: &str) -> anyhow::Result<String> {
         });
         bail!("it has {} characters, and Kubernetes takes {LONGEST_LABEL}{advice}", text.len());
     }
-    if !text.bytes().all(is_valid) || !parts {
+    if !text.bytes().all(is_valid) || !are_parts_valid {
         let corrected: String = text
             .to_ascii_lowercase()
             .chars()
@@ -143,9 +145,10 @@ pub fn node_name(text: &str) -> anyhow::Result<String> {
     Ok(text.to_owned())
 }
 
-/// The node's name on a host of this name. Google's images take the full domain name, which may be too long.
+/// Derives the node's name from the host name. On Google's images that is a full domain name, which may be too long.
 pub fn node_name_of_host(host: &str) -> anyhow::Result<String> {
-    let name = host.split_once('.').filter(|_| host.len() > LONGEST_LABEL).map_or(host, |(first, _)| first);
+    let short_name = host.split_once('.').map_or(host, |(first, _)| first);
+    let name = if host.len() > LONGEST_LABEL { short_name } else { host };
     node_name(&name.to_ascii_lowercase())
 }
 
@@ -203,10 +206,10 @@ pub fn founder(text: &str) -> anyhow::Result<IpAddr> {
 /// Parses a floating address. People often add its port or its network.
 pub fn floating_address(text: &str) -> anyhow::Result<IpAddr> {
     let host = text.split_once("://").map_or(text, |(_, rest)| rest);
-    let alone = host.split('/').next().unwrap_or(host);
-    let alone =
-        address_and_port(alone, 6443).map_or_else(|| alone.to_owned(), |found| found.ip().to_string());
-    match node_ip(&alone) {
+    let bare_host = host.split('/').next().unwrap_or(host);
+    let bare_host = address_and_port(bare_host, 6443)
+        .map_or_else(|| bare_host.to_owned(), |found| found.ip().to_string());
+    match node_ip(&bare_host) {
         Ok(address) if text.parse::<IpAddr>().is_ok() => Ok(address),
         Ok(address) => bail!("it is an address alone. Write \"{address}\""),
         Err(_) => bail!("use one IPv4 or IPv6 address that machines can reach, such as 10.0.1.100"),
@@ -227,7 +230,6 @@ pub fn port(number: u64) -> anyhow::Result<u16> {
     u16::try_from(number).ok().filter(|port| *port != 0).context("valid values are ports from 1 to 65535")
 }
 
-/// The name of an address family.
 pub fn family(is_ipv4: bool) -> &'static str {
     if is_ipv4 { "IPv4" } else { "IPv6" }
 }
@@ -255,25 +257,26 @@ pub fn networks(text: &str) -> anyhow::Result<Vec<Cidr>> {
 
 /// A version of k3s as its releases are named. A version without a build means its first build.
 pub fn k3s_version(text: &str) -> anyhow::Result<String> {
-    let (v, build) =
-        (if text.starts_with('v') { "" } else { "v" }, if text.contains('+') { "" } else { "+k3s1" });
-    let text = &format!("{v}{text}{build}");
-    let number = |text: &str| !text.is_empty() && text.len() <= 5 && text.bytes().all(|b| b.is_ascii_digit());
-    let three = |text: &str| text.split('.').count() == 3 && text.split('.').all(number);
-    let candidate = |text: &str| text.strip_prefix("rc").is_some_and(number);
+    let prefix = if text.starts_with('v') { "" } else { "v" };
+    let build = if text.contains('+') { "" } else { "+k3s1" };
+    let text = &format!("{prefix}{text}{build}");
+    let is_number =
+        |text: &str| !text.is_empty() && text.len() <= 5 && text.bytes().all(|b| b.is_ascii_digit());
+    let has_three_numbers = |text: &str| text.split('.').count() == 3 && text.split('.').all(is_number);
+    let is_release_candidate = |text: &str| text.strip_prefix("rc").is_some_and(is_number);
     // Builds of a commit, which k3s publishes in addition to its releases, carry `+k3s-<commit>`.
-    let commit = |text: &str| {
+    let is_commit = |text: &str| {
         let hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
         text.strip_prefix('-').is_some_and(|text| (7..=40).contains(&text.len()) && text.bytes().all(hex))
     };
     let is_valid = text.strip_prefix('v').and_then(|text| text.split_once("+k3s")).is_some_and(
         |(kubernetes, release)| {
             let kubernetes = match kubernetes.split_once('-') {
-                Some((version, rest)) if candidate(rest) => version,
+                Some((version, rest)) if is_release_candidate(rest) => version,
                 Some(_) => return false,
                 None => kubernetes,
             };
-            three(kubernetes) && (number(release) || commit(release))
+            has_three_numbers(kubernetes) && (is_number(release) || is_commit(release))
         },
     );
     ensure!(is_valid, "a k3s version looks like v1.33.1+k3s1; it is pinned, channels are not followed");
@@ -314,12 +317,11 @@ pub fn url(text: &str, schemes: &[&str]) -> anyhow::Result<String> {
     ensure!(!path.contains(|c: char| c.is_whitespace() || c.is_control()), "a URL has no blanks; {allowed}");
     ensure!(seed(authority, 443).is_ok(), "`{authority}` is no host; {allowed}");
     // A bare IPv6 address parses, but clients need brackets.
-    let bare = authority.parse::<Ipv6Addr>().is_ok();
-    let authority = if bare { format!("[{authority}]") } else { authority.to_owned() };
+    let is_bare_ipv6 = authority.parse::<Ipv6Addr>().is_ok();
+    let authority = if is_bare_ipv6 { format!("[{authority}]") } else { authority.to_owned() };
     Ok(format!("{scheme}://{authority}{}", path.trim_end_matches('/')))
 }
 
-/// Parses the base URL of a service.
 pub fn web_url(text: &str) -> anyhow::Result<String> {
     url(text, &["https", "http"])
 }
@@ -367,11 +369,11 @@ pub const NOT_A_FLAG: &str = "a key is the name of one of k3s's flags, of lower-
 /// Whether a key is spelt as k3s spells its flags. It is written into k3s's file unchanged: a line break
 /// would begin another key, and a key that YAML reads as a number, a boolean or null would not be a string.
 pub fn is_flag(key: &str) -> bool {
-    const NO_TEXT: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
+    const YAML_KEYWORDS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
     key.starts_with(|c: char| c.is_ascii_lowercase())
         && key.len() <= LONGEST_FLAG
         && key.chars().all(is_flag_character)
-        && !NO_TEXT.contains(&key)
+        && !YAML_KEYWORDS.contains(&key)
 }
 
 fn is_flag_character(c: char) -> bool {

@@ -1,9 +1,11 @@
-//! Checks that the address families of the node, the pod and service networks and the DNS agree.
+//! Checks the node's addresses, the pod and service networks and the DNS address against each other: their address
+//! families, overlaps, and whether the pod network has room for all servers.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::{Context, bail};
+use muster_core::config::discovery::Cidr;
 use muster_core::config::k3s_flags::plain_key;
 use muster_core::decide::standstill::other_networks;
 
@@ -14,7 +16,7 @@ use crate::problem::ConfigError;
 
 impl Checker<'_> {
     /// The pod networks. They are empty if they have an error, which [`Self::networks`] reports.
-    fn pod_networks(&self) -> Vec<muster_core::config::discovery::Cidr> {
+    fn pod_networks(&self) -> Vec<Cidr> {
         self.merged.text(Key::K3sClusterCidr).and_then(|text| names::networks(text).ok()).unwrap_or_default()
     }
 
@@ -43,8 +45,7 @@ impl Checker<'_> {
         self.text(Key::NodeIp, read).unwrap_or_default()
     }
 
-    /// Warns if none of the listed `founders` (the machines that create the cluster) has the first pod network's
-    /// family.
+    /// Warns if none of the listed `founders` has the first pod network's address family.
     pub fn founders_fit(&mut self, founders: &BTreeSet<IpAddr>) {
         let pods = self.pod_networks();
         let Some(first) = pods.first() else { return };
@@ -73,28 +74,28 @@ impl Checker<'_> {
         let values = table.iter().filter(|(name, _)| plain_key(name) == "kube-controller-manager-arg");
         let texts = values.flat_map(|(_, value)| strings(value));
         let arguments: Vec<&str> = texts.flat_map(|text| text.split(',')).collect();
-        let configured = |name: &str| {
-            let of = |text: &&str| {
+        let read_argument = |name: &str| {
+            let parse_value = |text: &&str| {
                 text.trim_start_matches('-').strip_prefix(name)?.strip_prefix('=')?.trim().parse().ok()
             };
-            arguments.iter().rev().find_map(of)
+            arguments.iter().rev().find_map(parse_value)
         };
         let servers = self.merged.whole(Key::Servers).unwrap_or(1);
         for network in self.pod_networks() {
-            let (family, usual) = if network.is_ipv4() {
-                ("node-cidr-mask-size-ipv4", 24)
-            } else {
-                ("node-cidr-mask-size-ipv6", 64)
-            };
-            let part: u8 = configured(family).or_else(|| configured("node-cidr-mask-size")).unwrap_or(usual);
-            let nodes = match part.checked_sub(network.prefix()) {
+            let mask_argument =
+                if network.is_ipv4() { "node-cidr-mask-size-ipv4" } else { "node-cidr-mask-size-ipv6" };
+            let default_prefix = if network.is_ipv4() { 24 } else { 64 };
+            let node_prefix: u8 = read_argument(mask_argument)
+                .or_else(|| read_argument("node-cidr-mask-size"))
+                .unwrap_or(default_prefix);
+            let nodes = match node_prefix.checked_sub(network.prefix()) {
                 Some(bits) => 1_u64.checked_shl(bits.into()).unwrap_or(u64::MAX),
                 None => 0,
             };
             if nodes < servers {
                 let nodes = if nodes == 1 { "1 node".to_owned() } else { format!("{nodes} nodes") };
                 let larger = if network.is_ipv4() { "\"10.42.0.0/16\"" } else { "a /56" };
-                let fact = format!("{network} has room for the pods of {nodes}, a /{part} each");
+                let fact = format!("{network} has room for the pods of {nodes}, a /{node_prefix} each");
                 let value = self.merged.text(Key::K3sClusterCidr).unwrap_or_default().to_owned();
                 let place = self.merged.origin(Key::K3sClusterCidr);
                 self.doubts.push(ConfigError::NoRoom { value, place, fact, larger });
@@ -105,9 +106,8 @@ impl Checker<'_> {
     /// The pod networks, the service networks and the DNS address. They are normalised, because machines compare a
     /// hash of these texts.
     pub fn networks(&mut self) -> (Option<String>, Option<String>, Option<String>) {
-        let spelt = |networks: &[muster_core::config::discovery::Cidr]| {
-            networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
-        };
+        let join_networks =
+            |networks: &[Cidr]| networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let pods = self.text(Key::K3sClusterCidr, names::networks);
         let services = self.text(Key::K3sServiceCidr, |text| {
             let services = names::networks(text)?;
@@ -116,7 +116,7 @@ impl Checker<'_> {
             {
                 bail!("overlaps the pod network {pod} of k3s.cluster-cidr");
             }
-            let families = |networks: &[muster_core::config::discovery::Cidr]| {
+            let families = |networks: &[Cidr]| {
                 networks
                     .iter()
                     .map(|network| names::family(network.is_ipv4()))
@@ -133,19 +133,19 @@ impl Checker<'_> {
             Ok(services)
         });
         let dns = self.text(Key::K3sClusterDns, |text| {
-            let all: Vec<IpAddr> = text
+            let addresses: Vec<IpAddr> = text
                 .split(',')
                 .map(|part| part.trim().parse().ok().context("not an IPv4 or IPv6 address"))
                 .collect::<Result<_, _>>()?;
             let services = services.as_deref().unwrap_or_default();
-            let outside = |ip: &&IpAddr| !services.iter().any(|service| service.contains(**ip));
-            match all.iter().find(outside) {
+            let is_outside = |ip: &&IpAddr| !services.iter().any(|service| service.contains(**ip));
+            match addresses.iter().find(is_outside) {
                 Some(ip) if !services.is_empty() => {
-                    bail!("{ip} lies outside the service network {}", spelt(services))
+                    bail!("{ip} lies outside the service network {}", join_networks(services))
                 }
-                _ => Ok(all.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")),
+                _ => Ok(addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")),
             }
         });
-        (pods.as_deref().map(spelt), services.as_deref().map(spelt), dns)
+        (pods.as_deref().map(join_networks), services.as_deref().map(join_networks), dns)
     }
 }

@@ -17,13 +17,13 @@ const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 pub fn refused(table: &BTreeMap<String, Value>) -> Vec<(String, String, String)> {
     let mut found = Vec::new();
     for (name, value) in table {
-        let judge = match muster_core::config::k3s_flags::plain_key(name) {
+        let check = match muster_core::config::k3s_flags::plain_key(name) {
             "node-label" => label,
             "node-taint" => taint,
             _ => continue,
         };
         for text in strings(value).flat_map(|text| text.split(',')).filter(|text| !text.is_empty()) {
-            found.extend(judge(text).err().map(|reason| (name.clone(), text.to_owned(), reason.to_string())));
+            found.extend(check(text).err().map(|reason| (name.clone(), text.to_owned(), reason.to_string())));
         }
     }
     found
@@ -31,8 +31,8 @@ pub fn refused(table: &BTreeMap<String, Value>) -> Vec<(String, String, String)>
 
 fn label(text: &str) -> anyhow::Result<()> {
     // `key` alone is a label without a value.
-    let whole = if text.contains('=') { text.to_owned() } else { format!("{text}=") };
-    let (key, _) = labels::parse(&whole).map_err(anyhow::Error::msg)?;
+    let pair = if text.contains('=') { text.to_owned() } else { format!("{text}=") };
+    let (key, _) = labels::parse(&pair).map_err(anyhow::Error::msg)?;
     ensure!(
         !labels::is_reserved(&key),
         "a kubelet may not set this label itself. Put it under pools.servers.labels or pools.agents.labels"
@@ -48,8 +48,8 @@ pub(super) fn taint(text: &str) -> anyhow::Result<()> {
             "a taint ends in its effect, NoSchedule, PreferNoSchedule or NoExecute. Write \"{pair}:{meant}\""
         );
     }
-    let whole = if pair.contains('=') { pair.to_owned() } else { format!("{pair}=") };
-    labels::parse(&whole)
+    let as_label = if pair.contains('=') { pair.to_owned() } else { format!("{pair}=") };
+    labels::parse(&as_label)
         .map(drop)
         .map_err(|reason| anyhow!(format!("{reason:#}").replace("a label", "a taint")))
 }

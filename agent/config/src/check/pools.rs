@@ -1,7 +1,7 @@
 //! Validates `[pools.NAME]`: the labels, taints and k3s flags that a group of machines shares.
 //!
 //! The table `pools` is stored flat, with entries such as `gpu.labels`, so that each entry can be changed
-//! separately.
+//! separately. Machines are in the pool `servers` or `agents` by their role, and may name one more.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::problem::{ConfigError, MOST_PROBLEMS, shortened};
 use crate::show::key_of;
 
 impl Checker<'_> {
-    /// The pool that this machine names. It may be unknown here, until the machine has the cluster's settings.
+    /// The pool that this machine names. It need not be defined yet, because its section may come with a revision.
     pub(super) fn own_pool(&mut self) -> Option<String> {
         let is_balancer = self.merged.text(Key::Role) == Some("balancer");
         self.text(Key::Pool, |name| {
@@ -70,7 +70,8 @@ fn add_entry(pools: &mut BTreeMap<String, Pool>, entry: &str, value: &Value) -> 
     match plain_key(key) {
         "labels" => {
             for text in list_texts(value)? {
-                let (label, value) = labels::parse(text).map_err(|reason| about(text, &reason))?;
+                let (label, value) =
+                    labels::parse(text).map_err(|reason| quote_with_reason(text, &reason))?;
                 ensure!(label != POOL_LABEL, "{POOL_LABEL} is Muster's own label");
                 ensure!(
                     is_of_role(name) || !labels::is_reserved(&label),
@@ -83,10 +84,10 @@ fn add_entry(pools: &mut BTreeMap<String, Pool>, entry: &str, value: &Value) -> 
         }
         "taints" => {
             for text in list_texts(value)? {
-                node_labels::taint(text).map_err(|reason| about(text, &reason))?;
+                node_labels::taint(text).map_err(|reason| quote_with_reason(text, &reason))?;
                 ensure!(
                     !labels::is_system_taint(text),
-                    about(text, &"Kubernetes sets and removes this taint itself")
+                    quote_with_reason(text, &"Kubernetes sets and removes this taint itself")
                 );
                 pool.taints.push(text.to_owned());
             }
@@ -96,7 +97,7 @@ fn add_entry(pools: &mut BTreeMap<String, Pool>, entry: &str, value: &Value) -> 
     Ok(())
 }
 
-fn about(text: &str, reason: &impl std::fmt::Display) -> anyhow::Error {
+fn quote_with_reason(text: &str, reason: &impl std::fmt::Display) -> anyhow::Error {
     anyhow::anyhow!("\"{}\": {reason}", shortened(text))
 }
 
@@ -111,14 +112,14 @@ fn list_texts(value: &Value) -> anyhow::Result<Vec<&str>> {
 }
 
 fn check_flag(pool: &str, flag: &str, value: &Value) -> anyhow::Result<()> {
-    let alone = BTreeMap::from([(flag.to_owned(), value.clone())]);
-    if let Some((_, reason)) = k3s_keys::refused(&alone).pop() {
+    let single_flag = BTreeMap::from([(flag.to_owned(), value.clone())]);
+    if let Some((_, reason)) = k3s_keys::refused(&single_flag).pop() {
         bail!(reason);
     }
-    if let Some((_, text, reason)) = node_labels::refused(&alone).pop() {
-        return Err(about(&text, &reason));
+    if let Some((_, text, reason)) = node_labels::refused(&single_flag).pop() {
+        return Err(quote_with_reason(&text, &reason));
     }
-    if let Some((_, meant)) = k3s_keys::misspelt(&alone).pop() {
+    if let Some((_, meant)) = k3s_keys::misspelt(&single_flag).pop() {
         bail!("k3s has no such flag. Did you mean {meant}?");
     }
 

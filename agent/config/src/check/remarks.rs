@@ -27,22 +27,24 @@ const KUBELET_FLAGS: [&str; 11] = [
 ];
 
 pub fn all(merged: &Merged) -> impl Iterator<Item = Remark> {
-    let about = |key: Key| move |text| Remark { key: key.name().to_owned(), text };
+    let remark_on = |key: Key| move |text| Remark { key: key.name().to_owned(), text };
     let flags = [Key::K3sServerConfig, Key::K3sAgentConfig].map(|table| misplaced_flags(merged, table));
 
     unknown_rows(merged)
-        .map(about(Key::HostSkip))
-        .chain(misspelt_add_ons(merged).map(about(Key::K3sDisable)))
+        .map(remark_on(Key::HostSkip))
+        .chain(misspelt_add_ons(merged).map(remark_on(Key::K3sDisable)))
         .chain(flags.concat())
         .chain(Key::ALL.iter().filter_map(|key| find_unused(merged, *key)))
-        .chain(ignored_s3_secret(merged).map(about(Key::K3sServerConfig)))
+        .chain(ignored_s3_secret(merged).map(remark_on(Key::K3sServerConfig)))
 }
 
 fn ignored_s3_secret(merged: &Merged) -> Option<String> {
     let table = merged.table(Key::K3sServerConfig);
     let flags = || table.keys().map(|name| plain_key(name));
-    let other =
-        flags().find(|flag| hides_s3_secret(flag)).filter(|_| flags().any(|flag| flag == S3_SECRET))?;
+    if !flags().any(|flag| flag == S3_SECRET) {
+        return None;
+    }
+    let other = flags().find(|flag| hides_s3_secret(flag))?;
     Some(format!(
         "k3s.server-config has {} ({}), so k3s ignores {S3_SECRET}. Move all other etcd-s3-* keys into that Secret",
         shortened(other),
@@ -89,7 +91,8 @@ fn find_unused(merged: &Merged, key: Key) -> Option<Remark> {
         }
         _ => Key::named(&format!("{section}.find"))?,
     };
-    if merged.get(switch).is_some() || key.default().as_ref() == Some(&merged.get(key)?.value) {
+    let is_at_default = key.default().as_ref() == Some(&merged.get(key)?.value);
+    if is_at_default || merged.get(switch).is_some() {
         return None;
     }
 
@@ -123,7 +126,7 @@ pub(super) fn sets_labels_or_taints(flag: &str, value: &Value) -> bool {
 }
 
 /// Why k3s ignores this flag, if another setting switches its feature off (see k3s's `pkg/cli/server`).
-fn find_switch(merged: &Merged, flag: &str) -> Option<&'static str> {
+fn explain_ignored_flag(merged: &Merged, flag: &str) -> Option<&'static str> {
     let flags = merged.table(Key::K3sServerConfig);
     let is_on = |switch: &str| {
         let mut values = flags.iter().filter(|(name, _)| plain_key(name) == switch);
@@ -154,6 +157,7 @@ fn find_switch(merged: &Merged, flag: &str) -> Option<&'static str> {
     })
 }
 
+/// What is wrong with a flag. The text continues the sentence "TABLE has FLAG, which is ...".
 fn advise_on_flag(merged: &Merged, table: Key, flag: &str, value: &Value) -> Option<String> {
     if KUBELET_FLAGS.contains(&flag) {
         return Some(format!("a flag of the kubelet. Write: kubelet-arg = [\"{flag}=VALUE\"]"));
@@ -177,7 +181,7 @@ fn advise_on_flag(merged: &Merged, table: Key, flag: &str, value: &Value) -> Opt
         }
         None => return None,
         Some(_) => {
-            let switch = find_switch(merged, flag)?;
+            let switch = explain_ignored_flag(merged, flag)?;
             return Some(format!("ignored while {switch}. Change that first, or remove the flag"));
         }
     };

@@ -1,4 +1,5 @@
-//! Settings that take one of a few keywords. Letter case does not matter.
+//! Checks settings that take one of a few keywords, normalises the spelling of values, and suggests names for
+//! `host.skip`, which lists host checks ("rows").
 
 use anyhow::bail;
 use muster_core::profile::{ROWS, Row};
@@ -28,6 +29,7 @@ pub fn spelt(key: Key, text: String) -> String {
     if key == Key::K3sAllowChange {
         return text.to_ascii_lowercase();
     }
+    // Match a keyword in any letter case. One that ends in a colon, such as `tag:`, is a prefix: the rest is kept.
     for word in key.keywords() {
         let rest = text.get(word.len()..).filter(|rest| rest.is_empty() || word.ends_with(':'));
         if let Some(rest) = rest
@@ -41,8 +43,8 @@ pub fn spelt(key: Key, text: String) -> String {
 
 /// The row whose name is nearest to a text, as a suggestion for a misspelt `host.skip` entry.
 pub fn nearest_row(text: &str) -> &'static str {
-    let near = |row: &&Row| (strsim::normalized_damerau_levenshtein(row.name, text) * 1000.0) as u32;
-    ROWS.iter().max_by_key(near).map_or("", |row| row.name)
+    let similarity = |row: &&Row| (strsim::normalized_damerau_levenshtein(row.name, text) * 1000.0) as u32;
+    ROWS.iter().max_by_key(similarity).map_or("", |row| row.name)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The logic of `muster config apply` and `diff`. A description is a TOML file with the settings that an operator
-//! wants, plus the files that it names. This module computes the revision (the next version of the cluster-wide
-//! settings) that makes a running cluster match it. Nothing here reads a file.
+//! wants, plus the files that it names. This module computes the revision that makes a running cluster match
+//! it. Nothing here reads a file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use crate::sources::revision::{check_key, masked};
 use crate::{SetBy, items};
 
 /// Keys that only decide which machines create the cluster. A machine that was invited later does not have them.
-const OF_CREATION: [&str; 2] = ["founders", "machines"];
+const CREATION_KEYS: [&str; 2] = ["founders", "machines"];
 /// Options of `muster up` and `muster user-data` set these keys, so the description that created the cluster may lack
 /// them. Pruning one by accident would demote servers or cut clients off.
 const SET_BY_OPTIONS: [&str; 3] = ["servers", "api.floating-address", "k3s.tls-san"];
@@ -37,7 +37,7 @@ pub struct Cluster<'a> {
     pub sources: &'a Sources,
     /// The server's own files, as they would be without any revision, by the names that a revision gives them.
     pub own_files: BTreeMap<String, String>,
-    /// The paths of the own files that another machine needs and lacks.
+    /// The paths of those of `own_files` that another machine needs and lacks.
     pub lacked: BTreeSet<PathBuf>,
 }
 
@@ -85,7 +85,7 @@ impl Cluster<'_> {
         let in_force = self.sources.resolve_for_cluster(current);
         let mut applied = Applied { revision: current.clone(), warnings: Vec::new() };
         if mode == Mode::Prune {
-            // A failed download or template leaves an empty file.
+            // An empty description is more likely a failed download or template than a wish to remove everything.
             ensure!(
                 !description.values.is_empty(),
                 "the description has no settings, so it would remove all of them"
@@ -97,10 +97,10 @@ impl Cluster<'_> {
         self.apply_files(&mut applied, description, current)?;
         if mode == Mode::Prune {
             self.prune_files(&mut applied.revision, description, current);
-            // Keep the image's defaults. An invited machine has them only in its own file, which a pruned revision
-            // overrides.
-            let of_image = self.sources.list_image_defaults(&applied.revision);
-            applied.revision.values.extend(of_image);
+            // Copy the defaults of the machine image into the revision. A machine that joined by `muster invite` has
+            // them only in its own file, which a pruned revision overrides.
+            let image_defaults = self.sources.list_image_defaults(&applied.revision);
+            applied.revision.values.extend(image_defaults);
             refuse_lost_options(
                 description,
                 &in_force,
@@ -133,7 +133,8 @@ impl Cluster<'_> {
             let is_same = in_force.get(name) == Some(&file.text);
             if !is_same {
                 changed.push((name, file));
-            } else if restarts_k3s_when_carried(name) && !self.lacked.contains(&file.path) {
+            } else if restarts_k3s_when_added(name) && !self.lacked.contains(&file.path) {
+                // The file is unchanged and no machine lacks it, so avoid a needless restart.
                 continue;
             }
 
@@ -176,9 +177,9 @@ impl Description {
     }
 }
 
-/// Whether adding this file to the revision restarts k3s even if its content is the same. The record of k3s's
-/// start settings lists such a file only once a revision has it.
-fn restarts_k3s_when_carried(name: &str) -> bool {
+/// Whether adding this file to the revision restarts k3s even if its content is the same. Muster records what k3s
+/// started with, but counts such a file only once a revision has it, so adding the file looks like a change.
+fn restarts_k3s_when_added(name: &str) -> bool {
     FileKind::of(name)
         .is_some_and(|kind| kind.needs_setting() || matches!(kind, FileKind::Containerd | FileKind::Kubelet))
 }
@@ -189,20 +190,21 @@ fn apply_values(
     in_force: &SettingsByName,
 ) -> anyhow::Result<()> {
     for (name, given) in &description.values {
-        let now = in_force.get(name).map_or(&Json::Null, |setting| &setting.value);
+        let current_value = in_force.get(name).map_or(&Json::Null, |setting| &setting.value);
         let place = &given.origin;
 
         match given.scope {
             Scope::Cluster => {
-                let value = unmask(name, &given.value, now).with_context(|| place.to_string())?;
+                let value = unmask(name, &given.value, current_value).with_context(|| place.to_string())?;
                 insert_value(&mut applied.revision, name.clone(), value)?;
             }
             // The caller handles `k3s.version`, because only it knows which release runs.
             Scope::Upgrade => {}
-            // `muster user-data` chooses the token's place itself.
-            _ if given.value == *now || OF_CREATION.contains(&&**name) || name == "token-file" => {}
+            // The remaining scopes cannot be applied. Stay silent if the value is unchanged or mattered only at the
+            // cluster's creation, and for `token-file`, which `muster user-data` chooses itself.
+            _ if given.value == *current_value || CREATION_KEYS.contains(&&**name) || name == "token-file" => {}
             Scope::ForLife => {
-                bail!("{place}: {name} is fixed for the life of a cluster, and this one has {}", masked(name, now));
+                bail!("{place}: {name} is fixed for the life of a cluster, and this one has {}", masked(name, current_value));
             }
             Scope::Machine => applied.warnings.push(format!(
                 "{place}: {name} describes one machine, so it only counts for machines that start with this file"
@@ -212,25 +214,28 @@ fn apply_values(
     Ok(())
 }
 
+/// Fails if pruning would silently drop one of `SET_BY_OPTIONS` that the cluster was set up with.
 fn refuse_lost_options(
     description: &Description,
     before: &SettingsByName,
     after: &SettingsByName,
 ) -> anyhow::Result<()> {
     for name in SET_BY_OPTIONS {
-        let Some(now) = before.get(name) else { continue };
-        let stays = after.get(name).is_some_and(|next| next.value == now.value);
+        let Some(old_setting) = before.get(name) else { continue };
+        let stays = after.get(name).is_some_and(|next| next.value == old_setting.value);
         ensure!(
-            stays || description.values.contains_key(name) || matches!(now.origin, SetBy::Revision(_)),
+            stays
+                || description.values.contains_key(name)
+                || matches!(old_setting.origin, SetBy::Revision(_)),
             "the cluster was set up with {name} = {}, which the description lacks. Add that line, so that pruning \
              does not remove it",
-            now.value
+            old_setting.value
         );
     }
     Ok(())
 }
 
-/// Sets a key, or one flag with or without its `+`.
+/// Sets a key or a k3s flag. It replaces the flag's other spelling, too: k3s's `FLAG+` appends where `FLAG` sets.
 pub fn insert_value(revision: &mut Revision, name: String, value: Json) -> anyhow::Result<()> {
     check_key(&name)?;
     if plain_key(&name).ends_with("-arg") {
@@ -243,19 +248,19 @@ pub fn insert_value(revision: &mut Revision, name: String, value: Json) -> anyho
 }
 
 /// Replaces a masked value, or the masked items of a list, with the secrets that the cluster has now.
-fn unmask(name: &str, given: &Json, now: &Json) -> anyhow::Result<Json> {
+fn unmask(name: &str, given: &Json, current_value: &Json) -> anyhow::Result<Json> {
     if !is_masked(given) {
         return Ok(given.clone());
     }
-    if masked(name, now) == *given {
-        return Ok(now.clone());
+    if masked(name, current_value) == *given {
+        return Ok(current_value.clone());
     }
 
     let unknown = || format!("{name} has {MASK} in place of a secret that the cluster does not have");
     let mut list = Vec::new();
     for item in given.as_array().with_context(unknown)? {
-        let is_meant = |old: &&Json| masked(name, &json!([old])) == json!([item]);
-        let real = if is_masked(item) { items(now).find(is_meant) } else { Some(item) };
+        let matches_mask = |old: &&Json| masked(name, &json!([old])) == json!([item]);
+        let real = if is_masked(item) { items(current_value).find(matches_mask) } else { Some(item) };
         list.push(real.with_context(unknown)?.clone());
     }
     Ok(list.into())

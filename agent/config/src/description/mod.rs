@@ -1,6 +1,6 @@
 //! Reads a cluster's description: a TOML file in the form of `muster.toml`, and the files next to it that it
 //! names. `muster user-data`, `muster up` and `muster config apply` all read it here. A running cluster stores the
-//! same content as a revision, a numbered version of its cluster-wide settings.
+//! same content as a revision.
 
 mod cluster;
 #[cfg(test)]
@@ -147,25 +147,24 @@ impl Description {
     fn add_entry(&mut self, entry: &str) -> anyhow::Result<()> {
         let entry = entry.replace('\\', "/");
         let parts: Vec<&str> = entry.split('/').filter(|part| !["", "."].contains(part)).collect();
+        let is_absolute = entry.starts_with('/') || parts.first().is_some_and(|drive| drive.ends_with(':'));
+        let is_inside = !is_absolute && !parts.contains(&"..");
         ensure!(
-            !parts.is_empty()
-                && !parts.contains(&"..")
-                && !entry.starts_with('/')
-                && !parts[0].ends_with(':'),
+            is_inside && !parts.is_empty(),
             "{entry:?} must be a file or a directory inside the description's directory"
         );
 
-        let found = self.add_tree(&parts.join("/"))?;
-        ensure!(found > 0, "the directory {entry} has no files. Remove it from the list");
+        let file_count = self.add_tree(&parts.join("/"))?;
+        ensure!(file_count > 0, "the directory {entry} has no files. Remove it from the list");
         Ok(())
     }
 
     /// Adds a file, or all files below a directory, and returns their number. Hidden files and Markdown are left
     /// out.
     fn add_tree(&mut self, source: &str) -> anyhow::Result<usize> {
-        let place = self.directory.join(source);
-        if fs::known_directory(&place).into_result()?.is_none() {
-            let text = read_file(&place)?;
+        let local_path = self.directory.join(source);
+        if fs::known_directory(&local_path).into_result()?.is_none() {
+            let text = read_file(&local_path)?;
             let name = self.choose_name(source, &text).with_context(|| source.to_owned())?;
             let path = path_of(self, &name).with_context(|| source.to_owned())?;
             self.add(DescribedFile { source: source.to_owned(), path, name: Some(name), text })?;
@@ -173,13 +172,13 @@ impl Description {
         }
 
         ensure!(source.split('/').count() < MAX_LEVELS, "{source} has too many levels of directories");
-        let mut found = 0;
-        for name in fs::known_names(&place).into_result()?.unwrap_or_default() {
+        let mut file_count = 0;
+        for name in fs::known_names(&local_path).into_result()?.unwrap_or_default() {
             if !name.starts_with('.') && !name.ends_with(".md") {
-                found += self.add_tree(&format!("{source}/{name}"))?;
+                file_count += self.add_tree(&format!("{source}/{name}"))?;
             }
         }
-        Ok(found)
+        Ok(file_count)
     }
 
     /// The file's name in a revision. A path such as `static-pods/a.yaml` gives its kind; otherwise its content
@@ -218,19 +217,23 @@ impl Description {
     fn add_named_files(&mut self) -> anyhow::Result<()> {
         let mut named = NamedFiles::new(self);
         for (name, setting) in self.values.iter().filter(|(_, setting)| setting.scope == Scope::Cluster) {
-            match name.rsplit_once('.').filter(|_| Key::named(name).is_none()) {
-                Some((table, flag)) => {
-                    let flags = BTreeMap::from([(flag.to_owned(), setting.value.clone())]);
-                    named.add_flags(&flags, table != Key::K3sServerConfig.name());
-                }
-                None => named.add_key(name, &setting.value),
+            // A name that is not a key of Muster is a k3s flag, as `TABLE.FLAG`.
+            if Key::named(name).is_none()
+                && let Some((table, flag)) = name.rsplit_once('.')
+            {
+                let flags = BTreeMap::from([(flag.to_owned(), setting.value.clone())]);
+                let reaches_agents = table != Key::K3sServerConfig.name();
+                named.add_flags(&flags, reaches_agents);
+            } else {
+                named.add_key(name, &setting.value);
             }
         }
         for file in &self.files {
             match file.name.as_deref() {
                 Some(REGISTRIES) => named.add_registries(&file.text),
                 Some(name) if name.starts_with(DROP_INS) => {
-                    named.add_flags(&yaml::read_flags(&file.text).unwrap_or_default(), true);
+                    let reaches_agents = true;
+                    named.add_flags(&yaml::read_flags(&file.text).unwrap_or_default(), reaches_agents);
                 }
                 _ => {}
             }
@@ -239,15 +242,16 @@ impl Description {
         for file in named.finish() {
             self.named.insert(file.path.clone());
             let source = file.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            let place = self.directory.join(&source);
-            if self.files.iter().any(|listed| listed.path == file.path) || fs::known_file(&place).is_absent()
+            let local_path = self.directory.join(&source);
+            if self.files.iter().any(|listed| listed.path == file.path)
+                || fs::known_file(&local_path).is_absent()
             {
                 continue;
             }
 
             ensure!(file.path.iter().all(|part| part != ".."), "{} cannot have .. in its path", file.setting);
             let name = file.name_in_revision(self);
-            let text = read_file(&place)?;
+            let text = read_file(&local_path)?;
             check_named(&file.setting, &text).with_context(|| source.clone())?;
             self.add(DescribedFile { source, path: file.path, name, text })?;
         }

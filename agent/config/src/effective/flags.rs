@@ -12,10 +12,10 @@ use crate::check::k3s_keys::refused;
 use crate::keys::{Key, Scope};
 use crate::{OperatorsFile, SetBy, items, texts};
 
-/// By their plain names. Each has the spelling of its last layer.
+/// Maps a flag's plain name to its spelling in the last layer, which may end in `+`, and to its value.
 type Flags = BTreeMap<String, (String, Setting)>;
 
-/// The entries of a table, without its name.
+/// The entries of a table, with the prefix `TABLE.` removed from their names.
 pub(super) fn list_entries<'a>(values: &'a SettingsByName, table: &str) -> Vec<(&'a str, &'a Setting)> {
     let mut entries = Vec::new();
     for (name, setting) in values {
@@ -30,9 +30,9 @@ pub(super) fn list_entries<'a>(values: &'a SettingsByName, table: &str) -> Vec<(
 pub(super) fn add_layers(values: &mut SettingsByName, table: Key, file: Option<&OperatorsFile>) {
     let mut flags = file.map(|file| read_file(file, table)).unwrap_or_default();
     for (flag, setting) in list_entries(values, table.name()) {
-        lay(&mut flags, flag, setting.clone());
+        merge_flag(&mut flags, flag, setting.clone());
     }
-    lay_pool(&mut flags, values, if table == Key::K3sServerConfig { SERVERS } else { AGENTS });
+    merge_pool(&mut flags, values, if table == Key::K3sServerConfig { SERVERS } else { AGENTS });
 
     let prefix = format!("{}.", table.name());
     values.retain(|name, _| !name.starts_with(&prefix));
@@ -41,26 +41,27 @@ pub(super) fn add_layers(values: &mut SettingsByName, table: Key, file: Option<&
     }
 }
 
-/// Leaves out the flags that Muster manages, and those with which an agent would not start.
+/// The flags of `config.yaml`, except those that Muster manages, or that would keep an agent from starting.
 fn read_file(file: &OperatorsFile, table: Key) -> Flags {
     let managed = BTreeSet::from_iter(refused(&file.keys).into_iter().map(|(flag, _)| flag));
     let names = file.text.lines().map(|line| plain_key(line.split(':').next().unwrap_or_default()));
-    let lines: BTreeMap<&str, usize> = names.zip(1..).collect();
+    let line_numbers: BTreeMap<&str, usize> = names.zip(1..).collect();
     let mut flags = Flags::new();
 
     for (flag, value) in &file.keys {
         let fits_role = table == Key::K3sServerConfig || is_for_agents(flag);
         if fits_role && !managed.contains(flag.as_str()) {
-            let line = lines.get(flag.as_str()).copied().unwrap_or(1);
+            let line = line_numbers.get(flag.as_str()).copied().unwrap_or(1);
             let origin = SetBy::File { path: file.path.clone(), line };
-            lay(&mut flags, flag, Setting { value: value.clone(), origin, scope: Scope::Machine });
+            merge_flag(&mut flags, flag, Setting { value: value.clone(), origin, scope: Scope::Machine });
         }
     }
     flags
 }
 
-/// A machine keeps the flags of its pool in both roles, because its hardware and its pods stay the same.
-fn lay_pool(flags: &mut Flags, values: &SettingsByName, role: &str) {
+/// Merges in the pool's flags. They apply to servers and agents alike, because a promotion does not change a
+/// machine's hardware or pods.
+fn merge_pool(flags: &mut Flags, values: &SettingsByName, role: &str) {
     let with_item = |cause: &Setting, item: &str| Setting { value: json!([item]), ..cause.clone() };
     let pool = values.get(Key::Pool.name());
 
@@ -69,31 +70,34 @@ fn lay_pool(flags: &mut Flags, values: &SettingsByName, role: &str) {
         for (flag, setting) in list_entries(values, &format!("pools.{name}")) {
             let flag = plain_key(flag);
             let mut setting = setting.clone();
+            // Make a single value a list, so that it is merged with the earlier layers' items.
             if flag.ends_with("-arg") || flag == "node-taint" {
                 setting.value = items(&setting.value).cloned().collect();
             }
             if !is_applied_through_api(flag) {
-                lay(flags, flag, setting);
+                merge_flag(flags, flag, setting);
             }
         }
-        lay(flags, "node-label", with_item(pool, &format!("{POOL_LABEL}={name}")));
+        merge_flag(flags, "node-label", with_item(pool, &format!("{POOL_LABEL}={name}")));
     }
 
-    let of_role = find_setting(values, &format!("pools.{role}.taints"));
-    if let Some(cause) = pool.or(of_role.filter(|taints| !texts(&taints.value).is_empty())) {
-        lay(flags, "node-taint", with_item(cause, STARTUP_TAINT));
+    // Keep pods off a new Node until a server has applied the labels and taints of its pools.
+    let role_taints = find_setting(values, &format!("pools.{role}.taints"));
+    if let Some(cause) = pool.or(role_taints.filter(|taints| !texts(&taints.value).is_empty())) {
+        merge_flag(flags, "node-taint", with_item(cause, STARTUP_TAINT));
     }
 }
 
 /// A later value replaces an earlier one. In a list, it replaces only the items of the same name, and none if its flag
 /// ends in `+`.
-fn lay(flags: &mut Flags, flag: &str, mut later: Setting) {
+fn merge_flag(flags: &mut Flags, flag: &str, mut later: Setting) {
     let appends = flag.ends_with('+');
 
     if let Some((_, earlier)) = flags.get(plain_key(flag))
         && (appends || earlier.value.is_array() || later.value.is_array())
     {
-        let replaced: Vec<&str> = items(&later.value).filter_map(name_of).filter(|_| !appends).collect();
+        let replaced: Vec<&str> =
+            if appends { Vec::new() } else { items(&later.value).filter_map(name_of).collect() };
         let stays = |item: &&Json| name_of(item).is_none_or(|name| !replaced.contains(&name));
         later.value = items(&earlier.value).filter(stays).chain(items(&later.value)).cloned().collect();
     }

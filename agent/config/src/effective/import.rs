@@ -4,8 +4,8 @@
 //!
 //! ```text
 //! creation   the founder's files become the cluster's settings
-//! refresh    a server or spare with other files runs with them, so that they are checked and tried there first
-//!            once all servers have the same files, those are imported
+//! change     a server or spare whose files differ runs with its files, so that they are checked and tried first;
+//!            once all servers have the same files, the cluster imports them
 //! ```
 
 use std::collections::BTreeMap;
@@ -19,27 +19,28 @@ use crate::SetBy;
 use crate::keys::{Audience, Key, Scope};
 use crate::sources::revision::{is_for_workers, masked};
 
-/// These depend on a machine's hardware, addresses or job, so groups of machines may differ in them.
-const LOCAL: [&str; 6] =
+/// The keys that are never imported. They depend on a machine's hardware, addresses or job, so groups may differ.
+const LOCAL_KEY_PREFIXES: [&str; 6] =
     ["k3s.agent-config", "k3s.tls-san", "host.", "balancer.", "metrics-", "healing.notices"];
 const DIGEST_LENGTH: usize = 8;
 
 pub(super) fn is_imported(key: Key) -> bool {
-    let is_local = LOCAL.iter().any(|start| key.name().starts_with(start));
+    let is_local = LOCAL_KEY_PREFIXES.iter().any(|start| key.name().starts_with(start));
     is_decided_by_cluster(key) && key.audience() == Audience::Workers && !is_local
 }
 
 impl Sources {
     /// The values that the cluster would get if it imported this machine's files, flags and environment.
     pub fn list_importable(&self) -> BTreeMap<String, Json> {
-        let mut own = self.own.clone();
-        self.inherited.apply(&mut own);
+        let mut local = self.own.clone();
+        self.inherited.apply(&mut local);
 
         let mut values = BTreeMap::new();
         for key in Key::ALL.iter().filter(|key| is_imported(**key)) {
-            let Some(set) = own.get(*key).filter(|set| set.origin != SetBy::Default) else { continue };
-            for (name, setting) in flatten(*key, set) {
-                if setting.scope == Scope::Cluster && is_for_workers(&name, [].into_iter()) {
+            let Some(explicit) = local.get(*key).filter(|set| set.origin != SetBy::Default) else { continue };
+            for (name, setting) in flatten(*key, explicit) {
+                let no_other_settings = std::iter::empty();
+                if setting.scope == Scope::Cluster && is_for_workers(&name, no_other_settings) {
                     values.insert(name, setting.value);
                 }
             }
@@ -59,22 +60,22 @@ impl Sources {
         if self.list_keys_to_import(revision).is_empty() {
             return None;
         }
-        let own = self.list_importable();
-        let shown: Vec<Json> = own.iter().map(|(name, value)| json!([name, masked(name, value)])).collect();
-        Some(digest_of(&json!(shown).to_string())[..DIGEST_LENGTH].to_owned())
+        let local = self.list_importable();
+        let pairs: Vec<Json> = local.iter().map(|(name, value)| json!([name, masked(name, value)])).collect();
+        Some(digest_of(&json!(pairs).to_string())[..DIGEST_LENGTH].to_owned())
     }
 
-    /// The keys in which this machine's files differ from the last import. `revision` hides any key that it sets,
-    /// and all keys if it is complete.
+    /// The keys in which this machine's files differ from the last import. A key that `revision` sets is left out.
+    /// The list is empty under a complete revision, which replaces all cluster-wide values of the files.
     fn list_keys_to_import(&self, revision: &Revision) -> Vec<String> {
         let Some(Imported { values: imported, .. }) = &self.imported else { return Vec::new() };
         if revision.is_complete() || self.follows_import() {
             return Vec::new();
         }
 
-        let own = self.list_importable();
-        let names = own.keys().chain(imported.keys()).filter(|name| !revision.values.contains_key(*name));
-        names.filter(|name| own.get(*name) != imported.get(*name)).cloned().collect()
+        let local = self.list_importable();
+        let names = local.keys().chain(imported.keys()).filter(|name| !revision.values.contains_key(*name));
+        names.filter(|name| local.get(*name) != imported.get(*name)).cloned().collect()
     }
 
     /// Whether this machine uses the imported values instead of its own.

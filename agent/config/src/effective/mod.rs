@@ -1,7 +1,7 @@
 //! A machine's effective configuration, with the origin of each value. [`Sources::resolve`] decides which source
-//! wins: this machine's files, the values imported from the servers' files, the revision (the cluster-wide
-//! settings from `muster config`), or `override.toml`. It reads no file, so a preview can call it with any
-//! revision.
+//! wins: this machine's files, the values imported from the servers' files, the revision, or `override.toml`. It reads
+//! no file, so a preview can call it with any revision. A *complete* revision replaces all cluster-wide values of
+//! the files, whereas any other revision overrides only the keys that it sets.
 
 mod flags;
 mod import;
@@ -33,7 +33,7 @@ const NEEDED_TO_JOIN: [&str; 7] =
 
 /// The k3s flags that a machine keeps even if the cluster decides their table. Dropping a worker's own taint would
 /// let pods onto its Node, and no preview on a server could show that.
-const MARKS_OF_NODE: [&str; 2] = ["node-label", "node-taint"];
+const LABEL_AND_TAINT_FLAGS: [&str; 2] = ["node-label", "node-taint"];
 
 /// The value of one key, or of one flag in a table. The value is not masked.
 #[derive(Clone)]
@@ -100,18 +100,22 @@ pub struct Effective {
 impl Effective {
     /// Writes the merged k3s flags of all layers into settings that have been validated.
     pub(crate) fn put_flags(&self, k3s: &mut K3sSettings) {
-        for (table, all) in
+        for (table, table_flags) in
             [(Key::K3sServerConfig, &mut k3s.server_config), (Key::K3sAgentConfig, &mut k3s.agent_config)]
         {
-            all.clear();
+            table_flags.clear();
             for (flag, setting) in flags::list_entries(&self.values, table.name()) {
-                all.insert(flag.to_owned(), setting.value.clone());
+                table_flags.insert(flag.to_owned(), setting.value.clone());
             }
         }
 
-        let musters = self.merged.table(Key::K3sServerConfig);
-        k3s.own_flags =
-            k3s.server_config.keys().filter(|flag| !musters.contains_key(*flag)).cloned().collect();
+        let flags_from_settings = self.merged.table(Key::K3sServerConfig);
+        k3s.own_flags = k3s
+            .server_config
+            .keys()
+            .filter(|flag| !flags_from_settings.contains_key(*flag))
+            .cloned()
+            .collect();
         k3s.own_tls_san.clone_from(&self.own_tls_san);
     }
 }
@@ -142,7 +146,7 @@ impl Sources {
     }
 
     /// The source that hides this machine's own value of a key, even if that source does not set the key.
-    fn find_authority(&self, key: Key, revision: &Revision) -> Option<SetBy> {
+    fn find_deciding_source(&self, key: Key, revision: &Revision) -> Option<SetBy> {
         if revision.is_complete() {
             return is_decided_by_cluster(key).then_some(SetBy::Revision(revision.number));
         }
@@ -153,16 +157,18 @@ impl Sources {
     /// `override.toml`.
     fn resolve_keys(&self, revision: &Revision, overrides: &BTreeMap<String, Json>) -> Effective {
         let mut base = self.own.clone();
-        for key in Key::ALL.iter().filter(|key| self.find_authority(**key, revision).is_some()) {
-            base.reset(*key, keep_machines_part(*key, &self.own));
+        for key in Key::ALL.iter().filter(|key| self.find_deciding_source(**key, revision).is_some()) {
+            base.reset(*key, extract_local_part(*key, &self.own));
         }
         self.inherited.apply(&mut base);
         let kept = self.permanent.as_ref().and_then(|flags| permanent::lay(&mut base, flags));
 
         let mut merged = base.clone();
         let mut origins = BTreeMap::new();
-        let imported = self.imported.iter().filter(|_| !revision.is_complete() && self.follows_import());
-        let mut layers = Vec::from_iter(imported.map(|imported| (&imported.values, SetBy::Imported)));
+        let mut layers = Vec::new();
+        if !revision.is_complete() && self.follows_import() {
+            layers.extend(self.imported.iter().map(|imported| (&imported.values, SetBy::Imported)));
+        }
         layers.extend([(&revision.values, SetBy::Revision(revision.number)), (overrides, SetBy::Override)]);
         for (layer, origin) in layers {
             for (name, value) in layer {
@@ -203,10 +209,11 @@ impl Sources {
         self.overrides.keys().cloned().collect()
     }
 
+    /// The lines of the operator's files that have no effect, each with the source that wins over it.
     fn list_overridden(&self, effective: &Effective, revision: &Revision) -> Vec<Overridden> {
         let mut lines = Vec::new();
         for key in Key::ALL {
-            let authority = self.find_authority(*key, revision);
+            let deciding_source = self.find_deciding_source(*key, revision);
 
             for layer in self.own.list_layers(*key) {
                 let SetBy::File { path, .. } = &layer.origin else { continue };
@@ -214,23 +221,22 @@ impl Sources {
                     continue;
                 }
 
-                for (name, own) in flatten(*key, layer) {
-                    let winner = match (find_setting(&effective.values, &name), &authority) {
-                        // The line has the effective value, or the cluster keeps that for life, which has a
-                        // warning of its own.
-                        (Some(counts), _) if counts.value == own.value || counts.origin == SetBy::Cluster => {
-                            continue;
-                        }
+                for (name, line) in flatten(*key, layer) {
+                    let winner = match (find_setting(&effective.values, &name), &deciding_source) {
+                        (Some(in_force), _) if in_force.value == line.value => continue,
+                        // A value that the cluster keeps for life has a warning of its own.
+                        (Some(in_force), _) if in_force.origin == SetBy::Cluster => continue,
+                        // A later source on this machine has replaced the line, so the import is not the cause.
                         (_, Some(SetBy::Imported)) if layer.origin != self.own.origin(*key) => {
                             self.own.origin(*key)
                         }
-                        (Some(counts), None) => counts.origin.clone(),
-                        (Some(counts), _)
-                            if matches!(counts.origin, SetBy::Override | SetBy::Revision(_)) =>
+                        (Some(in_force), None) => in_force.origin.clone(),
+                        (Some(in_force), _)
+                            if matches!(in_force.origin, SetBy::Override | SetBy::Revision(_)) =>
                         {
-                            counts.origin.clone()
+                            in_force.origin.clone()
                         }
-                        (_, Some(authority)) => authority.clone(),
+                        (_, Some(deciding_source)) => deciding_source.clone(),
                         // No warning: a later file sets an empty table on purpose, to drop the earlier flags.
                         _ if self.own.table(*key).is_empty() => continue,
                         _ => self.own.origin(*key),
@@ -245,9 +251,11 @@ impl Sources {
 
 impl Overridden {
     fn new(key: Key, name: &str, line: &SetBy, winner: SetBy, path: PathBuf) -> Self {
-        let name = match name.rsplit_once('.').filter(|_| key.kind() == ValueKind::Table) {
-            Some((table, flag)) => format!("{table}.{}", key_of(plain_key(flag))),
-            None => name.to_owned(),
+        let name = match name.rsplit_once('.') {
+            Some((table, flag)) if key.kind() == ValueKind::Table => {
+                format!("{table}.{}", key_of(plain_key(flag)))
+            }
+            _ => name.to_owned(),
         };
         let advice = if matches!(winner, SetBy::Revision(_) | SetBy::Imported) {
             "Change it with muster config set, or for this machine in /etc/muster/override.toml"
@@ -270,7 +278,7 @@ fn is_needed_to_join(name: &str) -> bool {
 
 /// The part of this machine's value that still applies although the cluster decides the key: the default of the
 /// image or of Muster, and the flags that describe this machine, such as its external address.
-fn keep_machines_part(key: Key, own: &Merged) -> Option<Set> {
+fn extract_local_part(key: Key, own: &Merged) -> Option<Set> {
     let last = own.get(key)?;
     let Value::Table(table) = &last.value else {
         return own.list_layers(key).into_iter().rfind(|set| set.origin.is_default()).cloned();
@@ -279,9 +287,9 @@ fn keep_machines_part(key: Key, own: &Merged) -> Option<Set> {
     // Only the last table counts. The flags of an image's table that it has replaced do not come back.
     let mut table = table.clone();
     table.retain(|flag, value| {
-        last.origin.is_default()
-            || MARKS_OF_NODE.contains(&plain_key(flag))
-            || check_shared_flag(flag, value).is_err()
+        let describes_machine =
+            LABEL_AND_TAINT_FLAGS.contains(&plain_key(flag)) || check_shared_flag(flag, value).is_err();
+        last.origin.is_default() || describes_machine
     });
     let origin = if table.is_empty() { SetBy::Default } else { last.origin.clone() };
     Some(Set { value: Value::Table(table), origin })

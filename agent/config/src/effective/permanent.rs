@@ -11,40 +11,43 @@ use crate::{networks, texts};
 
 /// Puts the cluster's values in place of the configured ones, and reports those that differ.
 pub(super) fn lay(merged: &mut Merged, flags: &PermanentFlags) -> Option<Why> {
-    let mut found = Vec::new();
-    let mut lines = Vec::new();
+    let mut differences = Vec::new();
+    let mut corrections = Vec::new();
 
     for key in [Key::K3sClusterCidr, Key::K3sServiceCidr, Key::K3sClusterDomain, Key::K3sClusterDns] {
         let name = key.name();
-        let has = flags.get(name.trim_start_matches("k3s.")).map(|text| normalise(text)).unwrap_or_default();
+        let in_cluster =
+            flags.get(name.trim_start_matches("k3s.")).map(|text| normalise(text)).unwrap_or_default();
         let configured = normalise(merged.text(key).unwrap_or_default());
-        // Only the DNS address may be left to k3s.
-        if has == configured || has.is_empty() && key != Key::K3sClusterDns {
+        // An empty DNS address means k3s's default. For the other keys, empty means that no value was recorded.
+        let is_unrecorded = in_cluster.is_empty() && key != Key::K3sClusterDns;
+        if in_cluster == configured || is_unrecorded {
             continue;
         }
 
-        found.push(format!("{name} is {configured:?} there and {has:?} in this cluster"));
-        lines.push(format!("{name} = {has:?}"));
-        merged
-            .reset(key, (!has.is_empty()).then_some(Set { value: Value::Text(has), origin: SetBy::Cluster }));
+        differences.push(format!("{name} is {configured:?} there and {in_cluster:?} in this cluster"));
+        corrections.push(format!("{name} = {in_cluster:?}"));
+        let replacement = (!in_cluster.is_empty())
+            .then_some(Set { value: Value::Text(in_cluster), origin: SetBy::Cluster });
+        merged.reset(key, replacement);
     }
 
-    let names_database = merged.text(Key::DatastoreKind).is_some_and(|kind| kind != "etcd");
-    if names_database && !flags.contains_key(DATABASE_FLAG) {
-        found.push("k3s.datastore names a database, and this cluster is in k3s's own etcd".to_owned());
-        lines.push("no section k3s.datastore".to_owned());
+    let configures_database = merged.text(Key::DatastoreKind).is_some_and(|kind| kind != "etcd");
+    if configures_database && !flags.contains_key(DATABASE_FLAG) {
+        differences.push("k3s.datastore names a database, and this cluster is in k3s's own etcd".to_owned());
+        corrections.push("no section k3s.datastore".to_owned());
         for key in Key::ALL.iter().filter(|key| key.name().starts_with("k3s.datastore.")) {
             merged.reset(*key, key.default().map(|value| Set { value, origin: SetBy::Default }));
         }
     }
 
-    let detail = format!("the settings differ from this cluster: {}", found.join("; "));
+    let detail = format!("the settings differ from this cluster: {}", differences.join("; "));
     let next = format!(
         "this cannot be changed in an existing cluster, so this machine keeps using what the cluster has. Put it back in Muster's \
          settings: {}",
-        lines.join(", ")
+        corrections.join(", ")
     );
-    (!found.is_empty()).then(|| Why::new(Rule::ClusterKeeps, detail, next))
+    (!differences.is_empty()).then(|| Why::new(Rule::ClusterKeeps, detail, next))
 }
 
 /// One spelling for a list of networks or addresses.

@@ -14,7 +14,7 @@ use super::yaml::{self, read_documents};
 use crate::texts;
 
 /// The add-ons in k3s's folder `metrics-server`.
-const METRICS_SERVER: [&str; 7] = [
+const METRICS_SERVER_ADD_ONS: [&str; 7] = [
     "aggregated-metrics-reader",
     "auth-delegator",
     "auth-reader",
@@ -61,34 +61,40 @@ fn find_unknown_in_registries(document: &Value) -> Option<String> {
         return Some(format!("the key {:?}. It reads mirrors and configs", brief(key)));
     }
 
-    [("mirrors", ["endpoint", "rewrite"]), ("configs", ["auth", "tls"])].into_iter().find_map(
-        |(section, known)| {
-            let is_right = |host: &Value| {
-                host.is_null() || host.is_object() && list_keys(host).all(|key| known.contains(&key))
-            };
-            let is_known = match &document[section] {
-                Value::Object(hosts) => hosts.values().all(is_right),
-                other => other.is_null(),
-            };
-            (!is_known)
-                .then(|| format!("a part of {section}. Below each registry it reads {}", known.join(" and ")))
-        },
-    )
+    for (section, known_keys) in [("mirrors", ["endpoint", "rewrite"]), ("configs", ["auth", "tls"])] {
+        let has_only_known_keys = |host: &Value| match host {
+            Value::Object(_) => list_keys(host).all(|key| known_keys.contains(&key)),
+            other => other.is_null(),
+        };
+        let is_valid = match &document[section] {
+            Value::Object(hosts) => hosts.values().all(has_only_known_keys),
+            other => other.is_null(),
+        };
+        if !is_valid {
+            return Some(format!(
+                "a part of {section}. Below each registry it reads {}",
+                known_keys.join(" and ")
+            ));
+        }
+    }
+    None
 }
 
 /// Whether a document configures a program, such as an audit policy. It looks like an object, but cannot be
 /// applied.
-fn is_configuration(document: &Value) -> bool {
+fn is_component_config(document: &Value) -> bool {
     let version = text_at(document, "/apiVersion");
+    let is_kubeconfig = version == "v1" && document["kind"] == "Config";
     version.contains(".config.k8s.io/")
         || ["apiserver.k8s.io/", "audit.k8s.io/"].iter().any(|group| version.starts_with(group))
-        || version == "v1" && document["kind"] == "Config"
+        || is_kubeconfig
 }
 
 /// The kind that a file's name and content show. `None` if that is unclear.
 pub fn detect_kind(file_name: &str, text: &str) -> anyhow::Result<Option<FileKind>> {
     match file_name.rsplit('.').next() {
         _ if [REGISTRIES, "registries.yml"].contains(&file_name) => return Ok(Some(FileKind::Registries)),
+        // A file `NAME.skip` makes k3s ignore the manifest `NAME`.
         Some("skip") => return Ok(Some(FileKind::Manifest)),
         Some("tmpl") => return Ok(Some(FileKind::Containerd)),
         Some("yaml" | "yml" | "json") => {}
@@ -104,7 +110,7 @@ pub fn detect_kind(file_name: &str, text: &str) -> anyhow::Result<Option<FileKin
         Some(FileKind::AuditPolicy)
     } else if first["kind"] == "KubeletConfiguration" {
         Some(FileKind::Kubelet)
-    } else if is_configuration(first) {
+    } else if is_component_config(first) {
         None
     } else if !version.is_empty() {
         Some(FileKind::Manifest)
@@ -120,11 +126,12 @@ pub fn list_objects(text: &str) -> anyhow::Result<BTreeSet<String>> {
     let mut objects = BTreeSet::new();
 
     for (number, document) in (1..).zip(read_documents(text)?) {
+        // A document is either a `List` of objects or a single object.
         for object in document["items"].as_array().map_or(std::slice::from_ref(&document), Vec::as_slice) {
             let kind = text_at(object, "/kind");
             let name = text_at(object, "/metadata/name");
             ensure!(
-                !is_configuration(object),
+                !is_component_config(object),
                 "document {number} configures a program, and is not an object"
             );
             ensure!(
@@ -193,7 +200,8 @@ pub fn check_content<'a>(
     Ok(())
 }
 
-/// Refuses a file that a flag names, wherever it lies, if the API server would not start with it.
+/// Checks the content of the file whose path is the value of `setting`. Only an audit policy is checked, because
+/// the API server would not start with a bad one.
 pub fn check_named(setting: &str, text: &str) -> anyhow::Result<()> {
     if setting == "audit-policy-file"
         && let Err(Flaw::Unusable(cause)) =
@@ -242,7 +250,7 @@ fn check_add_on_name<'a>(name: &str, mut others: impl Iterator<Item = &'a String
     {
         return Err(Flaw::Unusable(advise("that part may have only a-z, 0-9 and -")));
     }
-    if PACKAGED.contains(&add_on) || METRICS_SERVER.contains(&add_on) {
+    if PACKAGED.contains(&add_on) || METRICS_SERVER_ADD_ONS.contains(&add_on) {
         return Err(Flaw::Harmful(advise(&format!("it would replace k3s's own add-on {add_on}"))));
     }
     match others.find(|other| *other != name && add_on_of(other) == Some(add_on)) {

@@ -1,6 +1,7 @@
-//! The kinds of file that Muster distributes to all machines as part of a revision (a version of the cluster-wide
-//! settings): their names there, their paths on a machine, and which machines get them. The paths are those that
-//! k3s reads without a flag (`pkg/agent/config`, `pkg/agent/containerd`, `pkg/deploy`, `pkg/configfilearg`).
+//! The kinds of file that Muster distributes to all machines as part of a revision: their names there, their paths
+//! on a machine, and which machines get them. The paths are those that k3s reads without a flag (`pkg/agent/config`,
+//! `pkg/agent/containerd`, `pkg/deploy`, `pkg/configfilearg`). The kinds `File` and `ServerFile` are the exception:
+//! they are files to which a setting refers by path.
 
 use std::path::{Path, PathBuf};
 
@@ -14,10 +15,10 @@ pub const CREDENTIAL_PROVIDERS: &str = "var/lib/rancher/credentialprovider/confi
 /// k3s writes these manifests at every start.
 pub const PACKAGED: [&str; 7] =
     ["ccm", "coredns", "gateway-api-crd", "local-storage", "rolebindings", "runtimes", "traefik"];
-/// Where a file that a setting names may lie. Other programs own the rest of the machine.
-const NAMED_DIRECTORIES: [&str; 3] = ["etc/muster", "etc/rancher/k3s", "etc/kubernetes"];
+/// The directories in which a revision may write a `File` or `ServerFile`. Other programs own the rest of the machine.
+const WRITABLE_DIRECTORIES: [&str; 3] = ["etc/muster", "etc/rancher/k3s", "etc/kubernetes"];
 /// The files with k3s's tokens, which Muster writes.
-const TOKENS: [&str; 2] = ["muster-server-token", "muster-agent-token"];
+const TOKEN_FILES: [&str; 2] = ["muster-server-token", "muster-agent-token"];
 
 /// The directories of a machine that decide where its files are.
 pub trait Directories {
@@ -84,7 +85,7 @@ impl FileKind {
         matches!(self, Self::Registries | Self::DropIn | Self::Containerd | Self::Kubelet)
     }
 
-    /// Whether such a file counts only if a setting names it.
+    /// Whether such a file has an effect only if a setting refers to it.
     pub fn needs_setting(self) -> bool {
         matches!(self, Self::AuditPolicy | Self::ServerFile | Self::File)
     }
@@ -95,46 +96,48 @@ impl FileKind {
         !matches!(self, Self::Registries | Self::AuditPolicy | Self::DropIn | Self::Manifest)
     }
 
-    /// The name in a revision for a file name, or for the full path of a file that a setting names.
+    /// The file's name in a revision. `given` is a file name, or the full path of a `File` or `ServerFile`.
     pub fn name_for(self, given: &str) -> String {
-        let rest = match self {
+        let suffix = match self {
             Self::Registries | Self::AuditPolicy => String::new(),
             Self::Kubelet => Path::new(given).with_extension("conf").display().to_string(),
             _ => given.to_owned(),
         };
-        format!("{}{}", self.prefix(), rest.trim_start_matches('/'))
+        format!("{}{}", self.prefix(), suffix.trim_start_matches('/'))
     }
 
-    /// The name in a revision of a file that lies where this kind belongs.
+    /// The name in a revision of a file on this machine. `None` if this kind cannot have that path.
     pub fn name_of(self, paths: &impl Directories, file: &Path) -> Option<String> {
-        let rest = file.strip_prefix(self.place(paths)).ok()?.to_str()?;
-        self.accepts(paths, rest).then(|| format!("{}{rest}", self.prefix()))
+        let suffix = file.strip_prefix(self.place(paths)).ok()?.to_str()?;
+        self.accepts(paths, suffix).then(|| format!("{}{suffix}", self.prefix()))
     }
 
-    /// Whether `rest` is a valid name after this kind's prefix. Files that k3s or Muster writes are refused.
-    fn accepts(self, paths: &impl Directories, rest: &str) -> bool {
-        let parts: Vec<&str> = rest.split('/').collect();
-        let is_file =
-            |endings: &[&str]| parts.len() == 1 && endings.iter().any(|ending| rest.ends_with(ending));
-        let is_musters = rest.contains("-muster");
+    /// Whether `suffix` is a valid name after this kind's prefix. Files that k3s or Muster writes are refused.
+    fn accepts(self, paths: &impl Directories, suffix: &str) -> bool {
+        let parts: Vec<&str> = suffix.split('/').collect();
+        let is_file_ending_in =
+            |endings: &[&str]| parts.len() == 1 && endings.iter().any(|ending| suffix.ends_with(ending));
+        let is_written_by_muster = suffix.contains("-muster");
 
         match self {
-            Self::Registries | Self::AuditPolicy => rest.is_empty(),
-            _ if !parts.iter().all(|part| is_plain(part)) => false,
-            Self::DropIn => is_file(&[".yaml", ".yml"]),
-            Self::Manifest => is_file(&[".yaml", ".yml", ".json", ".skip"]),
+            Self::Registries | Self::AuditPolicy => suffix.is_empty(),
+            _ if !parts.iter().all(|part| is_safe_component(part)) => false,
+            Self::DropIn => is_file_ending_in(&[".yaml", ".yml"]),
+            Self::Manifest => is_file_ending_in(&[".yaml", ".yml", ".json", ".skip"]),
             Self::ServerPod | Self::StaticPod => parts.len() == 1,
             Self::Containerd => match parts[..] {
                 ["config.toml.tmpl" | "config-v3.toml.tmpl"] | ["certs.d", _, _] => true,
-                ["config.toml.d" | "config-v3.toml.d", file] => file.ends_with(".toml") && !is_musters,
+                ["config.toml.d" | "config-v3.toml.d", file] => {
+                    file.ends_with(".toml") && !is_written_by_muster
+                }
                 _ => false,
             },
             Self::Kubelet => {
-                is_file(&[".conf"])
-                    && !is_musters
-                    && !["00-k3s-defaults.conf", "10-cli-config.conf"].contains(&rest)
+                is_file_ending_in(&[".conf"])
+                    && !is_written_by_muster
+                    && !["00-k3s-defaults.conf", "10-cli-config.conf"].contains(&suffix)
             }
-            Self::ServerFile | Self::File => may_carry(paths, rest),
+            Self::ServerFile | Self::File => may_write(paths, suffix),
         }
     }
 
@@ -154,45 +157,46 @@ impl FileKind {
 }
 
 /// Whether this is a harmless part of a path. The colon is allowed for the port of a registry.
-fn is_plain(part: &str) -> bool {
+fn is_safe_component(part: &str) -> bool {
     part.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
         && part.len() <= 105
         && part.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:".contains(c))
 }
 
-/// Whether a revision may write a file that a setting names. `rest` is its path without the first slash.
-fn may_carry(paths: &impl Directories, rest: &str) -> bool {
-    let path = paths.root().join(rest);
+/// Whether a revision may write this `File` or `ServerFile`. `suffix` is its path without the first slash.
+fn may_write(paths: &impl Directories, suffix: &str) -> bool {
+    let path = paths.root().join(suffix);
     if path.parent() == Some(&paths.k3s_data().join("server")) {
         // Allow policy files directly in `server`, because k3s's hardening guide puts them there.
-        return [".yaml", ".yml", ".json"].iter().any(|ending| rest.ends_with(ending))
+        return [".yaml", ".yml", ".json"].iter().any(|ending| suffix.ends_with(ending))
             && !path.ends_with(AUDIT);
     }
 
-    let is_of_k3s = rest.strip_prefix("etc/rancher/k3s/").is_some_and(|name| {
-        name.starts_with("config.") || ["k3s.yaml", REGISTRIES].contains(&name) || TOKENS.contains(&name)
+    let is_of_k3s = suffix.strip_prefix("etc/rancher/k3s/").is_some_and(|name| {
+        name.starts_with("config.") || ["k3s.yaml", REGISTRIES].contains(&name) || TOKEN_FILES.contains(&name)
     });
-    let is_of_muster = rest.strip_prefix("etc/muster/").is_some_and(|name| {
+    let is_of_muster = suffix.strip_prefix("etc/muster/").is_some_and(|name| {
         name.ends_with(".toml") || ["conf.d", "token", "k3s-token", "k3s-agent-token"].contains(&name)
     });
-    let is_inside = NAMED_DIRECTORIES.iter().any(|directory| rest.starts_with(&format!("{directory}/")));
+    let is_in_writable_directory =
+        WRITABLE_DIRECTORIES.iter().any(|directory| suffix.starts_with(&format!("{directory}/")));
 
-    (is_inside || rest == CREDENTIAL_PROVIDERS) && !is_of_k3s && !is_of_muster
+    (is_in_writable_directory || suffix == CREDENTIAL_PROVIDERS) && !is_of_k3s && !is_of_muster
 }
 
 /// The path on a machine for a file's name in a revision.
 pub fn path_of(paths: &impl Directories, name: &str) -> anyhow::Result<PathBuf> {
     let kind =
         FileKind::of(name).with_context(|| format!("this Muster knows no file like {:?}", brief(name)))?;
-    let rest = &name[kind.prefix().len()..];
+    let suffix = &name[kind.prefix().len()..];
     ensure!(
-        kind.accepts(paths, rest),
+        kind.accepts(paths, suffix),
         "the name {:?} is not allowed. {}",
-        brief(rest),
+        brief(suffix),
         kind.describe_names()
     );
 
-    Ok(if rest.is_empty() { kind.place(paths) } else { kind.place(paths).join(rest) })
+    Ok(if suffix.is_empty() { kind.place(paths) } else { kind.place(paths).join(suffix) })
 }
 
 pub fn agents_need(name: &str) -> bool {

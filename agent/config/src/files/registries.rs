@@ -21,7 +21,7 @@ const AUTH: Type =
     Fields(&[("username", Text), ("password", Text), ("auth", Text), ("identity_token", Text)]);
 const TLS: Type =
     Fields(&[("ca_file", Text), ("cert_file", Text), ("key_file", Text), ("insecure_skip_verify", Boolean)]);
-const FILE: Type = Fields(&[
+const DOCUMENT: Type = Fields(&[
     ("mirrors", Map(&Fields(&[("endpoint", List), ("rewrite", Map(&Text))]))),
     ("configs", Map(&Fields(&[("auth", AUTH), ("tls", TLS)]))),
     ("auths", Map(&AUTH)),
@@ -29,21 +29,24 @@ const FILE: Type = Fields(&[
 
 /// Describes the first value of a wrong type, without quoting it.
 pub(super) fn find_wrong_type(document: &Value) -> Option<String> {
-    find(document, &FILE, "")
+    find_mismatch(document, &DOCUMENT, "")
 }
 
-fn find(value: &Value, wanted: &Type, place: &str) -> Option<String> {
-    let below = |key: &str| format!("{place}{}: ", brief(key));
+/// `place` is the path of keys that leads to `value`, such as `mirrors: docker.io: `.
+fn find_mismatch(value: &Value, wanted: &Type, place: &str) -> Option<String> {
+    let place_of_child = |key: &str| format!("{place}{}: ", brief(key));
     match (wanted, value) {
         (_, Value::Null) | (Text | Boolean, Value::Bool(_)) | (Text, Value::String(_) | Value::Number(_)) => {
             None
         }
-        (List, Value::Array(items)) => items.iter().find_map(|item| find(item, &Text, &below("an item"))),
+        (List, Value::Array(items)) => {
+            items.iter().find_map(|item| find_mismatch(item, &Text, &place_of_child("an item")))
+        }
         (Map(inner), Value::Object(map)) => {
-            map.iter().find_map(|(key, value)| find(value, inner, &below(key)))
+            map.iter().find_map(|(key, value)| find_mismatch(value, inner, &place_of_child(key)))
         }
         (Fields(fields), Value::Object(_)) => {
-            fields.iter().find_map(|(key, inner)| find(&value[key], inner, &below(key)))
+            fields.iter().find_map(|(key, inner)| find_mismatch(&value[key], inner, &place_of_child(key)))
         }
         (Text, _) => Some(format!("{place}k3s needs text here. Put it in quotes")),
         (Boolean, _) => Some(format!("{place}k3s needs true or false here, without quotes")),

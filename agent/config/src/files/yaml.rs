@@ -1,5 +1,6 @@
 //! Reads YAML as k3s does, with version 2 of Go's `yaml` package: only the first document, a key may be
-//! repeated, and plain text is a number or a boolean by the rules of YAML 1.1.
+//! repeated, and plain text is a number or a boolean by the rules of YAML 1.1. It also reads manifests, which may
+//! have several documents. Limits keep a hostile file from exhausting memory.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +14,14 @@ use crate::sources::k3s_files::items;
 
 /// The largest file. Real ones have a few kilobytes.
 pub const MAX_BYTES: usize = 1 << 20;
-/// The most bytes that aliases may repeat in flags, where each value counts as at least one.
+/// The most bytes, counted as JSON, that aliases may repeat in a file of k3s flags. It also limits a non-text key.
 const MAX_REPEATED: usize = 16_384;
 /// The most memory that the copies for one file's anchors and aliases may take. It stops alias bombs.
 const MAX_COPIED: usize = 48 << 20;
 /// The most mappings in a file. Each takes far more memory than its text.
 const MAX_MAPPINGS: usize = 100_000;
-/// The most bytes of one file that [`standardise`] reads again.
-const MAX_READ_AGAIN: usize = 4 << 20;
+/// The most bytes that [`standardise`] may parse for one file, because it starts over after each rewrite.
+const MAX_REPARSED: usize = 4 << 20;
 
 /// How much of each limit above all documents of a file have used.
 #[derive(Default)]
@@ -28,7 +29,7 @@ struct LimitUsage {
     repeated: usize,
     copied: usize,
     mappings: usize,
-    read_again: usize,
+    reparsed: usize,
 }
 
 /// A fault in a file. It never quotes the file, which may hold secrets.
@@ -51,7 +52,7 @@ pub fn entries(text: &str) -> Result<Vec<(String, Value)>, YamlError> {
 }
 
 /// The normalised keys of a YAML mapping. A repeated key replaces the earlier value, unless it ends in `+`. If
-/// a key has two spellings, such as `debug` and `--debug`, all values count.
+/// a key has two spellings, such as `debug` and `--debug`, their values are joined into one list.
 pub fn read_flags(text: &str) -> Result<BTreeMap<String, Value>, YamlError> {
     let mut flags = BTreeMap::new();
     for (key, value) in entries(text)? {
@@ -83,11 +84,11 @@ pub fn read_documents(text: &str) -> Result<Vec<Value>, YamlError> {
     let lines: Vec<&str> = text.lines().collect();
     let mut documents = Vec::new();
     let mut lines_before = 0;
-    let mut spent = LimitUsage::default();
+    let mut usage = LimitUsage::default();
 
     for part in lines.split(|line| line.starts_with("---")) {
         let text = part.join("\n");
-        let entries = read_entries(&text, Dialect::Objects, &mut spent);
+        let entries = read_entries(&text, Dialect::Objects, &mut usage);
         let entries = entries.map_err(|fault| error(lines_before + fault.line, fault.cause))?;
         if !entries.is_empty() {
             documents.push(entries.into_iter().collect());
@@ -99,6 +100,7 @@ pub fn read_documents(text: &str) -> Result<Vec<Value>, YamlError> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Dialect {
+    /// k3s's `config.yaml`: merge keys (`<<`) are ignored.
     Flags,
     /// Kubernetes objects: merge keys (`<<`) work, and aliases may repeat more.
     Objects,
@@ -107,18 +109,18 @@ enum Dialect {
 fn read_entries(
     text: &str,
     dialect: Dialect,
-    spent: &mut LimitUsage,
+    usage: &mut LimitUsage,
 ) -> Result<Vec<(String, Value)>, YamlError> {
     if text.len() > MAX_BYTES {
         return Err(error(1, TOO_LARGE));
     }
-    let text = &standardise(text, spent);
+    let text = &standardise(text, usage);
     if dialect == Dialect::Objects {
         check_tabs(text)?;
     }
 
-    let mut reader = Reader { events: parse(text), anchors: BTreeMap::new(), spent, line: 1, dialect };
-    reader.document().map_err(|fault| odd_space(text).unwrap_or(fault))
+    let mut reader = Reader { events: parse(text), anchors: BTreeMap::new(), usage, line: 1, dialect };
+    reader.document().map_err(|fault| find_non_breaking_space(text).unwrap_or(fault))
 }
 
 fn parse(text: &str) -> Parser<'_, StrInput<'_>> {
@@ -130,9 +132,9 @@ fn parse(text: &str) -> Parser<'_, StrInput<'_>> {
 
 /// Rewrites what Go's parser accepts and this one does not: `"a"# comment`, `[-]` and `"\'"`. These may also occur
 /// inside a string, so each is rewritten only where the parser fails on it.
-fn standardise(text: &str, spent: &mut LimitUsage) -> String {
+fn standardise(text: &str, usage: &mut LimitUsage) -> String {
     let mut text = text.to_owned();
-    while spent.read_again < MAX_READ_AGAIN {
+    while usage.reparsed < MAX_REPARSED {
         let Some(fault) = parse(&text).find_map(Result::err) else { break };
         let Some((at, character)) = text.char_indices().nth(fault.marker().index()) else { break };
         match (fault.kind(), character) {
@@ -144,7 +146,7 @@ fn standardise(text: &str, spent: &mut LimitUsage) -> String {
             }
             _ => break,
         }
-        spent.read_again += text.len();
+        usage.reparsed += text.len();
     }
     text
 }
@@ -164,16 +166,16 @@ fn find_escaped_apostrophe(quoted: &str) -> Option<usize> {
 }
 
 /// About how many bytes of memory a value takes.
-fn weigh(value: &Value) -> usize {
-    /// Even a mapping with one entry has room for eleven.
+fn estimate_memory(value: &Value) -> usize {
+    /// A `BTreeMap` allocates a node for eleven entries, even if it has only one.
     const MAPPING: usize = 640;
     const VALUE: usize = 64;
 
     match value {
         Value::String(text) => VALUE + text.len(),
-        Value::Array(items) => VALUE + items.iter().map(weigh).sum::<usize>(),
+        Value::Array(items) => VALUE + items.iter().map(estimate_memory).sum::<usize>(),
         Value::Object(map) => {
-            MAPPING + map.iter().map(|(key, value)| VALUE + key.len() + weigh(value)).sum::<usize>()
+            MAPPING + map.iter().map(|(key, value)| VALUE + key.len() + estimate_memory(value)).sum::<usize>()
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => VALUE,
     }
@@ -181,7 +183,7 @@ fn weigh(value: &Value) -> usize {
 
 /// An error for a non-breaking space, as copied from a web page. YAML treats it as text, which causes obscure
 /// errors.
-fn odd_space(text: &str) -> Option<YamlError> {
+fn find_non_breaking_space(text: &str) -> Option<YamlError> {
     let has_one = |line: &str| line.split('#').next().is_some_and(|line| line.contains('\u{a0}'));
     let line = text.lines().position(has_one)?;
     Some(error(line + 1, "it has a non-breaking space. Type a plain space there"))
@@ -190,7 +192,9 @@ fn odd_space(text: &str) -> Option<YamlError> {
 /// k3s refuses a whole file for one control character or invalid byte, even in a comment.
 pub fn check_characters(text: &str) -> Result<(), YamlError> {
     let is_refused = |c: char| {
-        c.is_control() && !matches!(c, '\t' | '\r' | '\u{85}') || matches!(c, '\u{fffe}' | '\u{ffff}')
+        let is_allowed_control = matches!(c, '\t' | '\r' | '\u{85}');
+        let is_noncharacter = matches!(c, '\u{fffe}' | '\u{ffff}');
+        (c.is_control() && !is_allowed_control) || is_noncharacter
     };
     match text.lines().position(|line| line.contains(is_refused)) {
         Some(line) => Err(error(line + 1, "it has a control character")),
@@ -200,7 +204,9 @@ pub fn check_characters(text: &str) -> Result<(), YamlError> {
 
 /// k3s refuses a tab in the indentation of a key or a list item, unless it is within brackets.
 pub fn check_tabs(text: &str) -> Result<(), YamlError> {
-    let (lines, mut styles): (Vec<&str>, _) = (text.lines().collect(), Vec::new());
+    let lines: Vec<&str> = text.lines().collect();
+    // Block or flow style, for each list or mapping that is open.
+    let mut styles = Vec::new();
     for (event, span) in parse(text).map_while(Result::ok) {
         match event {
             Event::DocumentEnd => break,
@@ -222,7 +228,7 @@ pub fn check_tabs(text: &str) -> Result<(), YamlError> {
 struct Reader<'a> {
     events: Parser<'a, StrInput<'a>>,
     anchors: BTreeMap<usize, Value>,
-    spent: &'a mut LimitUsage,
+    usage: &'a mut LimitUsage,
     dialect: Dialect,
     /// The line of the last event.
     line: usize,
@@ -237,8 +243,8 @@ impl<'a> Reader<'a> {
     }
 
     fn count_copy(&mut self, bytes: usize) -> Result<(), YamlError> {
-        self.spent.copied += bytes;
-        if self.spent.copied > MAX_COPIED || self.spent.repeated > MAX_REPEATED {
+        self.usage.copied += bytes;
+        if self.usage.copied > MAX_COPIED || self.usage.repeated > MAX_REPEATED {
             return Err(error(self.line, "the aliases repeat too much"));
         }
         Ok(())
@@ -259,7 +265,7 @@ impl<'a> Reader<'a> {
                 _ => {}
             }
         };
-        // k3s reads nothing after the end of the document.
+        // Read the end of the document, which may be an error. k3s reads nothing after it.
         self.next().map(|_| entries)
     }
 
@@ -275,8 +281,8 @@ impl<'a> Reader<'a> {
     }
 
     fn mapping(&mut self) -> Result<Vec<(String, Value)>, YamlError> {
-        self.spent.mappings += 1;
-        if self.spent.mappings > MAX_MAPPINGS {
+        self.usage.mappings += 1;
+        if self.usage.mappings > MAX_MAPPINGS {
             return Err(error(self.line, "the file has more than 100,000 mappings"));
         }
 
@@ -296,7 +302,8 @@ impl<'a> Reader<'a> {
                 Value::String(key) if key == "<<" => {}
                 Value::String(key) => entries.push((key, value)),
                 other => {
-                    // The text of a key within a key doubles at each level.
+                    // Any other key becomes its JSON text. That needs a limit, because a mapping can be a key, and
+                    // the escapes of nested keys double at each level.
                     let key = other.to_string();
                     if key.len() > MAX_REPEATED {
                         return Err(error(self.line, "a key must be text"));
@@ -307,7 +314,7 @@ impl<'a> Reader<'a> {
             }
         }
 
-        // A later entry wins: the mapping's own, and then those of the first merged one.
+        // The last of equal keys wins. So the merged mappings go in reverse order, and the mapping's own entries last.
         let mut all = Vec::new();
         for value in merged.into_iter().rev() {
             if let Value::Object(mapping) = value {
@@ -330,14 +337,14 @@ impl<'a> Reader<'a> {
                 let value = other.alias_id().and_then(|id| self.anchors.get(&id));
                 let value = value.ok_or_else(|| error(self.line, "this alias has no value"))?.clone();
                 if self.dialect == Dialect::Flags {
-                    self.spent.repeated += value.to_string().len();
+                    self.usage.repeated += value.to_string().len();
                 }
-                self.count_copy(weigh(&value))?;
+                self.count_copy(estimate_memory(&value))?;
                 value
             }
         };
         if let Some(id) = anchor {
-            self.count_copy(weigh(&value))?;
+            self.count_copy(estimate_memory(&value))?;
             self.anchors.insert(id, value.clone());
         }
         Ok(value)
@@ -346,6 +353,7 @@ impl<'a> Reader<'a> {
 
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Value {
     let is_typed = |tag: &Tag| matches!(tag.core_suffix(), Some("bool" | "int" | "float" | "null"));
+    // Quoted text stays text, unless a tag such as `!!int` gives it another type.
     if !tag.map_or(style == ScalarStyle::Plain, is_typed) {
         return text.into();
     }
@@ -365,19 +373,19 @@ fn number(text: &str) -> Option<Value> {
     let plain = text.replace('_', "").to_ascii_lowercase();
     let (sign, digits) = plain.split_at(usize::from(plain.starts_with(['+', '-'])));
     let prefixed = |(prefix, radix)| Some((digits.strip_prefix(prefix)?, radix));
-    let (whole, radix) =
+    let (magnitude, radix) =
         [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8)].into_iter().find_map(prefixed).unwrap_or((digits, 10));
-    let whole =
-        Some(whole).filter(|whole| !whole.starts_with(['+', '-'])).map(|whole| format!("{sign}{whole}"));
-    let integer = whole.and_then(|whole| {
-        let signed = i64::from_str_radix(&whole, radix).map(Value::from);
-        signed.or_else(|_| u64::from_str_radix(&whole, radix).map(Value::from)).ok()
-    });
-    integer.or_else(|| {
-        let fraction = plain.parse::<f64>().ok().filter(|fraction| fraction.is_finite())?;
-        // Go prints 1.0 as 1.
-        Some(fraction.to_string().parse::<i64>().map_or_else(|_| fraction.into(), Value::from))
-    })
+    let has_misplaced_sign = magnitude.starts_with(['+', '-']);
+    if !has_misplaced_sign {
+        let integer = format!("{sign}{magnitude}");
+        let signed = i64::from_str_radix(&integer, radix).map(Value::from);
+        if let Ok(value) = signed.or_else(|_| u64::from_str_radix(&integer, radix).map(Value::from)) {
+            return Some(value);
+        }
+    }
+    let fraction = plain.parse::<f64>().ok().filter(|fraction| fraction.is_finite())?;
+    // Go prints 1.0 as 1.
+    Some(fraction.to_string().parse::<i64>().map_or_else(|_| fraction.into(), Value::from))
 }
 
 #[cfg(test)]

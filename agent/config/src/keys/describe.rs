@@ -21,7 +21,7 @@ impl Key {
     }
 
     /// The default, in Markdown.
-    fn otherwise(self) -> String {
+    fn describe_default(self) -> String {
         match self.default() {
             _ if !self.unset().is_empty() => self.unset().to_owned(),
             None => "none".to_owned(),
@@ -50,12 +50,13 @@ pub fn all_keys() -> String {
     let mut text =
         String::from("Example:\n  muster config show\n\nEvery setting of muster.toml, with its default:\n");
     for key in Key::ALL {
-        let _ = write!(text, "\n  {} ({})\n      {}\n", key.name(), plain(&key.otherwise()), key.plain());
+        let _ =
+            write!(text, "\n  {} ({})\n      {}\n", key.name(), plain(&key.describe_default()), key.plain());
     }
     text
 }
 
-/// The key that an unknown flag probably meant. Most keys have no flag.
+/// The key that an operator meant by an unknown flag. Most keys have no flag, but people guess `--key-name`.
 pub fn key_of_flag(flag: &str) -> Option<&'static str> {
     Key::ALL.iter().find(|key| key.flag() == flag).map(|key| key.name())
 }
@@ -81,7 +82,7 @@ mod tests {
     fn table(section: &str) -> String {
         let mut text = String::from("| key | default | what |\n|---|---|---|\n");
         for key in Key::ALL.iter().filter(|key| self::section(**key) == section) {
-            let _ = writeln!(text, "| `{}` | {} | {} |", key.name(), key.otherwise(), key.text());
+            let _ = writeln!(text, "| `{}` | {} | {} |", key.name(), key.describe_default(), key.text());
         }
         text
     }

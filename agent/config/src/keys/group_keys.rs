@@ -38,14 +38,21 @@ pub fn list_conflicting_keys(keys: &BTreeMap<String, Value>, settings: &K3sSetti
     let mut found = Vec::new();
     for (key, value) in keys {
         let given = texts(value);
-        let (Some(setting), false) = (group_setting(plain_key(key)), given.is_empty()) else { continue };
+        let Some(setting) = group_setting(plain_key(key)) else { continue };
+        if given.is_empty() {
+            continue;
+        }
         let line = match setting {
-            "k3s.cluster-cidr" => differs(setting, networks(&given), &settings.cluster_cidr),
-            "k3s.service-cidr" => differs(setting, networks(&given), &settings.service_cidr),
+            "k3s.cluster-cidr" => correct_if_different(setting, networks(&given), &settings.cluster_cidr),
+            "k3s.service-cidr" => correct_if_different(setting, networks(&given), &settings.service_cidr),
             "k3s.cluster-dns" => {
                 let services = keys.get("service-cidr").map(|value| networks(&texts(value)));
-                let usual = || usual_dns(services.as_ref().unwrap_or(&settings.service_cidr));
-                differs(setting, given.join(","), &settings.cluster_dns.clone().unwrap_or_else(usual))
+                let usual = || default_dns(services.as_ref().unwrap_or(&settings.service_cidr));
+                correct_if_different(
+                    setting,
+                    given.join(","),
+                    &settings.cluster_dns.clone().unwrap_or_else(usual),
+                )
             }
             "k3s.data-dir" => {
                 let same = given.last().is_some_and(|given| Path::new(given) == settings.data_dir);
@@ -53,10 +60,10 @@ pub fn list_conflicting_keys(keys: &BTreeMap<String, Value>, settings: &K3sSetti
             }
             // k3s has dropped this flag, and ignores it.
             _ if plain_key(key) == "no-deploy" => None,
-            "k3s.disable" => disabled(&given, &settings.disable),
+            "k3s.disable" => extend_disabled(&given, &settings.disable),
             _ if setting != "k3s.datastore" => {
                 let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == plain_key(key));
-                shared.and_then(|(_, has)| differs(setting, given.join(","), has))
+                shared.and_then(|(_, configured)| correct_if_different(setting, given.join(","), configured))
             }
             // Only the endpoint is compared. The other `datastore-*` keys become part of its line.
             _ if plain_key(key) != "datastore-endpoint" => None,
@@ -67,8 +74,12 @@ pub fn list_conflicting_keys(keys: &BTreeMap<String, Value>, settings: &K3sSetti
                     found.push(ConflictingKey { key: key.clone(), line: Err(reason) });
                     None
                 }
-                Ok(place) => {
-                    (!settings.datastore.as_ref().is_some_and(|has| place.is(has))).then(|| place.line())
+                Ok(endpoint) => {
+                    let is_same = settings
+                        .datastore
+                        .as_ref()
+                        .is_some_and(|configured| endpoint.is_same_database(configured));
+                    (!is_same).then(|| endpoint.toml_line())
                 }
             },
         };
@@ -101,7 +112,7 @@ pub fn networks(given: &[String]) -> String {
 }
 
 /// k3s's default: the tenth address of each service network.
-fn usual_dns(services: &str) -> String {
+fn default_dns(services: &str) -> String {
     let tenth = |network: Cidr| match network.first() {
         IpAddr::V4(first) => IpAddr::from(Ipv4Addr::from(u32::from(first).saturating_add(10))),
         IpAddr::V6(first) => IpAddr::from(Ipv6Addr::from(u128::from(first).saturating_add(10))),
@@ -110,15 +121,15 @@ fn usual_dns(services: &str) -> String {
     all.map(|address| address.to_string()).collect::<Vec<_>>().join(",")
 }
 
-fn differs(setting: &str, given: String, has: &str) -> Option<String> {
-    (given != has).then(|| assign(setting.trim_start_matches("k3s."), &given))
+fn correct_if_different(setting: &str, given: String, configured: &str) -> Option<String> {
+    (given != configured).then(|| assign(setting.trim_start_matches("k3s."), &given))
 }
 
 /// The combined list of disabled components, if k3s's file disables more than the settings.
-fn disabled(given: &[String], has: &[String]) -> Option<String> {
-    let more = given.iter().filter(|name| names::component(name).is_ok() && !has.contains(name));
-    let all: Vec<&String> = has.iter().chain(more).collect();
-    (all.len() > has.len()).then(|| {
+fn extend_disabled(given: &[String], configured: &[String]) -> Option<String> {
+    let more = given.iter().filter(|name| names::component(name).is_ok() && !configured.contains(name));
+    let all: Vec<&String> = configured.iter().chain(more).collect();
+    (all.len() > configured.len()).then(|| {
         format!("disable = [{}]", all.into_iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", "))
     })
 }
@@ -146,17 +157,18 @@ struct EndpointParts {
 
 impl EndpointParts {
     fn of(endpoint: &str, keys: &BTreeMap<String, Value>) -> Result<Self, &'static str> {
-        const OTHERS: &str = "Muster keeps a cluster in k3s's own etcd, in PostgreSQL or in MySQL";
-        let (scheme, rest) = endpoint.split_once("://").ok_or(OTHERS)?;
+        const UNSUPPORTED: &str = "Muster keeps a cluster in k3s's own etcd, in PostgreSQL or in MySQL";
+        let (scheme, rest) = endpoint.split_once("://").ok_or(UNSUPPORTED)?;
         let kind = match scheme {
             "postgres" | "postgresql" => DatabaseKind::Postgres,
             "mysql" => DatabaseKind::Mysql,
-            _ => return Err(OTHERS),
+            _ => return Err(UNSUPPORTED),
         };
         // A password may have any character: the last @ ends it.
-        let (who, at) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let (at, query) = at.split_once('?').unwrap_or((at, ""));
-        let (authority, database) = at.split_once('/').unwrap_or((at, ""));
+        let (credentials, location) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (location, query) = location.split_once('?').unwrap_or((location, ""));
+        let (authority, database) = location.split_once('/').unwrap_or((location, ""));
+        // MySQL's form is `tcp(host:port)`.
         let authority = authority.trim_start_matches("tcp(").trim_end_matches(')');
         let file = |key: &str| keys.get(key).and_then(|value| texts(value).pop());
         let files: Vec<(&str, String)> = [
@@ -167,8 +179,9 @@ impl EndpointParts {
         .into_iter()
         .filter_map(|(name, key)| Some((name, file(key)?)))
         .collect();
+        // The last colon of a bare IPv6 address does not begin a port.
         let port = authority.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
-        let or_k3s = |text: &str| if text.is_empty() { "k3s".to_owned() } else { text.to_owned() };
+        let or_default_name = |text: &str| if text.is_empty() { "k3s".to_owned() } else { text.to_owned() };
         let encrypted = match kind {
             DatabaseKind::Postgres => !query.split('&').any(|part| part == "sslmode=disable"),
             // k3s encrypts its connections to MySQL only with one of these files.
@@ -178,20 +191,20 @@ impl EndpointParts {
             kind,
             host: url_host(authority).to_owned(),
             port: port.and_then(|(_, port)| port.parse().ok()),
-            database: or_k3s(database),
-            user: or_k3s(who.split(':').next().unwrap_or_default()),
+            database: or_default_name(database),
+            user: or_default_name(credentials.split(':').next().unwrap_or_default()),
             encrypted,
             files,
         })
     }
 
-    fn is(&self, settings: &DatastoreSettings) -> bool {
+    fn is_same_database(&self, settings: &DatastoreSettings) -> bool {
         let port = self.port.unwrap_or(self.kind.port());
         (self.kind, &self.host, port, &self.database)
             == (settings.kind, &settings.host, settings.port, &settings.database)
     }
 
-    fn line(&self) -> String {
+    fn toml_line(&self) -> String {
         let kind = if self.kind == DatabaseKind::Postgres { "postgres" } else { "mysql" };
         let mut parts = vec![assign("kind", kind), assign("host", &self.host)];
         parts.extend(self.port.map(|port| format!("port = {port}")));

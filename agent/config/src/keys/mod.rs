@@ -14,7 +14,7 @@ use muster_core::config::{BackupSettings, Healing, Limits, Timing};
 pub(super) enum Scope {
     /// Only on the machine that it describes.
     Machine,
-    /// On one machine, or on all of them through a revision (a version of the cluster-wide settings).
+    /// On one machine, or on all of them through a revision.
     Cluster,
     /// Only before the cluster exists.
     ForLife,
@@ -31,7 +31,6 @@ pub(super) enum Audience {
     Workers,
 }
 
-/// The kind of value that a key takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ValueKind {
     Text,
@@ -87,6 +86,8 @@ impl Value {
     }
 }
 
+/// Generates `Key` and its accessors. A row is: variant, name, optional [keywords], `Scope`, `Audience`, `ValueKind`,
+/// default, description, and optionally the documented behaviour while the key is unset.
 macro_rules! keys {
     ($($key:ident $name:literal $([$($keyword:literal),+])? $scope:ident $audience:ident $kind:ident $default:expr, $text:literal $(, $unset:literal)?;)*) => {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -407,7 +408,7 @@ impl Key {
         Key::ALL.iter().copied().find(|key| key.name() == name)
     }
 
-    /// The table of a full name, and the entry in it: `k3s.agent-config` and `v`, or `pools` and `gpu.labels`.
+    /// Splits a full name into a table and its entry: `k3s.agent-config` and `v`, or `pools` and `gpu.labels`.
     pub(super) fn of_entry(name: &str) -> Option<(Key, &str)> {
         let mut tables = Key::ALL.iter().filter(|key| key.kind() == ValueKind::Table);
         tables.find_map(|key| Some((*key, name.strip_prefix(key.name())?.strip_prefix('.')?)))
@@ -446,20 +447,21 @@ impl Key {
 
     /// Suggests a key for an unknown one: the same key in another section, or the nearest name.
     pub(super) fn nearest(unknown: &str) -> Option<&'static str> {
-        let last = |name: &'static str| name.rsplit('.').next().unwrap_or(name);
-        let flat = |name: &str| name.to_ascii_lowercase().replace(['.', '_'], "-");
+        let last_part = |name: &'static str| name.rsplit('.').next().unwrap_or(name);
+        let normalise = |name: &str| name.to_ascii_lowercase().replace(['.', '_'], "-");
         let names = || Key::ALL.iter().map(|key| key.name()).chain(SECTIONS);
-        let asked = flat(unknown);
-        let asked_last = flat(unknown.rsplit('.').next().unwrap_or(unknown));
-        if let Some(name) = names().find(|name| flat(name) == asked) {
+        let asked = normalise(unknown);
+        let asked_last = normalise(unknown.rsplit('.').next().unwrap_or(unknown));
+        if let Some(name) = names().find(|name| normalise(name) == asked) {
             return Some(name);
         }
-        if let Some(name) = names().find(|name| flat(last(name)) == asked_last) {
+        if let Some(name) = names().find(|name| normalise(last_part(name)) == asked_last) {
             return Some(name);
         }
-        let distance = |name: &str| strsim::damerau_levenshtein(&asked, &flat(name));
-        let (far, name) = names().map(|name| (distance(name), name)).min_by_key(|(far, _)| *far)?;
-        (far <= (asked.chars().count() / 3).max(1)).then_some(name)
+        let distance = |name: &str| strsim::damerau_levenshtein(&asked, &normalise(name));
+        let (edits, name) = names().map(|name| (distance(name), name)).min_by_key(|(edits, _)| *edits)?;
+        let max_edits = (asked.chars().count() / 3).max(1);
+        (edits <= max_edits).then_some(name)
     }
 }
 

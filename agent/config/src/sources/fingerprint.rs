@@ -9,14 +9,14 @@ use muster_sys::edge::os::MetadataExt;
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Stamp {
     Absent,
+    /// With the `errno`.
     Unreadable(Option<i32>),
-    There {
+    Present {
         inode: u64,
         device: u64,
         mode: u32,
         owner: (u32, u32),
-        /// The size, and the times of the last changes.
-        content: Option<(u64, [i64; 4])>,
+        size_and_times: Option<(u64, [i64; 4])>,
     },
 }
 
@@ -31,8 +31,14 @@ pub struct SourceStamps {
     stamps: Stamps,
 }
 
-/// The stamps, keyed by the path and by whether a symbolic link at that path was followed.
-type Stamps = BTreeMap<(PathBuf, bool), Stamp>;
+/// Whether a symbolic link at a path was followed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Link {
+    NotFollowed,
+    Followed,
+}
+
+type Stamps = BTreeMap<(PathBuf, Link), Stamp>;
 
 impl SourceStamps {
     /// Looks at these files, and at these directories with everything in them that could be a drop-in.
@@ -47,7 +53,7 @@ impl SourceStamps {
                     paths.filter(|path| is_drop_in(path)).for_each(|path| add_stamp(&path, &mut stamps));
                 }
                 Err(error) => {
-                    stamps.insert((directory.clone(), true), failed(&error));
+                    stamps.insert((directory.clone(), Link::Followed), stamp_of_error(&error));
                 }
             }
         }
@@ -85,25 +91,29 @@ pub fn is_drop_in(path: &Path) -> bool {
 fn add_stamp(path: &Path, stamps: &mut Stamps) {
     // Record both the link and its target, because either may be replaced.
     let stamp = |metadata: std::io::Result<std::fs::Metadata>| match metadata {
-        Ok(at) => Stamp::There {
-            inode: at.ino(),
-            device: at.dev(),
-            mode: at.mode(),
-            owner: (at.uid(), at.gid()),
+        Ok(metadata) => Stamp::Present {
+            inode: metadata.ino(),
+            device: metadata.dev(),
+            mode: metadata.mode(),
+            owner: (metadata.uid(), metadata.gid()),
             // Times of a directory or a device (`/dev/null`) change without its content.
-            content: (at.is_file() || at.is_symlink())
-                .then(|| (at.size(), [at.mtime(), at.mtime_nsec(), at.ctime(), at.ctime_nsec()])),
+            size_and_times: (metadata.is_file() || metadata.is_symlink()).then(|| {
+                (
+                    metadata.size(),
+                    [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()],
+                )
+            }),
         },
-        Err(error) => failed(&error),
+        Err(error) => stamp_of_error(&error),
     };
     let link = std::fs::symlink_metadata(path);
     if link.as_ref().is_ok_and(std::fs::Metadata::is_symlink) {
-        stamps.insert((path.to_owned(), true), stamp(std::fs::metadata(path)));
+        stamps.insert((path.to_owned(), Link::Followed), stamp(std::fs::metadata(path)));
     }
-    stamps.insert((path.to_owned(), false), stamp(link));
+    stamps.insert((path.to_owned(), Link::NotFollowed), stamp(link));
 }
 
-fn failed(error: &std::io::Error) -> Stamp {
+fn stamp_of_error(error: &std::io::Error) -> Stamp {
     match error.kind() {
         std::io::ErrorKind::NotFound => Stamp::Absent,
         _ => Stamp::Unreadable(error.raw_os_error()),

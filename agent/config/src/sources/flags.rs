@@ -59,6 +59,7 @@ pub struct Flags {
 impl Flags {
     /// The keys that the flags set, in the order of the table of keys.
     pub fn values(&self) -> Vec<(Key, Value)> {
+        // Serde names each field like its flag, so the fields can be looked up by key.
         let Ok(Json::Object(given)) = serde_json::to_value(self) else { return Vec::new() };
         let value = |key: &Key| match given.get(key.flag().trim_start_matches('-'))? {
             Json::String(text) => Some(Value::Text(text.clone())),
@@ -66,7 +67,7 @@ impl Flags {
             Json::Array(items) => {
                 let items: Vec<&str> = items.iter().filter_map(Json::as_str).collect();
                 match (key.kind(), items.as_slice()) {
-                    (ValueKind::WholeOrList, [one]) => Some(Value::whole_or_listed(one)),
+                    (ValueKind::WholeOrList, [only_item]) => Some(Value::whole_or_listed(only_item)),
                     _ => Some(Value::List(items.into_iter().map(str::to_owned).collect())),
                 }
             }
@@ -77,7 +78,7 @@ impl Flags {
 
     /// The keys that the flags set, by name.
     pub fn settings(&self) -> Vec<(&'static str, Json)> {
-        self.values().into_iter().map(|(key, set)| (key.name(), set.json())).collect()
+        self.values().into_iter().map(|(key, value)| (key.name(), value.json())).collect()
     }
 }
 

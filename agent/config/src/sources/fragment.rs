@@ -26,17 +26,20 @@ const INLINE_SECRETS: [(&str, &str); 5] = [
 pub const CLUSTER_TOKEN_HINT: &str = "put it in a file of mode 0600 and name that file as `token-file`, or give it as systemd credential `muster.token` or in \
      the environment variable MUSTER_TOKEN";
 
-/// Reads one file's text.
+/// Parses one file's text. Of several problems, it returns the one that comes first in the file.
 pub fn parse(path: &Path, text: &str) -> Result<Fragment, ConfigError> {
     let reader = Reader { path, text };
     let document = DeTable::parse(text).map_err(|error| {
-        let at = error.span().map_or(text.len(), |span| span.start);
-        ConfigError::Syntax { place: reader.place(at), message: syntax::explain(text, at, error.message()) }
+        let start = error.span().map_or(text.len(), |span| span.start);
+        ConfigError::Syntax {
+            place: reader.place(start),
+            message: syntax::explain(text, start, error.message()),
+        }
     })?;
     let mut fragment = Fragment::new();
     let mut problems = Vec::new();
-    reader.section("", document.get_ref(), &mut fragment, &mut problems);
-    match problems.into_iter().min_by_key(|(at, _)| *at) {
+    reader.read_section("", document.get_ref(), &mut fragment, &mut problems);
+    match problems.into_iter().min_by_key(|(start, _)| *start) {
         Some((_, problem)) => Err(problem),
         None => Ok(fragment),
     }
@@ -67,9 +70,11 @@ pub fn unknown_hint(key: &str) -> String {
     if let Some(name) = Key::nearest(key) {
         return format!("did you mean `{name}`?");
     }
-    let of = |name: &str| name.rsplit_once('.').map_or(String::new(), |(section, _)| section.to_owned());
-    let section = of(key);
-    let names: Vec<&str> = Key::ALL.iter().map(|key| key.name()).filter(|name| of(name) == section).collect();
+    let section_of =
+        |name: &str| name.rsplit_once('.').map_or(String::new(), |(section, _)| section.to_owned());
+    let section = section_of(key);
+    let names: Vec<&str> =
+        Key::ALL.iter().map(|key| key.name()).filter(|name| section_of(name) == section).collect();
     format!("known are {}", names.join(", "))
 }
 
@@ -78,57 +83,67 @@ struct Reader<'a> {
     text: &'a str,
 }
 
+/// Each problem with its byte offset in the file.
 type Problems = Vec<(usize, ConfigError)>;
 
 impl Reader<'_> {
-    fn line(&self, at: usize) -> usize {
-        self.text.as_bytes()[..at.min(self.text.len())].iter().filter(|&&byte| byte == b'\n').count() + 1
+    fn line(&self, start: usize) -> usize {
+        self.text.as_bytes()[..start.min(self.text.len())].iter().filter(|&&c| c == b'\n').count() + 1
     }
 
-    fn place(&self, at: usize) -> SetBy {
-        SetBy::File { path: self.path.to_owned(), line: self.line(at) }
+    fn place(&self, start: usize) -> SetBy {
+        SetBy::File { path: self.path.to_owned(), line: self.line(start) }
     }
 
     /// Adds the keys of a section and its subsections to `into`. `section` is empty at the top level.
-    fn section(&self, section: &str, table: &DeTable<'_>, into: &mut Fragment, problems: &mut Problems) {
+    fn read_section(&self, section: &str, table: &DeTable<'_>, into: &mut Fragment, problems: &mut Problems) {
         for (name, value) in table {
             if problems.len() >= MOST_PROBLEMS {
                 return;
             }
-            let at = name.span().start;
-            let full = match section {
+            let start = name.span().start;
+            let full_name = match section {
                 "" => name.get_ref().to_string(),
                 section => format!("{section}.{}", name.get_ref()),
             };
-            if Key::is_section(&full) {
+            if Key::is_section(&full_name) {
                 match value.get_ref() {
-                    DeValue::Table(inner) => self.section(&full, inner, into, problems),
-                    other => problems.push((at, self.wrong_kind(at, full, "a section".into(), found(other)))),
+                    DeValue::Table(inner) => self.read_section(&full_name, inner, into, problems),
+                    other => problems.push((
+                        start,
+                        self.wrong_kind(start, full_name, "a section".into(), describe_type(other)),
+                    )),
                 }
-            } else if let Some(key) = Key::named(&full) {
+            } else if let Some(key) = Key::named(&full_name) {
                 match value_of_kind(key.kind(), value.get_ref()) {
                     Ok(Value::Table(pools)) if key == Key::Pools => {
-                        into.insert(key, (Value::Table(flatten_pools(pools)), self.line(at)));
+                        into.insert(key, (Value::Table(flatten_pools(pools)), self.line(start)));
                     }
                     Ok(value) => {
-                        into.insert(key, (value, self.line(at)));
+                        into.insert(key, (value, self.line(start)));
                     }
                     Err(found) => {
                         let wanted = format!("{}, such as {}", key.kind().words(), syntax::example(key));
-                        problems.push((at, self.wrong_kind(at, full, wanted, found.to_string())));
+                        problems.push((start, self.wrong_kind(start, full_name, wanted, found.to_string())));
                     }
                 }
-            } else if let Some(hint) = inline_secret(&full) {
-                problems.push((at, ConfigError::InlineSecret { place: self.place(at), key: full, hint }));
+            } else if let Some(hint) = inline_secret(&full_name) {
+                problems.push((
+                    start,
+                    ConfigError::InlineSecret { place: self.place(start), key: full_name, hint },
+                ));
             } else {
-                let hint = unknown_hint(&full);
-                problems.push((at, ConfigError::UnknownKey { place: self.place(at), key: full, hint }));
+                let hint = unknown_hint(&full_name);
+                problems.push((
+                    start,
+                    ConfigError::UnknownKey { place: self.place(start), key: full_name, hint },
+                ));
             }
         }
     }
 
-    fn wrong_kind(&self, at: usize, key: String, wanted: String, found: String) -> ConfigError {
-        ConfigError::Kind { place: self.place(at), key, wanted, found }
+    fn wrong_kind(&self, start: usize, key: String, wanted: String, found: String) -> ConfigError {
+        ConfigError::Kind { place: self.place(start), key, wanted, found }
     }
 }
 
@@ -137,7 +152,7 @@ impl Reader<'_> {
 fn value_of_kind(kind: ValueKind, value: &DeValue<'_>) -> anyhow::Result<Value> {
     let text = |item: &Spanned<DeValue<'_>>| match item.get_ref() {
         DeValue::String(text) => Ok(text.to_string()),
-        other => bail!("a list with {} in it", found(other)),
+        other => bail!("a list with {} in it", describe_type(other)),
     };
     Ok(match (kind, value) {
         (ValueKind::Text, DeValue::String(text)) => Value::Text(text.to_string()),
@@ -151,7 +166,7 @@ fn value_of_kind(kind: ValueKind, value: &DeValue<'_>) -> anyhow::Result<Value> 
             Value::List(items.iter().map(text).collect::<anyhow::Result<_>>()?)
         }
         (ValueKind::Table, DeValue::Table(table)) => Value::Table(entries(table)?),
-        (_, other) => bail!(found(other)),
+        (_, other) => bail!(describe_type(other)),
     })
 }
 
@@ -196,7 +211,7 @@ fn json(value: &Spanned<DeValue<'_>>) -> anyhow::Result<Json> {
     })
 }
 
-fn found(value: &DeValue<'_>) -> String {
+fn describe_type(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(_) => "text in quotes",
         DeValue::Integer(_) => "a whole number",

@@ -53,12 +53,12 @@ impl Inherited {
         k3s: &dyn K3sFiles,
         places: &Places,
         merged: &Merged,
-        watched: &mut SourceStamps,
+        stamps: &mut SourceStamps,
     ) -> Result<Self, ConfigError> {
         let state = places.beneath(merged.state_dir());
         if is_in_cluster(&state) {
             return FILE.read(&state).into_result().map(Option::unwrap_or_default).map_err(|unread| {
-                watched.watch(&FILE.path(&state));
+                stamps.watch(&FILE.path(&state));
                 ConfigError::Unreadable {
                     path: FILE.path(&state),
                     source: std::io::Error::other(unread.cause),
@@ -67,23 +67,25 @@ impl Inherited {
         }
         let root = places.beneath(Path::new("/"));
         let files = k3s.operators_files(&root);
-        watched.watch(&root.join("etc/rancher/k3s/config.yaml"));
-        files.iter().for_each(|file| watched.watch(&file.path));
+        stamps.watch(&root.join("etc/rancher/k3s/config.yaml"));
+        files.iter().for_each(|file| stamps.watch(&file.path));
         let unset = KEYS.into_iter().filter(|key| merged.origin(*key) == SetBy::Default);
-        let taken = unset.filter_map(|key| Some((key.name().to_owned(), last_value(key, &files, &root)?)));
-        Ok(Self(taken.collect()))
+        let inherited =
+            unset.filter_map(|key| Some((key.name().to_owned(), last_value(key, &files, &root)?)));
+        Ok(Self(inherited.collect()))
     }
 
     pub fn apply(&self, merged: &mut Merged) {
         for key in KEYS {
-            let Some(taken) = self.0.get(key.name()).filter(|_| merged.origin(key) == SetBy::Default) else {
+            let Some(inherited) = self.0.get(key.name()) else { continue };
+            if merged.origin(key) != SetBy::Default {
                 continue;
-            };
+            }
             let value = match key {
-                Key::K3sDisable => Value::List(taken.values.clone()),
-                _ => Value::Text(taken.values.join(",")),
+                Key::K3sDisable => Value::List(inherited.values.clone()),
+                _ => Value::Text(inherited.values.join(",")),
             };
-            merged.set(key, value, SetBy::File { path: taken.path.clone(), line: taken.line });
+            merged.set(key, value, SetBy::File { path: inherited.path.clone(), line: inherited.line });
         }
     }
 
@@ -97,8 +99,8 @@ impl Inherited {
     }
 }
 
-/// Whether the ledger, Muster's state file, shows that this machine is in a cluster. A damaged ledger counts as
-/// yes. One that this user may not read counts as no, because the saved values would be unreadable too.
+/// Whether the ledger shows that this machine is in a cluster. A damaged ledger counts as yes. A ledger that this
+/// user may not read counts as no, because the saved values would be unreadable too.
 fn is_in_cluster(state: &Path) -> bool {
     match muster_sys::ledger::peek(state) {
         Ok(record) => record.is_some_and(|record| {
@@ -112,10 +114,9 @@ fn is_in_cluster(state: &Path) -> bool {
 fn last_value(key: Key, files: &[OperatorsFile], root: &Path) -> Option<InheritedValue> {
     let flag = key.name().trim_start_matches("k3s.");
     // Ignore two flags in drop-ins: k3s applies `disable` itself, and Muster refuses `data-dir` there.
-    let counts =
-        |file: &&OperatorsFile| !file.is_drop_in || !matches!(key, Key::K3sDisable | Key::K3sDataDir);
-    let (file, value) =
-        files.iter().filter(counts).rev().find_map(|file| Some((file, file.keys.get(flag)?)))?;
+    let skips_drop_ins = matches!(key, Key::K3sDisable | Key::K3sDataDir);
+    let candidates = files.iter().filter(|file| !(skips_drop_ins && file.is_drop_in));
+    let (file, value) = candidates.rev().find_map(|file| Some((file, file.keys.get(flag)?)))?;
     let mut values = texts(value);
     match key {
         Key::K3sClusterCidr | Key::K3sServiceCidr if !values.is_empty() => values = vec![networks(&values)],
@@ -125,28 +126,33 @@ fn last_value(key: Key, files: &[OperatorsFile], root: &Path) -> Option<Inherite
     }
     (!values.is_empty()).then(|| InheritedValue {
         values,
-        path: shown(&file.path, root),
+        path: without_root(&file.path, root),
         line: file.line_of(flag),
     })
 }
 
-fn shown(path: &Path, root: &Path) -> PathBuf {
+fn without_root(path: &Path, root: &Path) -> PathBuf {
     Path::new("/").join(path.strip_prefix(root).unwrap_or(path))
 }
 
-/// The node name in k3s's own `config.yaml`, while it decides this machine's name, and where it is set.
+/// The node name in the operator's `config.yaml`, and its line. `None` if that name does not apply: Muster's own
+/// `node-name` is set, or this machine is already a member under another name.
 pub fn node_name(k3s: &dyn K3sFiles, places: &Places, merged: &Merged) -> Option<(String, SetBy)> {
     let root = places.beneath(Path::new("/"));
     let file = k3s
         .operators_files(&root)
         .into_iter()
-        .rfind(|file| !file.is_drop_in && file.keys.contains_key("node-name"));
-    let file = file.filter(|_| merged.get(Key::NodeName).is_none())?;
+        .rfind(|file| !file.is_drop_in && file.keys.contains_key("node-name"))?;
+    if merged.get(Key::NodeName).is_some() {
+        return None;
+    }
     let name = texts(&file.keys["node-name"]).pop()?.to_ascii_lowercase();
-    let written = k3s.config(&root);
-    let is_other = |has: &ConfigFile| has.by_muster && has.node_name.as_ref() != Some(&name);
-    let is_overruled =
-        is_in_cluster(&places.beneath(merged.state_dir())) && written.yes().is_some_and(is_other);
-    (!is_overruled)
-        .then(|| (name, SetBy::File { path: shown(&file.path, &root), line: file.line_of("node-name") }))
+    let config_on_disk = k3s.config(&root);
+    let muster_wrote_other_name =
+        |config: &ConfigFile| config.by_muster && config.node_name.as_ref() != Some(&name);
+    let is_overruled = is_in_cluster(&places.beneath(merged.state_dir()))
+        && config_on_disk.yes().is_some_and(muster_wrote_other_name);
+    (!is_overruled).then(|| {
+        (name, SetBy::File { path: without_root(&file.path, &root), line: file.line_of("node-name") })
+    })
 }

@@ -47,18 +47,18 @@ pub struct OperatorsFile {
 }
 
 impl OperatorsFile {
-    /// Whether it adds to a key of the earlier files. Otherwise it replaces that key.
+    /// Whether it has `key+`, which adds to the value of the earlier files instead of replacing it.
     pub fn appends(&self, key: &str) -> bool {
         let appending = format!("{key}+");
         self.text.lines().any(|line| line.split('#').next().is_some_and(|line| line.contains(&appending)))
     }
 
-    /// The line that sets a flag, counted from 1.
+    /// The line that sets a flag, counted from 1. Failing that, the first line that mentions it, or else line 1.
     pub fn line_of(&self, flag: &str) -> usize {
-        let sets =
+        let mentions_flag =
             |line: &str| !line.starts_with('#') && line.to_ascii_lowercase().replace('_', "-").contains(flag);
         let exact = self.text.lines().position(|line| line.split(':').next().map(plain_key) == Some(flag));
-        exact.or_else(|| self.text.lines().position(sets)).unwrap_or(0) + 1
+        exact.or_else(|| self.text.lines().position(mentions_flag)).unwrap_or(0) + 1
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, ensure};
 use muster_core::identity::GroupToken;
@@ -19,7 +19,6 @@ use crate::keys::{Key, Value, ValueKind};
 use crate::merge::SetBy;
 use crate::problem::ConfigError;
 
-/// Where the kernel shows its command line.
 pub const COMMAND_LINE: &str = "/proc/cmdline";
 /// systemd writes this file in a container, where the command line is the host's.
 pub const CONTAINER: &str = "/run/systemd/container";
@@ -44,7 +43,6 @@ impl BootUrl {
         &self.url
     }
 
-    /// Whether the download is unencrypted.
     pub fn is_plain(&self) -> bool {
         self.url.starts_with("http://")
     }
@@ -52,8 +50,8 @@ impl BootUrl {
     fn parse(text: &str) -> anyhow::Result<Self> {
         let url = Self { url: names::web_url(text)? };
         if url.is_plain() {
-            let named = "plain http is for an address, not for a name, which may lead anywhere; use https";
-            let address = url_host(url.as_str()).parse().ok().context(named)?;
+            let refusal = "plain http is for an address, not for a name, which may lead anywhere; use https";
+            let address = url_host(url.as_str()).parse().ok().context(refusal)?;
             ensure!(is_private(address), "plain http is allowed only for a private address; use https");
         }
         Ok(url)
@@ -77,7 +75,6 @@ fn is_private(address: IpAddr) -> bool {
     }
 }
 
-/// The settings on the kernel's command line.
 #[derive(Default)]
 pub struct CommandLine {
     /// The settings in the order of the command line. If a key occurs twice, the later value wins.
@@ -108,17 +105,17 @@ impl CommandLine {
         // Accept underscores and hyphens alike, as the kernel does for its own parameters.
         let name = name.replace('_', "-");
         let origin = || SetBy::Kernel(format!("{PREFIX}{name}"));
-        let key = || format!("{PREFIX}{name}");
-        let url = match name.as_str() {
+        let parameter = || format!("{PREFIX}{name}");
+        let url_field = match name.as_str() {
             CONFIG_URL => Some(&mut self.config_url),
             TOKEN_URL => Some(&mut self.token_url),
             _ => None,
         };
-        if let Some(place) = url {
+        if let Some(field) = url_field {
             match BootUrl::parse(value) {
-                Ok(url) => *place = Some(url),
+                Ok(url) => *field = Some(url),
                 Err(reason) => self.problems.push(ConfigError::Refused {
-                    key: key(),
+                    key: parameter(),
                     value: names::masked_url(value),
                     place: origin(),
                     reason: reason.to_string(),
@@ -127,35 +124,35 @@ impl CommandLine {
             return;
         }
         if let Some(hint) = inline_secret(&name) {
-            return self.problems.push(ConfigError::InlineSecret { place: origin(), key: key(), hint });
+            return self.problems.push(ConfigError::InlineSecret { place: origin(), key: parameter(), hint });
         }
-        let Some(known) = Key::named(&name) else {
+        let Some(key) = Key::named(&name) else {
             return self.problems.push(ConfigError::UnknownKey {
                 place: origin(),
-                key: key(),
+                key: parameter(),
                 hint: unknown_hint(&name),
             });
         };
-        let wrong = |found: &str| ConfigError::Kind {
+        let wrong_kind = |found: &str| ConfigError::Kind {
             place: origin(),
-            key: key(),
-            wanted: match known.kind() {
+            key: parameter(),
+            wanted: match key.kind() {
                 ValueKind::Table => "a section in a file".to_owned(),
                 ValueKind::Text => "text".to_owned(),
                 kind => kind.words().to_owned(),
             },
             found: found.to_owned(),
         };
-        let value = match known.kind() {
-            ValueKind::Text if value.is_empty() => Err(wrong("nothing")),
+        let value = match key.kind() {
+            ValueKind::Text if value.is_empty() => Err(wrong_kind("nothing")),
             ValueKind::Text => Ok(Value::Text(value.to_owned())),
-            ValueKind::Whole => value.parse().map(Value::Whole).map_err(|_| wrong("other characters")),
+            ValueKind::Whole => value.parse().map(Value::Whole).map_err(|_| wrong_kind("other characters")),
             ValueKind::List => Ok(Value::listed(value)),
             ValueKind::WholeOrList => Ok(Value::whole_or_listed(value)),
-            ValueKind::Table => Err(wrong("a parameter of the kernel")),
+            ValueKind::Table => Err(wrong_kind("a parameter of the kernel")),
         };
         match value {
-            Ok(value) => self.values.push((known, value, origin())),
+            Ok(value) => self.values.push((key, value, origin())),
             Err(problem) => self.problems.push(problem),
         }
     }
@@ -183,11 +180,10 @@ pub struct ToFetch {
 impl ToFetch {
     /// The files that a command line names, in the order in which they are fetched.
     pub fn of(line: &CommandLine) -> Vec<Self> {
-        let one = |url: &Option<BootUrl>, file: &str, secret: bool| {
-            url.clone().map(|url| Self { url, file: Path::new(file).to_owned(), secret })
-        };
-        let config = one(&line.config_url, FETCHED_CONFIG, false);
-        config.into_iter().chain(one(&line.token_url, FETCHED_TOKEN, true)).collect()
+        let config =
+            line.config_url.clone().map(|url| Self { url, file: FETCHED_CONFIG.into(), secret: false });
+        let token = line.token_url.clone().map(|url| Self { url, file: FETCHED_TOKEN.into(), secret: true });
+        config.into_iter().chain(token).collect()
     }
 
     pub fn most_bytes(&self) -> usize {
@@ -199,7 +195,8 @@ impl ToFetch {
     pub fn accept(&self, text: &str) -> anyhow::Result<()> {
         if self.secret {
             // Whether this machine may have a worker token is checked with its whole configuration.
-            return GroupToken::parse(text, true).map(drop).map_err(Into::into);
+            let allows_worker_token = true;
+            return GroupToken::parse(text, allows_worker_token).map(drop).map_err(Into::into);
         }
         super::fragment::parse(&self.file, text).map(drop).map_err(|problem| anyhow!(problem.line()))
     }

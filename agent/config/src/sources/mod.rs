@@ -43,7 +43,7 @@ const OTHER_VARIABLES: [&str; 5] =
 #[derive(Clone, Default)]
 pub struct Env {
     variables: BTreeMap<String, String>,
-    unreadable: BTreeSet<String>,
+    non_utf8_names: BTreeSet<String>,
     pub(super) token: Option<Secret>,
     pub(super) credentials: Option<PathBuf>,
     config_dir: Option<PathBuf>,
@@ -57,7 +57,6 @@ pub struct Env {
 }
 
 impl Env {
-    /// The environment of this process.
     pub fn of_process() -> Self {
         let mut env = Self::default();
         for (name, value) in std::env::vars_os() {
@@ -65,7 +64,7 @@ impl Env {
             match value.into_string() {
                 Ok(value) => env.set(name, value),
                 Err(_) if name.starts_with("MUSTER_") => {
-                    env.unreadable.insert(name);
+                    env.non_utf8_names.insert(name);
                 }
                 Err(_) => {}
             }
@@ -73,7 +72,6 @@ impl Env {
         env
     }
 
-    /// An environment made of these variables.
     pub fn of(variables: &[(&str, &str)]) -> Self {
         let mut env = Self::default();
         for (name, value) in variables {
@@ -88,7 +86,7 @@ impl Env {
     }
 
     /// Adds the token that systemd would pass to the unit: the system's credential first, then the file in the
-    /// credential store. A store that this user may not read does not hide `MUSTER_TOKEN`.
+    /// credential store. A directory that this user may not read is used only if `MUSTER_TOKEN` is unset.
     pub(super) fn with_credentials_of_the_unit(mut self, root: &Path) -> Self {
         let places = ["/run/credentials/@system", "/etc/credstore"];
         let file = |place: &str| root.join(place.trim_start_matches('/')).join(CREDENTIAL);
@@ -161,20 +159,19 @@ impl fmt::Debug for Env {
 #[derive(Debug, Clone)]
 pub struct Places {
     root: PathBuf,
-    places: Vec<SourceFile>,
-    /// The only directory that is read, and the source that named it.
-    only: Option<(PathBuf, SetBy)>,
+    places: Vec<Place>,
+    /// The directory that replaces the standard locations, and the flag or variable that named it.
+    custom_dir: Option<(PathBuf, SetBy)>,
     trusted: Trusted,
 }
 
 #[derive(Debug, Clone)]
-enum SourceFile {
+enum Place {
     File(PathBuf),
     /// A directory of drop-ins.
     Directory(PathBuf),
 }
 
-/// The values from the sources, and their problems.
 #[derive(Default)]
 pub(super) struct SourceValues {
     /// The values of the files, the kernel's command line, the environment and the flags.
@@ -199,23 +196,24 @@ impl Places {
     pub(super) fn of(root: &Path, env: &Env, flags: &Flags) -> Self {
         let flag = flags.config_dir.as_ref().map(|path| (path, SetBy::Flag("--config-dir".into())));
         let variable = || Some((env.config_dir.as_ref()?, SetBy::Environment("MUSTER_CONFIG_DIR".into())));
-        // A relative path starts at the current directory, as usual.
-        let only = flag
+        let custom_dir = flag
             .or_else(variable)
             .map(|(path, place)| (std::path::absolute(path).unwrap_or_else(|_| path.clone()), place));
-        let places = match &only {
-            Some((only, _)) => {
-                vec![SourceFile::File(only.join("muster.toml")), SourceFile::Directory(only.join("conf.d"))]
+        let places = match &custom_dir {
+            Some((custom_dir, _)) => {
+                vec![Place::File(custom_dir.join("muster.toml")), Place::Directory(custom_dir.join("conf.d"))]
             }
             None => vec![
-                SourceFile::Directory("/usr/lib/muster/conf.d".into()),
-                SourceFile::File("/etc/muster/muster.toml".into()),
-                SourceFile::Directory("/etc/muster/conf.d".into()),
-                SourceFile::Directory("/run/muster/conf.d".into()),
+                Place::Directory("/usr/lib/muster/conf.d".into()),
+                Place::File("/etc/muster/muster.toml".into()),
+                Place::Directory("/etc/muster/conf.d".into()),
+                Place::Directory("/run/muster/conf.d".into()),
             ],
         };
-        let named = only.as_ref().map(|(path, _)| root.join(path.strip_prefix("/").unwrap_or(path)));
-        Self { root: root.to_owned(), places, only, trusted: Trusted::of(root, named.as_deref()) }
+        let custom_under_root =
+            custom_dir.as_ref().map(|(path, _)| root.join(path.strip_prefix("/").unwrap_or(path)));
+        let trusted = Trusted::of(root, custom_under_root.as_deref());
+        Self { root: root.to_owned(), places, custom_dir, trusted }
     }
 
     /// The users and groups who may change the configuration.
@@ -233,8 +231,8 @@ impl Places {
         let (mut directories, mut files) = (Vec::new(), Vec::new());
         for place in &self.places {
             match place {
-                SourceFile::File(path) => files.push(self.beneath(path)),
-                SourceFile::Directory(path) => directories.push(self.beneath(path)),
+                Place::File(path) => files.push(self.beneath(path)),
+                Place::Directory(path) => directories.push(self.beneath(path)),
             }
         }
         SourceStamps::read(directories, files)
@@ -242,43 +240,38 @@ impl Places {
 
     /// The directories that hold the files, each once.
     fn directories(&self) -> BTreeSet<PathBuf> {
-        let of = |place: &SourceFile| match place {
-            SourceFile::File(path) => path.parent().map(Path::to_owned),
-            SourceFile::Directory(path) => Some(path.clone()),
+        let directory_of = |place: &Place| match place {
+            Place::File(path) => path.parent().map(Path::to_owned),
+            Place::Directory(path) => Some(path.clone()),
         };
-        self.places.iter().filter_map(of).collect()
+        self.places.iter().filter_map(directory_of).collect()
     }
 
     /// The problems of the directories: one that was named but does not exist, and those in which others can
     /// put files.
-    fn misplaced(&self, watched: &mut SourceStamps) -> Vec<ConfigError> {
+    fn check_directories(&self, stamps: &mut SourceStamps) -> Vec<ConfigError> {
         let mut doubts = Vec::new();
-        if let Some((only, place)) = &self.only {
-            watched.watch(&self.beneath(only));
-            if fs::known_directory(&self.beneath(only)).assume_absent("both are errors").is_none() {
-                doubts.push(ConfigError::NoDirectory { place: place.clone(), path: only.clone() });
+        if let Some((custom_dir, place)) = &self.custom_dir {
+            stamps.watch(&self.beneath(custom_dir));
+            let directory = fs::known_directory(&self.beneath(custom_dir));
+            if directory.assume_absent("an unreadable directory is reported like a missing one").is_none() {
+                doubts.push(ConfigError::NoDirectory { place: place.clone(), path: custom_dir.clone() });
             }
         }
         for path in self.directories() {
             let beneath = self.beneath(&path);
-            let Some(at) = fs::known_metadata(&beneath).assume_absent("reading it fails, too") else {
-                continue;
-            };
+            let metadata = fs::known_metadata(&beneath).assume_absent("listing the directory fails, too");
+            let Some(metadata) = metadata else { continue };
             // A container's configuration is often a volume that everybody could write to, and that is
             // mounted read-only.
             if os::is_read_only(&beneath) {
                 continue;
             }
-            if let Some(insecure) = self.trusted.fault(&at, false) {
-                watched.watch(&beneath);
+            if let Some(insecure) = self.trusted.check(&metadata) {
+                stamps.watch(&beneath);
                 let what = format!("the directory {}", path.display());
-                doubts.push(ConfigError::InsecurePermissions {
-                    what,
-                    path,
-                    mode: at.mode(),
-                    wanted: 0o755,
-                    insecure,
-                });
+                let mode = metadata.mode();
+                doubts.push(ConfigError::InsecurePermissions { what, path, mode, wanted: 0o755, insecure });
             }
         }
         doubts
@@ -288,11 +281,12 @@ impl Places {
     /// directory replaces the one of the same name in an earlier directory.
     fn files(&self, problems: &mut Vec<ConfigError>) -> Vec<PathBuf> {
         let mut files = Vec::new();
-        let mut taken = BTreeSet::new();
+        let mut taken_names = BTreeSet::new();
+        // Go from the last place to the first, so that the file that wins is the first to take its name.
         for place in self.places.iter().rev() {
             match place {
-                SourceFile::File(path) => files.push(path.clone()),
-                SourceFile::Directory(directory) => match fs::known_names(&self.beneath(directory)) {
+                Place::File(path) => files.push(path.clone()),
+                Place::Directory(directory) => match fs::known_names(&self.beneath(directory)) {
                     Known::Absent => {}
                     Known::Unknown(unread) => problems.push(ConfigError::Unreadable {
                         path: directory.clone(),
@@ -303,7 +297,7 @@ impl Places {
                             .into_iter()
                             .rev()
                             .filter(|name| name != RETIRED_DROP_IN)
-                            .filter(|name| is_drop_in(Path::new(name)) && taken.insert(name.clone()))
+                            .filter(|name| is_drop_in(Path::new(name)) && taken_names.insert(name.clone()))
                             .map(|name| directory.join(name)),
                     ),
                 },
@@ -314,30 +308,34 @@ impl Places {
     }
 
     /// Files that hold settings and are not read, because of their names.
-    fn misnamed(&self, watched: &mut SourceStamps) -> Vec<ConfigError> {
+    fn find_misnamed_files(&self, stamps: &mut SourceStamps) -> Vec<ConfigError> {
         let mut found = Vec::new();
         for place in &self.places {
-            let (directory, only) = match place {
-                SourceFile::File(path) if fs::known_there(&self.beneath(path)).is_absent() => {
+            // Beside a missing `muster.toml`, only `muster.*` can be meant. Among drop-ins, any name can.
+            let (directory, required_stem) = match place {
+                Place::File(path) if fs::known_there(&self.beneath(path)).is_absent() => {
                     (path.parent(), Some("muster"))
                 }
-                SourceFile::File(_) => continue,
-                SourceFile::Directory(path) => (Some(path.as_path()), None),
+                Place::File(_) => continue,
+                Place::Directory(path) => (Some(path.as_path()), None),
             };
             let Some(directory) = directory else { continue };
             let names = fs::known_names(&self.beneath(directory))
-                .assume_absent("it only finds misnamed files")
+                .assume_absent("in an unreadable directory, misnamed files go unreported")
                 .unwrap_or_default();
-            for name in
-                names.iter().filter(|name| only.is_none_or(|only| stem(name).eq_ignore_ascii_case(only)))
-            {
-                let Some(right) = renamed(name).filter(|right| !names.contains(right)) else { continue };
+            let has_stem = |name: &&String| {
+                required_stem.is_none_or(|required| stem(name).eq_ignore_ascii_case(required))
+            };
+            for name in names.iter().filter(has_stem) {
+                let Some(fixed) = correct_file_name(name).filter(|fixed| !names.contains(fixed)) else {
+                    continue;
+                };
                 let path = directory.join(name);
-                watched.watch(&self.beneath(&path));
+                stamps.watch(&self.beneath(&path));
                 let text = text::read(&self.beneath(&path), text::MOST).ok().flatten().unwrap_or_default();
                 // A note for people, or another program's file, sets nothing.
                 if fragment::parse(&path, &text).is_ok_and(|fragment| !fragment.is_empty()) {
-                    found.push(ConfigError::Misnamed { to: directory.join(right), path });
+                    found.push(ConfigError::Misnamed { to: directory.join(fixed), path });
                 }
             }
         }
@@ -369,31 +367,32 @@ impl Places {
     }
 
     /// Merges everything that is set over the defaults, and collects the problems.
-    pub(super) fn merge(&self, env: &Env, flags: &Flags, watched: &mut SourceStamps) -> SourceValues {
-        let mut values = SourceValues { doubts: self.misplaced(watched), ..SourceValues::default() };
+    pub(super) fn merge(&self, env: &Env, flags: &Flags, stamps: &mut SourceStamps) -> SourceValues {
+        let mut values = SourceValues { doubts: self.check_directories(stamps), ..SourceValues::default() };
         let SourceValues { merged, problems, doubts, .. } = &mut values;
-        doubts.extend(self.misnamed(watched));
+        doubts.extend(self.find_misnamed_files(stamps));
         for path in self.files(problems) {
             let beneath = self.beneath(&path);
-            let mut insecure = None;
+            let mut opened = None;
             // A link to /dev/null reads as an empty file. As in systemd, it masks an earlier file of the same
             // name.
-            let read = text::read_if(&beneath, text::MOST, |at| {
-                insecure = self
-                    .trusted
-                    .fault(at, false)
-                    .filter(|_| at.is_file())
-                    .map(|insecure| (insecure, at.mode()));
-                true
+            let read = text::read_if(&beneath, text::MOST, |metadata| {
+                opened = Some(metadata.clone());
+                true // Read the file whatever its permissions are.
             });
-            if let Some((insecure, mode)) = insecure {
-                let (what, path) = (format!("the configuration {}", path.display()), path.clone());
+            if let Some(metadata) = opened
+                && metadata.is_file()
+                && let Some(insecure) = self.trusted.check(&metadata)
+            {
+                let what = format!("the configuration {}", path.display());
+                let mode = metadata.mode();
+                let path = path.clone();
                 doubts.push(ConfigError::InsecurePermissions { what, path, mode, wanted: 0o644, insecure });
             }
             match read {
                 Ok(None) => {
                     if let Some(target) = muster_sys::edge::fs::known_link(&beneath)
-                        .assume_absent("the read has just found nothing")
+                        .assume_absent("without a link, the file is simply missing")
                     {
                         doubts.push(ConfigError::DeadLink { path, target });
                     }
@@ -414,12 +413,12 @@ impl Places {
             }
             Err(problem) => problems.push(problem),
         }
-        lay_environment(&mut values, env);
+        apply_environment(&mut values, env);
         for (key, value) in flags.values() {
             values.merged.set(key, value, SetBy::Flag(key.flag()));
             values.emptied.retain(|(emptied, _)| *emptied != key);
         }
-        revision::read(self, env, &mut values, watched);
+        revision::read(self, env, &mut values, stamps);
         values
     }
 }
@@ -431,12 +430,12 @@ fn stem(name: &str) -> &str {
 
 /// The corrected name of a file that was probably meant to be read: `10-a.conf`, `10-a.toml.txt`,
 /// `10-a.TOML`. Backups and disabled files (`.bak`, `.off`) do not count.
-fn renamed(name: &str) -> Option<String> {
-    const MEANT: [&str; 6] = [".toml.txt", ".toml", ".conf", ".cfg", ".ini", ".txt"];
+fn correct_file_name(name: &str) -> Option<String> {
+    const LIKELY_ENDINGS: [&str; 6] = [".toml.txt", ".toml", ".conf", ".cfg", ".ini", ".txt"];
     let lower = name.to_ascii_lowercase();
-    let ending = MEANT.iter().find(|ending| lower.ends_with(*ending))?;
-    let right = format!("{}.toml", name.get(..name.len() - ending.len())?);
-    (!name.starts_with('.') && right != name).then_some(right)
+    let ending = LIKELY_ENDINGS.iter().find(|ending| lower.ends_with(*ending))?;
+    let correct_name = format!("{}.toml", name.get(..name.len() - ending.len())?);
+    (!name.starts_with('.') && correct_name != name).then_some(correct_name)
 }
 
 /// The files that the kernel's command line names for fetching before the configuration is read. Errors in
@@ -447,16 +446,16 @@ pub fn to_fetch(root: &Path) -> Vec<ToFetch> {
 }
 
 /// Applies the `MUSTER_*` environment variables over the values from the files.
-fn lay_environment(values: &mut SourceValues, env: &Env) {
+fn apply_environment(values: &mut SourceValues, env: &Env) {
     let SourceValues { merged, problems, notes, emptied, .. } = values;
-    let kind = |name: &str, wanted: &str, found: &str| ConfigError::Kind {
+    let wrong_kind = |name: &str, wanted: &str, found: &str| ConfigError::Kind {
         place: SetBy::Environment(name.to_owned()),
         key: name.to_owned(),
         wanted: wanted.to_owned(),
         found: found.to_owned(),
     };
-    for name in &env.unreadable {
-        problems.push(kind(name, "UTF-8", "other bytes"));
+    for name in &env.non_utf8_names {
+        problems.push(wrong_kind(name, "UTF-8", "other bytes"));
     }
     for (name, text) in &env.variables {
         if OTHER_VARIABLES.contains(&name.as_str()) {
@@ -467,24 +466,27 @@ fn lay_environment(values: &mut SourceValues, env: &Env) {
             problems.push(unknown_variable(name, place));
             continue;
         };
-        // An empty variable was left unfilled. It does not override a file.
-        if text.trim().is_empty() && (key.kind() != ValueKind::List || merged.origin(key) != SetBy::Default) {
-            if key.kind() == ValueKind::List {
-                emptied.push((key, name.clone()));
-                continue;
-            }
+        // An empty variable was left unfilled, so it does not override a file. It can only empty a default list.
+        let is_empty = text.trim().is_empty();
+        if is_empty && key.kind() != ValueKind::List {
             notes.push(format!("the environment variable {name} is empty, and counts as not set"));
+            continue;
+        }
+        if is_empty && merged.origin(key) != SetBy::Default {
+            emptied.push((key, name.clone()));
             continue;
         }
         match key.kind() {
             ValueKind::Text => merged.set(key, Value::Text(text.clone()), place),
             ValueKind::Whole => match text.trim().parse() {
                 Ok(number) => merged.set(key, Value::Whole(number), place),
-                Err(_) => problems.push(kind(name, key.kind().words(), "other characters")),
+                Err(_) => problems.push(wrong_kind(name, key.kind().words(), "other characters")),
             },
             ValueKind::List => merged.set(key, Value::listed(text), place),
             ValueKind::WholeOrList => merged.set(key, Value::whole_or_listed(text), place),
-            ValueKind::Table => problems.push(kind(name, "a section in a file", "an environment variable")),
+            ValueKind::Table => {
+                problems.push(wrong_kind(name, "a section in a file", "an environment variable"))
+            }
         }
     }
 }

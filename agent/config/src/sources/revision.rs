@@ -1,5 +1,5 @@
-//! The last two sources of settings: the revision (the current version of the cluster-wide settings, of which each
-//! machine keeps a copy), and then this machine's exceptions from it in `override.toml`.
+//! The last two sources of settings: this machine's copy of the revision, and then its exceptions in `override.toml`.
+//! Both hold values by full name, such as `k3s.agent-config.v`, which this file also checks, parses and masks.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,7 +26,7 @@ pub const FILE: StateFile<Revisions> = StateFile::json(
 );
 const OVERRIDE: &str = "/etc/muster/override.toml";
 
-/// The key of a full name, and the flag if the name is of one entry in a table.
+/// Splits a full name into its key and, if that key is a table, the entry in it.
 fn split(name: &str) -> anyhow::Result<(Key, Option<&str>)> {
     if let Some((table, entry)) = Key::of_entry(name) {
         return Ok((table, Some(entry)));
@@ -60,7 +60,8 @@ pub fn is_for_workers<'a>(name: &str, mut all: impl Iterator<Item = &'a str>) ->
         return whose(plain_key(flag)) == Some(FlagOwner::AllServers);
     }
 
-    let has_secret = |cloud| all.any(|one| one.starts_with(cloud) && audience_of(one) == Audience::Servers);
+    let has_secret =
+        |cloud| all.any(|other| other.starts_with(cloud) && audience_of(other) == Audience::Servers);
     let cloud = name.rsplit_once('.').map(|(table, _)| table).filter(|table| table.starts_with("discovery."));
     audience_of(name) == Audience::Workers && !cloud.is_some_and(has_secret)
 }
@@ -74,6 +75,7 @@ fn audience_of(name: &str) -> Audience {
 
 /// Reads a value as it is typed on a command line: text needs no quotes, and a list no brackets.
 pub fn typed(name: &str, text: &str) -> anyhow::Result<Json> {
+    // Parse the text as the value of a made-up k3s flag, because such a flag may have any TOML type.
     let as_toml = || {
         let table = values_of(Path::new(""), &format!("k3s.server-config.value = {text}")).ok()?;
         table.into_values().next()
@@ -83,6 +85,7 @@ pub fn typed(name: &str, text: &str) -> anyhow::Result<Json> {
         ValueKind::Whole => {
             text.parse::<u64>().ok().context(format!("{name} must be a whole number"))?.into()
         }
+        // A value such as `1.10` stays text, because a float would drop the zero.
         ValueKind::Table => as_toml().filter(|value| !value.is_f64()).unwrap_or_else(|| {
             let arguments = split_arguments(text);
             if plain_key(name).ends_with("-arg") && arguments.len() > 1 {
@@ -103,8 +106,11 @@ fn split_arguments(text: &str) -> Vec<String> {
 
     for part in text.split(',') {
         let is_argument = part.split_once('=').is_some_and(|(name, _)| is_name(name));
+        let has_pairs_as_value = |argument: &str| argument.matches('=').count() > 1;
         match arguments.last_mut() {
-            Some(last) if !is_argument || last.matches('=').count() > 1 => *last = format!("{last},{part}"),
+            Some(last) if !is_argument || has_pairs_as_value(last.as_str()) => {
+                *last = format!("{last},{part}")
+            }
             _ => arguments.push(part.to_owned()),
         }
     }
@@ -175,12 +181,13 @@ pub(crate) fn lay_one(merged: &mut Merged, name: &str, value: &Json, origin: Set
 
 /// Why a revision or `override.toml` cannot have this value.
 fn find_flaw(name: &str, value: &Json) -> Option<String> {
-    let laid = check_key(name).and_then(|()| lay_one(&mut Merged::default(), name, value, SetBy::Override));
-    laid.err().map(|cause| cause.to_string())
+    let applied =
+        check_key(name).and_then(|()| lay_one(&mut Merged::default(), name, value, SetBy::Override));
+    applied.err().map(|cause| cause.to_string())
 }
 
 /// Reads the saved revision and `override.toml` into `values`, and records what is wrong with them.
-pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, watched: &mut SourceStamps) {
+pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, stamps: &mut SourceStamps) {
     if env.is_without_cluster {
         return;
     }
@@ -200,28 +207,30 @@ pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, watche
         (_, Known::Unknown(unread))
             if muster_sys::edge::os::is_root() || !fs::known_there(&path).is_unknown() =>
         {
-            watched.watch(&path);
+            stamps.watch(&path);
             return problems.push(unreadable(&path, format!("{}; {}", unread.cause, FILE.advice)));
         }
         _ => Default::default(),
     };
+    // `PRUNE` is a marker among the values, and not a setting.
     for (name, value) in revision.values.iter().filter(|(name, _)| *name != PRUNE) {
         problems.extend(find_flaw(name, value).map(|cause| unreadable(&path, cause)));
     }
 
-    let (path, beneath) = (Path::new(OVERRIDE), places.beneath(Path::new(OVERRIDE)));
-    watched.watch(&beneath);
-    let mut is_loose = false;
-    let read = text::read_if(&beneath, text::MOST, |at| {
-        is_loose = places.trusted().fault(at, false).is_some();
-        true
+    let path = Path::new(OVERRIDE);
+    let beneath = places.beneath(path);
+    stamps.watch(&beneath);
+    let mut is_insecure = false;
+    let read = text::read_if(&beneath, text::MOST, |metadata| {
+        is_insecure = places.trusted().check(metadata).is_some();
+        true // Read the file whatever its permissions are.
     });
-    let own = match read {
-        Ok(_) if is_loose => Err(unreadable(path, "other users can change it. Only root may".to_owned())),
+    let parsed = match read {
+        Ok(_) if is_insecure => Err(unreadable(path, "other users can change it. Only root may".to_owned())),
         Ok(text) => values_of(path, &text.unwrap_or_default()),
         Err(source) => Err(ConfigError::Unreadable { path: path.to_owned(), source }),
     };
-    *overrides = own.map_err(|problem| problems.push(problem)).unwrap_or_default();
+    *overrides = parsed.map_err(|problem| problems.push(problem)).unwrap_or_default();
     for (name, value) in &*overrides {
         problems.extend(find_flaw(name, value).map(|cause| unreadable(path, cause)));
     }

@@ -1,9 +1,9 @@
 //! Checks who can change the files that the agent acts on as root: a configuration names programs to run, and
 //! a token admits servers.
 //!
-//! A file is trusted if it belongs to root or to the owner of its root directory, such as an image's builder.
-//! Only root's group may write to it. `--config-dir` also trusts that directory's owner. In a user namespace,
-//! files from outside have an unmapped owner, and nobody inside can change them.
+//! A file must belong to a trusted user, and only a trusted group may write to it. Trusted are root, the owner and
+//! group of the root directory (such as an image's builder), and those of `--config-dir`. In a user namespace,
+//! the unmapped id of files from outside is trusted, too, because nobody inside can change them.
 
 use std::fmt;
 use std::fs::Metadata;
@@ -13,9 +13,9 @@ use muster_sys::edge::fs;
 use muster_sys::edge::os::{self, MetadataExt};
 
 /// The kernel's mapping of a container's user ids.
-const MAP: &str = "/proc/self/uid_map";
+const UID_MAP: &str = "/proc/self/uid_map";
 /// The id that the kernel shows in a container for users and groups from outside.
-const FROM_OUTSIDE: u32 = 65_534;
+const UNMAPPED_ID: u32 = 65_534;
 
 /// Users and groups who may change configuration and tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,63 +23,81 @@ pub struct Trusted {
     owner: u32,
     group: u32,
     /// Owner and group of the directory given with `--config-dir`.
-    named: (u32, u32),
-    /// Whether this is a user namespace, where files from outside belong to `FROM_OUTSIDE`.
-    outside: bool,
+    config_dir: (u32, u32),
+    /// Whether this is a user namespace, where files from outside belong to `UNMAPPED_ID`.
+    is_user_namespace: bool,
 }
 
-/// A problem with a file's owner or mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InsecurePermissions {
     /// It belongs to this user.
     Owner(u32),
     /// This group can change it.
     Group(u32),
-    /// Everybody can change it.
+    /// By everybody.
     Writable,
-    /// Everybody can read it, and it is a secret.
+    /// By everybody, although it is a secret.
     Readable,
 }
 
 impl Trusted {
-    /// The trusted owners of the tree under this root, and of the directory that was named.
-    pub fn of(root: &Path, named: Option<&Path>) -> Self {
-        let of = |path: &Path| {
+    /// Who is trusted on the running system, without a `--config-dir`.
+    pub fn of_this_machine() -> Self {
+        Self::of(Path::new("/"), None)
+    }
+
+    pub fn of(root: &Path, config_dir: Option<&Path>) -> Self {
+        let owner_of = |path: &Path| {
             fs::known_metadata(path)
                 .assume_absent("only root is then trusted")
-                .map_or((0, 0), |at| (at.uid(), at.gid()))
+                .map_or((0, 0), |metadata| (metadata.uid(), metadata.gid()))
         };
-        let (owner, group) = of(root);
-        let map = fs::read_text(Path::new(MAP)).ok().flatten().unwrap_or_default();
-        Self { owner, group, named: named.map_or((0, 0), of), outside: !is_whole(&map) }
+        let (owner, group) = owner_of(root);
+        let map = fs::read_text(Path::new(UID_MAP)).ok().flatten().unwrap_or_default();
+        Self {
+            owner,
+            group,
+            config_dir: config_dir.map_or((0, 0), owner_of),
+            is_user_namespace: !is_identity_map(&map),
+        }
     }
 
-    /// The problem with this file or directory, if any.
-    pub fn fault(self, at: &Metadata, secret: bool) -> Option<InsecurePermissions> {
+    /// Whether somebody untrusted can change this file or directory.
+    pub fn check(self, metadata: &Metadata) -> Option<InsecurePermissions> {
         // In a directory with the sticky bit, users cannot remove or replace other users' files.
-        let sticky = at.is_dir() && at.mode() & 0o1000 != 0;
-        self.judge((at.uid(), at.gid()), if sticky { at.mode() & !0o022 } else { at.mode() }, secret)
+        let sticky = metadata.is_dir() && metadata.mode() & 0o1000 != 0;
+        self.judge(
+            (metadata.uid(), metadata.gid()),
+            if sticky { metadata.mode() & !0o022 } else { metadata.mode() },
+        )
     }
 
-    fn judge(self, (owner, group): (u32, u32), mode: u32, secret: bool) -> Option<InsecurePermissions> {
-        let known = |id: u32, own: u32, named: u32| {
-            id == 0 || id == own || id == named || self.outside && id == FROM_OUTSIDE
-        };
-        if !known(owner, self.owner, self.named.0) {
+    /// Like [`Self::check`], and the file must not be world-readable.
+    pub fn check_secret(self, metadata: &Metadata) -> Option<InsecurePermissions> {
+        self.check(metadata).or(check_not_world_readable(metadata.mode()))
+    }
+
+    fn judge(self, (owner, group): (u32, u32), mode: u32) -> Option<InsecurePermissions> {
+        let is_always_trusted = |id: u32| id == 0 || (self.is_user_namespace && id == UNMAPPED_ID);
+        let (config_dir_owner, config_dir_group) = self.config_dir;
+        let is_owner_trusted = is_always_trusted(owner) || [self.owner, config_dir_owner].contains(&owner);
+        let is_group_trusted = is_always_trusted(group) || [self.group, config_dir_group].contains(&group);
+        if !is_owner_trusted {
             return Some(InsecurePermissions::Owner(owner));
         }
         if mode & 0o002 != 0 {
             return Some(InsecurePermissions::Writable);
         }
-        if mode & 0o020 != 0 && !known(group, self.group, self.named.1) {
-            return Some(InsecurePermissions::Group(group));
-        }
-        (secret && mode & 0o004 != 0).then_some(InsecurePermissions::Readable)
+        (mode & 0o020 != 0 && !is_group_trusted).then_some(InsecurePermissions::Group(group))
     }
 }
 
+fn check_not_world_readable(mode: u32) -> Option<InsecurePermissions> {
+    (mode & 0o004 != 0).then_some(InsecurePermissions::Readable)
+}
+
 /// Whether the `uid_map` maps every user id to itself, as it does outside a user namespace.
-fn is_whole(map: &str) -> bool {
+fn is_identity_map(map: &str) -> bool {
     map.trim().is_empty() || map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
@@ -119,10 +137,10 @@ mod tests {
 
     #[test]
     fn root_and_whoever_builds_the_image_are_trusted() {
-        let host = Trusted { owner: 0, group: 0, named: (0, 0), outside: false };
+        let host = Trusted { owner: 0, group: 0, config_dir: (0, 0), is_user_namespace: false };
         let image = Trusted { owner: 1000, group: 100, ..host };
-        let checkout = Trusted { named: (1000, 100), ..host };
-        let container = Trusted { outside: true, ..host };
+        let checkout = Trusted { config_dir: (1000, 100), ..host };
+        let container = Trusted { is_user_namespace: true, ..host };
         for (who, owner, mode, secret, wanted) in [
             (host, (0, 0), 0o644, false, None),
             (host, (0, 0), 0o664, false, None),
@@ -133,8 +151,8 @@ mod tests {
             (host, (0, 0), 0o666, false, Some(InsecurePermissions::Writable)),
             (host, (0, 0), 0o644, true, Some(InsecurePermissions::Readable)),
             (host, (1000, 1000), 0o400, true, Some(InsecurePermissions::Owner(1000))),
-            (host, (FROM_OUTSIDE, 0), 0o644, false, Some(InsecurePermissions::Owner(FROM_OUTSIDE))),
-            (container, (FROM_OUTSIDE, FROM_OUTSIDE), 0o664, false, None),
+            (host, (UNMAPPED_ID, 0), 0o644, false, Some(InsecurePermissions::Owner(UNMAPPED_ID))),
+            (container, (UNMAPPED_ID, UNMAPPED_ID), 0o664, false, None),
             (container, (1000, 0), 0o644, false, Some(InsecurePermissions::Owner(1000))),
             (image, (1000, 100), 0o664, false, None),
             (image, (0, 0), 0o644, false, None),
@@ -142,10 +160,11 @@ mod tests {
             (checkout, (1001, 100), 0o644, false, Some(InsecurePermissions::Owner(1001))),
             (image, (1001, 100), 0o644, false, Some(InsecurePermissions::Owner(1001))),
         ] {
-            assert_eq!(who.judge(owner, mode, secret), wanted, "{who:?} {owner:?} {mode:o} {secret}");
+            let readable = if secret { check_not_world_readable(mode) } else { None };
+            assert_eq!(who.judge(owner, mode).or(readable), wanted, "{who:?} {owner:?} {mode:o} {secret}");
         }
-        assert!(is_whole("         0          0 4294967295\n") && is_whole(""));
-        assert!(!is_whole("0 100000 65536\n"));
+        assert!(is_identity_map("         0          0 4294967295\n") && is_identity_map(""));
+        assert!(!is_identity_map("0 100000 65536\n"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Reads token files, and detects text that people leave around a token: quotes, a variable's name, the text
+//! Reads and saves token files, and detects text that people leave around a token: quotes, a variable's name, the text
 //! of an example.
 
 use std::fs::OpenOptions;
@@ -29,20 +29,21 @@ pub enum TokenUnread {
     Failed(io::Error),
 }
 
-/// Reads a local secret. Its ownership was checked with the configuration.
+/// Reads a local secret. A wrong owner or group is ignored here, because loading the configuration reports it.
 pub fn read_token(path: &Path) -> TokenText {
-    match read(path, Trusted::of(Path::new("/"), None)) {
+    match read(path, Trusted::of_this_machine()) {
         Ok((text, _)) => TokenText::Text(text),
         Err(TokenUnread::Absent) => TokenText::Absent,
         Err(TokenUnread::Failed(error)) => TokenText::Unreadable(error),
-        Err(TokenUnread::InsecurePermissions(_)) => TokenText::Open(
-            fs::known_metadata(path).assume_absent("it is only shown").map_or(0, |at| at.mode() & 0o7777),
-        ),
+        Err(TokenUnread::InsecurePermissions(_)) => {
+            let metadata = fs::known_metadata(path).assume_absent("the mode is only shown");
+            TokenText::Open(metadata.map_or(0, |metadata| metadata.mode() & 0o7777))
+        }
     }
 }
 
 /// Reads a secret from a regular file that is neither world-readable nor world-writable, checked on the open
-/// descriptor. Also returns who else can change it.
+/// descriptor. An untrusted owner or group does not stop the read, and is returned with the text.
 pub fn read(
     path: &Path,
     trusted: Trusted,
@@ -53,15 +54,17 @@ pub fn read(
         io::ErrorKind::NotFound => TokenUnread::Absent,
         _ => TokenUnread::Failed(error),
     })?;
-    let at = file.metadata().map_err(TokenUnread::Failed)?;
-    if !at.is_file() {
+    let metadata = file.metadata().map_err(TokenUnread::Failed)?;
+    if !metadata.is_file() {
         return Err(TokenUnread::Failed(io::Error::other("it is not a regular file")));
     }
-    let insecure = trusted.fault(&at, true);
-    if let (Some(insecure), true) = (insecure, at.mode() & 0o006 != 0) {
+    let insecure = trusted.check_secret(&metadata);
+    let is_world_accessible = metadata.mode() & 0o006 != 0;
+    if is_world_accessible && let Some(insecure) = insecure {
         return Err(TokenUnread::InsecurePermissions(insecure));
     }
-    // Room for the longest token in UTF-16 with its newline, plus one byte to detect a longer file.
+    // Two bytes for each character, because the file may be UTF-16. The 16 spare characters allow for a newline, and
+    // make a longer token fail as too long instead of being cut to a valid length.
     let limit = 2 * (token::LONGEST + 16);
     let mut bytes = Zeroizing::new(Vec::with_capacity(limit));
     file.take(limit as u64).read_to_end(&mut bytes).map_err(TokenUnread::Failed)?;
@@ -88,7 +91,7 @@ pub enum SurroundingText {
 }
 
 impl SurroundingText {
-    /// Names the mistake and its fix.
+    /// Names the mistake and its fix, for a machine that has not run with this token yet.
     pub fn words(self) -> &'static str {
         match self {
             SurroundingText::Example => {
@@ -141,16 +144,15 @@ impl SurroundingText {
     }
 }
 
-/// The text around this token, if any.
 pub fn around(text: &str) -> Option<SurroundingText> {
     let text = text.trim();
-    let ends = |open: &[char], close: &[char]| {
+    let is_enclosed = |open: &[char], close: &[char]| {
         text.chars().count() > 1 && text.starts_with(open) && text.ends_with(close)
     };
-    if ends(&['<'], &['>']) && text.contains(char::is_whitespace) {
+    if is_enclosed(&['<'], &['>']) && text.contains(char::is_whitespace) {
         return Some(SurroundingText::Example);
     }
-    if ends(&['{'], &['}']) && text.contains("\"token\"") {
+    if is_enclosed(&['{'], &['}']) && text.contains("\"token\"") {
         return Some(SurroundingText::Json);
     }
     if ["ENC[", "$ANSIBLE_VAULT;", "vault:v1:", "op://", "ref+vault://"]
@@ -162,17 +164,18 @@ pub fn around(text: &str) -> Option<SurroundingText> {
     if muster_sys::template::is_unreplaced(text) {
         return Some(SurroundingText::Variable);
     }
-    let same = ['"', '\'', '`'].iter().any(|quote| ends(&[*quote], &[*quote]));
-    if same || ends(&['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}'], &['\u{201c}', '\u{201d}', '\u{2019}'])
-    {
+    let has_straight_quotes = ['"', '\'', '`'].iter().any(|quote| is_enclosed(&[*quote], &[*quote]));
+    let has_curly_quotes =
+        is_enclosed(&['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}'], &['\u{201c}', '\u{201d}', '\u{2019}']);
+    if has_straight_quotes || has_curly_quotes {
         return Some(SurroundingText::Quotes);
     }
     let (name, _) = text.split_once(['=', ':'])?;
     let name = name.trim().to_ascii_lowercase();
     let name = name.strip_prefix("export ").unwrap_or(&name).trim().replace('-', "_");
-    let named =
+    let is_token_variable =
         ["token", "muster_token", "k3s_token", "cluster_token", "token_file"].contains(&name.as_str());
-    named.then_some(SurroundingText::Name)
+    is_token_variable.then_some(SurroundingText::Name)
 }
 
 /// Saves a new token atomically with mode 0600, never over another one.

@@ -1,7 +1,8 @@
-//! What the store (the backup bucket) says about a cluster: its backups, its heartbeat, and who restores it.
+//! What the store says about a cluster: its backups, its heartbeat, and who restores it.
 //!
 //! The heartbeat is an object that the running cluster rewrites; its roster describes that cluster. A lineage is a
-//! cluster with those restored from it, which share one CA. Each restore begins a new era (a generation number).
+//! cluster with those restored from it, which share one CA. Each restore begins a new era. The restorer is the
+//! machine that performs it, and that first writes a marker into the store to exclude all others.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -57,14 +58,16 @@ impl StoreContents {
     /// Splits the backups into the lineage and the rest. The lineage is that of the `named` backup, or else of the
     /// cluster that writes the heartbeat, or else of the last backup.
     pub fn new(mut backups: Vec<BackupInfo>, heartbeat: Option<Heartbeat>, named: Option<&str>) -> Self {
-        backups.sort_by(|one, other| one.id.cmp(&other.id));
+        backups.sort_by(|left, right| left.id.cmp(&right.id));
         let roster = heartbeat.as_ref().and_then(|heartbeat| heartbeat.roster.as_ref());
-        let of_roster = |roster: &Roster| {
-            let own = backups.iter().find(|backup| backup.cluster == roster.cluster);
-            roster.ca.clone().or_else(|| Some(own?.ca.clone()))
+        let ca_of_roster = |roster: &Roster| {
+            let backup = backups.iter().find(|backup| backup.cluster == roster.cluster);
+            roster.ca.clone().or_else(|| Some(backup?.ca.clone()))
         };
-        let ca = (backups.iter().find(|backup| Some(&*backup.id) == named).map(|backup| backup.ca.clone()))
-            .or_else(|| of_roster(roster?))
+        let named_backup = backups.iter().find(|backup| Some(&*backup.id) == named);
+        let ca = named_backup
+            .map(|backup| backup.ca.clone())
+            .or_else(|| ca_of_roster(roster?))
             .or_else(|| Some(backups.last()?.ca.clone()));
 
         Self::of_lineage(backups, heartbeat, ca.as_ref())
@@ -72,19 +75,21 @@ impl StoreContents {
 
     /// Splits the backups, which are sorted by name, into the lineage with this CA and the rest.
     pub fn of_lineage(backups: Vec<BackupInfo>, heartbeat: Option<Heartbeat>, ca: Option<&CaHash>) -> Self {
-        let all = Self { foreign: backups, heartbeat, ..Self::default() };
-        let is_of_roster = all.roster().is_some_and(|roster| roster.ca.as_ref() == ca);
-        let continues = |backup: &BackupInfo| {
-            Some(&backup.ca) == ca
-                && !(is_of_roster && all.is_given_up(backup.rank(), &backup.cluster, backup.version))
+        let unsplit = Self { foreign: backups, heartbeat, ..Self::default() };
+        // Only a heartbeat of this lineage can say which of its backups are given up.
+        let roster_has_ca = unsplit.roster().is_some_and(|roster| roster.ca.as_ref() == ca);
+        let is_given_up = |backup: &BackupInfo| {
+            roster_has_ca && unsplit.is_given_up(backup.rank(), &backup.cluster, backup.version)
         };
+        let is_in_lineage = |backup: &BackupInfo| Some(&backup.ca) == ca && !is_given_up(backup);
 
-        let (mut lineage, foreign): (Vec<_>, Vec<_>) = all.foreign.iter().cloned().partition(continues);
-        lineage.sort_by(|one, other| other.rank().cmp(&one.rank()));
-        Self { lineage, foreign, ..all }
+        let (mut lineage, foreign): (Vec<_>, Vec<_>) =
+            unsplit.foreign.iter().cloned().partition(is_in_lineage);
+        lineage.sort_by(|left, right| right.rank().cmp(&left.rank()));
+        Self { lineage, foreign, ..unsplit }
     }
 
-    /// The backup that continues the cluster that ran last. Every `latest` means this one.
+    /// The backup that continues the cluster that ran last. It is what `latest` means in commands and settings.
     pub fn find_latest(&self) -> Result<Option<&BackupInfo>, Ambiguity> {
         if let Some(place) = self.roster().and_then(|roster| roster.moved_to.clone()) {
             return Err(Ambiguity::Moved(place));
@@ -104,35 +109,38 @@ impl StoreContents {
     pub fn list_rivals(&self) -> impl Iterator<Item = &BackupInfo> {
         self.list_all().filter(|other| {
             let is_fork = Some(&other.ca) == self.ca() && self.is_fork(&other.cluster, other.version);
-            let Some(own) = self.lineage.first() else { return is_fork };
-            let lead = other.taken_unix.saturating_sub(own.taken_unix);
+            let Some(latest) = self.lineage.first() else { return is_fork };
+            let seconds_newer = other.taken_unix.saturating_sub(latest.taken_unix);
 
-            if other.ca != own.ca {
-                lead > 0
+            if other.ca != latest.ca {
+                seconds_newer > 0
             } else if is_fork {
-                lead >= -MAX_CLOCK_DIFFERENCE
+                // A fork is a rival unless it is certainly older.
+                seconds_newer >= -MAX_CLOCK_DIFFERENCE
             } else {
-                other.version.era < own.version.era && lead > MAX_CLOCK_DIFFERENCE
+                // A cluster of an earlier era is a rival only if it certainly kept running after the restore.
+                other.version.era < latest.version.era && seconds_newer > MAX_CLOCK_DIFFERENCE
             }
         })
     }
 
     /// Whether the cluster of the heartbeat does not continue this backup, although it has the same CA.
     pub fn is_given_up(&self, rank: Rank<'_>, cluster: &ClusterId, version: DataVersion) -> bool {
-        // A rewind is an operator's return to an older backup. It undoes the backups between that one and the
-        // rewind.
+        // A rewind is an operator's return to an older backup. It undoes the backups made between that target and the
+        // rewind. If the target is not in the store, all backups from before the rewind count as undone.
         let rewind = self.roster().and_then(|roster| roster.rewind.as_ref());
         let is_undone = rewind
             .filter(|rewind| rewind.backup != rank.id && version < rewind.since)
             .is_some_and(|rewind| {
-                let target =
-                    self.list_all().find(|one| one.id == rewind.backup && one.version < rewind.since);
+                let target = self
+                    .list_all()
+                    .find(|backup| backup.id == rewind.backup && backup.version < rewind.since);
                 target.is_none_or(|target| rank > target.rank())
             });
         is_undone || self.is_fork(cluster, version)
     }
 
-    /// Whether this data is of a cluster that was restored next to the one of the heartbeat.
+    /// Whether this data is of a fork: another cluster of the lineage, whose era is no earlier than the heartbeat's.
     fn is_fork(&self, cluster: &ClusterId, version: DataVersion) -> bool {
         // Muster 0.4.0 writes neither a CA nor an era.
         let roster = self.roster().filter(|roster| roster.ca.is_some() && roster.ca.as_ref() == self.ca());
@@ -173,7 +181,7 @@ impl StoreContents {
     /// name is known, so this allows for clock skew.
     pub fn may_be_newest(&self, id: &str) -> bool {
         let newest = self.lineage.first().and_then(|backup| made_at(&backup.id));
-        newest.zip(made_at(id)).is_none_or(|(newest, made)| made + MAX_CLOCK_DIFFERENCE >= newest)
+        newest.zip(made_at(id)).is_none_or(|(newest, created)| created + MAX_CLOCK_DIFFERENCE >= newest)
     }
 
     /// Whether the store names this cluster, or its founder as the only restorer.
@@ -197,7 +205,7 @@ impl StoreContents {
     /// The machine that restores the lineage's last cluster, with the era that it has begun.
     pub fn pending_restorer(&self) -> Option<(&Restorer, u64)> {
         let restorer = self.restorer.as_ref()?;
-        // Muster 0.4.0 writes no era.
+        // Muster 0.4.0 writes no era into the marker. A restore's era is at least the one after the last backup's.
         let era = restorer.era.max(self.backup_era().saturating_add(1));
         (era > self.last_era()).then_some((restorer, era))
     }
@@ -206,7 +214,8 @@ impl StoreContents {
     /// its marker, machines may have voted for its cluster, so its era is used up.
     pub fn next_era(&self) -> u64 {
         match self.pending_restorer() {
-            Some((restorer, era)) => era.saturating_add(restorer.sealed.into()),
+            Some((restorer, era)) if restorer.sealed => era.saturating_add(1),
+            Some((_, era)) => era,
             None => self.last_era().saturating_add(1),
         }
     }
@@ -215,14 +224,15 @@ impl StoreContents {
     /// so within a lineage it depends neither on the `chosen` backup nor on what a cluster of this era stores
     /// later.
     pub fn find_marker_folder(&self, era: u64, chosen: Option<&str>) -> Option<String> {
-        let other_lineage =
+        let chosen_foreign_ca =
             self.foreign.iter().find(|backup| Some(&*backup.id) == chosen).map(|backup| &backup.ca);
-        let earlier = self
-            .list_all()
-            .filter(|backup| Some(&backup.ca) == other_lineage.or(self.ca()) && backup.version.era < era);
+        let ca = chosen_foreign_ca.or(self.ca());
+        let earlier = self.list_all().filter(|backup| Some(&backup.ca) == ca && backup.version.era < era);
 
-        let stored = earlier.max_by_key(|backup| backup.rank()).map(|backup| &backup.cluster);
-        stored.or_else(|| Some(&self.roster().filter(|roster| roster.era < era)?.cluster)).map(folder)
+        // Use the folder of the last cluster before this era, as the backups or else the heartbeat show it.
+        let by_backups = earlier.max_by_key(|backup| backup.rank()).map(|backup| &backup.cluster);
+        let by_heartbeat = self.roster().filter(|roster| roster.era < era).map(|roster| &roster.cluster);
+        by_backups.or(by_heartbeat).map(folder)
     }
 }
 

@@ -1,9 +1,10 @@
-//! Which cluster may write to a folder of the store (the backup bucket).
+//! Which cluster may write to a folder of the store. The heartbeat's content is its *roster*. A *lineage* is a
+//! cluster with those restored from it, which share one CA.
 //!
 //! The invariant: the folder's heartbeat, an object that a running cluster keeps rewriting, names its owner. A
 //! restored cluster succeeds that owner only if the machine that restored it has sealed (finalised) a marker
-//! there, and no cluster succeeds an owner that still writes. The exception is an earlier cluster that prevails by
-//! [`LineagePosition::compare`], or the recovered half of a split: it takes the folder at once.
+//! there, and no cluster succeeds an owner that still writes. There are two exceptions, which take the folder at
+//! once: a cluster that was wrongly presumed lost and restored elsewhere, and the recovered half of a split.
 
 use super::{BackupInfo, DataVersion, HEARTBEAT_SILENCE, Heartbeat, Restorer, Rewind, Roster};
 use crate::founding::{Certificate, LineagePosition, Precedence};
@@ -36,29 +37,31 @@ impl FolderSeen {
         self.roster().is_some_and(|roster| roster.cluster == *cluster)
     }
 
-    /// The role of the cluster with the founding record `own`. `recovery` is the number of its last recovery.
+    /// The role of the cluster with the birth certificate `own`. `recovery` is the number of its last recovery.
     pub fn find_role(&self, own: &Certificate, recovery: u64) -> FolderRole {
-        let Some((last, other)) = self.heartbeat.as_ref().zip(self.roster()) else {
+        let Some((heartbeat, roster)) = self.heartbeat.as_ref().zip(self.roster()) else {
             return FolderRole::Owner;
         };
-        let precedence = self.compare(own, recovery, other);
-        let owner = other.cluster.clone();
+        let precedence = self.compare(own, recovery, roster);
+        let owner = roster.cluster.clone();
 
         if owner == own.cluster_id {
-            // The servers' disks may have gone back to a time before the recovery.
-            let yields = precedence == Precedence::Theirs && last.age < HEARTBEAT_SILENCE;
+            // The heartbeat shows a later recovery of this cluster. Yield only while the recovered half writes,
+            // because it may be this cluster itself, whose disks have gone back to a time before the recovery.
+            let yields = precedence == Precedence::Theirs && heartbeat.age < HEARTBEAT_SILENCE;
             return if yields { FolderRole::Copy { owner } } else { FolderRole::Owner };
         }
-        if precedence == Precedence::Ours && own.era < other.era {
+        let prevails_over_restored_copy = precedence == Precedence::Ours && own.era < roster.era;
+        if prevails_over_restored_copy {
             return FolderRole::Owner;
         }
 
-        let is_owner_silent = last.age >= HEARTBEAT_SILENCE;
+        let is_owner_silent = heartbeat.age >= HEARTBEAT_SILENCE;
         let mut own_backups =
             self.backups.iter().filter(|backup| backup.ca == own.ca_hash && backup.cluster == own.cluster_id);
-        if !self.is_fork(own, other, precedence) {
+        if !self.shares_lineage(own, roster, precedence) {
             // A cluster that was a guest while the owner still wrote stays one. The owner may have scaled to zero.
-            let came_later = own_backups.all(|backup| backup.taken_unix > last.written_unix);
+            let came_later = own_backups.all(|backup| backup.taken_unix > heartbeat.written_unix);
             return if came_later && is_owner_silent {
                 FolderRole::Owner
             } else {
@@ -66,9 +69,10 @@ impl FolderSeen {
             };
         }
 
-        // With `restore = "ask"`, Muster 0.5.0 leaves an old heartbeat in place.
-        let has_outlived_owner = own_backups.any(|backup| last.is_long_before(backup));
-        let is_successor = self.find_marker(own).is_some() || has_outlived_owner;
+        // A cluster that Muster 0.5.0 restored with `restore = "ask"` has left the old heartbeat in place. Its backups,
+        // made long after that heartbeat, show that it is the successor.
+        let has_outlived_owner = own_backups.any(|backup| heartbeat.is_long_before(backup));
+        let is_successor = self.find_own_marker(own).is_some() || has_outlived_owner;
         if is_successor && is_owner_silent && precedence != Precedence::Theirs {
             FolderRole::Owner
         } else {
@@ -77,7 +81,7 @@ impl FolderSeen {
     }
 
     /// Whether this cluster or the folder's owner was restored from a backup of their common lineage.
-    fn is_fork(&self, own: &Certificate, owner: &Roster, precedence: Precedence) -> bool {
+    fn shares_lineage(&self, own: &Certificate, owner: &Roster, precedence: Precedence) -> bool {
         // Sharing a CA is not enough: a cluster that is adopted twice keeps its CA, too, but stays in the first era.
         let either_was_restored = own.era > 1 || owner.era > 1;
         if precedence.is_rival() && either_was_restored {
@@ -86,8 +90,8 @@ impl FolderSeen {
         self.backups.iter().any(|backup| backup.ca == own.ca_hash && backup.version.era < own.era)
     }
 
-    /// Which prevails, this cluster or the folder's owner. Whether this cluster only presumed a loss is ignored,
-    /// because it succeeds only an owner that is still silent.
+    /// Which prevails, this cluster or the folder's owner. If this cluster was itself restored on a presumed loss,
+    /// that is ignored here, because `find_role` lets it succeed only an owner that is still silent.
     fn compare(&self, own: &Certificate, recovery: u64, owner: &Roster) -> Precedence {
         // Muster 0.4.0 writes no CA.
         let stored = self.backups.iter().find(|backup| backup.cluster == owner.cluster);
@@ -103,21 +107,22 @@ impl FolderSeen {
             recovery: owner.recovery,
             survivor: None,
         };
-        LineagePosition { recovery, ..LineagePosition::new(own, None, None) }.compare(&theirs)
+        let ours = LineagePosition { recovery, ..LineagePosition::new(own, None, None) };
+        ours.compare(&theirs)
     }
 
     /// The restore marker of the folder's owner, if that restore only presumed that our cluster was lost.
     pub fn find_presumed_copy(&self, own: &Certificate) -> Option<&Restorer> {
-        let other = self.roster().filter(|other| other.ca.as_ref() == Some(&own.ca_hash))?;
-        let later = || self.markers.iter().filter(|marker| marker.sealed && marker.era > own.era);
+        let owner = self.roster().filter(|roster| roster.ca.as_ref() == Some(&own.ca_hash))?;
+        let later_restores = || self.markers.iter().filter(|marker| marker.sealed && marker.era > own.era);
 
-        let is_presumed = later().all(|marker| marker.presumes_lost.is_some())
-            && later().any(|marker| marker.presumes_lost.as_ref() == Some(&own.cluster_id));
-        later().find(|marker| is_presumed && marker.era == other.era)
+        let is_presumed = later_restores().all(|marker| marker.presumes_lost.is_some())
+            && later_restores().any(|marker| marker.presumes_lost.as_ref() == Some(&own.cluster_id));
+        if is_presumed { later_restores().find(|marker| marker.era == owner.era) } else { None }
     }
 
-    fn find_marker(&self, own: &Certificate) -> Option<&Restorer> {
-        // Muster 0.4.0 writes no era.
+    fn find_own_marker(&self, own: &Certificate) -> Option<&Restorer> {
+        // A marker of Muster 0.4.0 has no era, which reads as 0.
         let is_own =
             |marker: &&Restorer| marker.node == own.founder.as_str() && [0, own.era].contains(&marker.era);
         self.markers.iter().filter(|marker| marker.sealed).find(is_own)
@@ -126,16 +131,16 @@ impl FolderSeen {
     /// The roster for the owner's next heartbeat, with the last rewind (an operator's return to an older backup).
     /// Only the store remembers that rewind across recoveries and restores.
     pub fn complete_roster(&self, roster: &Roster, own: &Certificate) -> Roster {
-        let chosen = self.find_marker(own).and_then(|marker| marker.chosen.clone());
-        let restored =
+        let chosen = self.find_own_marker(own).and_then(|marker| marker.chosen.clone());
+        let of_restore =
             chosen.map(|backup| Rewind { backup, since: DataVersion { era: own.era, ..Default::default() } });
-        let earlier = self.roster().filter(|last| last.ca == roster.ca).and_then(|last| last.rewind.clone());
-        // A disk from before that rewind has undone it.
-        let earlier = earlier
+        let stored = self.roster().filter(|last| last.ca == roster.ca).and_then(|last| last.rewind.clone());
+        // Drop the stored rewind if the cluster now runs on disks from before it, because that has undone it.
+        let stored = stored
             .filter(|rewind| (rewind.since.era, rewind.since.recovery) <= (roster.era, roster.recovery));
 
-        let all = [earlier, restored, roster.rewind.clone()].into_iter().flatten();
-        Roster { rewind: all.max_by_key(|rewind| rewind.since), ..roster.clone() }
+        let rewinds = [stored, of_restore, roster.rewind.clone()].into_iter().flatten();
+        Roster { rewind: rewinds.max_by_key(|rewind| rewind.since), ..roster.clone() }
     }
 }
 

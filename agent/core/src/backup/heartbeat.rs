@@ -1,4 +1,4 @@
-//! The heartbeat that servers keep rewriting in the store (the backup bucket), to show that their cluster runs.
+//! The heartbeat that servers keep rewriting in the store, to show that their cluster runs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use super::{BackupInfo, DataVersion};
 use crate::founding::Certificate;
 use crate::types::{CaHash, ClusterId, Instance};
 
-/// A heartbeat of this age counts as stopped. Any running server would have rewritten it, as they do every minute.
+/// A heartbeat of this age counts as stopped. A running server rewrites it every minute.
 pub const HEARTBEAT_SILENCE: Duration = Duration::from_secs(90);
 /// How many seconds older than a backup the heartbeat of its cluster may be: a store takes requests from clocks that
 /// are wrong by up to 15 minutes.
-const MAX_LAG: i64 = 20 * 60;
+const MAX_LAG_SECONDS: i64 = 20 * 60;
 
 /// The heartbeat's content: every machine that may hold the cluster's data. A server's own list of voters may be
 /// old, so the proof that a cluster is lost rests on this list.
@@ -78,13 +78,13 @@ pub struct Heartbeat {
     pub age: Duration,
     /// In seconds since 1970.
     pub written_unix: i64,
-    /// Older programs may write none.
+    /// An older Muster may write none.
     pub roster: Option<Roster>,
 }
 
 impl Heartbeat {
     /// Whether the backup is so much newer than this heartbeat that a cluster must have run without heartbeats.
     pub fn is_long_before(&self, backup: &BackupInfo) -> bool {
-        backup.taken_unix > self.written_unix.saturating_add(MAX_LAG)
+        backup.taken_unix > self.written_unix.saturating_add(MAX_LAG_SECONDS)
     }
 }

@@ -6,17 +6,17 @@ pub const DAY: i64 = 24 * HOUR;
 /// The creation time in a backup name such as `20261219T210000Z-1a2b3c`, in seconds since 1970. `None` if the
 /// name has another form.
 pub fn made_at(id: &str) -> Option<i64> {
-    let (moment, chance) = id.split_once('-')?;
+    let (timestamp, random_suffix) = id.split_once('-')?;
     let digits = |from: usize, to: usize| -> Option<i64> {
-        let part = moment.get(from..to)?;
+        let part = timestamp.get(from..to)?;
         part.bytes().all(|byte| byte.is_ascii_digit()).then(|| part.parse().ok())?
     };
-    let form = moment.len() == 16
-        && moment.get(8..9) == Some("T")
-        && moment.ends_with('Z')
-        && chance.len() == 6
-        && chance.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if !form {
+    let is_well_formed = timestamp.len() == 16
+        && timestamp.get(8..9) == Some("T")
+        && timestamp.ends_with('Z')
+        && random_suffix.len() == 6
+        && random_suffix.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if !is_well_formed {
         return None;
     }
     let month = time::Month::try_from(u8::try_from(digits(4, 6)?).ok()?).ok()?;

@@ -1,7 +1,7 @@
-//! The marker object in the store (the backup bucket) that lets only one machine restore a cluster.
+//! The marker object in the store that lets only one machine restore a cluster.
 //!
 //! Machines elect the founder of the restored cluster by Paxos. A nominee is a candidate, and its ballot numbers
-//! its attempt. An era is a generation number that grows with each restore, so attempts sort by era, then ballot.
+//! its attempt. The era grows with each restore, so attempts sort by era, then ballot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,19 +39,21 @@ pub struct Restorer {
 }
 
 impl Restorer {
-    /// Whether this marker already grants what the requested marker, `claim`, would.
-    pub fn covers(&self, claim: &Restorer) -> bool {
-        let is_current = self.ballot >= claim.ballot && self.chosen == claim.chosen;
-        (&self.node, self.era) == (&claim.node, claim.era) && (self.sealed || is_current)
+    /// Whether this marker already grants what the requested marker would, so that it need not be rewritten.
+    pub fn covers(&self, requested: &Restorer) -> bool {
+        let is_same_restore = self.node == requested.node && self.era == requested.era;
+        let is_current = self.ballot >= requested.ballot && self.chosen == requested.chosen;
+        is_same_restore && (self.sealed || is_current)
     }
 
-    /// Whether the nominee `to` may take this marker. It may if it `replaces` the holder, which is gone. It also
+    /// Whether the nominee `nominee` may take this marker. It may if it `replaces` the holder, which is gone. It also
     /// may if its ballot is no lower and it has `heard` the holder in gossip, so that one vote decides between
     /// them. A sealed marker yields only to a replacement in a later era.
-    pub fn yields_to(&self, to: &Restorer, heard: &BTreeSet<String>, replaces: Option<&str>) -> bool {
-        let is_below = heard.contains(&self.node) && (self.era, self.ballot) <= (to.era, to.ballot);
+    pub fn yields_to(&self, nominee: &Restorer, heard: &BTreeSet<String>, replaces: Option<&str>) -> bool {
+        let is_outranked =
+            heard.contains(&self.node) && (self.era, self.ballot) <= (nominee.era, nominee.ballot);
         let is_replaced = replaces == Some(&self.node);
-        if self.sealed { is_replaced && self.era < to.era } else { is_replaced || is_below }
+        if self.sealed { is_replaced && self.era < nominee.era } else { is_replaced || is_outranked }
     }
 }
 
@@ -61,13 +63,14 @@ pub struct RestoreTerms {
     /// The folder with the marker. `None` when restoring a copy of a cluster, which takes no marker.
     pub folder: Option<String>,
     pub restorer: Restorer,
+    /// The node IDs that the nominee has heard in gossip.
     pub heard: BTreeSet<String>,
+    /// The node ID of the marker's holder, if that machine is gone.
     pub replaces: Option<String>,
     /// Whether an operator ordered the restore. It then proceeds even if the store cannot rule out a rival.
     pub is_ordered: bool,
     /// The Nodes to delete. Their machines must not be running, because Kubernetes starts their pods elsewhere.
     pub gone_nodes: BTreeSet<String>,
-    /// Whether to delete the Nodes of the backup's etcd members, too, for lack of a cloud that says which are
-    /// gone.
+    /// Whether to delete the Nodes of the backup's etcd members, too, because no cloud can say which are gone.
     pub forgets_members: bool,
 }

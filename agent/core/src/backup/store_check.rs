@@ -1,4 +1,4 @@
-//! Which operations a check of the store (the backup bucket) found to work, and the warnings that follow.
+//! Which operations a check of the store found to work, and the warnings that follow.
 
 use std::collections::BTreeMap;
 
@@ -98,7 +98,7 @@ impl StoreCheck {
         self.0.get(&Ability::Write) == Some(&Outcome::Works)
     }
 
-    /// Whether the credentials may not write the marker of a restore, or not replace it.
+    /// Whether the credentials may not write or replace the marker, the object that lets only one machine restore.
     pub fn denies_marker(&self) -> bool {
         let is_denied = |ability| matches!(self.0.get(ability), Some(Outcome::Denied(_)));
         [Ability::Write, Ability::WriteConditionally].iter().any(is_denied)
@@ -106,9 +106,10 @@ impl StoreCheck {
 
     /// A note on write-only credentials. They are a valid choice, but the operator must know before a disaster.
     pub fn remark(&self, store: &StoreSettings) -> Option<Why> {
-        let stops_restore = |lack: &MissingAbility<'_>| matches!(lack.ability, Ability::Read | Ability::List);
+        let stops_restore =
+            |missing: &MissingAbility<'_>| matches!(missing.ability, Ability::Read | Ability::List);
         let MissingAbility { ability, advice, .. } =
-            self.lacks(store).into_iter().find(|lack| !lack.is_needed && stops_restore(lack))?;
+            self.lacks(store).into_iter().find(|missing| !missing.is_needed && stops_restore(missing))?;
 
         let detail = format!("a restore with these credentials would fail: they may not {}", ability.words());
         let next = format!("keep other credentials for a restore outside the cluster, or {advice}");
@@ -116,13 +117,15 @@ impl StoreCheck {
     }
 
     pub fn lacks(&self, store: &StoreSettings) -> Vec<MissingAbility<'_>> {
-        self.outcomes().filter_map(|(ability, outcome)| find_lack(ability, outcome, store)).collect()
+        self.outcomes()
+            .filter_map(|(ability, outcome)| find_missing_ability(ability, outcome, store))
+            .collect()
     }
 
     /// The warning for the first missing ability that these settings need.
     pub fn warning(&self, store: &StoreSettings) -> Option<Why> {
         let MissingAbility { ability, cause, advice, .. } =
-            self.lacks(store).into_iter().find(|lack| lack.is_needed)?;
+            self.lacks(store).into_iter().find(|missing| missing.is_needed)?;
         let next = format!("{advice}. Muster tries again within 5 minutes. To try now: muster backup check");
 
         Some(match ability {
@@ -141,7 +144,7 @@ impl StoreCheck {
     }
 }
 
-fn find_lack<'a>(
+fn find_missing_ability<'a>(
     ability: Ability,
     outcome: &'a Outcome,
     store: &StoreSettings,
@@ -154,7 +157,7 @@ fn find_lack<'a>(
 
     let is_needed = match ability {
         Ability::Write => true,
-        // Credentials that may only write are a choice. A store that fails to return its objects is not.
+        // Write-only credentials are valid without automatic restores. Any other failure to read is a fault.
         Ability::Read | Ability::List => store.restores || !is_denied,
         Ability::WriteConditionally => store.restores,
         Ability::WriteInParts | Ability::Delete => false,

@@ -6,8 +6,7 @@ use crate::types::{CaHash, ClusterId};
 
 /// Tells whether a server lacks writes that a backup has. It does not order backups: see [`Rank`].
 ///
-/// The era (which grows with each restore) and the recovery are compared first, because both can lower the
-/// revision.
+/// The era and the recovery are compared first, because a restore or a recovery can lower etcd's revision.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DataVersion {
     pub era: u64,
@@ -47,8 +46,8 @@ pub struct Rank<'a> {
     pub id: &'a str,
 }
 
-/// The sequence number of a new backup, by a hybrid logical clock. The `known` numbers keep the order if the clock
-/// is wrong, and the clock keeps it if a rolled-back disk has forgotten them.
+/// The sequence number of a new backup, by a hybrid logical clock. It exceeds the `known` numbers of earlier backups,
+/// in case the clock is wrong. It is at least the current time, in case a rolled-back disk has forgotten backups.
 pub fn next_sequence(now_unix: i64, known: impl IntoIterator<Item = i64>) -> i64 {
     known.into_iter().map(|last| last.saturating_add(1)).fold(now_unix, i64::max)
 }

@@ -1,5 +1,5 @@
-//! Finds settings that a new machine, as in an instance refresh, cannot bring into a running cluster. It compares
-//! the parameters (the values that all machines must share), and short digests of the other settings.
+//! Finds settings that a new machine cannot bring into a running cluster, as when an instance refresh replaces all
+//! machines. It compares the parameters, and a short digest of each other *part* of the settings.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ pub const REGISTRIES: &str = "registries.yaml";
 /// The flags and arguments whose change needs a manual procedure, and that neither k3s nor the parameters compare.
 pub const HELD_PARTS: [&str; 4] =
     ["servicelb-namespace", "encryption-provider-config", "service-account-issuer", "node-cidr-mask-size"];
-/// The parts of the settings that have a digest. Digests are matched by position and those of [`HELD_PARTS`] come
-/// next, so a new part needs a third list.
+/// The parts of the settings that have a digest. Machines of different versions match digests by position, and
+/// those of [`HELD_PARTS`] follow these. So do not extend this list: append a new part after both lists.
 const SECTIONS: [&str; 8] =
     [SERVER_CONFIG, "backup", "k3s.agent-config", "api", "healing", "host", "labels", REGISTRIES];
 pub const DIGEST_LENGTH: usize = 3;
@@ -28,8 +28,8 @@ pub fn list_other_parts(ours: &str, theirs: &str, is_worker: bool) -> Vec<&'stat
     let is_of_servers = |part: &str| [SERVER_CONFIG, "backup"].contains(&part) || HELD_PARTS.contains(&part);
     let digests = ours.as_bytes().chunks(DIGEST_LENGTH).zip(theirs.as_bytes().chunks(DIGEST_LENGTH));
 
-    let other = list_parts().zip(digests).filter(|(_, (ours, theirs))| ours != theirs);
-    other.map(|(part, _)| part).filter(|part| !(is_worker && is_of_servers(part))).collect()
+    let differing = list_parts().zip(digests).filter(|(_, (ours, theirs))| ours != theirs);
+    differing.map(|(part, _)| part).filter(|part| !(is_worker && is_of_servers(part))).collect()
 }
 
 /// The summary of its settings that a machine publishes.
@@ -58,21 +58,27 @@ pub fn list_conflicts(new: Compared<'_>, server: Compared<'_>, allowed: &[String
     let of_parameters = keys.into_iter().filter_map(|key| {
         let ours = read_value(new.parameters, key);
         let theirs = read_value(server.parameters, key);
-        let advice = if ours == theirs { None } else { advise(key, ours, theirs, allowed) }?;
+        if ours == theirs {
+            return None;
+        }
+        let advice = advise(key, ours, theirs, allowed)?;
 
         let detail = format!("{key} is {}, and the cluster has {}", show(ours), show(theirs));
         Some(Conflict { key: key.to_owned(), detail, advice })
     });
 
-    let other_parts = list_other_parts(new.digests, server.digests, false);
-    let of_digests = procedures().filter(|one| other_parts.contains(&one.name())).filter_map(|one| {
+    let is_worker = false;
+    let differing_parts = list_other_parts(new.digests, server.digests, is_worker);
+    let needed_procedures = procedures().filter(|procedure| differing_parts.contains(&procedure.name()));
+    let of_digests = needed_procedures.filter_map(|procedure| {
         Some(Conflict {
-            key: format!("{SERVER_CONFIG}.{}", one.flag),
-            detail: format!("{} in {SERVER_CONFIG} is not that of the cluster", one.name()),
-            advice: advise_on_procedure(one.name(), allowed)?,
+            key: format!("{SERVER_CONFIG}.{}", procedure.flag),
+            detail: format!("{} in {SERVER_CONFIG} is not that of the cluster", procedure.name()),
+            advice: advise_on_procedure(procedure.name(), allowed)?,
         })
     });
-    let of_healing = find_healing_conflict(new, server).filter(|_| other_parts.contains(&"healing"));
+    let of_healing =
+        if differing_parts.contains(&"healing") { find_healing_conflict(new, server) } else { None };
     of_parameters.chain(of_digests).chain(of_healing).collect()
 }
 
@@ -85,21 +91,23 @@ fn find_healing_conflict(new: Compared<'_>, server: Compared<'_>) -> Option<Conf
 }
 
 /// The conflict of a `k3s.version` to which the servers would refuse to upgrade.
-pub fn find_release_conflict(named: &str, runs: &str) -> Option<Conflict> {
-    let is_newer = Release::parse(named) > Release::parse(runs);
-    let refusal = if is_newer { upgrades(runs, named).err() } else { None }?;
+pub fn find_release_conflict(configured: &str, running: &str) -> Option<Conflict> {
+    if Release::parse(configured) <= Release::parse(running) {
+        return None;
+    }
+    let refusal = upgrades(running, configured).err()?;
 
     Some(Conflict {
         key: "k3s.version".to_owned(),
-        detail: format!("k3s.version is {named}, and the cluster runs {runs}"),
+        detail: format!("k3s.version is {configured}, and the cluster runs {running}"),
         advice: format!("name another release: {refusal}"),
     })
 }
 
-/// Whether a refresh may change the number of servers from one to the other. A smaller cluster has no server to
-/// spare, so one machine with a wrong file would put it at risk.
-pub fn can_resize(one: usize, other: usize) -> bool {
-    one.min(other) >= 3
+/// Whether a refresh may change the number of servers between these two. A cluster with fewer than three has
+/// no server to spare, so one machine with a wrong file would put it at risk.
+pub fn can_resize(servers: usize, other_servers: usize) -> bool {
+    servers.min(other_servers) >= 3
 }
 
 /// A parameter's value, normalised: it is empty where k3s's default applies.
@@ -121,7 +129,8 @@ fn show(value: &str) -> &str {
     if value.is_empty() { "unset" } else { value }
 }
 
-/// The advice for two different values. `None` if replacing the machines is enough to make the change.
+/// The advice if the new machine has the value `ours`, and the cluster has `theirs`. `None` if replacing the machines
+/// is enough to make the change.
 fn advise(key: &str, ours: &str, theirs: &str, allowed: &[String]) -> Option<String> {
     let by_command = |reason: &str| {
         let command = if ours.is_empty() && key != "k3s.disable" {
@@ -146,15 +155,16 @@ fn advise(key: &str, ours: &str, theirs: &str, allowed: &[String]) -> Option<Str
         "secrets-encryption" if theirs.is_empty() => None,
         "secrets-encryption" | "datastore" => for_life(),
         flag if is_kept_for_life(flag) => for_life(),
-        flag if procedures().any(|one| one.name() == flag) => advise_on_procedure(flag, allowed),
+        flag if procedures().any(|procedure| procedure.name() == flag) => advise_on_procedure(flag, allowed),
         _ => by_command("k3s refuses a new server with another value"),
     }
 }
 
 fn advise_on_procedure(name: &str, allowed: &[String]) -> Option<String> {
-    let procedure = procedures().find(|one| one.name() == name)?;
+    let procedure = procedures().find(|procedure| procedure.name() == name)?;
 
-    allowed.iter().all(|other| other != name).then(|| {
+    let is_allowed = allowed.iter().any(|allowed_name| allowed_name == name);
+    (!is_allowed).then(|| {
         format!(
             "put it back: {}. To change it by hand: docs/configuration.md#changing-a-flag-of-k3s",
             procedure.harm

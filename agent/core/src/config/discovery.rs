@@ -14,7 +14,6 @@ pub struct DiscoverySettings {
     pub sweep: Option<SweepSettings>,
     /// Multicast DNS.
     pub mdns: bool,
-    /// A program that prints addresses.
     pub exec: Option<ExecSettings>,
     pub file: Option<PathBuf>,
     /// Cloud APIs, in the order of the table of keys.
@@ -56,9 +55,7 @@ pub struct ExecSettings {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CloudKind {
-    /// Amazon EC2.
     Aws,
-    /// Google Compute Engine.
     Gcp,
     Azure,
     Hetzner,
@@ -66,12 +63,11 @@ pub enum CloudKind {
     DigitalOcean,
 }
 
-/// How long the kubelet may delay a shutdown on Google. A machine leaves only after that, and Google cuts the
-/// power about 90 s after the shutdown began.
+/// How long the kubelet may delay a shutdown on Google Cloud. It is short because the machine can leave the cluster
+/// only afterwards, and Google cuts the power about 90 s after the shutdown began.
 pub const GCP_KUBELET_GRACE: Duration = Duration::from_secs(30);
 
 impl CloudKind {
-    /// Its name in the configuration.
     pub fn word(self) -> &'static str {
         match self {
             CloudKind::Aws => "aws",
@@ -120,10 +116,10 @@ impl CloudSettings {
 }
 
 impl DiscoverySettings {
-    /// Whether any discovery source is configured.
     pub fn looks(&self) -> bool {
-        let asks = |cloud: &CloudSettings| cloud.find != InstanceFilter::Metadata;
-        self.clouds.iter().any(asks) || Self { clouds: Vec::new(), ..self.clone() } != Self::default()
+        let asks_cloud = self.clouds.iter().any(|cloud| cloud.find != InstanceFilter::Metadata);
+        let has_other_source = Self { clouds: Vec::new(), ..self.clone() } != Self::default();
+        asks_cloud || has_other_source
     }
 }
 

@@ -3,7 +3,6 @@
 /// How a flag can be changed. It is a column of the table in `k3s_flags.rs`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// A rolling restart is safe.
     Rolls,
     /// It needs a procedure, which Muster runs.
     ByMuster,
@@ -25,13 +24,13 @@ const fn by_hand(default: &'static str, harm: &'static str, steps: &'static str)
     Change::ByHand { default, harm, steps }
 }
 
-const DRAIN: &str = "drain and reboot each machine";
+const DRAIN_AND_REBOOT: &str = "drain and reboot each machine";
 /// The order of reboots for a cluster-wide flag, because agents read the servers' flags only when they start.
 const SERVERS_FIRST: &str = "reboot the servers one at a time, then the agents";
 
 /// A flag of the container runtime, with k3s's default for it.
 pub const fn runtime(default: &'static str) -> Change {
-    by_hand(default, "k3s would lose track of the containers that run", DRAIN)
+    by_hand(default, "k3s would lose track of the containers that run", DRAIN_AND_REBOOT)
 }
 
 pub const fn pod_network(default: &'static str) -> Change {
@@ -61,7 +60,7 @@ pub const VPN: Change = by_hand(
     "drain each machine, and let it leave and join again",
 );
 
-/// Arguments that k3s hands to a component, and that need more than a restart.
+/// Arguments that k3s hands to a component, and that need more than a restart: k3s's flag, the argument, its change.
 pub(super) const ARGUMENTS: [(&str, &str, Change); 7] = [
     (
         "kube-apiserver-arg",
@@ -108,7 +107,7 @@ pub(super) const ARGUMENTS: [(&str, &str, Change); 7] = [
     (
         "kubelet-arg",
         "root-dir",
-        by_hand("/var/lib/kubelet", "the kubelet would lose the volumes of running pods", DRAIN),
+        by_hand("/var/lib/kubelet", "the kubelet would lose the volumes of running pods", DRAIN_AND_REBOOT),
     ),
 ];
 

@@ -7,15 +7,14 @@ use super::k3s_changes::{
 };
 use FlagOwner::{AllServers, Cluster, Free, Group, GroupCluster, Muster, Servers};
 
-/// The owner of a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlagOwner {
     /// Muster manages it. The text names the alternative, or explains why there is none.
     Muster(&'static str),
     /// Like `Muster`, and the flag decides which cluster a node is in, so no other file may set it either.
     Cluster(&'static str),
-    /// A cluster-wide value with this Muster setting. Before a cluster is created, k3s's own files must agree
-    /// with it.
+    /// A cluster-wide value. The text is the name of its Muster setting. Before a cluster is created, k3s's own
+    /// files must agree with that setting.
     Group(&'static str),
     /// Like `Group`, and the flag decides which cluster a node is in.
     GroupCluster(&'static str),
@@ -23,19 +22,19 @@ pub enum FlagOwner {
     Free,
     /// An operator may set it for servers only.
     Servers,
-    /// Like `Servers`, and k3s compares the flag between servers at their first join, or documents a
-    /// difference as an error (`server.CriticalControlArgs`). A compared flag that has its own Muster setting
-    /// is compared through that setting.
+    /// Like `Servers`, and all servers need the same value: k3s compares it at their first join
+    /// (`server.CriticalControlArgs`), or documents a difference as an error. Such a flag is `Group` instead if it
+    /// has a Muster setting.
     AllServers,
 }
 
 pub const ADDRESS: &str = "nodes find and check each other at this address and port";
 const DATASTORE: &str = "k3s.datastore";
-const WHOLE: &str = "every server runs all of the control plane";
+const WHOLE_CONTROL_PLANE: &str = "every server runs all of the control plane";
 const RESET: &str = "a reset or a restore is never done at a start";
 pub const S3_SECRET: &str = "etcd-s3-config-secret";
 
-/// Whether k3s ignores its Secret for S3 next to this flag (`pkg/etcd/s3`).
+/// Whether setting this flag makes k3s ignore the Secret with its S3 configuration (`pkg/etcd/s3`).
 pub fn hides_s3_secret(flag: &str) -> bool {
     flag.starts_with("etcd-s3-") && ![S3_SECRET, "etcd-s3-retention"].contains(&flag)
 }
@@ -74,16 +73,16 @@ pub const FLAGS: [(&str, FlagOwner, Change); 124] = [
     ("default-runtime", Free, Rolls),
     ("disable", Group("k3s.disable"), Rolls),
     ("disable-agent", Muster("every server is a node: its readiness is how joining is judged"), ForLife),
-    ("disable-apiserver", Muster(WHOLE), ForLife),
+    ("disable-apiserver", Muster(WHOLE_CONTROL_PLANE), ForLife),
     ("disable-apiserver-lb", Free, Rolls),
     ("disable-cloud-controller", AllServers, CLOUD_CONTROLLER),
-    ("disable-controller-manager", Muster(WHOLE), ForLife),
+    ("disable-controller-manager", Muster(WHOLE_CONTROL_PLANE), ForLife),
     ("disable-default-registry-endpoint", Free, Rolls),
-    ("disable-etcd", Muster(WHOLE), ForLife),
+    ("disable-etcd", Muster(WHOLE_CONTROL_PLANE), ForLife),
     ("disable-helm-controller", AllServers, Rolls),
     ("disable-kube-proxy", AllServers, PACKET_FILTER),
     ("disable-network-policy", AllServers, PACKET_FILTER),
-    ("disable-scheduler", Muster(WHOLE), ForLife),
+    ("disable-scheduler", Muster(WHOLE_CONTROL_PLANE), ForLife),
     ("docker", Free, runtime("false")),
     ("egress-selector-mode", AllServers, TUNNELS),
     ("embedded-registry", AllServers, Rolls),
@@ -182,7 +181,7 @@ pub const FAMILIES: [(&str, FlagOwner); 2] =
     [("cluster-reset", Cluster(RESET)), ("datastore-", GroupCluster(DATASTORE))];
 
 /// Short for `server`, `token`, `data-dir`, `node-ip` and `config`.
-const SHORT: [&str; 5] = ["s", "t", "d", "i", "c"];
+const SHORT_CLUSTER_FLAGS: [&str; 5] = ["s", "t", "d", "i", "c"];
 
 /// Strips a key's leading dashes, and the trailing `+` that makes k3s append. Blanks are stripped too: k3s would
 /// not know such a key, but a key that looks like a known flag should be checked as that flag.
@@ -193,13 +192,12 @@ pub fn plain_key(key: &str) -> &str {
 
 /// The owner of a flag; `None` if Muster does not know the flag.
 pub fn whose(key: &str) -> Option<FlagOwner> {
-    let family = || FAMILIES.iter().find(|(begin, _)| key.starts_with(begin)).map(|(_, whose)| *whose);
-    FLAGS.iter().find(|(name, ..)| *name == key).map(|(_, whose, _)| *whose).or_else(family)
+    let family = || FAMILIES.iter().find(|(prefix, _)| key.starts_with(prefix)).map(|(_, owner)| *owner);
+    FLAGS.iter().find(|(name, ..)| *name == key).map(|(_, owner, _)| *owner).or_else(family)
 }
 
-/// The names of the flags that an operator may set.
 pub fn free() -> impl Iterator<Item = &'static str> {
-    FLAGS.iter().filter(|(_, whose, _)| matches!(whose, Free | Servers | AllServers)).map(|(name, ..)| *name)
+    FLAGS.iter().filter(|(_, owner, _)| matches!(owner, Free | Servers | AllServers)).map(|(name, ..)| *name)
 }
 
 /// Whether an operator may set it. Muster passes on the flags that it does not know.
@@ -223,7 +221,7 @@ pub fn describes_one_machine(key: &str) -> bool {
 /// A trailing `+` (append) and k3s's one-letter aliases are recognised.
 pub fn decides_cluster(key: &str) -> bool {
     let key = plain_key(key);
-    SHORT.contains(&key) || matches!(whose(key), Some(Cluster(_) | GroupCluster(_)))
+    SHORT_CLUSTER_FLAGS.contains(&key) || matches!(whose(key), Some(Cluster(_) | GroupCluster(_)))
 }
 
 /// The Muster setting that corresponds to a cluster-wide k3s flag.
@@ -245,7 +243,7 @@ pub fn procedures() -> impl Iterator<Item = Procedure> {
     })
 }
 
-/// Whether every server has this flag, and the cluster keeps its value for life.
+/// Whether this flag has a cluster-wide Muster setting that can never change.
 pub fn is_kept_for_life(key: &str) -> bool {
     FLAGS.iter().any(|row| matches!(row, (name, FlagOwner::Group(_), Change::ForLife) if *name == key))
 }

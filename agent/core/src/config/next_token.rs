@@ -32,8 +32,8 @@ pub struct NextToken {
     pub members: BTreeSet<NodeId>,
     /// The machines that get the new worker token, once the rotation is done.
     pub workers: BTreeSet<NodeId>,
-    /// The remembered machines that got no token after an earlier leak. They stay out of `members` while they are
-    /// off.
+    /// The machines that were off during an earlier rotation for a leak, and so got no token. They stay out of
+    /// `members` while they are off.
     pub left_out: BTreeSet<NodeId>,
     /// When it was made, seconds since 1970.
     pub made_unix: i64,
@@ -61,11 +61,12 @@ struct NextTokenText<T> {
     leaked: bool,
 }
 
-/// For this long after a rotation, workers may not have polled this server with their new token yet.
+/// For this long after a rotation, workers may not have polled this server with their new token yet. So another
+/// rotation within this time keeps the list of workers.
 const WORKERS_RETURN_SECONDS: i64 = 86_400;
 
 impl NextToken {
-    /// The beginning of a change.
+    /// The first stage of a rotation.
     pub fn new(token: Secret, made_unix: i64, leaked: bool) -> Self {
         let (members, workers, left_out) = Default::default();
         Self { token, stage: Stage::Known, members, workers, left_out, made_unix, leaked }
@@ -76,8 +77,8 @@ impl NextToken {
     pub fn inherit(&mut self, earlier: &Self, known: &BTreeSet<NodeId>) {
         // After a leak, every known machine that did not get the token is left out. Otherwise the old list carries
         // over.
-        let doubted = if earlier.leaked { known } else { &earlier.left_out };
-        self.left_out = &(doubted & known) - &earlier.members;
+        let candidates = if earlier.leaked { known.clone() } else { &earlier.left_out & known };
+        self.left_out = &candidates - &earlier.members;
 
         let is_recent = self.made_unix.saturating_sub(earlier.made_unix) < WORKERS_RETURN_SECONDS;
         if is_recent && !self.leaked && !earlier.leaked {
@@ -118,7 +119,7 @@ impl NextToken {
         bytes
     }
 
-    /// Whether this token overrides the configured one, because that is older or the same.
+    /// Whether this token overrides the configured token, which it does if the configured token is older or the same.
     pub fn follows(&self, configured: &Secret) -> bool {
         successor::is_older(configured, &self.token)
             || successor::key_source(configured) == successor::key_source(&self.token)
@@ -133,10 +134,10 @@ impl NextToken {
     /// The token to send with, and another one to accept.
     pub fn tokens(&self) -> (Secret, Option<Secret>) {
         // A token contains its predecessors, newest first.
-        let before = || successor::token_history(&self.token).into_iter().nth(1);
-        match (self.stage, before()) {
-            (Stage::Known, Some(before)) => (before, Some(self.token.clone())),
-            (Stage::Used, before) => (self.token.clone(), before),
+        let old_token = successor::token_history(&self.token).into_iter().nth(1);
+        match (self.stage, old_token) {
+            (Stage::Known, Some(old_token)) => (old_token, Some(self.token.clone())),
+            (Stage::Used, old_token) => (self.token.clone(), old_token),
             (Stage::Known | Stage::Done, _) => (self.token.clone(), None),
         }
     }

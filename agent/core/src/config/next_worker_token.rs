@@ -19,7 +19,7 @@ pub struct NextWorkerToken {
 
 /// The serialised form, stored on disk and sent sealed from a server to a worker.
 #[derive(Serialize, Deserialize)]
-struct Text<T> {
+struct Serialised<T> {
     token: T,
     replaces: BTreeSet<String>,
 }
@@ -28,6 +28,7 @@ impl NextWorkerToken {
     /// The worker token of a cluster token.
     pub fn derive(cluster: &str, cluster_token: &Secret) -> Self {
         let mut replaces = BTreeSet::new();
+        // A cluster token contains its predecessors. The first entry is the current token.
         for older in successor::password_sources(cluster_token).iter().skip(1) {
             replaces.insert(ClusterKeys::derive(cluster, older).worker_token.digest());
         }
@@ -35,13 +36,13 @@ impl NextWorkerToken {
     }
 
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let Text::<String> { token, replaces } = serde_json::from_slice(text).ok()?;
+        let Serialised::<String> { token, replaces } = serde_json::from_slice(text).ok()?;
         Some(Self { token: token::parse_worker(Secret::new(token).expose()).ok()?, replaces })
     }
 
     /// Serialises the token. The result is as secret as the token.
     pub fn text(&self) -> Zeroizing<Vec<u8>> {
-        let text = Text { token: self.token.expose(), replaces: self.replaces.clone() };
+        let text = Serialised { token: self.token.expose(), replaces: self.replaces.clone() };
         // Reserve the full size: a growing buffer leaves copies in memory.
         let mut bytes = Zeroizing::new(Vec::with_capacity(256 + 64 * self.replaces.len()));
         let written = serde_json::to_writer(&mut *bytes, &text);

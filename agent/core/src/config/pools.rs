@@ -31,21 +31,22 @@ pub struct Pools(pub BTreeMap<String, Pool>);
 impl Pools {
     /// The pool that a machine names. An agent cannot name the pool of the servers.
     pub fn find_named(&self, name: &str) -> Option<&Pool> {
-        self.0.get(name).filter(|_| !is_of_role(name))
+        if is_of_role(name) { None } else { self.0.get(name) }
     }
 
     pub fn list_names(&self) -> Vec<&str> {
         self.0.keys().map(String::as_str).filter(|name| !is_of_role(name)).collect()
     }
 
-    /// The labels and taints of one Node. Its named pool wins over its role's, and of two taints the first counts.
+    /// The labels and taints of one Node. Its named pool wins over its role's: the named pool's taints come first,
+    /// because the first of two conflicting taints is applied.
     pub fn for_node(&self, is_server: bool, name: Option<&str>) -> Pool {
-        let mut all = self.0.get(if is_server { SERVERS } else { AGENTS }).cloned().unwrap_or_default();
+        let mut merged = self.0.get(if is_server { SERVERS } else { AGENTS }).cloned().unwrap_or_default();
         if let Some(named) = name.and_then(|name| self.find_named(name)) {
-            all.labels.extend(named.labels.clone());
-            all.taints = [named.taints.clone(), all.taints].concat();
+            merged.labels.extend(named.labels.clone());
+            merged.taints = [named.taints.clone(), merged.taints].concat();
         }
-        all
+        merged
     }
 }
 
@@ -59,7 +60,7 @@ pub fn find_restarted_pool(setting: &str) -> Option<&str> {
     (!is_applied_through_api(key)).then_some(pool)
 }
 
-/// Whether a key of `[pools.NAME]` is Muster's own. All others are flags of k3s.
+/// Whether Muster applies a key of `[pools.NAME]` to the Node through the API. All other keys are flags of k3s.
 pub fn is_applied_through_api(key: &str) -> bool {
     matches!(super::k3s_flags::plain_key(key), "labels" | "taints")
 }

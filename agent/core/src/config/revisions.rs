@@ -2,8 +2,8 @@
 //! and the copy with the highest [`Stamp`] wins.
 //!
 //! ```text
-//! proposed --every live machine accepts it--> rolling --each of them is well with it--> done
-//!                                                 +--one machine is not, or a person says so--> undone
+//! proposed --every live machine accepts it--> rolling --each is healthy with it--> done
+//!                                                 +--one is not, or an operator undoes it--> undone
 //! ```
 //!
 //! The undo of a change that is done is a new revision with the earlier settings. It begins without a proposal.
@@ -16,14 +16,14 @@ use serde_json::Value;
 use crate::types::{CaHash, FormatVersion};
 
 /// How many changes the history keeps.
-const MOST_CHANGES: usize = 100;
+const MAX_HISTORY: usize = 100;
 /// How many older revisions are kept for further undos, and their total size. Every version of Muster fetches at
 /// most 16 MiB, of which the three newest revisions may take 12.
-const MOST_OLDER: usize = 9;
-const MOST_OLDER_BYTES: usize = 3 << 20;
+const MAX_OLDER: usize = 9;
+const MAX_OLDER_BYTES: usize = 3 << 20;
 
-/// The value that marks a complete revision. It lists the pruned files. Muster 0.7.0 would silently drop an unknown
-/// field, but it refuses a revision with an unknown value.
+/// The key in `Revision::values` that marks the revision as complete, and lists its pruned files. It is not a field,
+/// because Muster 0.7.0 would silently drop an unknown field, whereas it refuses a revision with an unknown key.
 pub const PRUNE: &str = "prune";
 
 /// The stage of a change. No variant may be added, because older versions could not parse it.
@@ -141,7 +141,7 @@ pub struct Revisions {
     pub stamp: Stamp,
     /// The stamp at which the settings in force last changed.
     pub since: Option<Stamp>,
-    /// The settings before `before`.
+    /// The settings before `before`. From old to new, the order is `older`, `earlier`, `before`, `after`.
     pub earlier: Option<Revision>,
     /// The settings before and after the change that `stamp` describes.
     pub before: Revision,
@@ -160,7 +160,7 @@ pub struct Revisions {
     /// peers.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub checked_by: BTreeSet<String>,
-    /// Set in a command's request if its preview has named a pause, and the operator has confirmed the change.
+    /// Set in a command's request if the operator has confirmed the change although `muster pause` is in force.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub overrides_pause: bool,
     /// `None` in a cluster that was adopted, or created before Muster 0.8.0. There each machine has its own values.
@@ -214,10 +214,12 @@ impl Revisions {
             Some(Stamp { stage: Stage::Proposed, number, attempt, .. }) => (*number, attempt + 1),
             other => (other.map_or(0, |stamp| stamp.number) + 1, 0),
         };
-        let number = next.max(highest.saturating_add(1).min(next + MOST_CHANGES as u64));
+        // Skip the numbers that are already used, but by a bounded distance, because `highest` comes from peers.
+        let first_unused = highest.saturating_add(1);
+        let number = first_unused.min(next + MAX_HISTORY as u64).max(next);
 
-        let mut ways_back = known.map(Self::list_ways_back).unwrap_or_default();
-        let earlier = ways_back.pop().cloned();
+        let mut undo_targets = known.map(Self::list_undo_targets).unwrap_or_default();
+        let earlier = undo_targets.pop().cloned();
 
         Some(Self {
             version: FormatVersion,
@@ -229,7 +231,7 @@ impl Revisions {
             after: Revision { number, ..after },
             history: known.map(|known| known.history.clone()).unwrap_or_default(),
             is_partial: false,
-            older: keep_newest(&ways_back),
+            older: keep_newest(&undo_targets),
             is_undo: false,
             overrides_pause: false,
             checked_by: known.map(|known| known.checked_by.clone()).unwrap_or_default(),
@@ -254,9 +256,10 @@ impl Revisions {
     }
 
     /// The settings that undos would bring back, those of the next undo last.
-    fn list_ways_back(&self) -> Vec<&Revision> {
+    fn list_undo_targets(&self) -> Vec<&Revision> {
         let mut all: Vec<&Revision> = self.older.iter().chain(&self.earlier).collect();
         if self.has_begun() && self.is_undo {
+            // This undo has used up `earlier`, and no undo returns to the settings that it took back.
             all.pop();
         } else if self.has_begun() && self.stamp.number > 0 {
             all.push(&self.before);
@@ -279,7 +282,7 @@ impl Revisions {
 
     /// The settings that an undo brings back.
     pub fn previous(&self) -> Option<&Revision> {
-        self.list_ways_back().pop()
+        self.list_undo_targets().pop()
     }
 
     pub fn begin(mut self, lines: Vec<String>, at_unix: i64) -> Self {
@@ -295,7 +298,7 @@ impl Revisions {
             names: self.before.differences(&self.after).into_iter().map(str::to_owned).collect(),
             restores: if self.is_undo { self.earlier.as_ref().map(|earlier| earlier.number) } else { None },
         });
-        self.history.drain(..self.history.len().saturating_sub(MOST_CHANGES));
+        self.history.drain(..self.history.len().saturating_sub(MAX_HISTORY));
         self
     }
 
@@ -321,9 +324,9 @@ fn keep_newest(all: &[&Revision]) -> Vec<Revision> {
     let mut kept = Vec::new();
     let mut bytes = 0;
 
-    for revision in all.iter().rev().take(MOST_OLDER) {
+    for revision in all.iter().rev().take(MAX_OLDER) {
         bytes += serde_json::to_vec(revision).map_or(0, |json| json.len());
-        if bytes > MOST_OLDER_BYTES {
+        if bytes > MAX_OLDER_BYTES {
             break;
         }
         kept.insert(0, Revision::clone(revision));
@@ -335,10 +338,11 @@ fn keep_newest(all: &[&Revision]) -> Vec<Revision> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Progress {
-    /// Its files or its Muster do not have them yet.
+    /// The settings have not reached its files or its running Muster yet.
     Receiving,
     /// Its k3s waits for its restart.
     Waiting,
+    /// Its k3s is on trial with the settings.
     Trying,
     Failed,
     #[default]

@@ -80,7 +80,6 @@ impl DatastoreSettings {
     }
 }
 
-/// Settings passed to k3s.
 #[derive(Clone)]
 pub struct K3sSettings {
     /// Pinned version, such as `v1.33.1+k3s1`.
@@ -88,13 +87,11 @@ pub struct K3sSettings {
     /// Whether the configuration names the version. Otherwise it is this program's default, which is meant
     /// for new clusters.
     pub version_named: bool,
-    /// Artefact sources in order.
     pub sources: Vec<BinarySource>,
     /// Checksum file to use instead of the one next to the artefact.
     pub checksums: Option<BinarySource>,
     /// SHA-256 of the binary, in hexadecimal; no checksum file is read then.
     pub sha256: Option<String>,
-    /// k3s's data directory.
     pub data_dir: PathBuf,
     /// Pod CIDRs.
     pub cluster_cidr: String,
@@ -103,7 +100,6 @@ pub struct K3sSettings {
     pub cluster_dns: Option<String>,
     pub cluster_domain: String,
     pub flannel_backend: String,
-    /// Whether an operator chose it, as opposed to the default.
     pub flannel_backend_named: bool,
     /// Packaged components switched off.
     pub disable: Vec<String>,
@@ -115,13 +111,13 @@ pub struct K3sSettings {
     pub agent_token: Option<Secret>,
     /// The database that keeps the cluster instead of k3s's own etcd.
     pub datastore: Option<DatastoreSettings>,
-    /// More keys for the servers' config.yaml, with those of the operator's own file and of this machine's pool.
+    /// More keys for the servers' config.yaml, with those of the operator's `config.yaml` and this machine's pool.
     pub server_config: BTreeMap<String, serde_json::Value>,
     /// More keys for the agents' config.yaml.
     pub agent_config: BTreeMap<String, serde_json::Value>,
     /// The keys of `server_config` that only this machine has. Machines do not compare them.
     pub own_flags: BTreeSet<String>,
-    /// The names that the operator's own file adds to `tls_san`. They may be those of another cluster.
+    /// The names that the operator's `config.yaml` adds to `tls_san`. They may be those of another cluster.
     pub own_tls_san: Vec<String>,
     /// Flags whose change an operator allows, although it needs more than a restart.
     pub allow_change: Vec<String>,
@@ -202,7 +198,7 @@ impl Default for Limits {
     }
 }
 
-/// Host settings that supplement the table of host requirements in `profile`.
+/// Settings for the host checks, which are the rows of a table of requirements in `profile`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostSettings {
     /// Rows switched off by name.
@@ -218,10 +214,9 @@ pub struct HostSettings {
     pub limits: Limits,
 }
 
-/// Whether this node heals the cluster's membership when it holds the Lease.
+/// Whether this node replaces dead servers while it is the healer, which one server at a time is, by a Lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum HealingMode {
-    /// Heal automatically.
     #[default]
     Auto,
     /// Only report problems.
@@ -272,9 +267,9 @@ pub enum Reboots {
 
 impl Default for Healing {
     /// Kubernetes moves pods away from a silent node after five minutes, so a reboot may take that long. A
-    /// joining k3s needs one to two minutes on a slow disk. A k3s that cannot start must give up before
-    /// etcd's leader removes its learner after five minutes, because k3s adds the learner again in the same
-    /// second.
+    /// joining k3s needs one to two minutes on a slow disk. `patience` must end before the five minutes after
+    /// which etcd's leader removes a stuck learner. Otherwise that k3s adds its learner again at once, and blocks the
+    /// next machine for five more minutes.
     fn default() -> Self {
         Self {
             mode: HealingMode::Auto,
@@ -295,11 +290,9 @@ impl Default for Healing {
 pub struct BackupSettings {
     /// Whether this machine makes and keeps backups.
     pub on: bool,
-    /// Interval between backups.
     pub every: Duration,
     /// How many other machines keep the newest backup.
     pub copies: usize,
-    /// The external store, if any.
     pub store: Option<StoreSettings>,
 }
 
@@ -330,7 +323,6 @@ pub struct StoreSettings {
     pub folder: String,
     /// Base URL of the service; none for the cloud's usual one.
     pub endpoint: Option<String>,
-    /// Region, if configured.
     pub region: Option<String>,
     /// File with the access key; none for the machine's identity.
     pub credentials: Option<PathBuf>,
@@ -371,22 +363,19 @@ pub struct Settings {
     pub servers: usize,
     /// How many votes are needed to create the cluster.
     pub founders: usize,
-    /// The machines that vote, by address, where the configuration lists them; empty where every machine
-    /// does.
+    /// The addresses of the founders, if the configuration lists them. If it is empty, every machine votes.
     pub listed_founders: BTreeSet<IpAddr>,
     pub role: WantedRole,
     /// Whether this machine runs no k3s and forwards connections to the API servers. Its role is then that of
     /// an agent.
     pub balances: bool,
-    /// The program that forwards the connections.
+    /// The program that forwards the connections on such a balancer.
     pub engine: Engine,
     /// The failure domain of this machine, if configured. Otherwise a cloud's metadata may provide it.
     pub zone: Option<String>,
-    /// Whether this node may create the cluster.
     pub founding: FoundingMode,
     /// The days on which the token can create a cluster; `None` if it never expires.
     pub founds: Option<FoundingDays>,
-    /// Where to look for peers.
     pub seeds: Vec<Seed>,
     /// Further sources of peers.
     pub discovery: DiscoverySettings,
@@ -396,12 +385,10 @@ pub struct Settings {
     pub previous_token: Option<Secret>,
     /// Node name, when not the host name.
     pub node_name: Option<String>,
-    /// Node addresses, the first of the family of the first pod network; empty when they are chosen
-    /// automatically.
+    /// Node addresses, in the order of the pod networks' IP families; empty when they are chosen automatically.
     pub node_ips: Vec<IpAddr>,
     /// Interface to take the node address from.
     pub interface: Option<String>,
-    /// UDP port of gossip.
     pub gossip_port: u16,
     /// Address that serves the metrics over plain HTTP; `None` if they are off.
     pub metrics_listen: Option<SocketAddr>,
@@ -467,8 +454,8 @@ impl Settings {
 
     /// Whether the configuration lets a machine with this address vote and create the cluster. The address is
     /// the one that the machine advertises.
-    pub fn may_found(&self, own: IpAddr) -> bool {
-        self.role != WantedRole::Agent && self.founding != FoundingMode::Never && self.gives_vote(own)
+    pub fn may_found(&self, address: IpAddr) -> bool {
+        self.role != WantedRole::Agent && self.founding != FoundingMode::Never && self.gives_vote(address)
     }
 
     /// Whether the parameters, which all machines share, give a machine with this address a vote in the
@@ -478,7 +465,7 @@ impl Settings {
     }
 
     /// The values that every node must share. They are compared before any vote, and their hash is in the
-    /// cluster's founding record. Two versions of Muster can create a cluster together only if both hash the same
+    /// cluster's birth certificate. Two versions of Muster can create a cluster together only if both hash the same
     /// values. So a new parameter is included only when it differs from its default, and these defaults never
     /// change.
     pub fn parameters(&self) -> Parameters {
@@ -500,9 +487,8 @@ impl Settings {
             put("k3s.datastore", datastore.address());
         }
         for (key, value) in &self.k3s.server_config {
-            if whose(key.trim_end_matches('+')) == Some(FlagOwner::AllServers)
-                && !self.k3s.own_flags.contains(key)
-            {
+            let must_match_on_all_servers = whose(key.trim_end_matches('+')) == Some(FlagOwner::AllServers);
+            if must_match_on_all_servers && !self.k3s.own_flags.contains(key) {
                 put(&format!("k3s.server-config.{key}"), value.to_string());
             }
         }

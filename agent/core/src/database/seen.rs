@@ -1,6 +1,6 @@
 //! The observed state of the external database (PostgreSQL or MySQL) that k3s uses instead of etcd.
 
-/// The keys of a cluster, which k3s keeps in its database, encrypted with the token.
+/// The state of a cluster's CAs and keys, which k3s keeps in the database, encrypted with the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keys {
     /// No cluster was ever started in this database.
@@ -30,7 +30,7 @@ pub enum Fault {
     Collation(String),
     /// A pooler switches connections between transactions and loses k3s's prepared statements.
     Pooled,
-    /// The server numbers rows in steps of this size, and k3s waits for each number.
+    /// The server's auto-increment has this step instead of 1, so k3s waits for row IDs that never come.
     Steps(u64),
     /// The server's isolation of snapshots keeps k3s from deleting old rows.
     Isolation,
@@ -56,18 +56,16 @@ pub struct DatabaseSeen {
     pub cluster: Option<String>,
     /// Whether its Secrets are encrypted. `None` while it has none.
     pub encrypts: Option<bool>,
-    /// The machine that may create the cluster here.
     pub founder: Option<Founder>,
     /// Time of the last recorded backup by the database's own tools, in seconds since 1970.
     pub backed_up_unix: Option<i64>,
-    /// Problems that would make k3s fail later.
     pub faults: Vec<Fault>,
     /// The server's release, such as `PostgreSQL 15.8`.
     pub release: String,
-    /// kine's revision, kept until it has been compared with the previous one.
+    /// The revision of kine, k3s's SQL backend. If it is lower than at the last inspection, the database was restored.
     pub revision: i64,
     /// The value to which Muster last raised kine's revision after a restore; 0 if it never did.
     pub raised: i64,
-    /// Whether the database was restored to an earlier state under this machine's k3s.
+    /// Whether the database was restored to a state before the one that this machine's k3s has seen.
     pub restored: bool,
 }

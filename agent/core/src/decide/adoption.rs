@@ -3,8 +3,7 @@
 //! It then switches the datastore or the systemd unit, checks the result in a trial, and reverts if that fails.
 //!
 //! **k3s starts only on the cluster's whole data, and with either all of the old files or all of the new ones.**
-//! So the ledger (Muster's state file) closes the gate (the check before each start of k3s) before the first file
-//! changes, and opens it after the last one.
+//! So the ledger closes the gate before the first file changes, and opens it after the last one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,32 +43,35 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let (certificate, role) = (seen.record.certificate.as_ref()?, seen.record.role()?);
     let case = &Case { seen, settings, certificate, role };
     Some(match adoption.step {
-        Done => return hears_order(case, adoption),
+        Done => return save_newer_order(case, adoption),
         Watching => match parked::decide(seen, settings) {
             Some(RuleResult::Plan(plan)) => plan,
-            _ => hears_order(case, adoption).unwrap_or_else(|| watches(case, adoption)),
+            _ => save_newer_order(case, adoption).unwrap_or_else(|| plan_watching(case, adoption)),
         },
-        Switching(switch) => switches(case, adoption, switch),
-        Trying(switch) => tries(case, adoption, switch),
-        Stopping(switch) if seen.is_stopped(role) => goes_to(case, adoption, Reverting(switch)),
-        Stopping(_) => works(case, adoption, Some(Act::Stop { role })),
-        // A k3s that is still stopping counts as running, so it is started in any case.
+        Switching(switch) => plan_switch(case, adoption, switch),
+        Trying(switch) => plan_trial(case, adoption, switch),
+        Stopping(switch) if seen.is_stopped(role) => commit_step(case, adoption, Reverting(switch)),
+        Stopping(_) => continue_step(case, adoption, Some(Act::Stop { role })),
+        // The old files are back. Start k3s now, because `Resuming` would take a k3s that is still stopping as running.
         Reverting(_) if seen.heal.adoption.work == Some(Ok(())) => {
-            Plan { acts: vec![Act::Start { role }], ..goes_to(case, adoption, Resuming) }
+            Plan { acts: vec![Act::Start { role }], ..commit_step(case, adoption, Resuming) }
         }
-        Reverting(_) => works(case, adoption, Some(files(case))),
+        Reverting(_) => continue_step(case, adoption, Some(update_files(case))),
         Resuming if case.runs() => {
             let sqlite = adoption.sqlite && !seen.heal.adoption.sqlite.is_absent();
-            goes_to(case, &Adoption { sqlite, ..adoption.clone() }, Watching)
+            commit_step(case, &Adoption { sqlite, ..adoption.clone() }, Watching)
         }
-        Resuming => works(case, adoption, Some(Act::Start { role })),
+        Resuming => continue_step(case, adoption, Some(Act::Start { role })),
     })
 }
 
-/// Answers `muster adopt` by recording this machine as a member. The first machine also creates the certificate
-/// (the record of the cluster's founding), and the others wait to learn it from a peer.
+/// Answers `muster adopt` by recording this machine as a member. The first machine also creates the birth
+/// certificate, and the others wait to learn it from a peer.
 fn begin_adoption(seen: &Observed, settings: &Settings) -> Option<Plan> {
-    let request = seen.heal.adoption.request.as_ref().filter(|_| seen.record.data == Data::None)?;
+    if seen.record.data != Data::None {
+        return None;
+    }
+    let request = seen.heal.adoption.request.as_ref()?;
     let AdoptRequest::Watch { role, ca, first, sqlite } = request else { return None };
     let certificate = match &seen.record.certificate {
         Some(known) => Arc::clone(known),
@@ -107,25 +109,28 @@ fn begin_adoption(seen: &Observed, settings: &Settings) -> Option<Plan> {
         adoption: Some(Adoption { step, sqlite: *sqlite, order: 0, failed: None }),
         ..Record::clone(&seen.record)
     };
-    Some(commits(Phase::Joining, progress(step), next))
+    Some(commits(Phase::Joining, describe_step(step), next))
 }
 
-/// Saves a newer take-over order from an operator or a server. Servers gossip the order forever, so that it also
-/// reaches machines that are off now.
-fn hears_order(case: &Case<'_>, adoption: &Adoption) -> Option<Plan> {
+/// Saves a newer take-over order from an operator or a server. The number 0 means no order. Servers gossip the order
+/// forever, so that it also reaches machines that are off now.
+fn save_newer_order(case: &Case<'_>, adoption: &Adoption) -> Option<Plan> {
     let seen = case.seen;
     let asked = match seen.heal.adoption.request {
         Some(AdoptRequest::TakeOver { order }) => Some(order),
         _ => None,
     };
     let gossiped = seen.other_servers().filter_map(|claim| Some(claim.adoption.as_ref()?.order));
-    let order =
-        gossiped.chain(asked).max().filter(|order| *order > adoption.order && seen.is_ready(case.role))?;
+    let order = gossiped.chain(asked).max()?;
+    if order <= adoption.order || !seen.is_ready(case.role) {
+        return None;
+    }
     let next = with_adoption(seen, Adoption { order, failed: None, ..adoption.clone() });
     Some(commits(Phase::Serving, member::serving(case.settings, case.role), next))
 }
 
-fn watches(case: &Case<'_>, adoption: &Adoption) -> Plan {
+/// Reports on a k3s that Muster only watches, and begins the take-over once it is ordered and nothing holds it back.
+fn plan_watching(case: &Case<'_>, adoption: &Adoption) -> Plan {
     let Case { seen, settings, role, .. } = *case;
     let failure = adoption.failed.as_ref().map(|cause| {
         let next = match adoption.sqlite {
@@ -136,21 +141,23 @@ fn watches(case: &Case<'_>, adoption: &Adoption) -> Plan {
         };
         Why::new(Rule::AdoptionFailed, cause.clone(), next)
     });
-    let guard = [files(case)];
-    if let Some(why) = failure.clone().filter(|_| adoption.sqlite) {
-        return acts(Phase::Parked, why, guard, STEADY_TICK);
+    let file_acts = [update_files(case)];
+    if adoption.sqlite
+        && let Some(why) = failure.clone()
+    {
+        return acts(Phase::Parked, why, file_acts, STEADY_TICK);
     }
     if !seen.is_ready(role) {
         let phase = if seen.record.served { Phase::Degraded } else { Phase::Joining };
-        let mut plan = acts(phase, is_down(case), guard, WAITING_TICK);
-        plan.why.splice(0..0, missed_recovery(case));
+        let mut plan = acts(phase, explain_not_ready(case), file_acts, WAITING_TICK);
+        plan.why.splice(0..0, warn_of_missed_recovery(case));
         plan.why.extend(failure);
         return plan;
     }
-    let mut plan = acts(Phase::Serving, member::serving(settings, role), guard, STEADY_TICK);
-    let voters = heal::voters_changed(seen);
-    if !seen.record.served || voters.is_some() {
-        let voters = voters.unwrap_or_else(|| seen.record.voters.clone());
+    let mut plan = acts(Phase::Serving, member::serving(settings, role), file_acts, STEADY_TICK);
+    let new_voters = heal::voters_changed(seen);
+    if !seen.record.served || new_voters.is_some() {
+        let voters = new_voters.unwrap_or_else(|| seen.record.voters.clone());
         plan.commit = Some(Box::new(Record { served: true, voters, ..Record::clone(&seen.record) }));
     }
     let why = match (failure, &seen.heal.adoption.obstacle) {
@@ -167,7 +174,7 @@ fn watches(case: &Case<'_>, adoption: &Adoption) -> Plan {
         _ => {
             let hold = held(seen, role).or_else(|| change::waits_for_turn(seen, role, case.certificate));
             let hold = hold.or_else(|| admission::waits(seen, Operation::TakeOver));
-            let Some(hold) = hold else { return goes_to(case, adoption, Switching(Switch::Service)) };
+            let Some(hold) = hold else { return commit_step(case, adoption, Switching(Switch::Service)) };
             plan.wake = WAITING_TICK;
             let next = match missing_server(seen) {
                 Some(name) => {
@@ -185,14 +192,14 @@ fn watches(case: &Case<'_>, adoption: &Adoption) -> Plan {
 
 /// Warns that this watched server may have missed a recovery. Muster does not move a watched server's data, and a
 /// Muster installed after the recovery cannot know of it, so the only sign is a k3s that does not vote in time.
-fn missed_recovery(case: &Case<'_>) -> Option<Why> {
+fn warn_of_missed_recovery(case: &Case<'_>) -> Option<Why> {
     let seen = case.seen;
     let has_data = case.is_server() && !seen.heal.adoption.wal.is_absent();
     if !has_data || seen.k3s.votes() || seen.age(seen.watch.stalled_since) < RESTART_TIMEOUT {
         return None;
     }
     let was_recovered =
-        |claim: &&Claim| claim.votes() && claim.recovery.as_ref().is_some_and(|one| !one.keeps);
+        |claim: &&Claim| claim.votes() && claim.recovery.as_ref().is_some_and(|recovery| !recovery.keeps);
     let name = &seen.live_members().find(was_recovered)?.name;
     let detail =
         format!("this server does not vote, and {name} reports that the cluster was recovered or restored");
@@ -208,7 +215,7 @@ fn missing_server(seen: &Observed) -> Option<&str> {
     seen.own_members().iter().map(|member| &*member.node).find(is_missing)
 }
 
-fn is_down(case: &Case<'_>) -> Why {
+fn explain_not_ready(case: &Case<'_>) -> Why {
     if case.runs() {
         return starting(case.seen, case.role);
     }
@@ -222,58 +229,61 @@ fn is_down(case: &Case<'_>) -> Why {
 
 /// Carries out a switch. sqlite is copied while k3s is stopped. The new unit is written while k3s runs, because it
 /// is made from the flags that k3s reports. After a crash in between, the machine reverts and begins again.
-fn switches(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
-    let (seen, role) = (case.seen, case.role);
+fn plan_switch(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
+    let Case { seen, role, .. } = *case;
     let AdoptionSeen { work, since, .. } = &seen.heal.adoption;
-    let act = match (work, switch, seen.is_stopped(role)) {
-        (Some(Err(cause)), ..) => return fails(case, adoption, Reverting(switch), cause),
-        (Some(Ok(())), _, true) => return goes_to(case, adoption, Trying(switch)),
-        (_, Switch::Datastore, false) => Act::Stop { role },
-        (None, Switch::Datastore, true) => files(case),
-        (None, Switch::Service, false) if seen.is_ready(role) => files(case),
-        (Some(Ok(())), Switch::Service, false) if seen.age(*since) < STOP_TIMEOUT => Act::StopInTurn { role },
-        (_, Switch::Service, _) => return goes_to(case, adoption, Reverting(switch)),
+    let is_stopped = seen.is_stopped(role);
+    let act = match (work, switch) {
+        (Some(Err(cause)), _) => return commit_failure(case, adoption, Reverting(switch), cause),
+        (Some(Ok(())), _) if is_stopped => return commit_step(case, adoption, Trying(switch)),
+        (None, Switch::Datastore) if is_stopped => update_files(case),
+        (_, Switch::Datastore) => Act::Stop { role },
+        (None, Switch::Service) if !is_stopped && seen.is_ready(role) => update_files(case),
+        (Some(Ok(())), Switch::Service) if seen.age(*since) < STOP_TIMEOUT => Act::StopInTurn { role },
+        (_, Switch::Service) => return commit_step(case, adoption, Reverting(switch)),
     };
-    works(case, adoption, Some(act))
+    continue_step(case, adoption, Some(act))
 }
 
 /// Runs the trial after a switch: starts k3s, then moves on if it works, or reverts if it fails or times out.
-fn tries(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
-    let (seen, role) = (case.seen, case.role);
+fn plan_trial(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
+    let Case { seen, role, .. } = *case;
     let AdoptionSeen { obstacle, wal, sqlite, sqlite_mib, since, .. } = &seen.heal.adoption;
-    let (is_stopped, unhealthy) = (seen.is_stopped(role), &seen.heal.restart.health.unhealthy);
-    let gives_up = |cause: &str| fails(case, adoption, Stopping(switch), cause);
+    let is_stopped = seen.is_stopped(role);
+    let unhealthy = &seen.heal.restart.health.unhealthy;
+    // etcd's log appears when the migration begins, and k3s renames sqlite's file when etcd has every key.
+    let is_migrated = wal.yes().is_some() && sqlite.is_absent();
+    let is_half_migrated = wal.yes().is_some() && sqlite.yes().is_some();
+    let give_up = |cause: &str| commit_failure(case, adoption, Stopping(switch), cause);
     match (switch, obstacle) {
-        (Switch::Datastore, _) if wal.yes().is_some() && sqlite.is_absent() && case.runs() => {
-            return goes_to(case, &Adoption { sqlite: false, ..adoption.clone() }, Watching);
+        (Switch::Datastore, _) if is_migrated && case.runs() => {
+            return commit_step(case, &Adoption { sqlite: false, ..adoption.clone() }, Watching);
         }
-        (Switch::Datastore, _) if wal.yes().is_some() && sqlite.yes().is_some() && is_stopped => {
-            return gives_up(
-                "k3s ended while it copied its data into etcd. For the cause: journalctl -u k3s",
-            );
+        (Switch::Datastore, _) if is_half_migrated && is_stopped => {
+            return give_up("k3s ended while it copied its data into etcd. For the cause: journalctl -u k3s");
         }
-        (Switch::Service, Known::Yes(obstacle)) => return gives_up(obstacle),
+        (Switch::Service, Known::Yes(obstacle)) => return give_up(obstacle),
         (Switch::Service, Known::Absent) if seen.is_ready(role) && unhealthy.is_none() => {
-            return goes_to(case, adoption, Done);
+            return commit_step(case, adoption, Done);
         }
         _ => {}
     }
-    let is_refused = seen.k3s.faults.iter().any(K3sFault::is_refused_flag);
+    let refuses_flag = seen.k3s.faults.iter().any(K3sFault::is_refused_flag);
     let trial = TRIAL_TIMEOUT + Duration::from_secs(*sqlite_mib);
-    let limit = if is_stopped || is_refused { START_TIMEOUT } else { trial };
+    let limit = if is_stopped || refuses_flag { START_TIMEOUT } else { trial };
     if seen.age(*since) < limit {
-        return works(case, adoption, is_stopped.then_some(Act::Start { role }));
+        return continue_step(case, adoption, is_stopped.then_some(Act::Start { role }));
     }
     let logged = seen.k3s.faults.first().map(|fault| fault.why().detail);
     let cause = logged
         .as_deref()
         .or(unhealthy.as_ref().map(|unhealthy| &*unhealthy.cause))
         .unwrap_or("its Node has not changed");
-    gives_up(&format!("k3s did not work within {} s: {cause}", limit.as_secs()))
+    give_up(&format!("k3s did not work within {} s: {cause}", limit.as_secs()))
 }
 
-/// Gives k3s's files the content that the ledger's step needs.
-fn files(case: &Case<'_>) -> Act {
+/// The act that gives k3s's files the content that the ledger's current step needs.
+fn update_files(case: &Case<'_>) -> Act {
     let Case { seen, certificate, role, .. } = *case;
     let (server, ca) = (stable_server(seen, certificate), certificate.ca_hash.clone());
     Act::Adopt { wanted: K3sWanted::InCluster { role, server, ca } }
@@ -291,23 +301,23 @@ fn phase(seen: &Observed, step: AdoptionStep) -> Phase {
     }
 }
 
-fn goes_to(case: &Case<'_>, adoption: &Adoption, step: AdoptionStep) -> Plan {
+fn commit_step(case: &Case<'_>, adoption: &Adoption, step: AdoptionStep) -> Plan {
     commits(
         phase(case.seen, step),
-        progress(step),
+        describe_step(step),
         with_adoption(case.seen, Adoption { step, ..adoption.clone() }),
     )
 }
 
-fn fails(case: &Case<'_>, adoption: &Adoption, step: AdoptionStep, cause: &str) -> Plan {
-    goes_to(case, &Adoption { failed: Some(brief(cause)), ..adoption.clone() }, step)
+fn commit_failure(case: &Case<'_>, adoption: &Adoption, step: AdoptionStep, cause: &str) -> Plan {
+    commit_step(case, &Adoption { failed: Some(brief(cause)), ..adoption.clone() }, step)
 }
 
-fn works(case: &Case<'_>, adoption: &Adoption, act: Option<Act>) -> Plan {
-    acts(phase(case.seen, adoption.step), progress(adoption.step), act, FAST_TICK)
+fn continue_step(case: &Case<'_>, adoption: &Adoption, act: Option<Act>) -> Plan {
+    acts(phase(case.seen, adoption.step), describe_step(adoption.step), act, FAST_TICK)
 }
 
-fn progress(step: AdoptionStep) -> Why {
+fn describe_step(step: AdoptionStep) -> Why {
     let detail = match step {
         Watching => "Muster watches k3s on this machine",
         Switching(Switch::Datastore) => "k3s stops, and its sqlite file is copied",

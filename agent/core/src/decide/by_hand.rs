@@ -6,7 +6,7 @@ use super::rules::{Case, RuleResult};
 use crate::gossip::Role;
 use crate::types::{Phase, Rule, Why};
 
-/// Plans no step at all: the person may be moving k3s's files, so missing data means nothing.
+/// Plans no step while k3s is stopped by hand. The operator may be moving its files, so missing data is no fault.
 pub(super) fn stays_stopped(case: &Case<'_>) -> Option<RuleResult> {
     if !case.seen.k3s.stopped_by_hand {
         return None;

@@ -1,6 +1,6 @@
 //! Repairs a running machine whose k3s does not work, by the smallest step that helps: replacing files, restarting
 //! k3s, or rejoining etcd as a new member. If none helps, the healer (the server that holds the healing Lease)
-//! replaces the server. A claim is the state that a peer gossips.
+//! replaces the server.
 //!
 //! **etcd's data moves only on evidence of damage, while a majority of the voters serves without this server, and
 //! while no other server is in trouble.** Nothing is deleted but image layers.
@@ -22,8 +22,7 @@ use crate::gossip::{Claim, NoVote, Role};
 use crate::k3s::damage::{DamagedFile, time_to_load};
 use crate::types::{Datastore, Known, LogEnd, Phase, Rule, Why};
 
-/// The most repairs in an hour.
-const MOST_REPAIRS: usize = 3;
+const MAX_REPAIRS_PER_HOUR: usize = 3;
 /// How long k3s may accept connections without answering. It doubles with each repair.
 const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 /// The least time for a start of k3s and its restart after a hang, even if the healing grace period is shorter.
@@ -38,9 +37,9 @@ pub(super) fn holds_back(seen: &Observed) -> Option<Cow<'static, str>> {
     if seen.k3s.damage.only_reports {
         return Some("Muster changes nothing, because healing.mode is \"off\"".into());
     }
-    let is_spent = seen.k3s.damage.recent_repairs >= MOST_REPAIRS;
-    let spent = "three repairs have not helped, so the next waits for an hour. Check the disk: dmesg";
-    pause::holds(seen).or_else(|| is_spent.then(|| spent.into()))
+    let has_reached_limit = seen.k3s.damage.recent_repairs >= MAX_REPAIRS_PER_HOUR;
+    let limit_reached = "three repairs have not helped, so the next waits for an hour. Check the disk: dmesg";
+    pause::holds(seen).or_else(|| has_reached_limit.then(|| limit_reached.into()))
 }
 
 fn phase(seen: &Observed) -> Phase {
@@ -88,7 +87,10 @@ pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
 
 /// Reports a file that the check could not read, because it may be why k3s is not Ready.
 pub(super) fn reports_unread(case: &Case<'_>) -> Option<RuleResult> {
-    let unread = case.seen.k3s.damage.unread.as_ref().filter(|_| !case.seen.is_ready(case.role))?;
+    if case.seen.is_ready(case.role) {
+        return None;
+    }
+    let unread = case.seen.k3s.damage.unread.as_ref()?;
     let next = "it may be whole, so Muster leaves it. Check its permissions, and the disk: dmesg";
     RuleResult::note(Why::new(Rule::DataUnknown, unread.to_string(), next))
 }
@@ -96,15 +98,16 @@ pub(super) fn reports_unread(case: &Case<'_>) -> Option<RuleResult> {
 /// Restarts a k3s that accepts connections and answers none.
 pub(super) fn restarts_hung(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
-    let hung = seen.age(seen.watch.hung_since);
-    let doublings = seen.k3s.damage.recent_repairs.min(MOST_REPAIRS);
+    let hung_for = seen.age(seen.watch.hung_since);
+    let doublings = seen.k3s.damage.recent_repairs.min(MAX_REPAIRS_PER_HOUR);
     // Without servers, or without a quorum, k3s is only waiting.
-    let waits =
+    let awaits_servers =
         if case.is_server() { quorum_lost(seen).is_some() } else { seen.target(certificate).is_none() };
-    if hung < HANG_TIMEOUT * (1_u32 << doublings) + time_to_load(seen.k3s.damage.etcd_bytes) || waits {
+    let timeout = HANG_TIMEOUT * (1_u32 << doublings) + time_to_load(seen.k3s.damage.etcd_bytes);
+    if hung_for < timeout || awaits_servers {
         return None;
     }
-    let detail = format!("k3s runs, and has not answered for {} s", hung.as_secs());
+    let detail = format!("k3s runs, and has not answered for {} s", hung_for.as_secs());
     if let Some(next) = holds_back(seen) {
         return RuleResult::note(Why::new(Rule::K3sHangs, detail, next));
     }
@@ -131,7 +134,7 @@ pub(super) fn of_etcd(seen: &Observed) -> Option<String> {
 /// The end of etcd's log, unless it may have lost entries.
 pub fn whole_log(seen: &Observed) -> Option<LogEnd> {
     let is_cut = seen.k3s.damage.is_log_in_doubt || seen.k3s.has_fault(Rule::K3sEtcdLogBehind);
-    seen.heal.own.log.filter(|_| !is_cut)
+    if is_cut { None } else { seen.heal.own.log }
 }
 
 /// Gives up a damaged member of etcd, and joins again under the same name.
@@ -168,7 +171,7 @@ pub(super) fn fails_to_serve(seen: &Observed, settings: &Settings) -> bool {
     seen.age(seen.watch.not_serving_since) >= time_to_serve(seen, settings)
 }
 
-/// See [`Claim::is_excused`].
+/// Whether k3s is down for a reason that a replacement of this server must not cut short.
 pub fn is_excused(seen: &Observed) -> bool {
     let is_loading = seen.watch.loaded_at.is_some_and(|at| seen.age(at) < HANG_TIMEOUT);
     seen.k3s.stopped_by_hand || is_on_trial(seen) || is_loading
@@ -203,8 +206,8 @@ pub(super) fn repaired(case: &Case<'_>, cause: RepairCause, mut plan: Plan) -> P
 /// Whether this server may move its data aside now, or what happens instead.
 fn may_rejoin(case: &Case<'_>) -> Result<(), Cow<'static, str>> {
     let seen = case.seen;
-    let find = |one| if one == Hazard::Needed { is_needed(case) } else { hazard(seen, one) };
-    match admit(Operation::Rejoin, AdmissionPoint::Act, find) {
+    let find_hazard = |kind| if kind == Hazard::Needed { is_needed(case) } else { hazard(seen, kind) };
+    match admit(Operation::Rejoin, AdmissionPoint::Act, find_hazard) {
         Err(refusal) => Err(refusal.why.next),
         Ok(()) if seen.k3s.damage.only_reports => {
             Err("Muster changes nothing, because healing.mode is \"off\". To rejoin empty: muster reset"
@@ -219,23 +222,23 @@ pub(super) fn is_needed(case: &Case<'_>) -> Known<Why> {
     let Case { seen, certificate, .. } = *case;
     let needed = |next: String| Known::Yes(Why::new(Rule::DataInUse, Hazard::Needed.describe(), next));
     if seen.target(certificate).is_none() {
-        return needed(without_quorum(seen));
+        return needed(advise_without_quorum(seen));
     }
-    let own = seen.k3s.members.yes().filter(|_| seen.k3s.votes());
-    let members = own.or(seen.members.yes());
+    let local_members = if seen.k3s.votes() { seen.k3s.members.yes() } else { None };
+    let members = local_members.or(seen.members.yes());
     let Some(members) = members.filter(|members| voters(members).next().is_some()) else {
         return needed("Muster asks another server for the members of etcd".to_owned());
     };
     let is_other = |claim: &&Claim| claim.name != seen.node.name && lists(members, &claim.name);
     let others = || seen.live_in(certificate).filter(is_other);
-    if let Some(alike) = others().find(|claim| claim.no_vote == Some(NoVote::Damaged)) {
+    if let Some(also_damaged) = others().find(|claim| claim.no_vote == Some(NoVote::Damaged)) {
         return needed(format!(
             "{} is damaged, too, so Muster moves no data. Check what they have in common, such as the storage. \
              Then, on one after the other: muster reset",
-            alike.name
+            also_damaged.name
         ));
     }
-    // A server that sees a split, or other keys for Secrets, is not in the phase `serving`.
+    // The phase rules out a server that suspects two clusters, or whose encryption keys for Secrets differ.
     let is_healthy =
         |claim: &&Claim| claim.serves() && claim.phase == Phase::Serving && seen.is_current(claim);
     if let Some(other) = others().find(|claim| !is_healthy(claim)) {
@@ -251,16 +254,16 @@ pub(super) fn is_needed(case: &Case<'_>) -> Known<Why> {
 }
 
 /// The advice for the operator when no other server serves.
-fn without_quorum(seen: &Observed) -> String {
-    let is_whole = |name: &&String| {
+fn advise_without_quorum(seen: &Observed) -> String {
+    let is_intact_peer = |name: &&String| {
         let is_damaged =
             |claim: &Claim| claim.name == **name && claim.role == Role::Server && !claim.could_vote();
         **name != seen.node.name && !seen.live().any(is_damaged)
     };
     let voters = seen.voters();
-    let whole: Vec<&String> = voters.keys().filter(is_whole).collect();
-    let advice = match whole.first() {
-        Some(_) if whole.len() >= majority(voters.len()) => {
+    let intact_peers: Vec<&String> = voters.keys().filter(is_intact_peer).collect();
+    let advice = match intact_peers.first() {
+        Some(_) if intact_peers.len() >= majority(voters.len()) => {
             return "waits until the other servers serve. If they are off, start them".to_owned();
         }
         Some(name) => {
@@ -285,7 +288,7 @@ fn without_quorum(seen: &Observed) -> String {
 fn newest_backup(seen: &Observed) -> Option<String> {
     let own = seen.condition.backups.as_ref()?;
     let all = seen.live_members().filter_map(|claim| claim.backup.as_ref()).chain([own]);
-    let (made, id) = all.filter_map(|one| Some((made_at(&one.newest)?, &one.newest))).max()?;
+    let (made, id) = all.filter_map(|backup| Some((made_at(&backup.newest)?, &backup.newest))).max()?;
     let minutes = seen.heal.now_unix.saturating_sub(made).max(0) / 60;
     Some(format!("The newest backup is {id}, {minutes} min old"))
 }

@@ -1,6 +1,6 @@
 //! An external database: whether it is the right one, and which machine may create the cluster in it.
 //!
-//! A cluster in a database cannot be moved aside. So only the founder (the machine that creates the cluster)
+//! A cluster in a database cannot be moved aside. So only the machine that creates it, the founder,
 //! starts k3s before the cluster's keys are saved there; afterwards every k3s with the token continues that
 //! cluster. The cluster's id comes from the UID of `kube-system`, because an emptied database gets a new UID under
 //! the same CA.
@@ -74,30 +74,30 @@ pub fn bar(seen: &Observed) -> Option<Blocker> {
         return Some(Blocker::Wrong(Why::new(Rule::DatastoreOtherToken, detail, next)));
     }
     if let Some(fault) = database.faults.iter().find(|fault| !is_tolerable(fault)) {
-        return Some(Blocker::Wrong(unfit(fault)));
+        return Some(Blocker::Wrong(explain_fault(fault)));
     }
     match (database.keys, &database.founder) {
         (Keys::Saved, _) => None,
         (_, Some(founder)) if founder.node == seen.node.id.as_str() => None,
         (_, None) => Some(Blocker::Free),
-        (_, Some(founder)) => Some(Blocker::Taken(taken(seen, &founder.node, &founder.name))),
+        (_, Some(founder)) => Some(Blocker::Taken(explain_other_founder(seen, &founder.node, &founder.name))),
     }
 }
 
 /// Why no server of this cluster may run on the database.
 pub(super) fn find_member_blocker(database: &DatabaseSeen, cluster: &ClusterId) -> Option<Blocker> {
-    let rights = database.faults.iter().find(|fault| matches!(fault, Fault::Rights(_)));
+    let permission_fault = database.faults.iter().find(|fault| matches!(fault, Fault::Rights(_)));
 
-    match (&database.cluster, rights) {
+    match (&database.cluster, permission_fault) {
         // Ignore which token encrypts the keys: it may have been changed while the cluster served.
-        (Some(uid), _) if cluster_of(uid) == *cluster => database.restored.then(restored),
+        (Some(uid), _) if cluster_of(uid) == *cluster => database.restored.then(restored_blocker),
         // The cluster may only seem missing, because a database user without read permission finds nothing.
-        (None, Some(fault)) => Some(Blocker::Silent(unfit(fault))),
-        (found, _) => Some(Blocker::Wrong(replaced(found.as_deref()))),
+        (None, Some(fault)) => Some(Blocker::Silent(explain_fault(fault))),
+        (found, _) => Some(Blocker::Wrong(explain_wrong_database(found.as_deref()))),
     }
 }
 
-fn restored() -> Blocker {
+fn restored_blocker() -> Blocker {
     let detail = "the database was restored to an earlier state, and k3s still has the later one in memory";
     let next = "k3s is restarted on every server, so that no machine misses a change; no action is needed";
     Blocker::Restored(Why::new(Rule::DatastoreRestored, detail, next))
@@ -108,7 +108,7 @@ fn is_tolerable(fault: &Fault) -> bool {
     matches!(fault, Fault::Connections { .. } | Fault::Isolation)
 }
 
-fn replaced(found: Option<&str>) -> Why {
+fn explain_wrong_database(found: Option<&str>) -> Why {
     let detail = match found {
         Some(_) => "the database holds another cluster than this machine's",
         None => "the database does not hold this machine's cluster: it is missing, empty, or another one",
@@ -118,7 +118,7 @@ fn replaced(found: Option<&str>) -> Why {
     Why::new(Rule::DatastoreReplaced, detail, next)
 }
 
-fn taken(seen: &Observed, node: &str, name: &str) -> Why {
+fn explain_other_founder(seen: &Observed, node: &str, name: &str) -> Why {
     if seen.live().any(|claim| claim.owner.as_str() == node) {
         let detail = format!("{name} is creating the cluster in this database");
         let next = "continues when that cluster serves, or when that machine gives up";
@@ -130,7 +130,7 @@ fn taken(seen: &Observed, node: &str, name: &str) -> Why {
 }
 
 /// Why k3s could not use the database.
-fn unfit(fault: &Fault) -> Why {
+fn explain_fault(fault: &Fault) -> Why {
     let (detail, next) = match fault {
         Fault::Collation(name) => (
             format!(
@@ -171,21 +171,21 @@ fn unfit(fault: &Fault) -> Why {
 /// Warnings while the cluster serves or is being created.
 pub(super) fn notes(seen: &Observed) -> Option<Why> {
     let faults = &seen.database.yes()?.faults;
-    faults.iter().find(|fault| is_tolerable(fault) || matches!(fault, Fault::Steps(_))).map(unfit)
+    faults.iter().find(|fault| is_tolerable(fault) || matches!(fault, Fault::Steps(_))).map(explain_fault)
 }
 
 /// Acquires the right to create the cluster in the database, or waits for it. `None` once k3s may start.
 pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
-    let holds = |instead: Option<String>| {
+    let ask_for_right = |replaced_founder: Option<String>| {
         let detail = "this machine asks the database whether it may create the cluster there";
         let why =
             Why::new(Rule::DatastoreFounder, detail, "only one machine creates a cluster in a database");
-        acts(Phase::Founding, why, vec![Act::HoldDatabase { instead }], FAST_TICK)
+        acts(Phase::Founding, why, vec![Act::HoldDatabase { instead: replaced_founder }], FAST_TICK)
     };
     Some(match bar(seen)? {
-        Blocker::Free => holds(None),
-        Blocker::Taken(why) => match gone(seen) {
-            Some(founder) => holds(Some(founder.to_owned())),
+        Blocker::Free => ask_for_right(None),
+        Blocker::Taken(why) => match find_gone_founder(seen) {
+            Some(founder) => ask_for_right(Some(founder.to_owned())),
             None => waits(Phase::Founding, why, WAITING_TICK),
         },
         Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::Restored(why) => {
@@ -196,7 +196,7 @@ pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
 
 /// The founder recorded in the database, if it is silent and an operator has allowed another founding. It
 /// then counts as permanently gone.
-fn gone(seen: &Observed) -> Option<&str> {
+fn find_gone_founder(seen: &Observed) -> Option<&str> {
     let founder = &*seen.database.yes()?.founder.as_ref()?.node;
     let live = seen.live().any(|claim| claim.owner.as_str() == founder);
     (!live && seen.opened().is_some()).then_some(founder)
@@ -206,8 +206,8 @@ fn gone(seen: &Observed) -> Option<&str> {
 /// its keys.
 pub(super) fn gives_way(seen: &Observed) -> Option<Plan> {
     let database = seen.database.yes()?;
-    let mine = database.founder.as_ref().is_some_and(|founder| founder.node == seen.node.id.as_str());
-    if !mine || database.keys == Keys::Saved || seen.record.proposal.is_some() {
+    let is_founder = database.founder.as_ref().is_some_and(|founder| founder.node == seen.node.id.as_str());
+    if !is_founder || database.keys == Keys::Saved || seen.record.proposal.is_some() {
         return None;
     }
     match seen.record.data {
@@ -248,9 +248,9 @@ pub(super) fn parked(seen: &Observed) -> Option<Plan> {
 /// Deletes an old Node that keeps this new server from registering under the same name. All servers may be new, so
 /// the server deletes that Node itself once its kubelet is silent.
 pub(super) fn takes_its_name(seen: &Observed) -> Option<Act> {
-    let held = seen.k3s.has_fault(Rule::NameHeld);
+    let is_name_held = seen.k3s.has_fault(Rule::NameHeld);
     let serves = seen.datastore() == Datastore::Database && seen.k3s.api == Known::Yes(true);
-    (held && serves).then(|| Act::RemoveNode {
+    (is_name_held && serves).then(|| Act::RemoveNode {
         name: seen.node.name.clone(),
         address: seen.node.address,
         by: seen.node.id.clone(),
@@ -261,31 +261,31 @@ pub(super) fn takes_its_name(seen: &Observed) -> Option<Act> {
 
 /// Why a new machine does not take the place of a silent server, which may only be rebooting. As with etcd, the
 /// machine joins as an agent, and is promoted once the server has been dead for the grace period. This does not
-/// apply while no server serves, because none could promote the machine. `taken` counts the places in use.
+/// apply while no server serves, because none could promote the machine.
 pub(super) fn place_kept(
     seen: &Observed,
     settings: &Settings,
     certificate: &Certificate,
-    taken: usize,
+    places_taken: usize,
 ) -> Option<Why> {
     if seen.datastore() == Datastore::Etcd || seen.target(certificate).is_none() {
         return None;
     }
-    let back = |name: &str| seen.live().any(|claim| claim.name == name);
-    let mut away: Vec<&str> = seen
+    let has_returned = |name: &str| seen.live().any(|claim| claim.name == name);
+    let mut silent_servers: Vec<&str> = seen
         .of_cluster(certificate)
         .filter(|(claim, live)| !live && claim.role == Role::Server)
         .map(|(claim, _)| claim)
-        .filter(|claim| claim.asks() != Some(Ask::Leaving) && !back(&claim.name))
-        // This is the same machine before it was reimaged.
+        .filter(|claim| claim.asks() != Some(Ask::Leaving) && !has_returned(&claim.name))
+        // Skip this machine's own earlier identity, from before it was reimaged.
         .filter(|claim| claim.name != seen.node.name && claim.address != seen.node.address)
         .map(|claim| claim.name.as_str())
         .collect();
-    if away.is_empty() || taken + away.len() < settings.servers {
+    if silent_servers.is_empty() || places_taken + silent_servers.len() < settings.servers {
         return None;
     }
-    away.sort_unstable();
-    let detail = format!("{} may come back, and keeps its place as a server", away.join(", "));
+    silent_servers.sort_unstable();
+    let detail = format!("{} may come back, and keeps its place as a server", silent_servers.join(", "));
     let next = match settings.healing.mode {
         HealingMode::Auto => "this node joins as an agent, and becomes a server when that one is replaced",
         HealingMode::Off => "this node joins as an agent, and stays one: healing.mode is \"off\"",
@@ -298,8 +298,10 @@ pub(super) fn place_kept(
 /// server too many.
 pub(super) fn was_replaced(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, .. } = *case;
-    let since =
-        seen.heal.since.nodeless.filter(|_| case.is_server() && seen.datastore() == Datastore::Database)?;
+    if !case.is_server() || seen.datastore() != Datastore::Database {
+        return None;
+    }
+    let since = seen.heal.since.nodeless?;
     // Use the local API's list; while it does not answer, the Node may exist. A server that is not listed has
     // no place either, or is still joining.
     let members = seen.k3s.members.yes()?;
@@ -327,14 +329,14 @@ pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: 
     Some(plan)
 }
 
-/// Whether two certificates (records of a founding) belong to the same cluster. They need not be equal: after all
+/// Whether two birth certificates belong to the same cluster. They need not be equal: after all
 /// servers were lost, new machines continue from the database with a certificate of their own. A worker may not
 /// know of the database, but can compare as loosely, because it has no data that could belong to the wrong
 /// cluster.
 pub(super) fn is_same(seen: &Observed, settings: &Settings, one: &Certificate, other: &Certificate) -> bool {
-    let same = || one.cluster_id == other.cluster_id && one.ca_hash == other.ca_hash;
-    let outside = || seen.datastore() == Datastore::Database || settings.role == WantedRole::Agent;
-    one == other || outside() && same()
+    let has_same_id_and_ca = one.cluster_id == other.cluster_id && one.ca_hash == other.ca_hash;
+    let may_compare_loosely = seen.datastore() == Datastore::Database || settings.role == WantedRole::Agent;
+    one == other || (may_compare_loosely && has_same_id_and_ca)
 }
 
 /// Why a machine cannot join yet while no server serves: the database has the whole cluster, whichever

@@ -1,5 +1,5 @@
 //! The facts about this machine, its host, its k3s and its cloud, which are the input of Muster's decisions. A
-//! group is a cloud's scaling group. `Known` is a value that is present, absent, or could not be read.
+//! group is a cloud's scaling group. "The agent" is Muster's own process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -60,8 +60,7 @@ pub enum Neighbours {
 }
 
 impl Neighbours {
-    /// The state after each neighbour was asked for its CA. A known server stays one while it gives no clear
-    /// answer.
+    /// The state after each neighbour was asked for its CA. A known server is kept while its answer is unclear.
     pub fn update(self, answers: Vec<(IpAddr, Known<CaHash>)>) -> Self {
         let mut silent = BTreeSet::new();
         for (address, answer) in answers {
@@ -161,7 +160,7 @@ impl SourceSeen {
 /// The request to abandon a cluster that `muster founding annul` left for the agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct AnnulRequest {
-    /// The era (the number of the cluster's incarnation) to end. A request for another era is stale and ignored.
+    /// The era to end. A request for another era is stale and ignored.
     pub era: u64,
     pub reason: String,
     /// Silent machines that the operator declared destroyed.
@@ -177,7 +176,7 @@ pub struct NodeFacts {
     pub address: IpAddr,
     /// Its gossip generation.
     pub generation: u64,
-    /// The counter of its latest claim (the state that it gossips).
+    /// The counter of its latest claim.
     pub counter: u64,
     pub fitness: u8,
 }
@@ -367,7 +366,7 @@ pub enum CheckResult {
 #[serde(rename_all = "kebab-case")]
 pub enum AdoptRequest {
     /// Become a member in k3s's present role, without changing k3s. Only the `first` machine writes the
-    /// certificate (the record of the cluster's founding).
+    /// birth certificate.
     Watch {
         role: Role,
         ca: CaHash,
@@ -390,7 +389,7 @@ pub struct AdoptionSeen {
     pub sqlite: Known<()>,
     /// The size of sqlite's file, while k3s migrates it to etcd.
     pub sqlite_mib: u64,
-    /// How this agent's last [`Act::Adopt`](super::Act::Adopt) in the ledger's step ended.
+    /// The result of the last [`Act::Adopt`](super::Act::Adopt) in the adoption's current step.
     pub work: Option<Result<(), String>>,
     /// When this agent first saw that step.
     pub since: Instant,
@@ -402,11 +401,11 @@ pub struct PauseSeen {
     pub order: Pause,
     /// The time that is left on this machine.
     pub left: Duration,
-    /// The other live servers whose time is not over.
+    /// The other live servers on which the pause has not expired.
     pub kept_by: Vec<String>,
 }
 
-/// The machines that block an annulment (the decision to abandon a cluster).
+/// The machines that block the annulment of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Objectors {
     /// This machine itself.

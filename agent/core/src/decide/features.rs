@@ -1,5 +1,4 @@
-//! Calls the hooks of all features (optional parts, such as backups), and merges their answers into the core's
-//! plan.
+//! Calls the hooks of all features, and merges their answers into the core's plan.
 
 use super::observed::Observed;
 use super::plan::{Act, Plan, WAITING_TICK, waits};
@@ -23,32 +22,32 @@ pub(super) fn plan(seen: &Observed, settings: &Settings, plan: &mut Plan) -> Vec
             reasons: &plan.why,
         };
         let work = feature.plan(seen.view(), settings, situation);
-        steps.extend(take_work(seen, work, plan));
+        steps.extend(merge_work(seen, work, plan));
     }
     steps
 }
 
-/// The features' steps while another tool runs k3s: only those that need no guard (a last check before acting).
-pub(super) fn plan_unmanaged(seen: &Observed, settings: &Settings, of_kernel: &Plan) -> Vec<FeatureStep> {
-    let mut steps = plan(seen, settings, &mut of_kernel.clone());
+/// The features' steps while another tool runs k3s: only those that need no guard.
+pub(super) fn plan_unmanaged(seen: &Observed, settings: &Settings, core_plan: &Plan) -> Vec<FeatureStep> {
+    let mut steps = plan(seen, settings, &mut core_plan.clone());
     steps.retain(|step| step.declare().guard == Guard::None);
     steps
 }
 
 pub(super) fn plan_while_serving(seen: &Observed, role: Role, plan: &mut Plan) {
     for feature in seen.features.iter() {
-        let steps = take_work(seen, feature.plan_while_serving(seen.view(), role), plan);
+        let steps = merge_work(seen, feature.plan_while_serving(seen.view(), role), plan);
         plan.acts.extend(steps.into_iter().map(Act::Feature));
     }
 }
 
 /// Merges a feature's reasons, urgency and saved state into the plan, and returns its steps.
-fn take_work(seen: &Observed, work: Work<FeatureStep>, plan: &mut Plan) -> Vec<FeatureStep> {
+fn merge_work(seen: &Observed, work: Work<FeatureStep>, plan: &mut Plan) -> Vec<FeatureStep> {
     plan.why.extend(work.why);
     if work.is_urgent {
         plan.wake = plan.wake.min(WAITING_TICK);
     }
-    // A parked machine (one that may do nothing) does not write its state file.
+    // A parked machine does not write its ledger.
     if let Some(saved) = work.saves
         && plan.phase != Phase::Parked
     {
@@ -77,22 +76,23 @@ pub(super) fn find_hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
 }
 
 /// The plan to wait, if a feature keeps this machine from passing the checkpoint.
-pub(super) fn hold(seen: &Observed, passage: Checkpoint) -> Option<Plan> {
-    let hold = seen.features.iter().find_map(|feature| feature.hold(seen.view(), passage))?;
+pub(super) fn hold(seen: &Observed, checkpoint: Checkpoint) -> Option<Plan> {
+    let hold = seen.features.iter().find_map(|feature| feature.hold(seen.view(), checkpoint))?;
     let mut plan = waits(hold.phase, hold.why, hold.wake);
     plan.why.extend(hold.note);
     plan.acts.extend(hold.step.map(Act::Feature));
     Some(plan)
 }
 
-pub(super) fn object_to_end(seen: &Observed, then: &str) -> Option<Objection> {
-    seen.features.iter().find_map(|feature| feature.object_to_end(seen.view(), then))
+/// A feature's objection to this machine's termination. `consequence` tells the operator what the machine does.
+pub(super) fn object_to_end(seen: &Observed, consequence: &str) -> Option<Objection> {
+    seen.features.iter().find_map(|feature| feature.object_to_end(seen.view(), consequence))
 }
 
 pub(super) fn have_stored_cluster(seen: &Observed) -> bool {
     seen.features.iter().any(|feature| feature.has_stored_cluster(seen.view()))
 }
 
-pub(super) fn advise_healer(seen: &Observed, occasion: HealerPhase<'_>) -> Option<Advice> {
-    seen.features.iter().find_map(|feature| feature.advise_healer(seen.view(), occasion))
+pub(super) fn advise_healer(seen: &Observed, phase: HealerPhase<'_>) -> Option<Advice> {
+    seen.features.iter().find_map(|feature| feature.advise_healer(seen.view(), phase))
 }

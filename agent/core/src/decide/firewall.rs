@@ -1,5 +1,4 @@
-//! Adds advice about firewalls to a plan's reasons (the lines of `muster why`) when machines cannot reach each
-//! other.
+//! Adds advice about firewalls to a plan's reasons when machines cannot reach each other.
 
 use super::observed::Observed;
 use super::plan::Plan;
@@ -17,7 +16,7 @@ const CONNECTION_RULES: [Rule; 6] = [
 
 /// Adds known firewall details to the reasons of a plan.
 pub(super) fn explain(seen: &Observed, plan: &mut Plan) {
-    let own = suspect_own_firewall(seen, plan);
+    let own_firewall = suspect_own_firewall(seen, plan);
     // `muster up` shows only the first reason, so that one must not just say that Muster retries.
     let closed = seen.host.closed_ports.iter().find(|closed| closed.port == SUPERVISOR_PORT);
     if let (Some(closed), Some(first)) = (closed, plan.why.first_mut())
@@ -25,19 +24,19 @@ pub(super) fn explain(seen: &Observed, plan: &mut Plan) {
     {
         first.next = format!("check the firewalls: {}", closed.why().detail).into();
     }
-    plan.why.extend(own);
+    plan.why.extend(own_firewall);
 }
 
 /// Reports this machine's firewall, if it may be the cause. It is a suspect even if the closed port is on another
 /// machine, because the machines of a group have the same setup.
 fn suspect_own_firewall(seen: &Observed, plan: &Plan) -> Option<Why> {
     let found = seen.host.firewall.clone()?;
-    let shows_partition = |rule: &str| CONNECTION_RULES.iter().any(|apart| rule == apart.name());
+    let shows_partition = |rule: &str| CONNECTION_RULES.iter().any(|known| rule == known.name());
     // The machine that creates the cluster only sees missing votes, so check the reasons that its peers gossip.
-    let waits = plan.why.first().is_some_and(|why| why.rule == Rule::WaitingForVotes);
-    let apart = shows_partition(&plan.why.first()?.rule)
-        || waits && seen.live().any(|claim| shows_partition(&claim.why));
-    apart.then(|| {
+    let awaits_votes = plan.why.first().is_some_and(|why| why.rule == Rule::WaitingForVotes);
+    let is_partitioned = shows_partition(&plan.why.first()?.rule)
+        || (awaits_votes && seen.live().any(|claim| shows_partition(&claim.why)));
+    is_partitioned.then(|| {
         let detail = format!("{}, and may block connections between the machines", found.detail);
         let next = format!("on every machine: {}; then systemctl restart muster", found.next);
         Why::named(found.rule, detail, next)

@@ -1,5 +1,5 @@
 //! The gate: decides from local facts alone whether k3s may start. `ExecCondition=` runs it before every start.
-//! The ledger is Muster's state file, and its certificate is the record that names the cluster's CA.
+//! "Certificate" means the birth certificate in the ledger. Adoption is Muster's takeover of an existing k3s.
 //!
 //! Left to itself, k3s creates a cluster, joins one or silently runs alone, depending on what is on disk. So
 //! an empty data directory needs the ledger's permission, and existing data must belong to this cluster. A
@@ -17,13 +17,12 @@ use crate::k3s::gate::{GateFacts, GateLedger};
 use crate::k3s::{ConfigFile, K3sRole, TokenForm};
 use crate::types::{CaHash, Datastore, Known, Rule, Unread, Why};
 
-const PARKED: &str = "nothing starts until an operator has looked; see `muster why`";
-const UNRECORDED: &str = "if this machine is a member that ran without Muster, let it: systemctl edit k3s, with the lines [Service] and \
+const ADVICE_PARKED: &str = "nothing starts until an operator has looked; see `muster why`";
+const ADVICE_UNRECORDED: &str = "if this machine is a member that ran without Muster, let it: systemctl edit k3s, with the lines [Service] and \
                           ExecCondition=, then systemctl start k3s. Never do so on a copy of another machine's disk";
-const LEDGER_NEEDED: &str = "no cluster is created or joined while the ledger cannot be read";
-const MUSTER_WRITES: &str = "Muster writes it and starts k3s when this machine's role is known";
+const ADVICE_LEDGER_NEEDED: &str = "no cluster is created or joined while the ledger cannot be read";
+const ADVICE_WAIT: &str = "Muster writes it and starts k3s when this machine's role is known";
 
-/// Decides whether k3s may start in this role.
 pub fn may_start(role: K3sRole, facts: &GateFacts, data_dir: &Path) -> Result<(), Why> {
     check_adoption(facts)?;
     let is_member = facts.ledger.yes().is_some_and(|ledger| ledger.member);
@@ -33,20 +32,20 @@ pub fn may_start(role: K3sRole, facts: &GateFacts, data_dir: &Path) -> Result<()
     }
     let config = match &facts.config {
         Known::Yes(config) => config,
-        Known::Absent => return refuse(Rule::GateNoConfig, "there is no config.yaml", MUSTER_WRITES),
+        Known::Absent => return refuse(Rule::GateNoConfig, "there is no config.yaml", ADVICE_WAIT),
         Known::Unknown(unread) => {
-            return refuse(Rule::GateConfigUnreadable, unread.to_string(), MUSTER_WRITES);
+            return refuse(Rule::GateConfigUnreadable, unread.to_string(), ADVICE_WAIT);
         }
     };
     check_config(config, data_dir)?;
     match (role, config.datastore) {
-        (K3sRole::Agent, _) => agent(config, facts),
-        (K3sRole::Server, Datastore::Database) => on_a_database(config, facts),
+        (K3sRole::Agent, _) => check_agent(config, facts),
+        (K3sRole::Server, Datastore::Database) => check_database_server(config, facts),
         (K3sRole::Server, Datastore::Etcd) => {
             // An unknown fact may be either, so both values must allow the start.
-            for wal in possible(&facts.disk.wal) {
-                for tombstone in possible(&facts.disk.tombstone) {
-                    server(config, facts, wal, tombstone)?;
+            for wal in possible_values(&facts.disk.wal) {
+                for tombstone in possible_values(&facts.disk.tombstone) {
+                    check_etcd_server(config, facts, wal, tombstone)?;
                 }
             }
             Ok(())
@@ -91,7 +90,7 @@ fn check_adoption(facts: &GateFacts) -> Result<(), Why> {
 }
 
 /// The values a fact may have: one when it is known, both when it is not.
-fn possible(fact: &Known<()>) -> Vec<bool> {
+fn possible_values(fact: &Known<()>) -> Vec<bool> {
     match fact {
         Known::Yes(()) => vec![true],
         Known::Absent => vec![false],
@@ -109,13 +108,13 @@ pub fn last_refusal(asked: Result<(), Why>) -> Why {
     asked.err().unwrap_or_else(|| Why::new(Rule::GateRefused, detail, next))
 }
 
-fn no_record() -> Result<(), Why> {
-    refuse(Rule::GateNoWord, "Muster has no record of a cluster", MUSTER_WRITES)
+fn refuse_without_record() -> Result<(), Why> {
+    refuse(Rule::GateNoWord, "Muster has no record of a cluster", ADVICE_WAIT)
 }
 
-fn undecided() -> Result<(), Why> {
+fn refuse_undecided() -> Result<(), Why> {
     let detail = "Muster has not decided yet whether this machine creates or joins a cluster";
-    refuse(Rule::GateNoWord, detail, MUSTER_WRITES)
+    refuse(Rule::GateNoWord, detail, ADVICE_WAIT)
 }
 
 /// Refuses keys that Muster never writes, whatever the role and the data.
@@ -130,10 +129,10 @@ fn check_config(config: &ConfigFile, data_dir: &Path) -> Result<(), Why> {
     }
     if let Some(argument) = &config.argument {
         let detail = format!("config.yaml has the argument {argument}");
-        return refuse(Rule::GateArgument, detail, MUSTER_WRITES);
+        return refuse(Rule::GateArgument, detail, ADVICE_WAIT);
     }
     if config.inline_token {
-        return refuse(Rule::GateTokenInConfig, "config.yaml holds a token itself", MUSTER_WRITES);
+        return refuse(Rule::GateTokenInConfig, "config.yaml holds a token itself", ADVICE_WAIT);
     }
     let default = Path::new("/var/lib/rancher/k3s");
     let named = config.data_dir.as_deref().unwrap_or(default);
@@ -143,7 +142,7 @@ fn check_config(config: &ConfigFile, data_dir: &Path) -> Result<(), Why> {
             named.display(),
             data_dir.display()
         );
-        return refuse(Rule::GateDataDir, detail, MUSTER_WRITES);
+        return refuse(Rule::GateDataDir, detail, ADVICE_WAIT);
     }
     Ok(())
 }
@@ -155,12 +154,12 @@ fn overrides_data(key: &str) -> bool {
 }
 
 /// Drop-ins can set any key that config.yaml does not. If data exists, only the keys that override it matter.
-fn check_foreign(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
+fn check_drop_ins(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
     let foreign = match &facts.foreign {
         Known::Yes(foreign) => foreign.as_slice(),
         Known::Absent => &[],
         Known::Unknown(_) if has_data => &[],
-        Known::Unknown(unread) => return refuse(Rule::GateForeignConfig, unread.to_string(), PARKED),
+        Known::Unknown(unread) => return refuse(Rule::GateForeignConfig, unread.to_string(), ADVICE_PARKED),
     };
     for file in foreign.iter().filter(|file| file.kind == ForeignKind::ConfigDropIn) {
         let harmful = |key: &&String| !has_data || overrides_data(key);
@@ -181,8 +180,8 @@ fn check_foreign(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
 }
 
 /// Checks a server with embedded etcd. `wal` and `tombstone` say whether etcd's log and its tombstone exist.
-fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) -> Result<(), Why> {
-    check_foreign(facts, wal)?;
+fn check_etcd_server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) -> Result<(), Why> {
+    check_drop_ins(facts, wal)?;
     check_token(facts, wal)?;
     if tombstone {
         // Even with `server:` set: if that peer does not answer at this very restart, k3s has moved its
@@ -198,10 +197,10 @@ fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) ->
         Known::Yes(ledger) => ledger,
         Known::Absent if wal => {
             let detail = "there is k3s data here, and Muster has no record of its cluster";
-            return refuse(Rule::GateDataWithoutCertificate, detail, UNRECORDED);
+            return refuse(Rule::GateDataWithoutCertificate, detail, ADVICE_UNRECORDED);
         }
-        Known::Absent => return no_record(),
-        Known::Unknown(unread) => return unreadable_ledger(facts, config, wal, unread),
+        Known::Absent => return refuse_without_record(),
+        Known::Unknown(unread) => return check_without_ledger(facts, config, wal, unread),
     };
     if let Some(cause) = &ledger.fenced {
         return refuse(
@@ -211,7 +210,7 @@ fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) ->
         );
     }
     if ledger.role == Some(K3sRole::Agent) {
-        return refuse(Rule::GateOtherRole, "the ledger says that this node is an agent", MUSTER_WRITES);
+        return refuse(Rule::GateOtherRole, "the ledger says that this node is an agent", ADVICE_WAIT);
     }
     if ledger.annulled {
         let detail = "the certificate of this cluster was annulled";
@@ -225,51 +224,52 @@ fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) ->
         // A copied disk under an identity of its own, or data that is being moved aside: the certificate
         // alone permits nothing.
         let detail = "the ledger records no role in the cluster";
-        return refuse(Rule::GateNoWord, detail, MUSTER_WRITES);
+        return refuse(Rule::GateNoWord, detail, ADVICE_WAIT);
     }
-    match (&ledger.certificate, wal) {
-        (Some(ca), true) => member(ca, ledger, facts),
-        (Some(ca), false) => joining(ca, config, facts),
-        (None, true) if ledger.provisional_armed => Ok(()),
-        (None, true) => {
+    match &ledger.certificate {
+        Some(ca) if wal => check_member_data(ca, ledger, facts),
+        Some(ca) => check_join(ca, config, facts),
+        None if wal && ledger.provisional_armed => Ok(()),
+        None if wal => {
             let detail = "there is k3s data, and Muster has no record of its cluster";
-            refuse(Rule::GateDataWithoutCertificate, detail, PARKED)
+            refuse(Rule::GateDataWithoutCertificate, detail, ADVICE_PARKED)
         }
-        (None, false) if ledger.provisional_armed => founding(config, facts),
-        (None, false) => undecided(),
+        None if ledger.provisional_armed => check_first_start(config, facts),
+        None => refuse_undecided(),
     }
 }
 
-/// A server with an external database starts only with the agent's permit. Leftover etcd data would silently
+/// A server with an external database starts only after Muster has checked it. Leftover etcd data would silently
 /// take precedence over the database.
-fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
-    check_foreign(facts, false)?;
-    check_token(facts, false)?;
+fn check_database_server(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
+    let has_etcd_data = false;
+    check_drop_ins(facts, has_etcd_data)?;
+    check_token(facts, has_etcd_data)?;
     if !facts.disk.wal.is_absent() || !facts.disk.sqlite.is_absent() {
         let detail = "config.yaml names a database, and there is data of another datastore on the disk, which k3s would use instead";
-        return refuse(Rule::GateDatastore, detail, PARKED);
+        return refuse(Rule::GateDatastore, detail, ADVICE_PARKED);
     }
     if config.cluster_init || config.server.is_some() {
         let detail = "config.yaml names a database, and also a server to join or cluster-init";
-        return refuse(Rule::GateDatastore, detail, MUSTER_WRITES);
+        return refuse(Rule::GateDatastore, detail, ADVICE_WAIT);
     }
     let ledger = match &facts.ledger {
         Known::Yes(ledger) => ledger,
-        Known::Absent => return no_record(),
+        Known::Absent => return refuse_without_record(),
         Known::Unknown(unread) => {
-            return refuse(Rule::GateLedgerUnreadable, unread.to_string(), LEDGER_NEEDED);
+            return refuse(Rule::GateLedgerUnreadable, unread.to_string(), ADVICE_LEDGER_NEEDED);
         }
     };
     if ledger.role != Some(K3sRole::Server) {
         return refuse(
             Rule::GateOtherRole,
             "the ledger does not say that this node is a server",
-            MUSTER_WRITES,
+            ADVICE_WAIT,
         );
     }
     match (&ledger.certificate, &facts.disk.ca) {
-        (Some(ca), Known::Yes(found)) if found != ca => other_cluster(ca, found)?,
-        (None, _) if !ledger.provisional_armed => return undecided(),
+        (Some(ca), Known::Yes(found)) if found != ca => refuse_other_cluster(ca, found)?,
+        (None, _) if !ledger.provisional_armed => return refuse_undecided(),
         _ => {}
     }
     if !facts.database_is_right {
@@ -282,19 +282,26 @@ fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
 /// Decides without the ledger. With a member's data and a configuration that cannot create a cluster, k3s can only
 /// restart the same member, so it may start. Muster writes `server:`, and a token that pins a CA, only once it
 /// knows the cluster.
-fn unreadable_ledger(facts: &GateFacts, config: &ConfigFile, wal: bool, unread: &Unread) -> Result<(), Why> {
-    let pinned = pin(facts).is_some_and(|(ca, user)| facts.disk.ca.yes() == Some(ca) && user == "server");
-    if wal && !config.cluster_init && (config.server.is_some() || pinned) {
+fn check_without_ledger(
+    facts: &GateFacts,
+    config: &ConfigFile,
+    wal: bool,
+    unread: &Unread,
+) -> Result<(), Why> {
+    let pinned =
+        read_token_pin(facts).is_some_and(|(ca, user)| facts.disk.ca.yes() == Some(ca) && user == "server");
+    let was_cluster_known = config.server.is_some() || pinned;
+    if wal && was_cluster_known && !config.cluster_init {
         return Ok(());
     }
-    refuse(Rule::GateLedgerUnreadable, unread.to_string(), LEDGER_NEEDED)
+    refuse(Rule::GateLedgerUnreadable, unread.to_string(), ADVICE_LEDGER_NEEDED)
 }
 
 /// Checks that the data on disk belongs to the cluster with this CA.
-fn member(ca: &CaHash, ledger: &GateLedger, facts: &GateFacts) -> Result<(), Why> {
+fn check_member_data(ca: &CaHash, ledger: &GateLedger, facts: &GateFacts) -> Result<(), Why> {
     match &facts.disk.ca {
         Known::Yes(found) if found == ca => Ok(()),
-        Known::Yes(found) => other_cluster(ca, found),
+        Known::Yes(found) => refuse_other_cluster(ca, found),
         // k3s writes the CA again from its own datastore. Before this node was ever seen as a member, the
         // data may be a provisional cluster's.
         Known::Absent | Known::Unknown(_) if ledger.member => Ok(()),
@@ -302,56 +309,56 @@ fn member(ca: &CaHash, ledger: &GateLedger, facts: &GateFacts) -> Result<(), Why
             let detail = "there is k3s data without a CA, and this node was never seen as a member";
             refuse(Rule::GateDataOfUnknownCluster, detail, "Muster moves the data aside and joins")
         }
-        Known::Unknown(unread) => refuse(Rule::GateDataOfUnknownCluster, unread.to_string(), PARKED),
+        Known::Unknown(unread) => refuse(Rule::GateDataOfUnknownCluster, unread.to_string(), ADVICE_PARKED),
     }
 }
 
-fn other_cluster(ca: &CaHash, found: &CaHash) -> Result<(), Why> {
+fn refuse_other_cluster(ca: &CaHash, found: &CaHash) -> Result<(), Why> {
     let detail =
         format!("the data directory holds the CA {}, the certificate names {}", found.short(), ca.short());
     refuse(Rule::GateOtherCluster, detail, "Muster moves the data aside and joins")
 }
 
 /// Checks that a server without data can only join the cluster with this CA.
-fn joining(ca: &CaHash, config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
+fn check_join(ca: &CaHash, config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     if config.cluster_init {
         let detail = "a certificate exists, and config.yaml still says cluster-init with no data on disk";
-        return refuse(Rule::GateArmedAfterFounding, detail, MUSTER_WRITES);
+        return refuse(Rule::GateArmedAfterFounding, detail, ADVICE_WAIT);
     }
     if config.server.is_none() {
         let detail = "there is no data on disk, and config.yaml names no server to join: k3s would run alone";
-        return refuse(Rule::GateNoServer, detail, MUSTER_WRITES);
+        return refuse(Rule::GateNoServer, detail, ADVICE_WAIT);
     }
     check_pinned(ca, facts, "server")?;
     if !facts.disk.sqlite.is_absent() {
         let detail =
             "the data directory holds a single-server (sqlite) database, or Muster cannot check that";
-        return refuse(Rule::GateSqlite, detail, PARKED);
+        return refuse(Rule::GateSqlite, detail, ADVICE_PARKED);
     }
     match &facts.disk.ca {
         // k3s takes a CA left on disk instead of the one it downloads.
-        Known::Yes(found) if found != ca => other_cluster(ca, found),
-        Known::Unknown(unread) => refuse(Rule::GateDataOfUnknownCluster, unread.to_string(), PARKED),
+        Known::Yes(found) if found != ca => refuse_other_cluster(ca, found),
+        Known::Unknown(unread) => refuse(Rule::GateDataOfUnknownCluster, unread.to_string(), ADVICE_PARKED),
         Known::Yes(_) | Known::Absent => Ok(()),
     }
 }
 
 /// Checks the first start of the machine that creates the cluster.
-fn founding(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
+fn check_first_start(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     if !config.cluster_init || config.server.is_some() {
         let detail = "this machine creates the cluster, and config.yaml does not say cluster-init alone";
-        return refuse(Rule::GateNotArmed, detail, MUSTER_WRITES);
+        return refuse(Rule::GateNotArmed, detail, ADVICE_WAIT);
     }
     if !facts.disk.sqlite.is_absent() {
         let detail =
             "the data directory holds a single-server (sqlite) database, which cluster-init would take over";
-        return refuse(Rule::GateSqlite, detail, PARKED);
+        return refuse(Rule::GateSqlite, detail, ADVICE_PARKED);
     }
     Ok(())
 }
 
 fn check_token(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
-    let missing = |detail: &str| refuse(Rule::GateTokenMissing, detail.to_owned(), MUSTER_WRITES);
+    let missing = |detail: &str| refuse(Rule::GateTokenMissing, detail.to_owned(), ADVICE_WAIT);
     match facts.token.as_ref().map(|token| &token.form) {
         Known::Yes(TokenForm::Empty) => {
             missing("k3s treats an empty token as no token, and may then run alone")
@@ -365,41 +372,44 @@ fn check_token(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
 
 /// Requires a token that pins the CA, because a bare password joins whatever cluster answers.
 fn check_pinned(ca: &CaHash, facts: &GateFacts, user: &str) -> Result<(), Why> {
-    let Some((pinned, named)) = pin(facts) else {
-        return refuse(Rule::GateTokenNotPinned, "the token does not pin the cluster's CA", MUSTER_WRITES);
+    let Some((pinned, named)) = read_token_pin(facts) else {
+        return refuse(Rule::GateTokenNotPinned, "the token does not pin the cluster's CA", ADVICE_WAIT);
     };
     if pinned == ca && named == user {
         return Ok(());
     }
     let detail =
         format!("the token is {named}'s for the CA {}, wanted {user}'s for {}", pinned.short(), ca.short());
-    refuse(Rule::GateTokenNotPinned, detail, MUSTER_WRITES)
+    refuse(Rule::GateTokenNotPinned, detail, ADVICE_WAIT)
 }
 
 /// An agent cannot create a cluster. The only risk is that it joins the wrong one.
-fn agent(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
-    check_foreign(facts, false)?;
+fn check_agent(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
+    let has_etcd_data = false;
+    check_drop_ins(facts, has_etcd_data)?;
     if config.cluster_init || config.server.is_none() {
         return refuse(
             Rule::GateNoServer,
             "config.yaml is not an agent's: it names no server, or says cluster-init",
-            MUSTER_WRITES,
+            ADVICE_WAIT,
         );
     }
-    check_token(facts, false)?;
+    check_token(facts, has_etcd_data)?;
     let ledger = match &facts.ledger {
         Known::Yes(ledger) => ledger,
         // The pinned token came from a certificate, and k3s checks it against the server that answers.
-        Known::Unknown(_) if pin(facts).is_some_and(|(_, user)| user == "node") => return Ok(()),
-        Known::Unknown(unread) => return refuse(Rule::GateLedgerUnreadable, unread.to_string(), PARKED),
-        Known::Absent => return no_record(),
+        Known::Unknown(_) if read_token_pin(facts).is_some_and(|(_, user)| user == "node") => return Ok(()),
+        Known::Unknown(unread) => {
+            return refuse(Rule::GateLedgerUnreadable, unread.to_string(), ADVICE_PARKED);
+        }
+        Known::Absent => return refuse_without_record(),
     };
     if ledger.role == Some(K3sRole::Server) {
-        return refuse(Rule::GateOtherRole, "the ledger says that this node is a server", MUSTER_WRITES);
+        return refuse(Rule::GateOtherRole, "the ledger says that this node is a server", ADVICE_WAIT);
     }
     if ledger.role.is_none() {
         let detail = "the ledger records no role in the cluster";
-        return refuse(Rule::GateNoWord, detail, MUSTER_WRITES);
+        return refuse(Rule::GateNoWord, detail, ADVICE_WAIT);
     }
     match &ledger.certificate {
         Some(_) if ledger.annulled => refuse(
@@ -408,12 +418,12 @@ fn agent(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
             "Muster takes part in creating the next cluster",
         ),
         Some(ca) => check_pinned(ca, facts, "node"),
-        None => no_record(),
+        None => refuse_without_record(),
     }
 }
 
 /// The CA that the token pins, and the token's user.
-fn pin(facts: &GateFacts) -> Option<(&CaHash, &str)> {
+fn read_token_pin(facts: &GateFacts) -> Option<(&CaHash, &str)> {
     match &facts.token.yes()?.form {
         TokenForm::Full { ca, user } => Some((ca, user)),
         _ => None,

@@ -1,5 +1,4 @@
-//! Decides whether a machine gossips or only polls members. Servers, possible founders (machines that may create
-//! the cluster) and a few spares (agents that may become servers) gossip. A claim is a peer's published state.
+//! Decides whether a machine gossips or only polls members. Servers, founders and a few spares gossip.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -19,11 +18,13 @@ const FOUNDER_BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// each would take the others for machines that do not gossip, and keep their first claims for minutes.
 pub fn gossips_at_start(settings: &Settings, own: IpAddr, record: &Record) -> bool {
     let may_be_founder = settings.may_found(own) && record.role() != Some(Role::Agent);
-    may_be_founder || settings.token.cluster().is_some() && always_gossips(record)
+    let has_cluster_token = settings.token.cluster().is_some();
+    may_be_founder || (has_cluster_token && always_gossips(record))
 }
 
 fn always_gossips(record: &Record) -> bool {
-    record.role() != Some(Role::Agent) && record.data != Data::None || record.restores_alone()
+    let has_server_data = record.role() != Some(Role::Agent) && record.data != Data::None;
+    has_server_data || record.restores_alone()
 }
 
 /// Whether this machine should gossip now.
@@ -44,23 +45,27 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     }
     let live = || seen.live();
     // In a large group, the waiting machines poll the few founders instead of all gossiping with each other.
-    let waits = undecided && seen.record.certificate.is_none() && !settings.may_found(seen.node.address);
-    if waits && !settings.listed_founders.is_empty() {
+    let awaits_founders =
+        undecided && seen.record.certificate.is_none() && !settings.may_found(seen.node.address);
+    if awaits_founders && !settings.listed_founders.is_empty() {
         let hears_founder = || live().any(|claim| settings.gives_vote(claim.address));
         let may_founders_boot = seen.age(seen.watch.started) < FOUNDER_BOOT_TIMEOUT;
-        if may_founders_boot || gossips_now && hears_founder() {
+        if may_founders_boot || (gossips_now && hears_founder()) {
             return false;
         }
     }
     let hears_server = || live().any(|claim| claim.role == Role::Server);
-    if seen.peers.unanswered && !(gossips_now && hears_server()) {
+    // If polls go unanswered, gossip until a server is found.
+    let has_found_server = gossips_now && hears_server();
+    if seen.peers.unanswered && !has_found_server {
         return true;
     }
     if settings.role == WantedRole::Agent {
         // A machine with the role `balancer` keeps gossiping until the cluster has all its servers. Otherwise new
         // servers would not see it for a while.
         let servers = || live().filter(|claim| claim.role == Role::Server).count();
-        return gossips_now && (!hears_server() || settings.balances && servers() < settings.servers);
+        let awaits_servers = settings.balances && servers() < settings.servers;
+        return gossips_now && (!hears_server() || awaits_servers);
     }
     if !gossips_now {
         // Every machine must see a possible founder.
@@ -77,17 +82,17 @@ fn ranks_among_gossiping_agents<'a>(
     settings: &'a Settings,
     live: impl Iterator<Item = &'a Claim>,
 ) -> bool {
-    let quiet = |claim: &Claim| seen.peers.peers.get(&claim.owner).is_some_and(|peer| peer.quiet);
-    let mut left: Vec<(&str, u8, &NodeId)> = live
-        .filter(|claim| claim.role == Role::Agent && claim.may_become_server() && !quiet(claim))
+    let only_polls = |claim: &Claim| seen.peers.peers.get(&claim.owner).is_some_and(|peer| peer.quiet);
+    let mut candidates: Vec<(&str, u8, &NodeId)> = live
+        .filter(|claim| claim.role == Role::Agent && claim.may_become_server() && !only_polls(claim))
         .map(|claim| (claim.zone.as_str(), claim.fitness.class, &claim.owner))
         .chain([(seen.zone(settings), seen.node.fitness, &seen.node.id)])
         .collect();
     let mut zones = Zones::default();
     for _ in 0..SPARES {
-        let place = |(zone, class, id): &(&str, u8, &'a NodeId)| (zones.rank(zone, *class), Reverse(*id));
-        let best = (0..left.len()).max_by_key(|at| place(&left[*at]));
-        let Some((zone, _, id)) = best.map(|at| left.swap_remove(at)) else { return false };
+        let rank = |(zone, class, id): &(&str, u8, &'a NodeId)| (zones.rank(zone, *class), Reverse(*id));
+        let best = (0..candidates.len()).max_by_key(|index| rank(&candidates[*index]));
+        let Some((zone, _, id)) = best.map(|index| candidates.swap_remove(index)) else { return false };
         if *id == seen.node.id {
             return true;
         }

@@ -60,13 +60,13 @@ pub fn identify_group(name: &str) -> Box<str> {
 }
 
 pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
-    let lack = find_lack(seen, settings, plan);
+    let blocker = find_arrival_blocker(seen, settings, plan);
     let is_hopeless = plan.phase == Phase::Parked
-        || matches!(lack, Some(ArrivalBlocker::Fitness(_) | ArrivalBlocker::UsableSettings));
+        || matches!(blocker, Some(ArrivalBlocker::Fitness(_) | ArrivalBlocker::UsableSettings));
     let is_early = seen.age(seen.watch.started) < ARRIVAL_TIMEOUT;
 
     Answers {
-        has_arrived: lack.is_none(),
+        has_arrived: blocker.is_none(),
         needs_time: is_server_in_outage(seen) || (is_early && !is_hopeless),
         is_ending: seen.heal.requests.notice.is_some(),
         may_go: may_go(seen),
@@ -75,14 +75,14 @@ pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
 
 /// Whether this machine can be terminated without the cluster losing anything.
 pub fn may_go(seen: &Observed) -> bool {
-    let is_out = (seen.heal.requests.leave.is_some() && seen.record.data == Data::None)
-        || features::have_stored_cluster(seen)
-        || is_removed_without_witness(seen);
+    let has_left = seen.heal.requests.leave.is_some() && seen.record.data == Data::None;
+    let is_dispensable = has_left || features::have_stored_cluster(seen) || is_removed_without_witness(seen);
 
-    is_out && features::object_to_end(seen, "it stays").is_none()
+    is_dispensable && features::object_to_end(seen, "it stays").is_none()
 }
 
-/// Why this machine will not agree to its termination. Its group may then keep it, even after the hook expires.
+/// Why this machine will not agree to its termination. Its group may then keep it, even after the lifecycle hook
+/// (the group's wait for an answer) expires.
 pub(super) fn find_objection(seen: &Observed) -> Option<Why> {
     let group = &seen.discovery.group;
     let may_be_kept =
@@ -91,8 +91,8 @@ pub(super) fn find_objection(seen: &Observed) -> Option<Why> {
         return None;
     }
 
-    let then = "it keeps the cluster running until it shuts down";
-    features::object_to_end(seen, then).map(Objection::into_why)
+    let consequence = "it keeps the cluster running until it shuts down";
+    features::object_to_end(seen, consequence).map(Objection::into_why)
 }
 
 /// Whether no server serves, so that the cluster may need this server's disk to come back.
@@ -100,7 +100,7 @@ pub fn is_server_in_outage(seen: &Observed) -> bool {
     seen.holds_data() && !seen.k3s.serves() && !seen.other_servers().any(Claim::serves)
 }
 
-fn find_lack(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<ArrivalBlocker> {
+fn find_arrival_blocker(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<ArrivalBlocker> {
     // The group stops a machine once it has arrived in the warm pool, so the slow work is done first.
     if waits_in_warm_pool(seen) {
         return lacks_host(seen).or_else(|| lacks_binary(seen)).map(|_| ArrivalBlocker::Membership);
@@ -118,7 +118,8 @@ fn find_lack(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<Arriva
         return None;
     }
 
-    // Otherwise a refresh could replace every server by a machine that cannot be one.
+    // An agent must show that it could be a server. Otherwise the group's instance refresh could replace every
+    // server by a machine that cannot be one.
     match new_settings::judge(seen, settings) {
         Verdict::Usable if settings.role == WantedRole::Agent => return None,
         Verdict::Usable => {}
@@ -168,8 +169,8 @@ pub(super) fn explain_wait(seen: &Observed, settings: &Settings, plan: &Plan) ->
         return None;
     }
 
-    let lack = find_lack(seen, settings, plan)?;
-    let next = match lack {
+    let blocker = find_arrival_blocker(seen, settings, plan)?;
+    let next = match blocker {
         ArrivalBlocker::Fitness(_) => {
             "fix the group's image or machine type. For workers, set role = \"agent\""
         }
@@ -181,7 +182,7 @@ pub(super) fn explain_wait(seen: &Observed, settings: &Settings, plan: &Plan) ->
         // `new_settings::report` explains this case, with or without a hook.
         ArrivalBlocker::UsableSettings => return None,
     };
-    Some(Why::new(Rule::GroupWaits, format!("the group waits for this machine, because {lack}"), next))
+    Some(Why::new(Rule::GroupWaits, format!("the group waits for this machine, because {blocker}"), next))
 }
 
 pub const HOOK_PERMISSIONS: &str = "add the permissions for hooks: docs/discovery.md#least-privilege";

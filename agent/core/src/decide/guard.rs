@@ -1,5 +1,5 @@
-//! The guard: the final check before every step, which confirms with fresh facts and the ledger (Muster's state
-//! file) that the step is still allowed. It is pure, so the agent and the simulator share it.
+//! The guard: the final check before every step, which confirms with fresh facts and the ledger that the step is
+//! still allowed. It is pure, so the agent and the simulator share it.
 //!
 //! `asks` and `holds` match every step, so a new step does not compile until it has a guard.
 
@@ -10,7 +10,7 @@ use super::change::{RENEW_NOW, is_back, settings_are_back};
 use super::database::{Blocker, bar};
 use super::facts::Learner;
 use super::heal::guard::needed;
-use super::heal::quorum::{MemberChange, is_only_voter, needed as needed_of, voters};
+use super::heal::quorum::{MemberChange, is_only_voter, needed as count_needed_servers, voters};
 use super::heal::{NODELESS_ALONE, NodeSeen, Reach, guard as remedy};
 use super::observed::Observed;
 use super::plan::{Act, K3sWanted};
@@ -127,10 +127,12 @@ pub fn asks(act: &Act) -> Vec<Question> {
 /// An unknown fact causes a refusal.
 pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refusal> {
     let data = &record.data;
-    let starts_again = matches!(act, Act::Restart { .. } | Act::StopInTurn { .. } | Act::StopForDrill { .. });
-    if let Some(file) = facts.unreadable.as_ref().filter(|_| starts_again) {
+    let needs_later_start =
+        matches!(act, Act::Restart { .. } | Act::StopInTurn { .. } | Act::StopForDrill { .. });
+    if needs_later_start && let Some(file) = &facts.unreadable {
         return Err(Refusal::Unknown(file.clone()));
     }
+    // While Muster adopts an existing k3s, each stage of the adoption allows only its own steps.
     if let Some(step) = record.adopting() {
         return match (act, step) {
             (Act::StopInTurn { role: Role::Server }, Switching(Switch::Service)) => may_restart(facts),
@@ -138,12 +140,12 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             | (Act::Stop { .. }, Switching(Switch::Datastore) | Stopping(_))
             | (Act::Start { .. }, Trying(_) | Resuming)
             | (Act::Adopt { .. }, Watching | Switching(_) | Reverting(_)) => Ok(()),
-            (Act::Feature(step), _) => ledger(step.declare().guard == Guard::None),
-            _ => ledger(false),
+            (Act::Feature(step), _) => check_ledger(step.declare().guard == Guard::None),
+            _ => check_ledger(false),
         };
     }
     match act {
-        Act::Adopt { .. } | Act::StopInTurn { .. } => ledger(false),
+        Act::Adopt { .. } | Act::StopInTurn { .. } => check_ledger(false),
         // These steps lose nothing.
         Act::PrepareHost | Act::FetchK3s | Act::Check { .. } | Act::AskMembers { .. } | Act::Seal { .. } => {
             Ok(())
@@ -153,18 +155,18 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         Act::Enable { .. } => Ok(()),
         // Write `cluster-init` only if the ledger allows it.
         Act::Configure { wanted: K3sWanted::Provisional } => {
-            ledger(matches!(data, Data::Provisional { .. }) && record.certificate.is_none())
+            check_ledger(matches!(data, Data::Provisional { .. }) && record.certificate.is_none())
         }
         Act::Configure { wanted: K3sWanted::InCluster { ca, .. } } => {
-            ledger(record.certificate.as_ref().is_some_and(|certificate| certificate.ca_hash == *ca))
+            check_ledger(record.certificate.as_ref().is_some_and(|certificate| certificate.ca_hash == *ca))
         }
-        Act::Start { .. } => ledger(match data {
+        Act::Start { .. } => check_ledger(match data {
             Data::None | Data::Discarding { .. } => false,
             Data::Recovering { step, .. } => *step == RecoveryStep::Starting,
             Data::Provisional { .. } | Data::Joining { .. } | Data::Member { .. } => true,
         }),
         // This never stops a working server. It may stop an agent, whose pods keep running.
-        Act::Stop { role } => ledger(match data {
+        Act::Stop { role } => check_ledger(match data {
             Data::Joining { .. } | Data::Recovering { .. } => true,
             Data::Member { role: own, .. } => own == role && *own == Role::Agent,
             Data::Provisional { .. } => record.has_unproposed_restore(),
@@ -172,24 +174,26 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         }),
         // A repair is safe, because it moves no data of etcd, and reads each file again after k3s has stopped.
         Act::Repair { role, .. } => {
-            ledger(record.role() == Some(*role) || matches!(data, Data::Discarding { .. }))
+            check_ledger(record.role() == Some(*role) || matches!(data, Data::Discarding { .. }))
         }
         // Retire only a role that the ledger no longer assigns.
-        Act::Retire { role } => ledger(matches!(data, Data::Joining { role: wanted, .. } if wanted != role)),
+        Act::Retire { role } => {
+            check_ledger(matches!(data, Data::Joining { role: wanted, .. } if wanted != role))
+        }
         Act::Restart { role, .. } => {
-            ledger(matches!(data, Data::Member { role: own, .. } if own == role))?;
+            check_ledger(matches!(data, Data::Member { role: own, .. } if own == role))?;
             if *role == Role::Server { may_restart(facts) } else { Ok(()) }
         }
         Act::StopForDrill { costs_quorum } => {
-            ledger(record.is_member_server())?;
+            check_ledger(record.is_member_server())?;
             if *costs_quorum { Ok(()) } else { may_go_down(facts) }
         }
         // Mark only a Node that this k3s registered.
-        Act::Mark => ledger(record.is_member_server()),
-        Act::RecordInstance { .. } => ledger(record.is_member()),
+        Act::Mark => check_ledger(record.is_member_server()),
+        Act::RecordInstance { .. } => check_ledger(record.is_member()),
         // etcd itself refuses a learner that lags, and a promotion that would leave no majority.
         Act::PromoteLearner { member } => {
-            ledger(record.is_joining_server())?;
+            check_ledger(record.is_joining_server())?;
             let started = facts.learner.is_some_and(|own| own.member == *member && own.has_started());
             if started { Ok(()) } else { Err(Refusal::no("k3s has not shown that it can run here")) }
         }
@@ -198,37 +202,40 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         }
         // Only if the ledger allows it, and never while k3s runs.
         Act::ResetEtcd { number, attempt } => {
-            ledger(matches!(
+            check_ledger(matches!(
                 data,
-                Data::Recovering { number: due, attempt: now, step: RecoveryStep::Resetting, .. }
-                    if due == number && now == attempt
+                Data::Recovering { number: recorded, attempt: recorded_attempt, step: RecoveryStep::Resetting, .. }
+                    if recorded == number && recorded_attempt == attempt
             ))?;
-            is_down(facts)
+            require_server_down(facts)
         }
         // A restore deletes the remains of an earlier attempt, so no cluster may have been chosen yet.
         Act::Restore { backup, ballot, .. } => {
-            ledger(
+            check_ledger(
                 record.certificate.is_none()
                     && matches!(
                         data,
-                        Data::Provisional { ballot: under, restores: Some(due) } if under.counter == *ballot && due == backup
+                        Data::Provisional { ballot: recorded_ballot, restores: Some(recorded) } if recorded_ballot.counter == *ballot && recorded == backup
                     ),
             )?;
-            is_down(facts)
+            require_server_down(facts)
         }
         // Only one machine creates the cluster in a database. It takes that right before it configures k3s,
         // and releases it only without data.
-        Act::HoldDatabase { .. } => ledger(record.is_new()),
-        Act::FreeDatabase => ledger(record.proposal.is_none() && *data == Data::None),
+        Act::HoldDatabase { .. } => check_ledger(record.is_new()),
+        Act::FreeDatabase => check_ledger(record.proposal.is_none() && *data == Data::None),
         Act::Halt => {
-            let wrong = facts.wrong_database;
-            if wrong { Ok(()) } else { Err(Refusal::no("the database is not known to be a wrong one")) }
+            if facts.wrong_database {
+                Ok(())
+            } else {
+                Err(Refusal::no("the database is not known to be a wrong one"))
+            }
         }
-        Act::RaiseDatabase => is_down(facts),
-        Act::Discard { .. } => ledger(matches!(data, Data::Discarding { .. })),
+        Act::RaiseDatabase => require_server_down(facts),
+        Act::Discard { .. } => check_ledger(matches!(data, Data::Discarding { .. })),
         Act::RemoveNode { name, address, by, seen_dead, is_agent } => {
             if !is_agent {
-                spares_own_node(name, *address, by, facts)?;
+                keep_requesters_node(name, *address, by, facts)?;
             }
             // A demoted server keeps its Node, so it need not wait until that is not Ready and its pods have left
             // their Services.
@@ -239,18 +246,20 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
 }
 
 /// Refuses the step unless the ledger allows it.
-fn ledger(allows: bool) -> Result<(), Refusal> {
+fn check_ledger(allows: bool) -> Result<(), Refusal> {
     if allows { Ok(()) } else { Err(Refusal::no("this machine's ledger does not say so")) }
 }
 
 fn holds_for_feature(guard: &Guard, record: &Record, facts: &GuardFacts) -> Result<(), Refusal> {
     match guard {
         Guard::None | Guard::Managed => Ok(()),
-        Guard::Member => ledger(record.is_member()),
-        Guard::MemberOf(branch) => ledger(record.is_member() && record.branch().as_ref() == Some(branch)),
-        Guard::Server => ledger(record.is_member_server()),
+        Guard::Member => check_ledger(record.is_member()),
+        Guard::MemberOf(branch) => {
+            check_ledger(record.is_member() && record.branch().as_ref() == Some(branch))
+        }
+        Guard::Server => check_ledger(record.is_member_server()),
         Guard::ServerWithQuorum => {
-            ledger(record.is_member_server())?;
+            check_ledger(record.is_member_server())?;
             needed(&facts.quorum, "the members of etcd").map(drop)
         }
         Guard::OnlyVoter => {
@@ -259,18 +268,18 @@ fn holds_for_feature(guard: &Guard, record: &Record, facts: &GuardFacts) -> Resu
         }
         Guard::Healer if facts.heals => Ok(()),
         Guard::Healer => Err(Refusal::no("another server holds the Lease, or nobody does")),
-        Guard::ServerDown => is_down(facts),
+        Guard::ServerDown => require_server_down(facts),
         Guard::MayGoDown(role) => {
             if let Some(file) = &facts.unreadable {
                 return Err(Refusal::Unknown(file.clone()));
             }
-            ledger(record.is_member() && record.role() == Some(*role))?;
+            check_ledger(record.is_member() && record.role() == Some(*role))?;
             if *role == Role::Server { may_go_down(facts) } else { Ok(()) }
         }
     }
 }
 
-fn is_down(facts: &GuardFacts) -> Result<(), Refusal> {
+fn require_server_down(facts: &GuardFacts) -> Result<(), Refusal> {
     match needed(&facts.server_down, "whether k3s runs")? {
         true => Ok(()),
         false => Err(Refusal::no("k3s still runs on this machine")),
@@ -280,19 +289,20 @@ fn is_down(facts: &GuardFacts) -> Result<(), Refusal> {
 /// Checks that the other voters keep the quorum while this server restarts. It restarts anyway if it is alone, if
 /// its certificates are about to expire, in a rollback, or after a long time without a Node.
 fn may_restart(facts: &GuardFacts) -> Result<(), Refusal> {
-    let ends = facts.leaf_ends.yes().is_some_and(|left| *left <= RENEW_NOW);
-    if ends || facts.goes_back || facts.nodeless >= NODELESS_ALONE {
+    let expires_soon = facts.leaf_ends.yes().is_some_and(|left| *left <= RENEW_NOW);
+    if expires_soon || facts.goes_back || facts.nodeless >= NODELESS_ALONE {
         return Ok(());
     }
     let quorum = needed(&facts.quorum, "the members of etcd")?;
-    let all = voters(&quorum.members).count();
-    if all > 1 {
+    let voter_count = voters(&quorum.members).count();
+    if voter_count > 1 {
         quorum.allows(&MemberChange::RemoveLiving(&facts.name))?;
     }
-    // Unlike a removed server, it still counts as a voter. With one or two, no restart can keep the quorum.
-    let left =
-        voters(&quorum.members).filter(|one| one.node != facts.name && quorum.alive.contains(&one.node));
-    if all <= 2 { Ok(()) } else { is_majority(quorum, left.count(), all) }
+    // Unlike a removed server, a restarting one still counts as a voter. With one or two voters, no restart can
+    // keep the quorum, so that is not required.
+    let left = voters(&quorum.members)
+        .filter(|voter| voter.node != facts.name && quorum.alive.contains(&voter.node));
+    if voter_count <= 2 { Ok(()) } else { require_majority(quorum, left.count(), voter_count) }
 }
 
 /// The stricter check for a drill or a reboot, which can wait: every other voter must be live, and they must be a
@@ -303,11 +313,11 @@ fn may_go_down(facts: &GuardFacts) -> Result<(), Refusal> {
     if let Some(away) = others().find(|member| member.learner || !quorum.alive.contains(&member.node)) {
         return Err(Refusal::no(format!("{} does not vote now", away.node)));
     }
-    is_majority(quorum, others().count(), quorum.members.len())
+    require_majority(quorum, others().count(), quorum.members.len())
 }
 
-fn is_majority(quorum: &Quorum, left: usize, voters: usize) -> Result<(), Refusal> {
-    if left >= needed_of(&quorum.members, voters) {
+fn require_majority(quorum: &Quorum, left: usize, voters: usize) -> Result<(), Refusal> {
+    if left >= count_needed_servers(&quorum.members, voters) {
         return Ok(());
     }
     Err(Refusal::no(format!("{left} of {voters} servers would be left, which is not a majority")))
@@ -328,7 +338,7 @@ fn may_remove_old_node_of_own_name(facts: &GuardFacts) -> Result<(), Refusal> {
 
 /// Refuses to delete the Node of a server that rejoins or is promoted, because only its old etcd member keeps it
 /// out. The plan may have missed that Node: without k3s's label, it is listed only while a member has its name.
-fn spares_own_node(name: &str, address: IpAddr, by: &NodeId, facts: &GuardFacts) -> Result<(), Refusal> {
+fn keep_requesters_node(name: &str, address: IpAddr, by: &NodeId, facts: &GuardFacts) -> Result<(), Refusal> {
     let has_etcd = facts.quorum.yes().is_some_and(|quorum| Datastore::of(&quorum.members) == Datastore::Etcd);
     let is_own = |node: &NodeSeen| node.belongs_to(by) || node.is_an_agents_at(address);
 
@@ -367,22 +377,27 @@ fn may_remove_node(
     }
     // "Not Ready" is not enough: the newcomer's own Node is not Ready at first, while its claim may still be
     // the old one.
-    let silent = node.is_left_behind();
+    let is_kubelet_silent = node.is_left_behind();
+    let has_same_address = node.addresses.contains(&address);
+    if has_same_address && (is_kubelet_silent || seen_dead) {
+        return Ok(());
+    }
+    if !is_kubelet_silent {
+        return Err(Refusal::no(format!("the kubelet of node {name} answers")));
+    }
     // An agent's machine may come back at another address: its Node holds no member, and a live agent
     // registers it again. The same is true of a server that etcd does not list any more, as after a recovery.
     let holds_member = node.server && quorum.members.iter().any(|member| member.node == name);
-    let same_place = node.addresses.contains(&address);
-    match (same_place, silent) {
-        (true, true) => Ok(()),
-        (true, false) if seen_dead => Ok(()),
-        (false, true) if !holds_member && (node.is_safe_to_delete() || node.belongs_to(by)) => Ok(()),
-        (false, true) if !holds_member => Err(Refusal::no(format!(
-            "the Node {name} has volumes, and its machine at another address may only be cut off. Only if that \
-             one is destroyed: kubectl delete node {name}"
-        ))),
-        (_, false) => Err(Refusal::no(format!("the kubelet of node {name} answers"))),
-        (false, true) => Err(Refusal::no(format!("the Node {name} belongs to a server at another address"))),
+    if holds_member {
+        return Err(Refusal::no(format!("the Node {name} belongs to a server at another address")));
     }
+    if node.is_safe_to_delete() || node.belongs_to(by) {
+        return Ok(());
+    }
+    Err(Refusal::no(format!(
+        "the Node {name} has volumes, and its machine at another address may only be cut off. Only if that \
+             one is destroyed: kubectl delete node {name}"
+    )))
 }
 
 #[cfg(test)]

@@ -21,28 +21,28 @@ const AGENT: &[Step] = &[
     is_not_admitted,
     waits_for_a_server,
     moves_its_pods,
-    |case| is_held(case, Checkpoint::StopAgent),
-    is_free,
+    |case| is_held_by_feature(case, Checkpoint::StopAgent),
+    finishes_leaving,
 ];
 
 /// The rules for a leaving server. The first match decides: a server that may already be out skips the quorum
 /// check.
 const SERVER: &[Step] = &[
     has_left,
-    |case| is_held(case, Checkpoint::StartToLeave),
+    |case| is_held_by_feature(case, Checkpoint::StartToLeave),
     // Its own API gives no answer.
     has_another_address,
-    starts_first,
+    starts_k3s_first,
     waits_for_an_answer,
     asks_whether_it_was_removed,
     // Its own API answers.
     is_not_listed,
     hand_over::waits_for_successor,
     keeps_cluster_running,
-    |case| is_held(case, Checkpoint::GiveUpVote),
+    |case| is_held_by_feature(case, Checkpoint::GiveUpVote),
     is_not_admitted,
     resigns_its_vote,
-    is_removed,
+    drains_and_leaves,
 ];
 
 pub(super) fn decide(case: &Case<'_>) -> Option<RuleResult> {
@@ -84,9 +84,9 @@ fn is_drained(case: &Case<'_>) -> bool {
 }
 
 /// The step for a remedy, unless this machine is still being drained, because a second drain would be refused.
-fn after_its_drain(case: &Case<'_>, remedy: Remedy, why: &Why) -> Option<Act> {
-    let idle = case.seen.heal.draining.as_ref() != Some(&case.seen.node.name);
-    idle.then(|| Act::Heal { remedy, why: why.clone() })
+fn step_unless_draining(case: &Case<'_>, remedy: Remedy, why: &Why) -> Option<Act> {
+    let is_idle = case.seen.heal.draining.as_ref() != Some(&case.seen.node.name);
+    is_idle.then(|| Act::Heal { remedy, why: why.clone() })
 }
 
 /// If Kubernetes does not answer, the agent retries for a while and then leaves anyway. Its pods move once it
@@ -96,8 +96,8 @@ fn waits_for_a_server(case: &Case<'_>) -> Option<RuleResult> {
     if is_drained(case) || !seen.k3s.ready.is_unknown() {
         return None;
     }
-    let asked = seen.age(seen.heal.since.own_node_unreadable);
-    let left = SERVER_ANSWER_TIMEOUT.checked_sub(asked).filter(|left| !left.is_zero())?;
+    let unanswered_for = seen.age(seen.heal.since.own_node_unreadable);
+    let left = SERVER_ANSWER_TIMEOUT.checked_sub(unanswered_for).filter(|left| !left.is_zero())?;
     let detail = format!("this agent leaves ({}), and no server answers for its Node", reason(case));
     let next =
         format!("it retries for {} s more; then it leaves without moving its pods", left.as_secs() + 1);
@@ -112,33 +112,33 @@ fn moves_its_pods(case: &Case<'_>) -> Option<RuleResult> {
     let detail = format!("this agent leaves: {}", reason(case));
     let why = Why::new(Rule::Leaving, detail, "its pods move away, then k3s is stopped here");
     let remedy = Remedy::DrainSelf { name: seen.node.name.clone() };
-    let steps = after_its_drain(case, remedy, &why);
+    let steps = step_unless_draining(case, remedy, &why);
     RuleResult::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }
 
-fn is_held(case: &Case<'_>, passage: Checkpoint) -> Option<RuleResult> {
-    features::hold(case.seen, passage).map(RuleResult::Plan)
+fn is_held_by_feature(case: &Case<'_>, checkpoint: Checkpoint) -> Option<RuleResult> {
+    features::hold(case.seen, checkpoint).map(RuleResult::Plan)
 }
 
-fn is_free(case: &Case<'_>) -> Option<RuleResult> {
+fn finishes_leaving(case: &Case<'_>) -> Option<RuleResult> {
     discard(case, format!("this agent leaves: {}", reason(case)))
 }
 
-/// Whether its own member list counts, so that no other server is asked. On a database all servers read the
-/// same Nodes.
-fn own_list_counts(case: &Case<'_>) -> bool {
+/// With an external database, all servers derive the member list from the same Nodes, so no other server is asked.
+fn is_own_list_enough(case: &Case<'_>) -> bool {
     case.seen.datastore() == Datastore::Database
 }
 
 fn has_left(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
-    let members = if own_list_counts(case) {
+    let members = if is_own_list_enough(case) {
         seen.k3s.members.yes()?
     } else {
-        seen.target(case.certificate)?;
         // An older list may be from before this server joined.
-        let listed = seen.members.yes().filter(|_| seen.members_are_fresh);
-        listed.filter(|members| quorum::voters(members).next().is_some())?
+        if seen.target(case.certificate).is_none() || !seen.members_are_fresh {
+            return None;
+        }
+        seen.members.yes().filter(|members| quorum::voters(members).next().is_some())?
     };
     if quorum::lists(members, &seen.node.name) {
         return None;
@@ -149,20 +149,24 @@ fn has_left(case: &Case<'_>) -> Option<RuleResult> {
 /// This server's entry in another server's list, while its own API gives no answer.
 fn listed_elsewhere<'a>(case: &Case<'a>) -> Option<&'a MemberSeen> {
     let seen = case.seen;
-    let members = seen.members.yes().filter(|_| seen.k3s.members.yes().is_none())?;
-    members.iter().find(|member| member.node == seen.node.name)
+    if seen.k3s.members.yes().is_some() {
+        return None;
+    }
+    seen.members.yes()?.iter().find(|member| member.node == seen.node.name)
 }
 
 /// Leaves at once after a change of address, because the member cannot come back. The cluster removes the member
 /// when this machine reports that it has no data.
 fn has_another_address(case: &Case<'_>) -> Option<RuleResult> {
-    listed_elsewhere(case)?.address.filter(|address| *address != case.seen.node.address)?;
+    if listed_elsewhere(case)?.address? == case.seen.node.address {
+        return None;
+    }
     discard(case, format!("this server leaves, and its address changed: {}", reason(case)))
 }
 
-/// A server leaves through its own API, so k3s must start first. Until then it keeps no other server from
-/// leaving.
-fn starts_first(case: &Case<'_>) -> Option<RuleResult> {
+/// A server leaves through its own API, so k3s must start first. This returns only a note, so that the usual
+/// rules of a member start k3s, and other servers may leave meanwhile.
+fn starts_k3s_first(case: &Case<'_>) -> Option<RuleResult> {
     listed_elsewhere(case)?;
     waits_to_leave(case, "k3s is started here first; its member is removed when it serves".to_owned())
 }
@@ -176,7 +180,7 @@ fn waits_to_leave(case: &Case<'_>, next: String) -> Option<RuleResult> {
 fn waits_for_an_answer(case: &Case<'_>) -> Option<RuleResult> {
     let next = if case.seen.k3s.members.yes().is_some() {
         return None;
-    } else if own_list_counts(case) {
+    } else if is_own_list_enough(case) {
         "continues when k3s serves here. Or power the machine off: it is then replaced"
     } else if case.seen.target(case.certificate).is_none() {
         "continues when a running server can confirm whether this member was removed"
@@ -187,7 +191,10 @@ fn waits_for_an_answer(case: &Case<'_>) -> Option<RuleResult> {
 }
 
 fn asks_whether_it_was_removed(case: &Case<'_>) -> Option<RuleResult> {
-    let server = case.seen.target(case.certificate).filter(|_| case.seen.k3s.members.yes().is_none())?;
+    if case.seen.k3s.members.yes().is_some() {
+        return None;
+    }
+    let server = case.seen.target(case.certificate)?;
     let detail = "asking another server whether this member was removed";
     let why = Why::new(Rule::Leaving, detail, "then k3s is stopped here");
     RuleResult::plan(acts(Phase::Degraded, why, vec![ask_members(server, case.certificate)], FAST_TICK))
@@ -208,10 +215,8 @@ fn is_not_listed(case: &Case<'_>) -> Option<RuleResult> {
 fn keeps_cluster_running(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     let is_deleting = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
-    if is_deleting
-        || !hand_over::is_unattended(seen)
-        || hand_over::list_staying_servers(seen).next().is_some()
-    {
+    let has_staying_server = hand_over::list_staying_servers(seen).next().is_some();
+    if is_deleting || !hand_over::is_unattended(seen) || has_staying_server {
         return None;
     }
     RuleResult::note(super::group::find_objection(seen)?)
@@ -228,9 +233,9 @@ fn is_not_admitted(case: &Case<'_>) -> Option<RuleResult> {
         return waits_to_leave(case, why.next.into_owned());
     }
     let detail = format!("asked to leave ({}), but {}", reason(case), why.detail);
-    let way_back =
+    let cancel_advice =
         if hand_over::is_unattended(seen) { "" } else { ". To take the request back: muster leave --cancel" };
-    let next = format!("it remains a member; {}{way_back}", why.next);
+    let next = format!("it remains a member; {}{cancel_advice}", why.next);
     RuleResult::note(Why::new(Rule::LeaveRefused, detail, next))
 }
 
@@ -243,7 +248,8 @@ fn resigns_its_vote(case: &Case<'_>) -> Option<RuleResult> {
 
     let is_deleting = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
     let next = if is_deleting && seen.heal.requests.leave.as_ref()?.unattended {
-        // k3s's controller may have run on the server that left before, and then needs a minute to move.
+        // k3s's controller removes the member of a deleted Node, but needs a minute to fail over if it ran on a
+        // server that has just left.
         "its member is removed, then k3s is stopped here"
     } else if hand_over::may_return(seen) && !hand_over::has_survivor(seen) {
         "its member is removed; its Node stays, because the whole cluster powers off"
@@ -263,16 +269,16 @@ fn resigns_its_vote(case: &Case<'_>) -> Option<RuleResult> {
 }
 
 /// The ordinary way out: drains this server, and has its member removed.
-fn is_removed(case: &Case<'_>) -> Option<RuleResult> {
+fn drains_and_leaves(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let detail = format!("this server leaves: {}", reason(case));
     let next = "its pods move away, its member is removed, then k3s is stopped here";
     let why = Why::new(Rule::Leaving, detail, next);
-    let mine = seen.heal.node(&seen.node.name);
-    let stuck = mine.is_some_and(|node| seen.heal.deleting_for(node, seen.now) >= heal::REMOVAL_TIMEOUT);
+    let own_node = seen.heal.node(&seen.node.name);
+    let stuck = own_node.is_some_and(|node| seen.heal.deleting_for(node, seen.now) >= heal::REMOVAL_TIMEOUT);
     let remedy = Remedy::Leave { name: seen.node.name.clone(), stuck };
     let ask = seen.target(certificate).map(|server| ask_members(server, certificate));
-    let steps = after_its_drain(case, remedy, &why).into_iter().chain(ask);
-    // Not `serving`: the others must see what its cordon is for.
+    let steps = step_unless_draining(case, remedy, &why).into_iter().chain(ask);
+    // The phase is not `Serving`, so that the others see why this Node is cordoned.
     RuleResult::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }

@@ -47,21 +47,21 @@ const MEMBER: &[Step] = &[
 
 pub(super) fn decide(case: &Case<'_>) -> Plan {
     let (plan, notes) = first(MEMBER.iter().map(|rule| rule(case)));
-    let goes_on = || {
+    let usual_plan = || {
+        let is_shutting_down = case.seen.serves() && case.seen.heal.since.departure.deadline.is_some();
         if case.seen.is_ready(case.role) {
-            serves(case, notes)
-        } else if case.seen.serves() && case.seen.heal.since.departure.deadline.is_some() && !notes.is_empty()
-        {
+            plan_while_ready(case, notes)
+        } else if is_shutting_down && !notes.is_empty() {
             hands_over(case, notes)
         } else {
-            comes_back(case, notes)
+            plan_while_not_ready(case, notes)
         }
     };
-    let mut plan = plan.unwrap_or_else(goes_on);
-    // In any state, a server may be the one that remains when the quorum is lost.
+    let mut plan = plan.unwrap_or_else(usual_plan);
+    // Save the voters in any state, because a recovery needs that list if this server survives a lost quorum.
     if plan.commit.is_none() && case.is_server() {
-        let saved = |voters| Box::new(Record { voters, ..Record::clone(&case.seen.record) });
-        plan.commit = heal::voters_changed(case.seen).map(saved);
+        let with_voters = |voters| Box::new(Record { voters, ..Record::clone(&case.seen.record) });
+        plan.commit = heal::voters_changed(case.seen).map(with_voters);
     }
     plan
 }
@@ -77,7 +77,7 @@ fn follows_order_to_leave(case: &Case<'_>) -> Option<RuleResult> {
 
 /// A running k3s needs neither the binary's source nor a prepared host.
 fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<RuleResult> {
-    waits_to_run(case.seen).filter(|_| !case.runs()).map(RuleResult::Plan)
+    if case.runs() { None } else { waits_to_run(case.seen).map(RuleResult::Plan) }
 }
 
 fn has_lost_a_servers_data(case: &Case<'_>) -> Option<RuleResult> {
@@ -87,15 +87,12 @@ fn has_lost_a_servers_data(case: &Case<'_>) -> Option<RuleResult> {
     }
     // Without a working server it could not rejoin, and a disk that mounts late would be given up for
     // nothing. An external database holds the whole cluster.
-    let elsewhere = seen.database.yes().is_some_and(database::is_saved);
-    if !elsewhere && seen.target(certificate).is_none() {
+    let is_in_database = seen.database.yes().is_some_and(database::is_saved);
+    if !is_in_database && seen.target(certificate).is_none() {
         let detail = "this server's k3s data is not on its disk, and no other server serves";
         let next = "waits for the data or for a server; if its disk is mounted by hand, mount it";
-        return RuleResult::plan(waits(
-            Phase::Degraded,
-            Why::new(Rule::DataMissing, detail, next),
-            WAITING_TICK,
-        ));
+        let why = Why::new(Rule::DataMissing, detail, next);
+        return RuleResult::plan(waits(Phase::Degraded, why, WAITING_TICK));
     }
     let reason = "its k3s data is gone from the disk".to_owned();
     RuleResult::plan(discards(&seen.record, Rule::Discarding, reason, MOVED_ASIDE))
@@ -112,8 +109,7 @@ fn has_lost_an_agents_data(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(commits(Phase::Joining, why, seen.record.with_data(Data::joining(role, certificate))))
 }
 
-/// Plans for a member that is Ready.
-fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
+fn plan_while_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let Case { seen, settings, certificate, role } = *case;
     if !seen.record.served {
         let ran = seen.heal.restart.release.runs.clone();
@@ -121,7 +117,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         let why = Why::new(Rule::Joined, "this machine is in the cluster and Ready", "it serves");
         return commits(Phase::Joining, why, next);
     }
-    if let Some(why) = split(case).or_else(|| by_hand::data_replaced(seen)) {
+    if let Some(why) = find_split(case).or_else(|| by_hand::data_replaced(seen)) {
         // Not `serving`, so that operators and other machines notice.
         let mut plan = waits(Phase::Degraded, why, STEADY_TICK);
         plan.asks = announce_split(case);
@@ -140,7 +136,9 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     drain_while_waiting(seen, &mut plan);
     change::in_turn(seen, role, certificate, &mut plan);
     // These come last, because their guards may refuse for a long time and must not hold up other steps.
-    if let Some((why, act)) = heal::frees(seen, settings).filter(|_| case.is_server()) {
+    if case.is_server()
+        && let Some((why, act)) = heal::frees(seen, settings)
+    {
         plan.why.push(why);
         plan.acts.push(act);
         plan.wake = plan.wake.min(WAITING_TICK);
@@ -151,7 +149,9 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     plan.acts.extend(heal::record_instance(seen));
     plan.why.extend(notes);
     plan.why.extend(database::notes(seen));
-    plan.why.extend(give_up::gave_up(seen).filter(|_| role == Role::Agent));
+    if role == Role::Agent {
+        plan.why.extend(give_up::gave_up(seen));
+    }
     if settings.balances {
         let detail = "role = \"balancer\", and k3s runs on this machine";
         let next = "muster leave --yes, and when it has left: muster leave --cancel";
@@ -166,7 +166,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
 }
 
 /// Plans for a departing server whose Node is not Ready, because its kubelet shuts down. It may hold the
-/// Lease, so it must still order the successors.
+/// Lease, so it must still order spares to replace the departing servers.
 fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
     let mut plan = waits(Phase::Degraded, notes.remove(0), WAITING_TICK);
     plan.why.extend(notes);
@@ -186,19 +186,17 @@ fn save_proven_release(case: &Case<'_>) -> Option<Box<Record>> {
 }
 
 /// The problems that k3s reports when too few voters are live.
-const FOLLOW_A_LOST_QUORUM: [Rule; 3] = [Rule::K3sSlowDisk, Rule::K3sApiLate, Rule::K3sEtcdUnhealthy];
+const LOST_QUORUM_SYMPTOMS: [Rule; 3] = [Rule::K3sSlowDisk, Rule::K3sApiLate, Rule::K3sEtcdUnhealthy];
 
-/// Plans for a member that is not Ready yet, or no longer Ready.
-fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
+fn plan_while_not_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let Case { seen, settings, certificate, role } = *case;
-    let phase = match (seen.record.served, certificate.founder == seen.node.id) {
-        (true, _) => Phase::Degraded,
-        (false, true) => Phase::Founding,
-        (false, false) => Phase::Joining,
-    };
+    let first_phase = if certificate.founder == seen.node.id { Phase::Founding } else { Phase::Joining };
+    let phase = if seen.record.served { Phase::Degraded } else { first_phase };
     let mut steps = keep_k3s_running(case);
     steps.extend(frees_a_name(case));
-    steps.extend(database::takes_its_name(seen).filter(|_| case.is_server()));
+    if case.is_server() {
+        steps.extend(database::takes_its_name(seen));
+    }
     steps.extend(removed::asks(seen, certificate));
     let mut plan = acts(phase, starting(seen, role), steps, FAST_TICK);
     plan.asks = announce_split(case).or(seen.k3s.ask_for_name());
@@ -206,19 +204,20 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     change::goes_back(seen, role, &mut plan);
     plan.acts.extend(change::restores_settings(seen, role));
     // Report a lost quorum first, because it explains everything else.
-    let lost = match role {
+    let quorum_loss = match role {
         Role::Server => database::find_blocker(seen).or_else(|| heal::quorum_lost(seen)),
         Role::Agent => heal::servers_lost(seen, certificate, settings.servers),
         Role::Undecided | Role::Unknown => None,
     };
-    if lost.is_some() {
+    if quorum_loss.is_some() {
         plan.phase = Phase::Degraded;
     }
-    let earlier = std::mem::take(&mut plan.why);
+    let earlier_reasons = std::mem::take(&mut plan.why);
     // Do not list the symptoms of a lost quorum as causes.
-    let follows = |why: &Why| lost.is_some() && why.is_any(&FOLLOW_A_LOST_QUORUM);
-    let faults: Vec<Why> = seen.k3s.reasons().filter(|why| !follows(why)).collect();
-    plan.why = lost.into_iter().chain(split(case)).chain(faults).chain(earlier).chain(notes).collect();
+    let is_symptom = |why: &Why| quorum_loss.is_some() && why.is_any(&LOST_QUORUM_SYMPTOMS);
+    let faults: Vec<Why> = seen.k3s.reasons().filter(|why| !is_symptom(why)).collect();
+    let causes = quorum_loss.into_iter().chain(find_split(case)).chain(faults);
+    plan.why = causes.chain(earlier_reasons).chain(notes).collect();
     change::expired::renew_certificates(case, &mut plan);
     drain_while_waiting(seen, &mut plan);
     plan
@@ -240,13 +239,12 @@ fn announce_split(case: &Case<'_>) -> Option<Ask> {
 }
 
 /// Servers that disagree about the members, or about the keys for Secrets.
-fn split(case: &Case<'_>) -> Option<Why> {
-    case.is_server()
-        .then(|| {
-            heal::split(case.seen, case.certificate)
-                .or_else(|| features::find_hazard(case.seen, Hazard::KeysDiffer).yes().cloned())
-        })
-        .flatten()
+fn find_split(case: &Case<'_>) -> Option<Why> {
+    if !case.is_server() {
+        return None;
+    }
+    heal::split(case.seen, case.certificate)
+        .or_else(|| features::find_hazard(case.seen, Hazard::KeysDiffer).yes().cloned())
 }
 
 /// Removes the Node of a machine that was reimaged and asks for its name.
@@ -259,13 +257,14 @@ fn frees_a_name(case: &Case<'_>) -> Option<Act> {
     let (newcomer, seen_dead) = roles::reimaged(seen)?;
     let has_etcd = seen.datastore() == Datastore::Etcd;
     let is_agent = newcomer.role == Role::Agent && !quorum::lists(members, &newcomer.name);
-    // The healer removes only the member. An agent then still needs its old password deleted.
+    // If the Node is kept for this machine, the server that heals the cluster removes only its old member. This step
+    // is then needed only for an agent, to delete its old node password.
     if has_etcd && !is_agent && nodes.iter().any(|node| node.is_kept_for(newcomer)) {
         return None;
     }
     // One change at a time: a leaving member counts as live until it is gone.
-    let going = |node: &NodeSeen| node.deleting && node.name != newcomer.name;
-    if nodes.iter().any(|node| going(node) && quorum::may_go(members, &node.name)) {
+    let is_other_leaving = |node: &NodeSeen| node.deleting && node.name != newcomer.name;
+    if nodes.iter().any(|node| is_other_leaving(node) && quorum::may_go(members, &node.name)) {
         return None;
     }
     quorum::allows(members, &seen.alive(certificate), &MemberChange::RemoveDead(&newcomer.name)).ok()?;

@@ -96,15 +96,14 @@ use crate::gossip::{Peer, Role, WantedRole};
 use crate::ledger::{Data, Record, Remembered};
 use crate::types::{NodeId, Phase};
 
-/// A rule for every machine. Its last argument is the annulment (the decision to abandon a cluster) to obey, if
-/// any.
-type First = fn(&Observed, &Settings, Option<&Annulment>) -> Option<RuleResult>;
+/// A rule for every machine. Its last argument is the annulment to obey, if any.
+type FirstRule = fn(&Observed, &Settings, Option<&Annulment>) -> Option<RuleResult>;
 
 /// The rules that run before all others. The first plan counts.
-const FIRST: &[First] = &[
+const FIRST: &[FirstRule] = &[
     // Every later rule would treat the data as lost.
     |seen, _, _| late_disk::waits_for_mount(seen),
-    // Before parking (doing nothing at all), because a parked machine must not keep serving an abandoned cluster.
+    // Before parking, because a parked machine must not keep serving an abandoned cluster.
     |seen, settings, _| recover::decide(seen, settings),
     |seen, settings, _| parked::decide(seen, settings),
     // Data of an ended cluster is moved aside before any other cluster is considered.
@@ -118,37 +117,35 @@ const FIRST: &[First] = &[
     |seen, settings, _| RuleResult::plan(join::decide(seen, settings, seen.record.certificate.as_ref()?)),
 ];
 
-/// Computes the plan for an observation.
 pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     let mut plan = match adoption::decide(seen, settings) {
-        Some(plan) => of_other_tools_k3s(seen, settings, plan),
-        None => of_own_k3s(seen, settings),
+        Some(plan) => plan_for_other_tools_k3s(seen, settings, plan),
+        None => plan_for_own_k3s(seen, settings),
     };
-    remember(seen, &mut plan);
+    remember_peers(seen, &mut plan);
     pause::save(seen, &mut plan);
     precedence::save(seen, settings, &mut plan);
     plan
 }
 
-fn of_other_tools_k3s(seen: &Observed, settings: &Settings, mut plan: Plan) -> Plan {
+fn plan_for_other_tools_k3s(seen: &Observed, settings: &Settings, mut plan: Plan) -> Plan {
     plan.role = role_of(&seen.record);
     let steps = features::plan_unmanaged(seen, settings, &plan);
     plan.acts.splice(0..0, steps.into_iter().map(Act::Feature));
     plan
 }
 
-/// The plan of a machine whose k3s is Muster's to run.
-fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
+fn plan_for_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     let annulment = annul::judge(seen, settings);
-    let followed = annulment.as_ref().and_then(|checked| checked.as_ref().ok());
-    let (plan, refused) = first(FIRST.iter().map(|rule| rule(seen, settings, followed)));
+    let accepted_annulment = annulment.as_ref().and_then(|checked| checked.as_ref().ok());
+    let (plan, refused_requests) = first(FIRST.iter().map(|rule| rule(seen, settings, accepted_annulment)));
     // No rule matched, so no cluster is known: find peers, vote, and create one.
     let mut plan = plan.unwrap_or_else(|| founding::decide(seen, settings));
     // A refused request is reported first. Everything else continues.
-    plan.why.splice(0..0, refused);
+    plan.why.splice(0..0, refused_requests);
     annul::temper(seen, &mut plan);
     if let Some(Err(refused)) = annulment {
-        // An annulment that others announce is not this machine's own reason.
+        // The refusal comes first only if an operator asked on this machine, and last if peers announce it.
         let at = if refused.asked { 0 } else { plan.why.len() };
         plan.why.insert(at, refused.why);
     }
@@ -173,13 +170,15 @@ fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     plan.eligible =
         plan.phase != Phase::Parked && may_vote(seen, settings) && join::give_up::unfit(seen).is_none();
     // Prepare the host and the binary while peer discovery is still running.
-    let begins = plan.commit.is_none() && plan.phase != Phase::Parked;
-    if seen.host.due || begins && !seen.host.prepared {
+    let may_prepare = plan.commit.is_none() && plan.phase != Phase::Parked;
+    if seen.host.due || (may_prepare && !seen.host.prepared) {
         plan.acts.insert(0, Act::PrepareHost);
     }
     let needs_no_k3s = settings.balances && seen.record.data == Data::None;
     let lacks_k3s = matches!(seen.k3s.binary, Binary::Wanted | Binary::Failed { is_due: true, .. });
-    plan.acts.extend((begins && lacks_k3s && !needs_no_k3s).then_some(Act::FetchK3s));
+    if may_prepare && lacks_k3s && !needs_no_k3s {
+        plan.acts.push(Act::FetchK3s);
+    }
     plan.acts.splice(0..0, steps.into_iter().map(Act::Feature));
     plan
 }
@@ -194,33 +193,32 @@ fn keep_node_name(seen: &Observed, plan: &mut Plan) {
 /// Maximum number of peers kept for a cold start.
 const MAX_REMEMBERED_PEERS: usize = 64;
 
-/// Saves live peers and voters in the ledger (the state file), along with any other write and once this node
+/// Saves live peers and voters in the ledger, along with any other write and once this node
 /// serves. A cold start then works without seeds, and a recovery can be checked against the voters.
-fn remember(seen: &Observed, plan: &mut Plan) {
+fn remember_peers(seen: &Observed, plan: &mut Plan) {
     if plan.commit.is_none() && plan.phase != Phase::Serving {
         return;
     }
-    let known = &seen.record.peers;
+    let saved_peers = &seen.record.peers;
     let votes = |id: &NodeId| {
-        let kept = || known.get(id).is_some_and(|kept| kept.voter);
-        seen.is_voter(id).unwrap_or_else(kept)
+        seen.is_voter(id).unwrap_or_else(|| saved_peers.get(id).is_some_and(|saved| saved.voter))
     };
     let live = || seen.peers.peers.values().filter(|peer| peer.live && !peer.quiet);
-    let is_known = |peer: &Peer| {
-        let kept = known.get(&peer.claim.owner);
-        kept.is_some_and(|kept| kept.name == peer.claim.name && kept.address == peer.gossip_address)
+    let is_saved = |peer: &Peer| {
+        let saved = saved_peers.get(&peer.claim.owner);
+        saved.is_some_and(|saved| saved.name == peer.claim.name && saved.address == peer.gossip_address)
     };
-    let has_same_vote = |(id, kept): (&NodeId, &Remembered)| kept.voter == votes(id);
-    if live().take(MAX_REMEMBERED_PEERS).all(is_known) && known.iter().all(has_same_vote) {
+    let has_same_vote = |(id, saved): (&NodeId, &Remembered)| saved.voter == votes(id);
+    if live().take(MAX_REMEMBERED_PEERS).all(is_saved) && saved_peers.iter().all(has_same_vote) {
         return;
     }
-    let one = |peer: &Peer| {
+    let to_entry = |peer: &Peer| {
         let claim = &peer.claim;
         let voter = votes(&claim.owner);
         (claim.owner.clone(), Remembered { name: claim.name.clone(), address: peer.gossip_address, voter })
     };
-    let mut peers: BTreeMap<NodeId, Remembered> = live().take(MAX_REMEMBERED_PEERS).map(one).collect();
-    for (id, peer) in known {
+    let mut peers: BTreeMap<NodeId, Remembered> = live().take(MAX_REMEMBERED_PEERS).map(to_entry).collect();
+    for (id, peer) in saved_peers {
         // A peer that came back under another identity has the same address: only the newer one is kept.
         let superseded = peers.values().any(|newer| newer.address == peer.address);
         let voter = votes(id);
@@ -228,7 +226,7 @@ fn remember(seen: &Observed, plan: &mut Plan) {
             peers.entry(id.clone()).or_insert_with(|| Remembered { voter, ..peer.clone() });
         }
     }
-    if peers == *known {
+    if peers == *saved_peers {
         return;
     }
     plan.commit.get_or_insert_with(|| Box::new(Record::clone(&seen.record))).peers = peers;

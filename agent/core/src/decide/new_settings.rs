@@ -1,6 +1,6 @@
 //! Whether a new machine of an autoscaling group could replace a server with its own settings. If not, it does not
 //! report itself ready, so an instance refresh stops before any server has gone. A rehearsal starts k3s with the
-//! new flags in a sandbox, and a claim is the state that a peer gossips.
+//! new flags in a sandbox.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -63,7 +63,7 @@ pub fn judge(seen: &Observed, settings: &Settings) -> Verdict {
     if settings.role == WantedRole::Agent {
         return judge_worker(seen);
     }
-    if !is_candidate(seen, settings) {
+    if !needs_judging(seen, settings) {
         return Verdict::Usable;
     }
     let servers = list_comparable_servers(seen);
@@ -107,15 +107,16 @@ fn judge_worker(seen: &Observed) -> Verdict {
     let servers = || seen.other_servers().filter(|claim| !claim.is_departing());
 
     let Some(own) = &group.id else {
-        let may_learn = matches!(group.failure, Some(GroupFailure::Request(_)))
+        let may_learn_group = matches!(group.failure, Some(GroupFailure::Request(_)))
             && seen.age(seen.watch.started) < GROUP_NAME_TIMEOUT;
-        let matters = servers().any(|claim| claim.group.is_some());
-        return if may_learn && matters { Verdict::Pending } else { Verdict::Usable };
+        let has_server_in_a_group = servers().any(|claim| claim.group.is_some());
+        return if may_learn_group && has_server_in_a_group { Verdict::Pending } else { Verdict::Usable };
     };
 
-    let is_in_own = |claim: &&Claim| claim.group.as_ref() == Some(own);
-    let spares_elsewhere = seen.live_members().filter(|claim| claim.is_spare() && !is_in_own(claim)).count();
-    if servers().filter(is_in_own).count() <= spares_elsewhere {
+    let is_in_own_group = |claim: &&Claim| claim.group.as_ref() == Some(own);
+    let spares_elsewhere =
+        seen.live_members().filter(|claim| claim.is_spare() && !is_in_own_group(claim)).count();
+    if servers().filter(is_in_own_group).count() <= spares_elsewhere {
         return Verdict::Usable;
     }
     unusable(
@@ -138,14 +139,18 @@ pub fn find_database_fault(database: &Known<DatabaseSeen>, cluster: &ClusterId) 
 
 /// The checks that this machine must run. `None` if there are none.
 pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks> {
-    if !is_candidate(seen, settings) {
+    if !needs_judging(seen, settings) {
         return None;
     }
     let servers = list_comparable_servers(seen);
-    let first = servers.first().filter(|_| find_conflict(seen, settings, &servers).is_none())?;
+    let first = servers.first()?;
+    if find_conflict(seen, settings, &servers).is_some() {
+        return None;
+    }
+    let is_worker = false;
 
     let has_other_flags = |server: &Server<'_>| {
-        list_other_parts(read_own(seen, settings).digests, server.settings.digests, false)
+        list_other_parts(own_compared_settings(seen, settings).digests, server.settings.digests, is_worker)
             .contains(&SERVER_CONFIG)
     };
     let has_own_password = settings.k3s.token.is_some() && seen.datastore() == Datastore::Etcd;
@@ -183,7 +188,7 @@ pub(super) fn report(seen: &Observed, settings: &Settings) -> Option<Why> {
     }
 }
 
-/// Keeps the healer from promoting a machine whose k3s would get a vote, and then fail.
+/// The reason that keeps this machine from being promoted: its k3s would get a vote, and then fail on its flags.
 pub(super) fn report_failed_rehearsal(seen: &Observed) -> Option<Why> {
     let CheckResult::FlagsFail(cause) = &seen.discovery.group.settings_check else { return None };
 
@@ -193,11 +198,8 @@ pub(super) fn report_failed_rehearsal(seen: &Observed) -> Option<Why> {
 fn describe(machine: &str, unusable: &Unusable) -> Why {
     let detail = format!("{machine} could not replace a server: {}", brief(&unusable.detail));
 
-    Why::new(
-        Rule::SettingsUnusable,
-        detail,
-        format!("in the file for new machines, {}", brief(&unusable.advice)),
-    )
+    let next = format!("in the file for new machines, {}", brief(&unusable.advice));
+    Why::new(Rule::SettingsUnusable, detail, next)
 }
 
 fn unusable(detail: &str, advice: &str) -> Verdict {
@@ -206,14 +208,14 @@ fn unusable(detail: &str, advice: &str) -> Verdict {
 
 /// Whether this machine's settings need judging. A server has already proved its settings, and while no server
 /// serves, the cluster needs this machine whatever its settings.
-fn is_candidate(seen: &Observed, settings: &Settings) -> bool {
+fn needs_judging(seen: &Observed, settings: &Settings) -> bool {
     seen.discovery.group.is_new
         && settings.role != WantedRole::Agent
         && seen.record.role() != Some(Role::Server)
         && seen.other_servers().any(Claim::serves)
 }
 
-fn read_own<'a>(seen: &'a Observed, settings: &Settings) -> Compared<'a> {
+fn own_compared_settings<'a>(seen: &'a Observed, settings: &Settings) -> Compared<'a> {
     let digests = seen.condition.revision.claim.as_ref().map_or("", |own| &own.digests);
 
     Compared {
@@ -223,8 +225,7 @@ fn read_own<'a>(seen: &'a Observed, settings: &Settings) -> Compared<'a> {
     }
 }
 
-/// The servers that have this machine's revision (version of the cluster's settings). Others are left out, because
-/// differences that a revision causes are no conflict.
+/// The servers that have this machine's revision, because differences between two revisions are no conflict.
 fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
     let servers = seen
         .other_servers()
@@ -236,7 +237,7 @@ fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
         } else {
             seen.peers.peers.get(&claim.owner)?.parameters.as_ref()?
         };
-        let digests = claim.restart.revision.as_ref().map_or("", |its| &its.digests);
+        let digests = claim.restart.revision.as_ref().map_or("", |revision| &revision.digests);
         Some(Server { claim, settings: Compared { parameters, digests, only_reports: claim.only_reports } })
     });
     comparable.collect()
@@ -245,15 +246,16 @@ fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
 /// A conflict with every server, or with their release. One server that agrees is enough, because the servers then
 /// differ among themselves, which they report.
 fn find_conflict(seen: &Observed, settings: &Settings, servers: &[Server<'_>]) -> Option<Conflict> {
-    let with = |server: &Server<'_>| {
-        list_conflicts(read_own(seen, settings), server.settings, &settings.k3s.allow_change)
+    let conflict_with = |server: &Server<'_>| {
+        list_conflicts(own_compared_settings(seen, settings), server.settings, &settings.k3s.allow_change)
             .into_iter()
             .next()
     };
-    let with_all: Option<Vec<Conflict>> = servers.iter().map(with).collect();
+    let conflict_per_server: Option<Vec<Conflict>> = servers.iter().map(conflict_with).collect();
 
-    let of_release = || find_release_conflict(&settings.k3s.version, find_older_release(settings, servers)?);
-    with_all.and_then(|conflicts| conflicts.into_iter().next()).or_else(of_release)
+    let release_conflict =
+        || find_release_conflict(&settings.k3s.version, find_older_release(settings, servers)?);
+    conflict_per_server.and_then(|conflicts| conflicts.into_iter().next()).or_else(release_conflict)
 }
 
 /// The servers' newest release, if `k3s.version` is newer still.

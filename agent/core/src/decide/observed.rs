@@ -14,7 +14,6 @@ use crate::gossip::PeerView;
 use crate::ledger::Record;
 use crate::types::{CaHash, ClusterId, Datastore, Instant, Known, MemberSeen};
 
-/// One observation of the world.
 #[derive(Debug, Clone)]
 pub struct Observed {
     /// The external database that keeps the cluster; absent where k3s's own etcd does.
@@ -24,7 +23,7 @@ pub struct Observed {
     /// Random bits for the id of a cluster that this node may propose.
     pub fresh_cluster: ClusterId,
     pub node: NodeFacts,
-    /// The ledger (this machine's state file), as it is on disk.
+    /// The ledger, as it is on disk.
     pub record: Arc<Record>,
     /// An operator's request to abandon the cluster, from `muster founding annul`.
     pub annul: Option<AnnulRequest>,
@@ -48,7 +47,6 @@ pub struct Observed {
     pub k3s: K3sSeen,
     /// The facts for healing, planned restarts, leaving and recovery.
     pub heal: Arc<HealSeen>,
-    /// The results of peer discovery.
     pub discovery: DiscoverySeen,
     /// The features' own state. Only `features.rs` and the engine call the features.
     pub features: Arc<Features>,

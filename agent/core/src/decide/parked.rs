@@ -1,6 +1,7 @@
-//! The reasons for which a machine parks: it does nothing until the cause is gone. A claim is the state that a
-//! machine gossips, versioned by a generation and a counter. The echo is this machine's own claim as peers have
-//! it.
+//! The reasons for which a machine parks: it does nothing until the cause is gone. //!
+//! Three rules detect a cloned or rolled-back disk. Claims are numbered by a generation and a counter. The `echo` is
+//! the highest claim that peers have under this machine's identity, and that this process has not published. If such
+//! a claim even has this process's generation, there is a `twin`.
 
 use std::time::Duration;
 
@@ -17,10 +18,11 @@ use crate::types::{Phase, Rule, Why};
 const POLLING_LIVENESS: Duration = Duration::from_secs(150);
 
 /// A second apparent rollback of the disk within this time means that a copy runs at the same address. A real
-/// rollback would also have erased the record of the first one.
+/// rollback would also have erased the record of the first one, so if that record is there, this is a clone.
 const ROLLBACK_INTERVAL_SECONDS: u64 = 600;
 
-/// The first matching rule decides. Each one stops everything, so the order only selects the message.
+/// The first matching rule decides. `continues_after_rollback` lets a member go on, so it must precede the two rules
+/// that would park that member. Otherwise the order only selects the message.
 const PARKED: &[Check] = &[
     // The machine does not match its configuration or its disk.
     cluster_was_renamed,
@@ -47,7 +49,10 @@ fn parks(why: Why, wake: Duration) -> Option<RuleResult> {
 }
 
 fn cluster_was_renamed(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    let old = Some(&seen.record.cluster).filter(|old| **old != settings.cluster)?;
+    let old = &seen.record.cluster;
+    if *old == settings.cluster {
+        return None;
+    }
     let detail =
         format!("this machine belongs to cluster {old:?}, and the configuration says {:?}", settings.cluster);
     let next = "put the old name back, and restart muster: a cluster cannot be renamed. Only to move this \
@@ -59,9 +64,10 @@ fn cluster_was_renamed(seen: &Observed, settings: &Settings) -> Option<RuleResul
 /// older than the last they saw. That is safe, because a member no longer votes on creating a cluster.
 fn continues_after_rollback(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let echo = seen.peers.echo?;
-    let is_behind =
-        seen.peers.twin || (echo.generation, echo.counter) > (seen.node.generation, seen.node.counter);
-    if !is_behind || !seen.record.is_member() || echo.address != seen.node.address {
+    let is_behind = (echo.generation, echo.counter) > (seen.node.generation, seen.node.counter);
+    // A rolled-back disk may reuse a generation, and then its own earlier claims look like a twin's.
+    let looks_rolled_back = is_behind || seen.peers.twin;
+    if !looks_rolled_back || !seen.record.is_member() || echo.address != seen.node.address {
         return None;
     }
     let now = seen.heal.now_unix;
@@ -96,7 +102,10 @@ fn has_a_twin(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 }
 
 fn has_left(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    let leave = seen.heal.requests.leave.as_ref().filter(|_| seen.record.data == Data::None)?;
+    if seen.record.data != Data::None {
+        return None;
+    }
+    let leave = seen.heal.requests.leave.as_ref()?;
     let next = "it stays out, also after a reboot. To join again: muster leave --cancel";
     parks(Why::new(Rule::LeftCluster, leave.reason.clone(), next), STEADY_TICK)
 }
@@ -104,8 +113,9 @@ fn has_left(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 /// Keeps a new machine out while another has its name, because k3s would refuse it forever. A machine that is
 /// joining and has nothing on its disk counts as new.
 fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    let bare = seen.k3s.has_no_data();
-    if seen.record.data != Data::None && !(matches!(seen.record.data, Data::Joining { .. }) && bare) {
+    let joins_without_data = matches!(seen.record.data, Data::Joining { .. }) && seen.k3s.has_no_data();
+    let is_new = seen.record.data == Data::None || joins_without_data;
+    if !is_new {
         return None;
     }
     let other = seen.live().find(|c| c.name == seen.node.name && c.address != seen.node.address)?;
@@ -122,15 +132,16 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let detail = format!("{} at {} has the same name as this node", other.name, other.address);
     let next = "give every machine a host name of its own, or set node-name; continues by itself";
     let mut plan = waits(Phase::Parked, Why::new(Rule::DuplicateName, detail, next), WAITING_TICK);
-    // A name from an earlier membership would overrule the new host name.
-    let released = || Box::new(Record { node_name: None, ..Record::clone(&seen.record) });
-    plan.commit = seen.record.node_name.is_some().then(released);
+    // Forget a node name from an earlier membership, because it would overrule the operator's new host name.
+    if seen.record.node_name.is_some() {
+        plan.commit = Some(Box::new(Record { node_name: None, ..Record::clone(&seen.record) }));
+    }
     RuleResult::plan(plan)
 }
 
 /// Keeps a new machine out while another has its address, because a check of the CA there could reach either.
 fn address_is_shared(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    parks(warnings::address_shared(seen).filter(|_| seen.record.data == Data::None)?, WAITING_TICK)
+    if seen.record.data == Data::None { parks(warnings::address_shared(seen)?, WAITING_TICK) } else { None }
 }
 
 fn host_is_unfit(seen: &Observed, _: &Settings) -> Option<RuleResult> {
@@ -139,7 +150,10 @@ fn host_is_unfit(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 }
 
 fn has_unclaimed_data(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    seen.k3s.server_data.yes().filter(|_| seen.host.prepared && seen.record.is_new())?;
+    let has_unknown_data = seen.k3s.server_data.yes().is_some() && seen.record.is_new();
+    if !has_unknown_data || !seen.host.prepared {
+        return None;
+    }
     let detail = "this machine has data of a k3s server, and Muster has no record of its cluster";
     let next = "a cluster may depend on it, so nothing is changed here. If Muster ran here before, put its state \
                 directory back as it was last. Only if nobody needs the data any more, make this machine a new \

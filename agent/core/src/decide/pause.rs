@@ -1,6 +1,6 @@
 //! `muster pause`: while it is in force, Muster begins no replacement, planned restart or reboot.
 //!
-//! Every machine keeps the newest order to pause or resume in its state file, and servers gossip it. So it needs
+//! Every machine keeps the newest order to pause or resume in its ledger, and servers gossip it. So it needs
 //! no quorum, survives restarts, and reaches a machine that was off.
 //!
 //! **One wrong clock neither ends a pause early nor keeps it for ever.** A machine's time is over when its clock
@@ -38,28 +38,30 @@ impl PauseTimer {
         now_unix: i64,
     ) -> Option<PauseSeen> {
         let certificate = seen.record.certificate.as_ref()?;
-        fn published(claim: &Claim) -> Option<&Pause> {
-            claim.restart.pause.as_deref().filter(|_| claim.role == Role::Server)
+        fn gossiped_order(claim: &Claim) -> Option<&Pause> {
+            if claim.role == Role::Server { claim.restart.pause.as_deref() } else { None }
         }
         // A server may be switched off right after the command, so silent ones count.
-        let others = seen.heard().filter_map(published);
+        let others = seen.heard().filter_map(gossiped_order);
         let own = self.0.iter().map(|(order, _)| order).chain(&seen.record.pause).chain(request);
         let all = own.map(|order| (order, true)).chain(others.map(|order| (order, false)));
         // Among copies of the same order, prefer this machine's own: an expired one first, because expiry is
         // final. Among other machines' copies, prefer one that has not expired.
+        let is_preferred_copy = |order: &Pause, is_own: bool| if is_own { order.over } else { !order.over };
         let mut order = all
             .filter(|(order, _)| order.cluster == certificate.cluster_id)
-            .max_by_key(|&(order, is_own)| (order.rank(), is_own, order.over == is_own))?
+            .max_by_key(|&(order, is_own)| (order.rank(), is_own, is_preferred_copy(order, is_own)))?
             .0
             .clone();
         let known = self.0.take().filter(|(known, _)| known.rank() == order.rank());
         let since = known.map_or(seen.now, |(_, since)| since);
-        let by_clock = u64::try_from(order.until_unix.saturating_sub(now_unix)).unwrap_or(0);
-        let left = by_clock.min(order.seconds.saturating_sub(seen.age(since).as_secs()));
+        let left_by_clock = u64::try_from(order.until_unix.saturating_sub(now_unix)).unwrap_or(0);
+        let left = left_by_clock.min(order.seconds.saturating_sub(seen.age(since).as_secs()));
         order.over |= left == 0;
-        let keeps =
-            |claim: &&Claim| published(claim).is_some_and(|its| its.rank() == order.rank() && !its.over);
-        let kept_by = seen.live().filter(keeps).map(|claim| claim.name.clone()).collect();
+        let keeps_pause_in_force = |claim: &&Claim| {
+            gossiped_order(claim).is_some_and(|theirs| theirs.rank() == order.rank() && !theirs.over)
+        };
+        let kept_by = seen.live().filter(keeps_pause_in_force).map(|claim| claim.name.clone()).collect();
         self.0 = Some((order.clone(), since));
         Some(PauseSeen { left: Duration::from_secs(if order.over { 0 } else { left }), order, kept_by })
     }
@@ -78,7 +80,7 @@ pub(super) fn holds(seen: &Observed) -> Option<Cow<'static, str>> {
     seen.is_paused().then_some(Cow::Borrowed(WAITS))
 }
 
-/// Saves a newer order, or its expiry. A parked machine (one that may do nothing) does not write its state file.
+/// Saves a newer order, or its expiry. A parked machine does not write its ledger.
 pub(super) fn save(seen: &Observed, plan: &mut Plan) {
     let Some(PauseSeen { order, .. }) = &seen.heal.pause else { return };
     if plan.phase != Phase::Parked && seen.record.pause.as_ref() != Some(order) {

@@ -1,7 +1,6 @@
 //! The result of a decision, as plain values, so that a plan can be printed, compared and tested.
 //!
-//! The ledger is this machine's state file. A certificate is the record of a cluster's founding. A nominee is a
-//! candidate to create the cluster, and its cluster is provisional until the other machines approve it.
+//! A nominee is the founder whose attempt to create the cluster is under way.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,7 +23,7 @@ pub enum K3sWanted {
     /// With `cluster-init`: the provisional cluster of a nominee.
     Provisional,
     /// In the cluster of this CA. Without the address of another server, the data on disk decides, and the gate
-    /// (the check before each start of k3s) refuses an empty data directory.
+    /// refuses an empty data directory.
     InCluster {
         role: Role,
         /// The server to join through.
@@ -35,7 +34,6 @@ pub enum K3sWanted {
 }
 
 impl K3sWanted {
-    /// The role that k3s runs in.
     pub fn role(&self) -> Role {
         match self {
             K3sWanted::Provisional => Role::Server,
@@ -77,10 +75,7 @@ pub enum Act {
     /// Stop a k3s that serves nobody yet, such as a joining one whose configuration was just written.
     Stop { role: Role },
     /// Stop k3s in a role that this machine gives up, and keep it from starting at boot.
-    Retire {
-        /// The old role.
-        role: Role,
-    },
+    Retire { role: Role },
     /// Restart k3s: with new certificates, other settings, or another release.
     Restart {
         role: Role,
@@ -95,11 +90,11 @@ pub enum Act {
         cause: RepairCause,
         why: Why,
     },
-    /// Give k3s's files the content that the adoption's step in the ledger needs.
+    /// Write k3s's files for the current step of an adoption (the takeover of another installer's k3s).
     Adopt { wanted: K3sWanted },
     /// Stop a k3s that serves, once its clients have moved away.
     StopInTurn { role: Role },
-    /// Stop k3s on this server for a drill; it starts again when the drill is over.
+    /// Stop k3s on this server for a drill (a failure test); it starts again when the drill is over.
     StopForDrill {
         /// Whether the drill may break the quorum.
         costs_quorum: bool,
@@ -110,7 +105,7 @@ pub enum Act {
     Mark,
     /// Write this machine's instance ID on its Node.
     RecordInstance { instance: crate::types::Instance },
-    /// Apply a membership remedy as the holder of the Lease, or take this machine out of the cluster.
+    /// Repair the membership as the holder of the healing Lease, or take this machine out of the cluster.
     Heal {
         remedy: Remedy,
         /// The reason, for the log.
@@ -168,7 +163,7 @@ pub enum Act {
 }
 
 impl Act {
-    /// Whether it is the core's own step, or stands in for one.
+    /// Whether it is a step of the core, or a feature's step that depends on the core's earlier steps.
     pub(crate) fn is_on_critical_path(&self) -> bool {
         match self {
             Self::Feature(step) => step.needs_core,
@@ -187,12 +182,10 @@ pub struct Plan {
     /// The ledger's next content. It is written and synced before anything else happens, and then the world
     /// is observed again.
     pub commit: Option<Box<Record>>,
-    /// Steps in order.
     pub acts: Vec<Act>,
     /// This machine's request to the others.
     pub asks: Option<Ask>,
-    /// Whether this machine joins, and k3s has met nothing but the usual waits. The next server may then start,
-    /// too.
+    /// Whether this machine is joining and k3s reports no real fault. The next server may then start to join, too.
     pub is_join_healthy: bool,
     /// Whether this server looks after other machines in this plan.
     pub manages_cluster: bool,
@@ -213,7 +206,6 @@ pub const WAITING_TICK: Duration = Duration::from_secs(1);
 /// The tick interval of a node that serves.
 pub(super) const STEADY_TICK: Duration = Duration::from_secs(5);
 
-/// A plan that only waits.
 pub(super) fn waits(phase: Phase, why: Why, wake: Duration) -> Plan {
     Plan {
         phase,
@@ -253,7 +245,6 @@ pub(super) fn configure(certificate: &Certificate, role: Role, server: Option<Ip
     Act::Configure { wanted: K3sWanted::InCluster { role, server, ca: certificate.ca_hash.clone() } }
 }
 
-/// Asks a server for the cluster's members.
 pub(super) fn ask_members(server: &Claim, certificate: &Certificate) -> Act {
     Act::AskMembers { address: server.address, ca: certificate.ca_hash.clone() }
 }

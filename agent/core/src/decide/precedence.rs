@@ -1,7 +1,7 @@
 //! Decides what a machine does when a restore or a recovery has left two clusters of the same origin (lineage).
 //!
 //! Both keep their data until an operator chooses. Meanwhile one of them prevails, and the other leaves the
-//! floating address to it, so that clients write to only one. Peers are known by their claims (gossiped state).
+//! floating address to it, so that clients write to only one.
 
 use super::observed::Observed;
 use super::plan::{FAST_TICK, Plan};
@@ -11,28 +11,27 @@ use crate::gossip::{Claim, PeerView, Role};
 use crate::ledger::Record;
 use crate::types::{Phase, Rule, Why};
 
-/// The reasons for being parked (doing nothing) under which a machine may still write its ledger.
+/// The reasons for being parked under which a machine may still write its ledger.
 const DISPUTES: [Rule; 3] = [Rule::TwoClusters, Rule::TwoRecoveries, Rule::RecoveryAgainstQuorum];
 
-fn descent_of(claim: &Claim) -> Option<LineagePosition> {
+fn lineage_position_of(claim: &Claim) -> Option<LineagePosition> {
     Some(LineagePosition::new(claim.certificate.as_ref()?, claim.annulment.as_ref(), claim.recovery.as_ref()))
 }
 
 /// Whether this machine's cluster or the peer's cluster prevails.
 pub(crate) fn compare(record: &Record, peer: &Claim) -> Precedence {
-    match (record.descent(), descent_of(peer)) {
+    match (record.descent(), lineage_position_of(peer)) {
         (Some(own), Some(theirs)) => own.compare(&theirs),
         _ => Precedence::Unrelated,
     }
 }
 
-/// A live server that serves a cluster with this precedence.
+/// A live server whose cluster compares with this machine's as `wanted`. `Ours` or `Theirs` says which prevails.
 pub(super) fn find_server<'a>(record: &Record, peers: &'a PeerView, wanted: Precedence) -> Option<&'a Claim> {
     let servers = peers.live().filter(|claim| claim.serves() && compare(record, claim) == wanted);
     servers.min_by_key(|claim| &claim.name)
 }
 
-/// Whether another cluster prevails over this machine's.
 pub fn is_outranked(record: &Record, peers: &PeerView) -> bool {
     let Some(own) = record.descent() else { return false };
     let is_remembered =
@@ -43,9 +42,9 @@ pub fn is_outranked(record: &Record, peers: &PeerView) -> bool {
 
 /// Saves the prevailing cluster in the ledger, so that a reboot on either side moves neither clients nor agents.
 pub(super) fn save(seen: &Observed, settings: &Settings, plan: &mut Plan) {
-    let is_parked = plan.phase == Phase::Parked && !plan.why.iter().any(|why| why.is_any(&DISPUTES));
+    let forbids_writes = plan.phase == Phase::Parked && !plan.why.iter().any(|why| why.is_any(&DISPUTES));
     // A ledger write that is already planned may change the cluster, so this write waits a tick.
-    if is_parked || plan.commit.is_some() {
+    if forbids_writes || plan.commit.is_some() {
         return;
     }
 
@@ -63,14 +62,14 @@ fn find_prevailing(seen: &Observed, settings: &Settings) -> Option<LineagePositi
     let own = record.descent()?;
     let is_agent = record.role() == Some(Role::Agent);
     if let Some(server) = find_server(record, &seen.peers, Precedence::Theirs) {
-        // An agent has no address to give up, and may move to that cluster at any time.
-        return if is_agent { None } else { descent_of(server) };
+        // An agent remembers nothing here: it has no floating address to give up, and may move to that cluster.
+        return if is_agent { None } else { lineage_position_of(server) };
     }
 
     let is_agent_with_rival =
         is_agent && seen.heard().any(|claim| claim.role == Role::Server && compare(record, claim).is_rival());
-    let serves = |precedence| find_server(record, &seen.peers, precedence).is_some();
-    if is_agent_with_rival && serves(Precedence::SameCluster) && serves(Precedence::Ours) {
+    let has_server_with = |precedence| find_server(record, &seen.peers, precedence).is_some();
+    if is_agent_with_rival && has_server_with(Precedence::SameCluster) && has_server_with(Precedence::Ours) {
         return Some(own);
     }
 
@@ -87,7 +86,7 @@ fn find_prevailing(seen: &Observed, settings: &Settings) -> Option<LineagePositi
 fn may_return(seen: &Observed, settings: &Settings, cluster: &LineagePosition) -> bool {
     let grace = settings.healing.grace;
     let is_its_server =
-        |claim: &&Claim| claim.role == Role::Server && descent_of(claim).as_ref() == Some(cluster);
+        |claim: &&Claim| claim.role == Role::Server && lineage_position_of(claim).as_ref() == Some(cluster);
     let mut servers = seen.heard().filter(is_its_server).peekable();
     // Gossip begins empty after a restart.
     if servers.peek().is_none() {

@@ -9,8 +9,7 @@ use super::plan::{Plan, STEADY_TICK, waits};
 use crate::config::Settings;
 use crate::types::{Instant, Limit, Phase, Rule, Why};
 
-/// The number of consecutive failed join attempts at which the backoff begins.
-const FREE_ATTEMPTS: u32 = 3;
+const FAILURES_BEFORE_BACKOFF: u32 = 3;
 /// The first backoff. It doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(15);
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
@@ -21,7 +20,7 @@ const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 /// Backs off before the next attempt to join, if the last attempts all ended with the data moved aside.
 pub(super) fn backs_off(seen: &Observed) -> Option<Plan> {
     let failed = seen.watch.failed_joins;
-    let doublings = failed.checked_sub(FREE_ATTEMPTS)?;
+    let doublings = failed.checked_sub(FAILURES_BEFORE_BACKOFF)?;
     let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(doublings)).min(LONGEST_PAUSE);
     if seen.age(seen.watch.discarded_at) >= pause {
         return None;
@@ -39,7 +38,7 @@ pub(super) fn stalled(seen: &Observed, plan: &Plan) -> Option<Why> {
         return None;
     }
     let first = plan.why.first().filter(|why| find_limit(why).is_some())?;
-    Some(call_for_person(first, waited))
+    Some(escalate_to_operator(first, waited))
 }
 
 /// When each wait with a time limit began, by the rule of its reason and the machine that the reason is about.
@@ -73,7 +72,7 @@ impl Waits {
         reasons.into_iter().find_map(|why| {
             let (rule, limit) = find_limit(why)?;
             let waited = seen.age(*self.0.get(&(rule, why.machine.clone()))?);
-            (waited >= measure(limit, settings)).then(|| call_for_person(why, waited))
+            (waited >= duration_of(limit, settings)).then(|| escalate_to_operator(why, waited))
         })
     }
 
@@ -92,12 +91,15 @@ impl Waits {
 }
 
 fn find_limit(why: &Why) -> Option<(Rule, Limit)> {
-    // The usual reason needs no search in the table.
-    let rule = (why.rule != Rule::Serving).then(|| Rule::named(&why.rule))??;
+    // The most common reason has no limit, so skip the search by name.
+    if why.rule == Rule::Serving {
+        return None;
+    }
+    let rule = Rule::named(&why.rule)?;
     Some((rule, rule.limit()?))
 }
 
-fn measure(limit: Limit, settings: &Settings) -> Duration {
+fn duration_of(limit: Limit, settings: &Settings) -> Duration {
     let healing = &settings.healing;
     match limit {
         Limit::Step => STALL_TIMEOUT,
@@ -107,7 +109,7 @@ fn measure(limit: Limit, settings: &Settings) -> Duration {
     }
 }
 
-fn call_for_person(why: &Why, waited: Duration) -> Why {
+fn escalate_to_operator(why: &Why, waited: Duration) -> Why {
     let detail = format!("nothing has changed for {} min: {}", waited.as_secs() / 60, why.detail);
     let next = "Muster keeps trying, but this is unlikely to pass by itself. For the cause: muster log -v, and \
                 journalctl -u k3s -u k3s-agent";

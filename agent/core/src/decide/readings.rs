@@ -62,12 +62,11 @@ pub struct HealReadings {
     pub has_unprotected_promotion: bool,
     pub wal: Known<()>,
     pub tombstone: Known<()>,
-    /// The end of etcd's log, and whether the log lists this member as a voter. Read only while
-    /// [`super::tasks::reads_etcd_log`] holds.
+    /// The end of etcd's log, and whether that log lists this member as a voter. See [`super::tasks::reads_etcd_log`].
     pub log: (Option<LogEnd>, bool),
     pub revision: Option<u64>,
     pub restart: RestartSeen,
-    /// `None` in the simulator, which has no workloads and sets `restart.wellness` itself.
+    /// `None` in the simulator, which has no workloads and sets `restart.health` itself.
     pub trial: Option<TrialReading>,
     pub requests: Requests,
     /// The wall clock, in seconds since 1970. It is used to end a pause of the cluster.
@@ -77,7 +76,7 @@ pub struct HealReadings {
     pub adoption: AdoptionSeen,
 }
 
-/// The latest survey of the cluster. By default everything is unknown.
+/// A serving server's latest reading of the cluster's Leases and Nodes. By default everything is unknown.
 #[derive(Debug, Clone, Default)]
 pub struct SurveyReading {
     pub lease: Known<Holder>,
@@ -125,8 +124,8 @@ pub struct Memory {
     departures: Departures,
     terminated: TerminatedPollers,
     store_read_since: Option<Instant>,
-    /// The current step of an adoption, and when that step began.
-    adopting: (Option<AdoptionStep>, Instant),
+    adoption_step: Option<AdoptionStep>,
+    adoption_step_since: Instant,
     pause: PauseTimer,
     stalls: StallTimer,
     trial: Trial,
@@ -151,7 +150,8 @@ impl Memory {
             departures: Departures::default(),
             terminated: TerminatedPollers::default(),
             store_read_since: None,
-            adopting: (None, now),
+            adoption_step: None,
+            adoption_step_since: now,
             pause: PauseTimer::default(),
             stalls: StallTimer::default(),
             trial,
@@ -216,10 +216,11 @@ impl Memory {
         self.store_read_since =
             seen.permission.store.yes().is_some().then(|| self.store_read_since.unwrap_or(now));
         seen.watch.store_read_since = self.store_read_since;
-        if self.adopting.0 != seen.record.adopting() {
-            self.adopting = (seen.record.adopting(), now);
+        if self.adoption_step != seen.record.adopting() {
+            self.adoption_step = seen.record.adopting();
+            self.adoption_step_since = now;
         }
-        heal.adoption.since = self.adopting.1;
+        heal.adoption.since = self.adoption_step_since;
         let trial = heal.trial.take();
         let pause = self.pause.observe(&seen, heal.requests.pause.as_ref(), heal.now_unix);
         *Arc::make_mut(&mut seen.heal) = HealSeen { pause, ..heal.interpret(&seen) };
@@ -234,8 +235,8 @@ impl Memory {
                 self.unsaved_workloads = self.trial.record_against(check, saved);
             }
             heal.restart.health = self.trial.health(now);
-            if std::mem::replace(&mut self.settings_version, trial.settings_version) != trial.settings_version
-            {
+            if self.settings_version != trial.settings_version {
+                self.settings_version = trial.settings_version;
                 self.settings_trial = SettingsTrial::default();
             }
             self.settings_verdict = self.settings_trial.observe(&seen, &heal.restart, trial.untried);
@@ -275,6 +276,7 @@ impl HealReadings {
             survey = SurveyReading { turn: survey.turn, ..Default::default() };
         }
         let is_member = seen.record.is_member_server();
+        let (log_end, is_voter_in_log) = self.log;
         let marked = match self.node.as_ref() {
             // Without a Node there is nothing to mark yet.
             Known::Absent => Known::unknown("this node's Node", "there is none"),
@@ -310,9 +312,9 @@ impl HealReadings {
                 instance: self.node.yes().and_then(|node| node.instance.clone()),
                 node: self.node.map(|_| ()),
                 marked,
-                log: self.log.0.filter(|_| is_member),
+                log: if is_member { log_end } else { None },
                 revision: self.revision,
-                votes_by_log: self.log.1 && !is_member,
+                votes_by_log: is_voter_in_log && !is_member,
                 wal: self.wal,
                 tombstone: self.tombstone,
             },

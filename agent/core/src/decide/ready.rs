@@ -35,8 +35,10 @@ pub(super) fn lacks_binary(seen: &Observed) -> Option<Why> {
 
 /// The plan that waits for the prerequisites of k3s.
 pub(super) fn waits_to_run(seen: &Observed) -> Option<Plan> {
-    let host = lacks_host(seen).map(|why| waits(Phase::Preparing, why, FAST_TICK));
-    host.or_else(|| Some(waits(Phase::Preparing, lacks_binary(seen)?, WAITING_TICK)))
+    match lacks_host(seen) {
+        Some(why) => Some(waits(Phase::Preparing, why, FAST_TICK)),
+        None => Some(waits(Phase::Preparing, lacks_binary(seen)?, WAITING_TICK)),
+    }
 }
 
 /// The status of a starting k3s, with the first sign of readiness that is still missing.

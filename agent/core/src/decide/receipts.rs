@@ -1,5 +1,4 @@
-//! Reports how far this machine is with each order that it carries out, such as an order to leave. Such a report
-//! is a receipt. `order/` combines the receipts of all machines.
+//! Issues this machine's receipts: its progress with each order, such as an order to leave.
 
 use super::admission::{admit_now, hazard, leave_operation};
 use super::heal::LeaveRequest;
@@ -36,7 +35,8 @@ fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &
     let plan = &report.plan;
     match plan.commit.as_deref().unwrap_or(&seen.record).data {
         Data::None => return State::Done,
-        // Moving the data aside needs k3s to stop, and in a shutdown k3s stops only after this answer.
+        // In a shutdown, k3s stops only after this receipt, and the data can be moved aside only after k3s has
+        // stopped. Waiting for the move would deadlock.
         Data::Discarding { .. } if request.unattended => return State::Done,
         _ => {}
     }

@@ -20,10 +20,11 @@ pub(super) fn record_redundancy(seen: &Observed, plan: &mut Plan) {
         return;
     }
 
-    // Being unlisted is no proof, because the other side of a split does not list this server either. etcd's
-    // tombstone is, because it comes from this server's own side.
+    // Absence from a member list does not prove a removal, because the other side of a split does not list this
+    // server either. etcd's tombstone file does, because only this server's own cluster can cause it.
     let was_removed = seen.has_tombstone() && plan.discarded_by == Some(Rule::Rejoining);
     let others_hold_it = was_removed || plan.discarded_by.is_some_and(|rule| OTHERS_HOLD_IT.contains(&rule));
+    // There may be two clusters: a recovery conflicted with this server's quorum, or unlisted servers claim to vote.
     let is_disputed = seen.record.kept_against.is_some() || !seen.heal.since.strangers.is_empty();
     let another_serves = seen.other_servers().any(|other| other.serves());
 

@@ -2,7 +2,7 @@
 //!
 //! Servers move to the newest release that an operator names, in the configuration or with `muster upgrade
 //! k3s`. If none is named, they keep their current k3s, because Muster's default is only for new clusters. All
-//! other machines take the release that the servers report in their claims (gossiped state).
+//! other machines take the release that the servers report in their claims.
 
 use std::net::IpAddr;
 
@@ -56,7 +56,6 @@ pub struct Halted<'a> {
     pub back: Option<&'a str>,
 }
 
-/// The action to take for the binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BinaryGoal {
     /// Install this release.
@@ -69,10 +68,9 @@ pub enum BinaryGoal {
     Keep(Option<Why>),
 }
 
-/// This machine's facts about its own release.
 #[derive(Debug)]
 pub struct OwnRelease<'a> {
-    /// Its name.
+    /// This machine's node name.
     pub node: &'a str,
     /// `k3s.version`.
     pub version: &'a str,
@@ -119,8 +117,8 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
     {
         return BinaryGoal::Have(release.to_owned());
     }
-    let number = record.wanted_number();
-    let own = halted(record, peers).map(|halted| {
+    let request_number = record.wanted_number();
+    let own_failure = halted(record, peers).map(|halted| {
         let others = || servers.iter().cloned();
         let etcd = peers.live().filter_map(|claim| claim.restart.etcd).max();
         let back = record.ran.as_deref().filter(|ran| match place {
@@ -129,7 +127,7 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
         });
         Halted { on: here.node, release: &halted.release, back, cause: &halted.cause }
     });
-    let reported = || {
+    let reported_failure = || {
         let mut servers = peers.live().filter(|claim| claim.role == Role::Server);
         let back = here.runs.or(here.installed);
         servers.find_map(|claim| {
@@ -138,29 +136,27 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
                 let release = claim.k3s_version.as_deref().filter(|release| Some(*release) != back)?;
                 return Some(Halted { on: &agent.name, release, back, cause: "" });
             }
-            let halted = claim.restart.halted.as_ref().filter(|halted| halted.number >= number)?;
+            let halted = claim.restart.halted.as_ref().filter(|halted| halted.number >= request_number)?;
             Some(Halted { on: &claim.name, release: &halted.release, back, cause: &halted.cause })
         })
     };
+    // A joining server cannot wait: its etcd must not be older than the cluster's.
+    let waits_for_reports = place == DataRole::Follows && !record.is_joining_server();
     aim(&ReleaseFacts {
         version: here.version,
         named: here.named,
         installed: here.installed,
         place,
         servers: &servers,
-        // A new server cannot wait: its etcd must not be older than the cluster's.
-        unreported: (place == DataRole::Follows && !record.is_joining_server())
-            .then(|| unreported(here.listed, peers))
-            .flatten(),
+        unreported: if waits_for_reports { unreported(here.listed, peers) } else { None },
         wanted: record.wanted().map(|wanted| &*wanted.release),
         // An old failure of another release must not hide a new one.
-        halted: own
+        halted: own_failure
             .filter(|own| place != DataRole::Follows || servers.iter().any(|runs| runs == own.release))
-            .or_else(reported),
+            .or_else(reported_failure),
     })
 }
 
-/// The goal for the binary, given the collected facts.
 pub fn aim(facts: &ReleaseFacts<'_>) -> BinaryGoal {
     match (facts.place, facts.installed) {
         (DataRole::New, _) if facts.named => BinaryGoal::Have(facts.version.to_owned()),
@@ -172,8 +168,8 @@ pub fn aim(facts: &ReleaseFacts<'_>) -> BinaryGoal {
                 facts.servers.iter().map(String::as_str).min_by_key(|version| Release::parse(version));
             BinaryGoal::Have(lowest.or_else(|| newest(facts)).unwrap_or(facts.version).to_owned())
         }
-        (DataRole::Follows, Some(kept)) => follows(facts, kept),
-        (DataRole::Server, Some(kept)) => server(facts, kept),
+        (DataRole::Follows, Some(installed)) => choose_for_agent(facts, installed),
+        (DataRole::Server, Some(installed)) => choose_for_server(facts, installed),
     }
 }
 
@@ -225,10 +221,12 @@ fn newest<'a>(facts: &ReleaseFacts<'a>) -> Option<&'a str> {
 }
 
 /// An agent moves to the release that all servers run.
-fn follows(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
+fn choose_for_agent(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
     let reported = || facts.servers.iter().map(String::as_str);
-    let by_age = |version: &&str| Release::parse(version);
-    let (Some(lowest), Some(highest)) = (reported().min_by_key(by_age), reported().max_by_key(by_age)) else {
+    let parse_release = |version: &&str| Release::parse(version);
+    let (Some(lowest), Some(highest)) =
+        (reported().min_by_key(parse_release), reported().max_by_key(parse_release))
+    else {
         return BinaryGoal::Keep(None);
     };
     if let Some(halted) = facts.halted.filter(|halted| halted.release == lowest) {
@@ -245,7 +243,7 @@ fn follows(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
         return BinaryGoal::Have(lowest.to_owned());
     }
     let named = facts.named.then_some(facts.version);
-    let newest = named.into_iter().chain([highest]).max_by_key(by_age).unwrap_or(highest);
+    let newest = named.into_iter().chain([highest]).max_by_key(parse_release).unwrap_or(highest);
     if Release::parse(newest) <= own {
         return BinaryGoal::Keep(None);
     }
@@ -259,7 +257,7 @@ fn follows(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
 }
 
 /// A server takes the newest release that is configured or requested, so an old file causes no downgrade.
-fn server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
+fn choose_for_server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
     let Some(wanted) = newest(facts) else { return BinaryGoal::Keep(None) };
     if let Some(halted) = facts.halted.filter(|halted| halted.release == wanted) {
         if let Some(back) = halted.back.filter(|back| *back != installed) {
@@ -285,7 +283,8 @@ fn server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
             BinaryGoal::Keep(Some(Why::new(Rule::K3sUpgradeRefused, reason.to_string(), next)))
         }
         None if facts.wanted == Some(wanted) => BinaryGoal::Prepare(wanted.to_owned()),
-        // The upgrade may be held for the user's own CRDs, so no other restart must start this release.
+        // This release installs the Gateway API, so the upgrade may be held to protect the user's own CRDs. Only
+        // stage it, or any restart of k3s would start it.
         None if adds_gateway_api(installed, wanted) => BinaryGoal::Prepare(wanted.to_owned()),
         // An operator who configures a release may restart k3s by hand, and expects it to be installed.
         None => BinaryGoal::Have(wanted.to_owned()),
@@ -314,12 +313,12 @@ fn find_older_release<'a>(here: &OwnRelease<'_>, live: &'a [String], peers: &'a 
     let lowest = live.iter().min_by_key(|release| Release::parse(release))?;
     let is_ahead = here.installed.is_some_and(|own| Release::parse(own) > Release::parse(lowest));
 
-    let silent = if live.len() < here.servers { of_a_silent_server(lowest, peers) } else { None };
+    let silent = if live.len() < here.servers { find_silent_servers_release(lowest, peers) } else { None };
     silent.or(is_ahead.then_some(lowest))
 }
 
 /// The release of an unreachable server, if it is one upgrade behind `lowest`. That server's API may still serve.
-fn of_a_silent_server<'a>(lowest: &str, peers: &'a PeerView) -> Option<&'a str> {
+fn find_silent_servers_release<'a>(lowest: &str, peers: &'a PeerView) -> Option<&'a str> {
     let silent = peers.peers.values().filter(|peer| !peer.live && peer.claim.role == Role::Server);
     let is_behind =
         |release: &&str| Release::parse(release) < Release::parse(lowest) && step(release, lowest).is_ok();

@@ -2,7 +2,6 @@
 
 use super::plan::{Act, Plan};
 
-/// The outcome of one step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// Something changed.
@@ -37,6 +36,5 @@ impl Outcome {
 pub struct Report {
     /// The plan that was followed, with failures added to its reasons.
     pub plan: Plan,
-    /// The steps taken, with their outcomes.
     pub done: Vec<(Act, Outcome)>,
 }

@@ -40,10 +40,12 @@ impl Expires for AnnulRequest {
     }
 }
 
+/// An operator's permission to create a cluster.
 impl Expires for OpenRequest {
     fn counts(&self, record: &Record, at: ReadAt) -> bool {
-        let is_open = self.era > record.era || self.era == record.era && record.certificate.is_none();
-        is_open && at.monotonic < Instant::from_millis(self.until_ms)
+        let is_era_without_cluster =
+            self.era > record.era || (self.era == record.era && record.certificate.is_none());
+        is_era_without_cluster && at.monotonic < Instant::from_millis(self.until_ms)
     }
 }
 
@@ -76,6 +78,7 @@ impl Expires for Pause {
     }
 }
 
+/// The request to upgrade Muster itself.
 impl Expires for MusterProgress {
     fn counts(&self, record: &Record, _: ReadAt) -> bool {
         record.certificate.as_ref().is_none_or(|ours| ours.cluster_id == self.release.cluster)

@@ -33,7 +33,7 @@ impl Attempt {
         self.state == State::Running
     }
 
-    /// Whether the runner would take the step again now.
+    /// Whether the attempt has ended, and its backoff has passed.
     pub fn is_over(&self, now: Instant) -> bool {
         match self.state {
             State::Running => false,

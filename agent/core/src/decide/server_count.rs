@@ -1,9 +1,9 @@
 //! The number of servers that the cluster should have while an instance refresh changes the setting `servers`.
 //!
 //! All machines use the highest setting among the machines that stay and may be servers. So the number rises with
-//! the first new machine and falls with the last old one, whichever server does the healing. A spare (an agent
-//! that can be promoted) is ignored once it has failed as a server, because each of its attempts would otherwise
-//! promote another spare, and demote it again.
+//! the first new machine and falls with the last old one, whichever server does the healing. A spare's setting
+//! is ignored once it has failed as a server. Otherwise each of its attempts would raise the number for a while, so
+//! that another spare would be promoted and demoted again.
 
 use super::join::give_up;
 use super::new_settings::{Verdict, judge};
@@ -15,21 +15,23 @@ use crate::gossip::{Claim, Role, WantedRole};
 
 pub(crate) fn count_wanted_servers(seen: &Observed, settings: &Settings) -> usize {
     let own = settings.servers;
-    if !can_resize(own, own) || seen.live().all(|claim| claim.parameters == seen.shared.hash) {
+    let is_too_small_to_resize = !can_resize(own, own);
+    let do_all_agree = seen.live().all(|claim| claim.parameters == seen.shared.hash);
+    if is_too_small_to_resize || do_all_agree {
         return own;
     }
 
-    let counted = seen.live_members().filter(|claim| counts(claim) && is_current(seen.view(), claim));
-    let numbers = counted.filter_map(|claim| read_number(seen, claim));
-    numbers.chain(counts_itself(seen, settings).then_some(own)).max().unwrap_or(own)
+    let counted =
+        seen.live_members().filter(|claim| peer_setting_counts(claim) && is_current(seen.view(), claim));
+    let numbers = counted.filter_map(|claim| read_servers_setting(seen, claim));
+    numbers.chain(own_setting_counts(seen, settings).then_some(own)).max().unwrap_or(own)
 }
 
-fn read_number(seen: &Observed, claim: &Claim) -> Option<usize> {
+fn read_servers_setting(seen: &Observed, claim: &Claim) -> Option<usize> {
     seen.peers.peers.get(&claim.owner)?.parameters.as_ref()?.0.get("servers")?.parse().ok()
 }
 
-/// Whether this peer's `servers` setting counts, judged by its claim (the state that it gossips).
-fn counts(claim: &Claim) -> bool {
+fn peer_setting_counts(claim: &Claim) -> bool {
     if claim.role == Role::Server {
         return !claim.is_departing();
     }
@@ -37,7 +39,7 @@ fn counts(claim: &Claim) -> bool {
 }
 
 /// Whether the servers count this machine's setting. They lack it if it polls them (`asks`) instead of gossiping.
-fn counts_itself(seen: &Observed, settings: &Settings) -> bool {
+fn own_setting_counts(seen: &Observed, settings: &Settings) -> bool {
     let requests = &seen.heal.requests;
     if requests.leave.is_some() || requests.notice.is_some() {
         return false;

@@ -10,8 +10,7 @@ use crate::gossip::Ask;
 use crate::ledger::Data;
 use crate::types::{Phase, Rule, Why};
 
-/// Parks this machine if peers know another certificate (founding record) of the same era. An era (one generation
-/// of the cluster) has only one, so an operator must choose.
+/// Parks this machine if peers know a second birth certificate of the same era, because an operator must choose.
 pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let (record, known) = (&seen.record, seen.record.certificate.as_ref()?);
     // Ignore a rival restore whose machines are switched off, because it leaves nothing to decide.
@@ -35,11 +34,11 @@ pub(super) fn moves_data_aside(seen: &Observed) -> Option<RuleResult> {
     let Data::Discarding { reason } = &seen.record.data else { return None };
     // The configuration must be gone, too, because a founder may have died after it wrote the configuration and
     // before k3s wrote any data.
-    let gone = seen.k3s.has_no_data() && seen.k3s.configuration.is_absent();
+    let is_moved_aside = seen.k3s.has_no_data() && seen.k3s.configuration.is_absent();
     let why = |rule: Rule| Why::new(rule, reason.to_owned(), MOVED_ASIDE);
-    // A server that has left has no role meanwhile, so it announces that it leaves, and is not taken for a joiner.
+    // A leaving server has no role by now, so it keeps announcing its leave, or peers would take it for a newcomer.
     let asks = seen.heal.requests.leave.as_ref().map(|_| Ask::Leaving);
-    if gone {
+    if is_moved_aside {
         let mut next = seen.record.with_data(Data::None);
         next.kept_against = None;
         // The list of voters belongs to the old cluster: this machine may vote again at another address.

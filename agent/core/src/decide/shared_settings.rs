@@ -1,5 +1,4 @@
-//! Compares the revisions (numbered versions) of the cluster's settings that machines report in their claims
-//! (gossiped state). A machine that is behind neither joins nor is promoted to server.
+//! Compares the revisions that machines report. A machine that is behind neither joins nor is promoted to server.
 
 use std::borrow::Cow;
 
@@ -8,12 +7,10 @@ use crate::feature::View;
 use crate::gossip::{Claim, Role};
 use crate::types::{Rule, Why};
 
-/// What this machine reports about its revision.
 pub fn own(seen: View<'_>) -> Option<&RevisionClaim> {
     seen.condition.revision.claim.as_ref()
 }
 
-/// What a peer reports about its revision.
 pub fn of(claim: &Claim) -> Option<&RevisionClaim> {
     claim.restart.revision.as_deref()
 }
@@ -38,8 +35,8 @@ pub fn lacks(seen: View<'_>) -> Option<Why> {
         let next = "correct that here, or set the key for this machine in /etc/muster/override.toml";
         return Some(Why::new(Rule::SettingsRefused, detail, next));
     }
-    let ahead = seen.other_servers().find(|claim| stamp(claim) > own.stamp.as_ref());
-    let detail = match ahead {
+    let newer_server = seen.other_servers().find(|claim| stamp(claim) > own.stamp.as_ref());
+    let detail = match newer_server {
         Some(server) => format!("this machine fetches the cluster's settings from {}", server.name),
         None if own.progress == Progress::Receiving => "this machine applies the cluster's settings".into(),
         None => return None,
@@ -48,33 +45,37 @@ pub fn lacks(seen: View<'_>) -> Option<Why> {
     Some(Why::new(Rule::SettingsChanging, detail, next))
 }
 
-/// Whether a spare (an agent that can be promoted) has the settings that it needs as a server.
+/// Whether a spare has the settings that it needs as a server.
 pub fn is_current(seen: View<'_>, spare: &Claim) -> bool {
     // The last revision whose rollout has begun. A revision that is only proposed does not count.
-    let begun = |stamp: Option<&Stamp>| {
-        stamp.map_or(0, |stamp| stamp.number.saturating_sub((stamp.stage == Stage::Proposed).into()))
+    let last_begun_number = |stamp: Option<&Stamp>| match stamp {
+        Some(stamp) if stamp.stage == Stage::Proposed => stamp.number.saturating_sub(1),
+        Some(stamp) => stamp.number,
+        None => 0,
     };
-    own(seen).is_none_or(|own| begun(stamp(spare)) >= begun(own.stamp.as_ref()))
-        && of(spare).is_none_or(|its| its.progress != Progress::Receiving)
+    own(seen).is_none_or(|own| last_begun_number(stamp(spare)) >= last_begun_number(own.stamp.as_ref()))
+        && of(spare).is_none_or(|revision_claim| revision_claim.progress != Progress::Receiving)
 }
 
 /// Whether both machines run with the same revision, or with none.
 pub(super) fn is_shared_with(seen: View<'_>, other: &Claim) -> bool {
-    let runs_with_it =
-        |its: Option<&RevisionClaim>| its.is_none_or(|its| its.progress != Progress::Receiving);
+    let has_received = |revision_claim: Option<&RevisionClaim>| {
+        revision_claim.is_none_or(|revision_claim| revision_claim.progress != Progress::Receiving)
+    };
 
     own(seen).and_then(|own| own.stamp.as_ref()) == stamp(other)
-        && runs_with_it(own(seen))
-        && runs_with_it(of(other))
+        && has_received(own(seen))
+        && has_received(of(other))
 }
 
 /// Names the server that this machine's restart waits for. A server waits until the previous one has passed its
 /// health check, because k3s is briefly ready even if its kubelet then rejects an argument. Agents go last.
 pub fn waits_for_servers(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
     let rolling = own(seen)?.stamp.as_ref().filter(|stamp| stamp.stage == Stage::Rolling)?;
-    let is_behind = |its: &RevisionClaim| match its.progress {
-        _ if its.stamp.as_ref() != Some(rolling) => true,
+    let is_behind = |revision_claim: &RevisionClaim| match revision_claim.progress {
+        _ if revision_claim.stamp.as_ref() != Some(rolling) => true,
         Progress::Applied => false,
+        // A server that waits for its turn holds back only agents, or all servers would wait for each other.
         Progress::Waiting => role != Role::Server,
         _ => true,
     };

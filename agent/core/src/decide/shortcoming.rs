@@ -9,21 +9,19 @@ const MIN_PATH_MTU: u32 = 1_330;
 /// The measured value in words, or the warning for a missed limit.
 pub type WithinLimit = Result<String, Why>;
 
-fn missed(rule: &'static str, detail: String, fix: &str) -> WithinLimit {
-    Err(Why::named(
-        rule,
-        detail,
-        format!("{fix}; until then machines within the limits become servers first"),
-    ))
+fn limit_missed(rule: &'static str, detail: String, fix: &str) -> WithinLimit {
+    let next = format!("{fix}; until then machines within the limits become servers first");
+    Err(Why::named(rule, detail, next))
 }
 
 pub fn latency(p99_micros: u64, writes: u32, limits: &Limits) -> WithinLimit {
     let (millis, tenths, limit) = (p99_micros / 1_000, p99_micros % 1_000 / 100, limits.max_fsync_ms);
-    let seen = format!("P99 of fdatasync {millis}.{tenths} ms over {writes} writes");
+    let measured = format!("P99 of fdatasync {millis}.{tenths} ms over {writes} writes");
     if p99_micros <= limit.saturating_mul(1_000) {
-        return Ok(seen);
+        return Ok(measured);
     }
-    missed("host.disk.latency", format!("{seen}, limit {limit} ms"), "move k3s's data to a faster disk")
+    let detail = format!("{measured}, limit {limit} ms");
+    limit_missed("host.disk.latency", detail, "move k3s's data to a faster disk")
 }
 
 pub fn free_space(free_mib: u64, largest: &[String], limits: &Limits) -> WithinLimit {
@@ -31,10 +29,10 @@ pub fn free_space(free_mib: u64, largest: &[String], limits: &Limits) -> WithinL
     if free_mib >= wanted {
         return Ok(format!("{free_mib} MiB free"));
     }
-    let most =
+    let largest_directories =
         if largest.is_empty() { String::new() } else { format!("; most is in {}", largest.join(", ")) };
-    let detail = format!("{free_mib} MiB free where k3s's data lie, wanted {wanted}{most}");
-    missed("host.disk.free", detail, "free some space, or use a larger disk")
+    let detail = format!("{free_mib} MiB free where k3s's data lie, wanted {wanted}{largest_directories}");
+    limit_missed("host.disk.free", detail, "free some space, or use a larger disk")
 }
 
 pub fn synchronisation(is_synchronised: bool) -> WithinLimit {
@@ -50,37 +48,39 @@ pub fn offset(is_synchronised: bool, micros: u64, limits: &Limits) -> WithinLimi
         return Ok("not synchronised, so no offset is known".to_owned());
     }
     let (millis, limit) = (micros / 1_000, limits.max_clock_offset_ms);
-    let seen = format!("{millis} ms from its time source");
+    let measured = format!("{millis} ms from its time source");
     if millis <= limit {
-        return Ok(seen);
+        return Ok(measured);
     }
-    missed(
-        "host.time.offset",
-        format!("{seen}, limit {limit}"),
-        "wait until it has settled, or set the clock",
-    )
+    let detail = format!("{measured}, limit {limit}");
+    limit_missed("host.time.offset", detail, "wait until it has settled, or set the clock")
 }
 
-/// `bytes` is the largest packet that reaches the peer, and `own` the MTU of the interface.
-pub fn path_mtu(peer: &str, bytes: u32, own: u32, drops_silently: bool) -> WithinLimit {
-    let lower = format!("set the mtu of the interface to {bytes} on every machine, before k3s starts");
+/// `max_size` is the largest packet that reaches the peer.
+pub fn path_mtu(peer: &str, max_size: u32, own_mtu: u32, drops_silently: bool) -> WithinLimit {
+    let lower_mtu = format!("set the mtu of the interface to {max_size} on every machine, before k3s starts");
     let (detail, next) = if drops_silently {
         (
             format!(
-                "of packets to {peer}, those of {bytes} bytes arrive and those of {own} are silently \
+                "of packets to {peer}, those of {max_size} bytes arrive and those of {own_mtu} are silently \
                  dropped: large ones of etcd and pods never get there"
             ),
-            format!("{lower}, or let ICMP's \"fragmentation needed\" through"),
+            format!("{lower_mtu}, or let ICMP's \"fragmentation needed\" through"),
         )
-    } else if bytes < own {
-        (format!("the way to {peer} carries packets of {bytes} bytes, and the interface sends {own}"), lower)
-    } else if bytes < MIN_PATH_MTU {
+    } else if max_size < own_mtu {
         (
-            format!("the way to {peer} carries {bytes} bytes, which leaves pods less than IPv6 needs"),
+            format!(
+                "the way to {peer} carries packets of {max_size} bytes, and the interface sends {own_mtu}"
+            ),
+            lower_mtu,
+        )
+    } else if max_size < MIN_PATH_MTU {
+        (
+            format!("the way to {peer} carries {max_size} bytes, which leaves pods less than IPv6 needs"),
             format!("raise the mtu of the network to {MIN_PATH_MTU} or more"),
         )
     } else {
-        return Ok(format!("{bytes} bytes to {peer}"));
+        return Ok(format!("{max_size} bytes to {peer}"));
     };
     Err(Why::named("host.peer.mtu", detail, next))
 }

@@ -66,15 +66,16 @@ impl Suppliers {
     /// all.
     pub fn find(own: &NodeId, record: &Record, peers: &PeerView, has_discovery: bool) -> Self {
         let is_server = record.is_member_server();
-        // Exclude `quiet` peers, which poll instead of gossiping, because they may have only a worker token.
+        // Exclude peers that poll instead of gossiping, because they may have only a worker token.
         let is_our_server = |peer: &&Peer| {
             let is_ours = record.certificate.as_ref().is_some_and(|ours| peer.claim.is_of(&ours.cluster_id));
             peer.live && !peer.quiet && peer.claim.role == Role::Server && is_ours
         };
         let all = || peers.peers.values().filter(is_our_server);
 
-        let accept = |peer: &Peer| {
+        let to_supplier = |peer: &Peer| {
             let claim = &peer.claim;
+            // A server accepts files only from the voters in its ledger.
             let is_trusted = !is_server || record.peers.get(&claim.owner).is_some_and(|known| known.voter);
             if !is_trusted {
                 return None;
@@ -87,14 +88,16 @@ impl Suppliers {
                 goes_first: !is_server || claim.owner < *own,
             })
         };
-        let servers: Vec<Supplier> = all().filter_map(accept).collect();
+        let servers: Vec<Supplier> = all().filter_map(to_supplier).collect();
 
         let is_seeking = has_discovery && record.data == Data::None && all().next().is_none();
-        let listening_time = match () {
-            () if is_server && !servers.is_empty() => ANNOUNCEMENT_TIME,
-            () if is_seeking && peers.live().any(|claim| claim.certificate.is_some()) => CONFIRMATION_TIME,
-            () if is_seeking => DISCOVERY_TIME,
-            () => Duration::ZERO,
+        let listening_time = if is_server && !servers.is_empty() {
+            ANNOUNCEMENT_TIME
+        } else if is_seeking {
+            let has_heard_of_cluster = peers.live().any(|claim| claim.certificate.is_some());
+            if has_heard_of_cluster { CONFIRMATION_TIME } else { DISCOVERY_TIME }
+        } else {
+            Duration::ZERO
         };
         Self { servers, listening_time }
     }
@@ -121,7 +124,7 @@ impl Suppliers {
 
     /// The servers that offer this file, with its checksum. `None` if they report different checksums.
     fn find_offer(&self, need: &Need<'_>, name: &str) -> Option<Offer> {
-        let mut agreed = None;
+        let mut common_checksum = None;
         let mut from = Vec::new();
 
         for Supplier { shares, address, .. } in &self.servers {
@@ -129,12 +132,12 @@ impl Suppliers {
             if need.binary_sum.is_some() && shares.find_sum(need.release, need.binary) != need.binary_sum {
                 continue;
             }
-            if *agreed.get_or_insert(sum) != sum {
+            if *common_checksum.get_or_insert(sum) != sum {
                 return None;
             }
             from.push(*address);
         }
-        Some(Offer { name: name.to_owned(), sha256: Sha256::parse(agreed?)?, from })
+        Some(Offer { name: name.to_owned(), sha256: Sha256::parse(common_checksum?)?, from })
     }
 
     /// Whether a server offers a file of this release that none offered `before`.

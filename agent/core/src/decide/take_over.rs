@@ -14,7 +14,7 @@ pub(in crate::decide) fn is_due(seen: &Observed) -> bool {
     let Some((adoption, role)) = seen.record.adoption.as_ref().zip(seen.record.role()) else { return false };
     let is_ordered = adoption.step == Watching && adoption.order > 0 && adoption.failed.is_none();
     let is_unblocked = || seen.heal.adoption.obstacle.is_absent() && held(seen, role).is_none();
-    adoption.step == Switching(Switch::Service) || is_ordered && is_unblocked()
+    adoption.step == Switching(Switch::Service) || (is_ordered && is_unblocked())
 }
 
 /// Why a machine that has the order does not ask for its turn yet. A failure on one server stops all machines.
@@ -29,11 +29,12 @@ pub(in crate::decide) fn held(seen: &Observed, role: Role) -> Option<Cow<'static
         return Some("waits until a server answers".into());
     }
     seen.other_servers().find_map(|claim| {
-        let (name, theirs) = (&claim.name, claim.adoption.as_ref()?);
-        if theirs.obstacle.is_some() {
+        let (name, their_adoption) = (&claim.name, claim.adoption.as_ref()?);
+        if their_adoption.obstacle.is_some() {
             return Some(format!("waits, because {name} cannot be taken over: run muster why there").into());
         }
-        let is_ahead = theirs.switching || role == Role::Agent && theirs.watched;
+        // Every machine waits for a server that is switching. An agent also waits for a server that has not begun.
+        let is_ahead = their_adoption.switching || (role == Role::Agent && their_adoption.watched);
         is_ahead.then(|| format!("waits until {name} is taken over").into())
     })
 }

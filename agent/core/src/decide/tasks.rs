@@ -22,16 +22,18 @@ pub fn searches_store(seen: &Observed, settings: &Settings) -> bool {
         return true;
     }
 
-    let may_act = settings.backups.restores_automatically() && settings.role != WantedRole::Agent;
-    if !may_act || seen.k3s.votes() || seen.live().any(|claim| claim.serves()) {
+    let may_restore = settings.backups.restores_automatically() && settings.role != WantedRole::Agent;
+    if !may_restore || seen.k3s.votes() || seen.live().any(|claim| claim.serves()) {
         return false;
     }
 
     let is_agent = seen.record.is_member() && seen.record.role() == Some(Role::Agent);
+    // An agent takes part only if too few machines before it could vote for the restored cluster.
     !is_agent || super::loss::count_candidates_ahead(seen, settings) < settings.founders
 }
 
-/// Whether this machine asks the machines that its cloud lists if they run a cluster. One about to join does not.
+/// Whether this machine asks the machines that its cloud lists if they run a cluster. A machine that cannot vote yet
+/// first listens for a while, because gossip may tell it of the cluster.
 pub fn asks_neighbours(seen: &Observed, settings: &Settings) -> bool {
     const LISTEN_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
 

@@ -1,7 +1,6 @@
 //! Queries on what a tick has observed, each implemented in one place. Rules call them; they never call a rule.
 //!
-//! A claim is the state that a peer gossips. A `Certificate` is a cluster's founding record, and identifies the
-//! cluster. A `Record` is the content of this machine's ledger (its state file). To vote is to vote in etcd.
+//! A recovery is a numbered decision that one server continues the cluster alone. To vote is to vote in etcd.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -20,7 +19,7 @@ use crate::types::recovery::number;
 use crate::types::{Datastore, Instant, Known, MemberSeen, NodeId, Phase, Rule, Why};
 
 /// The messages of k3s when the cluster has removed this member, or never admitted it.
-const REMOVED: [Rule; 6] = [
+const REMOVAL_FAULTS: [Rule; 6] = [
     Rule::GateTombstone,
     Rule::K3sRemoved,
     Rule::K3sTombstoneNoServer,
@@ -51,7 +50,6 @@ impl Observed {
         peers.any(|peer| peer.claim.address == address || peer.gossip_address.ip() == address)
     }
 
-    /// The claims of live peers.
     pub(super) fn live(&self) -> impl Iterator<Item = &Claim> {
         self.peers.live()
     }
@@ -88,9 +86,9 @@ impl Observed {
     /// that server, unless that server has become an agent or is itself joining.
     pub(super) fn may_join_through(&self, claim: &Claim) -> bool {
         let Some(fold) = &self.record.fold else { return true };
-        let no_longer_serves = |one: &Claim| one.role == Role::Agent || one.phase == Phase::Joining;
+        let no_longer_serves = |peer: &Claim| peer.role == Role::Agent || peer.phase == Phase::Joining;
         fold.address == claim.address
-            || self.live().any(|one| one.address == fold.address && no_longer_serves(one))
+            || self.live().any(|peer| peer.address == fold.address && no_longer_serves(peer))
     }
 
     /// A server of the cluster that can admit a newcomer, preferably the founder. While k3s's passwords
@@ -182,13 +180,16 @@ impl Observed {
 
     /// Whether the cluster lists this machine as a voter; `None` if that is unknown.
     pub(super) fn is_voter(&self, id: &NodeId) -> Option<bool> {
-        let members = self.k3s.members.yes().filter(|_| self.k3s.votes())?;
+        if !self.k3s.votes() {
+            return None;
+        }
+        let members = self.k3s.members.yes()?;
         let nodes = self.heal.nodes.yes()?;
         let votes = |name: &str| has_vote(members, name);
         Some(nodes.iter().any(|node| node.identity.as_deref() == Some(id.as_str()) && votes(&node.name)))
     }
 
-    /// The request with which an operator allowed this machine to found a cluster in the current era (generation).
+    /// The request with which an operator allowed this machine to found a cluster in the current era.
     pub(super) fn open_request(&self) -> Option<&OpenRequest> {
         let request = self.permission.opened.as_ref().filter(|request| request.era == self.record.era);
         self.record.pending_lone_restore().or(request)
@@ -205,8 +206,8 @@ impl Observed {
     /// Whether an operator is restoring this era's cluster, here or on a live peer.
     pub(super) fn is_restored(&self, era: u64) -> bool {
         let restores = |claim: &Claim| {
-            claim.restores.is_some()
-                || claim.annulment.as_ref().is_some_and(|end| end.restore == Some(RestoreKind::Alone))
+            let kind = claim.annulment.as_ref().and_then(|annulment| annulment.restore);
+            claim.restores.is_some() || kind == Some(RestoreKind::Alone)
         };
         self.record.restores.is_some() || self.live().any(|claim| claim.era > era && restores(claim))
     }
@@ -263,8 +264,7 @@ impl Observed {
 
     /// Whether this machine has server data to lose. A machine that has not joined yet has none.
     pub(super) fn holds_data(&self) -> bool {
-        let joins = matches!(self.record.data, Data::Joining { .. });
-        is_server(&self.record) && !(joins && self.k3s.server_data.is_absent())
+        is_server(&self.record) && !self.has_no_cluster_data()
     }
 
     /// Whether a server's data is missing from the disk. It is missing without etcd's log, whatever other
@@ -318,8 +318,8 @@ impl K3sSeen {
     pub(super) fn removal_notice(&self) -> Option<Why> {
         let stopped = matches!(self.server_unit, Known::Yes(UnitSeen::Inactive | UnitSeen::Failed));
         let outdated = stopped && self.server_data.is_absent();
-        let notice = self.faults.iter().find(|fault| REMOVED.contains(&fault.rule()));
-        notice.filter(|_| !outdated).map(K3sFault::why)
+        let notice = self.faults.iter().find(|fault| REMOVAL_FAULTS.contains(&fault.rule()));
+        if outdated { None } else { notice.map(K3sFault::why) }
     }
 
     pub(super) fn has_fault(&self, rule: Rule) -> bool {

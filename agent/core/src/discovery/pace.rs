@@ -17,14 +17,12 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// A pace in milliseconds (the deadline and the first pause) and seconds (the longest and the settled
-    /// one).
-    pub const fn of(deadline_ms: u64, first_ms: u64, longest: u64, settled: u64) -> Self {
+    pub const fn of(timeout_ms: u64, first_ms: u64, longest_secs: u64, settled_secs: u64) -> Self {
         Self {
-            timeout: Duration::from_millis(deadline_ms),
+            timeout: Duration::from_millis(timeout_ms),
             first: Duration::from_millis(first_ms),
-            longest: Duration::from_secs(longest),
-            settled: Duration::from_secs(settled),
+            longest: Duration::from_secs(longest_secs),
+            settled: Duration::from_secs(settled_secs),
         }
     }
 }
@@ -51,7 +49,6 @@ pub fn greeting(times: u32) -> Duration {
 /// The pause between greetings once enough peers are live.
 pub const GREETING_SETTLED: Duration = Duration::from_secs(60);
 
-/// The machine counts of the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerCounts {
     /// Peers live now, without this node.
@@ -67,13 +64,14 @@ pub struct PeerCounts {
 /// Whether to search for peers. A node searches if it is alone, sees too few machines to create a cluster, or
 /// sees no majority of the wanted servers or of the machines that were live within the last hour. So two
 /// halves that lost each other meet soon. Two complete groups that have never met do not search, and meet
-/// through the slow check.
+/// through the rare requests of `Pace::settled`.
 pub fn is_seeking(counts: PeerCounts) -> bool {
-    let here = counts.live + 1;
+    let reachable = counts.live + 1;
     let majority = |of: usize| of / 2 + 1;
-    let lone = counts.servers == 1 && counts.founders == 1;
-    let wanted = counts.founders.max(majority(counts.servers)).max(majority(here + counts.lost));
-    here < if lone { wanted } else { wanted.max(2) }
+    let is_single_node_cluster = counts.servers == 1 && counts.founders == 1;
+    let wanted = counts.founders.max(majority(counts.servers)).max(majority(reachable + counts.lost));
+    let minimum = if is_single_node_cluster { 1 } else { 2 };
+    reachable < wanted.max(minimum)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Builds this node's claim (the signed state that it gossips) from its ledger on disk and the current plan.
+//! Builds this node's claim from its ledger on disk and the current plan.
 
 use std::borrow::Cow;
 
@@ -38,11 +38,12 @@ pub fn build_claim(
     let fact = |known: &Known<bool>| known.yes().copied();
     let role = claimed_role(record);
     let in_cluster = record.role().is_some();
-    let server = in_cluster && role == Role::Server;
-    // A machine that was configured to join counts as having begun, whatever is on its disk, because the founder's
-    // member list may already show it.
-    let begun = matches!(record.data, Data::Joining { .. }) && seen.k3s.configured_server.yes().is_some();
-    let certified = record.certificate.is_some();
+    let is_server = in_cluster && role == Role::Server;
+    // Peers take any value of `ready` as a sign that this machine has begun to join. So send one as soon as k3s is
+    // configured to join, whatever is on the disk, because the founder's member list may already show this machine.
+    let has_begun_joining =
+        matches!(record.data, Data::Joining { .. }) && seen.k3s.configured_server.yes().is_some();
+    let has_certificate = record.certificate.is_some();
     let asks = plan.asks;
     let verdict = new_settings::judge(seen, settings);
     let mut claim = Claim {
@@ -62,12 +63,12 @@ pub fn build_claim(
         removed: Vec::new(),
         parameters: seen.shared.hash.clone(),
         era: record.era,
-        register: (!certified).then(|| record.register.clone()),
-        proposal: record.proposal.clone().filter(|_| !certified),
+        register: (!has_certificate).then(|| record.register.clone()),
+        proposal: if has_certificate { None } else { record.proposal.clone() },
         certificate: record.certificate.clone(),
-        log: crate::decide::damage::whole_log(seen).filter(|_| server),
+        log: if is_server { crate::decide::damage::whole_log(seen) } else { None },
         no_vote: seen.no_vote(record),
-        is_excused: (server && !seen.k3s.serves()).then(|| crate::decide::damage::is_excused(seen)),
+        is_excused: (is_server && !seen.k3s.serves()).then(|| crate::decide::damage::is_excused(seen)),
         annulment: record.annulment.clone(),
         recovery: record.recovery.clone(),
         // Fenced means that no server from before the recovery can run here. k3s may still serve data that is
@@ -77,18 +78,18 @@ pub fn build_claim(
         permission: permission_claim(seen, settings, record),
         phase: plan.phase,
         role,
-        voter: fact(&seen.k3s.voter).filter(|_| server),
-        api: fact(&seen.k3s.api).filter(|_| server),
-        ready: fact(&seen.k3s.ready).or(begun.then_some(false)).filter(|_| in_cluster),
+        voter: if is_server { fact(&seen.k3s.voter) } else { None },
+        api: if is_server { fact(&seen.k3s.api) } else { None },
+        ready: if in_cluster { fact(&seen.k3s.ready).or(has_begun_joining.then_some(false)) } else { None },
         identity_hashes: own.identity_hashes,
         k3s_version: own.k3s_version,
         shares: own.shares,
         muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
         receipts: own.receipts.iter().map(Receipt::for_claim).collect(),
-        is_join_healthy: (server && plan.phase == Phase::Joining).then_some(plan.is_join_healthy),
+        is_join_healthy: (is_server && plan.phase == Phase::Joining).then_some(plan.is_join_healthy),
         restart: restart_claim(seen, record, in_cluster.then_some(role)),
         token: TokenClaim {
-            retired: !certified && is_token_retired(seen, settings),
+            retired: !has_certificate && is_token_retired(seen, settings),
             past: own.past_tokens,
             ..TokenClaim::default()
         },
@@ -101,16 +102,16 @@ pub fn build_claim(
         hands_over: true,
         checks_settings: verdict == Verdict::Pending,
         unusable: verdict.into_unusable().map(Box::new),
-        group: seen.discovery.group.id.clone().filter(|_| settings.role != WantedRole::Agent),
+        group: if settings.role == WantedRole::Agent { None } else { seen.discovery.group.id.clone() },
         only_reports: settings.healing.mode == HealingMode::Off,
-        has_given_up: !server && record.gave_up.is_some(),
+        has_given_up: !is_server && record.gave_up.is_some(),
         traffic: TrafficClaim::default(),
         failover: None,
         backup: None,
-        restores: requested_backup(seen, record).filter(|_| record.certificate.is_none()),
+        restores: if has_certificate { None } else { requested_backup(seen, record) },
         adoption: adoption::claim(seen, record),
         asks,
-        why: asks.map_or_else(|| blocking(plan), |asks| asks.rule().into()),
+        why: asks.map_or_else(|| blocking_rule(plan), |asks| asks.rule().into()),
     };
 
     if record.restores_alone() {
@@ -134,22 +135,23 @@ pub(super) fn claimed_role(record: &Record) -> Role {
 /// The core's part of the claim about planned restarts.
 fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> RestartClaim {
     let Some(role) = role else { return RestartClaim::default() };
-    let server = role == Role::Server;
+    let is_server = role == Role::Server;
+    // Not from the ledger: a server with a full disk must not keep a pause whose time is over.
+    let pause = if is_server { seen.heal.pause.as_ref() } else { None };
     RestartClaim {
         due: change::is_due(seen),
         next: seen.heal.restart.release.next.clone(),
-        wanted: record.wanted().cloned().filter(|_| server),
+        wanted: if is_server { record.wanted().cloned() } else { None },
         halted: release::halted(record, &seen.peers).cloned(),
         unhealthy: change::unhealthy_claim(seen, role),
         agents_wait: change::agents_wait_claim(seen),
-        // Not from the ledger: a server with a full disk must not keep a pause whose time is over.
-        pause: seen.heal.pause.as_ref().filter(|_| server).map(|pause| Box::new(pause.order.clone())),
+        pause: pause.map(|pause| Box::new(pause.order.clone())),
         ..RestartClaim::default()
     }
 }
 
 /// The blocking rule; empty for a node that serves.
-fn blocking(plan: &Plan) -> Cow<'static, str> {
+fn blocking_rule(plan: &Plan) -> Cow<'static, str> {
     match plan.why.first() {
         Some(why) if plan.phase != Phase::Serving => why.rule.clone(),
         _ => Cow::Borrowed(""),

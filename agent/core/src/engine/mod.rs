@@ -1,5 +1,4 @@
-//! Muster's control loop: observe, decide, write the ledger (its state file), publish its claim (the state that it
-//! gossips), act, report. It wakes on a change or at the plan's deadline.
+//! Muster's control loop: observe, decide, write the ledger, publish the claim, act, report, and wait.
 //!
 //! Safety depends on writing before publishing: a claim is built from the record that [`World::commit`] returned,
 //! never from the one that was planned.

@@ -69,7 +69,8 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     if let Remedy::RemoveMember { address, uid, loss, .. } = remedy {
         let is_lost =
             |node: &NodeSeen| uid.as_ref() == Some(&node.uid) && (*loss != Loss::Silent || !node.is_ready());
-        // A Node that is stuck in deletion no longer represents a machine.
+        // Refuse if another Node has the name now, or if a silent server is Ready again. A Node that is stuck in
+        // deletion does not count, because it no longer represents a machine.
         return match &node {
             Some(node) if !node.deleting && !is_lost(node) => {
                 Outcome::Refused(format!("node {name} is Ready, or new"))
@@ -79,7 +80,7 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     }
     let Some(node) = node else {
         return match remedy {
-            // Its Node was deleted, but lacked k3s's label, so the member remained.
+            // k3s removes the member of a deleted Node only if the Node had k3s's label, so a member may remain.
             Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } => {
                 remove_member(ops, name, None, None).await
             }
@@ -131,7 +132,7 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     }
 }
 
-/// Removes a member directly in etcd. It is identified by name, and by address if known.
+/// Removes a member directly in etcd. It is identified by name, and by `address` unless that is `None`.
 async fn remove_member<H: ClusterOps>(
     ops: &mut H,
     name: &str,

@@ -16,22 +16,24 @@ pub(super) async fn run_steps<W: World>(
     seen: &Observed,
     plan: &mut Plan,
 ) -> Vec<(Act, Outcome)> {
-    let mut done = Vec::new();
-    let mut failed: Vec<Act> = Vec::new();
+    let mut step_outcomes = Vec::new();
+    let mut failed_steps: Vec<Act> = Vec::new();
     world.retries().forget_old(seen.now);
     for act in std::mem::take(&mut plan.acts) {
-        if failed.iter().any(|earlier| depends_on(&act, earlier)) {
+        if failed_steps.iter().any(|earlier| depends_on(&act, earlier)) {
             continue;
         }
 
-        // Skip a step whose job still runs or that is in backoff. It does not block later steps.
+        // Do not run a step whose job still runs, or that waits for its backoff. Neither blocks later steps.
         if let Some(attempt) = find_attempt(world, &act)
             && !attempt.is_over(seen.now)
         {
             if let Some(cause) = &attempt.failure {
                 report_failure(plan, &act, cause);
-                if !attempt.is_running() {
-                    done.push((act, Outcome::Failed(cause.clone())));
+                // During the backoff, repeat the last failure as the outcome, because the step has still not worked.
+                let is_backing_off = !attempt.is_running();
+                if is_backing_off {
+                    step_outcomes.push((act, Outcome::Failed(cause.clone())));
                 }
             }
             continue;
@@ -40,23 +42,24 @@ pub(super) async fn run_steps<W: World>(
         let outcome = run_step(world, seen, plan.commit.as_deref().unwrap_or(&seen.record), &act).await;
         if let Some(cause) = outcome.failure() {
             report_failure(plan, &act, cause);
-            failed.push(act.clone());
+            failed_steps.push(act.clone());
         } else if let Some(Attempt { failure: Some(cause), .. }) = find_attempt(world, &act) {
             // A new job has begun. Report the earlier failure until it succeeds.
             report_failure(plan, &act, cause);
         }
-        done.push((act, outcome));
+        step_outcomes.push((act, outcome));
     }
 
-    let mut ended = Vec::new();
+    let mut outcomes = Vec::new();
     for (step, outcome) in world.retries().take_ended_jobs() {
         let result = (Act::Feature(step), outcome);
-        if !done.contains(&result) {
-            ended.push(result);
+        // A job that has just failed is in backoff, so the loop above may have listed its failure already.
+        if !step_outcomes.contains(&result) {
+            outcomes.push(result);
         }
     }
-    ended.extend(done);
-    ended
+    outcomes.extend(step_outcomes);
+    outcomes
 }
 
 fn report_failure(plan: &mut Plan, act: &Act, cause: &str) {
@@ -69,6 +72,8 @@ fn report_failure(plan: &mut Plan, act: &Act, cause: &str) {
     plan.why.insert(place, Why::new(rule_of(act), cause.to_owned(), "tried again"));
 }
 
+/// Whether `act` is skipped after `earlier` has failed. A feature's failure skips only the steps of that feature.
+/// A failure of the core skips every later step of the core, and the features' steps that need the core.
 fn depends_on(act: &Act, earlier: &Act) -> bool {
     match (act, earlier) {
         (Act::Feature(step), Act::Feature(earlier)) => step.feature == earlier.feature,

@@ -1,5 +1,4 @@
-//! The readings and effects that the control loop needs. The ledger is Muster's state file, and the claim is the
-//! state that this machine gossips.
+//! The readings and effects that the control loop needs.
 
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use crate::types::Why;
 pub trait World {
     /// Reads everything that a decision needs. It writes nothing, and starts no task.
     async fn observe(&mut self) -> Observed;
-    /// Saves the facts for the gate (the check before each start of k3s) and for Muster's next start, deletes
+    /// Saves the facts for the gate and for Muster's next start, deletes
     /// expired requests, and starts or stops the background tasks. The next tick retries any failure.
     fn keep_up(&mut self, _seen: &Observed) {}
     /// The ages of this machine's reasons. They are only displayed.

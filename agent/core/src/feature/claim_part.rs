@@ -1,5 +1,4 @@
-//! The parts of a claim (the state that a machine gossips) that features write. A feature has one part at most,
-//! and can change no other field.
+//! The parts of a claim that features write. A feature has one part at most, and can change no other field.
 
 use crate::config::revisions::RevisionClaim;
 use crate::gossip::{

@@ -43,7 +43,7 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
 
     // Its messages.
 
-    /// Its part of this machine's claim (the state that the machine gossips).
+    /// Its part of this machine's claim.
     fn claim(_seen: View<'_, Self>, _role: Role) -> Option<ClaimPart> {
         None
     }
@@ -78,12 +78,13 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
     }
 
     /// Makes this machine wait on its way into the cluster, or out of it.
-    fn hold(_seen: View<'_, Self>, _passage: Checkpoint) -> Option<Hold<Self::Step>> {
+    fn hold(_seen: View<'_, Self>, _checkpoint: Checkpoint) -> Option<Hold<Self::Step>> {
         None
     }
 
-    /// Why this machine must not tell its autoscaling group to terminate it. `then` says what it does meanwhile.
-    fn object_to_end(_seen: View<'_, Self>, _then: &str) -> Option<Objection> {
+    /// Why this machine must not tell its autoscaling group to terminate it. `meanwhile` is text for the
+    /// advice, and says what the machine does until then.
+    fn object_to_end(_seen: View<'_, Self>, _meanwhile: &str) -> Option<Objection> {
         None
     }
 
@@ -94,7 +95,7 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
 
     /// Asks the healer (the server that repairs the cluster) for an action, which is checked like the healer's
     /// own.
-    fn advise_healer(_seen: View<'_, Self>, _occasion: HealerPhase<'_>) -> Option<Advice> {
+    fn advise_healer(_seen: View<'_, Self>, _phase: HealerPhase<'_>) -> Option<Advice> {
         None
     }
 }

@@ -9,7 +9,7 @@ use crate::config::revisions::RevisionClaim;
 use crate::gossip::{BackupClaim, Unhealthy};
 use crate::types::{Instance, Phase, Why};
 
-/// After this time since Muster's start, a machine joins with what it has, and catches up as a member.
+/// How long after Muster's start a feature may keep a new machine from joining. It then catches up as a member.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// This machine's condition, as far as only features know it. The default is that of a machine without features.
@@ -43,7 +43,7 @@ pub enum PodResult {
     Skipped,
     Pending,
     Passed,
-    /// With Kubernetes's own words.
+    /// With the error message from Kubernetes.
     Failed(String),
 }
 
@@ -51,7 +51,8 @@ pub enum PodResult {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RevisionSeen {
     pub claim: Option<RevisionClaim>,
-    /// Whether the settings in force have yet to be applied here. An operator has then agreed to the restart.
+    /// Whether the cluster's current revision has yet to be applied here. By publishing that revision, an operator has
+    /// agreed to the restart of k3s.
     pub ordered: bool,
     /// Whether k3s is unhealthy, and restarts at once, outside the rolling restart, for settings that may cure it.
     pub runs_failed: bool,

@@ -87,10 +87,10 @@ pub(crate) trait AnyFeature: Any + Debug + Send + Sync {
     fn find_due(&self, seen: View<'_>, role: Role) -> Option<Due<FeatureStep>>;
     fn find_planned(&self, seen: View<'_>) -> Known<QueueEntry>;
     fn find_hazard(&self, seen: View<'_>, hazard: Hazard) -> Known<Why>;
-    fn hold(&self, seen: View<'_>, passage: Checkpoint) -> Option<Hold<FeatureStep>>;
-    fn object_to_end(&self, seen: View<'_>, then: &str) -> Option<Objection>;
+    fn hold(&self, seen: View<'_>, checkpoint: Checkpoint) -> Option<Hold<FeatureStep>>;
+    fn object_to_end(&self, seen: View<'_>, meanwhile: &str) -> Option<Objection>;
     fn has_stored_cluster(&self, seen: View<'_>) -> bool;
-    fn advise_healer(&self, seen: View<'_>, occasion: HealerPhase<'_>) -> Option<Advice>;
+    fn advise_healer(&self, seen: View<'_>, phase: HealerPhase<'_>) -> Option<Advice>;
 }
 
 fn wrap_steps<F: Feature>(work: Work<F::Step>) -> Work<FeatureStep> {
@@ -158,21 +158,21 @@ impl<F: Feature> AnyFeature for F {
         F::find_hazard(seen.with(self), hazard)
     }
 
-    fn hold(&self, seen: View<'_>, passage: Checkpoint) -> Option<Hold<FeatureStep>> {
-        let Hold { phase, why, note, step, wake } = F::hold(seen.with(self), passage)?;
+    fn hold(&self, seen: View<'_>, checkpoint: Checkpoint) -> Option<Hold<FeatureStep>> {
+        let Hold { phase, why, note, step, wake } = F::hold(seen.with(self), checkpoint)?;
         let step = step.map(|step| FeatureStep::new(F::NAME, step).after_core());
         Some(Hold { phase, why, note, step, wake })
     }
 
-    fn object_to_end(&self, seen: View<'_>, then: &str) -> Option<Objection> {
-        F::object_to_end(seen.with(self), then)
+    fn object_to_end(&self, seen: View<'_>, meanwhile: &str) -> Option<Objection> {
+        F::object_to_end(seen.with(self), meanwhile)
     }
 
     fn has_stored_cluster(&self, seen: View<'_>) -> bool {
         F::has_stored_cluster(seen.with(self))
     }
 
-    fn advise_healer(&self, seen: View<'_>, occasion: HealerPhase<'_>) -> Option<Advice> {
-        F::advise_healer(seen.with(self), occasion)
+    fn advise_healer(&self, seen: View<'_>, phase: HealerPhase<'_>) -> Option<Advice> {
+        F::advise_healer(seen.with(self), phase)
     }
 }

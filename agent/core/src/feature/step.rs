@@ -29,7 +29,7 @@ pub struct Declaration {
     /// Its row in the table of `admission`. `None` if it interrupts nothing, or continues a change that is on disk.
     pub admission: Option<Operation>,
     pub guard: Guard,
-    /// `None` if it is routine, and can be taken back.
+    /// Its line in the decision log. `None` if the step is routine, and can be undone.
     pub log: Option<LogEntry>,
     /// The rule under which its failure is reported.
     pub failure: Rule,
@@ -38,7 +38,7 @@ pub struct Declaration {
     pub writes: &'static [Write],
 }
 
-/// The precondition that is checked again just before a step. Each but the first includes `Managed`.
+/// The precondition that is checked again just before a step. All except `None` also require `Managed`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Guard {
     /// It runs even if the ledger cannot be written, or k3s belongs to another tool.
@@ -46,7 +46,7 @@ pub enum Guard {
     /// Muster runs this machine's k3s.
     Managed,
     Member,
-    /// The cluster is still on this branch, so it has had no recovery since.
+    /// This machine is still a member of this branch: the same cluster, with no recovery since.
     MemberOf(Branch),
     Server,
     ServerWithQuorum,

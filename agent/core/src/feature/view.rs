@@ -1,5 +1,4 @@
-//! The read-only view that a feature decides on. A claim is the state that a peer gossips, `Record` is this
-//! machine's state file (the ledger), and the healer is the one server that repairs the cluster.
+//! The read-only view that a feature decides on. The healer is the one server that repairs the cluster.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -18,6 +17,7 @@ use crate::types::{Datastore, Hazard, InstancesSeen, Instant, Known, MemberSeen,
 /// This machine, the cluster, and the facts of one feature.
 #[derive(Clone)]
 pub struct View<'a, F = ()> {
+    /// The feature's own facts.
     pub own: &'a F,
     /// Time since boot.
     pub now: Instant,

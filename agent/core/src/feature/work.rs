@@ -1,5 +1,4 @@
-//! What a feature adds to the plan of a tick: steps, reasons for the status, and changes to the ledger (state
-//! file).
+//! What a feature adds to the plan of a tick: steps, reasons for the status, and changes to the ledger.
 
 use crate::gossip::Role;
 use crate::ledger::Record;

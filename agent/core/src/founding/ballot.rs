@@ -1,7 +1,7 @@
-//! The data of the Paxos vote that creates a cluster. It chooses one `Certificate`, the cluster's founding record
-//! (not a TLS certificate), for each era. An era ends when its cluster is annulled (abandoned).
+//! The data of the Paxos vote that creates a cluster. It chooses one birth certificate for each era.
 //!
-//! A register is written only by its owner, synced to the owner's disk before it is published, and read by all.
+//! Each founder keeps its promise and its vote in a register. Only the owner writes a register, and syncs it to disk
+//! before gossiping it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,9 +15,7 @@ use crate::types::{CaHash, ClusterId, NodeId, ParametersHash};
 /// The counter is incremented and synced before use, so that a proposer that restarts never reuses one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
-    /// Durable counter of the proposer.
     pub counter: u64,
-    /// The proposer.
     pub node: NodeId,
 }
 
@@ -29,7 +27,7 @@ pub struct Certificate {
     pub cluster_id: ClusterId,
     /// The number of this founding: 1, plus one for every annulment.
     pub era: u64,
-    /// The hash that `K10<hash>::` must carry to join this cluster.
+    /// The hash of the cluster's CA, as in a k3s join token: `K10<hash>::...`.
     pub ca_hash: CaHash,
     /// The one node that runs k3s with `cluster-init`.
     pub founder: NodeId,
@@ -139,9 +137,9 @@ pub struct Annulment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestoreKind {
-    /// A person has ordered one machine to restore the cluster.
+    /// An operator has ordered one machine to restore the cluster.
     Alone,
-    /// Neither a person nor a cloud has confirmed the loss, or a person rehearses. The original may return.
+    /// Nobody has confirmed the loss, or an operator rehearses a restore. The original cluster may return.
     OnSilence,
     #[serde(other)]
     Unknown,

@@ -18,10 +18,11 @@ pub struct LineagePosition {
     pub cluster: ClusterId,
     /// It grows with each restore.
     pub era: u64,
-    /// Whether it was restored only because its predecessor was silent. No person or cloud has confirmed that loss.
+    /// Whether it was restored only because its predecessor was unreachable, with no confirmation of the loss.
     pub presumes_loss: bool,
-    /// The number of its last recovery, and the survivor if that is known.
+    /// The number of its last recovery from a lost quorum; 0 for none.
     pub recovery: u64,
+    /// The server whose data that recovery kept, if known.
     pub survivor: Option<NodeId>,
 }
 
@@ -29,14 +30,14 @@ pub struct LineagePosition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Precedence {
     SameCluster,
-    /// One has no cluster, or they are of different lineages.
+    /// One side has no cluster, or the clusters are of different lineages.
     Unrelated,
     Ours,
     Theirs,
 }
 
 impl LineagePosition {
-    /// `certificate` is the cluster's founding record, and `opened_by` the record that abandoned its predecessor.
+    /// `opened_by` is the annulment of the cluster's predecessor.
     pub fn new(
         certificate: &Certificate,
         opened_by: Option<&Annulment>,
@@ -46,14 +47,15 @@ impl LineagePosition {
             ca: certificate.ca_hash.clone(),
             cluster: certificate.cluster_id.clone(),
             era: certificate.era,
-            presumes_loss: opened_by.is_some_and(|end| end.restore == Some(RestoreKind::OnSilence)),
+            presumes_loss: opened_by
+                .is_some_and(|annulment| annulment.restore == Some(RestoreKind::OnSilence)),
             recovery: number(recovery),
             survivor: recovery.map(|recovery| recovery.survivor.clone()),
         }
     }
 
-    /// The later cluster prevails, unless it only presumes the loss of the earlier one. In a tie, the lower ID
-    /// does.
+    /// Within one cluster, the later recovery prevails. Between two clusters the later era does, unless it only
+    /// presumes the loss of the earlier one. A tie goes to the lower ID of the survivor or cluster.
     pub fn compare(&self, other: &Self) -> Precedence {
         if self.ca != other.ca {
             return Precedence::Unrelated;
@@ -64,8 +66,8 @@ impl LineagePosition {
         } else {
             let later = if self.era > other.era { self } else { other };
             let by_era = self.era.cmp(&other.era);
-            let by_right = if later.presumes_loss { by_era.reverse() } else { by_era };
-            by_right.then(other.cluster.cmp(&self.cluster))
+            let by_precedence = if later.presumes_loss { by_era.reverse() } else { by_era };
+            by_precedence.then(other.cluster.cmp(&self.cluster))
         };
         match order {
             Ordering::Greater => Precedence::Ours,

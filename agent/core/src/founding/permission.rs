@@ -1,9 +1,11 @@
 //! The permission to create a cluster, which expires a few days after the token was made.
 //!
-//! New machines cannot tell a group without a cluster from one whose machines are away, so an autoscaling
-//! group could create a second cluster. A cluster is normally created within days of its token. An older
-//! token therefore needs an operator's request. Machines that joined the founding vote in time may finish it: that
-//! adds no voter, and the bound on voters is what prevents a second cluster.
+//! New machines cannot tell whether no cluster exists or its machines are only off, so an autoscaling group could
+//! create a second cluster. A cluster is normally created within days of its token, so an older token needs an
+//! operator's request (`muster founding open`). So does a token whose backup bucket shows an earlier cluster.
+//!
+//! Machines that joined the election of the founder in time may finish it. Only additional voters could form a
+//! second majority, and the expiry keeps those out.
 
 use std::sync::Arc;
 
@@ -28,19 +30,18 @@ impl FoundingDays {
     pub const NEVER: Self = Self { from: None, until: Date::MIN };
 
     /// The configured date overrides the token's. `None` without either: such a token never expires.
-    pub fn of(birth: Option<TokenDate>, configured: Option<Date>) -> Option<Self> {
-        let until = configured.or_else(|| birth.map(TokenDate::until))?;
-        Some(Self { from: birth.map(|birth| birth.day), until })
+    pub fn of(token_date: Option<TokenDate>, configured: Option<Date>) -> Option<Self> {
+        let until = configured.or_else(|| token_date.map(TokenDate::until))?;
+        Some(Self { from: token_date.map(|date| date.day), until })
     }
 }
 
 /// An operator's request on this machine to allow creating a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct OpenRequest {
-    /// The era (the generation number of the cluster) that it allows.
+    /// The era in which it allows a new cluster.
     pub era: u64,
-    /// When it expires, in milliseconds since boot. The file does not outlive a boot either: no wall clock is
-    /// needed.
+    /// When it expires, in milliseconds since boot. That is enough, because a reboot deletes the request's file.
     pub until_ms: u64,
     pub reason: String,
     /// The backup that the cluster starts from; `None` for an empty cluster.
@@ -68,7 +69,7 @@ pub struct PermissionClaim {
     /// An operator gave permission on this node. It extends to every node that receives this claim.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opened: bool,
-    /// A person chose the backup that this node restores. Muster 0.4.0 shows that only by `opened`.
+    /// An operator chose the backup that this node restores. Muster 0.4.0 sets only `opened` in that case.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deliberate: bool,
     /// The operator's request on this node is for a copy.
@@ -121,14 +122,13 @@ pub enum Permission {
 }
 
 impl Permission {
-    /// `opened` is whether an operator's request is in force.
     pub fn of(
         window: Option<FoundingDays>,
         today: &Known<Date>,
-        opened: bool,
+        has_operator_request: bool,
         store: &Known<Arc<StoreContents>>,
     ) -> Self {
-        if opened {
+        if has_operator_request {
             return Self::Open;
         }
         if let Known::Unknown(unread) = store {

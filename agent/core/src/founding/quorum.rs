@@ -1,11 +1,10 @@
-//! The arithmetic of the single-decree Paxos that chooses a cluster's founding record, its `Certificate`.
-//! Acceptors send no replies: each publishes its state, a register, which the others read. `founders` is the
-//! quorum size.
+//! The arithmetic of the single-decree Paxos that chooses a cluster's birth certificate. Acceptors send no
+//! replies: each publishes its state, a register, which the others read.
 //!
-//! Agreement rests on three facts, each of which has a control in the tests that must break without it: a
-//! register is synced before it is published; a ballot is never used twice; two sets of `founders` voters out
-//! of fewer than `2 x founders` identities share a member. Reading stale registers costs time, never safety:
-//! a register only moves forward, and an old acceptance still counts.
+//! Agreement rests on three facts, and for each a test shows that agreement breaks without it: a register is
+//! synced before it is published; a ballot is never used twice; two sets of `quorum` voters out of fewer than
+//! `2 x quorum` identities share a member. Reading stale registers costs time, never safety: a register only
+//! moves forward, and an old acceptance still counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +15,10 @@ use crate::types::NodeId;
 /// Registers by owner: this node's own from its disk, the others' as their owners signed them.
 pub type Registers<'a> = BTreeMap<&'a NodeId, &'a Register>;
 
-/// The maximum number of distinct identities that may ever vote in one era. Any two sets of `founders` among
+/// The maximum number of distinct identities that may ever vote in one era. Any two sets of `quorum` among
 /// that many overlap.
-pub fn most_voters(founders: usize) -> usize {
-    (2 * founders).saturating_sub(1)
+pub fn most_voters(quorum: usize) -> usize {
+    (2 * quorum).saturating_sub(1)
 }
 
 /// Votes that a certificate needs if this many identities may vote, so that any two quorums overlap.
@@ -31,23 +30,22 @@ pub const fn votes_among(identities: usize) -> usize {
 /// listed.
 const REPLACEABLE_FOUNDERS: usize = 2;
 
-/// Votes that a certificate needs if the voting machines are listed. A listed machine that is wiped votes as
-/// a new identity; with three or more machines, two may be wiped. With fewer machines all must vote, because
-/// one alone must not choose.
+/// Votes that a certificate needs if the settings list the founders. A wiped machine votes again as a new
+/// identity, so the majority allows for extra identities. It never exceeds the number of listed machines.
 pub const fn votes_of_list(listed: usize) -> usize {
     let votes = votes_among(listed + REPLACEABLE_FOUNDERS);
     if votes < listed { votes } else { listed }
 }
 
-/// The certificate that `founders` registers accepted under one and the same ballot, if there is one.
-pub fn chosen<'a>(registers: &Registers<'a>, founders: usize) -> Option<&'a Arc<Certificate>> {
+/// The certificate that `quorum` registers accepted under one and the same ballot, if there is one.
+pub fn chosen<'a>(registers: &Registers<'a>, quorum: usize) -> Option<&'a Arc<Certificate>> {
     let mut votes: BTreeMap<&Accepted, usize> = BTreeMap::new();
     for register in registers.values() {
         if let Some(accepted) = &register.accepted {
             *votes.entry(accepted).or_default() += 1;
         }
     }
-    votes.into_iter().find(|(_, count)| *count >= founders.max(1)).map(|(accepted, _)| &accepted.certificate)
+    votes.into_iter().find(|(_, count)| *count >= quorum.max(1)).map(|(accepted, _)| &accepted.certificate)
 }
 
 /// The values that a proposer may propose under its ballot.
@@ -67,28 +65,28 @@ pub enum Free<'a> {
 /// Reads the promises for a ballot. A register that promised a higher ballot does not count for it. Any
 /// quorum of the promises will do, so every quorum is considered: a value is allowed when, in some quorum, no
 /// vote has a higher ballot than its own.
-pub fn free<'a>(registers: &Registers<'a>, ballot: &Ballot, founders: usize) -> Free<'a> {
-    let founders = founders.max(1);
+pub fn free<'a>(registers: &Registers<'a>, ballot: &Ballot, quorum: usize) -> Free<'a> {
+    let quorum = quorum.max(1);
     let promised: Vec<&'a Register> =
         registers.values().filter(|register| register.promised.as_ref() == Some(ballot)).copied().collect();
-    if promised.len() < founders {
+    if promised.len() < quorum {
         return Free::Promises(promised.len());
     }
     let mut votes: Vec<&'a Accepted> =
         promised.iter().filter_map(|register| register.accepted.as_ref()).collect();
     votes.sort();
-    // `empty` counts the promises without a vote, and `below` the votes that sort before the current one.
-    let empty = promised.len() - votes.len();
+    let without_vote = promised.len() - votes.len();
     let mut adopt: Vec<&'a Arc<Certificate>> = Vec::new();
-    for (below, vote) in votes.iter().enumerate() {
+    for (earlier_votes, vote) in votes.iter().enumerate() {
         // Votes under the same ballot carry the same certificate: count them all before judging.
-        let same = votes[below..].iter().filter(|other| other.ballot == vote.ballot).count();
-        if empty + below + same >= founders && !adopt.contains(&&vote.certificate) {
+        let same_ballot = votes[earlier_votes..].iter().filter(|other| other.ballot == vote.ballot).count();
+        let is_allowed = without_vote + earlier_votes + same_ballot >= quorum;
+        if is_allowed && !adopt.contains(&&vote.certificate) {
             adopt.push(&vote.certificate);
         }
     }
     adopt.reverse();
-    Free::Enough { own: empty >= founders, adopt }
+    Free::Enough { own: without_vote >= quorum, adopt }
 }
 
 /// The highest ballot promised in any visible register.

@@ -1,5 +1,4 @@
-//! A node's claim: the state that it gossips about itself. It is typed, versioned, small, signed, and never
-//! secret.
+//! The format of a node's claim, and of its parts. In the comments on fields, "it" is the node that publishes them.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -23,9 +22,9 @@ use crate::types::{
 pub enum Departure {
     /// A person asked for it, and the machine keeps running.
     Requested,
-    /// The machine powers off, or its cloud ends it.
+    /// The machine powers off, or its cloud terminates it.
     Ending,
-    /// The machine cannot wait for a successor any longer.
+    /// The machine goes down so soon that it cannot wait for a replacement.
     Overdue,
     /// A value from a newer version. It counts like `Ending`.
     #[serde(other)]
@@ -49,10 +48,9 @@ pub enum Ask {
 }
 
 impl Ask {
-    const SPOKEN: [Ask; 3] = [Ask::Name, Ask::Leaving, Ask::Split];
+    const KNOWN: [Ask; 3] = [Ask::Name, Ask::Leaving, Ask::Split];
 
-    /// The rule that reports this request to the operator. Other machines read it in `why`, so it must
-    /// never be renamed.
+    /// The rule that reports this request to the operator. Peers read it in `Claim::why`, so never rename it.
     pub fn rule(self) -> &'static str {
         match self {
             Ask::Name => Rule::NameHeld.name(),
@@ -64,7 +62,7 @@ impl Ask {
 
     /// The request that a rule implies, if any.
     pub fn of(rule: &str) -> Option<Self> {
-        Self::SPOKEN.into_iter().find(|ask| ask.rule() == rule)
+        Self::KNOWN.into_iter().find(|ask| ask.rule() == rule)
     }
 }
 
@@ -78,7 +76,7 @@ pub enum NoVote {
     DataMissing,
     /// Its etcd data is damaged.
     Damaged,
-    /// Its disk is read-only, so it cannot even give up its place.
+    /// Its disk is read-only, so it cannot even step down as a server.
     ReadOnly,
     /// It is joining, and has not voted yet.
     Joining,
@@ -94,7 +92,6 @@ pub struct Fitness {
     pub class: u8,
 }
 
-/// The part of a claim about backups.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BackupClaim {
     /// The newest complete backup on its disk; empty if there is none.
@@ -112,7 +109,7 @@ pub struct BackupClaim {
     /// When it last verified a backup because it could not run a drill.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verified: Option<i64>,
-    /// The backup of its last drill, which is kept.
+    /// The backup that its last drill restored. That backup is not deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proven: Option<String>,
     /// The highest revision of the cluster's settings that a backup on its disk has.
@@ -124,24 +121,24 @@ pub struct BackupClaim {
 pub struct BackupData {
     pub cluster: ClusterId,
     pub version: crate::backup::DataVersion,
-    /// `None` for a backup that was made without one.
+    /// The backup's place in the order of the cluster's backups; `None` if it was made without that number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<i64>,
 }
 
 impl BackupClaim {
-    /// The sequence number of its newest backup, if it has one.
+    /// The sequence number of its newest backup, or else that backup's creation time.
     pub fn sequence(&self) -> Option<i64> {
         self.data.as_ref().and_then(|data| data.sequence).or_else(|| crate::backup::made_at(&self.newest))
     }
 
-    /// The rank of its newest backup, which is of this era.
+    /// The sort key of its newest backup. `era` is the era in which that backup was made.
     pub fn rank(&self, era: u64) -> Option<crate::backup::Rank<'_>> {
         Some(crate::backup::Rank { era, sequence: self.sequence()?, id: &self.newest })
     }
 }
 
-/// A machine's planned restarts and its next k3s release.
+/// The part of a claim about rolling changes: restarts, upgrades, reboots, and the health checks after them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RestartClaim {
     /// Whether a restart is due there and waits only for its turn.
@@ -234,7 +231,7 @@ pub struct PodNetworkClaim {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AgentsWait {
     pub name: String,
-    /// Whether it has given up the release that this server runs.
+    /// Whether the release that this server runs has failed on that agent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub halted: bool,
     /// Whether its turn has yet to begin, and no agent runs that release so far.
@@ -245,7 +242,7 @@ pub struct AgentsWait {
 /// Published by a server while it drives a change of the key for Secrets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeysClaim {
-    /// The keys that its k3s runs with; none between a step and its restart.
+    /// The keys that its k3s runs with; none between a step of the rotation and the restart that loads them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loaded: Option<KeyState>,
 }
@@ -292,10 +289,10 @@ pub struct TrafficClaim {
     /// Whether its port 80 or 443 accepts connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_web_open: bool,
-    /// The hardware address with which it takes part in the election of that address's holder.
+    /// The hardware address with which it takes part in the election for the floating address.
     #[serde(rename = "card", default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<[u8; 6]>,
-    /// Set with `mac`. Only 0.7.0 reads it.
+    /// Set with `mac`. Only Muster 0.7.0 reads it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sends_adverts: bool,
 }
@@ -356,17 +353,15 @@ pub struct Claim {
     /// Identities that `muster remove` has revoked: the latest, and those that still run. Published by servers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<NodeId>,
-    /// Hash of its parameters; the values travel under their own key.
+    /// Hash of its parameters. Their values are a separate entry in gossip.
     pub parameters: ParametersHash,
-    /// The generation number of its cluster. It grows whenever a cluster is annulled (abandoned).
     pub era: u64,
     /// Its Paxos acceptor state in the vote that creates the cluster; left out once it knows the certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub register: Option<Register>,
-    /// Its proposal, while it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proposal: Option<Proposal>,
-    /// The cluster's founding record (not a TLS certificate), once it knows that the vote has chosen it.
+    /// The cluster's birth certificate, once it knows that the vote has chosen it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<Arc<Certificate>>,
     /// The end of etcd's log on its disk, while it is a server whose member does not vote.
@@ -392,7 +387,6 @@ pub struct Claim {
     #[serde(rename = "door", default, skip_serializing_if = "PermissionClaim::is_nothing")]
     pub permission: PermissionClaim,
     pub phase: Phase,
-    /// The role it has taken.
     #[serde(deserialize_with = "role_or_unknown")]
     pub role: Role,
     /// Whether its own etcd member votes, as it sees it; none when unknown or not a server.
@@ -413,7 +407,6 @@ pub struct Claim {
     /// The k3s files that it offers for download. Published by servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shares: Option<Box<super::SharedFiles>>,
-    /// Its version of Muster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub muster_version: Option<String>,
     /// Its answers to the orders that it has.
@@ -440,12 +433,12 @@ pub struct Claim {
     /// Set from the first sign that the machine will leave.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub departure: Option<Departure>,
-    /// Always set. Only 0.7.0 reads it, and would otherwise hand no place over to this machine.
+    /// Always set, because a leaving server with Muster 0.7.0 would otherwise not hand over to this machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hands_over: bool,
     #[serde(default, skip_serializing_if = "TrafficClaim::is_nothing")]
     pub traffic: TrafficClaim,
-    /// Published by servers while fast failover is on. Agents follow them.
+    /// Published by servers while fast failover is on. Agents switch it on when they see this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Box<FailoverClaim>>,
     /// Whether it is new, and has yet to check that it could replace a server with its settings.
@@ -459,13 +452,13 @@ pub struct Claim {
     /// Whether it has `healing.mode = "off"`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_reports: bool,
-    /// Whether it has ever given up a server's place.
+    /// Whether it is an agent that has once failed to become a server.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_given_up: bool,
     /// Whether it runs no k3s, and forwards connections to the API servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
-    /// Always set. Only 0.7.0 reads it, and would otherwise never poll this machine.
+    /// Always set, because Muster 0.7.0 would otherwise never poll this machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub answers: bool,
     /// Its backups; `None` for agents that keep none.
@@ -485,7 +478,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// The waits of every k3s that joins as a server.
+    /// The waits that are normal while k3s joins as a server.
     pub(crate) const USUAL_WAITS: [Rule; 4] =
         [Rule::K3sStarting, Rule::K3sNotYetVoter, Rule::K3sAnotherLearner, Rule::K3sEtcdUnhealthy];
 
@@ -581,10 +574,9 @@ impl Claim {
 
     /// Whether it belongs to this cluster.
     pub fn is_of(&self, cluster: &ClusterId) -> bool {
-        self.certificate.as_ref().is_some_and(|one| one.cluster_id == *cluster)
+        self.certificate.as_ref().is_some_and(|certificate| certificate.cluster_id == *cluster)
     }
 
-    /// Whether it is a server whose etcd member votes.
     pub fn votes(&self) -> bool {
         self.role == Role::Server && self.voter == Some(true)
     }
@@ -674,12 +666,12 @@ mod tests {
         for role in [Role::Undecided, Role::Server, Role::Agent] {
             assert_eq!(with(&[("role", json!(role))]).role, role);
         }
-        for ask in Ask::SPOKEN {
+        for ask in Ask::KNOWN {
             assert_eq!(with(&[("asks", json!(ask))]).asks(), Some(ask));
             assert_eq!(with(&[("why", json!(ask.rule()))]).asks(), Some(ask), "its reason implies it");
         }
         assert_eq!(with(&[("why", json!("waiting-for-votes"))]).asks(), None);
-        let words: Vec<_> = Ask::SPOKEN.map(|ask| (json!(ask), ask.rule())).into();
+        let words: Vec<_> = Ask::KNOWN.map(|ask| (json!(ask), ask.rule())).into();
         let spoken = [("name", "name-held"), ("leaving", "leaving"), ("split", "members-split")];
         assert_eq!(
             words,

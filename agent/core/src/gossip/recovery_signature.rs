@@ -1,5 +1,5 @@
-//! The survivor's signature on a recovery decision. It stays valid whichever machine passes it on, even years
-//! after the survivor is gone.
+//! The signature on a decision to recover from a lost quorum. The survivor, the server whose data is kept, signs
+//! the decision. The signature stays valid whichever machine passes it on, even after the survivor is gone.
 
 use ring::signature::Ed25519KeyPair;
 
@@ -7,10 +7,10 @@ use super::signed::{Signer, open};
 use crate::identity::NodeKey;
 use crate::types::Recovery;
 
-/// The signature's context. It differs from gossip's keys, so a claim cannot pass for a decision.
-const KEY: &str = "recovery";
+/// Signed with the text. No gossip entry has this name, so a signed claim cannot pass for a decision.
+const CONTEXT: &str = "recovery";
 
-/// Signs this node's own decision if it has no signature yet, because it is new or an older agent did not
+/// Signs this node's own decision if it has no signature yet, because it is new or an older Muster did not
 /// sign it.
 pub fn sign(recovery: &mut Recovery, cluster: &str, key: &NodeKey) {
     if recovery.survivor != *key.id() || !recovery.signature.is_empty() {
@@ -24,7 +24,8 @@ pub fn sign(recovery: &mut Recovery, cluster: &str, key: &NodeKey) {
 /// Signs a decision with this key, whichever survivor it names.
 pub fn sign_with(recovery: &mut Recovery, cluster: &str, signer: &Signer) {
     let text = recovery.statement();
-    let mut value = signer.sign(cluster, KEY, &text);
+    let mut value = signer.sign(cluster, CONTEXT, &text);
+    // `value` is `<public key>.<signature>.<text>`. Drop `.<text>`, which `is_signed` rebuilds from the decision.
     value.truncate(value.len() - text.len() - 1);
     recovery.signature = value;
 }
@@ -35,7 +36,7 @@ pub fn is_signed(recovery: &Recovery, cluster: &str) -> bool {
         return false;
     }
     let value = format!("{}.{}", recovery.signature, recovery.statement());
-    open(cluster, KEY, &value).is_ok_and(|(owner, _)| owner == recovery.survivor)
+    open(cluster, CONTEXT, &value).is_ok_and(|(owner, _)| owner == recovery.survivor)
 }
 
 #[cfg(test)]

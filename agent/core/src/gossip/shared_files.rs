@@ -15,7 +15,7 @@ pub struct ReleaseFile {
 #[serde(default)]
 pub struct SharedFiles {
     pub files: Vec<ReleaseFile>,
-    /// The release that the server is getting, until its first attempt ends.
+    /// The release that the server is downloading, until its first attempt ends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fetches: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! Values that only their owner can have written: Ed25519 over cluster name, key and text.
+//! Values that only their owner can have written: Ed25519 over the cluster's name, the key (name) of the
+//! gossip entry, and the text.
 //!
 //! A member of the gossip can rewrite every other member's state, so a value counts only with its owner's
 //! signature. Text form, in one line: `<public key>.<signature>.<text>`, the first two in unpadded URL-safe
@@ -16,7 +17,6 @@ use crate::types::NodeId;
 const PUBLIC_KEY_CHARS: usize = 43;
 const SIGNATURE_CHARS: usize = 86;
 
-/// Why a signed value is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
     #[error("the value is not in the form of a signed value")]
@@ -33,20 +33,18 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// A signer with the node's own key pair; its node id is the hash of the public half.
     pub fn new(key: Ed25519KeyPair) -> Self {
         let node = id_of(key.public_key().as_ref());
         Self { key, node }
     }
 
-    /// The node that this key identifies.
     pub fn node_id(&self) -> &NodeId {
         &self.node
     }
 
     /// Signs `text` as the value of the gossip entry `key` in a cluster. The same input gives the same value.
     pub fn sign(&self, cluster: &str, key: &str, text: &str) -> String {
-        let signature = self.key.sign(&statement(cluster, key, text));
+        let signature = self.key.sign(&bytes_to_sign(cluster, key, text));
         let mut value = String::with_capacity(PUBLIC_KEY_CHARS + SIGNATURE_CHARS + 2 + text.len());
         URL_SAFE_NO_PAD.encode_string(self.key.public_key(), &mut value);
         value.push('.');
@@ -63,7 +61,7 @@ impl fmt::Debug for Signer {
     }
 }
 
-/// Verifies that the owner that a value names signed it for this cluster and key. Returns the owner and the text.
+/// Verifies a value's signature for this cluster and gossip key. Returns the signer's identity and the text.
 pub fn open<'a>(cluster: &str, key: &str, value: &'a str) -> Result<(NodeId, &'a str), SignatureError> {
     let mut parts = value.splitn(3, '.');
     let (Some(public), Some(signature), Some(text)) = (parts.next(), parts.next(), parts.next()) else {
@@ -78,7 +76,7 @@ pub fn open<'a>(cluster: &str, key: &str, value: &'a str) -> Result<(NodeId, &'a
         return Err(SignatureError::Wrong);
     }
     UnparsedPublicKey::new(&ED25519, &public)
-        .verify(&statement(cluster, key, text), &signature)
+        .verify(&bytes_to_sign(cluster, key, text), &signature)
         .map_err(|_| SignatureError::Wrong)?;
     Ok((id_of(&public), text))
 }
@@ -91,7 +89,7 @@ pub fn open<'a>(cluster: &str, key: &str, value: &'a str) -> Result<(NodeId, &'a
 /// reject them.
 const SMALL_ORDER: [[u8; 32]; 7] = [
     [0; 32],
-    ends(0x01, 0x00, 0x00),
+    point_from_bytes(0x01, 0x00, 0x00),
     [
         0x26, 0xe8, 0x95, 0x8f, 0xc2, 0xb2, 0x27, 0xb0, 0x45, 0xc3, 0xf4, 0x89, 0xf2, 0xef, 0x98, 0xf0, 0xd5,
         0xdf, 0xac, 0x05, 0xd3, 0xc6, 0x33, 0x39, 0xb1, 0x38, 0x02, 0x88, 0x6d, 0x53, 0xfc, 0x05,
@@ -100,13 +98,13 @@ const SMALL_ORDER: [[u8; 32]; 7] = [
         0xc7, 0x17, 0x6a, 0x70, 0x3d, 0x4d, 0xd8, 0x4f, 0xba, 0x3c, 0x0b, 0x76, 0x0d, 0x10, 0x67, 0x0f, 0x2a,
         0x20, 0x53, 0xfa, 0x2c, 0x39, 0xcc, 0xc6, 0x4e, 0xc7, 0xfd, 0x77, 0x92, 0xac, 0x03, 0x7a,
     ],
-    ends(0xec, 0xff, 0x7f),
-    ends(0xed, 0xff, 0x7f),
-    ends(0xee, 0xff, 0x7f),
+    point_from_bytes(0xec, 0xff, 0x7f),
+    point_from_bytes(0xed, 0xff, 0x7f),
+    point_from_bytes(0xee, 0xff, 0x7f),
 ];
 
 /// Builds a little-endian number of 32 bytes from its first, middle and last bytes.
-const fn ends(first: u8, between: u8, last: u8) -> [u8; 32] {
+const fn point_from_bytes(first: u8, between: u8, last: u8) -> [u8; 32] {
     let mut bytes = [between; 32];
     bytes[0] = first;
     bytes[31] = last;
@@ -120,7 +118,7 @@ fn is_weak(public: &[u8]) -> bool {
 }
 
 /// The bytes that are signed. Each part has a length prefix, so that no two triples give the same bytes.
-fn statement(cluster: &str, key: &str, text: &str) -> Vec<u8> {
+fn bytes_to_sign(cluster: &str, key: &str, text: &str) -> Vec<u8> {
     let mut bytes = b"muster signed value v1\n".to_vec();
     for part in [cluster, key, text] {
         bytes.extend_from_slice(&(part.len() as u64).to_be_bytes());
@@ -187,7 +185,7 @@ mod tests {
             {
                 let (text, signature) = (format!("{{\"n\":{number}}}"), [r, [0; 32]].concat());
                 let key = UnparsedPublicKey::new(&ED25519, &public);
-                fits |= key.verify(&statement("lab", "c", &text), &signature).is_ok();
+                fits |= key.verify(&bytes_to_sign("lab", "c", &text), &signature).is_ok();
                 let value =
                     [URL_SAFE_NO_PAD.encode(public), URL_SAFE_NO_PAD.encode(&signature), text].join(".");
                 assert_eq!(open("lab", "c", &value), Err(SignatureError::Wrong), "{value}");

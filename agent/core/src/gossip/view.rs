@@ -1,5 +1,4 @@
-//! The gossip view: every other node's latest validly signed claim (the state it publishes), and whether it is
-//! live.
+//! The gossip view: every other node's latest validly signed claim, and whether the node is reachable (live).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +16,6 @@ pub struct Peer {
     pub parameters: Option<Parameters>,
     /// Whether the local failure detector considers it live. Other nodes may disagree.
     pub live: bool,
-    /// The source address of its gossip.
     pub gossip_address: std::net::SocketAddr,
     /// Whether it polls instead of gossiping, so that its updates arrive less often.
     pub quiet: bool,
@@ -45,7 +43,7 @@ pub struct Echo {
 pub const SPARES: usize = 7;
 
 /// The maximum number of members in a group, including remembered dead ones. A message that lists more is
-/// dropped. chitchat asserts at about 890, or fewer with IPv6 addresses.
+/// dropped, because the gossip library (chitchat) panics at about 890, or at fewer with IPv6 addresses.
 pub const MOST_MEMBERS: u16 = 600;
 
 /// Datagram counters since Muster started.
@@ -106,17 +104,16 @@ pub struct PeerView {
     pub removed: BTreeSet<NodeId>,
     /// Whether this machine has not read its own record of removals, so that `removed` may lack some.
     pub are_removals_unknown: bool,
-    /// Counters at the moment of the last change of anything else.
+    /// The counters as of the last change to another field. A change of the counters alone does not update the view.
     pub counters: GossipCounters,
 }
 
 impl PeerView {
-    /// The claims of live peers.
     pub fn live(&self) -> impl Iterator<Item = &Claim> {
         self.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim)
     }
 
-    /// The highest era (generation number) of any cluster that a peer knows, live or not. A restore needs a higher
+    /// The highest era of any cluster that a peer knows, live or not. A restore needs a higher
     /// one, or its machine would join that cluster, which may be a copy from a restore drill.
     pub fn find_last_era(&self) -> Option<u64> {
         self.peers.values().filter_map(|peer| Some(peer.claim.certificate.as_ref()?.era)).max()

@@ -1,7 +1,7 @@
 //! Names and encrypts (seals) the files from which a holder of the cluster token gets a kubeconfig.
 //!
 //! The keys do not depend on the cluster's name, because a workstation has only the token. They change with
-//! every rotation.
+//! every rotation of the token.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use zeroize::Zeroizing;
@@ -19,7 +19,7 @@ pub fn admin_group(token_id: &str) -> String {
 pub enum AccessFile {
     /// The CA of the servers. A client requests it from a server that it has not verified.
     ServerCa,
-    /// The CA for clients, with its key. Its name is a secret, which only a verified server gets.
+    /// The CA for clients, with its key. The file's name is secret, so a client sends it only to a verified server.
     ClientCa,
 }
 

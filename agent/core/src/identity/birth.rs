@@ -18,7 +18,6 @@ pub const FOUNDS_FOR: u16 = 3;
 /// The maximum number of days that may be requested: ten years.
 pub const MOST_DAYS: u16 = 3_650;
 
-/// The date in a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TokenDate {
     /// The day on which it was made, in UTC.
@@ -33,8 +32,10 @@ impl TokenDate {
         let rest = token.expose().strip_prefix(PREFIX)?;
         let (day, rest) = rest.split_at_checked(10)?;
         let (days, digits) = rest.strip_prefix('-')?.split_once("d-")?;
-        let random = digits.len() == DIGITS && digits.bytes().all(super::token::is_lower_hex);
-        let founds_for = parse_number(days).filter(|days| random && (1..=MOST_DAYS).contains(days))?;
+        if digits.len() != DIGITS || !digits.bytes().all(super::token::is_lower_hex) {
+            return None;
+        }
+        let founds_for = parse_number(days).filter(|days| (1..=MOST_DAYS).contains(days))?;
         Some(Self { day: parse_day(day)?, founds_for })
     }
 
@@ -59,10 +60,12 @@ impl TokenDate {
 
 /// Parses a day in exactly the form `2026-12-17`.
 pub fn parse_day(text: &str) -> Option<Date> {
-    let digits = |part: &str, length| part.len() == length && part.bytes().all(|byte| byte.is_ascii_digit());
+    let has_digits =
+        |part: &str, length| part.len() == length && part.bytes().all(|byte| byte.is_ascii_digit());
     let mut parts = text.split('-');
     let (year, month, day) = (parts.next()?, parts.next()?, parts.next()?);
-    if parts.next().is_some() || !digits(year, 4) || !digits(month, 2) || !digits(day, 2) {
+    let is_well_formed = has_digits(year, 4) && has_digits(month, 2) && has_digits(day, 2);
+    if !is_well_formed || parts.next().is_some() {
         return None;
     }
     let month = Month::try_from(month.parse::<u8>().ok()?).ok()?;
@@ -81,8 +84,8 @@ pub fn parse_days(text: &str) -> Result<u16, InvalidDays> {
 
 /// Rejects signs and leading zeroes, so that each number has one spelling.
 fn parse_number(text: &str) -> Option<u16> {
-    let plain = !text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit());
-    plain.then(|| text.parse().ok()).flatten()
+    let is_canonical = !text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit());
+    if is_canonical { text.parse().ok() } else { None }
 }
 
 #[cfg(test)]

@@ -1,11 +1,10 @@
-//! The token that a machine was given for its group: the cluster token, or the worker token, which does not
-//! reveal the cluster token.
+//! The token that a machine was given to join its group of machines: the cluster token, or the worker token,
+//! which does not reveal the cluster token. Also derives the keys that each kind of token gives.
 
 use super::keys::{BackupKey, ClusterKeys, KeyRing, SealingKey, WorkerKeys};
 use super::token::{self, TokenError, WorkerToken};
 use crate::types::Secret;
 
-/// The group secret that a machine has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupToken {
     /// A machine with it can become a server, or add one.
@@ -15,16 +14,13 @@ pub enum GroupToken {
 }
 
 impl GroupToken {
-    /// Parses either kind. A worker token is allowed only if `works` is set, which marks a worker-only
-    /// machine.
-    pub fn parse(text: &str, works: bool) -> Result<Self, TokenError> {
-        if works && token::names_worker(text) {
+    pub fn parse(text: &str, allows_worker_token: bool) -> Result<Self, TokenError> {
+        if allows_worker_token && token::names_worker(text) {
             return token::parse_worker(text).map(Self::Worker);
         }
         token::parse(text).map(Self::Cluster)
     }
 
-    /// The cluster token, if this is it.
     pub fn cluster(&self) -> Option<&Secret> {
         match self {
             Self::Cluster(token) => Some(token),
@@ -69,8 +65,8 @@ impl KeyRing {
     /// The keys for gossip between server-eligible nodes. The current token's key encrypts (seals). The previous
     /// token's key also decrypts, if it is given and differs.
     ///
-    /// A machine with a worker token takes no part in that gossip. It polls members under the workers' key, and
-    /// accepts only answers signed with the directory key, which only holders of the cluster token have.
+    /// A machine with a worker token takes no part in that gossip. It polls members instead, so its ring seals
+    /// with the workers' key.
     pub fn gossip(cluster: &str, current: &GroupToken, previous: Option<&Secret>) -> Self {
         let key = |token: &Secret| SealingKey::for_gossip(cluster, token);
         let sealing = current.cluster().map_or_else(|| current.worker_keys(cluster).gossip, key);

@@ -23,17 +23,14 @@ impl std::fmt::Debug for IdentityHashKey {
 
 impl IdentityHashKey {
     pub fn derive(cluster: &str, token: &Secret) -> Self {
-        let bytes = super::keys::derive::<32>(
-            successor::first(token).expose().as_bytes(),
-            "marks of machines",
-            cluster,
-        );
+        let source = successor::first(token);
+        let bytes = super::keys::derive::<32>(source.expose().as_bytes(), "marks of machines", cluster);
         Self(hmac::Key::new(hmac::HMAC_SHA256, &bytes[..]))
     }
 
     /// The first 64 bits of HMAC-SHA256 over the kind and the value.
-    fn hash(&self, what: &str, value: &str) -> u64 {
-        let tag = hmac::sign(&self.0, format!("{what}\0{value}").as_bytes());
+    fn hash(&self, kind: &str, value: &str) -> u64 {
+        let tag = hmac::sign(&self.0, format!("{kind}\0{value}").as_bytes());
         tag.as_ref().iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte))
     }
 }
@@ -41,6 +38,7 @@ impl IdentityHashKey {
 /// The identity hashes of one machine. A value that is missing or unreadable has no hash.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IdentityHashes {
+    /// Hash of `/etc/machine-id`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
     /// Hash of the product UUID.
@@ -63,15 +61,15 @@ pub enum UniqueFact {
 impl IdentityHashes {
     /// The hashes of a machine: its ids without known placeholders, and the hardware address of its node's
     /// interface.
-    pub fn of(key: &IdentityHashKey, print: &Fingerprint, mac: Option<&str>) -> Self {
-        let of = |what: &str, value: Option<&str>| {
+    pub fn of(key: &IdentityHashKey, fingerprint: &Fingerprint, mac: Option<&str>) -> Self {
+        let hash = |kind: &str, value: Option<&str>| {
             let value = value.map(|value| value.trim().to_ascii_lowercase());
-            value.filter(|value| !tells_nothing(value)).map(|value| key.hash(what, &value))
+            value.filter(|value| !tells_nothing(value)).map(|value| key.hash(kind, &value))
         };
         Self {
-            id: of("machine-id", print.machine_id.as_deref()),
-            uuid: of("product-uuid", print.product_uuid.as_deref()),
-            mac: of("mac", mac),
+            id: hash("machine-id", fingerprint.machine_id.as_deref()),
+            uuid: hash("product-uuid", fingerprint.product_uuid.as_deref()),
+            mac: hash("mac", mac),
         }
     }
 
@@ -79,21 +77,20 @@ impl IdentityHashes {
         *self == Self::default()
     }
 
-    /// The values that this machine shares with each other machine, by name. A value counts only if it is
-    /// known on both sides.
+    /// For each kind of value, the names of the other machines that have the same one. Unknown values never match.
     pub fn shared<'a>(
         &self,
         others: impl IntoIterator<Item = (&'a str, &'a IdentityHashes)>,
     ) -> BTreeMap<UniqueFact, Vec<&'a str>> {
         let mut shared: BTreeMap<UniqueFact, Vec<&str>> = BTreeMap::new();
         for (name, other) in others {
-            for (what, mine, theirs) in [
+            for (kind, mine, theirs) in [
                 (UniqueFact::MachineId, self.id, other.id),
                 (UniqueFact::ProductUuid, self.uuid, other.uuid),
                 (UniqueFact::HardwareAddress, self.mac, other.mac),
             ] {
                 if mine.is_some() && mine == theirs {
-                    shared.entry(what).or_default().push(name);
+                    shared.entry(kind).or_default().push(name);
                 }
             }
         }

@@ -1,5 +1,6 @@
 //! Keys from the cluster token: HKDF-SHA256 (RFC 5869), one label for each use. To seal is to encrypt and
-//! authenticate, and to open is the reverse. A backup's age identifies the token that sealed it.
+//! authenticate, and to open is the reverse. Each rotation of the token begins a new "age", and a backup names the
+//! age that sealed it. Workers do not gossip, but poll members, which sign their replies with the "directory" key.
 //!
 //! | input | label | output |
 //! |---|---|---|
@@ -10,7 +11,7 @@
 //! | cluster token | `marks of machines` | key of the hashes that detect copied machines |
 //! | worker secret | `k3s agent password` | 64 hexadecimal characters |
 //! | worker secret | `worker gossip sealing key` | 32 bytes that seal datagrams between workers and servers |
-//! | worker secret | `address exchange` | key that authenticates balancers' requests for the API's address |
+//! | worker secret | `address proof_key` | key that authenticates balancers' requests for the API's address |
 //! | a sealing key | `public key id` | 4 bytes that are in clear on every datagram |
 //! | cluster token | `access key` | the input of the names and keys in [`super::access`] |
 //! | cluster token | `status key` | the input of the keys in [`super::StatusKey`] |
@@ -19,7 +20,7 @@
 //! | backup key | `backup file` | 32 bytes that seal one backup |
 //! | backup key | `backup store` | 4 bytes in the name of this cluster's folder in a store |
 //! | backup key | `backup age` | 4 bytes by which a backup names the token that opens it |
-//! | backup key | `backup exchange` | key of the proofs by which machines give each other backups |
+//! | backup key | `backup proof_key` | key of the proofs by which machines give each other backups |
 //!
 //! A token that [followed another one](super::successor) gives new keys for gossip, backups and access, and may
 //! give a new server password and worker token. Everything else is derived from the cluster's first token, and
@@ -89,8 +90,8 @@ pub struct SealingKey {
 
 impl SealingKey {
     pub(super) fn for_gossip(cluster: &str, token: &Secret) -> Self {
-        let own = successor::key_source(token);
-        Self::new(derive(own.expose().as_bytes(), "gossip sealing key", cluster), cluster)
+        let source = successor::key_source(token);
+        Self::new(derive(source.expose().as_bytes(), "gossip sealing key", cluster), cluster)
     }
 
     fn new(bytes: Zeroizing<[u8; 32]>, cluster: &str) -> Self {
@@ -126,23 +127,22 @@ pub struct ClusterKeys {
     pub worker_token: WorkerToken,
     /// Seals messages between workers and servers.
     pub worker_gossip: SealingKey,
-    /// Seed of the key with which members sign their messages to machines that do not gossip.
     pub directory: DirectorySeed,
 }
 
 impl ClusterKeys {
     pub fn derive(cluster: &str, token: &Secret) -> Self {
-        let (own, first) = (successor::key_source(token), successor::first(token));
+        let first = successor::first(token);
         let directory = DirectorySeed(derive(first.expose().as_bytes(), "directory signing key", cluster));
         let sources = successor::password_sources(token);
-        let input = sources.first().unwrap_or(&first).expose().as_bytes();
-        let secret = derive_hex(input, "worker token", cluster, WORKER_PREFIX);
+        let password_source = sources.first().unwrap_or(&first).expose().as_bytes();
+        let secret = derive_hex(password_source, "worker token", cluster, WORKER_PREFIX);
         let worker_token = WorkerToken::new(&secret, directory.id());
         let WorkerKeys { gossip: worker_gossip, agent_password, .. } =
             WorkerKeys::derive(cluster, &worker_token);
         Self {
-            gossip: SealingKey::new(derive(own.expose().as_bytes(), "gossip sealing key", cluster), cluster),
-            server_password: derive_hex(input, "k3s server password", cluster, ""),
+            gossip: SealingKey::for_gossip(cluster, token),
+            server_password: derive_hex(password_source, "k3s server password", cluster, ""),
             agent_password,
             worker_token,
             worker_gossip,
@@ -181,7 +181,7 @@ pub struct WorkerKeys {
     /// Seals messages between workers and servers.
     pub gossip: SealingKey,
     pub agent_password: Secret,
-    /// The key that signs members' reports to workers. Workers accept no other.
+    /// The ID of the key that signs members' replies to workers. Workers accept no other.
     pub directory: NodeId,
     /// Authenticates balancers that ask servers for the floating address.
     pub address: ProofKey,
@@ -234,7 +234,7 @@ pub struct BackupKey {
 
 impl BackupKey {
     pub fn derive(cluster: &str, token: &Secret) -> Self {
-        let key = |age| derive(successor::key_source(&age).expose().as_bytes(), "backup key", cluster);
+        let key = |token| derive(successor::key_source(&token).expose().as_bytes(), "backup key", cluster);
         Self { ages: successor::token_history(token).into_iter().map(key).collect() }
     }
 
@@ -243,8 +243,8 @@ impl BackupKey {
         (self.ages.len() > 1).then(|| age_of(&self.ages[0]))
     }
 
-    /// The key of one backup, bound to its header lines; `None` if it was sealed under a token that this one
-    /// does not know.
+    /// The key of one backup, bound to its header `lines`; `None` if this token does not know the backup's `age`. A
+    /// backup without an age was sealed with the cluster's first token.
     pub fn of_file(&self, age: Option<&str>, lines: &str) -> Option<Zeroizing<[u8; 32]>> {
         let key = match age {
             None => self.ages.last(),
@@ -264,17 +264,17 @@ impl BackupKey {
         hex::encode(&derive::<4>(self.first(), "backup store", "")[..])
     }
 
-    fn exchange(&self) -> ProofKey {
+    fn proof_key(&self) -> ProofKey {
         ProofKey::new(&derive::<32>(&self.ages[0][..], "backup exchange", "")[..])
     }
 
     /// Proves possession of the token to another machine without revealing it. `message` must never repeat.
     pub fn proof(&self, message: &str) -> String {
-        self.exchange().proof(message)
+        self.proof_key().proof(message)
     }
 
     pub fn proves(&self, message: &str, proof: &str) -> bool {
-        self.exchange().proves(message, proof)
+        self.proof_key().proves(message, proof)
     }
 }
 

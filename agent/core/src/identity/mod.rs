@@ -3,7 +3,7 @@
 //! ```text
 //! cluster token --HKDF--> gossip sealing key, k3s server password, worker token
 //!                                                                       |
-//!                                        worker gossip key, k3s agent password   (no way back)
+//!                                        worker gossip key, k3s agent password   (HKDF is one-way)
 //! ```
 
 pub mod access;

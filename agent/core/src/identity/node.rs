@@ -1,4 +1,4 @@
-//! This node's identity: an Ed25519 key stored in the ledger (Muster's state file). A wiped machine is a new node.
+//! This node's identity: an Ed25519 key stored in the ledger. A wiped machine is a new node.
 //!
 //! The key is never derived from machine-id, MAC or instance id. But the ledger is bound to a fingerprint of the
 //! machine, so that a cloned disk gets a new identity instead of voting a second time under the original's.
@@ -28,7 +28,6 @@ impl std::fmt::Debug for NodeKey {
 }
 
 impl NodeKey {
-    /// A new identity.
     pub fn generate(random: &dyn SecureRandom) -> Result<Self, KeyError> {
         let document = Ed25519KeyPair::generate_pkcs8(random)
             .map_err(|_| KeyError("the kernel gave no random bytes for a node key"))?;
@@ -74,14 +73,14 @@ pub struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// The first part that is known on both sides and differs: the disk was cloned, or moved to another
-    /// machine.
+    /// Names the first part that is known on both sides and differs, which means that the disk was cloned or moved.
     pub fn differs(&self, here: &Fingerprint) -> Option<&'static str> {
-        let part = |a: &Option<String>, b: &Option<String>| matches!((a, b), (Some(a), Some(b)) if a != b);
-        if part(&self.machine_id, &here.machine_id) {
+        let is_different =
+            |a: &Option<String>, b: &Option<String>| matches!((a, b), (Some(a), Some(b)) if a != b);
+        if is_different(&self.machine_id, &here.machine_id) {
             return Some("machine-id");
         }
-        part(&self.product_uuid, &here.product_uuid).then_some("product uuid")
+        is_different(&self.product_uuid, &here.product_uuid).then_some("product uuid")
     }
 }
 

@@ -38,17 +38,17 @@ impl Removals {
         }
     }
 
-    /// Drops the oldest entries beyond [`MAX_ENTRIES`]. Machines that are still around are dropped last.
-    pub fn trim(&mut self, is_around: impl Fn(&NodeId) -> bool) {
+    /// Drops the oldest entries beyond [`MAX_ENTRIES`]. Those of machines that are still present are dropped last.
+    pub fn trim(&mut self, is_present: impl Fn(&NodeId) -> bool) {
         let surplus = self.0.len().saturating_sub(MAX_ENTRIES);
         if surplus == 0 {
             return;
         }
 
-        let mut order =
-            Vec::from_iter(self.0.iter().map(|(id, entry)| (is_around(id), entry.unix, id.clone())));
-        order.sort();
-        for (_, _, id) in &order[..surplus] {
+        let mut drop_order =
+            Vec::from_iter(self.0.iter().map(|(id, entry)| (is_present(id), entry.unix, id.clone())));
+        drop_order.sort();
+        for (_, _, id) in &drop_order[..surplus] {
             self.0.remove(id);
         }
     }

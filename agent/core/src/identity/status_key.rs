@@ -33,12 +33,9 @@ impl StatusKey {
 
     /// Returns the nonce, followed by the encrypted content and its tag.
     pub fn seal(&self, question: &str, mut content: Vec<u8>, random_nonce: [u8; NONCE_LEN]) -> Vec<u8> {
+        let nonce = Nonce::assume_unique_for_key(random_nonce);
         self.cipher()
-            .seal_in_place_append_tag(
-                Nonce::assume_unique_for_key(random_nonce),
-                Aad::from(question),
-                &mut content,
-            )
+            .seal_in_place_append_tag(nonce, Aad::from(question), &mut content)
             .expect("AES-GCM seals up to 64 GiB");
 
         [&random_nonce[..], &content].concat()

@@ -21,17 +21,17 @@ use crate::types::Secret;
 const PREFIX: &str = "muster-next-";
 const DIGITS: usize = 64;
 /// Marks an age that has its own passwords for k3s. Older versions read it as ordinary digits.
-const NEW_PASSWORDS: &str = "00000000";
+const NEW_PASSWORDS_MARK: &str = "00000000";
 
-/// The digits of each age, the newest first, and the first token.
+/// The digits of each age, the newest first, and the first token. A token that was never rotated has no digits.
 fn parts(token: &Secret) -> (Vec<&str>, &str) {
     let whole = token.expose();
     let split = || {
         let (digits, first) = whole.strip_prefix(PREFIX)?.split_once('.')?;
         let digits: Vec<&str> = digits.split('-').collect();
-        let random = |one: &&str| one.len() == DIGITS && one.bytes().all(is_lower_hex);
-        let is_valid = digits.iter().all(random) && token::parse(first).is_ok() && !first.starts_with(PREFIX);
-        is_valid.then_some((digits, first))
+        let is_age = |age: &&str| age.len() == DIGITS && age.bytes().all(is_lower_hex);
+        let is_first_token = token::parse(first).is_ok() && !first.starts_with(PREFIX);
+        (digits.iter().all(is_age) && is_first_token).then_some((digits, first))
     };
     split().unwrap_or((Vec::new(), whole))
 }
@@ -40,9 +40,9 @@ fn parts(token: &Secret) -> (Vec<&str>, &str) {
 fn join(digits: &[&str], first: &str) -> Secret {
     let mut text = String::with_capacity(PREFIX.len() + digits.len() * (DIGITS + 1) + first.len());
     text.push_str(PREFIX);
-    for (at, one) in digits.iter().enumerate() {
+    for (at, age) in digits.iter().enumerate() {
         text.push_str(if at == 0 { "" } else { "-" });
-        text.push_str(one);
+        text.push_str(age);
     }
     text.push('.');
     text.push_str(first);
@@ -52,8 +52,8 @@ fn join(digits: &[&str], first: &str) -> Secret {
 /// This token and its predecessors, newest first.
 pub fn token_history(token: &Secret) -> Vec<Secret> {
     let (digits, first) = parts(token);
-    let followed = (0..digits.len()).map(|at| join(&digits[at..], first));
-    followed.chain([Secret::new(first.to_owned())]).collect()
+    let rotated = (0..digits.len()).map(|at| join(&digits[at..], first));
+    rotated.chain([Secret::new(first.to_owned())]).collect()
 }
 
 /// The source of the keys that change with the token.
@@ -69,7 +69,7 @@ pub fn first(token: &Secret) -> Secret {
 
 /// Whether `token` is an older token of the same cluster as `than`.
 pub fn is_older(token: &Secret, than: &Secret) -> bool {
-    token_history(than).iter().skip(1).any(|one| key_source(one) == key_source(token))
+    token_history(than).iter().skip(1).any(|earlier| key_source(earlier) == key_source(token))
 }
 
 /// Whether a token has a predecessor. Its cluster then exists, so it never creates one.
@@ -81,24 +81,24 @@ pub fn follows(token: &Secret) -> bool {
 /// token.
 pub fn password_sources(token: &Secret) -> Vec<Secret> {
     let (digits, first) = parts(token);
-    let marked = digits.iter().filter(|one| one.starts_with(NEW_PASSWORDS)).map(|one| join(&[one], first));
+    let marked =
+        digits.iter().filter(|age| age.starts_with(NEW_PASSWORDS_MARK)).map(|age| join(&[age], first));
     marked.chain([Secret::new(first.to_owned())]).collect()
 }
 
-/// Creates a successor that keeps k3s's passwords; `None` if the first token is too long for that. The bytes
-/// are wiped.
+/// Creates a successor that keeps k3s's passwords; `None` if the result would be too long. Wipes `random`.
 pub fn next(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
     // Random digits must not happen to begin with the mark for new passwords.
-    if random[..NEW_PASSWORDS.len() / 2].iter().all(|byte| *byte == 0) {
+    if random[..NEW_PASSWORDS_MARK.len() / 2].iter().all(|byte| *byte == 0) {
         random[0] = 1;
     }
-    with_generation(token, random)
+    add_age(token, random)
 }
 
 /// Like [`next`], with new passwords for k3s and a new worker token.
 pub fn next_with_passwords(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
-    random[..NEW_PASSWORDS.len() / 2].fill(0);
-    with_generation(token, random)
+    random[..NEW_PASSWORDS_MARK.len() / 2].fill(0);
+    add_age(token, random)
 }
 
 /// Whether the next rotation drops an age, so that the backups of that age can no longer be decrypted.
@@ -106,21 +106,21 @@ pub fn is_full(token: &Secret) -> bool {
     token.expose().len() + DIGITS + 1 > LONGEST
 }
 
-fn with_generation(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
+fn add_age(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
     let (older, first) = parts(token);
-    let room = LONGEST.checked_sub(PREFIX.len() + first.len())? / (DIGITS + 1);
-    let mut own = hex::encode(random);
+    let max_ages = LONGEST.checked_sub(PREFIX.len() + first.len())? / (DIGITS + 1);
+    let mut new_age = hex::encode(random);
     random.zeroize();
-    let mut digits: Vec<&str> = std::iter::once(own.as_str()).chain(older.iter().copied()).collect();
-    // Drop the oldest ages first, but never the one whose passwords k3s uses now.
-    let in_use = older.iter().find(|one| one.starts_with(NEW_PASSWORDS));
-    while digits.len() > room
-        && let Some(at) = digits.iter().skip(1).rposition(|one| Some(one) != in_use)
+    let mut digits: Vec<&str> = std::iter::once(new_age.as_str()).chain(older.iter().copied()).collect();
+    // Drop the oldest ages first, but never the new age (index 0) or the age whose passwords k3s uses now.
+    let password_age = older.iter().find(|age| age.starts_with(NEW_PASSWORDS_MARK));
+    while digits.len() > max_ages
+        && let Some(at) = digits.iter().skip(1).rposition(|age| Some(age) != password_age)
     {
         digits.remove(at + 1);
     }
-    let next = (digits.len() <= room).then(|| join(&digits, first));
-    own.zeroize();
+    let next = (digits.len() <= max_ages).then(|| join(&digits, first));
+    new_age.zeroize();
     next
 }
 

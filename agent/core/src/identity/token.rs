@@ -1,4 +1,4 @@
-//! Parses and validates the cluster token and the tokens of an existing k3s cluster.
+//! Parses and validates the cluster token, the worker token, and the tokens of an existing k3s cluster.
 //!
 //! The cluster token is Muster's own secret: keys are derived from it and it never reaches k3s itself. Forms
 //! that have a meaning to k3s (a full `K10...` token, a bootstrap token) are refused here, because a user who
@@ -75,9 +75,9 @@ pub enum TokenError {
 
 /// Parses the cluster token. Only the line ending is dropped; everything else must be valid as written.
 pub fn parse(text: &str) -> Result<Secret, TokenError> {
-    let token = one_line(text)?;
+    let token = check_single_line(text)?;
     if token.starts_with("K10") {
-        return Err(if full_form(token).is_some() {
+        return Err(if split_full_form(token).is_some() {
             TokenError::FullForm
         } else {
             TokenError::BrokenFullForm
@@ -95,10 +95,8 @@ pub fn parse(text: &str) -> Result<Secret, TokenError> {
     Ok(Secret::new(token.to_owned()))
 }
 
-/// A worker's credentials: a secret, and the key by which it recognises members.
-///
-/// `muster-worker.<64 hexadecimal digits>.<32 hexadecimal digits>`: the secret, and the id of the key with
-/// which members sign.
+/// A worker's credentials, `muster-worker.<64 hexadecimal digits>.<32 hexadecimal digits>`: a secret, and the ID
+/// of the "directory" key, with which members sign their messages to workers.
 #[derive(Clone, PartialEq, Eq)]
 pub struct WorkerToken {
     text: Secret,
@@ -148,7 +146,7 @@ impl fmt::Debug for WorkerToken {
 }
 
 pub fn parse_worker(text: &str) -> Result<WorkerToken, TokenError> {
-    let token = one_line(text)?;
+    let token = check_single_line(text)?;
     let parts = token.strip_prefix(WORKER_PREFIX).and_then(|rest| rest.split_once('.'));
     let (digits, directory) = parts.ok_or(TokenError::NotWorker)?;
     if digits.len() != 64 || !digits.bytes().all(is_lower_hex) {
@@ -173,17 +171,17 @@ pub enum K3sUser {
     Agent,
 }
 
-/// Reads the token of an existing k3s cluster, short or full, and returns its password part. The two forms
-/// are interchangeable to k3s once the CA hash is put in front (`clientaccess.ParseAndValidateToken`).
-/// A short password is the operator's own choice and is accepted.
+/// Reads the token of an existing k3s cluster, a bare password or the full `K10...` form, and returns the password.
+/// That is enough, because the full form only adds the CA hash and user (`clientaccess.ParseAndValidateToken`).
+/// No minimum length applies, because the existing cluster already uses this password.
 pub fn parse_k3s(text: &str, user: K3sUser) -> Result<Secret, TokenError> {
-    let token = one_line(text)?;
+    let token = check_single_line(text)?;
     if names_worker(token) {
         return Err(TokenError::Worker);
     }
     let password = if token.starts_with("K10") {
-        let (named, password) = full_form(token).ok_or(TokenError::BrokenFullForm)?;
-        if user == K3sUser::Server && named == "node" {
+        let (token_user, password) = split_full_form(token).ok_or(TokenError::BrokenFullForm)?;
+        if user == K3sUser::Server && token_user == "node" {
             return Err(TokenError::AgentForm);
         }
         password
@@ -199,16 +197,16 @@ pub fn parse_k3s(text: &str, user: K3sUser) -> Result<Secret, TokenError> {
     Ok(Secret::new(password.to_owned()))
 }
 
-/// A new cluster token without a date: 32 random bytes as 64 hexadecimal characters. The bytes are wiped. A
-/// single machine makes one for itself, and loses it together with its cluster; a group's token has a date:
-/// [`super::TokenDate::token`].
+/// A new cluster token without a date: 32 random bytes as 64 hexadecimal characters. The bytes are wiped.
+/// It is for a single machine, where the token cannot outlive the cluster and so need not expire. A token for
+/// several machines comes from [`super::TokenDate::token`].
 pub fn generate(mut bytes: [u8; 32]) -> Secret {
     let token = Secret::new(hex::encode(bytes));
     bytes.zeroize();
     token
 }
 
-fn one_line(text: &str) -> Result<&str, TokenError> {
+fn check_single_line(text: &str) -> Result<&str, TokenError> {
     let token = text.trim_end_matches(['\n', '\r']);
     if token.is_empty() {
         return Err(TokenError::Empty);
@@ -229,11 +227,11 @@ fn one_line(text: &str) -> Result<&str, TokenError> {
 }
 
 /// User and password of `K10<64 hex>::user:password`.
-fn full_form(token: &str) -> Option<(&str, &str)> {
+fn split_full_form(token: &str) -> Option<(&str, &str)> {
     let (hash, rest) = token.strip_prefix("K10")?.split_once("::")?;
     let (user, password) = rest.split_once(':')?;
-    let hashed = hash.len() == 64 && hash.bytes().all(|b| b.is_ascii_hexdigit());
-    (hashed && !user.is_empty() && !password.is_empty()).then_some((user, password))
+    let has_ca_hash = hash.len() == 64 && hash.bytes().all(|b| b.is_ascii_hexdigit());
+    (has_ca_hash && !user.is_empty() && !password.is_empty()).then_some((user, password))
 }
 
 /// Whether a token has the form `abcdef.0123456789abcdef` of kubeadm's bootstrap tokens.

@@ -20,9 +20,9 @@ pub struct DamagedFile {
 pub struct DamageSeen {
     /// The damaged files. While k3s is Ready, only its binaries are checked.
     pub files: Vec<DamagedFile>,
-    /// The first file that could not be read. It is neither whole nor damaged.
+    /// The first file that could not be read. It counts neither as intact nor as damaged.
     pub unread: Option<Unread>,
-    /// Whether etcd's log may be truncated. A truncated log looks whole, so only etcd's database can confirm it.
+    /// Whether etcd's log may be truncated. Such a log looks whole, until it is compared with etcd's database.
     pub is_log_in_doubt: bool,
     /// The repairs of the last hour in this boot.
     pub recent_repairs: usize,
@@ -60,6 +60,7 @@ impl DamageSeen {
     /// Whether a repair must leave the other damaged files in place. It must while etcd is or may be damaged,
     /// because k3s could restore its certificate authorities only from etcd.
     pub fn keeps_files(&self) -> bool {
-        self.of_etcd().is_some() || self.is_log_in_doubt && self.unread.is_some()
+        let may_be_damaged = self.is_log_in_doubt && self.unread.is_some();
+        self.of_etcd().is_some() || may_be_damaged
     }
 }

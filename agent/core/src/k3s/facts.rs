@@ -1,4 +1,4 @@
-//! Facts about k3s's files on this machine, for the gate: the check that runs before every start of k3s.
+//! Facts about k3s's files on this machine, for the gate: data, configuration, and missing mounts.
 
 use std::path::PathBuf;
 
@@ -44,7 +44,7 @@ pub struct DiskFacts {
     pub kubelet_certificate: Known<()>,
 }
 
-/// The key of a [`Foreign`] file that cannot be parsed.
+/// The placeholder in [`Foreign::keys`] for a file that cannot be parsed.
 pub const UNREADABLE: &str = "(unreadable)";
 
 /// A file system for k3s's data that is not mounted.
@@ -54,14 +54,15 @@ pub struct MissingMount {
     pub path: PathBuf,
     /// The file that records that the data was there; `None` if the mount is only configured.
     pub recorded_in: Option<PathBuf>,
-    /// Set if it is only unknown whether one is missing. `path` is then the data directory.
+    /// Set if a failed read leaves open whether a mount is missing. `path` is then the data directory.
     pub unread: Option<crate::types::Unread>,
 }
 
 impl MissingMount {
     /// Whether the machine's data is, or may be, on the missing mount. Data visible meanwhile may be an old copy.
     pub fn hides_data(&self, is_member: bool, has_data: bool) -> bool {
-        self.recorded_in.is_some() || is_member && !has_data
+        let lacks_expected_data = is_member && !has_data;
+        self.recorded_in.is_some() || lacks_expected_data
     }
 
     pub fn why(&self) -> Why {
@@ -107,7 +108,7 @@ pub struct ConfigFile {
     pub node_name: Option<String>,
     /// `node-ip`, one or two addresses as text.
     pub node_ip: Vec<String>,
-    /// All keys, plain and sorted.
+    /// The names of all keys, sorted.
     pub keys: Vec<String>,
 }
 

@@ -5,12 +5,11 @@ use std::path::PathBuf;
 use super::facts::Foreign;
 use crate::types::{CaHash, Rule, Unread, Why, plain};
 
-/// A fault that blocks k3s.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum K3sFault {
     /// A line of k3s's journal, and the rule that recognised it.
     Logged(Rule, String),
-    /// The verdict of the gate (Muster's check before every start of k3s) on the last start.
+    /// The verdict of the gate on the last start.
     Gated(Why),
     /// A file that k3s cannot parse.
     Unreadable(Unread),
@@ -70,7 +69,7 @@ pub fn logged(rule: Rule, line: &str) -> Why {
 /// A change to k3s's files that the running k3s has not read, and that its next start would fail on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartHazard {
-    /// A drop-in sets a key that the cluster keeps for life to another value.
+    /// A drop-in changes a key whose value cannot change in an existing cluster.
     FileContradicts { path: PathBuf, key: String },
     /// The CA in the data directory is not signed by the cluster's.
     CaReplaced { found: CaHash, old: CaHash, data_dir: PathBuf },

@@ -1,5 +1,4 @@
-//! The local facts for the gate, the check before every start of k3s that keeps it from creating a second cluster.
-//! They include the ledger (Muster's state file). The rule is in `decide/gate.rs`.
+//! The input of the gate: facts from the ledger and from k3s's files. The decision is in `decide/gate.rs`.
 
 use super::facts::{DiskFacts, Foreign, MissingMount};
 use super::{ConfigFile, K3sRole, TokenFile};
@@ -9,16 +8,14 @@ use crate::types::{Adoption, CaHash, Known};
 /// The ledger's facts that matter for starting k3s.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct GateLedger {
-    /// The CA hash from the cluster's founding record (its certificate), if this node knows one.
+    /// The CA hash from the cluster's birth certificate, if this node knows one.
     pub certificate: Option<CaHash>,
-    /// The node may run a new cluster that the other founders have not approved yet. Set before its first start,
-    /// and cleared when it is approved or discarded.
+    /// The node may run a provisional cluster: from before its first start until it is approved or discarded.
     pub provisional_armed: bool,
     /// The node has been seen as a member of the certificate's cluster.
     pub member: bool,
-    /// The cluster was annulled (abandoned), and no later one is known.
+    /// The cluster was annulled, and no later one is known.
     pub annulled: bool,
-    /// The role the node has taken.
     pub role: Option<K3sRole>,
     /// Why a recovery of the cluster keeps k3s from starting as a server here.
     pub fenced: Option<String>,
@@ -33,7 +30,7 @@ impl GateLedger {
             Data::Recovering { step, .. } => (*step == RecoveryStep::Starting).then_some(K3sRole::Server),
             Data::None | Data::Discarding { .. } => None,
         };
-        let unfinished = match (&record.data, &record.recovery) {
+        let recovery_obstacle = match (&record.data, &record.recovery) {
             (Data::Recovering { step, number, .. }, _) if *step != RecoveryStep::Starting => {
                 Some(format!("recovery {number} is not over: etcd's members are not reset yet"))
             }
@@ -43,13 +40,13 @@ impl GateLedger {
             _ => None,
         };
         Self {
-            fenced: unfinished,
+            fenced: recovery_obstacle,
             adoption: record.adoption.clone(),
             certificate: record.certificate.as_ref().map(|certificate| certificate.ca_hash.clone()),
             provisional_armed: matches!(record.data, Data::Provisional { .. }),
             member: record.is_member(),
-            // A provisional cluster after an annulment belongs to the next era. The write that opened that
-            // era also marked the old data for discarding.
+            // A provisional cluster may start after an annulment, because it belongs to the next era. It cannot
+            // have the old data, which was marked for discarding when that era began.
             annulled: record.certificate.is_none()
                 && record.annulment.is_some()
                 && !matches!(record.data, Data::Provisional { .. }),
@@ -58,7 +55,6 @@ impl GateLedger {
     }
 }
 
-/// All input of the gate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GateFacts {
     /// The ledger; absent when this node has none.
@@ -71,7 +67,7 @@ pub struct GateFacts {
     pub disk: DiskFacts,
     /// Other files that k3s or its unit would read.
     pub foreign: Known<Vec<Foreign>>,
-    /// Whether the agent has confirmed that the external database is the right one.
+    /// Whether Muster has confirmed that the external database is the right one.
     pub database_is_right: bool,
     pub missing_mount: Option<MissingMount>,
 }

@@ -12,13 +12,12 @@ use std::time::Duration;
 
 use crate::types::Instant;
 
-/// Name of the Lease in `kube-system`.
+/// The Lease of the one server that heals the cluster.
 pub const NAME: &str = "muster";
-/// Name of the Lease in `kube-system` of the one server that may restart its k3s.
+/// The Lease of the one server that may restart its k3s.
 pub const TURN: &str = "muster-restart";
 /// How long a holder keeps it without renewing.
 pub const DURATION: Duration = Duration::from_secs(15);
-/// How often a holder renews.
 pub const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 /// How long after its last renewal a holder still acts. This ends well before another node may take the
 /// Lease.
@@ -33,7 +32,7 @@ pub struct LeaseSeen {
     pub renewed: Option<String>,
     /// How often the holder has changed.
     pub transitions: u64,
-    /// Version that a write must name.
+    /// The `resourceVersion` that a write must name.
     pub version: String,
 }
 
@@ -48,8 +47,8 @@ impl LeaseSeen {
 pub struct LeaseTracker {
     /// The last state seen, and since when it is unchanged.
     last: Option<(LeaseSeen, Instant)>,
-    /// When this node's own last renewal was sent.
-    renewed: Option<Instant>,
+    /// When this node sent its own last successful renewal.
+    own_renewal_at: Option<Instant>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,17 +69,17 @@ impl LeaseTracker {
             self.last = None;
             return LeaseAction::Create;
         };
-        let since = match &self.last {
+        let unchanged_since = match &self.last {
             Some((last, since)) if last.holder == seen.holder && last.renewed == seen.renewed => *since,
             _ => now,
         };
-        self.last = Some((seen.clone(), since));
+        self.last = Some((seen.clone(), unchanged_since));
         if seen.is_held_by(me) {
-            let due = self.renewed.is_none_or(|at| now - at >= RENEW_INTERVAL);
-            return if due { LeaseAction::Renew(seen) } else { LeaseAction::Wait };
+            let is_due = self.own_renewal_at.is_none_or(|at| now - at >= RENEW_INTERVAL);
+            return if is_due { LeaseAction::Renew(seen) } else { LeaseAction::Wait };
         }
-        self.renewed = None;
-        if seen.holder.is_none() || now - since >= DURATION {
+        self.own_renewal_at = None;
+        if seen.holder.is_none() || now - unchanged_since >= DURATION {
             LeaseAction::Take(seen)
         } else {
             LeaseAction::Wait
@@ -89,17 +88,17 @@ impl LeaseTracker {
 
     /// Records a successful write that was sent at this time.
     pub fn written(&mut self, sent: Instant) {
-        self.renewed = Some(sent);
+        self.own_renewal_at = Some(sent);
     }
 
     /// Records a failed or uncertain write. This node holds nothing until another write succeeds.
     pub fn lost(&mut self) {
-        self.renewed = None;
+        self.own_renewal_at = None;
     }
 
     /// Until when this node may act as the holder.
     pub fn until(&self) -> Option<Instant> {
-        self.renewed.map(|at| at + AUTHORITY_PERIOD)
+        self.own_renewal_at.map(|at| at + AUTHORITY_PERIOD)
     }
 
     /// The holder that was seen last.

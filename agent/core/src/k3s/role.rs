@@ -4,7 +4,6 @@ use std::fmt;
 
 use crate::gossip::Role;
 
-/// The role in which k3s runs on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum K3sRole {
     Server,

@@ -58,7 +58,7 @@ impl Release {
     }
 
     /// The minor version of its etcd 3; `None` for releases newer than this program.
-    fn etcd(self) -> Option<u32> {
+    fn etcd_minor(self) -> Option<u32> {
         match self.minor {
             ..=36 => Some(if self.has_etcd_36() { 6 } else { 5 }),
             37 => Some(7),
@@ -70,13 +70,13 @@ impl Release {
     /// builds the patches of all minor versions together, and the first patch of a new version with the fifth
     /// of the previous one (v1.33.5 with v1.34.1, v1.36.5 with v1.37.1). The exception is v1.35.1, which came
     /// with v1.34.4.
-    fn as_late(self) -> u32 {
-        let before_the_first = if self.minor == 34 { 3 } else { 4 };
-        self.patch.saturating_sub(before_the_first)
+    fn min_patch_of_next_minor(self) -> u32 {
+        let patch_offset = if self.minor == 34 { 3 } else { 4 };
+        self.patch.saturating_sub(patch_offset)
     }
 
-    /// Whether its etcd may be followed by 3.6.
-    fn leads_to_etcd_36(self) -> bool {
+    /// Whether it has etcd 3.5.26 or later.
+    fn may_precede_etcd_36(self) -> bool {
         (self.minor, self.patch, self.build) >= (33, 7, 3)
     }
 }
@@ -99,16 +99,18 @@ pub fn step(from: &str, to: &str) -> Result<(), StepError> {
             "{to} has etcd 3.5, which cannot open the data of {from} with etcd 3.6; choose {FIRST_WITH_ETCD_36} or later"
         )));
     }
-    let skips = new.minor > old.minor + 1;
-    let all_steps =
-        if skips { format!(". The whole way: {}", upgrade_path(from, to).join(", ")) } else { String::new() };
-    if new.has_etcd_36() && !old.leads_to_etcd_36() && old.minor >= 32 {
+    let skips_minor = new.minor > old.minor + 1;
+    let stops = || upgrade_path(from, to).join(", ");
+    let all_steps = if skips_minor { format!(". The whole way: {}", stops()) } else { String::new() };
+    let needs_last_etcd_35 = new.has_etcd_36() && !old.may_precede_etcd_36();
+    // Before v1.32, the first stop is the next minor release, which the check after this one reports.
+    if needs_last_etcd_35 && old.minor >= 32 {
         return Err(StepError(format!(
             "{to} has etcd 3.6, which must not follow the etcd of {from}: members that were removed would come back; upgrade \
              to {LAST_WITH_ETCD_35} first, and continue when all servers run it{all_steps}"
         )));
     }
-    if skips {
+    if skips_minor {
         let next = old.minor + 1;
         return Err(StepError(format!(
             "{to} skips a minor release after {from}; upgrade to a release of v1.{next} first, and continue when all servers run it{all_steps}"
@@ -120,9 +122,9 @@ pub fn step(from: &str, to: &str) -> Result<(), StepError> {
 /// The stops of an upgrade: every later minor version, and the last release with etcd 3.5 where that is needed.
 pub fn upgrade_path(from: &str, to: &str) -> Vec<String> {
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Vec::new() };
-    let needs_35 = new.has_etcd_36() && !old.leads_to_etcd_36();
+    let needs_last_etcd_35 = new.has_etcd_36() && !old.may_precede_etcd_36();
     let stop = |minor: u32| match minor {
-        33 if needs_35 => Some(LAST_WITH_ETCD_35.to_owned()),
+        33 if needs_last_etcd_35 => Some(LAST_WITH_ETCD_35.to_owned()),
         _ => (minor > old.minor).then(|| format!("v1.{minor}")),
     };
     (old.minor..=new.minor).filter_map(stop).collect()
@@ -145,8 +147,9 @@ pub fn upgrades(from: &str, to: &str) -> Result<(), StepError> {
              continue when all servers run it"
         )));
     }
-    if new.minor > old.minor && new.patch < old.as_late() {
-        let (minor, patch) = (new.minor, old.as_late());
+    if new.minor > old.minor && new.patch < old.min_patch_of_next_minor() {
+        let minor = new.minor;
+        let patch = old.min_patch_of_next_minor();
         return Err(StepError(format!(
             "{to} was built before {from} and lacks fixes that run now; choose v1.{minor}.{patch}+k3s1 or later"
         )));
@@ -156,16 +159,17 @@ pub fn upgrades(from: &str, to: &str) -> Result<(), StepError> {
 
 /// Whether a server may start k3s `from` again after it has tried `to`. etcd refuses an older minor release
 /// of its own once the cluster's version has risen, which it does when every member has run the newer one
-/// (`server/etcdserver/version/monitor.go`). `others` are the releases of the other servers, and `cluster` is
+/// (`server/etcdserver/version/monitor.go`). `others` are the releases of the other servers, and `cluster_etcd` is
 /// the highest minor version of etcd's cluster that they report.
 pub fn may_go_back(
     from: &str,
     to: &str,
     mut others: impl Iterator<Item = String>,
-    cluster: Option<u32>,
+    cluster_etcd: Option<u32>,
 ) -> bool {
-    let etcd = |version: &str| Release::parse(version).and_then(Release::etcd);
-    let etcd_accepts = etcd(from).is_some() && (etcd(from) == etcd(to) || etcd(from) == cluster);
+    let etcd = |version: &str| Release::parse(version).and_then(Release::etcd_minor);
+    let etcd_accepts = etcd(from).is_some_and(|old| etcd(to) == Some(old) || cluster_etcd == Some(old));
+    // While another server still runs the old release, the cluster's version cannot have risen.
     etcd_accepts || others.any(|other| Release::parse(&other) <= Release::parse(from))
 }
 

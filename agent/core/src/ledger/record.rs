@@ -1,7 +1,8 @@
 //! The content of the ledger: the file with the node's own durable facts, outside k3s's data directory.
 //!
 //! Machines create a cluster by a Paxos vote, the founding, which chooses a `Certificate`: the record that the
-//! cluster exists. An annulment abandons a cluster and opens the next era, which has its own founding.
+//! cluster exists. An annulment abandons a cluster and opens the next era, which has its own founding. A recovery
+//! ends the loss of etcd's quorum: one server, the survivor, keeps its data, and the other servers discard theirs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -66,7 +67,7 @@ impl Data {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RecoveryStep {
-    /// k3s is stopped, and every live server gives its data up first.
+    /// k3s is stopped here, until every other live server has given up its data.
     Fencing,
     /// k3s resets etcd's membership to this member alone.
     Resetting,
@@ -74,7 +75,8 @@ pub enum RecoveryStep {
     Starting,
 }
 
-/// The only server through which this machine may join, after `muster fold --into`.
+/// The only server through which this machine may join, after `muster fold --into` has chosen one side of a
+/// split cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fold {
     pub name: String,
@@ -100,7 +102,7 @@ pub struct Remembered {
     pub voter: bool,
 }
 
-/// A part of a lineage: one cluster between two recoveries. Within it, no acknowledged write is lost.
+/// One cluster's history between two recoveries. Within it, no acknowledged write is lost.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Branch {
     pub cluster: ClusterId,
@@ -154,8 +156,7 @@ pub struct Record {
     pub restored: Option<Arc<Certificate>>,
     /// All server-eligible identities seen in this era before a certificate.
     pub heard: BTreeSet<NodeId>,
-    /// The parameters under which they were seen, if those list the founders. Another list starts another
-    /// count.
+    /// The parameters under which `heard` was collected, if they list the founders. A new list starts it afresh.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub heard_under: Option<ParametersHash>,
     /// The certificate of this era.
@@ -168,8 +169,8 @@ pub struct Record {
     /// The highest recovery decision known about the cluster of the certificate.
     #[serde(default)]
     pub recovery: Option<Recovery>,
-    /// The number of a recovery that conflicted with this server's quorum. Until a later one is accepted,
-    /// only an operator may discard this data.
+    /// The number of another server's recovery that this server refused, because it still had a quorum. Until a
+    /// later recovery is accepted, only an operator may discard this server's data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_against: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -180,7 +181,7 @@ pub struct Record {
     /// The backup with which this era begins, until it has a certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,
-    /// The era for which a person chose that backup.
+    /// The era for which an operator chose the backup in `restores`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deliberate_restore: Option<u64>,
     /// A person's order that this machine restores the cluster alone. It names its era.
@@ -193,7 +194,7 @@ pub struct Record {
     /// Whether this node has served in the cluster of its certificate. After that, anything missing counts as
     /// degraded.
     pub served: bool,
-    /// Data directories discarded so far; names the next one.
+    /// How many data directories were moved aside so far. Each has its number in its name.
     pub discarded: u64,
     /// The number of the data that was moved aside because this machine could not become a server. It does
     /// not try again for a while.
@@ -270,7 +271,6 @@ impl Record {
         self.adoption.as_ref().map(|adoption| adoption.step).filter(|step| *step != AdoptionStep::Done)
     }
 
-    /// The same record with another state of the data.
     pub fn with_data(&self, data: Data) -> Self {
         Self { data, ..self.clone() }
     }
@@ -288,11 +288,11 @@ impl Record {
         matches!(self.data, Data::Member { .. } | Data::Recovering { .. })
     }
 
-    /// Whether a backup is about to replace this server's data. Any other survivor must stop cleanly: etcd
-    /// writes its last commit index late, and a reset drops the entries after it.
+    /// Whether a backup is about to replace this survivor's data. If not, k3s must be stopped cleanly: etcd writes
+    /// its last commit index late, and a reset drops the entries after that index.
     pub fn goes_back_to_a_backup(&self) -> bool {
         matches!(self.data, Data::Recovering { .. })
-            && self.recovery.as_ref().is_some_and(|one| one.restores.is_some())
+            && self.recovery.as_ref().is_some_and(|recovery| recovery.restores.is_some())
     }
 
     /// The servers that the latest recovery gave up, if this machine survived it.
@@ -313,12 +313,11 @@ impl Record {
 
     /// Whether it restores a backup, and no machine can have voted for the result.
     pub fn has_unproposed_restore(&self) -> bool {
+        let is_restoring = matches!(self.data, Data::Provisional { restores: Some(_), .. });
         let has_proposed =
             self.restored.is_some() || self.proposal.as_ref().is_some_and(|own| own.certificate.is_some());
 
-        matches!(self.data, Data::Provisional { restores: Some(_), .. })
-            && !has_proposed
-            && self.register.accepted.is_none()
+        is_restoring && !has_proposed && self.register.accepted.is_none()
     }
 
     /// The operator's k3s upgrade request that applies to this machine's cluster.
@@ -344,11 +343,8 @@ impl Record {
 
     /// The place of this machine's cluster among those that restores and recoveries have made of one original.
     pub fn descent(&self) -> Option<LineagePosition> {
-        Some(LineagePosition::new(
-            self.certificate.as_ref()?,
-            self.annulment.as_ref(),
-            self.recovery.as_ref(),
-        ))
+        let certificate = self.certificate.as_ref()?;
+        Some(LineagePosition::new(certificate, self.annulment.as_ref(), self.recovery.as_ref()))
     }
 
     /// Opens the era after an annulled one. No vote carries over.

@@ -5,7 +5,7 @@ use crate::gossip::Role;
 use crate::status::{Status, StatusPeer};
 use crate::types::{Hazard, Phase, Rule};
 
-/// The blocker of any order on a parked machine: one that does nothing until an operator fixes the cause.
+/// The blocker of any order on a parked machine.
 pub fn find_parked_blocker(status: &Status) -> Option<Blocker> {
     if status.phase != Phase::Parked {
         return None;
@@ -18,7 +18,7 @@ pub fn find_cluster_blocker(status: &Status) -> Option<Blocker> {
     if let Some(why) = status.paused().and_then(|pause| pause.reasons().next()) {
         return Some(Blocker::from_hazard(Hazard::Paused, &why));
     }
-    let silent = status.machines().into_iter().find(|one| one.role == Role::Server && !one.live)?;
+    let silent = status.machines().into_iter().find(|peer| peer.role == Role::Server && !peer.live)?;
     Some(describe_silence(&silent.name))
 }
 
@@ -36,18 +36,19 @@ pub(super) fn describe_idle_machine(machine: &StatusPeer) -> Blocker {
     let blocker = if machine.why.is_empty() {
         Blocker::new(Cause::Turn, format!("{name} waits for its turn"))
     } else {
+        // A peer gossips only the name of the rule that blocks it, so there is no detail.
         Blocker { rule: machine.why.clone(), ..Blocker::new(Cause::Machine, "") }
     };
     blocker.on(name).with_advice(format!("if this lasts, run muster why on {name} and on the servers"))
 }
 
-/// The first reason of the status's own machine under one of these rules.
+/// The blocker for the first `Why` of the reporting machine that has one of `rules`.
 pub(super) fn find_own_blocker(status: &Status, cause: Cause, rules: &[Rule]) -> Option<Blocker> {
     let why = status.why.iter().chain(&status.host).find(|why| why.is_any(rules))?;
     Some(Blocker::from_reason(cause, why).on(&status.node.name))
 }
 
-/// The blocker that a live machine reports for one of these orders. One that needs a person comes first.
+/// The blocker that a live machine reports for a wanted order. Prefers a blocker that needs an operator.
 pub(super) fn find_reported_blocker(
     status: &Status,
     is_wanted: impl Fn(&OrderId) -> bool,

@@ -10,6 +10,7 @@ use crate::types::Hazard;
 #[derive(Debug)]
 pub struct LeaveOrder {
     id: OrderId,
+    /// Whether any status so far has shown that the machine has the order.
     was_received: bool,
 }
 
@@ -21,7 +22,7 @@ impl LeaveOrder {
     /// The receipt on the machine that leaves.
     pub fn read_here(&mut self, status: &Status) -> Receipt {
         let own = status.own();
-        let state = match (self.find_state(&own), find_parked_blocker(status)) {
+        let state = match (self.observe_state(&own), find_parked_blocker(status)) {
             (Some(state), _) if state.is_final() => state,
             (_, Some(parked)) => State::Waiting(parked),
             (Some(state), None) => state,
@@ -40,8 +41,8 @@ impl LeaveOrder {
     pub fn read_remotely(&mut self, status: &Status, target: &StatusPeer) -> Receipt {
         let own = status.own();
         let name = &target.name;
-        let state = match status.peers.iter().chain([&own]).find(|one| one.id == target.id) {
-            Some(machine) if machine.has_left() || self.find_state(machine) == Some(State::Done) => {
+        let state = match status.peers.iter().chain([&own]).find(|machine| machine.id == target.id) {
+            Some(machine) if machine.has_left() || self.observe_state(machine) == Some(State::Done) => {
                 State::Done
             }
             Some(machine) if machine.live => self.read_live_machine(machine),
@@ -57,16 +58,13 @@ impl LeaveOrder {
             State::Running => 1,
             State::Waiting(_) | State::Refused(_) => usize::from(self.was_received),
         };
-        let steps = Step::sequence(
-            &[&format!("Tell {name} to leave"), "Move its pods away and stop k3s"],
-            current,
-            "",
-        );
+        let first_step = format!("Tell {name} to leave");
+        let steps = Step::sequence(&[&first_step, "Move its pods away and stop k3s"], current, "");
         Receipt { id: self.id.clone(), state, steps }
     }
 
     fn read_live_machine(&mut self, machine: &StatusPeer) -> State {
-        match self.find_state(machine) {
+        match self.observe_state(machine) {
             Some(State::Waiting(blocker)) => State::Waiting(advise_remotely(blocker, &machine.name)),
             Some(State::Refused(blocker)) => State::Refused(blocker.on(&machine.name)),
             Some(state) => state,
@@ -74,16 +72,16 @@ impl LeaveOrder {
         }
     }
 
-    /// A machine follows one order to leave at a time. The answer to an earlier order does not count. The answer to
-    /// an order that has replaced this one does, because both lead to the same end.
-    fn find_state(&mut self, machine: &StatusPeer) -> Option<State> {
+    /// The state in the machine's one receipt for leaving. An earlier order's receipt counts only if it is `Done`.
+    /// Once this order was received, the receipt of a later order counts, too, because both lead to the same end.
+    fn observe_state(&mut self, machine: &StatusPeer) -> Option<State> {
         let receipt = machine.receipts.iter().find(|receipt| receipt.id.kind == OrderKind::Leave)?;
-        self.was_received |= receipt.id == self.id || is_unattended(&receipt.id);
+        let leaves_for_shutdown = receipt.id.key == LeaveRequest::UNATTENDED_KEY;
+        self.was_received |= receipt.id == self.id || leaves_for_shutdown;
         (self.was_received || receipt.state == State::Done).then(|| receipt.state.clone())
     }
 
-    /// The blocker for a machine with no receipt. It is never final, because a restarted Muster has none for a
-    /// moment.
+    /// The blocker for a machine with no receipt. It is never final, because a restart briefly hides receipts.
     fn describe_missing_answer(&self, name: &str) -> Blocker {
         if self.was_received {
             let detail = format!("the request to leave was taken back on {name}");
@@ -97,10 +95,6 @@ impl LeaveOrder {
 pub fn find_lasting_blocker(machine: &StatusPeer) -> Option<Blocker> {
     let leave = machine.receipts.iter().find(|receipt| receipt.id.kind == OrderKind::Leave)?;
     leave.state.blocker().filter(|blocker| blocker.needs_person).cloned()
-}
-
-fn is_unattended(id: &OrderId) -> bool {
-    id.key == LeaveRequest::UNATTENDED_KEY
 }
 
 fn advise_remotely(blocker: Blocker, name: &str) -> Blocker {

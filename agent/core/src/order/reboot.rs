@@ -15,6 +15,7 @@ pub struct RebootNode {
     pub is_cordoned: bool,
     /// Whether the server that coordinates reboots has told it to reboot now, and has not withdrawn that yet.
     pub has_turn: bool,
+    /// Whether it has booted since the order.
     pub has_booted: bool,
 }
 
@@ -40,32 +41,34 @@ impl RebootNode {
 
 pub fn read_receipt(status: &Status, nodes: &[RebootNode]) -> Receipt {
     let machines = status.machines();
-    let find_machine = |name: &str| machines.iter().filter(|one| one.name == name).max_by_key(|one| one.live);
+    let find_machine =
+        |name: &str| machines.iter().filter(|peer| peer.name == name).max_by_key(|peer| peer.live);
     let steps = Vec::from_iter(nodes.iter().map(|node| node.describe_step(find_machine(&node.name))));
     let id = OrderId::new(OrderKind::Reboot, Vec::from_iter(nodes.iter().map(|node| &*node.name)).join(","));
 
     let cancelled = Vec::from_iter(nodes.iter().filter(|node| node.is_cancelled()).map(|node| &*node.name));
-    let is_open = |step: &&Step| step.stage != Stage::Done && !cancelled.contains(&&*step.name);
-    let open = Vec::from_iter(steps.iter().filter(is_open));
-    if open.is_empty() && !cancelled.is_empty() {
+    let is_unfinished = |step: &&Step| step.stage != Stage::Done && !cancelled.contains(&&*step.name);
+    let unfinished = Vec::from_iter(steps.iter().filter(is_unfinished));
+    if unfinished.is_empty() && !cancelled.is_empty() {
         let blocker =
             Blocker::new(Cause::Cancelled, format!("the reboot of {} was cancelled", listed(&cancelled)));
         return Receipt { id, state: State::Refused(blocker), steps };
     }
 
-    let is_open_order =
-        |id: &OrderId| id.kind == OrderKind::Reboot && open.iter().any(|step| step.name == id.key);
-    let running = open.iter().find(|step| step.stage == Stage::Running);
-    let blocker = match (find_reported_blocker(status, is_open_order), running) {
-        (Some(held), _) if held.needs_person => Some(held),
-        (_, Some(step)) => match find_machine(&step.name) {
+    let is_unfinished_order =
+        |id: &OrderId| id.kind == OrderKind::Reboot && unfinished.iter().any(|step| step.name == id.key);
+    let running = unfinished.iter().find(|step| step.stage == Stage::Running);
+    let reported = find_reported_blocker(status, is_unfinished_order);
+    let blocker = if reported.as_ref().is_some_and(|blocker| blocker.needs_person) {
+        reported
+    } else if let Some(step) = running {
+        match find_machine(&step.name) {
             Some(machine) if !machine.serves() => Some(describe_idle_machine(machine)),
             _ => find_cluster_blocker(status),
-        },
-        (reported, None) => {
-            let next = open.iter().find_map(|step| find_machine(&step.name));
-            find_cluster_blocker(status).or(reported).or(next.map(describe_idle_machine))
         }
+    } else {
+        let next_machine = unfinished.iter().find_map(|step| find_machine(&step.name));
+        find_cluster_blocker(status).or(reported).or(next_machine.map(describe_idle_machine))
     };
     Receipt::from_steps(id, steps, blocker)
 }

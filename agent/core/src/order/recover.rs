@@ -1,5 +1,5 @@
-//! The progress reports (receipts) of `muster recover`, `muster fold` (move to the other side of a split cluster)
-//! and `muster founding annul` (abandon a cluster). A blocker says why an order makes no progress.
+//! The receipts of `muster recover`, `muster fold` (move to the other side of a split cluster) and
+//! `muster founding annul`. A blocker says why an order makes no progress.
 
 use super::blockers::{describe_idle_machine, find_own_blocker, find_parked_blocker, find_reported_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_cluster_blocker};
@@ -36,8 +36,8 @@ fn describe_start(status: &Status) -> Blocker {
     blocker.on(&status.node.name)
 }
 
-/// The receipt of the recovery that follows number `after`. `record` is the surviving server's ledger (state
-/// file), if it can be read. `is_requested` says whether the request still exists; it expires after some minutes.
+/// The receipt of the first recovery with a number above `after`. `record` is the surviving server's ledger, if
+/// it can be read. `is_requested` says whether the request still exists; it expires after some minutes.
 pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_requested: bool) -> Receipt {
     const STEPS: [&str; 3] =
         ["Inform the other machines", "Start the cluster on this server", "Let the others join"];
@@ -51,11 +51,8 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
             return Receipt::new(id, State::Refused(blocker.with_advice("see muster why")));
         }
 
-        return Receipt::from_steps(
-            id,
-            Step::sequence(&STEPS, 0, ""),
-            refusal.or(Some(describe_undelivered())),
-        );
+        let blocker = refusal.or(Some(describe_undelivered()));
+        return Receipt::from_steps(id, Step::sequence(&STEPS, 0, ""), blocker);
     };
 
     if matches!(record.data, Data::Member { role: Role::Agent, .. }) {
@@ -63,36 +60,38 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
         return Receipt::new(id, State::Refused(blocker.with_advice("see muster status")));
     }
     if !record.is_member_server() || status.phase != Phase::Serving {
-        let unfenced = find_own_blocker(status, Cause::Machine, &[Rule::RecoveryWaitsForFence]);
-        let steps = Step::sequence(&STEPS, usize::from(unfenced.is_none()), describe_work(status));
+        // The first step lasts until the other servers have stopped k3s (are "fenced").
+        let fence_wait = find_own_blocker(status, Cause::Machine, &[Rule::RecoveryWaitsForFence]);
+        let current = if fence_wait.is_some() { 0 } else { 1 };
+        let steps = Step::sequence(&STEPS, current, describe_work(status));
         let is_resetting =
             matches!(record.data, Data::Recovering { ref step, .. } if *step != RecoveryStep::Starting);
-        let start = (!is_resetting).then(|| describe_start(status));
-        return Receipt::from_steps(id, steps, refusal.or(unfenced).or(start));
+        let start_wait = if is_resetting { None } else { Some(describe_start(status)) };
+        return Receipt::from_steps(id, steps, refusal.or(fence_wait).or(start_wait));
     }
 
-    let is_late = |one: &StatusPeer| one.live && !one.serves() && one.phase != Phase::Parked;
-    let late = Vec::from_iter(status.machines().into_iter().filter(is_late));
-    let note = format!("waiting for {}", listed(&Vec::from_iter(late.iter().map(|one| &*one.name))));
-    let steps = Step::sequence(&STEPS, if late.is_empty() { STEPS.len() } else { 2 }, &note);
-    Receipt::from_steps(id, steps, refusal.or(late.first().map(describe_idle_machine)))
+    let is_rejoining =
+        |machine: &StatusPeer| machine.live && !machine.serves() && machine.phase != Phase::Parked;
+    let rejoining = Vec::from_iter(status.machines().into_iter().filter(is_rejoining));
+    let note =
+        format!("waiting for {}", listed(&Vec::from_iter(rejoining.iter().map(|machine| &*machine.name))));
+    let steps = Step::sequence(&STEPS, if rejoining.is_empty() { STEPS.len() } else { 2 }, &note);
+    Receipt::from_steps(id, steps, refusal.or(rejoining.first().map(describe_idle_machine)))
 }
 
 /// The receipt of `muster recover --destroyed` with a quorum. `is_free` tells whether a Node's volumes are freed.
 pub fn read_destroyed(status: &Status, names: &[String], is_free: impl Fn(&str) -> bool) -> Receipt {
     let step = |name: &String| Step::new(is_free(name), &format!("Free the pods and volumes of {name}"), "");
     let refusal = find_reported_blocker(status, |id| id.kind == OrderKind::Heal && names.contains(&id.key));
-    let pause = status.paused().and_then(|_| find_cluster_blocker(status));
+    let pause = if status.paused().is_some() { find_cluster_blocker(status) } else { None };
     let id = OrderId::new(OrderKind::Heal, names.join(","));
     let receipt = Receipt::from_steps(id, names.iter().map(step).collect(), refusal.or(pause));
 
     match status.peers.iter().find(|peer| peer.live && names.contains(&peer.name)) {
-        Some(back) if receipt.state != State::Done => {
-            let detail = format!("{} answers again, so nothing is taken from it", back.name);
-            Receipt {
-                state: State::Refused(Blocker::new(Cause::Cancelled, detail).on(&back.name)),
-                ..receipt
-            }
+        Some(returned) if receipt.state != State::Done => {
+            let detail = format!("{} answers again, so nothing is taken from it", returned.name);
+            let blocker = Blocker::new(Cause::Cancelled, detail).on(&returned.name);
+            Receipt { state: State::Refused(blocker), ..receipt }
         }
         _ => receipt,
     }
@@ -115,11 +114,8 @@ pub fn read_fold(status: &Status, into: &str, has_moved: bool) -> Receipt {
     } else {
         find_own_blocker(status, Cause::Machine, &[Rule::FoldAsks]).unwrap_or_else(describe_undelivered)
     };
-    Receipt::from_steps(
-        OrderId::new(OrderKind::Fold, into),
-        steps,
-        find_refusal(status, &[Rule::FoldRefused]).or(Some(wait)),
-    )
+    let blocker = find_refusal(status, &[Rule::FoldRefused]).or(Some(wait));
+    Receipt::from_steps(OrderId::new(OrderKind::Fold, into), steps, blocker)
 }
 
 pub fn read_annulment(status: &Status, era: u64) -> Receipt {

@@ -15,16 +15,16 @@ const AGENT_TIMEOUT_SECONDS: u64 = 120;
 
 /// The machines that a command waits for.
 pub fn awaited_machines(status: &Status) -> Vec<StatusPeer> {
-    let is_awaited = |one: &StatusPeer| {
-        one.live
-            || one.role == Role::Server
-            || one.silent_seconds.is_some_and(|silent| silent < AGENT_TIMEOUT_SECONDS)
+    let is_awaited = |machine: &StatusPeer| {
+        machine.live
+            || machine.role == Role::Server
+            || machine.silent_seconds.is_some_and(|silent| silent < AGENT_TIMEOUT_SECONDS)
     };
-    status.machines().into_iter().filter(|one| one.runs_k3s() && is_awaited(one)).collect()
+    status.machines().into_iter().filter(|machine| machine.runs_k3s() && is_awaited(machine)).collect()
 }
 
-/// Why no machine is at work. `steps` has one step for each of `machines`. This server reports its own wait under
-/// one of `rules`.
+/// Why no machine makes progress; `None` if all are done. `steps` has one step for each of `machines`. `rules` are
+/// those under which this server would report that it waits.
 fn explain_standstill(
     status: &Status,
     machines: &[StatusPeer],
@@ -32,12 +32,13 @@ fn explain_standstill(
     rules: &[Rule],
 ) -> Option<Blocker> {
     let (next, _) = machines.iter().zip(steps).find(|(_, step)| step.stage != Stage::Done)?;
-    let known = find_cluster_blocker(status).or_else(|| find_own_blocker(status, Cause::Turn, rules));
-    Some(known.unwrap_or_else(|| describe_idle_machine(next)))
+    let shared_blocker =
+        find_cluster_blocker(status).or_else(|| find_own_blocker(status, Cause::Turn, rules));
+    Some(shared_blocker.unwrap_or_else(|| describe_idle_machine(next)))
 }
 
 /// Holds back `Done` while Muster has just started, because it may not know all machines that still have work.
-fn hold_until_all_are_heard(status: &Status, receipt: Receipt) -> Receipt {
+fn delay_done_after_start(status: &Status, receipt: Receipt) -> Receipt {
     if receipt.state != State::Done || !status.has_just_begun() {
         return receipt;
     }
@@ -69,7 +70,7 @@ pub fn describe_k3s_step(machine: &StatusPeer, release: &str) -> Step {
 pub fn read_k3s_upgrade(status: &Status, order: &Upgrade) -> Receipt {
     let id = OrderId::new(OrderKind::UpgradeK3s, order.number);
     let machines = awaited_machines(status);
-    let steps = Vec::from_iter(machines.iter().map(|one| describe_k3s_step(one, &order.release)));
+    let steps = Vec::from_iter(machines.iter().map(|machine| describe_k3s_step(machine, &order.release)));
 
     if let Some(later) = &status.wanted.k3s
         && later > order
@@ -79,10 +80,12 @@ pub fn read_k3s_upgrade(status: &Status, order: &Upgrade) -> Receipt {
         return Receipt { id, state: State::Refused(Blocker::new(Cause::Cancelled, detail)), steps };
     }
 
-    let is_at_work = |one: &StatusPeer| {
-        let has_release = one.k3s_version.as_ref() == Some(&order.release);
-        let downloads = one.role == Role::Server && one.k3s_next.as_ref() != Some(&order.release);
-        one.serves() && if has_release { one.unhealthy } else { downloads }
+    let is_at_work = |machine: &StatusPeer| {
+        let has_release = machine.k3s_version.as_ref() == Some(&order.release);
+        let is_on_trial = has_release && machine.unhealthy;
+        let is_staged = machine.k3s_next.as_ref() == Some(&order.release);
+        let is_downloading = machine.role == Role::Server && !has_release && !is_staged;
+        machine.serves() && (is_on_trial || is_downloading)
     };
     let wait = if machines.iter().any(is_at_work) {
         find_own_blocker(status, Cause::Machine, &[Rule::MachineUnwell])
@@ -90,7 +93,7 @@ pub fn read_k3s_upgrade(status: &Status, order: &Upgrade) -> Receipt {
         explain_standstill(status, &machines, &steps, &[Rule::K3sUpgrade, Rule::MachineUnwell])
     };
     let failure = find_reported_blocker(status, |id| id.kind == OrderKind::UpgradeK3s);
-    hold_until_all_are_heard(status, Receipt::from_steps(id, steps, failure.or(wait)))
+    delay_done_after_start(status, Receipt::from_steps(id, steps, failure.or(wait)))
 }
 
 fn find_muster_progress<'a>(machine: &'a StatusPeer, order: &MusterRelease) -> Option<&'a MusterProgress> {
@@ -103,9 +106,10 @@ pub fn list_at_stage<'a>(
     order: &MusterRelease,
     stage: MusterStage,
 ) -> Vec<&'a str> {
-    let is_at_stage =
-        |one: &&StatusPeer| find_muster_progress(one, order).is_some_and(|own| own.stage == stage);
-    machines.iter().filter(is_at_stage).map(|one| &*one.name).collect()
+    let is_at_stage = |machine: &&StatusPeer| {
+        find_muster_progress(machine, order).is_some_and(|progress| progress.stage == stage)
+    };
+    machines.iter().filter(is_at_stage).map(|machine| &*machine.name).collect()
 }
 
 fn describe_muster_step(machine: &StatusPeer, order: &MusterRelease) -> Step {
@@ -116,16 +120,17 @@ fn describe_muster_step(machine: &StatusPeer, order: &MusterRelease) -> Step {
         None if machine.role == Role::Agent => "waits for the servers".to_owned(),
         None => "has not heard of it yet".to_owned(),
     };
-    let is_done = progress.is_some_and(|own| matches!(own.stage, MusterStage::Done | MusterStage::Skipped));
+    let is_done =
+        progress.is_some_and(|progress| matches!(progress.stage, MusterStage::Done | MusterStage::Skipped));
     Step::new(is_done, &machine.name, note)
 }
 
 pub fn read_muster_upgrade(status: &Status, order: &MusterRelease) -> Receipt {
     let id = OrderId::new(OrderKind::UpgradeMuster, order.number);
     let machines = awaited_machines(status);
-    let steps = Vec::from_iter(machines.iter().map(|one| describe_muster_step(one, order)));
+    let steps = Vec::from_iter(machines.iter().map(|machine| describe_muster_step(machine, order)));
 
-    if let Some(later) = status.wanted.muster.as_ref().map(|own| &own.release)
+    if let Some(later) = status.wanted.muster.as_ref().map(|progress| &progress.release)
         && later > order
         && (later.is_cancellation() || later.version != order.version)
     {
@@ -149,14 +154,15 @@ pub fn read_muster_upgrade(status: &Status, order: &MusterRelease) -> Receipt {
         return Receipt { id, state: State::Refused(blocker), steps };
     }
 
-    let is_on_trial = |one: &StatusPeer| {
-        one.live && find_muster_progress(one, order).is_some_and(|own| own.stage == MusterStage::Trial)
+    let is_on_trial = |machine: &StatusPeer| {
+        let stage = find_muster_progress(machine, order).map(|progress| progress.stage);
+        machine.live && stage == Some(MusterStage::Trial)
     };
     if machines.iter().any(is_on_trial) {
         return Receipt::from_steps(id, steps, None);
     }
     let blocker = explain_standstill(status, &machines, &steps, &[Rule::MusterUpgrade]);
-    hold_until_all_are_heard(status, Receipt::from_steps(id, steps, blocker))
+    delay_done_after_start(status, Receipt::from_steps(id, steps, blocker))
 }
 
 fn describe_take_over_step(machine: &StatusPeer) -> Step {
@@ -168,6 +174,7 @@ fn describe_take_over_step(machine: &StatusPeer) -> Step {
     }
 }
 
+/// `order` is the number of the operator's order. A failure under an earlier order does not count.
 fn find_take_over_failure(machine: &StatusPeer, order: u64) -> Option<Blocker> {
     let claim = machine.adoption.as_deref().filter(|claim| claim.order >= order && !claim.switching)?;
     let name = &machine.name;
@@ -180,25 +187,22 @@ pub fn read_take_over(status: &Status, order: u64) -> Receipt {
     let steps = Vec::from_iter(machines.iter().map(describe_take_over_step));
 
     let is_switching =
-        |one: &StatusPeer| one.live && one.adoption.as_ref().is_some_and(|claim| claim.switching);
-    let blocker = if let Some(machine) = machines.iter().find(|one| is_switching(one)) {
+        |machine: &StatusPeer| machine.live && machine.adoption.as_ref().is_some_and(|claim| claim.switching);
+    let blocker = if let Some(machine) = machines.iter().find(|machine| is_switching(machine)) {
         let name = &machine.name;
         let detail = format!("k3s restarts on {name}, and must pass its checks");
-        Some(
-            Blocker::new(Cause::Turn, detail)
-                .on(name)
-                .with_advice(format!("if this lasts, run muster why on {name}")),
-        )
+        let advice = format!("if this lasts, run muster why on {name}");
+        Some(Blocker::new(Cause::Turn, detail).on(name).with_advice(advice))
     } else {
         explain_standstill(status, &machines, &steps, &[Rule::Adopting])
     };
     let receipt = Receipt::from_steps(OrderId::new(OrderKind::TakeOver, order), steps, blocker);
 
-    match machines.iter().find_map(|one| find_take_over_failure(one, order)) {
+    match machines.iter().find_map(|machine| find_take_over_failure(machine, order)) {
         Some(failure) if receipt.state != State::Done => {
             Receipt { state: State::Refused(failure), ..receipt }
         }
-        _ => hold_until_all_are_heard(status, receipt),
+        _ => delay_done_after_start(status, receipt),
     }
 }
 
@@ -225,8 +229,8 @@ pub fn read_rotation(status: &Status, rotation: Rotation, is_over: bool) -> Rece
     Receipt::from_steps(OrderId::new(kind, &status.node.name), vec![Step::new(is_over, step, "")], blocker)
 }
 
-/// The receipt of a rotation of the key for Secrets. The request also ends when its server leaves, so only the
-/// keys that the server has `now` prove that `from` was replaced.
+/// The receipt of a rotation of the key for Secrets. The request is also over if its server has left, so success
+/// needs proof: the server's keys `now` must show a finished rotation since the state `from`.
 pub fn read_key_rotation(status: &Status, is_over: bool, from: &KeyState, now: Option<&KeyState>) -> Receipt {
     let mut receipt = read_rotation(status, Rotation::Key, is_over);
     if receipt.state == State::Done && !now.is_some_and(|now| now.is_finished_since(from)) {
@@ -240,23 +244,23 @@ pub fn read_key_rotation(status: &Status, is_over: bool, from: &KeyState, now: O
     receipt
 }
 
-/// A pause, or its end, is done when the live servers have it.
+/// The receipt of `muster pause` or `muster resume`, which is done when all live servers have the order.
 pub fn read_pause(status: &Status, order: &Pause) -> Receipt {
-    let state = match status.pause.as_ref().filter(|shown| shown.number >= order.number) {
+    let state = match status.pause.as_ref().filter(|newest| newest.number >= order.number) {
         None => {
             let blocker = Blocker::new(Cause::Undelivered, "Muster has not taken the request yet");
             State::Waiting(blocker.with_advice("it does when it runs: systemctl status muster"))
         }
-        Some(shown) if shown.number > order.number || shown.by != order.by => {
+        Some(newest) if newest.number > order.number || newest.by != order.by => {
             let detail =
-                format!("another request was made on {} at the same time, and that one counts", shown.by);
+                format!("another request was made on {} at the same time, and that one counts", newest.by);
             State::Refused(
-                Blocker::new(Cause::Cancelled, detail).on(&shown.by).with_advice("see muster status"),
+                Blocker::new(Cause::Cancelled, detail).on(&newest.by).with_advice("see muster status"),
             )
         }
-        Some(shown) => match shown.unaware.first() {
+        Some(newest) => match newest.unaware.first() {
             Some(first) => {
-                let detail = format!("{} has not received it yet", names(&shown.unaware));
+                let detail = format!("{} has not received it yet", names(&newest.unaware));
                 State::Waiting(Blocker::new(Cause::Undelivered, detail).on(first))
             }
             None if status.awaits_servers() => State::Waiting(describe_listening(status)),

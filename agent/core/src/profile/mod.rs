@@ -2,8 +2,8 @@
 //! The probes, the changes and the documentation all follow from it.
 //!
 //! Sources: k3s's own behaviour (it loads modules, sets forwarding and tolerates swap by itself), the
-//! kubelet's `protect-kernel-defaults` list, k3s's documented requirements, and operators' advice. Each row
-//! names its source.
+//! kubelet's `protect-kernel-defaults` list, k3s's documented requirements, and operators' advice. Each row's
+//! `Need` names its source.
 
 mod packages;
 mod rows;
@@ -19,15 +19,14 @@ pub const MODULES_FILE: &str = "/etc/modules-load.d/muster.conf";
 pub const SYSCTL_FILE: &str = "/etc/sysctl.d/90-muster.conf";
 /// The file that makes NetworkManager leave k3s's interfaces alone.
 pub const NETWORK_MANAGER_FILE: &str = "/etc/NetworkManager/conf.d/90-muster.conf";
-/// The file that makes logind wait for pods before a shutdown. It begins with `zz` because the last name wins, and
-/// Ubuntu's own file begins with a `u`.
+/// The file that makes logind wait for pods before a shutdown. It begins with `zz` because the last file in
+/// alphabetical order wins, and Ubuntu's own file begins with a `u`.
 pub const LOGIND_FILE: &str = "/etc/systemd/logind.conf.d/zz-muster.conf";
 
 /// The row that keeps pods away from a cloud's metadata service.
 pub const METADATA_ROW: &str = "metadata";
 
-/// The kernel's switch of forwarding for all interfaces of IPv4. `net.ipv4.conf.all.forwarding` is the same
-/// one.
+/// The sysctl for IPv4 forwarding on all interfaces. `net.ipv4.conf.all.forwarding` is an alias.
 pub const FORWARDING: &str = "net.ipv4.ip_forward";
 /// Needed if there are IPv6 networks or addresses.
 pub const IPV6_FORWARDING: &str = "net.ipv6.conf.all.forwarding";
@@ -66,9 +65,9 @@ pub enum Level {
 pub enum Need {
     /// k3s needs it and does not do it.
     K3s,
-    /// k3s does it itself when it starts; done here so that it holds before, between and after its runs.
+    /// k3s does it when it starts. Muster does it, too, so that it also holds while k3s is not running.
     K3sDoesIt,
-    /// The kubelet's default, which it sets itself unless `protect-kernel-defaults` makes it refuse instead.
+    /// The kubelet sets this value itself. With `protect-kernel-defaults`, it refuses to start on another value.
     Kubelet,
     Muster,
     /// Advice of operators and documentation; k3s runs without it.
@@ -126,7 +125,7 @@ pub enum SysctlValue {
 pub enum Check {
     /// No k3s that Muster did not install.
     OtherK3s,
-    /// An address that could be chosen.
+    /// The node's address can be determined.
     NodeAddress,
     /// Whether the kubelet reserves memory.
     MemoryReserve,
@@ -152,7 +151,7 @@ pub enum Check {
     DefaultRoute,
     /// Pod and service networks that hold no address that the machine needs.
     NetworkOverlap,
-    /// No other route into those networks.
+    /// No other route into the pod and service networks.
     NetworkRoutes,
     /// No network manager or VPN has taken over the interfaces or routes of pods.
     PodNetwork,
@@ -206,10 +205,9 @@ pub enum Check {
     ProductUuid,
     /// A hardware address on the node's interface.
     HardwareAddress,
-    /// A valid configuration.
     Configuration,
-    /// An odd number of servers.
     OddServers,
+    /// `healing.fast-failover` is in effect.
     FastFailover,
     /// Disk latency within its limit.
     DiskLatency,
@@ -229,7 +227,6 @@ pub enum Check {
     Peers(Option<u16>),
 }
 
-/// The subject of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowKind {
     /// All of swap.
@@ -272,13 +269,12 @@ pub struct Row {
     pub reason: &'static str,
 }
 
-/// The row of a name.
 pub fn row(name: &str) -> Option<&'static Row> {
     ROWS.iter().find(|row| row.name == name)
 }
 
 impl Row {
-    /// How the row is probed.
+    /// For the documentation: how the row is probed.
     pub fn probed(&self) -> String {
         match self.kind {
             RowKind::Swap => "`/proc/swaps`, `/etc/fstab`, swap units, zram generator files".into(),
@@ -305,7 +301,7 @@ impl Row {
         }
     }
 
-    /// How the row is changed. Empty if it is only checked.
+    /// For the documentation: how the row is changed. Empty if it is only checked.
     pub fn changed(&self) -> &'static str {
         match self.kind {
             RowKind::Swap => "swapoff; fstab lines of type swap commented out; units and zram files masked",
@@ -323,7 +319,7 @@ impl Row {
         }
     }
 
-    /// How `muster revert` undoes the row. Empty if it is only checked.
+    /// For the documentation: how `muster revert` undoes the row. Empty if it is only checked.
     pub fn undone(&self) -> &'static str {
         match self.kind {
             RowKind::Swap => "files and links as they were; swapon with the old priority",

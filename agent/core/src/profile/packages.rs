@@ -73,20 +73,20 @@ impl Manager {
     /// The command lines that install a package. Only the last must succeed: an earlier one refreshes the package
     /// lists, which may be old or absent on a fresh machine.
     pub fn install(self, name: &str) -> Vec<Vec<String>> {
-        let words = |text: &str| text.split(' ').chain([name]).map(ToOwned::to_owned).collect();
+        let command = |text: &str| text.split(' ').chain([name]).map(ToOwned::to_owned).collect();
         match self {
             Manager::Apt => vec![
                 "env DEBIAN_FRONTEND=noninteractive apt-get -q update"
                     .split(' ')
                     .map(ToOwned::to_owned)
                     .collect(),
-                words(
+                command(
                     "env DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=120 --no-install-recommends install",
                 ),
             ],
-            Manager::Dnf => vec![words("dnf -q -y --setopt=install_weak_deps=False install")],
-            Manager::Zypper => vec![words("zypper --quiet --non-interactive install --no-recommends")],
-            Manager::Apk => vec![words("apk add --quiet")],
+            Manager::Dnf => vec![command("dnf -q -y --setopt=install_weak_deps=False install")],
+            Manager::Zypper => vec![command("zypper --quiet --non-interactive install --no-recommends")],
+            Manager::Apk => vec![command("apk add --quiet")],
         }
     }
 

@@ -14,15 +14,7 @@ use RowKind::{Module, Sysctl};
 use SysctlValue::{AtLeast, Exactly};
 
 const fn recommended(name: &'static str, kind: RowKind, need: Need, reason: &'static str) -> Row {
-    Row {
-        name,
-        kind,
-        level: Level::Recommended,
-        need,
-        applies: Applies::Every,
-        blocks: Blocks::Nothing,
-        reason,
-    }
+    Row { name, kind, level: Level::Recommended, need, applies: Applies::Every, blocks: Nothing, reason }
 }
 
 const fn needed(name: &'static str, kind: RowKind, need: Need, blocks: Blocks, reason: &'static str) -> Row {
@@ -34,8 +26,7 @@ const fn check(check: Check) -> RowKind {
 }
 
 impl Row {
-    /// Restricts the row to k3s servers.
-    const fn server(mut self) -> Self {
+    const fn servers_only(mut self) -> Self {
         self.applies = Applies::Server;
         self
     }
@@ -337,8 +328,9 @@ pub const ROWS: &[Row] = &[
         Server,
         "a server with etcd thrashes in less; documented minimum 2 GiB",
     )
-    .server(),
-    needed("server-files", check(ServerFiles), K3s, Server, "the API does not start without them").server(),
+    .servers_only(),
+    needed("server-files", check(ServerFiles), K3s, Server, "the API does not start without them")
+        .servers_only(),
     recommended("memory", check(Memory(450)), K3s, "documented minimum of an agent: 512 MiB"),
     recommended(
         "memory.reserve",
@@ -358,14 +350,14 @@ pub const ROWS: &[Row] = &[
         Advice,
         "on RHEL and its rebuilds, sudo does not search /usr/local/bin",
     ),
-    recommended("cpu.server", check(Processors(2)), K3s, "documented minimum of a server").server(),
+    recommended("cpu.server", check(Processors(2)), K3s, "documented minimum of a server").servers_only(),
     recommended(
         "fast-failover",
         check(FastFailover),
         Muster,
         "without it, requests go to a dead machine for about a minute",
     ),
-    needed("port.6443", check(Port(Tcp, 6443)), K3s, Server, "supervisor and API server").server(),
+    needed("port.6443", check(Port(Tcp, 6443)), K3s, Server, "supervisor and API server").servers_only(),
     needed(
         "port.6444",
         check(Port(Tcp, 6444)),
@@ -373,8 +365,8 @@ pub const ROWS: &[Row] = &[
         Everything,
         "API server behind the supervisor; on agents the client load balancer",
     ),
-    needed("port.2379", check(Port(Tcp, 2379)), K3s, Server, "etcd clients").server(),
-    needed("port.2380", check(Port(Tcp, 2380)), K3s, Server, "etcd peers").server(),
+    needed("port.2379", check(Port(Tcp, 2379)), K3s, Server, "etcd clients").servers_only(),
+    needed("port.2380", check(Port(Tcp, 2380)), K3s, Server, "etcd peers").servers_only(),
     needed("port.10250", check(Port(Tcp, 10250)), K3s, Everything, "kubelet"),
     recommended("port.8472", check(Port(Udp, 8472)), K3s, "flannel's VXLAN"),
     needed(
@@ -479,7 +471,7 @@ pub const ROWS: &[Row] = &[
         K3s,
         "etcd syncs its log before it answers: a slow disk delays every write and causes elections",
     )
-    .server(),
+    .servers_only(),
     needed(
         "disk.exec",
         check(Executable),
@@ -553,8 +545,10 @@ pub const ROWS: &[Row] = &[
         Everything,
         "a node joins by the supervisor of a server",
     ),
-    needed("peer.2379", check(Peers(Some(2379))), K3s, Server, "etcd's clients on other servers").server(),
-    needed("peer.2380", check(Peers(Some(2380))), K3s, Server, "etcd's members talk to each other").server(),
+    needed("peer.2379", check(Peers(Some(2379))), K3s, Server, "etcd's clients on other servers")
+        .servers_only(),
+    needed("peer.2380", check(Peers(Some(2380))), K3s, Server, "etcd's members talk to each other")
+        .servers_only(),
     recommended(
         "peer.10250",
         check(Peers(Some(10250))),

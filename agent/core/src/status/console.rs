@@ -24,7 +24,7 @@ const MAX_CAUSES: usize = 5;
 pub struct ConsoleHistory {
     /// The recent reasons, keyed by rule and machine.
     reasons: BTreeMap<String, Reason>,
-    /// Whether the "serves" line was shown, and no reason has been shown in another phase since.
+    /// Whether the "serves" line still stands. Showing a problem while the machine does not serve clears this.
     shows_serving: bool,
 }
 
@@ -54,7 +54,8 @@ impl Reason {
         } else {
             now - self.cause_since >= LASTING_CHANGE
         };
-        has_lasted && self.shown_causes.len() < MAX_CAUSES && self.shown_causes.insert(self.cause.clone())
+        let may_show = has_lasted && self.shown_causes.len() < MAX_CAUSES;
+        may_show && self.shown_causes.insert(self.cause.clone())
     }
 }
 
@@ -69,11 +70,13 @@ impl ConsoleHistory {
         let is_serving = status.phase == Phase::Serving;
         let mut lines = Vec::new();
 
+        // `last_seen` is not stored, so a reason that was loaded after a restart counts as seen now.
         self.reasons.retain(|_, reason| now - *reason.last_seen.get_or_insert(now) < FORGET_AFTER);
         if is_serving && !self.shows_serving {
             let role = status.own().role_word();
             lines.push(format!("{} serves as {role} of cluster {}", name_machine(status), status.cluster));
             self.shows_serving = true;
+            // Forget the resolved reasons, so that they are shown again if they return.
             self.reasons.retain(|key, _| current.iter().any(|why| key_of(why) == *key));
         }
 

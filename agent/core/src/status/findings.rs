@@ -1,5 +1,5 @@
 //! Turns one machine's status into findings: the cluster's problems, each with its duration, its advice and who
-//! must fix it. A machine is "silent" if gossip cannot reach it. A "spare" is an agent that can replace a server.
+//! must fix it. A machine is "silent" if gossip cannot reach it.
 
 mod vitals;
 
@@ -79,16 +79,17 @@ pub fn findings(status: &Status, context: &FindingContext) -> Vec<Finding> {
     // A machine has no facts about a cluster that it does not belong to.
     if matches!(status.phase, Phase::Serving | Phase::Degraded) {
         vitals::findings(status, context.now_unix, &mut found);
-        let away = is_database_away(status);
+        let is_database_down = is_database_away(status);
         // If the status already reports the database outage, the other machines' problems are only its symptoms.
-        if !(away && status.why.iter().any(|why| why.rule == DATABASE_AWAY)) {
-            machines(status, context, &mut found);
+        let reports_outage = is_database_down && status.why.iter().any(|why| why.rule == DATABASE_AWAY);
+        if !reports_outage {
+            add_machine_findings(status, context, &mut found);
         }
-        if !away {
+        if !is_database_down {
             add_topology_findings(status, &mut found);
         }
-        database(status, context, &mut found);
-        backups(status, context, &mut found);
+        add_database_backup_finding(status, context, &mut found);
+        add_backup_findings(status, context, &mut found);
     }
     found.sort_by_key(|finding| finding.fixed_by);
     found
@@ -98,7 +99,6 @@ fn finding(fixed_by: FixedBy, since_seconds: Option<u64>, why: Why) -> Finding {
     Finding { why, since_seconds, fixed_by }
 }
 
-/// Whether this rule reports a state that lasts until an operator acts.
 fn needs_person(rule: &str) -> bool {
     ResolvedBy::of(rule) == ResolvedBy::Person
 }
@@ -123,18 +123,21 @@ fn add_own_findings(status: &Status, found: &mut Vec<Finding>) {
             || needs_person(&why.rule)
             || why.rule == Rule::NetworkPluginMissing
     };
-    if let Some(why) = status.why.first().filter(|_| status.phase != Phase::Serving) {
+    if status.phase != Phase::Serving
+        && let Some(why) = status.why.first()
+    {
         let fixed_by =
             if status.phase == Phase::Parked || needs_operator(why) { FixedBy::You } else { FixedBy::Muster };
         found.push(finding(fixed_by, Some(status.since_seconds.max(0.0) as u64), why.clone()));
     }
+    // A parked machine's first reason was just added for the operator.
     let others = status.why.iter().skip(usize::from(status.phase == Phase::Parked));
-    let lasting = others.filter(|why| match Severity::of(&why.rule) {
+    let severe = others.filter(|why| match Severity::of(&why.rule) {
         Severity::Urgent => true,
         Severity::Alert => status.phase == Phase::Serving,
         Severity::Progress | Severity::Remark => false,
     });
-    found.extend(lasting.map(|why| finding(FixedBy::You, None, why.clone())));
+    found.extend(severe.map(|why| finding(FixedBy::You, None, why.clone())));
     found.extend(status.notes.iter().map(|why| finding(who_fixes(why), None, why.clone())));
     // While k3s does not serve here, a failed host check (a row of the host table) that blocks k3s is the likely
     // cause, so an operator must fix it.
@@ -142,65 +145,58 @@ fn add_own_findings(status: &Status, found: &mut Vec<Finding>) {
         let row = why.rule.strip_prefix("host.").and_then(row);
         status.phase != Phase::Serving && row.is_some_and(|row| row.blocks == Blocks::Everything)
     };
-    let by = |why: &Why| if blocks_k3s(why) { FixedBy::You } else { who_fixes(why) };
-    found.extend(status.host.iter().map(|why| finding(by(why), None, why.clone())));
+    let who_fixes_host = |why: &Why| if blocks_k3s(why) { FixedBy::You } else { who_fixes(why) };
+    found.extend(status.host.iter().map(|why| finding(who_fixes_host(why), None, why.clone())));
 }
 
 /// Adds the findings about other machines: silent, not Ready or blocked ones, and an unheld floating address.
-fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) {
+fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) {
     let cluster = Cluster::of(status);
     let wanted = &status.wanted;
     // If all servers are silent, the status already reports that, and no server is left to replace them.
     let all_servers_silent = status.phase == Phase::Degraded
         && status.why.first().is_some_and(|why| why.is_any(&[Rule::NoServerLive]));
-    let all = cluster.servers_away.iter().chain(&cluster.agents_away);
-    for (name, seconds) in all.filter(|one| cluster.reboots(**one)) {
-        let why = Why::new(
-            Rule::Rebooting,
-            format!("{name} had asked for a reboot, and does not answer"),
-            "it should be back soon",
-        )
-        .about(name);
+    let silent_machines = cluster.servers_away.iter().chain(&cluster.agents_away);
+    for (name, seconds) in silent_machines.filter(|machine| cluster.reboots(**machine)) {
+        let detail = format!("{name} had asked for a reboot, and does not answer");
+        let why = Why::new(Rule::Rebooting, detail, "it should be back soon").about(name);
         found.push(finding(FixedBy::Muster, *seconds, why));
     }
     for name in &status.k3s.hold_volumes {
-        let why = Why::new(
-            Rule::VolumesHeld,
-            format!("{name} was replaced, and still has volumes"),
-            format!("start it. {}", destroyed(name)),
-        );
-        found.push(finding(FixedBy::You, None, why));
+        let detail = format!("{name} was replaced, and still has volumes");
+        let next = format!("start it. {}", advise_if_destroyed(name));
+        found.push(finding(FixedBy::You, None, Why::new(Rule::VolumesHeld, detail, next)));
     }
     let no_quorum = status.why.iter().any(|why| why.rule == Rule::QuorumLost);
-    for (name, seconds) in
-        cluster.servers_away.iter().filter(|one| !all_servers_silent && !cluster.reboots(**one))
-    {
+    for (name, seconds) in &cluster.servers_away {
+        if all_servers_silent || cluster.reboots((*name, *seconds)) {
+            continue;
+        }
         if !no_quorum && may_be_reloading(status, *seconds) {
-            found.push(reloading(Rule::ServerSilent, (*name, *seconds)));
+            found.push(describe_reload(Rule::ServerSilent, (*name, *seconds)));
             continue;
         }
         if cluster.runs_without_muster(name) {
             let detail = format!("{name} runs k3s, but its Muster does not answer");
             let next = format!("it is not replaced. On {name}: systemctl start muster");
-            found.push(finding(
-                FixedBy::You,
-                *seconds,
-                Why::new(Rule::ServerSilent, detail, next).about(name),
-            ));
+            let why = Why::new(Rule::ServerSilent, detail, next).about(name);
+            found.push(finding(FixedBy::You, *seconds, why));
             continue;
         }
         let (fixed_by, next) = match wanted.grace_seconds.checked_sub(seconds.unwrap_or(0)) {
             _ if no_quorum => {
                 (FixedBy::You, "start it: no server can be replaced without a quorum".to_owned())
             }
-            _ if !wanted.heals => (FixedBy::You, format!("healing is off: start it. {}", destroyed(name))),
+            _ if !wanted.heals => {
+                (FixedBy::You, format!("healing is off: start it. {}", advise_if_destroyed(name)))
+            }
             _ if status.paused().is_some() => (
                 FixedBy::You,
                 "it is not replaced during the pause. Start it before the pause ends".to_owned(),
             ),
             _ if wanted.spares == 0 => {
                 let next = "no machine can take its place: start it, or add one with muster invite";
-                (FixedBy::You, format!("{next}. {}", destroyed(name)))
+                (FixedBy::You, format!("{next}. {}", advise_if_destroyed(name)))
             }
             // Only servers check whether k3s still runs on a silent machine.
             _ if status.node.role != Role::Server => {
@@ -218,13 +214,13 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         let why = Why::new(Rule::ServerSilent, format!("{name} does not answer"), next).about(name);
         found.push(finding(fixed_by, *seconds, why));
     }
-    for silent in cluster.agents_away.iter().filter(|one| !cluster.reboots(**one)) {
+    for &(name, seconds) in cluster.agents_away.iter().filter(|agent| !cluster.reboots(**agent)) {
         found.push(if status.has_just_begun() {
-            unheard(silent.0)
-        } else if may_be_reloading(status, silent.1) {
-            reloading(Rule::AgentSilent, *silent)
+            describe_unheard_agent(name)
+        } else if may_be_reloading(status, seconds) {
+            describe_reload(Rule::AgentSilent, (name, seconds))
         } else {
-            away(*silent)
+            describe_silent_agent((name, seconds))
         });
     }
     for name in &cluster.not_ready {
@@ -233,11 +229,11 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         let fixed_by = if restarts_for_settings(status, name) { FixedBy::Muster } else { FixedBy::You };
         found.push(finding(fixed_by, None, Why::new(Rule::NodeNotReady, detail, next).about(name)));
     }
-    for (name, takes) in &context.takes_requests {
-        if !takes {
+    let any_api_is_ready = context.takes_requests.values().any(|is_ready| *is_ready);
+    for (name, takes_requests) in &context.takes_requests {
+        if !takes_requests {
             let detail = format!("the API server of {name} is not accepting requests");
-            let others =
-                if context.takes_requests.values().any(|takes| *takes) { "the others answer; " } else { "" };
+            let others = if any_api_is_ready { "the others answer; " } else { "" };
             let next = format!("{others}if it lasts, run muster why on {name}");
             found.push(finding(FixedBy::Muster, None, Why::new(Rule::ApiNotReady, detail, next)));
         }
@@ -257,7 +253,8 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         found.push(finding(fixed_by, None, Why::new(Rule::MachineWaits, detail, next).about(&peer.name)));
     }
     for peer in status.peers.iter().filter(|peer| peer.live) {
-        if let Some(refusal) = find_lasting_blocker(peer).filter(|one| one.rule == Rule::LeaveRefused) {
+        if let Some(refusal) = find_lasting_blocker(peer).filter(|blocker| blocker.rule == Rule::LeaveRefused)
+        {
             let detail = format!("{} was {}", peer.name, brief(&refusal.detail));
             let why = Why::new(Rule::LeaveRefused, detail, format!("run muster why on {}", peer.name));
             found.push(finding(FixedBy::You, None, why));
@@ -280,7 +277,7 @@ fn may_be_reloading(status: &Status, seconds: Option<u64>) -> bool {
         && seconds.map_or(status.has_just_begun(), |seconds| seconds < RELOAD_DEADLINE.as_secs())
 }
 
-fn reloading(rule: Rule, (name, seconds): Silent<'_>) -> Finding {
+fn describe_reload(rule: Rule, (name, seconds): Silent<'_>) -> Finding {
     let next = "Muster restarts there with the new settings. Check again in a minute";
     finding(FixedBy::Muster, seconds, Why::new(rule, format!("{name} does not answer"), next).about(name))
 }
@@ -289,7 +286,7 @@ fn reloading(rule: Rule, (name, seconds): Silent<'_>) -> Finding {
 fn restarts_for_settings(status: &Status, name: &str) -> bool {
     let own = status.own();
     let is_starting =
-        status.peers.iter().chain([&own]).any(|one| one.name == name && one.why == Rule::K3sStarting);
+        status.peers.iter().chain([&own]).any(|peer| peer.name == name && peer.why == Rule::K3sStarting);
     is_starting && is_rolling_out(status) && status.paused().is_none()
 }
 
@@ -308,15 +305,14 @@ pub(super) fn own_work_for_person(status: &Status) -> impl Iterator<Item = Why> 
 pub fn silent(status: &Status) -> Vec<Why> {
     let mut found = Vec::new();
     if matches!(status.phase, Phase::Serving | Phase::Degraded) {
-        machines(status, &FindingContext::default(), &mut found);
+        add_machine_findings(status, &FindingContext::default(), &mut found);
     }
-    let silent = [Rule::ServerSilent, Rule::AgentSilent, Rule::VolumesHeld];
-    let waits = |one: &Finding| one.fixed_by == FixedBy::You && one.why.is_any(&silent);
-    found.into_iter().filter(waits).map(|one| one.why).collect()
+    let rules = [Rule::ServerSilent, Rule::AgentSilent, Rule::VolumesHeld];
+    found.retain(|finding| finding.fixed_by == FixedBy::You && finding.why.is_any(&rules));
+    found.into_iter().map(|finding| finding.why).collect()
 }
 
-/// The advice on how to declare a silent machine destroyed.
-fn destroyed(name: &str) -> String {
+fn advise_if_destroyed(name: &str) -> String {
     format!(
         "If it is down, its pods with a volume hang. Only if it is destroyed, on a server: \
          muster recover --destroyed {name} --yes"
@@ -325,18 +321,15 @@ fn destroyed(name: &str) -> String {
 
 /// The finding for a silent agent. After a long silence the agent is assumed to be removed and needs no fix,
 /// because this machine cannot know whether its Node was deleted meanwhile.
-fn away((name, seconds): Silent<'_>) -> Finding {
-    let next = format!("start it, or Muster on it. {}", destroyed(name));
-    let lately = seconds.is_some_and(|seconds| seconds < SILENT_AGENT_LIFETIME.as_secs());
-    finding(
-        if lately { FixedBy::You } else { FixedBy::Nobody },
-        seconds,
-        Why::new(Rule::AgentSilent, format!("{name} does not answer"), next).about(name),
-    )
+fn describe_silent_agent((name, seconds): Silent<'_>) -> Finding {
+    let next = format!("start it, or Muster on it. {}", advise_if_destroyed(name));
+    let is_recent = seconds.is_some_and(|seconds| seconds < SILENT_AGENT_LIFETIME.as_secs());
+    let why = Why::new(Rule::AgentSilent, format!("{name} does not answer"), next).about(name);
+    finding(if is_recent { FixedBy::You } else { FixedBy::Nobody }, seconds, why)
 }
 
 /// The finding for an agent that is so far known only from the servers' gossip, as Muster has just started.
-fn unheard(name: &str) -> Finding {
+fn describe_unheard_agent(name: &str) -> Finding {
     let detail = format!("Muster has just started here, and has not heard from {name} yet");
     finding(FixedBy::Muster, None, Why::new(Rule::AgentSilent, detail, "check again in half a minute"))
 }
@@ -346,14 +339,14 @@ fn add_topology_findings(status: &Status, found: &mut Vec<Finding>) {
     let wanted = status.wanted.servers;
     // A server that does not vote at the moment is not missing: it is joining, or its etcd does not answer.
     // Its own status reports that.
-    let own =
+    let own_server =
         (status.node.role == Role::Server).then_some((status.node.name.as_str(), status.node.zone.as_str()));
     let peers = status.peers.iter().filter(|peer| peer.live);
-    let servers: BTreeMap<&str, &str> = peers
+    let zone_by_server: BTreeMap<&str, &str> = peers
         .clone()
         .filter(|peer| peer.role == Role::Server)
         .map(|peer| (peer.name.as_str(), peer.zone.as_str()))
-        .chain(own)
+        .chain(own_server)
         .collect();
     // Servers with an external database need no quorum: one of two is enough.
     if wanted > 0 && wanted.is_multiple_of(2) && status.vitals.datastore.is_none() {
@@ -369,31 +362,37 @@ fn add_topology_findings(status: &Status, found: &mut Vec<Finding>) {
     let blocks_joins = |why: &Why| why.rule == Rule::QuorumLost || why.rule == Rule::K3sEtcdAlarm;
     let alarm = status.vitals.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty());
     let joins_are_blocked = alarm || status.why.iter().any(blocks_joins);
+    let lacks_servers = !status.has_just_begun() && zone_by_server.len() + silent < wanted;
     if status.only_watches() {
-        let is_unseen =
-            |name: &&str| !servers.contains_key(name) && status.peers.iter().all(|peer| peer.name != *name);
+        let is_unseen = |name: &&str| {
+            !zone_by_server.contains_key(name) && status.peers.iter().all(|peer| peer.name != *name)
+        };
         let unseen: Vec<&str> = status.k3s.voters.keys().map(String::as_str).filter(is_unseen).collect();
         if !unseen.is_empty() {
             let detail = format!("Muster does not see these servers: {}", listed(&unseen));
             let next = "for each: muster invite | ssh root@ADDRESS sh";
             found.push(finding(FixedBy::You, None, Why::new(Rule::AdoptionWatching, detail, next)));
         }
-    } else if !joins_are_blocked && !status.has_just_begun() && servers.len() + silent < wanted {
+    } else if lacks_servers && !joins_are_blocked {
         let (fixed_by, next) = match status.wanted.spares {
             0 => (FixedBy::You, "add a machine. On a server: muster invite | ssh root@ADDRESS sh"),
             _ if status.paused().is_some() => (FixedBy::Muster, "an agent is promoted after the pause"),
             _ => (FixedBy::Muster, "an agent is promoted"),
         };
-        let detail = format!("the cluster has {} of {wanted} servers", servers.len());
+        let detail = format!("the cluster has {} of {wanted} servers", zone_by_server.len());
         found.push(finding(fixed_by, None, Why::new(Rule::ServersMissing, detail, next)));
     }
     let own_zone = Some(status.node.zone.as_str());
     let zones: BTreeSet<&str> =
         peers.map(|peer| peer.zone.as_str()).chain(own_zone).filter(|zone| !zone.is_empty()).collect();
-    let of_servers: BTreeSet<&str> = servers.values().copied().collect();
+    let server_zones: BTreeSet<&str> = zone_by_server.values().copied().collect();
+    let could_spread = zone_by_server.len() > 1 && zones.len() > 1;
     // A server without a zone may be anywhere.
-    let sole_zone = of_servers.first().filter(|zone| of_servers.len() == 1 && !zone.is_empty());
-    if let Some(zone) = sole_zone.filter(|_| servers.len() > 1 && zones.len() > 1) {
+    let named_zone = server_zones.first().filter(|zone| !zone.is_empty());
+    if could_spread
+        && server_zones.len() == 1
+        && let Some(zone) = named_zone
+    {
         let detail = format!("all servers are in zone {zone}: if it fails, so does the cluster");
         let next = "on one server alone: muster leave --yes. When a machine of another zone has taken its place, on the same one: \
                     muster leave --cancel";
@@ -406,21 +405,22 @@ fn add_topology_findings(status: &Status, found: &mut Vec<Finding>) {
 fn is_database_away(status: &Status) -> bool {
     let live = || status.peers.iter().filter(|peer| peer.live);
     let reported_here = status.why.iter().any(|why| why.rule == DATABASE_AWAY);
-    let serves = live().any(|peer| peer.role == Role::Server && peer.phase == Phase::Serving);
-    (reported_here || live().any(|peer| peer.why == DATABASE_AWAY)) && !serves
+    let any_server_serves = live().any(|peer| peer.role == Role::Server && peer.phase == Phase::Serving);
+    (reported_here || live().any(|peer| peer.why == DATABASE_AWAY)) && !any_server_serves
 }
 
 /// Adds a finding if no recent backup of the external database was reported. Muster cannot back it up itself.
-fn database(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) {
+fn add_database_backup_finding(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) {
     let Some(datastore) = status.vitals.datastore.as_ref().filter(|seen| seen.answers == Some(true)) else {
         return;
     };
-    let within = datastore.backup_within_seconds;
+    let max_age = datastore.backup_within_seconds;
     let backup_age =
         datastore.backed_up_unix.map(|at| context.now_unix.saturating_sub(at).max(0).unsigned_abs());
     // A new cluster has nothing to lose.
-    let settled = status.since_seconds >= FIRST_BACKUP_DEADLINE.as_secs_f64();
-    if within == 0 || !backup_age.map_or(settled, |backup_age| backup_age > within) {
+    let needs_first_backup = status.since_seconds >= FIRST_BACKUP_DEADLINE.as_secs_f64();
+    let is_overdue = backup_age.map_or(needs_first_backup, |age| age > max_age);
+    if max_age == 0 || !is_overdue {
         return;
     }
     let detail = backup_age.map_or_else(
@@ -432,36 +432,38 @@ fn database(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
 }
 
 /// Adds the findings about backups that are missing, late, on one machine only, or untested.
-fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) {
-    let every = Duration::from_secs(status.wanted.backup_seconds);
-    if every.is_zero() {
+fn add_backup_findings(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) {
+    let interval = Duration::from_secs(status.wanted.backup_seconds);
+    if interval.is_zero() {
         return;
     }
-    let served = Duration::from_secs(status.since_seconds.max(0.0) as u64);
-    let late = every * LATE_BACKUP_INTERVALS;
+    let time_in_phase = Duration::from_secs(status.since_seconds.max(0.0) as u64);
+    let max_age = interval * LATE_BACKUP_INTERVALS;
     let next = "run muster backup now on a server to see the cause";
     let Some(backup) = &status.backup else {
-        if served > late {
+        if time_in_phase > max_age {
             let detail = "no backup of this cluster is known";
             let why = Why::new(Rule::BackupMissing, detail, next);
-            found.push(finding(FixedBy::You, Some(served.as_secs()), why));
+            found.push(finding(FixedBy::You, Some(time_in_phase.as_secs()), why));
         }
         return;
     };
     let age = |unix: i64| Duration::from_secs(context.now_unix.saturating_sub(unix).max(0).unsigned_abs());
-    let taken = age(backup.taken_unix);
-    if taken > late {
-        let detail = format!("the newest backup is {} old", span(taken.as_secs()));
-        found.push(finding(FixedBy::You, Some(taken.as_secs()), Why::new(Rule::BackupLate, detail, next)));
+    let backup_age = age(backup.taken_unix);
+    if backup_age > max_age {
+        let detail = format!("the newest backup is {} old", span(backup_age.as_secs()));
+        let why = Why::new(Rule::BackupLate, detail, next);
+        found.push(finding(FixedBy::You, Some(backup_age.as_secs()), why));
     }
     // Other machines copy a new backup within seconds, so a single copy after half an interval is a fault.
-    let others = status.peers.iter().any(|peer| peer.live);
-    if others && !backup.stored && backup.on.len() < 2 && taken > every / 2 {
+    let has_live_peers = status.peers.iter().any(|peer| peer.live);
+    let has_one_copy = !backup.stored && backup.on.len() < 2;
+    if has_live_peers && has_one_copy && backup_age > interval / 2 {
         let detail =
             format!("only {} has the newest backup", backup.on.first().map_or("one machine", |on| on));
         let next = "open TCP 7846 between the machines, or keep backups in a bucket";
         let why = Why::new(Rule::BackupOnOneMachine, detail, next);
-        found.push(finding(FixedBy::You, Some(taken.as_secs()), why));
+        found.push(finding(FixedBy::You, Some(backup_age.as_secs()), why));
     }
     if status.vitals.datastore.is_some() {
         // With an external database a backup holds only files, so it needs no test restore.
@@ -472,7 +474,7 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
         let next = "regularly save one on another computer: muster backup save --to FILE";
         found.push(finding(FixedBy::Nobody, None, Why::new(Rule::BackupOnOneMachine, detail, next)));
     }
-    let since_drill = backup.drilled_unix.map_or(served, age);
+    let since_drill = backup.drilled_unix.map_or(time_in_phase, age);
     let is_verified = backup.verified_unix.is_some_and(|at| age(at) <= DRILL_DEADLINE);
     if since_drill > DRILL_DEADLINE && is_verified {
         let detail =
@@ -482,11 +484,8 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
     } else if since_drill > DRILL_DEADLINE {
         let detail = format!("no backup has been tested for {}", span(since_drill.as_secs()));
         let next = "run muster backup drill latest";
-        found.push(finding(
-            FixedBy::You,
-            Some(since_drill.as_secs()),
-            Why::new(Rule::BackupUntried, detail, next),
-        ));
+        let why = Why::new(Rule::BackupUntried, detail, next);
+        found.push(finding(FixedBy::You, Some(since_drill.as_secs()), why));
     }
 }
 

@@ -9,7 +9,7 @@ use crate::types::{MAX_NAMED_NODES, Phase, Rule, Why, counted, listed, span};
 
 /// One sentence about the cluster, or about the reason why this machine is not in it.
 pub fn headline(status: &Status) -> String {
-    let mut line = state(status);
+    let mut line = describe_state(status);
     if find_store_failure(status).is_some() {
         line.push_str("; backups do not reach the bucket");
     }
@@ -27,7 +27,7 @@ pub fn find_store_failure(status: &Status) -> Option<&Why> {
     status.notes.iter().find(|why| why.rule == Rule::BackupNotStored)
 }
 
-fn state(status: &Status) -> String {
+fn describe_state(status: &Status) -> String {
     let (rule, detail) = status.why.first().map_or(("", ""), |why| (&*why.rule, &*why.detail));
     let name = &status.node.name;
     if *rule == Rule::QuorumLost {
@@ -42,20 +42,15 @@ fn state(status: &Status) -> String {
         Phase::Parked => format!("{name} is waiting for you: {detail}"),
         Phase::Unknown | Phase::Serving | Phase::Degraded => {
             let cluster = Cluster::of(status);
-            let silent = cluster.silent_servers();
-            match (status.phase, silent) {
-                (_, Some(silent)) => silent,
-                (Phase::Degraded, None) if !detail.is_empty() => format!("{name} is degraded: {detail}"),
-                _ => match status.why.iter().find(|why| why.rule == Rule::PodsDoNotStart) {
-                    Some(why) => {
-                        format!(
-                            "{}; {} fails its pod test",
-                            cluster.counts(),
-                            why.machine.as_deref().unwrap_or("a machine")
-                        )
-                    }
-                    None => cluster.counts(),
-                },
+            if let Some(text) = cluster.describe_silent_servers() {
+                text
+            } else if status.phase == Phase::Degraded && !detail.is_empty() {
+                format!("{name} is degraded: {detail}")
+            } else if let Some(why) = status.why.iter().find(|why| why.rule == Rule::PodsDoNotStart) {
+                let machine = why.machine.as_deref().unwrap_or("a machine");
+                format!("{}; {machine} fails its pod test", cluster.describe_counts())
+            } else {
+                cluster.describe_counts()
             }
         }
         _ if status.certificate.is_none() => {
@@ -69,16 +64,17 @@ fn state(status: &Status) -> String {
 /// How long listed founders may be missing before that looks like a fault. An operator starts them one by one.
 const START_GRACE_SECONDS: f64 = 300.0;
 
-/// Names the missing founders (the machines listed to create the cluster), if they are probably just not started.
+/// Names the listed founders that are missing, if they are probably just not started.
 pub fn awaited_founders(status: &Status) -> Option<String> {
     let waits = status.why.first()?.is_any(&[Rule::NoPeerAnswers, Rule::WaitingForFounders]);
     // Messages that cannot be decrypted come from a machine with another token.
-    if !waits || status.since_seconds >= START_GRACE_SECONDS || status.gossip.dropped_unopened > 0 {
+    let looks_like_fault = status.since_seconds >= START_GRACE_SECONDS || status.gossip.dropped_unopened > 0;
+    if !waits || looks_like_fault {
         return None;
     }
     let live = || status.peers.iter().filter(|peer| peer.live).map(|peer| peer.address);
-    let missing =
-        status.wanted.founders.iter().filter(|at| !live().chain(status.node.address).any(|up| up == **at));
+    let is_up = |founder| live().chain(status.node.address).any(|address| address == founder);
+    let missing = status.wanted.founders.iter().filter(|founder| !is_up(**founder));
     let missing: Vec<String> = missing.map(ToString::to_string).collect();
     let (last, others) = missing.split_last()?;
     let and = if others.is_empty() { "" } else { " and " };
@@ -119,7 +115,8 @@ pub struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     pub fn of(status: &'a Status) -> Self {
         let is_server = status.node.role == Role::Server;
-        let (own, votes) = (status.node.name.as_str(), status.k3s.voter == Some(true));
+        let own = status.node.name.as_str();
+        let votes = status.k3s.voter == Some(true);
         let mut cluster = Self {
             status,
             vote: usize::from(is_server && votes),
@@ -132,29 +129,31 @@ impl<'a> Cluster<'a> {
             agents_away: Vec::new(),
         };
         for peer in status.peers.iter().filter(|peer| !peer.in_other_cluster) {
-            let served = matches!(peer.phase, Phase::Serving | Phase::Degraded);
-            match (peer.live, peer.role) {
-                (true, _) if !served => {
-                    if peer.phase == Phase::Joining {
-                        cluster.joining.push(peer.name.as_str());
-                    }
+            let name = peer.name.as_str();
+            if peer.live && peer.phase == Phase::Joining {
+                cluster.joining.push(name);
+            }
+            if !matches!(peer.phase, Phase::Serving | Phase::Degraded) {
+                continue;
+            }
+            if peer.live {
+                match peer.role {
+                    Role::Server if peer.voter == Some(true) => cluster.vote += 1,
+                    Role::Server => cluster.voteless.push(name),
+                    Role::Agent => cluster.agents += 1,
+                    Role::Undecided | Role::Unknown => {}
                 }
-                (true, role) => {
-                    if role == Role::Server && peer.voter == Some(true) {
-                        cluster.vote += 1;
-                    } else if role == Role::Server {
-                        cluster.voteless.push(peer.name.as_str());
-                    }
-                    cluster.agents += usize::from(role == Role::Agent);
-                    cluster.balancers += usize::from(peer.balances);
-                    if peer.ready == Some(false) {
-                        cluster.not_ready.push(peer.name.as_str());
-                    }
+                cluster.balancers += usize::from(peer.balances);
+                if peer.ready == Some(false) {
+                    cluster.not_ready.push(name);
                 }
-                // Not missed: the machine was not serving, it left cleanly, or a newer machine has its name.
-                (false, _) if !served || peer.why == Rule::Leaving || is_superseded(status, peer) => {}
-                (false, Role::Server) => cluster.servers_away.push((peer.name.as_str(), peer.silent_seconds)),
-                (false, _) => cluster.agents_away.push((peer.name.as_str(), peer.silent_seconds)),
+                continue;
+            }
+            let is_expected_back = peer.why != Rule::Leaving && !is_superseded(status, peer);
+            if is_expected_back && peer.role == Role::Server {
+                cluster.servers_away.push((name, peer.silent_seconds));
+            } else if is_expected_back {
+                cluster.agents_away.push((name, peer.silent_seconds));
             }
         }
         // Gossip still knows replaced machines for a while. A server filters them by its list of members. An
@@ -178,8 +177,8 @@ impl<'a> Cluster<'a> {
     }
 
     /// The servers that do not answer, and what will happen to them.
-    fn silent_servers(&self) -> Option<String> {
-        let who = have_not_answered(&self.servers_away)?;
+    fn describe_silent_servers(&self) -> Option<String> {
+        let who = describe_silence(&self.servers_away)?;
         let wanted = &self.status.wanted;
         let longest = self.servers_away.iter().filter_map(|(_, seconds)| *seconds).max().unwrap_or(0);
         let (it, is) = if self.servers_away.len() == 1 { ("it", "is") } else { ("they", "are") };
@@ -204,8 +203,9 @@ impl<'a> Cluster<'a> {
     }
 
     /// The normal headline: the numbers of servers and agents, followed by the machines that are not healthy.
-    fn counts(&self) -> String {
-        let (seen, voters) = (self.vote + self.voteless.len(), self.status.k3s.voters.len());
+    fn describe_counts(&self) -> String {
+        let seen = self.vote + self.voteless.len();
+        let voters = self.status.k3s.voters.len();
         if self.status.only_watches() && seen < voters {
             return format!("Muster watches {seen} of {voters} servers; invite the others");
         }
@@ -217,30 +217,32 @@ impl<'a> Cluster<'a> {
             }
         }
         let mut members = self.status.machines();
-        // A machine's own report is newer than the list of Nodes.
+        // Use Kubernetes's list of unready Nodes only for non-members, because a member's own report is newer.
         let listed_nodes = self.status.vitals.not_ready.iter().map(String::as_str);
-        let without_muster = listed_nodes.filter(|name| members.iter().all(|one| one.name != *name));
+        let without_muster = listed_nodes.filter(|name| members.iter().all(|member| member.name != *name));
         // The list may still have the Node of a machine that was just removed.
         let (removed, without_muster): (Vec<&str>, Vec<&str>) =
             without_muster.partition(|name| self.status.peers.iter().any(|peer| peer.name == *name));
         let not_ready: Vec<&str> = self.not_ready.iter().copied().chain(without_muster).collect();
         members.retain(StatusPeer::runs_k3s);
-        let all_ready =
-            self.joining.is_empty() && removed.is_empty() && members.iter().all(|one| one.state() == "Ready");
+        let all_ready = self.joining.is_empty()
+            && removed.is_empty()
+            && members.iter().all(|member| member.state() == "Ready");
         match not_ready[..] {
             [] if all_ready => text.push_str("; all nodes Ready"),
             [] => {}
             [one] => text.push_str(&format!("; {one} is not Ready")),
             ref several => text.push_str(&format!("; not Ready: {}", listed(several))),
         }
-        let is_named = |name: &str| self.not_ready.contains(&name) || self.voteless.contains(&name);
-        let degraded = members.iter().filter(|one| one.state() == "degraded" && !is_named(&one.name));
-        match degraded.map(|one| &*one.name).collect::<Vec<_>>()[..] {
+        let is_already_named = |name: &str| self.not_ready.contains(&name) || self.voteless.contains(&name);
+        let degraded =
+            members.iter().filter(|member| member.state() == "degraded" && !is_already_named(&member.name));
+        match degraded.map(|member| &*member.name).collect::<Vec<_>>()[..] {
             [] => {}
             [one] => text.push_str(&format!("; {one} is degraded")),
             ref several => text.push_str(&format!("; degraded: {}", listed(several))),
         }
-        if let Some(who) = have_not_answered(&self.agents_away) {
+        if let Some(who) = describe_silence(&self.agents_away) {
             text.push_str(&format!("; {who}"));
         }
         if self.vote < wanted && !self.voteless.is_empty() {
@@ -271,7 +273,7 @@ pub fn serves_how(status: &Status, servers: usize) -> &'static str {
 }
 
 /// Such as `node1 has not answered for 55 s, node2 for 40 s`. Of many nodes, only the longest silent is named.
-fn have_not_answered(silent: &[Silent<'_>]) -> Option<String> {
+fn describe_silence(silent: &[Silent<'_>]) -> Option<String> {
     let [(first, seconds), rest @ ..] = silent else { return None };
     let since = |seconds: &Option<u64>| match seconds {
         Some(seconds) => format!("for {}", span(*seconds)),

@@ -10,16 +10,17 @@ impl Status {
     /// Servers come first, then the order is by name.
     pub fn machines(&self) -> Vec<StatusPeer> {
         let cluster = Cluster::of(self);
-        let is_missed = |peer: &StatusPeer| match peer.phase {
+        let is_expected_back = |peer: &StatusPeer| match peer.phase {
             _ if peer.has_left() || peer.why == Rule::Leaving || is_superseded(self, peer) => false,
+            // A machine in an autoscaling group's warm pool is stopped on purpose.
             _ if peer.why == Rule::WarmPool => false,
-            // Gossip still knows a server for a while after its replacement.
+            // Gossip still knows a server for a while after its replacement. `servers_away` leaves those out.
             Phase::Serving | Phase::Degraded if peer.role == Role::Server => {
                 cluster.servers_away.iter().any(|(name, _)| *name == peer.name)
             }
             _ => true,
         };
-        let others = self.peers.iter().filter(|peer| peer.live || is_missed(peer));
+        let others = self.peers.iter().filter(|peer| peer.live || is_expected_back(peer));
         let mut all: Vec<StatusPeer> = others.cloned().chain([self.own()]).collect();
         all.sort_by_cached_key(StatusPeer::sort_key);
         all
@@ -27,7 +28,7 @@ impl Status {
 
     /// This machine, as another one would list it.
     pub fn own(&self) -> StatusPeer {
-        let blocking_reason = self.why.first().filter(|_| self.phase != Phase::Serving);
+        let blocking_reason = if self.phase == Phase::Serving { None } else { self.why.first() };
         let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         StatusPeer {
             id: self.node.id.clone(),

@@ -243,7 +243,7 @@ pub struct StatusSummary {
     pub written_unix: Option<i64>,
     pub name: String,
     pub phase: Phase,
-    /// The phase as the agent wrote it, which this version may not know.
+    /// The phase as the service wrote it, which this version may not know.
     pub phase_name: String,
     /// The first reason: its rule and its text.
     pub why: Option<(String, String)>,
@@ -257,6 +257,7 @@ impl StatusSummary {
         let value: Value = serde_json::from_str(text).ok()?;
         value.as_object()?;
         let text = |value: &Value| value.as_str().map(str::to_owned);
+        // The short form has one reason instead of a list.
         let why = if value["why"].is_array() { &value["why"][0] } else { &value["why"] };
         let phase = serde_json::from_value(value["phase"].clone()).unwrap_or(Phase::Unknown);
         Some(Self {
@@ -311,7 +312,7 @@ pub struct StatusNode {
 }
 
 impl Status {
-    /// After this time the agent has received gossip from every live machine.
+    /// After this time Muster has received gossip from every live machine.
     const ALL_HEARD: Duration = Duration::from_secs(30);
     /// After this time Muster has usually received gossip from the servers.
     const SERVERS_HEARD: Duration = Duration::from_secs(10);
@@ -321,19 +322,19 @@ impl Status {
         self.node.adoption.as_ref().is_some_and(|adoption| adoption.watched)
     }
 
-    /// Whether the agent has just started. Machines may then seem to be missing because their gossip has not
+    /// Whether Muster has just started. Machines may then seem to be missing because their gossip has not
     /// arrived yet.
     pub fn has_just_begun(&self) -> bool {
-        self.is_younger_than(Self::ALL_HEARD)
+        self.has_run_less_than(Self::ALL_HEARD)
     }
 
     /// Whether this server has just started, and would count too few servers.
     pub fn awaits_servers(&self) -> bool {
         let others = self.peers.iter().filter(|peer| peer.live && peer.role == Role::Server).count();
-        self.is_younger_than(Self::SERVERS_HEARD) && others + 1 < self.wanted.servers
+        self.has_run_less_than(Self::SERVERS_HEARD) && others + 1 < self.wanted.servers
     }
 
-    fn is_younger_than(&self, age: Duration) -> bool {
+    fn has_run_less_than(&self, age: Duration) -> bool {
         self.timeline.last().is_some_and(|last| last.at_seconds + last.seconds < age.as_secs_f64())
     }
 }

@@ -29,15 +29,15 @@ type Subject = (String, Option<Box<str>>);
 #[derive(Debug)]
 struct Sighting {
     why: Why,
-    first: Instant,
-    last: Instant,
+    first_seen_at: Instant,
+    last_seen_at: Instant,
 }
 
 /// Tracks how long each finding that needs an operator has lasted. Every server does so, because any of them may
 /// become the sender.
 #[derive(Debug, Default)]
 pub struct FindingAges {
-    first_look: Option<Instant>,
+    tracking_since: Option<Instant>,
     sightings: BTreeMap<Subject, Sighting>,
 }
 
@@ -45,17 +45,20 @@ impl FindingAges {
     /// Records the findings of a status, and returns what to report. Returns `None` while a finding may date from
     /// before this process started, because a restart of Muster must not clear an alert.
     pub fn update(&mut self, now: Instant, status: &Status) -> Option<MonitorReport> {
-        let first_look = *self.first_look.get_or_insert(now);
+        let tracking_since = *self.tracking_since.get_or_insert(now);
         self.note_findings(now, status);
 
-        let lasting = self.sightings.values().filter(|seen| seen.last - seen.first >= ALERT_DELAY);
-        let lasting: Vec<&Why> = lasting.map(|seen| &seen.why).collect();
+        let has_lasted = |sighting: &&Sighting| sighting.last_seen_at - sighting.first_seen_at >= ALERT_DELAY;
+        let lasting =
+            Vec::from_iter(self.sightings.values().filter(has_lasted).map(|sighting| &sighting.why));
         if !lasting.is_empty() {
             return Some(MonitorReport { needs_person: true, message: describe(status, &lasting) });
         }
 
-        let may_be_older = |seen: &Sighting| seen.last == now && seen.first < first_look + Status::ALL_HEARD;
-        if status.has_just_begun() || self.sightings.values().any(may_be_older) {
+        let may_predate_start = |sighting: &Sighting| {
+            sighting.last_seen_at == now && sighting.first_seen_at < tracking_since + Status::ALL_HEARD
+        };
+        if status.has_just_begun() || self.sightings.values().any(may_predate_start) {
             return None;
         }
         Some(MonitorReport { needs_person: false, message: brief(&headline(status)) })
@@ -68,11 +71,12 @@ impl FindingAges {
             // An unreachable monitor is not worth reporting: if the report arrives, the problem is over.
             if fixed_by == FixedBy::You && why.rule != Rule::MonitorNotReached {
                 let subject = (why.rule.to_string(), why.machine.clone());
-                let first = self.sightings.get(&subject).map_or(now, |seen| seen.first);
-                self.sightings.insert(subject, Sighting { why, first, last: now });
+                let first_seen_at =
+                    self.sightings.get(&subject).map_or(now, |sighting| sighting.first_seen_at);
+                self.sightings.insert(subject, Sighting { why, first_seen_at, last_seen_at: now });
             }
         }
-        self.sightings.retain(|_, seen| now - seen.last < FORGET_AFTER);
+        self.sightings.retain(|_, sighting| now - sighting.last_seen_at < FORGET_AFTER);
     }
 }
 
@@ -94,6 +98,7 @@ fn describe(status: &Status, reasons: &[&Why]) -> String {
 pub fn is_sender(status: &Status) -> bool {
     let own = status.own();
     let mut servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
+    // `false` sorts first, so a server that serves ranks before one that does not.
     own.role == Role::Server && servers.all(|peer| (!own.serves(), &own.id) < (!peer.serves(), &peer.id))
 }
 

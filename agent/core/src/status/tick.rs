@@ -1,5 +1,5 @@
 //! Builds the status from one tick of the control loop: what was observed (`Observed`), what was decided (`Plan`),
-//! and the ledger (`Record`, the machine's durable state). A peer's claim is the state that it gossips.
+//! and the ledger (`Record`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +22,8 @@ use crate::ledger::{Data, Record};
 use crate::types::version::Version;
 use crate::types::{Known, Pause, Phase, Why, brief};
 
-/// The maximum age of a probe's answer. A peer must be silent for this long before an answer counts, because the
-/// answer may otherwise date from before a power cut.
+/// How old the answer to a probe of a peer's k3s can be. The answer counts only once the peer's gossip has been
+/// silent for this long, because it could otherwise date from before the peer lost power.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(12);
 
 /// Whether a peer runs in a rival cluster that a restore or a recovery has left. A peer of the same era that is no
@@ -43,9 +43,11 @@ pub fn status(
 ) -> Status {
     let if_known = |known: &Known<bool>| known.yes().copied();
     let unit = if plan.role == Role::Agent { &seen.k3s.agent_unit } else { &seen.k3s.server_unit };
-    let server = plan.role == Role::Server;
+    let is_server = plan.role == Role::Server;
+    let silent_seconds =
+        |claim: &Claim| Some((seen.now - *seen.heal.since.silent.get(&claim.owner)?).as_secs());
     let pause = describe_pause(seen);
-    let paused = pause.iter().flat_map(StatusPause::reasons);
+    let pause_warning = pause.iter().flat_map(StatusPause::reasons);
     let own_claim = crate::engine::build_claim(seen, settings, plan, &seen.record, Default::default());
     let mut status = Status {
         node: StatusNode {
@@ -64,7 +66,7 @@ pub fn status(
         },
         phase: plan.phase,
         since_seconds: seconds(timeline.since(seen.now)),
-        host: paused
+        host: pause_warning
             .chain(crate::decide::warnings::of_machine(seen))
             .chain(crate::decide::warn_of_dead_seeds(seen, settings))
             .collect(),
@@ -91,10 +93,7 @@ pub fn status(
                 in_other_cluster: peer.live && is_in_other_cluster(record, &peer.claim),
                 live: peer.live,
                 quiet: peer.quiet,
-                silent_seconds: (!peer.live)
-                    .then(|| seen.heal.since.silent.get(&peer.claim.owner))
-                    .flatten()
-                    .map(|since| (seen.now - *since).as_secs()),
+                silent_seconds: if peer.live { None } else { silent_seconds(&peer.claim) },
                 balances: peer.claim.balances,
                 agent: classify_agent(&peer.claim),
                 why: peer.claim.why.to_string(),
@@ -129,13 +128,13 @@ pub fn status(
             version: k3s_version,
             next: seen.heal.restart.release.next.clone(),
             unhealthy: seen.heal.restart.health.find_obstacle().is_some(),
-            voter: if_known(&seen.k3s.voter).filter(|_| server),
+            voter: if is_server { if_known(&seen.k3s.voter) } else { None },
             ready: if_known(&seen.k3s.ready),
-            api: if_known(&seen.k3s.api).filter(|_| server),
-            without_muster: without_muster(seen),
+            api: if is_server { if_known(&seen.k3s.api) } else { None },
+            without_muster: list_without_muster(seen),
             local_claims: seen.condition.local_claims.clone(),
             hold_volumes: crate::decide::heal::hold_volumes(seen),
-            voters: if server { seen.voters().into_owned() } else { BTreeMap::new() },
+            voters: if is_server { seen.voters().into_owned() } else { BTreeMap::new() },
         },
         against: Some(StatusObjections {
             annulment: annul::list_objectors(seen),
@@ -145,6 +144,7 @@ pub fn status(
         discovery: seen.discovery.sources.clone(),
         timeline: timeline.passed(seen.now),
         gossip: seen.peers.counters,
+        // The remaining fields start empty, and so does the time of writing.
         ..stuck(&settings.cluster, &seen.node.name, plan.why.clone(), 0)
     };
     for feature in seen.features.iter() {
@@ -163,13 +163,13 @@ pub fn limit_warnings(status: &mut Status, waits: &mut Waits, seen: &Observed, s
 }
 
 /// The peers whose Muster is silent in gossip, but whose k3s still answers a direct probe.
-fn without_muster(seen: &Observed) -> Vec<String> {
+fn list_without_muster(seen: &Observed) -> Vec<String> {
     let answers = |claim: &Claim| {
         let silent_since = seen.heal.since.silent.get(&claim.owner);
-
-        seen.heal.reach.get(&claim.address).copied().is_some_and(Reach::answers)
-            && silent_since.is_some_and(|since| seen.now >= *since + MAX_PROBE_AGE)
-            && seen.peers.live().all(|other| other.address != claim.address)
+        let is_answer_fresh = silent_since.is_some_and(|since| seen.now >= *since + MAX_PROBE_AGE);
+        let k3s_answers = seen.heal.reach.get(&claim.address).copied().is_some_and(Reach::answers);
+        let is_address_reused = || seen.peers.live().any(|other| other.address == claim.address);
+        k3s_answers && is_answer_fresh && !is_address_reused()
     };
     let silent = seen.peers.peers.values().filter(|peer| !peer.live && answers(&peer.claim));
     silent.map(|peer| peer.claim.name.clone()).collect()
@@ -242,7 +242,7 @@ fn describe_pause(seen: &Observed) -> Option<StatusPause> {
     };
     // `None` if the peer has not received this order.
     let is_over = |claim: &Claim| {
-        claim.restart.pause.as_ref().filter(|its| its.rank() == pause.order.rank()).map(|its| its.over)
+        claim.restart.pause.as_ref().filter(|copy| copy.rank() == pause.order.rank()).map(|copy| copy.over)
     };
     let in_force = pause.is_in_force();
     Some(StatusPause {
@@ -273,9 +273,9 @@ mod tests {
         view(&mut seen).peers.get_mut(&id(2)).unwrap().live = false;
         heal_of(&mut seen).since.silent.insert(id(2), now);
         heal_of(&mut seen).reach.insert(address(2), Reach::Answers);
-        assert!(without_muster(&seen).is_empty());
+        assert!(list_without_muster(&seen).is_empty());
 
         seen.now += MAX_PROBE_AGE;
-        assert_eq!(without_muster(&seen), ["node2"]);
+        assert_eq!(list_without_muster(&seen), ["node2"]);
     }
 }

@@ -10,7 +10,7 @@ use crate::types::{Instant, Phase};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PhaseTime {
     pub phase: Phase,
-    /// When, in seconds since Muster started.
+    /// When it was entered, in seconds since Muster started.
     pub at_seconds: f64,
     /// How long it lasted, in seconds; up to now for the last one.
     pub seconds: f64,
@@ -26,7 +26,7 @@ pub struct Timeline {
 const MAX_PHASES: usize = 64;
 
 impl Timeline {
-    /// Begins at the start of the agent.
+    /// `started` is when Muster started.
     pub fn new(started: Instant) -> Self {
         Self { started, entered: Vec::new() }
     }

@@ -22,7 +22,7 @@ pub enum Switch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AdoptionStep {
-    /// Muster changes nothing of k3s, except that its unit runs the gate (Muster's check before each start).
+    /// Muster changes nothing about k3s, except that it adds the gate to k3s's unit.
     Watching,
     /// The files are changed, and k3s is stopped.
     Switching(Switch),
@@ -45,7 +45,7 @@ impl AdoptionStep {
     }
 }
 
-/// The adoption as it is stored in the ledger, the machine's durable state file.
+/// The adoption as it is stored in the ledger.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Adoption {
     pub step: AdoptionStep,
@@ -60,7 +60,7 @@ pub struct Adoption {
     pub failed: Option<String>,
 }
 
-/// The adoption as other machines see it in this machine's claim (the state that it gossips).
+/// The adoption as other machines see it in this machine's claim.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AdoptionClaim {

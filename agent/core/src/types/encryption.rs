@@ -22,7 +22,7 @@ pub enum KeyStep {
 
 impl KeyState {
     fn is_at(&self, stage: &str) -> bool {
-        self.0.split_once('-').is_some_and(|(own, _)| own == stage)
+        self.0.split_once('-').is_some_and(|(current, _hash)| current == stage)
     }
 
     /// Whether the keys were never changed.
@@ -32,7 +32,8 @@ impl KeyState {
 
     /// Whether a rotation has begun or finished. k3s has then saved the keys in the datastore.
     pub fn is_rotated(&self) -> bool {
-        !self.is_start() && (self.next_step().is_some() || self.is_rewriting())
+        let is_known_stage = self.next_step().is_some() || self.is_rewriting();
+        is_known_stage && !self.is_start()
     }
 
     /// Whether k3s is rewriting the Secrets, or has abandoned the rewrite.

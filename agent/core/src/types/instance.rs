@@ -10,9 +10,10 @@ use super::Instant;
 
 /// How long an instance must stay unlisted to count as terminated, because AWS may not list a new one at first.
 const UNLISTED_PERIOD: Duration = Duration::from_secs(300);
-/// A series of "unlisted" answers that spans at least this time is kept while the lookups are interrupted.
-const KEPT_SERIES: Duration = Duration::from_secs(15);
-/// How long after its last answer such a series is kept.
+/// That period is measured over a series of "unlisted" answers. A series at least this long survives a pause in
+/// the lookups.
+const MIN_SERIES_TO_KEEP: Duration = Duration::from_secs(15);
+/// The longest pause that such a series survives.
 const LONGEST_PAUSE: Duration = Duration::from_secs(180);
 /// Placeholder scopes, for a machine whose instance is unknown and for a machine outside any cloud.
 const UNIDENTIFIED: &str = "unidentified";
@@ -45,11 +46,11 @@ impl Instance {
     /// Whether these are certainly different machines. Outside a cloud, both the identity and the UID must differ,
     /// because a machine keeps its disk when only its Node is deleted, or only Muster is installed again.
     pub fn is_other_than(&self, other: &Self) -> bool {
-        match (self.is_without_cloud(), other.is_without_cloud()) {
-            (false, false) => self != other,
-            (true, true) => self.id().split('/').zip(other.id().split('/')).all(|(own, its)| own != its),
-            (true, false) | (false, true) => false,
+        if self.is_without_cloud() && other.is_without_cloud() {
+            return self.id().split('/').zip(other.id().split('/')).all(|(ours, theirs)| ours != theirs);
         }
+        let are_both_in_cloud = !self.is_without_cloud() && !other.is_without_cloud();
+        are_both_in_cloud && self != other
     }
 
     pub fn is_unidentified(&self) -> bool {
@@ -97,21 +98,21 @@ pub struct InstancesSeen {
 }
 
 impl InstancesSeen {
-    pub fn record(&mut self, instance: Instance, fate: InstanceStatus, now: Instant) {
-        if fate == InstanceStatus::Unlisted {
+    pub fn record(&mut self, instance: Instance, status: InstanceStatus, now: Instant) {
+        if status == InstanceStatus::Unlisted {
             self.unlisted.entry(instance.clone()).or_insert(now..now).end = now;
         } else {
             self.unlisted.remove(&instance);
         }
-        self.fates.insert(instance, fate);
+        self.fates.insert(instance, status);
     }
 
-    /// Forgets the instances that are not wanted, except those in a recent series of "unlisted" answers. The
-    /// healer (the server that replaces dead machines) wants none while its own API is briefly down. If that
-    /// happened every few minutes and reset the series, no series would ever reach `UNLISTED_PERIOD`.
+    /// Forgets the instances that are no longer looked up, except those in a recent series of "unlisted" answers.
+    /// A server looks up no instance while its Kubernetes API is briefly down. If that happened every few minutes
+    /// and reset the series, no series would ever reach `UNLISTED_PERIOD`.
     pub fn retain(&mut self, is_wanted: impl Fn(&Instance) -> bool, now: Instant) {
         let is_recent_series = |times: &Range<Instant>| {
-            times.end >= times.start + KEPT_SERIES && now < times.end + LONGEST_PAUSE
+            times.end >= times.start + MIN_SERIES_TO_KEEP && now < times.end + LONGEST_PAUSE
         };
 
         self.unlisted.retain(|instance, times| is_wanted(instance) || is_recent_series(times));
@@ -136,8 +137,8 @@ mod tests {
     fn an_instance_that_is_not_found_is_terminated_only_once_that_has_lasted() {
         let instance = Instance::new("aws", "i-1");
         let mut seen = InstancesSeen::default();
-        let mut ends = |fate, seconds| {
-            seen.record(instance.clone(), fate, Instant::from_secs(seconds));
+        let mut ends = |status, seconds| {
+            seen.record(instance.clone(), status, Instant::from_secs(seconds));
             seen.is_terminated(&instance)
         };
 

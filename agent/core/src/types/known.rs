@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 /// The result of reading a fact. `Unknown` is never treated as `Absent`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Known<T> {
-    /// The value is present.
     Yes(T),
     /// The value was checked for and is absent.
     Absent,
@@ -47,13 +46,14 @@ pub fn brief(text: &str) -> String {
     shorten(text, MAX_CHARS).replace(char::is_control, " ")
 }
 
-/// Shortens a text to `most` characters. It cuts out the middle, because a Go error message ends with its cause.
-pub fn shorten(text: &str, most: usize) -> String {
+/// Shortens a text to `max_chars` characters. It cuts out the middle, because a Go error message ends with its cause.
+pub fn shorten(text: &str, max_chars: usize) -> String {
     let length = text.chars().count();
-    if length <= most {
+    if length <= max_chars {
         return text.to_owned();
     }
-    let (head, tail) = (text.chars().take(most.saturating_sub(1) / 2), text.chars().skip(length - most / 2));
+    let head = text.chars().take(max_chars.saturating_sub(1) / 2);
+    let tail = text.chars().skip(length - max_chars / 2);
     head.chain(['…']).chain(tail).collect()
 }
 
@@ -84,8 +84,8 @@ impl<T> Known<T> {
     /// another program, so it goes through [`brief`].
     pub fn unknown(what: impl Into<Cow<'static, str>>, cause: impl Into<Cow<'static, str>>) -> Self {
         let cause = match cause.into() {
-            Cow::Owned(words) => Cow::Owned(brief(&words)),
-            ours @ Cow::Borrowed(_) => ours,
+            Cow::Owned(text) => Cow::Owned(brief(&text)),
+            constant @ Cow::Borrowed(_) => constant,
         };
         Known::Unknown(Unread { what: what.into(), cause })
     }
@@ -146,7 +146,6 @@ impl<T> Known<T> {
         f(try_yes!(self))
     }
 
-    /// Borrows the value.
     pub fn as_ref(&self) -> Known<&T> {
         match self {
             Known::Yes(value) => Known::Yes(value),

@@ -30,7 +30,7 @@ pub const FAST_FAILOVER: &str = "muster.internal/fast-failover";
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Labels of Kubernetes's own domains that a kubelet may set on its own Node.
-const ALLOWED: [&str; 11] = [
+const KUBELET_LABELS: [&str; 11] = [
     "kubernetes.io/hostname",
     "kubernetes.io/os",
     "kubernetes.io/arch",
@@ -44,13 +44,16 @@ const ALLOWED: [&str; 11] = [
     "failure-domain.beta.kubernetes.io/region",
 ];
 /// Domains in which a kubelet may set any label.
-const FREE: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
+const KUBELET_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
 /// Whether only an administrator may set a label. The rules are those of `IsKubeletLabel` in Kubernetes.
 pub fn is_reserved(key: &str) -> bool {
     let domain = key.split_once('/').map_or("", |(domain, _)| domain);
-    let within = |of: &str| domain == of || domain.strip_suffix(of).is_some_and(|rest| rest.ends_with('.'));
-    (within("kubernetes.io") || within("k8s.io")) && !ALLOWED.contains(&key) && !FREE.into_iter().any(within)
+    let is_within = |parent: &str| {
+        domain == parent || domain.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.'))
+    };
+    let kubelet_may_set = KUBELET_LABELS.contains(&key) || KUBELET_DOMAINS.into_iter().any(is_within);
+    (is_within("kubernetes.io") || is_within("k8s.io")) && !kubelet_may_set
 }
 
 /// Whether Kubernetes or a cloud's controller manages a taint, and acts on it.

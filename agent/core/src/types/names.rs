@@ -27,17 +27,17 @@ pub fn yes_or_no(fact: Option<bool>, unknown: &'static str) -> &'static str {
     fact.map_or(unknown, |fact| if fact { "yes" } else { "no" })
 }
 
-/// A time for people: two units at most.
+/// A duration in at most two units, such as `3 min 20 s`.
 pub fn span(seconds: u64) -> String {
     let (minutes, hours, days) = (seconds / 60, seconds / 3_600, seconds / 86_400);
-    let two = |big: u64, unit: &str, small: u64, of: &str| match small {
-        0 => format!("{big} {unit}"),
-        _ => format!("{big} {unit} {small} {of}"),
+    let two_units = |big: u64, big_unit: &str, small: u64, small_unit: &str| match small {
+        0 => format!("{big} {big_unit}"),
+        _ => format!("{big} {big_unit} {small} {small_unit}"),
     };
     match seconds {
         0..120 => format!("{seconds} s"),
-        120..3_600 => two(minutes, "min", seconds % 60, "s"),
-        3_600..172_800 => two(hours, "h", minutes % 60, "min"),
+        120..3_600 => two_units(minutes, "min", seconds % 60, "s"),
+        3_600..172_800 => two_units(hours, "h", minutes % 60, "min"),
         _ => format!("{days} days"),
     }
 }

@@ -25,10 +25,10 @@ pub struct Pause {
 }
 
 impl Pause {
-    /// Creates an order that supersedes the one numbered `known`. The new number is at least the current Unix
+    /// Creates an order that supersedes the one numbered `latest_number`. The new number is at least the current Unix
     /// time, so that the later of two orders wins even if its server had not received the earlier one.
     pub fn after(
-        known: u64,
+        latest_number: u64,
         now_unix: i64,
         cluster: ClusterId,
         by: &str,
@@ -36,7 +36,7 @@ impl Pause {
         seconds: u64,
     ) -> Self {
         Self {
-            number: known.saturating_add(1).max(now_unix.try_into().unwrap_or(0)),
+            number: latest_number.saturating_add(1).max(now_unix.try_into().unwrap_or(0)),
             cluster,
             by: by.to_owned(),
             reason: reason.to_owned(),

@@ -1,28 +1,28 @@
-//! Converts texts of the docs for the terminal.
+//! Converts Markdown from the docs to plain text for the terminal.
 
 /// Removes backticks, and reduces links to their text.
 pub fn plain(markdown: &str) -> String {
-    without_marks(markdown, |_| String::new())
+    strip_markdown(markdown, |_| String::new())
 }
 
 /// Removes backticks, and puts each link's target after its text. `page` is the page under `docs/` that
 /// contains the text.
 pub fn plain_with_places(markdown: &str, page: &str) -> String {
-    without_marks(markdown, |to| match to {
-        _ if to.starts_with('#') => format!(" (docs/{page}{to})"),
-        _ if to.contains("://") => format!(" ({to})"),
-        _ => format!(" (docs/{to})"),
+    strip_markdown(markdown, |target| match target {
+        _ if target.starts_with('#') => format!(" (docs/{page}{target})"),
+        _ if target.contains("://") => format!(" ({target})"),
+        _ => format!(" (docs/{target})"),
     })
 }
 
-fn without_marks(markdown: &str, place: impl Fn(&str) -> String) -> String {
+fn strip_markdown(markdown: &str, format_target: impl Fn(&str) -> String) -> String {
     let (mut out, mut rest) = (String::new(), markdown);
     while let Some((before, link)) = rest.split_once('[') {
         out.push_str(before);
-        match link.split_once("](").and_then(|(words, to)| Some((words, to.split_once(')')?))) {
-            Some((words, (to, after))) if !words.contains(']') => {
-                out.push_str(words);
-                out.push_str(&place(to));
+        match link.split_once("](").and_then(|(label, target)| Some((label, target.split_once(')')?))) {
+            Some((label, (target, after))) if !label.contains(']') => {
+                out.push_str(label);
+                out.push_str(&format_target(target));
                 rest = after;
             }
             _ => {

@@ -26,6 +26,8 @@ pub enum Planned {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum QueueState {
+    // After a race, two operations can both be critical. Only the first in the queue may then go on, so a restart
+    // that finishes a critical step never asks for the lock. Otherwise each could wait for the other.
     /// Running a step that no other operation may overlap. Such a step must be able to finish without the lock.
     Critical,
     Running,
@@ -47,7 +49,7 @@ pub struct QueueEntry {
 
 impl QueueEntry {
     pub fn holds_lock(&self) -> bool {
-        self.state <= QueueState::Running
+        matches!(self.state, QueueState::Critical | QueueState::Running)
     }
 }
 

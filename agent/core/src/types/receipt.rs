@@ -1,5 +1,4 @@
-//! Receipts. An order is an operator's request, such as a reboot or an upgrade, and its receipt says whether it is
-//! waiting, running, done or refused. Receipts are derived on every tick of the control loop, and never stored.
+//! A receipt says whether an order is waiting, running, done or refused. It is derived on every tick, never stored.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -39,9 +38,8 @@ pub enum OrderKind {
     Unknown,
 }
 
-/// Identifies an operation.
-///
-/// The key is derived from the order's content, because older versions read the same files and annotations.
+/// Identifies an order. Orders carry no ID, because older versions of Muster read the same files and annotations,
+/// so the key is derived from the order's content.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OrderId {
     pub kind: OrderKind,
@@ -99,13 +97,13 @@ impl Receipt {
         Self { id, state, steps }
     }
 
-    /// The reduced receipt for this machine's claim (the state that it gossips). Texts that may contain a running
-    /// count of seconds are left out, because every change of a claim is sent to all machines.
+    /// The receipt for this machine's claim, without steps and advice. A detail that may contain a running count of
+    /// seconds is left out too, because every change of a claim is sent to all machines.
     pub fn for_claim(&self) -> Self {
         let mut state = self.state.clone();
         if let State::Waiting(blocker) | State::Refused(blocker) = &mut state {
-            let is_steady = blocker.needs_person || blocker.cause == Cause::Turn;
-            blocker.detail = if is_steady { brief(&blocker.detail) } else { String::new() };
+            let has_stable_detail = blocker.needs_person || blocker.cause == Cause::Turn;
+            blocker.detail = if has_stable_detail { brief(&blocker.detail) } else { String::new() };
             blocker.next.clear();
         }
         Self::new(self.id.clone(), state)
@@ -116,17 +114,17 @@ impl Receipt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
-    /// The change is not safe now. `hazard` names the state, such as `paused` or `budget`.
+    /// The change is not safe now. [`Blocker::hazard`] names the state that forbids it, such as a pause.
     Hazard,
     /// A machine has not received the request.
     Undelivered,
     /// A machine is unreachable.
     Silent,
-    /// A machine waits for its turn (machines restart one at a time), or cannot ask for it yet.
+    /// A machine waits for its turn, or cannot ask for it yet.
     Turn,
-    /// A machine must do something else first. `rule` says what.
+    /// A machine must do something else first. [`Blocker::rule`] says what.
     Machine,
-    /// A machine waits for an operator. `rule` says why.
+    /// A machine waits for an operator. [`Blocker::rule`] says why.
     Parked,
     /// The request was withdrawn or replaced, or has expired.
     Cancelled,
@@ -237,7 +235,7 @@ impl Step {
 
     /// Builds consecutive steps. The one at `current` is running, and has the note.
     pub fn sequence(names: &[&str], current: usize, note: &str) -> Vec<Self> {
-        let step = |(at, name): (usize, &&str)| match at.cmp(&current) {
+        let step = |(index, name): (usize, &&str)| match index.cmp(&current) {
             Ordering::Less => Self::new(true, name, ""),
             Ordering::Equal => Self::new(false, name, note),
             Ordering::Greater => Self { stage: Stage::Pending, ..Self::new(false, name, "") },

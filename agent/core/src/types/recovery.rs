@@ -24,12 +24,11 @@ pub struct Recovery {
     pub name: String,
     /// The operator's reason, of at most [`REASON`] characters.
     pub reason: String,
-    /// Whether the survivor's cluster continues unchanged, with all its members. No machine then discards
-    /// data, and earlier decisions are void.
+    /// Whether this decision keeps the survivor's cluster as it is, with all its members, instead of resetting it.
+    /// No machine then discards data, and earlier decisions are void.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps: bool,
-    /// The backup that replaces the survivor's data. Every other server then discards its data, even with a
-    /// quorum.
+    /// The backup that replaces the survivor's data. The other servers then discard theirs, even with a quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,
     /// The survivor's signature over [`Recovery::statement`], with its public key. Empty if the decision comes
@@ -39,13 +38,12 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Whether both are the same decision.
     pub fn is(&self, other: &Recovery) -> bool {
         (self.number, &self.survivor, &self.cluster) == (other.number, &other.survivor, &other.cluster)
     }
 
-    /// The text that the survivor signs, which is part of the format. The name has a length prefix because
-    /// users choose it.
+    /// The text that the survivor signs. It must not change, because other versions verify the signature. The name
+    /// has a length prefix, so that a name with spaces cannot be confused with the start of the reason.
     pub fn statement(&self) -> String {
         let Self { number, cluster, survivor, name, reason, keeps, restores, .. } = self;
         let kind = match restores {

@@ -1,6 +1,5 @@
-//! Rules: the stable names, such as `waiting-for-founders`, under which Muster reports a [`Why`](super::Why) (a
-//! problem or a wait). The macro `rules!` generates the enum and each rule's properties from the table in
-//! `table.rs`.
+//! The properties of a rule, such as `waiting-for-founders`: who resolves it, its time limit, its severity and its
+//! documentation. The macro `rules!` generates the enum [`Rule`] and these properties from the table in `table.rs`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,7 +10,6 @@ pub struct Section {
     pub title: &'static str,
     /// The column headings. Each rule of the section has one text per column.
     pub columns: &'static [&'static str],
-    /// Its rules, in order.
     pub rules: &'static [Rule],
 }
 
@@ -47,7 +45,7 @@ pub enum Severity {
     Remark,
     /// Muster is at work.
     Progress,
-    /// A person must act. Among the reasons of a machine that does not serve, only the blocking one is reported.
+    /// An operator must act. On a machine that is not serving, it is reported only if it is what blocks the machine.
     Alert,
     /// An alert that is reported even while another reason blocks the machine.
     Urgent,
@@ -55,24 +53,25 @@ pub enum Severity {
 
 impl Severity {
     /// Looks up a rule's severity by name. An unknown name is an alert, because it may come from another version
-    /// and need an operator. An unlisted host check is only a remark.
+    /// and need an operator. A check of the host (`host.<check>`) that is not in the table is only a remark.
     pub fn of(name: &str) -> Self {
         let Some(rule) = Rule::named(name) else {
             return if name.starts_with("host.") { Self::Remark } else { Self::Alert };
         };
-        let usual = if rule.resolved_by() == ResolvedBy::Person { Self::Alert } else { Self::Remark };
-        rule.named_severity().unwrap_or(usual)
+        let default = if rule.resolved_by() == ResolvedBy::Person { Self::Alert } else { Self::Remark };
+        rule.explicit_severity().unwrap_or(default)
     }
 }
 
+// The sets of column headings from which a section chooses.
 const STEPS: &[&str] = &["what happened", "what Muster does", "what you do"];
 const REFUSAL: &[&str] = &["why k3s must not start"];
 const ERROR: &[&str] = &["what it means", "what to do"];
 
+// An entry reads: `Variant "name" ResolvedBy (Limit) [Severity]: "text" | "text";`. Limit and severity are optional.
 macro_rules! rules {
     ($($title:literal $columns:ident { $($rule:ident $name:literal $by:ident $(($limit:ident))? $([$severity:ident])?: $($text:literal)|+;)+ })+) => {
-        /// A rule. The rules of host checks, `host.<row>`, are built from the row's name; a few of them are
-        /// also listed here.
+        /// A rule. Most checks of the host have no variant: their name, `host.<check>`, is built at run time.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Rule {
             $($(#[doc = concat!("`", $name, "`")] $rule,)+)+
@@ -93,13 +92,12 @@ macro_rules! rules {
                 match self { $($(Self::$rule => ResolvedBy::$by,)+)+ }
             }
 
-            /// The limit that the table names, if any. `[.., None][0]` picks the optional macro argument, or else
-            /// `None`.
-            pub(super) const fn named_limit(self) -> Option<Limit> {
+            /// `[.., None][0]` picks the table's optional value, or else `None`.
+            pub(super) const fn explicit_limit(self) -> Option<Limit> {
                 match self { $($(Self::$rule => [$(Some(Limit::$limit),)? None][0],)+)+ }
             }
 
-            pub(super) const fn named_severity(self) -> Option<Severity> {
+            pub(super) const fn explicit_severity(self) -> Option<Severity> {
                 match self { $($(Self::$rule => [$(Some(Severity::$severity),)? None][0],)+)+ }
             }
 
@@ -126,14 +124,17 @@ impl Rule {
 
     /// The rule's time limit. `None` if it waits for nothing, or if its advice already calls for an operator.
     pub fn limit(self) -> Option<Limit> {
-        let usual = (self.resolved_by() == ResolvedBy::Muster).then_some(Limit::Step);
+        let default = (self.resolved_by() == ResolvedBy::Muster).then_some(Limit::Step);
 
-        self.named_limit().or(usual).filter(|limit| *limit != Limit::Steady)
+        self.explicit_limit().or(default).filter(|limit| *limit != Limit::Steady)
     }
 
-    /// The action that an operator must take; `None` if Muster, k3s or time resolves it.
+    /// The action that an operator must take: the last of several columns. `None` if no operator is needed.
     pub fn advice(self) -> Option<&'static str> {
-        self.texts().get(1..)?.last().copied().filter(|_| self.resolved_by() != ResolvedBy::Muster)
+        match self.texts() {
+            [_, .., advice] if self.resolved_by() != ResolvedBy::Muster => Some(*advice),
+            _ => None,
+        }
     }
 }
 

@@ -13,7 +13,7 @@ impl Secret {
         Self(Zeroizing::new(text))
     }
 
-    /// The raw text. Review every use: it may go to a key derivation or to a file of mode 0600.
+    /// The raw text. Review every use: the text may go only to a key derivation or to a file of mode 0600.
     pub fn expose(&self) -> &str {
         &self.0
     }

@@ -9,8 +9,8 @@ pub struct Sha256(String);
 impl Sha256 {
     /// Reads 64 hexadecimal characters.
     pub fn parse(text: &str) -> Option<Self> {
-        let good = text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        good.then(|| Self(text.to_ascii_lowercase()))
+        let is_valid = text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
+        is_valid.then(|| Self(text.to_ascii_lowercase()))
     }
 
     pub fn as_str(&self) -> &str {

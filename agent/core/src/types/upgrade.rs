@@ -30,8 +30,8 @@ pub struct Upgrade {
 
 impl Upgrade {
     pub fn new(number: u64, release: &str, cluster: ClusterId) -> Self {
-        let (release, sums, cause) = (release.to_owned(), BTreeMap::new(), String::new());
-        Self { number, release, cluster, outage: false, sums, cause }
+        let release = release.to_owned();
+        Self { number, release, cluster, outage: false, sums: BTreeMap::new(), cause: String::new() }
     }
 }
 
@@ -48,17 +48,22 @@ pub struct MusterRelease {
 }
 
 /// The version that stands for a cancellation. It is older than every release, so all machines count it as done.
-const CANCELLATION: &str = "0.0.0";
+const CANCELLED_VERSION: &str = "0.0.0";
 
 impl MusterRelease {
     /// The request that withdraws this one.
     pub fn cancellation(&self) -> Self {
-        let (number, cluster) = (self.number.saturating_add(1), self.cluster.clone());
-        Self { number, version: CANCELLATION.to_owned(), cluster, sums: BTreeMap::new() }
+        let number = self.number.saturating_add(1);
+        Self {
+            number,
+            version: CANCELLED_VERSION.to_owned(),
+            cluster: self.cluster.clone(),
+            sums: BTreeMap::new(),
+        }
     }
 
     pub fn is_cancellation(&self) -> bool {
-        self.version == CANCELLATION
+        self.version == CANCELLED_VERSION
     }
 
     /// One machine's progress with this release. `cause` explains a failure, and may be empty.

@@ -1,5 +1,4 @@
-//! `Why` explains a decision, a wait or a problem to the operator. Its rule is a stable name, which `muster why`,
-//! the log, the status and the tests all quote.
+//! `Why` explains a decision, a wait or a problem to the operator, in `muster why`, the log and the status.
 
 use std::borrow::Cow;
 
@@ -28,7 +27,7 @@ impl Why {
         Self::named(rule, detail, next)
     }
 
-    /// A reason whose rule has a name that was made or read at run time, such as `host.<row>`.
+    /// A reason whose rule has a name that was made or read at run time, such as `host.<check>`.
     pub fn named(
         rule: impl Into<Cow<'static, str>>,
         detail: impl Into<Cow<'static, str>>,
@@ -41,7 +40,6 @@ impl Why {
         Self { machine: Some(machine.into()), ..self }
     }
 
-    /// Whether its rule is one of these.
     pub fn is_any(&self, rules: &[Rule]) -> bool {
         rules.iter().any(|rule| self.rule == *rule)
     }

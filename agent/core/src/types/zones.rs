@@ -1,6 +1,6 @@
 //! Failure domains: servers are spread over the zones that their machines claim.
 //!
-//! A zone is only a preference: it ranks machines that may all be chosen, and never keeps a place empty.
+//! A zone is only a preference: it ranks the candidates for a server's role, and never excludes a candidate.
 //! Machines without a zone form a zone of their own, so that a group without zones is ranked as if zones did
 //! not exist.
 
@@ -15,16 +15,14 @@ pub const LABEL: &str = "topology.kubernetes.io/zone";
 pub struct Zones<'a>(BTreeMap<&'a str, usize>);
 
 impl<'a> Zones<'a> {
-    /// Counts the zones of servers.
-    pub fn of(servers: impl IntoIterator<Item = &'a str>) -> Self {
+    pub fn of(server_zones: impl IntoIterator<Item = &'a str>) -> Self {
         let mut zones = Self::default();
-        for zone in servers {
+        for zone in server_zones {
             zones.add(zone);
         }
         zones
     }
 
-    /// One server more.
     pub fn add(&mut self, zone: &'a str) {
         *self.0.entry(zone).or_default() += 1;
     }
@@ -34,10 +32,10 @@ impl<'a> Zones<'a> {
         self.0.get(zone).copied().unwrap_or_default()
     }
 
-    /// Ranks a machine for a place; higher is better. Fit beats unfit (class 0), then a zone with fewer
-    /// servers wins, then the fitter machine.
-    pub fn rank(&self, zone: &str, class: u8) -> (bool, Reverse<usize>, u8) {
-        (class > 0, Reverse(self.count(zone)), class)
+    /// The sort key of a candidate for a server's role; higher is better. `fitness_class` rates its hardware from 0
+    /// (unfit) to 3. Any fit machine beats an unfit one, then the zone with fewer servers wins, then the higher class.
+    pub fn rank(&self, zone: &str, fitness_class: u8) -> (bool, Reverse<usize>, u8) {
+        (fitness_class > 0, Reverse(self.count(zone)), fitness_class)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Requests to the APIs of clouds: errors, tokens that expire, and pages.
+//! What the clients of all clouds share: requests, errors, tokens, JSON accessors and pagination.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,18 +17,15 @@ use serde_json::Value;
 
 use super::Failure;
 
-/// Longest time for one exchange with an API, and with the metadata service on the link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-const LINK_TIMEOUT: Duration = Duration::from_secs(3);
-/// Most bytes of one answer.
-const MOST_BYTES: usize = 8 << 20;
+const METADATA_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// The most pages of one list. A larger group is not supported.
-pub(super) const MOST_PAGES: usize = 20;
+pub(super) const MAX_PAGES: usize = 20;
 /// A token that expires within this time is not used.
 const TOKEN_EXPIRY_MARGIN: Duration = Duration::from_secs(20);
 /// The pause after "too many requests" if the server names none.
 const THROTTLE_PAUSE: Duration = Duration::from_secs(30);
-/// The address of the metadata services.
 pub(super) const METADATA: &str = "http://169.254.169.254";
 
 /// The client for cloud APIs.
@@ -44,29 +41,30 @@ pub(super) struct CloudRequest<'a> {
     pub(super) method: Method,
     pub(super) url: String,
     pub(super) headers: Vec<(&'a str, &'a str)>,
+    /// The headers whose values are secret.
     pub(super) secrets: Vec<(&'a str, &'a Secret)>,
     pub(super) body: Option<Vec<u8>>,
 }
 
 impl<'a> CloudRequest<'a> {
     pub(super) fn get(what: &'a str, url: String) -> Self {
-        let (headers, secrets) = (vec![("accept", "application/json")], Vec::new());
-        Self { what, method: Method::GET, url, headers, secrets, body: None }
+        let headers = vec![("accept", "application/json")];
+        Self { what, method: Method::GET, url, headers, secrets: Vec::new(), body: None }
     }
 }
 
 impl Api {
     /// Sends the request, and returns the response whatever its status.
     pub(super) async fn send(&self, request: &CloudRequest<'_>) -> Result<HttpResponse, Failure> {
-        let near = request.url.starts_with(METADATA);
+        let is_metadata_request = request.url.starts_with(METADATA);
         let call = WebRequest {
             method: request.method.clone(),
             url: &request.url,
             headers: &request.headers,
             secrets: &request.secrets,
             body: request.body.clone(),
-            timeout: if near { LINK_TIMEOUT } else { REQUEST_TIMEOUT },
-            most_bytes: MOST_BYTES,
+            timeout: if is_metadata_request { METADATA_REQUEST_TIMEOUT } else { REQUEST_TIMEOUT },
+            most_bytes: MAX_RESPONSE_BYTES,
         };
         self.web.call(&call).await.map_err(|error| Failure::new(format!("{}: {error}", request.what)))
     }
@@ -91,7 +89,6 @@ impl Api {
     }
 }
 
-/// The JSON of a successful response.
 pub(super) fn accept_json(what: &str, reply: HttpResponse) -> Result<Value, Failure> {
     read_json(what, &accept(what, reply)?)
 }
@@ -116,7 +113,7 @@ pub(super) fn accept(what: &str, reply: HttpResponse) -> Result<HttpResponse, Fa
         error_text(&reply.body).map(|explanation| format!(" ({explanation})")).unwrap_or_default();
     let throttled = reply.status == 429
         || ["RequestLimitExceeded", "Throttling"].iter().any(|word| explanation.contains(word))
-        || reason(&reply.body).as_deref() == Some("rateLimitExceeded");
+        || google_error_reason(&reply.body).as_deref() == Some("rateLimitExceeded");
     // Back off after a 503 as after throttling.
     if throttled || reply.status == 503 {
         let again = Some(reply.retry_after().unwrap_or(THROTTLE_PAUSE));
@@ -132,10 +129,11 @@ pub(super) fn accept(what: &str, reply: HttpResponse) -> Result<HttpResponse, Fa
 /// The code or message in an error of an API: JSON in the usual forms, or AWS's XML.
 pub(super) fn error_text(body: &[u8]) -> Option<String> {
     if let Ok(json) = serde_json::from_slice::<Value>(body) {
-        let places = ["/error/message", "/error/code", "/error_description", "/message", "/id", "/error"];
-        // OpenStack names its errors: `{"forbidden": {"message": ...}}`.
-        let named = || json.as_object()?.values().find_map(|error| error.get("message")?.as_str());
-        let found = places.iter().find_map(|place| json.pointer(place)?.as_str()).or_else(named);
+        let pointers = ["/error/message", "/error/code", "/error_description", "/message", "/id", "/error"];
+        // OpenStack nests the message under the error's name: `{"forbidden": {"message": ...}}`.
+        let nested_message = || json.as_object()?.values().find_map(|error| error.get("message")?.as_str());
+        let found =
+            pointers.iter().find_map(|pointer| json.pointer(pointer)?.as_str()).or_else(nested_message);
         return found.map(|text| brief(&muster_core::types::shorten(text, 200)));
     }
     let text = std::str::from_utf8(body).ok()?;
@@ -146,24 +144,24 @@ pub(super) fn error_text(body: &[u8]) -> Option<String> {
 
 /// The `reason` in one of Google's errors. Only it tells a rate limit from a missing permission, because both have
 /// the same status.
-fn reason(body: &[u8]) -> Option<String> {
+fn google_error_reason(body: &[u8]) -> Option<String> {
     let json: Value = serde_json::from_slice(body).ok()?;
     json.pointer("/error/errors/0/reason")?.as_str().map(str::to_owned)
 }
 
-/// A token with its expiry.
+/// A token, and when it expires.
 #[derive(Default)]
 pub(super) struct CachedToken(Option<(Secret, Instant)>);
 
 impl CachedToken {
     /// The token, unless it is about to expire.
     pub(super) fn good(&self) -> Option<Secret> {
-        let (token, until) = self.0.as_ref()?;
-        (clock::now() + TOKEN_EXPIRY_MARGIN < *until).then(|| token.clone())
+        let (token, expires_at) = self.0.as_ref()?;
+        (clock::now() + TOKEN_EXPIRY_MARGIN < *expires_at).then(|| token.clone())
     }
 
-    pub(super) fn keep(&mut self, token: Secret, life: Duration) -> Secret {
-        self.0 = Some((token.clone(), clock::now() + life));
+    pub(super) fn keep(&mut self, token: Secret, lifetime: Duration) -> Secret {
+        self.0 = Some((token.clone(), clock::now() + lifetime));
         token
     }
 
@@ -177,8 +175,8 @@ pub(super) async fn secret_file(settings: &CloudSettings) -> Result<Secret, Fail
     let Some(path) = settings.token_file.clone() else {
         return Err(Failure::new("no token file is configured"));
     };
-    let shown = path.display().to_string();
-    let fail = |cause: String| Failure::new(format!("{shown}: {cause}"));
+    let shown_path = path.display().to_string();
+    let fail = |cause: String| Failure::new(format!("{shown_path}: {cause}"));
     match tokio::task::spawn_blocking(move || read_token(&path)).await {
         Ok(TokenText::Text(text)) if is_variable(&text) => {
             Err(fail("it holds a variable that was not replaced. Write the secret there".to_owned()))
@@ -194,45 +192,44 @@ pub(super) async fn secret_file(settings: &CloudSettings) -> Result<Secret, Fail
     }
 }
 
-/// `Bearer` with a token, as a header's secret value.
 pub(super) fn bearer(token: &Secret) -> Secret {
     Secret::new(format!("Bearer {}", token.expose()))
 }
 
-pub(super) fn text<'a>(value: &'a Value, place: &str) -> Option<&'a str> {
-    value.pointer(place)?.as_str()
+pub(super) fn text<'a>(value: &'a Value, pointer: &str) -> Option<&'a str> {
+    value.pointer(pointer)?.as_str()
 }
 
-pub(super) fn items<'a>(value: &'a Value, place: &str) -> impl Iterator<Item = &'a Value> {
-    value.pointer(place).and_then(Value::as_array).into_iter().flatten()
+pub(super) fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
+    value.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
-pub(super) fn ip(value: &Value, place: &str) -> Option<IpAddr> {
-    text(value, place)?.parse().ok()
+pub(super) fn ip(value: &Value, pointer: &str) -> Option<IpAddr> {
+    text(value, pointer)?.parse().ok()
 }
 
-/// The base of an API, without a slash at its end.
-pub(super) fn base<'a>(configured: &'a Option<String>, usual: &'a str) -> &'a str {
-    configured.as_deref().unwrap_or(usual)
+pub(super) fn base<'a>(configured: &'a Option<String>, default: &'a str) -> &'a str {
+    configured.as_deref().unwrap_or(default)
 }
 
 /// The URL of the next page. It must be on the same server, because the token is sent with it.
 pub(super) fn next_page(base: &str, next: Option<&str>) -> Result<Option<String>, Failure> {
     match next {
         None | Some("") => Ok(None),
-        Some(next) if is_same_place(base, next) => Ok(Some(next.to_owned())),
+        Some(next) if is_below_base(base, next) => Ok(Some(next.to_owned())),
         Some(_) => Err(Failure::new("the next page is at another server")),
     }
 }
 
-/// Whether a URL is below another one. A server may add the default port.
-fn is_same_place(base: &str, next: &str) -> bool {
+/// Compares parsed URLs instead of text, because a server may add the default port.
+fn is_below_base(base: &str, next: &str) -> bool {
     let (Ok(base), Ok(next)) = (reqwest::Url::parse(base), reqwest::Url::parse(next)) else { return false };
-    let below = next.path().strip_prefix(base.path().trim_end_matches('/'));
-    base.origin() == next.origin() && below.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    let rest_of_path = next.path().strip_prefix(base.path().trim_end_matches('/'));
+    base.origin() == next.origin()
+        && rest_of_path.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Whether a text from another machine can be part of a host name, as a region or a domain.
+/// Whether an untrusted text, such as a region from the metadata service, is safe to put into a host name.
 pub(super) fn is_host_part(text: &str) -> bool {
     !text.is_empty()
         && text.len() <= 100
@@ -241,9 +238,8 @@ pub(super) fn is_host_part(text: &str) -> bool {
             .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte))
 }
 
-/// The error for a list with too many pages.
 pub(super) fn endless(what: &str) -> Failure {
-    Failure::new(format!("{what}: the list has no end ({MOST_PAGES} pages)"))
+    Failure::new(format!("{what}: the list has no end ({MAX_PAGES} pages)"))
 }
 
 /// A cloud that can tell what has become of an instance.

@@ -1,6 +1,6 @@
 //! Finds peers on Amazon EC2. It uses IMDSv2, `autoscaling:DescribeAutoScalingInstances` and
 //! `autoscaling:DescribeAutoScalingGroups` for a group, and `ec2:DescribeInstances` for addresses. Requests are
-//! signed with the instance's role.
+//! signed with the instance's role. It also reads termination notices, and looks up whether an instance still exists.
 
 mod hooks;
 
@@ -20,17 +20,18 @@ use tokio::time::Instant;
 
 use super::api::InstanceApi;
 use super::{
-    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA,
     OwnInstance, Provider, accept, base, endless, is_host_part, read_json, read_text, text,
 };
 
 /// The requested lifetime of a token for the metadata service.
-const TOKEN_LIFE: Duration = Duration::from_secs(300);
+const TOKEN_LIFETIME: Duration = Duration::from_secs(300);
 
 pub(super) struct Aws {
     settings: CloudSettings,
     token: CachedToken,
     identity: Option<AwsInstance>,
+    /// The instance's current move between two lifecycle states of its autoscaling group.
     transition: Option<hooks::Transition>,
     group_id: Option<Box<str>>,
 }
@@ -48,7 +49,8 @@ struct AwsInstance {
 
 struct AwsGroup {
     name: String,
-    max: Option<u32>,
+    max_size: Option<u32>,
+    /// The zone and the ID of each instance.
     instances: Vec<(String, String)>,
 }
 
@@ -64,14 +66,14 @@ impl Aws {
         Self { settings, token: CachedToken::default(), identity: None, transition: None, group_id: None }
     }
 
-    /// Asks the metadata service, with its token. If it rejects the token, a new one is used once.
+    /// Reads a path of the metadata service; `None` if it does not exist. A rejected token is renewed once.
     async fn metadata(&mut self, api: &Api, path: &str) -> Result<Option<HttpResponse>, Failure> {
         let base = base(&self.settings.metadata, METADATA).to_owned();
         for _ in 0..2 {
             let token = match self.token.good() {
                 Some(token) => token,
                 None => {
-                    let life = TOKEN_LIFE.as_secs().to_string();
+                    let life = TOKEN_LIFETIME.as_secs().to_string();
                     let request = CloudRequest {
                         method: Method::PUT,
                         headers: vec![("x-aws-ec2-metadata-token-ttl-seconds", &life)],
@@ -82,7 +84,7 @@ impl Aws {
                     let lifetime = reply.header("x-aws-ec2-metadata-token-ttl-seconds");
                     let life = lifetime
                         .and_then(|lifetime| lifetime.parse().ok())
-                        .map_or(TOKEN_LIFE, Duration::from_secs);
+                        .map_or(TOKEN_LIFETIME, Duration::from_secs);
                     self.token.keep(Secret::new(token), life)
                 }
             };
@@ -134,12 +136,12 @@ impl Aws {
     /// The temporary credentials of this instance's IAM role.
     pub(super) async fn role(&mut self, api: &Api) -> Result<AccessKey, Failure> {
         let AwsInstance { region, domain, .. } = self.identity(api).await?;
-        let place = "meta-data/iam/security-credentials/";
-        let role = self.metadata(api, place).await?.map(|reply| read_text(&reply));
+        let roles_path = "meta-data/iam/security-credentials/";
+        let role = self.metadata(api, roles_path).await?.map(|reply| read_text(&reply));
         let role = role.filter(|role| !role.is_empty() && !role.contains(['/', '\n', '?', '#']));
         let role = role
             .ok_or_else(|| Failure::new("this instance has no role: give it one, see docs/discovery.md"))?;
-        let reply = self.metadata(api, &format!("{place}{role}")).await?;
+        let reply = self.metadata(api, &format!("{roles_path}{role}")).await?;
         let reply = reply.ok_or_else(|| Failure::new("the role has no credentials"))?;
         let json = read_json("role credentials", &reply)?;
         let field = |name: &str| {
@@ -155,7 +157,7 @@ impl Aws {
         })
     }
 
-    /// Calls one of the query APIs.
+    /// Calls an action of the `ec2` or `autoscaling` API, and returns the XML of a successful response.
     async fn query(
         &mut self,
         api: &Api,
@@ -178,8 +180,8 @@ impl Aws {
         let key = self.role(api).await?;
         let AwsInstance { region, domain, .. } = self.identity(api).await?;
         let region = self.settings.region.clone().unwrap_or(region);
-        let usual = format!("https://{service}.{region}.{domain}");
-        let url = format!("{}/", of_service(base(&self.settings.endpoint, &usual), service));
+        let default_endpoint = format!("https://{service}.{region}.{domain}");
+        let url = format!("{}/", service_url(base(&self.settings.endpoint, &default_endpoint), service));
         let version = if service == "ec2" { "2016-11-15" } else { "2011-01-01" };
         let mut body = format!("Action={action}&Version={version}");
         for (name, value) in parameters {
@@ -197,20 +199,16 @@ impl Aws {
         .await
     }
 
-    /// The name of this instance's autoscaling group, and its details. These may fail separately, because listing
-    /// the machines needs only the name.
-    async fn group(&mut self, api: &Api) -> Result<(String, Result<AwsGroup, Failure>), Failure> {
+    async fn read_group_name(&mut self, api: &Api) -> Result<String, Failure> {
         let identity = self.identity(api).await?;
         let what = "DescribeAutoScalingInstances";
         let xml =
             self.query(api, "autoscaling", what, &[("InstanceIds.member.1", identity.instance)]).await?;
         let name = find_text(&parse(what, &xml)?, "AutoScalingGroupName");
-        let name = name.ok_or_else(|| Failure::new("this instance is in no autoscaling group"))?;
-        let group = self.described(api, &name).await;
-        Ok((name, group))
+        name.ok_or_else(|| Failure::new("this instance is in no autoscaling group"))
     }
 
-    async fn described(&mut self, api: &Api, name: &str) -> Result<AwsGroup, Failure> {
+    async fn describe_group(&mut self, api: &Api, name: &str) -> Result<AwsGroup, Failure> {
         let what = "DescribeAutoScalingGroups";
         let parameters = [("AutoScalingGroupNames.member.1", name.to_owned())];
         let xml = self.query(api, "autoscaling", what, &parameters).await?;
@@ -219,37 +217,36 @@ impl Aws {
         let instance = |node| Some((child_text(node, "AvailabilityZone")?, child_text(node, "InstanceId")?));
         Ok(AwsGroup {
             name: name.to_owned(),
-            max: find_text(&document, "MaxSize").and_then(|max| max.parse().ok()),
+            max_size: find_text(&document, "MaxSize").and_then(|max| max.parse().ok()),
             instances: members.filter_map(instance).collect(),
         })
     }
 
     /// Lists the group's machines by their ids, zone by zone. It is the fallback for when a zone is down, because
     /// EC2 then fails every request that names no ids.
-    async fn by_zone(&mut self, api: &Api, group: &AwsGroup) -> Result<Vec<CloudMachine>, Failure> {
+    async fn list_by_zone(&mut self, api: &Api, group: &AwsGroup) -> Result<Vec<CloudMachine>, Failure> {
         let mut zones: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (zone, id) in &group.instances {
             zones.entry(zone).or_default().push(id);
         }
         let what = "DescribeInstances";
-        let (mut found, mut failed) = (Vec::new(), None);
+        let (mut found, mut last_failure) = (Vec::new(), None);
         for ids in zones.values().flat_map(|ids| ids.chunks(100)) {
             let names: Vec<String> = (1..=ids.len()).map(|n| format!("InstanceId.{n}")).collect();
             let parameters: QueryParameters =
                 names.iter().zip(ids).map(|(name, id)| (name.as_str(), (*id).to_owned())).collect();
             match self.query(api, "ec2", what, &parameters).await {
-                Ok(xml) => found.extend(machines(&parse(what, &xml)?)),
-                Err(failure) => failed = Some(failure),
+                Ok(xml) => found.extend(parse_machines(&parse(what, &xml)?)),
+                Err(failure) => last_failure = Some(failure),
             }
         }
-        match failed {
+        match last_failure {
             Some(failure) if found.is_empty() => Err(failure),
             _ => Ok(found),
         }
     }
 
-    /// The notice that this instance will be taken away.
-    async fn ending(&mut self, api: &Api) -> Result<Option<String>, Failure> {
+    async fn read_termination_notice(&mut self, api: &Api) -> Result<Option<String>, Failure> {
         if let Some(SpotNotice { time }) = self.read_spot_notice(api).await? {
             return Ok(Some(format!("spot: terminate at {}", time.as_deref().unwrap_or("any moment"))));
         }
@@ -266,8 +263,8 @@ impl Aws {
         Ok(spot.and_then(|reply| {
             let json: Value = serde_json::from_slice(&reply.body).ok()?;
             // `stop` and `hibernate` bring the machine back.
-            let ends = text(&json, "/action")? == "terminate";
-            ends.then(|| SpotNotice { time: text(&json, "/time").map(str::to_owned) })
+            let is_termination = text(&json, "/action")? == "terminate";
+            is_termination.then(|| SpotNotice { time: text(&json, "/time").map(str::to_owned) })
         }))
     }
 
@@ -299,19 +296,23 @@ impl Provider for Aws {
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let zone = Some(self.identity(api).await?.zone);
-        Ok(OwnInstance { zone, ending: self.ending(api).await })
+        Ok(OwnInstance { zone, ending: self.read_termination_notice(api).await })
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
         let mut listing = Listing::new();
-        let mut own = None;
+        let mut own_group = None;
         let (key, value) = match self.settings.find.clone() {
             InstanceFilter::Group => {
-                let (name, group) = self.group(api).await?;
-                (listing.group_max, own) = match group {
-                    Ok(group) => (Ok(group.max), Some(group)),
-                    Err(failure) => (Err(failure), None),
-                };
+                let name = self.read_group_name(api).await?;
+                // Continue after a failure, because listing the machines needs only the group's name.
+                match self.describe_group(api, &name).await {
+                    Ok(group) => {
+                        listing.group_max = Ok(group.max_size);
+                        own_group = Some(group);
+                    }
+                    Err(failure) => listing.group_max = Err(failure),
+                }
                 ("aws:autoscaling:groupName".to_owned(), name)
             }
             InstanceFilter::Tag(key, value) => (key, value.unwrap_or_default()),
@@ -319,24 +320,25 @@ impl Provider for Aws {
         };
         let what = "DescribeInstances";
         let mut token: Option<String> = None;
-        for _ in 0..MOST_PAGES {
+        for _ in 0..MAX_PAGES {
             let mut parameters: QueryParameters = vec![
                 ("Filter.1.Name", format!("tag:{key}")),
-                ("Filter.1.Value.1", literal(&value)),
+                ("Filter.1.Value.1", escape_wildcards(&value)),
                 ("MaxResults", "200".to_owned()),
             ];
             parameters.extend(token.take().map(|token| ("NextToken", token)));
-            let xml = match (self.query(api, "ec2", what, &parameters).await, &own) {
+            let xml = match (self.query(api, "ec2", what, &parameters).await, &own_group) {
                 (Ok(xml), _) => xml,
+                // A zone may be down. Try the fallback, unless AWS has asked for a pause.
                 (Err(failure), Some(group)) if failure.again.is_none() && !group.instances.is_empty() => {
                     tracing::debug!(group = group.name, cause = failure.cause, "asked by ids, zone by zone");
-                    listing.machines = self.by_zone(api, group).await.map_err(|_| failure)?;
+                    listing.machines = self.list_by_zone(api, group).await.map_err(|_| failure)?;
                     return Ok(listing);
                 }
                 (Err(failure), _) => return Err(failure),
             };
             let document = parse(what, &xml)?;
-            listing.machines.extend(machines(&document));
+            listing.machines.extend(parse_machines(&document));
             token = find_text(&document, "nextToken").filter(|token| !token.is_empty());
             if token.is_none() {
                 return Ok(listing);
@@ -367,7 +369,7 @@ impl InstanceApi for Aws {
         }
         let reply = accept(what, reply)?;
         let xml = String::from_utf8_lossy(&reply.body).into_owned();
-        let machines = machines(&parse(what, &xml)?);
+        let machines = parse_machines(&parse(what, &xml)?);
         Ok(match machines.iter().find(|machine| machine.id == id) {
             Some(machine) if machine.state == InstanceState::Gone => InstanceStatus::Terminated,
             Some(_) => InstanceStatus::Exists,
@@ -377,7 +379,7 @@ impl InstanceApi for Aws {
 }
 
 /// The URL of a service. A configured endpoint is that of EC2, and autoscaling has one of the same form.
-fn of_service(endpoint: &str, service: &str) -> String {
+fn service_url(endpoint: &str, service: &str) -> String {
     match endpoint.split_once("://ec2") {
         Some((scheme, rest)) if rest.starts_with(['.', '-']) => format!("{scheme}://{service}{rest}"),
         _ => endpoint.to_owned(),
@@ -385,23 +387,23 @@ fn of_service(endpoint: &str, service: &str) -> String {
 }
 
 /// Escapes `*` and `?`, so that a filter does not treat them as wildcards.
-fn literal(value: &str) -> String {
+fn escape_wildcards(value: &str) -> String {
     value.replace('\\', r"\\").replace('*', r"\*").replace('?', r"\?")
 }
 
 fn parse<'a>(what: &str, xml: &'a str) -> Result<Document<'a>, Failure> {
-    // An XML entity may expand to anything. AWS sends no document type, so a response with one is rejected.
+    // Reject a DTD, because its entities could expand without limit. AWS never sends a DTD.
     let options = roxmltree::ParsingOptions { allow_dtd: false, ..roxmltree::ParsingOptions::default() };
     Document::parse_with_options(xml, options)
         .map_err(|error| Failure::new(format!("{what}: not XML: {error}")))
 }
 
-fn named<'a, 'b>(node: Node<'a, 'b>, name: &'a str) -> impl Iterator<Item = Node<'a, 'b>> {
+fn children_named<'a, 'b>(node: Node<'a, 'b>, name: &'a str) -> impl Iterator<Item = Node<'a, 'b>> {
     node.children().filter(move |child| child.tag_name().name() == name)
 }
 
 fn child_text(node: Node<'_, '_>, name: &str) -> Option<String> {
-    named(node, name).next()?.text().map(|text| text.trim().to_owned())
+    children_named(node, name).next()?.text().map(|text| text.trim().to_owned())
 }
 
 fn find_text(document: &Document<'_>, name: &str) -> Option<String> {
@@ -409,23 +411,23 @@ fn find_text(document: &Document<'_>, name: &str) -> Option<String> {
     node.text().map(|text| text.trim().to_owned())
 }
 
-fn machines(document: &Document<'_>) -> Vec<CloudMachine> {
+fn parse_machines(document: &Document<'_>) -> Vec<CloudMachine> {
     let sets = document.descendants().filter(|node| node.tag_name().name() == "instancesSet");
-    sets.flat_map(|set| named(set, "item"))
+    sets.flat_map(|set| children_named(set, "item"))
         .filter_map(|item| {
             let id = child_text(item, "instanceId")?;
-            let state = match child_text(named(item, "instanceState").next()?, "name")?.as_str() {
+            let state = match child_text(children_named(item, "instanceState").next()?, "name")?.as_str() {
                 "pending" | "running" => InstanceState::Running,
                 // A machine in `shutting-down` still runs its programs.
                 "terminated" => InstanceState::Gone,
                 _ => InstanceState::Other,
             };
-            let four = child_text(item, "privateIpAddress").and_then(|ip| ip.parse().ok());
-            let six = item
+            let ipv4 = child_text(item, "privateIpAddress").and_then(|ip| ip.parse().ok());
+            let ipv6 = item
                 .descendants()
                 .filter(|node| node.tag_name().name() == "ipv6Address")
                 .filter_map(|node| node.text()?.trim().parse().ok());
-            Some(CloudMachine { id, ips: four.into_iter().chain(six).collect(), state })
+            Some(CloudMachine { id, ips: ipv4.into_iter().chain(ipv6).collect(), state })
         })
         .collect()
 }
@@ -442,9 +444,9 @@ mod tests {
             ("http://127.0.0.1:8080", "http://127.0.0.1:8080"),
             ("https://ec2proxy.example.com", "https://ec2proxy.example.com"),
         ] {
-            assert_eq!(of_service(configured, "autoscaling"), wanted);
-            assert_eq!(of_service(configured, "ec2"), configured);
+            assert_eq!(service_url(configured, "autoscaling"), wanted);
+            assert_eq!(service_url(configured, "ec2"), configured);
         }
-        assert_eq!(literal(r"a*b?c\d"), r"a\*b\?c\\d");
+        assert_eq!(escape_wildcards(r"a*b?c\d"), r"a\*b\?c\\d");
     }
 }

@@ -1,5 +1,6 @@
 //! Azure: reads the instance metadata service, and lists the network interfaces of the scale set, or of the
-//! resource group by tag. The list needs a managed identity that may read them.
+//! resource group by tag. The list needs a managed identity that may read them. It also reads termination notices
+//! (Azure's "scheduled events"), approves them once this machine may go, and looks up whether a machine still exists.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 
 use super::api::InstanceApi;
 use super::{
-    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA,
     OwnInstance, Provider, accept, accept_json, base, bearer, endless, ip, items, next_page, read_json, text,
 };
 
@@ -24,20 +25,19 @@ const EVENTS: &str = "scheduledevents?api-version=2020-07-01";
 const INTERFACES: &str = "providers/Microsoft.Network/networkInterfaces?api-version=2023-09-01";
 const SCALE_SETS: &str = "providers/Microsoft.Compute/virtualMachineScaleSets";
 const PREEMPTION_NOTICE: Duration = Duration::from_secs(30);
-/// The shortest delay that a scale set can have.
+/// The shortest notice of a termination that a scale set can be configured with.
 const TERMINATION_NOTICE: Duration = Duration::from_secs(300);
 
 pub(super) struct Azure {
     settings: CloudSettings,
     token: CachedToken,
-    /// Whether the scheduled events ever answered.
-    was_reported: bool,
+    has_read_events: bool,
     group_id: Option<Box<str>>,
 }
 
 struct AzureInstance {
     subscription: String,
-    resources: String,
+    resource_group: String,
     scale_set: Option<String>,
     resource_id: Option<String>,
     name: String,
@@ -52,32 +52,32 @@ struct ScaleSet {
 /// The approval for a termination event that names only this machine. Shared events are not approved, because an
 /// approval counts for all their machines, and the others may not have left the cluster yet.
 fn find_own_termination(name: &str, events: &Value) -> Option<Consent> {
-    let own = items(events, "/Events").find(|event| {
+    let event = items(events, "/Events").find(|event| {
         event["EventType"] == "Terminate"
             && event["EventStatus"] == "Scheduled"
             && event["Resources"] == json!([name])
     })?;
-    Some(Consent::ApproveEvent { id: text(own, "/EventId")?.to_owned() })
+    Some(Consent::ApproveEvent { id: text(event, "/EventId")?.to_owned() })
 }
 
 /// The time until an event ends its machines; `None` if they survive it.
 pub(super) fn count_time_left(event: &Value, now_unix: i64) -> Option<Duration> {
-    let promised = match event["EventType"].as_str()? {
+    let notice_period = match event["EventType"].as_str()? {
         "Preempt" => PREEMPTION_NOTICE,
         "Terminate" => TERMINATION_NOTICE,
         _ => return None,
     };
     let Some(Ok(end)) = event["NotBefore"].as_str().map(httpdate::parse_http_date) else {
-        return Some(promised);
+        return Some(notice_period);
     };
 
     let now = UNIX_EPOCH + Duration::from_secs(now_unix.unsigned_abs());
-    Some(end.duration_since(now).unwrap_or_default().min(promised))
+    Some(end.duration_since(now).unwrap_or_default().min(notice_period))
 }
 
 impl Azure {
     pub(super) fn new(settings: CloudSettings) -> Self {
-        Self { settings, token: CachedToken::default(), was_reported: false, group_id: None }
+        Self { settings, token: CachedToken::default(), has_read_events: false, group_id: None }
     }
 
     async fn metadata(&self, api: &Api, path: &str) -> Result<Value, Failure> {
@@ -90,8 +90,9 @@ impl Azure {
 
     async fn identity(&self, api: &Api) -> Result<AzureInstance, Failure> {
         let json = self.metadata(api, "instance?api-version=2021-02-01").await?;
-        let field = |place: &str| text(&json, place).filter(|text| !text.is_empty()).map(str::to_owned);
-        let needed = |place: &str| field(place).ok_or_else(|| Failure::new(format!("metadata: no {place}")));
+        let field = |pointer: &str| text(&json, pointer).filter(|text| !text.is_empty()).map(str::to_owned);
+        let required_field =
+            |pointer: &str| field(pointer).ok_or_else(|| Failure::new(format!("metadata: no {pointer}")));
         // Some regions answer with capitals, but the disk driver reports the zone in lower case, and the kubelet
         // compares the two.
         let location = field("/compute/location").map(|location| location.to_ascii_lowercase());
@@ -101,11 +102,11 @@ impl Azure {
             (location, _) => location,
         };
         Ok(AzureInstance {
-            subscription: needed("/compute/subscriptionId")?,
-            resources: needed("/compute/resourceGroupName")?,
+            subscription: required_field("/compute/subscriptionId")?,
+            resource_group: required_field("/compute/resourceGroupName")?,
             scale_set: field("/compute/vmScaleSetName"),
             resource_id: field("/compute/resourceId"),
-            name: needed("/compute/name")?,
+            name: required_field("/compute/name")?,
             zone,
         })
     }
@@ -115,8 +116,8 @@ impl Azure {
             return Ok(token);
         }
         // Sovereign clouds have their own URL, and tokens for it.
-        let (token, life) = self.fetch_token(api, base(&self.settings.endpoint, API)).await?;
-        Ok(self.token.keep(bearer(&token), life))
+        let (token, lifetime) = self.fetch_token(api, base(&self.settings.endpoint, API)).await?;
+        Ok(self.token.keep(bearer(&token), lifetime))
     }
 
     /// A token of the managed identity for this service, and how long it is valid.
@@ -126,8 +127,8 @@ impl Azure {
         let json = self.metadata(api, &path).await?;
         let token = text(&json, "/access_token")
             .ok_or_else(|| Failure::new("the managed identity gives no token"))?;
-        let life = text(&json, "/expires_in").and_then(|life| life.parse().ok()).unwrap_or(0);
-        Ok((Secret::new(token.to_owned()), Duration::from_secs(life)))
+        let lifetime = text(&json, "/expires_in").and_then(|lifetime| lifetime.parse().ok()).unwrap_or(0);
+        Ok((Secret::new(token.to_owned()), Duration::from_secs(lifetime)))
     }
 
     async fn get(&mut self, api: &Api, what: &str, url: &str) -> Result<HttpResponse, Failure> {
@@ -159,7 +160,7 @@ impl Azure {
         select: impl Fn(&Value) -> Option<T>,
     ) -> Result<Vec<T>, Failure> {
         let mut selected = Vec::new();
-        for _ in 0..MOST_PAGES {
+        for _ in 0..MAX_PAGES {
             let json = accept_json(what, self.get(api, what, &url).await?)?;
             selected.extend(items(&json, "/value").filter_map(&select));
             match next_page(base(&self.settings.endpoint, API), text(&json, "/nextLink"))? {
@@ -173,42 +174,44 @@ impl Azure {
     async fn list_scale_set(
         &mut self,
         api: &Api,
-        top: &str,
+        resource_group_url: &str,
         set: &ScaleSet,
     ) -> Result<Vec<CloudMachine>, Failure> {
         let what = "network interfaces";
         if !set.is_flexible {
             let name = url_encoded(&set.name);
-            let url = format!("{top}/{SCALE_SETS}/{name}/networkInterfaces?api-version=2018-10-01");
-            return self.read_pages(api, what, url, machine).await;
+            let url =
+                format!("{resource_group_url}/{SCALE_SETS}/{name}/networkInterfaces?api-version=2018-10-01");
+            return self.read_pages(api, what, url, parse_machine).await;
         }
 
-        // A Flexible scale set has no list of its own. It names its machines `SET_SUFFIX`.
+        // A scale set in Flexible mode has no list of its own, so select its machines by name: `<set>_<suffix>`.
         let select = |interface: &Value| {
-            let machine = machine(interface)?;
+            let machine = parse_machine(interface)?;
             let (prefix, _) = machine.id.rsplit('/').next()?.rsplit_once('_')?;
             prefix.eq_ignore_ascii_case(&set.name).then_some(machine)
         };
-        self.read_pages(api, what, format!("{top}/{INTERFACES}"), select).await
+        self.read_pages(api, what, format!("{resource_group_url}/{INTERFACES}"), select).await
     }
 
     /// The machines whose network interface or scale set has the tag.
     async fn list_tagged(
         &mut self,
         api: &Api,
-        top: &str,
+        resource_group_url: &str,
         has_tag: &(dyn Fn(&Value) -> bool + Sync),
     ) -> Result<Vec<CloudMachine>, Failure> {
-        let select = |interface: &Value| if has_tag(interface) { machine(interface) } else { None };
-        let mut machines =
-            self.read_pages(api, "network interfaces", format!("{top}/{INTERFACES}"), select).await?;
+        let select = |interface: &Value| if has_tag(interface) { parse_machine(interface) } else { None };
+        let mut machines = self
+            .read_pages(api, "network interfaces", format!("{resource_group_url}/{INTERFACES}"), select)
+            .await?;
 
         let select = |set: &Value| {
             let name = text(set, "/name")?.to_owned();
             let is_flexible = text(set, "/properties/orchestrationMode") == Some("Flexible");
             has_tag(set).then_some(ScaleSet { name, is_flexible })
         };
-        let url = format!("{top}/{SCALE_SETS}?api-version=2023-09-01");
+        let url = format!("{resource_group_url}/{SCALE_SETS}?api-version=2023-09-01");
         let sets = match self.read_pages(api, "scale sets", url, select).await {
             Ok(sets) => sets,
             // A cluster of single machines needs no permission for scale sets.
@@ -217,7 +220,7 @@ impl Azure {
         };
 
         for set in sets {
-            let mut members = self.list_scale_set(api, top, &set).await?;
+            let mut members = self.list_scale_set(api, resource_group_url, &set).await?;
             members.retain(|member| machines.iter().all(|known| known.ips != member.ips));
             machines.extend(members);
         }
@@ -225,16 +228,23 @@ impl Azure {
     }
 
     /// The largest size that an autoscale setting allows the scale set.
-    async fn group_max(&mut self, api: &Api, top: &str, scale_set: &str) -> Result<Option<u32>, Failure> {
-        let url = format!("{top}/providers/Microsoft.Insights/autoscalesettings?api-version=2022-10-01");
+    async fn group_max(
+        &mut self,
+        api: &Api,
+        resource_group_url: &str,
+        scale_set: &str,
+    ) -> Result<Option<u32>, Failure> {
+        let url = format!(
+            "{resource_group_url}/providers/Microsoft.Insights/autoscalesettings?api-version=2022-10-01"
+        );
         let what = "autoscale settings";
         let json = accept_json(what, self.get(api, what, &url).await?)?;
-        let end = format!("/virtualmachinescalesets/{}", scale_set.to_ascii_lowercase());
-        let ours = items(&json, "/value").filter(|setting| {
+        let suffix = format!("/virtualmachinescalesets/{}", scale_set.to_ascii_lowercase());
+        let own_settings = items(&json, "/value").filter(|setting| {
             let target = text(setting, "/properties/targetResourceUri").unwrap_or_default();
-            target.to_ascii_lowercase().ends_with(&end)
+            target.to_ascii_lowercase().ends_with(&suffix)
         });
-        let profiles = ours.flat_map(|setting| items(setting, "/properties/profiles"));
+        let profiles = own_settings.flat_map(|setting| items(setting, "/properties/profiles"));
         Ok(profiles.filter_map(|profile| text(profile, "/capacity/maximum")?.parse().ok()).max())
     }
 
@@ -251,21 +261,21 @@ impl Azure {
         api.ask(&request).await.map(drop)
     }
 
-    /// The notice that this machine will be taken away.
-    async fn ending(&mut self, api: &Api, name: &str) -> Result<Option<String>, Failure> {
+    async fn read_termination_notice(&mut self, api: &Api, name: &str) -> Result<Option<String>, Failure> {
         let events = self.metadata(api, EVENTS).await;
         // The first request enables the events, which takes up to two minutes.
-        let first = if self.was_reported { "" } else { "; Azure may still be switching them on" };
+        let hint = if self.has_read_events { "" } else { "; Azure may still be switching them on" };
         let events = events.map_err(|failure| Failure {
-            cause: format!("scheduled events: {}{first}", failure.cause),
+            cause: format!("scheduled events: {}{hint}", failure.cause),
             ..failure
         })?;
-        self.was_reported = true;
+        self.has_read_events = true;
         Ok(items(&events, "/Events").find_map(|event| {
             let kind = text(event, "/EventType").filter(|kind| matches!(*kind, "Preempt" | "Terminate"))?;
-            let ours = items(event, "/Resources").any(|resource| resource.as_str() == Some(name));
+            let names_this_machine =
+                items(event, "/Resources").any(|resource| resource.as_str() == Some(name));
             let when = text(event, "/NotBefore").filter(|when| !when.is_empty()).unwrap_or("any moment");
-            ours.then(|| format!("azure: {kind}, not before {when}"))
+            names_this_machine.then(|| format!("azure: {kind}, not before {when}"))
         }))
     }
 }
@@ -273,12 +283,13 @@ impl Azure {
 #[async_trait]
 impl Provider for Azure {
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
-        let AzureInstance { resources, scale_set, resource_id, .. } = self.identity(api).await?;
-        self.group_id = scale_set.map(|name| identify_group(&format!("{resources}/{name}").to_lowercase()));
+        let AzureInstance { resource_group, scale_set, resource_id, .. } = self.identity(api).await?;
+        self.group_id =
+            scale_set.map(|name| identify_group(&format!("{resource_group}/{name}").to_lowercase()));
 
         let id = resource_id.unwrap_or_default();
         match id.splitn(6, '/').collect::<Vec<_>>()[..] {
-            // Azure does not keep the case of a resource group, so its controllers use lower case.
+            // Azure does not keep the case of a resource group's name, so its Kubernetes controllers use lower case.
             ["", "subscriptions", subscription, _, group, machine] => Ok(format!(
                 "azure:///subscriptions/{subscription}/resourceGroups/{}/{machine}",
                 group.to_lowercase()
@@ -295,9 +306,9 @@ impl Provider for Azure {
 
         let name = self.identity(api).await?.name;
         let events = self.metadata(api, EVENTS).await?;
-        let own = items(&events, "/Events")
+        let own_events = items(&events, "/Events")
             .filter(|event| items(event, "/Resources").any(|machine| *machine == name));
-        let periods = own.filter_map(|event| count_time_left(event, clock::wall_seconds()));
+        let periods = own_events.filter_map(|event| count_time_left(event, clock::wall_seconds()));
         seen.notice_period = Some(periods.min().unwrap_or(TERMINATION_NOTICE));
 
         if answers.may_go {
@@ -314,31 +325,35 @@ impl Provider for Azure {
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let identity = self.identity(api).await?;
-        Ok(OwnInstance { ending: self.ending(api, &identity.name).await, zone: identity.zone })
+        Ok(OwnInstance {
+            ending: self.read_termination_notice(api, &identity.name).await,
+            zone: identity.zone,
+        })
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
         let identity = self.identity(api).await?;
         let base = base(&self.settings.endpoint, API).to_owned();
-        let top = format!(
+        let resource_group_url = format!(
             "{base}/subscriptions/{}/resourceGroups/{}",
             url_encoded(&identity.subscription),
-            url_encoded(&identity.resources)
+            url_encoded(&identity.resource_group)
         );
         let mut listing = Listing::new();
         match self.settings.find.clone() {
             InstanceFilter::Metadata => {}
             InstanceFilter::Tag(key, value) => {
                 let has_tag = |resource: &Value| resource["tags"][&key].as_str() == value.as_deref();
-                listing.machines = self.list_tagged(api, &top, &has_tag).await?;
+                listing.machines = self.list_tagged(api, &resource_group_url, &has_tag).await?;
             }
             InstanceFilter::Group => {
                 let name =
                     identity.scale_set.ok_or_else(|| Failure::new("this machine is in no scale set"))?;
                 let is_flexible =
                     identity.resource_id.is_some_and(|id| id.contains("Microsoft.Compute/virtualMachines/"));
-                listing.group_max = self.group_max(api, &top, &name).await;
-                listing.machines = self.list_scale_set(api, &top, &ScaleSet { name, is_flexible }).await?;
+                listing.group_max = self.group_max(api, &resource_group_url, &name).await;
+                listing.machines =
+                    self.list_scale_set(api, &resource_group_url, &ScaleSet { name, is_flexible }).await?;
             }
         }
         Ok(listing)
@@ -349,7 +364,7 @@ impl Provider for Azure {
     }
 }
 
-/// An ID is `PATH#VM-ID`, because a later machine may have the same path.
+/// An instance's ID is `<resource path>#<vmId>`, because a later machine may have the same path.
 #[async_trait]
 impl InstanceApi for Azure {
     async fn identify(&mut self, api: &Api) -> Result<Instance, Failure> {
@@ -368,7 +383,8 @@ impl InstanceApi for Azure {
         let Some(reply) = self.read_machine(api, path).await? else { return Ok(InstanceStatus::Terminated) };
 
         let json = read_json("virtual machine", &reply)?;
-        let is_replaced = text(&json, "/properties/vmId").is_some_and(|now| !now.eq_ignore_ascii_case(vm_id));
+        let is_replaced =
+            text(&json, "/properties/vmId").is_some_and(|current| !current.eq_ignore_ascii_case(vm_id));
         Ok(if is_replaced { InstanceStatus::Terminated } else { InstanceStatus::Exists })
     }
 }
@@ -377,7 +393,7 @@ fn is_machine_path(id: &str) -> bool {
     id.starts_with("/subscriptions/") && !id.contains(['?', '#', ' '])
 }
 
-fn machine(interface: &Value) -> Option<CloudMachine> {
+fn parse_machine(interface: &Value) -> Option<CloudMachine> {
     // The id becomes part of a later request, so it must be the path of a machine.
     let id = text(interface, "/properties/virtualMachine/id")?;
     if !is_machine_path(id) {

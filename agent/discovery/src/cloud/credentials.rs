@@ -15,7 +15,7 @@ use super::{Api, Failure};
 /// The same in Azure's public and national clouds.
 const AZURE_STORAGE: &str = "https://storage.azure.com";
 
-/// Asks the metadata service. `clouds` are those of discovery, which may name another address for it.
+/// Gets the credentials from the metadata service. `clouds` are the settings of discovery, which may override its URL.
 pub async fn store_access(
     service: &StoreService,
     clouds: &[CloudSettings],

@@ -8,7 +8,7 @@ use muster_sys::edge::http::HttpResponse;
 use serde_json::Value;
 
 use super::{
-    Api, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES, OwnInstance,
+    Api, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA, OwnInstance,
     Provider, accept, accept_json, base, bearer, endless, ip, items, read_json, secret_file, text,
 };
 
@@ -43,18 +43,19 @@ impl Provider for DigitalOcean {
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
         let InstanceFilter::Tag(tag, _) = self.settings.find.clone() else { return Ok(Listing::new()) };
         let base = base(&self.settings.endpoint, API).to_owned();
-        let (what, mut listing) = ("droplets", Listing::new());
+        let what = "droplets";
+        let mut listing = Listing::new();
         // Droplets with GPUs are in a list of their own, which the API cannot filter by a tag.
-        let (by_tag, with_gpus) = (format!("tag_name={}", url_encoded(&tag)), "type=gpus");
-        for filter in [&by_tag, with_gpus] {
-            let is_ours =
-                |droplet: &&Value| filter == by_tag || items(droplet, "/tags").any(|one| *one == tag);
-            let mut pages = 1..=MOST_PAGES;
+        let by_tag = format!("tag_name={}", url_encoded(&tag));
+        for filter in [by_tag.as_str(), "type=gpus"] {
+            let has_tag =
+                |droplet: &&Value| filter == by_tag || items(droplet, "/tags").any(|name| *name == tag);
+            let mut pages = 1..=MAX_PAGES;
             loop {
                 let Some(page) = pages.next() else { return Err(endless(what)) };
                 let url = format!("{base}/v2/droplets?{filter}&per_page=200&page={page}");
                 let json = accept_json(what, self.get(api, what, url).await?)?;
-                for machine in items(&json, "/droplets").filter(is_ours).filter_map(machine) {
+                for machine in items(&json, "/droplets").filter(has_tag).filter_map(parse_machine) {
                     if !listing.machines.iter().any(|known| known.id == machine.id) {
                         listing.machines.push(machine);
                     }
@@ -77,18 +78,18 @@ impl Provider for DigitalOcean {
     }
 }
 
-fn machine(droplet: &Value) -> Option<CloudMachine> {
+fn parse_machine(droplet: &Value) -> Option<CloudMachine> {
     let state = match text(droplet, "/status")? {
         "new" | "active" => InstanceState::Running,
         _ => InstanceState::Other,
     };
-    let of = |kind: &'static str| {
+    let ipv4_addresses = |kind: &'static str| {
         let nets = items(droplet, "/networks/v4").filter(move |net| text(net, "/type") == Some(kind));
         nets.filter_map(|net| ip(net, "/ip_address")).collect::<Vec<_>>()
     };
-    let mut ips = of("private");
+    let mut ips = ipv4_addresses("private");
     if ips.is_empty() {
-        ips = of("public");
+        ips = ipv4_addresses("public");
     }
     ips.extend(items(droplet, "/networks/v6").filter_map(|net| ip(net, "/ip_address")));
     Some(CloudMachine { id: droplet.pointer("/id")?.as_u64()?.to_string(), ips, state })

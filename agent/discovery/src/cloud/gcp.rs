@@ -13,13 +13,13 @@ use tokio::time::Instant;
 
 use super::api::InstanceApi;
 use super::{
-    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA,
     OwnInstance, Provider, accept_json, base, bearer, endless, ip, items, read_json, read_text, text,
 };
 
 const API: &str = "https://compute.googleapis.com";
 const PREEMPTION_NOTICE: Duration = Duration::from_secs(30);
-/// The part of a shutdown that is left when the kubelet has stopped its pods.
+/// What is left of the 90 seconds that Google allows for a shutdown, after the kubelet has stopped its pods.
 const SHUTDOWN_PERIOD: Duration = Duration::from_secs(90).saturating_sub(GCP_KUBELET_GRACE);
 /// The fields that are requested from a list.
 pub(super) const FIELDS: &str = "nextPageToken,items/*/instances(id,name,status,zone,metadata/items,\
@@ -57,8 +57,8 @@ impl Gcp {
         if let Some(token) = self.token.good() {
             return Ok(token);
         }
-        let (token, life) = self.fetch_token(api).await?;
-        Ok(self.token.keep(bearer(&token), life))
+        let (token, lifetime) = self.fetch_token(api).await?;
+        Ok(self.token.keep(bearer(&token), lifetime))
     }
 
     /// A token of the service account, and how long it is valid.
@@ -66,8 +66,8 @@ impl Gcp {
         let json = self.metadata(api, "instance/service-accounts/default/token").await?;
         let token =
             text(&json, "/access_token").ok_or_else(|| Failure::new("the service account gives no token"))?;
-        let life = json.pointer("/expires_in").and_then(Value::as_u64).unwrap_or(0);
-        Ok((Secret::new(token.to_owned()), Duration::from_secs(life)))
+        let lifetime = json.pointer("/expires_in").and_then(Value::as_u64).unwrap_or(0);
+        Ok((Secret::new(token.to_owned()), Duration::from_secs(lifetime)))
     }
 
     async fn get(&mut self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
@@ -89,24 +89,26 @@ impl Gcp {
 
     /// The largest size of a managed group, where an autoscaler drives it.
     async fn group_max(&mut self, api: &Api, project: &str, manager: &str) -> Result<Option<u32>, Failure> {
-        // projects/1/zones/z/instanceGroupManagers/name, or regions/r in the place of zones/z.
-        let place: Vec<&str> = manager.split('/').collect();
-        let [.., kind @ ("zones" | "regions"), place, "instanceGroupManagers", name] = place[..] else {
+        let segments: Vec<&str> = manager.split('/').collect();
+        let [.., kind @ ("zones" | "regions"), location, "instanceGroupManagers", name] = segments[..] else {
             return Ok(None);
         };
-        let path = format!("projects/{}/{kind}/{}/autoscalers", url_encoded(project), url_encoded(place));
+        let path = format!("projects/{}/{kind}/{}/autoscalers", url_encoded(project), url_encoded(location));
         let what = "autoscalers.list";
         let json = accept_json(what, self.get(api, what, &path).await?)?;
-        let end = format!("/instanceGroupManagers/{name}");
-        let ours = items(&json, "/items")
-            .find(|item| text(item, "/target").is_some_and(|target| target.ends_with(&end)));
-        let max = ours.and_then(|ours| ours.pointer("/autoscalingPolicy/maxNumReplicas")?.as_u64());
+        let suffix = format!("/instanceGroupManagers/{name}");
+        let autoscaler = items(&json, "/items")
+            .find(|item| text(item, "/target").is_some_and(|target| target.ends_with(&suffix)));
+        let max = autoscaler.and_then(|item| item.pointer("/autoscalingPolicy/maxNumReplicas")?.as_u64());
         Ok(max.and_then(|max| u32::try_from(max).ok()))
     }
 }
 
-/// The last part of a URL or path.
-fn last(path: &str) -> &str {
+fn is_group_manager(path: &str) -> bool {
+    path.contains("/instanceGroupManagers/")
+}
+
+fn last_segment(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
@@ -115,12 +117,12 @@ impl Provider for Gcp {
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
         let project = self.project(api).await?;
         let json = self.metadata(api, "instance/?recursive=true").await?;
-        let manager =
-            text(&json, "/attributes/created-by").filter(|by| by.contains("/instanceGroupManagers/"));
+        let manager = text(&json, "/attributes/created-by").filter(|path| is_group_manager(path));
         self.group_id = manager.map(identify_group);
 
-        let field = |place| text(&json, place).ok_or_else(|| Failure::new(format!("metadata: no {place}")));
-        Ok(format!("gce://{project}/{}/{}", last(field("/zone")?), field("/name")?))
+        let field =
+            |pointer| text(&json, pointer).ok_or_else(|| Failure::new(format!("metadata: no {pointer}")));
+        Ok(format!("gce://{project}/{}/{}", last_segment(field("/zone")?), field("/name")?))
     }
 
     async fn watch_group(&mut self, _: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
@@ -134,15 +136,15 @@ impl Provider for Gcp {
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let json = self.metadata(api, "instance/?recursive=true").await?;
-        let zone = text(&json, "/zone").map(|zone| last(zone).to_owned());
+        let zone = text(&json, "/zone").map(|zone| last_segment(zone).to_owned());
         let preempted = text(&json, "/preempted") == Some("TRUE");
         // After maintenance Google restarts the machine, unless that is disabled.
-        let returns = text(&json, "/scheduling/automaticRestart") != Some("FALSE");
-        let maintenance =
-            text(&json, "/maintenanceEvent").filter(|event| !returns && event.starts_with("TERMINATE"));
-        let ending = preempted
-            .then(|| "gcp: this instance is preempted".to_owned())
-            .or_else(|| maintenance.map(|event| format!("gcp: {event}")));
+        let restarts = text(&json, "/scheduling/automaticRestart") != Some("FALSE");
+        let ending = match text(&json, "/maintenanceEvent") {
+            _ if preempted => Some("gcp: this instance is preempted".to_owned()),
+            Some(event) if !restarts && event.starts_with("TERMINATE") => Some(format!("gcp: {event}")),
+            _ => None,
+        };
         Ok(OwnInstance { zone, ending: Ok(ending) })
     }
 
@@ -153,17 +155,17 @@ impl Provider for Gcp {
             InstanceFilter::Metadata => return Ok(listing),
             InstanceFilter::Tag(key, value) => (format!("labels.{key}={}", value.unwrap_or_default()), None),
             InstanceFilter::Group => {
-                let by = self.metadata(api, "instance/attributes/created-by").await?;
-                let by = by.as_str().filter(|by| by.contains("/instanceGroupManagers/"));
-                let by = by
+                let created_by = self.metadata(api, "instance/attributes/created-by").await?;
+                let created_by = created_by.as_str().filter(|path| is_group_manager(path));
+                let created_by = created_by
                     .ok_or_else(|| Failure::new("this instance is in no managed instance group"))?
                     .to_owned();
-                listing.group_max = self.group_max(api, &project, &by).await;
-                (String::new(), Some(by))
+                listing.group_max = self.group_max(api, &project, &created_by).await;
+                (String::new(), Some(created_by))
             }
         };
-        let mut page = String::new();
-        for _ in 0..MOST_PAGES {
+        let mut page_token = String::new();
+        for _ in 0..MAX_PAGES {
             // Accept partial results, so that one unresponsive zone does not fail the list, and request only the
             // needed fields.
             let mut path = format!(
@@ -174,22 +176,22 @@ impl Provider for Gcp {
             if !filter.is_empty() {
                 path.push_str(&format!("&filter={}", url_encoded(&filter)));
             }
-            if !page.is_empty() {
-                path.push_str(&format!("&pageToken={}", url_encoded(&page)));
+            if !page_token.is_empty() {
+                path.push_str(&format!("&pageToken={}", url_encoded(&page_token)));
             }
             let what = "instances.list";
             let json = accept_json(what, self.get(api, what, &path).await?)?;
             let zones = json.pointer("/items").and_then(Value::as_object).into_iter().flatten();
             for instance in zones.flat_map(|(_, zone)| items(zone, "/instances")) {
-                let by =
+                let created_by =
                     items(instance, "/metadata/items").find(|item| text(item, "/key") == Some("created-by"));
-                if group.is_some() && by.and_then(|by| text(by, "/value")) != group.as_deref() {
+                if group.is_some() && created_by.and_then(|item| text(item, "/value")) != group.as_deref() {
                     continue;
                 }
-                listing.machines.extend(machine(instance));
+                listing.machines.extend(parse_machine(instance));
             }
-            page = text(&json, "/nextPageToken").unwrap_or_default().to_owned();
-            if page.is_empty() {
+            page_token = text(&json, "/nextPageToken").unwrap_or_default().to_owned();
+            if page_token.is_empty() {
                 return Ok(listing);
             }
         }
@@ -198,7 +200,7 @@ impl Provider for Gcp {
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
         let project = self.project(api).await?;
-        let [zone, name, number] = id.split('/').collect::<Vec<_>>()[..] else { return Ok(false) };
+        let [zone, name, numeric_id] = id.split('/').collect::<Vec<_>>()[..] else { return Ok(false) };
         let path = format!(
             "projects/{}/zones/{}/instances/{}",
             url_encoded(&project),
@@ -213,7 +215,7 @@ impl Provider for Gcp {
         }
         // Compare the ids, because a group reuses a machine's name for its replacement.
         let json = accept_json(what, reply)?;
-        Ok(text(&json, "/id").is_some_and(|now| now != number))
+        Ok(text(&json, "/id").is_some_and(|current_id| current_id != numeric_id))
     }
 }
 
@@ -227,7 +229,7 @@ impl InstanceApi for Gcp {
         let id = || {
             Some(format!(
                 "{}/{}/{}",
-                last(text(&json, "/zone")?),
+                last_segment(text(&json, "/zone")?),
                 text(&json, "/name")?,
                 json["id"].as_u64()?
             ))
@@ -241,8 +243,8 @@ impl InstanceApi for Gcp {
     }
 }
 
-fn machine(instance: &Value) -> Option<CloudMachine> {
-    let zone = last(text(instance, "/zone")?);
+fn parse_machine(instance: &Value) -> Option<CloudMachine> {
+    let zone = last_segment(text(instance, "/zone")?);
     let id = format!("{zone}/{}/{}", text(instance, "/name")?, text(instance, "/id")?);
     let state = match text(instance, "/status")? {
         "PROVISIONING" | "STAGING" | "RUNNING" => InstanceState::Running,
@@ -250,8 +252,8 @@ fn machine(instance: &Value) -> Option<CloudMachine> {
         _ => InstanceState::Other,
     };
     let addresses = |interface: &Value| {
-        let outer = ip(interface, "/ipv6AccessConfigs/0/externalIpv6");
-        [ip(interface, "/networkIP"), ip(interface, "/ipv6Address"), outer]
+        let external_ipv6 = ip(interface, "/ipv6AccessConfigs/0/externalIpv6");
+        [ip(interface, "/networkIP"), ip(interface, "/ipv6Address"), external_ipv6]
             .into_iter()
             .flatten()
             .collect::<Vec<_>>()

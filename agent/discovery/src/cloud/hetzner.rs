@@ -10,7 +10,7 @@ use muster_sys::edge::http::HttpResponse;
 use serde_json::Value;
 
 use super::{
-    Api, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES, OwnInstance,
+    Api, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA, OwnInstance,
     Provider, accept, accept_json, base, bearer, endless, ip, items, read_json, read_text, secret_file, text,
 };
 
@@ -42,18 +42,21 @@ impl Provider for Hetzner {
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let zone = self.metadata(api, "availability-zone").await?;
-        let plain = zone.len() <= 64 && zone.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        Ok(OwnInstance::of((plain && !zone.is_empty()).then_some(zone)))
+        let is_plain =
+            zone.len() <= 64 && zone.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        Ok(OwnInstance::of((is_plain && !zone.is_empty()).then_some(zone)))
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
         let InstanceFilter::Tag(key, value) = self.settings.find.clone() else { return Ok(Listing::new()) };
         let selector = url_encoded(&format!("{key}=={}", value.unwrap_or_default()));
-        let (what, mut listing, mut page) = ("servers", Listing::new(), 1_u64);
-        for _ in 0..MOST_PAGES {
+        let what = "servers";
+        let mut listing = Listing::new();
+        let mut page = 1_u64;
+        for _ in 0..MAX_PAGES {
             let path = format!("servers?label_selector={selector}&per_page=50&page={page}");
             let json = accept_json(what, self.get(api, what, &path).await?)?;
-            listing.machines.extend(items(&json, "/servers").filter_map(machine));
+            listing.machines.extend(items(&json, "/servers").filter_map(parse_machine));
             match json.pointer("/meta/pagination/next_page").and_then(Value::as_u64) {
                 Some(next) if next > page => page = next,
                 _ => return Ok(listing),
@@ -71,7 +74,7 @@ impl Provider for Hetzner {
     }
 }
 
-fn machine(server: &Value) -> Option<CloudMachine> {
+fn parse_machine(server: &Value) -> Option<CloudMachine> {
     let state = match text(server, "/status")? {
         "running" | "starting" | "initializing" => InstanceState::Running,
         _ => InstanceState::Other,
@@ -80,8 +83,8 @@ fn machine(server: &Value) -> Option<CloudMachine> {
     if ips.is_empty() {
         ips.extend(ip(server, "/public_net/ipv4/ip"));
     }
-    // A server has an IPv6 network, and uses its first address.
-    let six = text(server, "/public_net/ipv6/ip").and_then(|net| net.split('/').next());
-    ips.extend(six.and_then(|net| format!("{net}1").parse::<IpAddr>().ok()));
+    // The API gives a server's IPv6 network, such as `2001:db8::/64`. The server uses the address `::1` in it.
+    let ipv6_prefix = text(server, "/public_net/ipv6/ip").and_then(|net| net.split('/').next());
+    ips.extend(ipv6_prefix.and_then(|net| format!("{net}1").parse::<IpAddr>().ok()));
     Some(CloudMachine { id: server.pointer("/id")?.as_u64()?.to_string(), ips, state })
 }

@@ -1,5 +1,4 @@
-//! Asks the cloud whether the instances of silent machines still exist, by the instance IDs that those machines
-//! have recorded.
+//! Asks the cloud whether the instances of unreachable machines still exist, by their recorded instance IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,18 +20,18 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(120);
 
 /// The backoff of one repeated lookup: the delay is a quarter of the time since the first attempt.
 struct Retry {
-    first: Instant,
-    next: Instant,
+    first_attempt_at: Instant,
+    due_at: Instant,
 }
 
 impl Retry {
     fn new() -> Self {
-        Self { first: Instant::now(), next: Instant::now() }
+        Self { first_attempt_at: Instant::now(), due_at: Instant::now() }
     }
 
     fn postpone(&mut self) -> Duration {
-        let delay = (self.first.elapsed() / 4).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-        self.next = Instant::now() + delay;
+        let delay = (self.first_attempt_at.elapsed() / 4).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        self.due_at = Instant::now() + delay;
         delay
     }
 }
@@ -41,10 +40,11 @@ pub struct InstanceLookup {
     /// The configured clouds. The one in which this machine runs is moved to the front.
     clouds: Vec<Box<dyn InstanceApi>>,
     api: Option<Api>,
+    /// The backoff for finding this machine's own instance, which must succeed before any other lookup.
     own_retry: Retry,
-    /// Whether the API has found this machine.
-    is_confirmed: bool,
-    open: BTreeMap<Instance, Retry>,
+    is_own_instance_confirmed: bool,
+    /// The instances that are looked up repeatedly, until they are terminated or no longer wanted.
+    pending: BTreeMap<Instance, Retry>,
     pub seen: InstancesSeen,
 }
 
@@ -62,45 +62,46 @@ impl InstanceLookup {
             clouds: clouds.iter().filter(|cloud| cloud.looks_up_instances()).filter_map(client).collect(),
             api: None,
             own_retry: Retry::new(),
-            is_confirmed: false,
-            open: BTreeMap::new(),
+            is_own_instance_confirmed: false,
+            pending: BTreeMap::new(),
             seen: InstancesSeen::default(),
         }
     }
 
-    /// Sends the requests that are due. Returns the pause until the next round; `None` if no question is open.
+    /// Looks up the `wanted` instances that are due. Returns the pause until the next round; `None` if none is pending.
     pub async fn run_round(&mut self, wanted: &BTreeSet<Instance>) -> Option<Duration> {
-        let Err(failure) = self.ask(wanted).await else {
-            return (!self.open.is_empty()).then_some(ROUND_INTERVAL);
+        let Err(failure) = self.look_up_due_instances(wanted).await else {
+            return (!self.pending.is_empty()).then_some(ROUND_INTERVAL);
         };
 
         self.seen.failure = Some(failure.cause);
-        let pause = if self.is_confirmed { ROUND_INTERVAL } else { self.own_retry.postpone() };
+        let pause = if self.is_own_instance_confirmed { ROUND_INTERVAL } else { self.own_retry.postpone() };
         Some(pause.max(failure.again.unwrap_or_default().min(MOST_ALONE)))
     }
 
-    async fn ask(&mut self, wanted: &BTreeSet<Instance>) -> Result<(), Failure> {
+    async fn look_up_due_instances(&mut self, wanted: &BTreeSet<Instance>) -> Result<(), Failure> {
         let api = self.connect()?;
         let own = self.confirm_own_instance(&api).await?;
 
         self.seen.retain(|instance| wanted.contains(instance), clock::now());
-        self.open.retain(|instance, _| wanted.contains(instance));
+        self.pending.retain(|instance, _| wanted.contains(instance));
         for instance in wanted {
+            // An instance of another account or region (its scope) would wrongly seem to be gone.
             if instance.scope() == own.scope() && !self.seen.is_terminated(instance) {
-                self.open.entry(instance.clone()).or_insert_with(Retry::new);
+                self.pending.entry(instance.clone()).or_insert_with(Retry::new);
             }
         }
 
         for _ in 0..MAX_LOOKUPS_PER_ROUND {
-            let due = self.open.iter_mut().filter(|(_, retry)| retry.next <= Instant::now());
-            let Some((instance, retry)) = due.min_by_key(|(_, retry)| retry.next) else { break };
+            let due = self.pending.iter_mut().filter(|(_, retry)| retry.due_at <= Instant::now());
+            let Some((instance, retry)) = due.min_by_key(|(_, retry)| retry.due_at) else { break };
             let instance = instance.clone();
             retry.postpone();
 
-            let fate = self.clouds[0].look_up(&api, instance.id()).await?;
-            self.seen.record(instance.clone(), fate, clock::now());
+            let status = self.clouds[0].look_up(&api, instance.id()).await?;
+            self.seen.record(instance.clone(), status, clock::now());
             if self.seen.is_terminated(&instance) {
-                self.open.remove(&instance);
+                self.pending.remove(&instance);
             }
             self.seen.failure = None;
         }
@@ -119,14 +120,15 @@ impl InstanceLookup {
     /// region, would report every other machine as gone too.
     async fn confirm_own_instance(&mut self, api: &Api) -> Result<Instance, Failure> {
         let own = self.identify(api).await?;
-        if !self.is_confirmed {
+        if !self.is_own_instance_confirmed {
             if self.clouds[0].look_up(api, own.id()).await? != InstanceStatus::Exists {
                 return Err(Failure::new(format!(
                     "the cloud's API does not know this machine, {}",
                     own.id()
                 )));
             }
-            (self.is_confirmed, self.seen.failure) = (true, None);
+            self.is_own_instance_confirmed = true;
+            self.seen.failure = None;
         }
         Ok(own)
     }

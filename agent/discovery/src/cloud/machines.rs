@@ -1,4 +1,4 @@
-//! Follows the machines of a group: which one has which address, and which ones no longer exist. Pure.
+//! Remembers the addresses of the machines that a cloud lists, to report those of machines that no longer exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,27 +6,26 @@ use std::net::IpAddr;
 use super::{CloudMachine, InstanceState};
 
 /// How many missing machines are looked up by id in one round.
-const MOST_MISSING: usize = 8;
+const MAX_LOOKUPS_PER_ROUND: usize = 8;
 /// The most machines that are remembered, and the most dead ones.
-const MOST_KNOWN: usize = 1_024;
+const MAX_MACHINES: usize = 1_024;
 
 #[derive(Default)]
 pub(super) struct Machines {
     /// The cloud's name, as it is shown with a dead machine.
-    word: &'static str,
-    /// Addresses of machines that were listed, by id.
+    cloud_name: &'static str,
+    /// The addresses of every machine that was listed, now or earlier, by its ID.
     known: BTreeMap<String, Vec<IpAddr>>,
     /// Addresses of listed machines that still exist.
     pub(super) held: Vec<IpAddr>,
-    /// Addresses of machines that no longer exist, and the source.
+    /// Addresses of machines that no longer exist, each with the evidence to show to the operator.
     pub(super) dead: BTreeMap<IpAddr, String>,
-    /// The id of the last machine that was looked up.
-    asked: String,
+    last_looked_up_id: String,
 }
 
 impl Machines {
-    pub(super) fn of(word: &'static str) -> Self {
-        Self { word, ..Self::default() }
+    pub(super) fn of(cloud_name: &'static str) -> Self {
+        Self { cloud_name, ..Self::default() }
     }
 
     /// Records the cloud's latest list of machines. Returns the addresses of those that run.
@@ -36,18 +35,17 @@ impl Machines {
         for machine in listed {
             if machine.state == InstanceState::Gone {
                 let ips = self.known.remove(&machine.id).unwrap_or_default();
-                let words = format!("{}: {} is terminated", self.word, machine.id);
-                self.mark_dead(ips.into_iter().chain(machine.ips.iter().copied()), &words);
+                let evidence = format!("{}: {} is terminated", self.cloud_name, machine.id);
+                self.mark_dead(ips.into_iter().chain(machine.ips.iter().copied()), &evidence);
                 continue;
             }
             self.held.extend(&machine.ips);
             if machine.state == InstanceState::Running {
                 running.extend(&machine.ips);
             }
-            // A machine that is ending may be listed without its addresses. The earlier ones are still
-            // needed.
-            let room = self.known.len() < MOST_KNOWN || self.known.contains_key(&machine.id);
-            if room && !machine.ips.is_empty() {
+            // A terminating machine may be listed without addresses. Keep its earlier ones, to mark them dead later.
+            let has_room = self.known.len() < MAX_MACHINES || self.known.contains_key(&machine.id);
+            if has_room && !machine.ips.is_empty() {
                 self.known.insert(machine.id.clone(), machine.ips.clone());
             }
         }
@@ -59,33 +57,33 @@ impl Machines {
     pub(super) fn missing(&mut self, listed: &[CloudMachine]) -> Vec<String> {
         let listed: BTreeSet<&str> = listed.iter().map(|machine| machine.id.as_str()).collect();
         let missing = || self.known.keys().filter(|id| !listed.contains(id.as_str()));
-        let after = missing().filter(|id| **id > self.asked);
-        let before = missing().filter(|id| **id <= self.asked);
-        let turn: Vec<String> = after.chain(before).take(MOST_MISSING).cloned().collect();
-        if let Some(last) = turn.last() {
-            self.asked.clone_from(last);
+        let after = missing().filter(|id| **id > self.last_looked_up_id);
+        let before = missing().filter(|id| **id <= self.last_looked_up_id);
+        let batch: Vec<String> = after.chain(before).take(MAX_LOOKUPS_PER_ROUND).cloned().collect();
+        if let Some(last) = batch.last() {
+            self.last_looked_up_id.clone_from(last);
         }
-        turn
+        batch
     }
 
-    /// Records whether a machine that is no longer listed has been deleted.
+    /// Forgets a machine that is no longer listed. If the cloud says that it is `gone`, its addresses count as dead.
     pub(super) fn set_gone(&mut self, id: &str, gone: bool) {
         let ips = self.known.remove(id).unwrap_or_default();
         if gone {
-            let words = format!("{}: {id} no longer exists", self.word);
-            self.mark_dead(ips, &words);
+            let evidence = format!("{}: {id} no longer exists", self.cloud_name);
+            self.mark_dead(ips, &evidence);
             self.drop_reused();
         }
     }
 
-    fn mark_dead(&mut self, ips: impl IntoIterator<Item = IpAddr>, words: &str) {
-        self.dead.extend(ips.into_iter().map(|ip| (ip, words.to_owned())));
+    fn mark_dead(&mut self, ips: impl IntoIterator<Item = IpAddr>, evidence: &str) {
+        self.dead.extend(ips.into_iter().map(|ip| (ip, evidence.to_owned())));
     }
 
     /// Stops counting an address as dead once another machine, running or stopped, has it.
     fn drop_reused(&mut self) {
         self.dead.retain(|ip, _| !self.held.contains(ip));
-        while self.dead.len() > MOST_KNOWN {
+        while self.dead.len() > MAX_MACHINES {
             self.dead.pop_first();
         }
     }
@@ -144,7 +142,7 @@ mod tests {
         machines.update(&all);
         machines.update(&all[..1]);
         let one = machines.missing(&all[..1]);
-        assert_eq!((one.len(), one[0].as_str()), (MOST_MISSING, "m01"));
+        assert_eq!((one.len(), one[0].as_str()), (MAX_LOOKUPS_PER_ROUND, "m01"));
         // No lookup was answered, but the other machines still come first.
         assert_eq!(machines.missing(&all[..1])[..3], ["m09", "m10", "m11"]);
         machines.set_gone("m09", true);
@@ -160,13 +158,13 @@ mod tests {
         let many: Vec<CloudMachine> =
             (0..2_000).map(|n| machine(&format!("m{n:04}"), n, InstanceState::Running)).collect();
         machines.update(&many);
-        assert_eq!(machines.known.len(), MOST_KNOWN);
+        assert_eq!(machines.known.len(), MAX_MACHINES);
         machines.update(&[machine("m0000", 5_000, InstanceState::Running)]);
         machines.update(&[bare("m0000", InstanceState::Gone)]);
         assert_eq!(machines.dead.keys().copied().collect::<Vec<_>>(), [ip(5_000)]);
         let gone: Vec<CloudMachine> =
             (0..2_000).map(|n| machine(&format!("m{n:04}"), n, InstanceState::Gone)).collect();
         machines.update(&gone);
-        assert_eq!(machines.dead.len(), MOST_KNOWN);
+        assert_eq!(machines.dead.len(), MAX_MACHINES);
     }
 }

@@ -2,9 +2,9 @@
 //! and which facts stay valid while they fail. `machines.rs` remembers which machine had which address, to
 //! recognise dead machines.
 //!
-//! The machine's metadata service has its zone and notices. It needs no permission, and every lookup queries
-//! it. Addresses come from an API that needs permission. It is queried less often, and not during a pause
-//! that it has requested. Each file names its calls.
+//! Every lookup asks the metadata service, which needs no permission, for this machine's zone and termination
+//! notice. The list of peers comes from an API that needs permission. The list is requested less often, and not
+//! during a pause that the API has asked for. Discovery is "settled" while enough peers are live.
 
 mod api;
 mod aws;
@@ -33,32 +33,29 @@ use muster_sys::edge::http::web::Web;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use self::api::{
-    Api, CachedToken, CloudRequest, METADATA, MOST_PAGES, accept, accept_json, base, bearer, endless,
+    Api, CachedToken, CloudRequest, MAX_PAGES, METADATA, accept, accept_json, base, bearer, endless,
     error_text, ip, is_host_part, items, next_page, read_json, read_text, secret_file, text,
 };
 use self::machines::Machines;
-use super::{Facts, Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
+use super::{Facts, Failure, Found, LookupContext, MAX_PER_SOURCE, Origin, Source, SourceKind};
 
 /// The time limit of a whole lookup.
-const TIMEOUT: Duration = Duration::from_secs(25);
-/// The part of that for the metadata service.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(25);
 const METADATA_TIMEOUT: Duration = Duration::from_secs(8);
-/// The part that is reserved for the work after the list.
-const RESERVE: Duration = Duration::from_secs(2);
-/// The longest time for requests about machines that are no longer listed, because they must not delay the
-/// list.
+/// The part of `LOOKUP_TIMEOUT` that the list may not use. The lookups of machines that it lacks may use half of this.
+const TIME_AFTER_LIST: Duration = Duration::from_secs(2);
+/// The time limit for looking up machines that are no longer listed, because the list is returned only afterwards.
 const MISSING_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two list requests once enough peers are live. Before that, the pause starts at `FIRST_PAUSE`
 /// and doubles up to `LONGEST_PAUSE`.
 const SETTLED_PAUSE: Duration = Duration::from_secs(60);
 /// The same for Hetzner and DigitalOcean, which limit the requests per hour of the whole project, including
 /// those for volumes and load balancers.
-const SETTLED_SPARING: Duration = Duration::from_secs(15 * 60);
+const SETTLED_PAUSE_WITH_QUOTA: Duration = Duration::from_secs(15 * 60);
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// A list that is due within this time is requested now, because jitter makes lookups come up to a fifth early.
 const EARLY_LOOKUP_MARGIN: Duration = Duration::from_secs(5);
-/// The longest pause that an API can ask for.
 const MOST_ALONE: Duration = Duration::from_secs(600);
 /// How long an earlier answer stays valid while new requests fail.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(60 * 60);
@@ -66,7 +63,6 @@ const ANSWER_LIFETIME: Duration = Duration::from_secs(60 * 60);
 pub use self::credentials::store_access;
 pub use self::instances::InstanceLookup;
 
-/// The state of a machine in a cloud.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum InstanceState {
     /// The machine is running or starting.
@@ -93,7 +89,6 @@ struct OwnInstance {
 }
 
 impl OwnInstance {
-    /// The facts from a service that has no notices.
     fn of(zone: Option<String>) -> Self {
         Self { zone, ending: Ok(None) }
     }
@@ -125,7 +120,6 @@ trait Provider: Send {
     async fn give_consent(&mut self, _: &Api, _: &Consent) -> Result<bool, GroupFailure> {
         Ok(false)
     }
-    /// Zone and notices, from the metadata service.
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure>;
     /// Lists all matching machines.
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure>;
@@ -142,7 +136,7 @@ impl<T: Clone> CachedFact<T> {
         Ok(())
     }
 
-    fn now(&self) -> Option<T> {
+    fn current(&self) -> Option<T> {
         self.0.as_ref().filter(|(_, at)| at.elapsed() <= ANSWER_LIFETIME).map(|(value, _)| value.clone())
     }
 }
@@ -162,22 +156,22 @@ pub struct Cloud {
 /// The state of the last list request.
 #[derive(Default)]
 struct ListState {
-    at: Option<Instant>,
+    requested_at: Option<Instant>,
     /// How many lists were requested since the last time that enough peers were live. It sets the backoff.
     times: u32,
     /// The end of the pause that the API requested.
     left_alone: Option<Instant>,
-    /// Why the last list failed.
     failed: Option<String>,
     note: Option<String>,
 }
 
 impl ListState {
-    fn is_due(&self, now: Instant, settled: Option<Duration>) -> bool {
+    /// `settled_pause` is `None` unless discovery is settled.
+    fn is_due(&self, now: Instant, settled_pause: Option<Duration>) -> bool {
         let doubled = FIRST_PAUSE.saturating_mul(1 << self.times.min(16)).min(LONGEST_PAUSE);
-        let pause = settled.unwrap_or(doubled);
+        let pause = settled_pause.unwrap_or(doubled);
         self.left_alone.is_none_or(|until| now >= until)
-            && self.at.is_none_or(|at| now + EARLY_LOOKUP_MARGIN >= at + pause)
+            && self.requested_at.is_none_or(|at| now + EARLY_LOOKUP_MARGIN >= at + pause)
     }
 
     fn back_off(&mut self, failure: &Failure) {
@@ -212,16 +206,16 @@ impl Cloud {
     fn facts(&self) -> Facts {
         Facts {
             zone: self.zone.clone(),
-            group_max: self.group_max.now(),
+            group_max: self.group_max.current(),
             held: self.machines.held.clone(),
             terminated: self.machines.dead.clone(),
-            ending: self.ending.now(),
+            ending: self.ending.current(),
         }
     }
 
     /// Requests the list, then looks up the machines that are missing from it.
-    async fn list(&mut self, api: &Api, end: Instant) -> Result<Vec<SocketAddr>, Failure> {
-        let answer = timeout_at(end, self.provider.list(api)).await;
+    async fn list(&mut self, api: &Api, deadline: Instant) -> Result<Vec<SocketAddr>, Failure> {
+        let answer = timeout_at(deadline, self.provider.list(api)).await;
         let listing =
             answer.unwrap_or_else(|_| Err(Failure::new("the list did not come to its end in time")))?;
         self.list_state.note = match self.group_max.update(listing.group_max) {
@@ -232,9 +226,9 @@ impl Cloud {
             }
         };
         let running = self.machines.update(&listing.machines);
-        let end = (Instant::now() + MISSING_LOOKUP_TIMEOUT).min(end + RESERVE / 2);
+        let deadline = (Instant::now() + MISSING_LOOKUP_TIMEOUT).min(deadline + TIME_AFTER_LIST / 2);
         for id in self.machines.missing(&listing.machines) {
-            match timeout_at(end, self.provider.is_gone(api, &id)).await {
+            match timeout_at(deadline, self.provider.is_gone(api, &id)).await {
                 Ok(Ok(gone)) => self.machines.set_gone(&id, gone),
                 // A failed request proves nothing. It is repeated after the others.
                 Ok(Err(_)) => {}
@@ -242,33 +236,37 @@ impl Cloud {
             }
         }
         let addresses = running.into_iter().map(|ip| SocketAddr::new(ip, self.port));
-        Ok(addresses.take(MOST_OF_ONE).collect())
+        Ok(addresses.take(MAX_PER_SOURCE).collect())
     }
 }
 
 #[async_trait]
 impl Source for Cloud {
     fn kind(&self) -> SourceKind {
-        // Look every ten seconds, because a termination notice may come only 30 seconds ahead. `ListState` limits
-        // the calls to the API separately.
-        let pace = Pace { timeout: TIMEOUT, ..Pace::of(0, 2_000, 10, 10) };
+        // Pauses grow from 2 s to only 10 s, even when settled, because a termination notice may come only 30 s
+        // ahead. `ListState` limits the calls to the API separately. `LOOKUP_TIMEOUT` replaces the 0.
+        let pace = Pace { timeout: LOOKUP_TIMEOUT, ..Pace::of(0, 2_000, 10, 10) };
         SourceKind { name: self.settings.kind.word(), origin: Origin::Cloud, pace }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         let api = self.api.clone().map_err(|cause| Failure::new(format!("no web client: {cause}")))?;
-        let (began, settled) = (Instant::now(), *context.enough.borrow());
-        let here = timeout(METADATA_TIMEOUT, self.provider.own_instance(&api)).await;
-        let here = here.unwrap_or_else(|_| {
+        let began = Instant::now();
+        let settled = *context.enough.borrow();
+        let own_instance = timeout(METADATA_TIMEOUT, self.provider.own_instance(&api)).await;
+        let own_instance = own_instance.unwrap_or_else(|_| {
             Err(Failure::new(format!("metadata: no answer within {} s", METADATA_TIMEOUT.as_secs())))
         });
-        let (metadata_failure, is_metadata_down) = match here {
-            Ok(here) => {
-                self.zone = here.zone.or(self.zone.take());
-                (self.ending.update(here.ending).err(), false)
+        // If the metadata service has answered, its request for the termination notice may still have failed.
+        let is_metadata_down = own_instance.is_err();
+        let metadata_failure = match own_instance {
+            Ok(own_instance) => {
+                self.zone = own_instance.zone.or(self.zone.take());
+                self.ending.update(own_instance.ending).err()
             }
-            Err(failure) => (Some(failure), true),
+            Err(failure) => Some(failure),
         };
+        // With this setting, only the metadata service is used, and no peers are listed.
         if self.settings.find == InstanceFilter::Metadata {
             return match metadata_failure {
                 Some(failure) if is_metadata_down => {
@@ -284,13 +282,13 @@ impl Source for Cloud {
             self.list_state.times = 0;
         }
         let mut addresses = None;
-        let sparing = matches!(self.settings.kind, CloudKind::Hetzner | CloudKind::DigitalOcean);
-        let pause = if sparing { SETTLED_SPARING } else { SETTLED_PAUSE };
+        let has_hourly_quota = matches!(self.settings.kind, CloudKind::Hetzner | CloudKind::DigitalOcean);
+        let pause = if has_hourly_quota { SETTLED_PAUSE_WITH_QUOTA } else { SETTLED_PAUSE };
         if self.list_state.is_due(began, settled.then_some(pause)) {
-            self.list_state.at = Some(began);
+            self.list_state.requested_at = Some(began);
             self.list_state.times = self.list_state.times.saturating_add(1);
             self.list_state.left_alone = None;
-            match self.list(&api, began + TIMEOUT - RESERVE).await {
+            match self.list(&api, began + LOOKUP_TIMEOUT - TIME_AFTER_LIST).await {
                 Ok(found) => {
                     addresses = Some(found);
                     self.list_state.failed = None;
@@ -309,7 +307,7 @@ impl Source for Cloud {
         let notes = [self.list_state.note.clone(), metadata_failure.map(|failure| failure.cause)];
         let notes: Vec<String> = notes.into_iter().flatten().collect();
         let note = (!notes.is_empty()).then(|| notes.join("; "));
-        // Between two lists, the addresses of the last one stay valid, with their age.
+        // If no list was due, the answer is partial, so that the caller keeps the addresses of the last list.
         let part = addresses.is_none();
         let addresses = addresses.unwrap_or_default();
         Ok(Found { addresses, facts: self.facts(), note, part, ..Found::default() })

@@ -12,25 +12,26 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{
-    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA,
     OwnInstance, Provider, accept_json, base, endless, ip, items, read_json, secret_file, text,
 };
 
 /// How long a Keystone token is cached. Its stated expiry is ignored, because Keystone's clock may differ from
 /// ours; a refused token is renewed.
-const TOKEN_LIFE: Duration = Duration::from_secs(600);
+const TOKEN_LIFETIME: Duration = Duration::from_secs(600);
 
 pub(super) struct OpenStack {
     settings: CloudSettings,
     token: CachedToken,
-    nova: String,
+    nova_url: String,
 }
 
 impl OpenStack {
     pub(super) fn new(settings: CloudSettings) -> Self {
-        Self { settings, token: CachedToken::default(), nova: String::new() }
+        Self { settings, token: CachedToken::default(), nova_url: String::new() }
     }
 
+    /// The cached token, or a new one. Getting a new token also sets `nova_url`.
     async fn token(&mut self, api: &Api) -> Result<Secret, Failure> {
         if let Some(token) = self.token.good() {
             return Ok(token);
@@ -54,30 +55,32 @@ impl OpenStack {
         let json = read_json(what, &reply)?;
         let compute =
             items(&json, "/token/catalog").find(|service| text(service, "/type") == Some("compute"));
-        let wanted = self.settings.region.as_deref();
+        let wanted_region = self.settings.region.as_deref();
         let public = compute.into_iter().flat_map(|service| items(service, "/endpoints")).find(|endpoint| {
             text(endpoint, "/interface") == Some("public")
-                && wanted.is_none_or(|region| text(endpoint, "/region") == Some(region))
+                && wanted_region.is_none_or(|region| text(endpoint, "/region") == Some(region))
         });
         let url = public.and_then(|endpoint| text(endpoint, "/url"));
         let url =
             url.ok_or_else(|| Failure::new("keystone's catalogue has no public compute service here"))?;
-        self.nova = url.trim_end_matches('/').to_owned();
-        Ok(self.token.keep(token, TOKEN_LIFE))
+        self.nova_url = url.trim_end_matches('/').to_owned();
+        Ok(self.token.keep(token, TOKEN_LIFETIME))
     }
 
+    /// `url` builds the request's URL from Nova's, which is known only once there is a token.
     async fn get(
         &mut self,
         api: &Api,
         what: &str,
         url: impl Fn(&str) -> String,
     ) -> Result<HttpResponse, Failure> {
-        let reply = api.get_with(("x-auth-token", &self.token(api).await?), what, url(&self.nova)).await?;
+        let reply =
+            api.get_with(("x-auth-token", &self.token(api).await?), what, url(&self.nova_url)).await?;
         if reply.status != 401 {
             return Ok(reply);
         }
         self.token.forget();
-        api.get_with(("x-auth-token", &self.token(api).await?), what, url(&self.nova)).await
+        api.get_with(("x-auth-token", &self.token(api).await?), what, url(&self.nova_url)).await
     }
 }
 
@@ -98,31 +101,33 @@ impl Provider for OpenStack {
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
         let InstanceFilter::Tag(key, value) = self.settings.find.clone() else { return Ok(Listing::new()) };
-        let (what, mut listing) = ("servers", Listing::new());
+        let what = "servers";
+        let mut listing = Listing::new();
         let mut marker = String::new();
-        for _ in 0..MOST_PAGES {
-            let url = |nova: &str| format!("{nova}/servers/detail?limit=500{marker}");
+        for _ in 0..MAX_PAGES {
+            let url = |nova_url: &str| format!("{nova_url}/servers/detail?limit=500{marker}");
             let json = accept_json(what, self.get(api, what, url).await?)?;
             for server in items(&json, "/servers") {
-                let held =
+                let tag_value =
                     server.get("metadata").and_then(|metadata| metadata.get(&key)).and_then(Value::as_str);
-                if held == value.as_deref() {
-                    listing.machines.extend(machine(server));
+                if tag_value == value.as_deref() {
+                    listing.machines.extend(parse_machine(server));
                 }
             }
             // Build the next page's URL from the last id, because Nova's own link is wrong behind a proxy.
-            let more = items(&json, "/servers_links").any(|link| text(link, "/rel") == Some("next"));
+            let has_next_page = items(&json, "/servers_links").any(|link| text(link, "/rel") == Some("next"));
             let last = items(&json, "/servers").last().and_then(|server| text(server, "/id"));
-            match last.filter(|_| more) {
-                Some(last) => marker = format!("&marker={}", url_encoded(last)),
-                None => return Ok(listing),
+            match last {
+                Some(last) if has_next_page => marker = format!("&marker={}", url_encoded(last)),
+                _ => return Ok(listing),
             }
         }
         Err(endless(what))
     }
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
-        let reply = self.get(api, "server", |nova| format!("{nova}/servers/{}", url_encoded(id))).await?;
+        let reply =
+            self.get(api, "server", |nova_url| format!("{nova_url}/servers/{}", url_encoded(id))).await?;
         if reply.status == 404 {
             return read_json("server", &reply).map(|json| json.pointer("/itemNotFound").is_some());
         }
@@ -131,7 +136,7 @@ impl Provider for OpenStack {
     }
 }
 
-fn machine(server: &Value) -> Option<CloudMachine> {
+fn parse_machine(server: &Value) -> Option<CloudMachine> {
     let state = match text(server, "/status")? {
         "ACTIVE" | "BUILD" | "REBOOT" | "HARD_REBOOT" => InstanceState::Running,
         "DELETED" => InstanceState::Gone,

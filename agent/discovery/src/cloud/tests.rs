@@ -43,7 +43,7 @@ fn context() -> LookupContext {
 
 /// A lookup for which the list is due, unless the API has requested a pause.
 async fn lookup(cloud: &mut Cloud) -> Result<Found, Failure> {
-    cloud.list_state.at = None;
+    cloud.list_state.requested_at = None;
     cloud.lookup(&context()).await
 }
 

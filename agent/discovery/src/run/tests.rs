@@ -227,7 +227,7 @@ async fn ten_thousand_addresses_are_greeted_a_few_at_a_time_and_a_bounded_number
         (0..10_000_u16).map(|n| SocketAddr::from(([10, 1, (n >> 8) as u8, n as u8], 7846))).collect();
     let world = world(vec![("one", vec![Some(Ok(Found { addresses: many, ..Found::default() }))])]);
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(lock(&world.met).len() <= 2 * GREETINGS_PER_ROUND);
+    assert!(lock(&world.met).len() <= 2 * MAX_GREETINGS_PER_ROUND);
     after(60).await;
     let met: std::collections::BTreeSet<SocketAddr> = lock(&world.met).iter().copied().collect();
     assert_eq!(met.len(), merge::MOST, "every candidate had its turn");

@@ -1,10 +1,10 @@
 //! Makes k3s's add-ons CoreDNS and Traefik highly available: k3s runs one pod of each, and Muster makes that two,
-//! on different machines. With fast failover, it also shortens their pings, so they notice a dead API server
-//! sooner.
+//! on different machines. It scales CoreDNS's Deployment, and gives Traefik Helm values. With fast failover, it also
+//! shortens the interval at which both ping the API server, so that they notice a dead server sooner.
 //!
 //! Only the healer (the server that holds the Lease for repairs) acts, one step at a time. Anything that a user
-//! has configured wins. **Muster's PodDisruptionBudget exists only while an evicted pod could start elsewhere**,
-//! so it never blocks the drain of the last machines.
+//! has configured wins. Each add-on also gets a PodDisruptionBudget ("budget"), but **only while an evicted pod
+//! could start elsewhere**, so that the budget never blocks the drain of the last machines.
 
 mod step;
 
@@ -37,8 +37,8 @@ impl Feature for AddOns {
     /// Runs whatever else the healer plans, because a budget that could block a drain must always be removed.
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<AddOnStep> {
         let Some(cluster) = &seen.own.cluster else { return Work::default() };
-        let Some(mandate) = find_preconditions(seen, settings) else { return Work::default() };
-        Work::of(seen.own.spreader.list_steps(&mandate, cluster))
+        let Some(preconditions) = find_preconditions(seen, settings) else { return Work::default() };
+        Work::of(seen.own.spreader.list_steps(&preconditions, cluster))
     }
 }
 
@@ -48,6 +48,7 @@ pub struct Preconditions {
     pub setting: Spreading,
     /// `healing.fast-failover`.
     pub fast_failover: Option<bool>,
+    /// Whether the cluster existed before Muster managed it.
     pub was_adopted: bool,
     /// Whether pods may be started and stopped, which a pause forbids. Budgets are kept up to date regardless.
     pub may_change_pods: bool,
@@ -74,6 +75,7 @@ pub struct ClusterSeen {
     /// Whether it is younger than [`NEW_CLUSTER_AGE`].
     pub is_young: bool,
     pub is_marked_as_new: bool,
+    /// Whether the cluster uses fast failover if the setting is not given.
     pub is_marked_for_failover: bool,
     /// The add-ons that k3s itself has deployed.
     pub add_ons: Vec<AddOnSeen>,
@@ -88,7 +90,7 @@ pub struct ClusterSeen {
 pub enum Author {
     K3s,
     Muster,
-    /// Muster 0.5.0, whose values take the place that k3s reserves for the user's.
+    /// Muster 0.5.0, which put its values in the HelmChartConfig that k3s reserves for the user's values.
     OlderMuster,
     /// A user's values have come on top of Muster's.
     Both,
@@ -101,6 +103,7 @@ pub enum Pings {
     Default,
     /// Muster has set them.
     Short,
+    /// A user has set them, so Muster leaves them alone.
     Users,
 }
 
@@ -157,7 +160,8 @@ impl AddOnSeen {
         self.is_doubled_by_muster() && can_replace_pod && !self.has_users_budget
     }
 
-    /// The next step towards k3s's defaults, when two pods are no longer wanted.
+    /// The next step towards k3s's defaults, when two pods are no longer wanted. Removing the stop delay replaces
+    /// the pods, so the second pod stays until that rollout has ended, unless it lacks the machines to end.
     fn choose_undoing_step(&self) -> Option<AddOnStep> {
         if !self.is_configured_by_muster() {
             None
@@ -192,29 +196,29 @@ impl AddOnSeen {
 /// both pods on one machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Spreader {
-    /// The machines that the add-on could use at its last eviction.
-    moved_among: BTreeMap<AddOn, Vec<String>>,
+    machines_at_last_eviction: BTreeMap<AddOn, Vec<String>>,
 }
 
 impl Spreader {
-    /// Lists the removals of stray objects, and at most one step for each add-on, so that neither waits.
+    /// Lists the removals of stray objects, and at most one step for each add-on, so that no add-on delays another.
     pub fn list_steps(&self, preconditions: &Preconditions, cluster: &ClusterSeen) -> Vec<AddOnStep> {
-        let is_new = cluster.is_marked_as_new || cluster.is_young && !preconditions.was_adopted;
+        let is_new = cluster.is_marked_as_new || (cluster.is_young && !preconditions.was_adopted);
         if is_new && !cluster.is_marked_as_new && !cluster.add_ons.is_empty() {
             return vec![AddOnStep::MarkAsNew];
         }
 
-        let is_wanted =
-            preconditions.setting == Spreading::On || preconditions.setting == Spreading::Auto && is_new;
-        let fails_over = preconditions.fast_failover.unwrap_or(cluster.is_marked_for_failover);
+        let wants_two_pods =
+            preconditions.setting == Spreading::On || (preconditions.setting == Spreading::Auto && is_new);
+        let wants_short_pings = preconditions.fast_failover.unwrap_or(cluster.is_marked_for_failover);
         let choose = |seen: &AddOnSeen| {
-            let step = self.choose_step(preconditions, is_wanted, seen);
+            let step = self.choose_step(preconditions, wants_two_pods, seen);
             // The pings wait until Helm has applied Muster's values, because without those a pod drops requests
             // when it is replaced.
-            if cluster.is_young && seen.is_configured_by_muster() && seen.replicas < REPLICAS {
+            let awaits_helm = cluster.is_young && seen.is_configured_by_muster() && seen.replicas < REPLICAS;
+            if awaits_helm {
                 return step;
             }
-            step.or_else(|| seen.choose_pings(preconditions, fails_over))
+            step.or_else(|| seen.choose_pings(preconditions, wants_short_pings))
         };
         let mut steps = Vec::from_iter(cluster.stray_budgets.iter().copied().map(AddOnStep::RemoveBudget));
         steps.extend(cluster.add_ons.iter().filter_map(choose));
@@ -230,23 +234,27 @@ impl Spreader {
     fn choose_step(
         &self,
         preconditions: &Preconditions,
-        is_wanted: bool,
+        wants_two_pods: bool,
         seen: &AddOnSeen,
     ) -> Option<AddOnStep> {
         let add_on = seen.add_on;
-        match (is_wanted && seen.needs_budget(), seen.has_budget) {
-            (true, false) => return Some(AddOnStep::AddBudget(add_on)),
-            (false, true) => return Some(AddOnStep::RemoveBudget(add_on)),
-            // Muster withdraws even during a pause, because a user's values (ACME, say) may not work with two
-            // pods.
-            _ if seen.author == Author::Both => {
-                return Some(AddOnStep::Release { add_on, scales_down: false });
-            }
-            _ if !preconditions.may_change_pods => return None,
-            _ => {}
+        let wants_budget = wants_two_pods && seen.needs_budget();
+        if wants_budget != seen.has_budget {
+            return Some(if wants_budget {
+                AddOnStep::AddBudget(add_on)
+            } else {
+                AddOnStep::RemoveBudget(add_on)
+            });
+        }
+        // Remove Muster's values even during a pause, because a user's values (ACME, say) may not work with two pods.
+        if seen.author == Author::Both {
+            return Some(AddOnStep::Release { add_on, scales_down: false });
+        }
+        if !preconditions.may_change_pods {
+            return None;
         }
 
-        if !is_wanted {
+        if !wants_two_pods {
             return seen.choose_undoing_step();
         }
         if seen.author == Author::OlderMuster {
@@ -270,7 +278,7 @@ impl Spreader {
 
         let has_other_machine =
             seen.has_more_machines || seen.machines.iter().any(|name| Some(name) != first.node.as_ref());
-        let has_tried = self.moved_among.get(&seen.add_on) == Some(&seen.machines);
+        let has_tried = self.machines_at_last_eviction.get(&seen.add_on) == Some(&seen.machines);
         (has_other_machine && !has_tried)
             .then(|| AddOnStep::Move { add_on: seen.add_on, pod: second.name.clone() })
     }
@@ -279,7 +287,7 @@ impl Spreader {
     pub fn record_reading(&mut self, cluster: &ClusterSeen) {
         for seen in &cluster.add_ons {
             if seen.find_ready_pair().is_some_and(|[first, second]| first.node != second.node) {
-                self.moved_among.remove(&seen.add_on);
+                self.machines_at_last_eviction.remove(&seen.add_on);
             }
         }
     }
@@ -288,7 +296,7 @@ impl Spreader {
         if let AddOnStep::Move { add_on, .. } = step
             && let Some(seen) = cluster.add_ons.iter().find(|seen| seen.add_on == *add_on)
         {
-            self.moved_among.insert(*add_on, seen.machines.clone());
+            self.machines_at_last_eviction.insert(*add_on, seen.machines.clone());
         }
     }
 }

@@ -79,9 +79,9 @@ impl AddOn {
 pub enum AddOnStep {
     /// Annotates `kube-system`, so that the cluster gets two pods by default.
     MarkAsNew,
+    /// Gives the add-on a second pod.
     Double(AddOn),
-    /// Moves an older Muster's values for Traefik out of the HelmChartConfig, which is the user's. No pod
-    /// restarts.
+    /// Moves an older Muster's Helm values for Traefik from the user's HelmChartConfig to a Secret. No pod restarts.
     MoveValues,
     /// Removes CoreDNS's delay before a stop. That replaces its pods, so it is done while there are still two.
     RemoveStopDelay,
@@ -90,6 +90,7 @@ pub enum AddOnStep {
         add_on: AddOn,
         scales_down: bool,
     },
+    /// Shortens or restores the interval at which the add-on checks its connection to the API server.
     SetPings {
         add_on: AddOn,
         are_short: bool,
@@ -125,6 +126,7 @@ impl AddOnStep {
 
 impl Step for AddOnStep {
     fn declare(&self) -> Declaration {
+        // Only the steps that may start or stop pods need admission.
         let admission = match self {
             Self::Double(_)
             | Self::MoveValues

@@ -9,7 +9,8 @@
 //!
 //! A "partner" is a peer with which adverts pass in both directions. A "rival" is a machine outside the election
 //! that has the address, too. A "check" is a connection to the address, and a "probe" is an ARP or neighbour
-//! discovery query for it. All input is [`Heard`] and all output is [`Output`], so tests can use virtual time.
+//! discovery query for it. A few machines, the "judges", also check a live holder, and put their "verdict" in their
+//! adverts. All input is [`Heard`] and all output is [`Output`], so tests can use virtual time.
 
 mod advert;
 mod holder_monitor;
@@ -110,7 +111,7 @@ enum State {
     HandingOver {
         to: IpAddr,
     },
-    /// This machine has given way to a rival. `partners` is the fewest partners that it has had since.
+    /// This machine has given way to a rival. `partners` is the lowest number of partners that it has had since then.
     Deferring {
         since: Instant,
         partners: usize,
@@ -136,7 +137,7 @@ pub struct Election {
     monitor: HolderMonitor,
     neighbours: Neighbours,
     last_advert: Option<Advert>,
-    advert_at: Instant,
+    next_advert_at: Instant,
 }
 
 impl Election {
@@ -156,7 +157,7 @@ impl Election {
             monitor: HolderMonitor::new(now),
             neighbours: Neighbours::new(now),
             last_advert: None,
-            advert_at: now,
+            next_advert_at: now,
         }
     }
 
@@ -172,11 +173,12 @@ impl Election {
         self.conditions = conditions;
         self.ranking.update(now, if self.is_unplugged() { None } else { conditions.fitness });
 
-        let (holders, had_deaf_holder) = (self.peers.count_holders(), self.peers.has_deaf_holder());
+        let holders_before = self.peers.count_holders();
+        let had_deaf_holder = self.peers.has_deaf_holder();
         self.peers.expire(now);
         self.neighbours.expire(now);
-        for one in heard {
-            self.hear(one);
+        for event in heard {
+            self.hear(event);
         }
         self.monitor.follow(self.peers.holder());
 
@@ -186,9 +188,10 @@ impl Election {
         let has_api = conditions.fitness.is_some_and(|fitness| fitness.has_api);
         self.neighbours.follow_partners(now, self.peers.partners().count(), has_api);
         // Announce again if another holder, which may have drawn the clients away, is gone now. Also if that
-        // holder receives nothing, and so will not give way.
+        // holder has become deaf: it receives no adverts, and so will not give way.
         let has_gone_deaf = self.peers.has_deaf_holder() && !had_deaf_holder;
-        if self.is_held && (has_gone_deaf || self.peers.count_holders() < holders) {
+        let has_other_holder_left = self.peers.count_holders() < holders_before;
+        if self.is_held && (has_gone_deaf || has_other_holder_left) {
             self.neighbours.announce_from(now);
         }
 
@@ -213,9 +216,9 @@ impl Election {
         self.neighbours.follow_checks(now, is_held && self.is_reached() == Some(true));
 
         let advert = self.advert();
-        let is_due = now >= self.advert_at || self.last_advert.as_ref() != Some(&advert);
+        let is_due = now >= self.next_advert_at || self.last_advert.as_ref() != Some(&advert);
         if is_due {
-            self.advert_at = now + ADVERT_INTERVAL;
+            self.next_advert_at = now + ADVERT_INTERVAL;
             self.last_advert = Some(advert.clone());
         }
 
@@ -230,16 +233,17 @@ impl Election {
 
     /// When the next round is due, unless something is heard or the conditions change.
     pub fn next_round(&self) -> Instant {
-        let of_state = match self.state {
+        let state_deadline = match self.state {
             State::Initialize { until } => Some(until),
             State::Waiting { since, skew } => Some(since + skew),
             State::Probing { since } => Some(since + CHECK_TIMEOUT),
             State::HandingOver { .. } => Some(self.released_at + HANDOVER_TIMEOUT),
             State::Backup | State::Isolated | State::Active | State::Deferring { .. } => None,
         };
-        let deadlines = self.monitor.deadlines().into_iter().chain(of_state).chain(self.peers.next_expiry());
+        let deadlines =
+            self.monitor.deadlines().into_iter().chain(state_deadline).chain(self.peers.next_expiry());
 
-        deadlines.filter(|at| *at > self.now).fold(self.advert_at, Instant::min)
+        deadlines.filter(|at| *at > self.now).fold(self.next_advert_at, Instant::min)
     }
 
     pub fn holder(&self) -> Option<Holder> {
@@ -296,6 +300,7 @@ impl Election {
         }
     }
 
+    /// The MAC address to announce as the floating address's in this round, if any.
     fn take_announcement(&mut self) -> Option<MacAddress> {
         match self.holder()? {
             Holder::This => {
@@ -334,6 +339,7 @@ impl Election {
         let rank = self.peers.holder().and_then(|peer| peer.advert.rank);
         match self.is_reached() {
             Some(true) => false,
+            // A demoted holder has already found the address unreachable, and no better machine has taken over.
             Some(false) if self.is_held || rank.is_some_and(Rank::is_demoted) => true,
             // Without a verdict, keep the last result while the next machine tries, provided a verdict can come.
             _ => self.is_unreachable && self.peers.is_judge() && !self.peers.was_alone(self.now),

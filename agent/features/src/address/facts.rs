@@ -1,4 +1,5 @@
-//! This machine's part in the floating address, and the state of its web ports.
+//! This machine's part in the floating address, and the state of its web ports. A "duty" is a job that the init
+//! system takes over while Muster is stopped, such as keeping the address.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,16 +9,16 @@ use super::step::{Duty, Program};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Address {
-    /// The floating address, and a balancer's own; none where there is neither.
+    /// `None` unless the cluster has a floating address, or this machine is a load balancer.
     pub floating: Option<AddressSeen>,
     pub traffic: TrafficSeen,
-    /// The duties that the init system was not given yet.
+    /// The duties that this run of Muster has not handed to the init system yet.
     pub open_duties: BTreeSet<Duty>,
-    /// The duties whose files are on this machine, also from an earlier run.
+    /// The duties whose init files are installed, by this run of Muster or an earlier one.
     pub given_duties: BTreeSet<Duty>,
-    /// The programs whose files are Muster's, also from an earlier run.
+    /// The programs (Keepalived, HAProxy) whose configuration file this run or an earlier one has replaced.
     pub taken_programs: BTreeSet<Program>,
-    /// For how long this run has had no check from a load balancer.
+    /// For how long this run has had no health check from a load balancer.
     pub unchecked_for: Duration,
 }
 
@@ -26,7 +27,7 @@ pub struct Address {
 pub struct AddressSeen {
     /// Whether it takes part in the election of the holder.
     pub works: bool,
-    /// The network interface on which it does.
+    /// The MAC address of the network interface with which it takes part.
     pub mac: Option<MacAddress>,
     /// The MAC address of another machine that has the address.
     pub holder: Option<MacAddress>,

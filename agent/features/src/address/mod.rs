@@ -1,7 +1,6 @@
-//! Decides which machines take part in the [election] for the floating address (a virtual IP), and how fit each
-//! one is to hold it. Servers take part, and so do balancers: machines that run no k3s and only forward
-//! connections. A peer's claim is the state that it gossips. A fallback is a duty that the init system takes over
-//! when Muster stops.
+//! Decides which machines take part in the [election] for the floating address, and how fit each is to hold it.
+//! Servers take part, and so do balancers: machines that run no k3s and only forward connections. It also decides
+//! which duties the init system takes over when Muster stops (fallbacks), and which programs a balancer gives up.
 
 pub mod election;
 mod facts;
@@ -37,11 +36,11 @@ impl Feature for Address {
             seen.own.taken_programs.iter().filter(|program| !needs_program(seen, settings, **program));
         let mut steps = Vec::from_iter(unwanted.map(|program| AddressStep::GiveBack(*program)));
 
-        match next_step(seen, settings) {
+        match choose_election_step(seen, settings) {
             // Leave the election first, because its task would start Keepalived and HAProxy again.
-            Some(end @ AddressStep::Hold { may: false }) => steps.insert(0, end),
+            Some(leave @ AddressStep::Hold { may: false }) => steps.insert(0, leave),
             // Join the election last, because an unwanted program would still have the API's port or the address.
-            begin => steps.extend(begin),
+            join => steps.extend(join),
         }
         Work::of(steps.into_iter().chain(fallbacks))
     }
@@ -50,8 +49,8 @@ impl Feature for Address {
         Some(ClaimPart::Address(traffic::claim_traffic(seen)))
     }
 
-    fn hold(seen: View<'_, Self>, passage: Checkpoint) -> Option<Hold<AddressStep>> {
-        if passage != Checkpoint::StopAgent || !traffic::waits_for_balancer(seen) {
+    fn hold(seen: View<'_, Self>, checkpoint: Checkpoint) -> Option<Hold<AddressStep>> {
+        if checkpoint != Checkpoint::StopAgent || !traffic::waits_for_balancer(seen) {
             return None;
         }
 
@@ -62,7 +61,7 @@ impl Feature for Address {
 }
 
 /// Starts or ends this machine's part in the election when needed.
-fn next_step(seen: View<'_, Address>, settings: &Settings) -> Option<AddressStep> {
+fn choose_election_step(seen: View<'_, Address>, settings: &Settings) -> Option<AddressStep> {
     let address = seen.own.floating?;
     let should_take_part = takes_part(seen, address, settings);
     (should_take_part != address.works).then_some(AddressStep::Hold { may: should_take_part })
@@ -73,13 +72,13 @@ fn choose_fallback_step(seen: View<'_, Address>, settings: &Settings, duty: Duty
         return seen.own.open_duties.contains(&duty).then_some(AddressStep::ArrangeFallback(duty));
     }
 
-    // A fallback is not removed as soon as it seems needless, because a server is no member during a restore, and
-    // just after a start no health check has arrived yet.
-    let is_over = match duty {
+    // Removal has a stricter test, because `needs_fallback` is also false for a while during a restore (a server is
+    // then no member), and just after a start (no health check has arrived yet).
+    let is_obsolete = match duty {
         Duty::KeepAddress => settings.floating_address.is_none() || seen.record.role() == Some(Role::Agent),
         Duty::AnswerChecks => seen.own.unchecked_for >= BALANCER_GONE_AFTER,
     };
-    (is_over && seen.own.given_duties.contains(&duty)).then_some(AddressStep::RemoveFallback(duty))
+    (is_obsolete && seen.own.given_duties.contains(&duty)).then_some(AddressStep::RemoveFallback(duty))
 }
 
 fn needs_fallback(seen: View<'_, Address>, settings: &Settings, duty: Duty) -> bool {
@@ -117,10 +116,11 @@ fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings
         return false;
     }
 
-    // A server is no member during a restore or a recovery, but its pods keep serving.
+    // A server is no member during a restore or a recovery, but its pods keep serving, so it stays in the election.
     let may_serve_site =
         seen.own.traffic.is_web_open != Some(false) && seen.record.role() != Some(Role::Agent);
-    seen.record.is_member_server() || address.works && may_serve_site && seen.requests.leave.is_none()
+    let keeps_taking_part = address.works && may_serve_site && seen.requests.leave.is_none();
+    seen.record.is_member_server() || keeps_taking_part
 }
 
 /// The facts that the election needs. The election's own task fills in whether the interface has a carrier.
@@ -136,8 +136,8 @@ pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditi
     }
 }
 
-/// Whether `mac` may belong to a cluster member. Any may while an unreachable server's MAC address is unknown, as
-/// it is after a restart of Muster.
+/// Whether `mac` may belong to a cluster member. That is true of every MAC address while the one of an unreachable
+/// server is unknown, as it is after a restart of Muster.
 fn may_be_member(seen: View<'_, Address>, mac: MacAddress) -> bool {
     let has_known_mac =
         |node: IpAddr| seen.heard().any(|claim| claim.address == node && claim.traffic.mac.is_some());
@@ -158,8 +158,8 @@ pub fn list_peers(seen: View<'_, Address>, settings: &Settings) -> BTreeMap<IpAd
 }
 
 fn list_other_voters(seen: View<'_, Address>) -> impl Iterator<Item = IpAddr> {
-    let own = seen.node.address;
-    seen.record.voters.values().copied().filter(move |node| *node != own)
+    let own_address = seen.node.address;
+    seen.record.voters.values().copied().filter(move |node| *node != own_address)
 }
 
 fn may_hold(claim: &Claim) -> bool {
@@ -168,12 +168,13 @@ fn may_hold(claim: &Claim) -> bool {
 
 /// How fit this machine is to hold the address. On a balancer, the task fills in whether it reaches an API.
 fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Fitness {
-    let closed = Fitness { is_web_open: Some(false), ..Fitness::default() };
+    let unfit = Fitness { is_web_open: Some(false), ..Fitness::default() };
     if is_balancer(seen, settings) {
-        return Fitness { stays: true, ..closed };
+        return Fitness { stays: true, ..unfit };
     }
+    // A drill that simulates this holder's failure moves the address away.
     if seen.requests.drill.is_some_and(|hold| hold.off == DrillTarget::Address) {
-        return closed;
+        return unfit;
     }
 
     let unit = &seen.k3s.server_unit;

@@ -1,4 +1,4 @@
-//! The actions that Muster can take for the floating address (a virtual IP), and how each is guarded and retried.
+//! The actions that Muster can take for the floating address, and how each is guarded and retried.
 
 use std::time::Duration;
 

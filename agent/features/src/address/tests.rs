@@ -53,10 +53,10 @@ fn a_server_takes_part_while_it_is_a_member_or_its_site_answers() {
         for (works, may) in [false, true].into_iter().zip(*expected) {
             facts_of::<Address>(&mut seen).floating = Some(AddressSeen { works, ..AddressSeen::default() });
             let act = (may != works).then_some(AddressStep::Hold { may });
-            assert_eq!(next_step(view_of(&seen), &ours), act, "{what}, works: {works}");
+            assert_eq!(choose_election_step(view_of(&seen), &ours), act, "{what}, works: {works}");
         }
         facts_of::<Address>(&mut seen).floating = None;
-        assert_eq!(next_step(view_of(&seen), &ours), None, "{what}, and no address floats");
+        assert_eq!(choose_election_step(view_of(&seen), &ours), None, "{what}, and no address floats");
     }
 }
 
@@ -83,12 +83,12 @@ fn a_balancer_may_hold_it_while_it_knows_a_cluster_and_stays() {
     let ours = Settings { balances: true, ..settings(&[]) };
     let mut seen = serving(&ours);
     has_no_cluster(&mut seen);
-    assert_eq!(next_step(view_of(&seen), &ours), Some(AddressStep::Hold { may: true }));
+    assert_eq!(choose_election_step(view_of(&seen), &ours), Some(AddressStep::Hold { may: true }));
     leaves(&mut seen);
-    assert_eq!(next_step(view_of(&seen), &ours), None);
+    assert_eq!(choose_election_step(view_of(&seen), &ours), None);
     heal_of(&mut seen).requests.leave = None;
     record(&mut seen).certificate = None;
-    assert_eq!(next_step(view_of(&seen), &ours), None);
+    assert_eq!(choose_election_step(view_of(&seen), &ours), None);
 }
 
 #[test]

@@ -1,5 +1,4 @@
-//! Decides whether this machine accepts web traffic, so that traffic moves away before the machine stops. A
-//! `Claim` is the state that a peer gossips.
+//! Decides whether this machine accepts web traffic, so that traffic moves away before the machine stops.
 //!
 //! **A machine refuses traffic only while another server can take it.** Pods keep serving without k3s, without a
 //! quorum and on the last machine, so the traffic stays in these cases.
@@ -13,15 +12,16 @@ use muster_core::types::web_traffic::{BALANCER_DRAIN_TIME, WebTraffic};
 use super::facts::Address;
 
 pub fn judge_web_traffic(seen: View<'_, Address>) -> WebTraffic {
-    // Only a machine that has left refuses here. During a restore no machine has a role, but pods keep serving.
+    // A machine that has left the cluster always refuses. A missing role alone does not show that, because during
+    // a restore no machine has a role, and pods keep serving.
     let role = seen.record.role();
     if role.is_none() && seen.requests.leave.is_some() {
         return WebTraffic::Refused;
     }
 
-    let can_relieve =
+    let can_take_over =
         |server: &Claim| server.takes_requests() && !server.is_departing() && keeps_site_up(seen, server);
-    if !seen.other_servers().any(can_relieve) {
+    if !seen.other_servers().any(can_take_over) {
         return WebTraffic::Needed;
     }
 
@@ -34,14 +34,14 @@ pub fn judge_web_traffic(seen: View<'_, Address>) -> WebTraffic {
 
 /// Whether a leaving agent still gives its load balancer the time to drop it.
 pub(super) fn waits_for_balancer(seen: View<'_, Address>) -> bool {
-    let is_early = seen.core.departing_for() < BALANCER_DRAIN_TIME;
+    let is_draining = seen.core.departing_for() < BALANCER_DRAIN_TIME;
 
-    seen.own.traffic.is_balanced && is_early && !seen.core.is_short_of_time()
+    seen.own.traffic.is_balanced && is_draining && !seen.core.is_short_of_time()
 }
 
 /// Whether this machine is neither about to stop nor on its way out.
 pub(super) fn stays(seen: View<'_, Address>) -> bool {
-    !seen.own.traffic.is_stopping && !is_going(seen)
+    !seen.own.traffic.is_stopping && !is_on_way_out(seen)
 }
 
 pub(super) fn claim_traffic(seen: View<'_, Address>) -> TrafficClaim {
@@ -56,16 +56,16 @@ pub(super) fn claim_traffic(seen: View<'_, Address>) -> TrafficClaim {
 
 /// Whether this machine leaves, has a termination notice, or is not Ready. Not Ready is the first sign of a
 /// shutdown, because the kubelet stops the pods before Muster learns of it.
-fn is_going(seen: View<'_, Address>) -> bool {
+fn is_on_way_out(seen: View<'_, Address>) -> bool {
     let requests = seen.requests;
 
     requests.leave.is_some() || requests.notice.is_some() || seen.k3s.ready == Known::Yes(false)
 }
 
-/// Whether a site loses nothing when its traffic moves from this machine to that server.
+/// Whether websites lose nothing when their traffic moves to `server`: it serves them, or this machine does not.
 fn keeps_site_up(seen: View<'_, Address>, server: &Claim) -> bool {
-    server.traffic.is_web_open
-        || (seen.own.traffic.is_web_open != Some(true) && !seen.own.traffic.is_balanced)
+    let serves_sites_here = seen.own.traffic.is_web_open == Some(true) || seen.own.traffic.is_balanced;
+    server.traffic.is_web_open || !serves_sites_here
 }
 
 #[cfg(test)]

@@ -85,8 +85,8 @@ fn find_step(seen: View<'_, AdminBinding>, settings: &Settings) -> Option<Bindin
     }
     let group = admin_group(seen.own.token.as_ref()?);
 
-    // Replace the binding only if the other servers use this token, too. A server that was off during a rotation
-    // cannot gossip with them, and must not bring the old group back.
+    // Replace the binding only if a majority of the servers, and all live ones, use this token. Otherwise a server
+    // that was off during a rotation would bring the old group back.
     let is_agreed = is_used_by_most(seen.shared(), settings)
         && seen.other_servers().all(|claim| claim.token.uses == seen.own.token);
     match &seen.own.bound {

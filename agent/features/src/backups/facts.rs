@@ -1,5 +1,4 @@
-//! What this machine knows about its backups: the input to the decisions on making, copying, testing and uploading
-//! them. The "store" is the bucket in object storage.
+//! What this machine knows about its backups, to decide on making, copying, testing and uploading them.
 
 use std::time::Duration;
 
@@ -20,7 +19,6 @@ pub struct Backups {
 pub struct BackupsSeen {
     /// The wall clock, in seconds since 1970. The names of backups use it.
     pub now_unix: i64,
-    /// When Muster started.
     pub started_unix: i64,
     /// Whether a step runs in the background.
     pub busy: bool,
@@ -32,17 +30,16 @@ pub struct BackupsSeen {
     pub unstored: Option<String>,
     /// When the last attempt to make or copy a backup ended, and how many have failed in a row.
     pub attempted: Option<(Instant, u32)>,
-    /// When the last upload failed, and its backup.
+    /// When the last upload failed, and the ID of its backup.
     pub upload_failed: Option<(Instant, String)>,
     /// The last check of the store, and when it ended.
     pub store_check: Option<(Instant, StoreCheck)>,
     /// The number of the last completed change of the cluster's settings, and since when Muster has known of it.
     pub last_change: Option<(u64, Instant)>,
-    /// When Muster last tried to test a backup here.
+    /// When Muster last tested a backup here, whatever the result.
     pub tested_unix: Option<i64>,
     /// Whether that test has failed, even if the machine was too busy for it.
     pub has_test_failed: bool,
-    /// When the last step began.
     pub began: Instant,
     /// The causes of the last attempts that failed. The fields above have their times.
     pub causes: BackupCauses,
@@ -71,7 +68,7 @@ pub struct FailedAttempt {
 /// Why the last attempts failed to make or copy, to upload, and to test a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackupCauses {
-    /// The cause, and the rule for the error in k3s's journal if that error is one that no retry cures.
+    /// The cause. If k3s has logged an error that no retry cures, also the rule that has the advice for it.
     pub not_made: Option<(String, Option<Rule>)>,
     pub not_uploaded: Option<String>,
     pub not_restored: Option<String>,
@@ -84,11 +81,12 @@ impl BackupsSeen {
     /// Records the end of a test. A failure on an overloaded machine (`was_starved`) is not reported, unless the
     /// previous test failed too, because a bad backup looks the same.
     pub fn record_test(&mut self, now_unix: i64, failure: Option<String>, was_starved: bool) {
-        // A test counts as a retry only within a week, because after that another machine has passed a test.
+        // Tests are weekly, so after a longer gap another machine has passed one, and this test is no retry.
         let is_retry = self.tested_unix.is_some_and(|at| now_unix.saturating_sub(at) < 7 * DAY);
-        let is_excused = was_starved && !(self.has_test_failed && is_retry);
+        let follows_failure = self.has_test_failed && is_retry;
 
-        (self.tested_unix, self.has_test_failed) = (Some(now_unix), failure.is_some());
-        self.causes.not_restored = failure.filter(|_| !is_excused);
+        self.tested_unix = Some(now_unix);
+        self.has_test_failed = failure.is_some();
+        self.causes.not_restored = if was_starved && !follows_failure { None } else { failure };
     }
 }

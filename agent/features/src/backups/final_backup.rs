@@ -1,4 +1,4 @@
-//! Saves the cluster's data in the store (the backup bucket) when all servers are being terminated. Each server
+//! Saves the cluster's data in the store when all servers are being terminated. Each server
 //! uploads a snapshot at once, because it may be gone before it can leave the cluster. The last one also uploads a
 //! final backup. A machine "ends" when it is being terminated.
 //!
@@ -31,7 +31,7 @@ pub enum Stage {
 
 impl Stage {
     pub fn of(seen: View<'_, Backups>) -> Option<Self> {
-        read_ending(seen)?;
+        progress_if_ending(seen)?;
 
         Some(if has_stopped(seen) {
             Self::Stopped
@@ -44,7 +44,7 @@ impl Stage {
         })
     }
 
-    /// Whether the `earlier` stage's backup is still enough. It is after `Stuck`, as no time is left for another.
+    /// Whether the `earlier` stage's backup is enough. One from `Stuck` does for `Last`, as no time is left.
     pub fn continues(self, earlier: Self) -> bool {
         self == earlier || (earlier, self) == (Self::Stuck, Self::Last)
     }
@@ -52,7 +52,7 @@ impl Stage {
 
 /// Whether the store has every write, so that this machine may go.
 pub fn is_stored(seen: View<'_, Backups>) -> bool {
-    has_stopped(seen) && read_progress(seen).is_some_and(|progress| progress.has_database)
+    has_stopped(seen) && progress_if_last_server(seen).is_some_and(|progress| progress.has_database)
 }
 
 /// Whether this is the last server, its machine ends, and its k3s is down.
@@ -62,11 +62,11 @@ pub(super) fn has_stopped(seen: View<'_, Backups>) -> bool {
 
 /// Whether a final backup is due: this is the last server of a cluster with a store, and its machine ends.
 pub(super) fn is_due(seen: View<'_, Backups>) -> bool {
-    read_progress(seen).is_some()
+    progress_if_last_server(seen).is_some()
 }
 
 /// The backup's progress, if this is a server that ends in a cluster with etcd and a store. Otherwise `None`.
-fn read_ending(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
+fn progress_if_ending(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
     let progress = seen.own.here.as_ref()?.final_backup.as_ref()?;
     let is_ending = seen.core.is_unattended() && seen.record.is_member_server();
 
@@ -79,14 +79,15 @@ fn read_ending(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
 
 /// The backup's progress, if this is the last server and it ends. `None` if the server objects to its termination,
 /// because it would then stay alive with k3s stopped, and no machine could take its place.
-fn read_progress(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
+fn progress_if_last_server(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
     let is_last = seen.record.voters.keys().eq([&seen.node.name]);
-    read_ending(seen).filter(|_| is_last && !seen.core.objects_to_end())
+    let progress = progress_if_ending(seen)?;
+    (is_last && !seen.core.objects_to_end()).then_some(progress)
 }
 
 /// Plans a snapshot if this server ends and no other one stays. The snapshot runs in the background.
 pub(super) fn store_snapshot(seen: View<'_, Backups>) -> Option<FinalStep> {
-    let progress = read_ending(seen)?;
+    let progress = progress_if_ending(seen)?;
     let is_needed = seen.core.serves() && !progress.has_snapshot && !seen.core.has_staying_server();
 
     (is_needed && may_begin(seen, progress)).then_some(FinalStep::StoreSnapshot)
@@ -98,23 +99,24 @@ fn may_begin(seen: View<'_, Backups>, progress: &FinalBackupSeen) -> bool {
 
 /// Holds the last server back while k3s serves, and stops k3s once the store has a snapshot.
 pub(super) fn begin(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
-    let progress = read_progress(seen)?;
+    let progress = progress_if_last_server(seen)?;
     if !is_only_voter(seen.k3s.members.yes()?, &seen.node.name) {
         return None;
     }
 
-    plan_step(seen, progress, progress.has_snapshot.then_some(FinalStep::StopK3s))
+    hold_for_step(seen, progress, progress.has_snapshot.then_some(FinalStep::StopK3s))
 }
 
 /// Uploads the database once k3s is down. k3s stays down until the machine boots again, or its termination notice
 /// is withdrawn.
 pub(super) fn finish(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
-    let progress = read_progress(seen)?;
-    if !has_stopped(seen) || seen.core.find_target().is_some() {
+    let progress = progress_if_last_server(seen)?;
+    let has_server_to_join = seen.core.find_target().is_some();
+    if !has_stopped(seen) || has_server_to_join {
         return None;
     }
     if !progress.has_database {
-        return plan_step(seen, progress, Some(FinalStep::StoreDatabase));
+        return hold_for_step(seen, progress, Some(FinalStep::StoreDatabase));
     }
 
     let detail = "this is the last server; k3s is stopped, and the bucket has its final backup";
@@ -122,7 +124,7 @@ pub(super) fn finish(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
     Some(Hold::new(Phase::Degraded, Why::new(Rule::FinalBackupStored, detail, next), None, WAITING_TICK))
 }
 
-fn plan_step(
+fn hold_for_step(
     seen: View<'_, Backups>,
     progress: &FinalBackupSeen,
     step: Option<FinalStep>,

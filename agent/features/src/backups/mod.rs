@@ -1,4 +1,4 @@
-//! The backups feature: makes backups, and keeps them on several machines and in the store (a bucket). Restoring
+//! The backups feature: makes backups, and keeps them on several machines and in the store. Restoring
 //! is done in `muster_core`. This file connects the feature to the control loop: `plan` chooses the next steps,
 //! `claim` gossips which backups are here, and `hold` delays the last server's departure for a final backup.
 
@@ -45,8 +45,8 @@ impl Feature for Backups {
         condition.backups = self.here.as_ref().map(|here| here.own.clone());
     }
 
-    fn hold(seen: View<'_, Self>, passage: Checkpoint) -> Option<Hold<BackupStep>> {
-        match passage {
+    fn hold(seen: View<'_, Self>, checkpoint: Checkpoint) -> Option<Hold<BackupStep>> {
+        match checkpoint {
             Checkpoint::GiveUpVote => final_backup::begin(seen),
             Checkpoint::StartToLeave => final_backup::finish(seen),
             _ => None,
@@ -62,5 +62,5 @@ impl Feature for Backups {
 /// that is still joining does so, too.
 pub fn writes_heartbeat(seen: View<'_, Backups>) -> bool {
     // The heartbeat continues after k3s has stopped, so that nobody restores an older backup than the final one.
-    seen.record.role() == Some(Role::Server) && seen.k3s.serves() || final_backup::has_stopped(seen)
+    (seen.record.role() == Some(Role::Server) && seen.k3s.serves()) || final_backup::has_stopped(seen)
 }

@@ -23,13 +23,16 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
 
     let members: Vec<&str> = match seen.k3s.members.yes() {
         Some(members) => members.iter().map(|member| &*member.node).collect(),
+        // The members are unknown, so a placeholder keeps the roster from looking complete.
         None if seen.record.voters.is_empty() => vec!["an unlisted member"],
         None => seen.record.voters.keys().map(String::as_str).collect(),
     };
     // An etcd member without a name has not started yet, and is left out.
     for name in members.into_iter().filter(|name| !name.is_empty() && *name != seen.node.name) {
         let instances = instances_named(seen, name);
-        servers.extend(instances.is_empty().then_some((None, name)));
+        if instances.is_empty() {
+            servers.push((None, name));
+        }
         servers.extend(instances.into_iter().map(|instance| (Some(instance), name)));
     }
 
@@ -38,12 +41,13 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
         (instance.cloned().unwrap_or_else(|| Instance::unidentified(name)), name.to_owned())
     };
     let recovery = number(seen.record.recovery.as_ref());
+    // After a restore, the roster also says to which backup the cluster has gone back, and since which recovery.
     let since = DataVersion { era: certificate.era, recovery, revision: 0 };
-    let restored = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.clone());
+    let restored_backup = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.clone());
     Some(Roster {
         is_paused: seen.core.is_paused(),
         recovery,
-        rewind: restored.map(|backup| Rewind { backup, since }),
+        rewind: restored_backup.map(|backup| Rewind { backup, since }),
         servers: if is_in_cloud { servers.into_iter().map(identify).collect() } else { BTreeMap::new() },
         ..Roster::of(certificate)
     })
@@ -52,10 +56,11 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
 /// The instances that the member `name` may run on, by its Node and by gossip. Names are reused, so there may be
 /// several.
 fn instances_named<'a>(seen: View<'a>, name: &str) -> Vec<&'a Instance> {
-    let recorded = seen.find_node(name).and_then(|node| node.instance.as_ref());
+    let instance_of_node = seen.find_node(name).and_then(|node| node.instance.as_ref());
+    // An unreachable machine's claim counts only if no live server has taken its name.
     let claims =
-        seen.claims().filter(|(claim, live)| claim.name == name && (*live || !seen.could_vote(name)));
-    claims.filter_map(|(claim, _)| claim.instance.as_ref()).chain(recorded).collect()
+        seen.claims().filter(|(claim, is_live)| claim.name == name && (*is_live || !seen.could_vote(name)));
+    claims.filter_map(|(claim, _)| claim.instance.as_ref()).chain(instance_of_node).collect()
 }
 
 #[cfg(test)]

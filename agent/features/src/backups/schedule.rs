@@ -1,6 +1,5 @@
 //! Decides when this machine makes, copies, tests, uploads or prunes backups. It does one of these at a time.
-//! Machines gossip which backups they have (`BackupClaim`), and each works out from that whose turn it is. The
-//! "store" is the backup bucket, and a "drill" is a test restore.
+//! Machines gossip which backups they have (`BackupClaim`), and each works out from that whose turn it is.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -37,23 +36,21 @@ struct Holder<'a> {
     address: IpAddr,
     /// Its failure domain.
     zone: &'a str,
-    server: bool,
-    /// Whether it is currently serving as a server.
+    is_server: bool,
     serves: bool,
-    has: &'a BackupClaim,
+    backups: &'a BackupClaim,
 }
 
-/// The inputs of one scheduling decision.
-struct Case<'a> {
+struct Inputs<'a> {
     seen: View<'a, Backups>,
     settings: &'a Settings,
     here: &'a BackupsSeen,
     /// The cluster's live machines that keep backups, and this one.
-    all: Vec<Holder<'a>>,
+    holders: Vec<Holder<'a>>,
 }
 
 /// The kinds of step, by priority. The first one that is due is taken.
-const STEPS: &[fn(&Case<'_>) -> Option<RoutineStep>] = &[prune, make_or_copy, test, upload];
+const STEPS: &[fn(&Inputs<'_>) -> Option<RoutineStep>] = &[prune, make_or_copy, test, upload];
 
 pub(super) fn next_step(
     seen: View<'_, Backups>,
@@ -67,33 +64,34 @@ pub(super) fn next_step(
     seen.record.certificate.as_ref()?;
     let others = seen.live_members().filter_map(|claim| {
         Some(Holder {
-            has: claim.backup.as_ref()?,
+            backups: claim.backup.as_ref()?,
             id: &claim.owner,
             address: claim.address,
             zone: &claim.zone,
-            server: claim.role == Role::Server,
+            is_server: claim.role == Role::Server,
             serves: claim.serves() && claim.phase == Phase::Serving,
         })
     });
     let own = Holder {
-        has: &here.own,
+        backups: &here.own,
         id: &seen.node.id,
         address: seen.node.address,
         zone: seen.core.zone(settings),
-        server: situation.role == Role::Server,
+        is_server: situation.role == Role::Server,
         serves: seen.core.serves() && situation.phase == Phase::Serving,
     };
-    let case = Case { seen, settings, here, all: others.chain([own]).collect() };
-    STEPS.iter().find_map(|step| step(&case))
+    let inputs = Inputs { seen, settings, here, holders: others.chain([own]).collect() };
+    STEPS.iter().find_map(|step| step(&inputs))
 }
 
-fn prune(case: &Case<'_>) -> Option<RoutineStep> {
-    let has_listened = case.seen.core.running_for() >= FIRST_PRUNE_DELAY;
-    (case.here.changed && has_listened).then(|| RoutineStep::Prune { keep: proven(&case.all) })
+fn prune(inputs: &Inputs<'_>) -> Option<RoutineStep> {
+    let has_listened = inputs.seen.core.running_for() >= FIRST_PRUNE_DELAY;
+    (inputs.here.changed && has_listened)
+        .then(|| RoutineStep::Prune { keep: find_last_tested(&inputs.holders) })
 }
 
-fn make_or_copy(case: &Case<'_>) -> Option<RoutineStep> {
-    let Case { seen, settings, here, all } = case;
+fn make_or_copy(inputs: &Inputs<'_>) -> Option<RoutineStep> {
+    let Inputs { seen, settings, here, holders } = inputs;
     let backoff = |failures| match failures {
         0 => MIN_INTERVAL,
         1 => FIRST_RETRY_DELAY,
@@ -102,126 +100,140 @@ fn make_or_copy(case: &Case<'_>) -> Option<RoutineStep> {
     if here.attempted.is_some_and(|(at, failures)| seen.age(at) < backoff(failures)) {
         return None;
     }
-    if find_overdue(case).is_some_and(|overdue| has_turn(&seen.node.id, all, overdue)) {
+    if find_overdue(inputs).is_some_and(|overdue| has_turn_to_make(&seen.node.id, holders, overdue)) {
         return Some(RoutineStep::Make);
     }
-    if is_removed(case) {
+    if is_removed(inputs) {
         return None;
     }
-    let id = fetches(&seen.node.id, all, settings.backups.copies, here.now_unix)?;
-    Some(RoutineStep::Copy { id: id.to_owned(), from: others_with(case, id) })
+    let id = find_backup_to_copy(&seen.node.id, holders, settings.backups.copies, here.now_unix)?;
+    Some(RoutineStep::Copy { id: id.to_owned(), from: others_with(inputs, id) })
 }
 
-fn test(case: &Case<'_>) -> Option<RoutineStep> {
-    let Case { seen, here, all, .. } = case;
-    // With an external database, a backup holds only files.
-    if seen.core.datastore() == Datastore::Database
-        || is_removed(case)
-        || here.tested_unix.is_some_and(|at| here.now_unix.saturating_sub(at) < DAY)
-        || !drills(&seen.node.id, all, here.started_unix, here.now_unix)
-    {
+fn test(inputs: &Inputs<'_>) -> Option<RoutineStep> {
+    let Inputs { seen, here, holders, .. } = inputs;
+    // With an external database, a backup holds only files, so there is no snapshot to test.
+    if seen.core.datastore() == Datastore::Database || is_removed(inputs) {
         return None;
     }
-    let id = newest(all, here.now_unix)?;
-    Some(RoutineStep::Test { id: id.to_owned(), from: others_with(case, id) })
+    let has_tested_today = here.tested_unix.is_some_and(|at| here.now_unix.saturating_sub(at) < DAY);
+    if has_tested_today || !has_turn_to_test(&seen.node.id, holders, here.started_unix, here.now_unix) {
+        return None;
+    }
+    let id = newest(holders, here.now_unix)?;
+    Some(RoutineStep::Test { id: id.to_owned(), from: others_with(inputs, id) })
 }
 
 /// Whether `muster remove` has revoked this machine. The others then give it no backup.
-fn is_removed(case: &Case<'_>) -> bool {
-    case.seen.peers.removed.contains(&case.seen.node.id)
+fn is_removed(inputs: &Inputs<'_>) -> bool {
+    inputs.seen.peers.removed.contains(&inputs.seen.node.id)
 }
 
-fn upload(case: &Case<'_>) -> Option<RoutineStep> {
-    let id = case.here.unstored.as_ref()?;
+fn upload(inputs: &Inputs<'_>) -> Option<RoutineStep> {
+    let id = inputs.here.unstored.as_ref()?;
     // The backoff applies only to the backup that failed, and ends once a later check finds the store writable.
-    let failed = case.here.upload_failed.as_ref().filter(|(_, failed)| failed == id);
-    let worked_at = case.here.store_check.as_ref().filter(|(_, check)| check.can_write()).map(|(at, _)| *at);
+    let failed = inputs.here.upload_failed.as_ref().filter(|(_, failed)| failed == id);
+    let worked_at =
+        inputs.here.store_check.as_ref().filter(|(_, check)| check.can_write()).map(|(at, _)| *at);
     let is_backing_off =
-        failed.is_some_and(|(at, _)| case.seen.age(*at) < RETRY_DELAY && worked_at < Some(*at));
-    (!is_backing_off).then(|| RoutineStep::Upload { id: id.clone(), keep: proven(&case.all) })
+        failed.is_some_and(|(at, _)| inputs.seen.age(*at) < RETRY_DELAY && worked_at < Some(*at));
+    (!is_backing_off).then(|| RoutineStep::Upload { id: id.clone(), keep: find_last_tested(&inputs.holders) })
 }
 
 /// The addresses of the other machines whose newest backup is `id`.
-fn others_with(case: &Case<'_>, id: &str) -> Vec<IpAddr> {
-    let others = case.all.iter().filter(|one| *one.id != case.seen.node.id && one.has.newest == id);
-    others.map(|one| one.address).collect()
+fn others_with(inputs: &Inputs<'_>, id: &str) -> Vec<IpAddr> {
+    let others = inputs.holders.iter().filter(|holder| *holder.id != inputs.seen.node.id);
+    others.filter(|holder| holder.backups.newest == id).map(|holder| holder.address).collect()
 }
 
-/// The last backup that passed a test on any machine. It is kept until another one passes.
-fn proven(all: &[Holder<'_>]) -> Option<String> {
-    let passed = all.iter().filter_map(|one| one.has.drilled.zip(one.has.proven.as_ref()));
+/// The last backup that passed a test (a drill) on any machine. It is kept until another one passes.
+fn find_last_tested(holders: &[Holder<'_>]) -> Option<String> {
+    let passed =
+        holders.iter().filter_map(|holder| holder.backups.drilled.zip(holder.backups.proven.as_ref()));
     passed.max().map(|(_, id)| id.clone())
 }
 
 /// The backup that was made last, across all machines. Ignores backups that a wrong clock dated into the future.
-fn newest<'a>(all: &[Holder<'a>], now_unix: i64) -> Option<&'a str> {
-    let is_past = |has: &&BackupClaim| made_at(&has.newest).is_some_and(|at| at <= now_unix + MAX_CLOCK_LEAD);
-    // All holders belong to the same cluster, so 0 can stand for the era (the cluster's generation) of each.
-    all.iter().map(|one| one.has).filter(is_past).filter_map(|has| has.rank(0)).max().map(|rank| rank.id)
+fn newest<'a>(holders: &[Holder<'a>], now_unix: i64) -> Option<&'a str> {
+    let is_past =
+        |backups: &&BackupClaim| made_at(&backups.newest).is_some_and(|at| at <= now_unix + MAX_CLOCK_LEAD);
+    // `rank` takes the era. All holders are in the same one, so any constant gives the same order.
+    let ranks =
+        holders.iter().map(|holder| holder.backups).filter(is_past).filter_map(|backups| backups.rank(0));
+    ranks.max().map(|rank| rank.id)
 }
 
 /// For how long a backup has been due: by the schedule, after a change of settings, or after a restore.
-fn find_overdue(case: &Case<'_>) -> Option<Duration> {
-    let Case { seen, settings, here, all } = case;
+fn find_overdue(inputs: &Inputs<'_>) -> Option<Duration> {
+    let Inputs { seen, settings, here, holders } = inputs;
     // The first backup is made at once to prove that the store works, or because a restored cluster has data.
     let is_urgent = settings.backups.store.is_some() || seen.record.lone_restore.is_some();
     let first_delay = if is_urgent { Duration::ZERO } else { FIRST_BACKUP_DELAY };
-    let settled_for = seen.age(seen.own.serving_since).checked_sub(first_delay);
-    let scheduled = match newest(all, here.now_unix).and_then(made_at) {
-        None => settled_for,
+    let since_first_due = seen.age(seen.own.serving_since).checked_sub(first_delay);
+    let scheduled = match newest(holders, here.now_unix).and_then(made_at) {
+        None => since_first_due,
+        Some(_) if since_first_due.is_none() => None,
         Some(made) => {
             let age = Duration::from_secs(here.now_unix.saturating_sub(made).try_into().unwrap_or_default());
-            settled_for.and(age.checked_sub(settings.backups.every))
+            age.checked_sub(settings.backups.every)
         }
     };
 
-    let backed_up = all.iter().filter_map(|one| one.has.settings).max();
-    let unsaved = here.last_change.filter(|(number, _)| Some(*number) > backed_up);
+    let saved_revision = holders.iter().filter_map(|holder| holder.backups.settings).max();
+    let unsaved = here.last_change.filter(|(revision, _)| Some(*revision) > saved_revision);
     let after_change = unsaved.and_then(|(_, since)| seen.age(since).checked_sub(CHANGE_BACKUP_DELAY));
-    scheduled.max(after_change).max(settled_for.filter(|_| has_gone_back(case)))
+    let after_restore = if lacks_backup_since_restore(inputs) { since_first_due } else { None };
+    scheduled.max(after_change).max(after_restore)
 }
 
 /// Whether the cluster was restored from a backup, and has made none since.
-fn has_gone_back(case: &Case<'_>) -> bool {
-    let rewind = case.seen.record.recovery.as_ref().filter(|recovery| recovery.restores.is_some());
-    let backed_up = case.all.iter().filter_map(|one| Some(one.has.data.as_ref()?.version.recovery)).max();
+fn lacks_backup_since_restore(inputs: &Inputs<'_>) -> bool {
+    let restore = inputs.seen.record.recovery.as_ref().filter(|recovery| recovery.restores.is_some());
+    let saved_recovery =
+        inputs.holders.iter().filter_map(|holder| Some(holder.backups.data.as_ref()?.version.recovery)).max();
 
-    rewind.zip(backed_up).is_some_and(|(rewind, backed_up)| backed_up < rewind.number)
+    restore.zip(saved_recovery).is_some_and(|(restore, saved_recovery)| saved_recovery < restore.number)
 }
 
-/// Whether this machine makes a backup that is overdue. `all` includes this machine. The servers take turns: if
-/// one makes no backup, the next one does.
-fn has_turn(me: &NodeId, all: &[Holder<'_>], overdue: Duration) -> bool {
-    let mut serving: Vec<&NodeId> = all.iter().filter(|one| one.serves).map(|one| one.id).collect();
+/// Whether this machine makes a backup that is overdue. The servers take turns: if one makes none, the next does.
+fn has_turn_to_make(me: &NodeId, holders: &[Holder<'_>], overdue: Duration) -> bool {
+    let mut serving: Vec<&NodeId> =
+        holders.iter().filter(|holder| holder.serves).map(|holder| holder.id).collect();
     serving.sort();
-    let place = serving.iter().position(|id| *id == me);
-    place.is_some_and(|place| overdue >= TAKEOVER_DELAY.saturating_mul(place as u32))
+    let position = serving.iter().position(|id| *id == me);
+    position.is_some_and(|position| overdue >= TAKEOVER_DELAY.saturating_mul(position as u32))
 }
 
 /// Whether this machine tests the newest backup now. One machine does so every week, agents first. If it cannot,
 /// the next one does six hours later. The first test is due an hour after `since_unix`, when Muster started.
-fn drills(me: &NodeId, all: &[Holder<'_>], since_unix: i64, now_unix: i64) -> bool {
-    if newest(all, now_unix).is_none() {
+fn has_turn_to_test(me: &NodeId, holders: &[Holder<'_>], since_unix: i64, now_unix: i64) -> bool {
+    if newest(holders, now_unix).is_none() {
         return false;
     }
-    let mut order: Vec<&Holder<'_>> = all.iter().collect();
-    order.sort_by_key(|one| (one.server, one.id));
-    let Some(place) = order.iter().position(|one| one.id == me) else { return false };
-    let last =
-        all.iter().filter_map(|one| one.has.drilled).filter(|at| *at <= now_unix + MAX_CLOCK_LEAD).max();
+    let mut order: Vec<&Holder<'_>> = holders.iter().collect();
+    order.sort_by_key(|holder| (holder.is_server, holder.id));
+    let Some(position) = order.iter().position(|holder| holder.id == me) else { return false };
+    let test_times = holders.iter().filter_map(|holder| holder.backups.drilled);
+    let last = test_times.filter(|at| *at <= now_unix + MAX_CLOCK_LEAD).max();
     let due = last.map_or(since_unix + HOUR, |last| last + 7 * DAY);
-    now_unix >= due + 6 * HOUR * place as i64
+    now_unix >= due + 6 * HOUR * position as i64
 }
 
 /// The backup that this machine should copy, if too few machines have the newest. Machines in zones without a copy
 /// come first, then agents. `copies` does not include the original.
-fn fetches<'a>(me: &NodeId, all: &[Holder<'a>], copies: usize, now_unix: i64) -> Option<&'a str> {
-    let newest = newest(all, now_unix)?;
-    let (holders, mut others): (Vec<_>, Vec<_>) = all.iter().partition(|one| one.has.newest == newest);
-    let missing = (copies + 1).saturating_sub(holders.len());
-    let zones: BTreeSet<&str> = holders.iter().map(|one| one.zone).collect();
-    others.sort_by_key(|one| (zones.contains(one.zone), one.server, one.id));
-    others.iter().take(missing).any(|one| one.id == me).then_some(newest)
+fn find_backup_to_copy<'a>(
+    me: &NodeId,
+    holders: &[Holder<'a>],
+    copies: usize,
+    now_unix: i64,
+) -> Option<&'a str> {
+    let newest = newest(holders, now_unix)?;
+    let (with_copy, mut others): (Vec<_>, Vec<_>) =
+        holders.iter().partition(|holder| holder.backups.newest == newest);
+    let missing = (copies + 1).saturating_sub(with_copy.len());
+    let zones: BTreeSet<&str> = with_copy.iter().map(|holder| holder.zone).collect();
+    others.sort_by_key(|holder| (zones.contains(holder.zone), holder.is_server, holder.id));
+    others.iter().take(missing).any(|holder| holder.id == me).then_some(newest)
 }
 
 #[cfg(test)]

@@ -1,5 +1,4 @@
-//! The actions that Muster can take on backups, and the guard (a last check of the facts) that each must pass. The
-//! "store" is the backup bucket.
+//! The actions that Muster can take on backups, and the guard that each must pass.
 
 use std::net::IpAddr;
 

@@ -1,5 +1,4 @@
-//! The status's warnings about backups that could not be made, uploaded to the store (the bucket), or restored in
-//! a test (a "drill").
+//! The status's warnings about backups that could not be made, uploaded, or restored in a test (a "drill").
 
 use std::time::Duration;
 
@@ -19,29 +18,36 @@ pub fn not_stored(cause: &str, next: &'static str) -> Why {
 /// One warning for each kind of backup step that has failed and is still needed here.
 pub fn list_warnings(seen: View<'_, Backups>) -> Vec<Why> {
     let Some(here) = &seen.own.here else { return Vec::new() };
-    let BackupsSeen { causes, attempted, .. } = here;
+    let mut warnings = Vec::new();
+
     let retry_at = if here.busy { here.began } else { seen.now };
     // Warn only from the second failure, because a single one is normal while the cluster token changes.
-    let is_retried = attempted.is_some_and(|(at, failures)| {
-        failures > 1 && retry_at - at < BackupsSeen::RETRY_DELAY + RETRY_MARGIN
+    let keeps_failing = here.attempted.is_some_and(|(failed_at, failures)| {
+        failures > 1 && retry_at - failed_at < BackupsSeen::RETRY_DELAY + RETRY_MARGIN
     });
-    let not_made = causes.not_made.as_ref().filter(|_| is_retried).map(|(cause, rule)| {
-        let next = rule.map_or("tried again within 5 minutes".into(), |rule| logged(rule, "").next);
-        Why::new(Rule::BackupFailed, cause.clone(), next)
-    });
+    if keeps_failing && let Some((cause, rule)) = &here.causes.not_made {
+        let advice_of = |rule| logged(rule, "").next;
+        let next = rule.map_or("tried again within 5 minutes".into(), advice_of);
+        warnings.push(Why::new(Rule::BackupFailed, cause.clone(), next));
+    }
+
     // If the store's own check could not write, that is reported elsewhere, with better advice.
     let is_reported = here.store_check.as_ref().is_some_and(|(_, check)| !check.can_write());
-    let not_uploaded = causes.not_uploaded.as_ref().filter(|_| here.unstored.is_some() && !is_reported);
-    let not_uploaded =
-        not_uploaded.map(|cause| not_stored(cause, "tried again every 5 minutes; see docs/backups.md"));
+    if here.unstored.is_some()
+        && !is_reported
+        && let Some(cause) = &here.causes.not_uploaded
+    {
+        warnings.push(not_stored(cause, "tried again every 5 minutes; see docs/backups.md"));
+    }
+
     let others = seen.peers.peers.values().filter_map(|peer| peer.claim.backup.as_ref());
     let last_passed_unix = others.chain([&here.own]).filter_map(|backups| backups.drilled).max();
-    let not_restored =
-        causes.not_restored.as_ref().filter(|_| last_passed_unix <= here.tested_unix).map(|cause| {
-            let next = "make another one and test it: muster backup now, then muster backup drill latest";
-            Why::new(Rule::DrillFailed, cause.clone(), next)
-        });
-    [not_made, not_uploaded, not_restored].into_iter().flatten().collect()
+    let has_later_test_passed = last_passed_unix > here.tested_unix;
+    if !has_later_test_passed && let Some(cause) = &here.causes.not_restored {
+        let next = "make another one and test it: muster backup now, then muster backup drill latest";
+        warnings.push(Why::new(Rule::DrillFailed, cause.clone(), next));
+    }
+    warnings
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //! file of one member, which answers nobody meanwhile. Neither changes a current value.
 //!
 //! Defragmentation normally waits for this server's turn, which a Lease gives to one server at a time. Under the
-//! alarm `NOSPACE` no Lease can be written, so the servers agree on an order through their claims (the state that
-//! each gossips). Kubernetes cannot end that alarm by itself, because its own compaction begins with a write.
+//! alarm `NOSPACE` no Lease can be written, so the servers agree on an order through their claims. Kubernetes
+//! cannot end that alarm by itself, because its own compaction begins with a write.
 
 mod step;
 
@@ -28,7 +28,7 @@ const GROWTH: u64 = 5;
 /// The free space that justifies a defragmentation.
 const WORTH_FREEING: u64 = 10;
 
-/// How long a server gossips its wish to defragment before it begins, because all see the alarm at once.
+/// How long a server gossips its wish to defragment first. All see the alarm at once, and only one may begin.
 const ANNOUNCE_TIME: Duration = Duration::from_secs(3);
 /// The least time between routine defragmentations. A day is enough, because etcd reuses free pages.
 const TURN_INTERVAL: Duration = Duration::from_secs(86_400);
@@ -44,12 +44,11 @@ pub struct EtcdSpace {
     pub running: Option<SpaceStep>,
     /// Whether a failed step is in its backoff. Other servers may go first meanwhile.
     pub is_resting: bool,
-    /// The fewest bytes in use since the last compaction.
-    compacted_to: Option<u64>,
+    least_use_since_compaction: Option<u64>,
     defragmented: Option<Defragmented>,
-    measured: Option<Instant>,
+    measured_at: Option<Instant>,
     /// Since when this server has waited to defragment under the alarm.
-    waiting: Option<Instant>,
+    waiting_since: Option<Instant>,
 }
 
 impl Feature for EtcdSpace {
@@ -69,7 +68,7 @@ impl Feature for EtcdSpace {
     }
 
     fn find_due(seen: View<'_, Self>, _: Role) -> Option<Due<SpaceStep>> {
-        file_is_fragmented(seen)
+        find_due_defragmentation(seen)
     }
 }
 
@@ -84,16 +83,16 @@ pub struct Usage {
 }
 
 impl Usage {
-    fn percent(self, share: u64) -> u64 {
+    fn percent_of_quota(self, share: u64) -> u64 {
         self.quota / 100 * share
     }
 
     pub fn is_nearly_full(self) -> bool {
-        self.file > self.percent(NEARLY_FULL)
+        self.file > self.percent_of_quota(NEARLY_FULL)
     }
 
     pub fn has_much_data(self) -> bool {
-        self.in_use > self.percent(NEARLY_FULL)
+        self.in_use > self.percent_of_quota(NEARLY_FULL)
     }
 
     fn free(self) -> u64 {
@@ -101,7 +100,7 @@ impl Usage {
     }
 
     fn is_fragmented(self) -> bool {
-        self.is_nearly_full() && self.free() >= self.percent(WORTH_FREEING)
+        self.is_nearly_full() && self.free() >= self.percent_of_quota(WORTH_FREEING)
     }
 }
 
@@ -116,7 +115,7 @@ pub struct Alarm {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Defragmented {
     at: Instant,
-    to: Usage,
+    usage_after: Usage,
 }
 
 impl EtcdSpace {
@@ -129,11 +128,12 @@ impl EtcdSpace {
         self.alarms = alarms;
 
         if let Some(usage) = usage {
-            self.compacted_to = self.compacted_to.map(|least| least.min(usage.in_use));
+            self.least_use_since_compaction =
+                self.least_use_since_compaction.map(|least| least.min(usage.in_use));
         }
 
         let waits = self.is_idle() && usage.is_some_and(|usage| self.is_urgent(now, usage));
-        self.waiting = waits.then_some(self.waiting.unwrap_or(now));
+        self.waiting_since = waits.then_some(self.waiting_since.unwrap_or(now));
     }
 
     fn is_idle(&self) -> bool {
@@ -147,8 +147,8 @@ impl EtcdSpace {
         }
         let Some(last) = self.defragmented else { return true };
 
-        let has_grown = usage.file >= last.to.file + usage.percent(GROWTH);
-        let has_changed = usage.revision != last.to.revision && now >= last.at + ALARM_INTERVAL;
+        let has_grown = usage.file >= last.usage_after.file + usage.percent_of_quota(GROWTH);
+        let has_changed = usage.revision != last.usage_after.revision && now >= last.at + ALARM_INTERVAL;
         has_grown || has_changed || usage.is_fragmented()
     }
 
@@ -156,15 +156,15 @@ impl EtcdSpace {
     pub fn record_success(&mut self, now: Instant, usage: Usage) {
         match self.running.take() {
             Some(SpaceStep::Compact) => {
-                self.compacted_to = Some(usage.in_use);
-                self.measured = None;
+                self.least_use_since_compaction = Some(usage.in_use);
+                self.measured_at = None;
             }
             Some(SpaceStep::Defragment) => {
-                self.compacted_to = Some(usage.in_use);
-                self.defragmented = Some(Defragmented { at: now, to: usage });
-                self.measured = None;
+                self.least_use_since_compaction = Some(usage.in_use);
+                self.defragmented = Some(Defragmented { at: now, usage_after: usage });
+                self.measured_at = None;
             }
-            Some(SpaceStep::Measure) => self.measured = Some(now),
+            Some(SpaceStep::Measure) => self.measured_at = Some(now),
             Some(SpaceStep::Disarm { .. }) | None => {}
         }
     }
@@ -189,13 +189,14 @@ fn next_step(seen: View<'_, EtcdSpace>) -> Option<SpaceStep> {
     let space = seen.own;
     let usage = usage_to_act_on(seen)?;
 
-    if let Some(since) = space.waiting {
+    if let Some(since) = space.waiting_since {
         let is_announced = seen.age(since) >= ANNOUNCE_TIME;
         let goes_first = |other: &Claim| match other.restart.defragmentation {
             Some(Defragmentation::Waits) => other.owner < seen.node.id,
             Some(Defragmentation::Runs | Defragmentation::Unknown) => true,
             None => false,
         };
+        // The only server has nobody to announce it to, and begins at once.
         let may_begin = seen.other_servers().all(|other| is_announced && !goes_first(other));
         return may_begin.then_some(SpaceStep::Defragment);
     }
@@ -207,17 +208,18 @@ fn next_step(seen: View<'_, EtcdSpace>) -> Option<SpaceStep> {
     }
 
     // Compact again only after growth, because each compaction forces lagging clients to list again.
-    if space.compacted_to.is_none_or(|least| usage.in_use >= least + usage.percent(GROWTH)) {
+    let growth = usage.percent_of_quota(GROWTH);
+    if space.least_use_since_compaction.is_none_or(|least| usage.in_use >= least + growth) {
         return Some(SpaceStep::Compact);
     }
-    space.measured.is_none_or(|at| seen.age(at) >= MEASURE_INTERVAL).then_some(SpaceStep::Measure)
+    space.measured_at.is_none_or(|at| seen.age(at) >= MEASURE_INTERVAL).then_some(SpaceStep::Measure)
 }
 
 /// An alarm that this server may clear: its own, or that of a member that is unreachable or removed. Clearing is
 /// safe, because a member that is still full raises its alarm again.
 fn find_alarm_to_clear(seen: View<'_, EtcdSpace>, usage: Usage) -> Option<&Alarm> {
-    let others_work = seen.other_servers().any(|other| other.restart.defragmentation.is_some());
-    if others_work || usage.file > usage.percent(FULL) {
+    let do_others_defragment = seen.other_servers().any(|other| other.restart.defragmentation.is_some());
+    if do_others_defragment || usage.file > usage.percent_of_quota(FULL) {
         return None;
     }
 
@@ -232,13 +234,13 @@ fn claim_defragmentation(seen: View<'_, EtcdSpace>) -> Option<Defragmentation> {
     if space.running == Some(SpaceStep::Defragment) {
         return Some(Defragmentation::Runs);
     }
-    (is_enabled(seen) && space.waiting.is_some()).then_some(Defragmentation::Waits)
+    (is_enabled(seen) && space.waiting_since.is_some()).then_some(Defragmentation::Waits)
 }
 
 /// Asks for a turn if the file is fragmented. The turn normally restarts k3s, which moves the clients away first
 /// and defragments at its start. With fewer than three voters the API would be down during that start, so the
 /// running member is defragmented instead.
-fn file_is_fragmented(seen: View<'_, EtcdSpace>) -> Option<Due<SpaceStep>> {
+fn find_due_defragmentation(seen: View<'_, EtcdSpace>) -> Option<Due<SpaceStep>> {
     let space = seen.own;
     let usage = usage_to_act_on(seen)?;
     let had_its_turn = restarted_within(seen.shared(), TURN_INTERVAL)
@@ -247,8 +249,8 @@ fn file_is_fragmented(seen: View<'_, EtcdSpace>) -> Option<Due<SpaceStep>> {
         return None;
     }
 
-    let keeps_running = restart_stops_api(voters(seen.core.members()).count());
-    let busy = seen.other_servers().find(|other| other.restart.defragmentation.is_some());
+    let defragments_in_place = restart_stops_api(voters(seen.core.members()).count());
+    let busy_server = seen.other_servers().find(|other| other.restart.defragmentation.is_some());
     Some(Due {
         operation: Operation::Restart,
         rule: Rule::EtcdDefragmentation,
@@ -258,9 +260,9 @@ fn file_is_fragmented(seen: View<'_, EtcdSpace>) -> Option<Due<SpaceStep>> {
             mebibytes(usage.file)
         ),
         fix: "Muster defragments it; pods keep running",
-        hold: busy.map(|other| format!("waits until {} is defragmented", other.name).into()),
+        hold: busy_server.map(|other| format!("waits until {} is defragmented", other.name).into()),
         required_servers: RequiredServers::All,
-        act: keeps_running.then_some(SpaceStep::Defragment),
+        act: defragments_in_place.then_some(SpaceStep::Defragment),
     })
 }
 

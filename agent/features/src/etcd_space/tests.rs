@@ -92,7 +92,7 @@ fn under_the_alarm_the_claims_give_the_order_and_k3s_need_not_serve() {
                 peer(seen, 3).restart.defragmentation = Some(Defragmentation::Runs)
             }),
             ("a lower identity waits", |seen| seen.node.id = id(9)),
-            ("the others may not know its claim", |seen| space(seen).waiting = Some(seen.now)),
+            ("the others may not know its claim", |seen| space(seen).waiting_since = Some(seen.now)),
             ("healing is off", |seen| seen.k3s.damage.only_reports = true),
             ("it has just failed", |seen| space(seen).is_resting = true),
         ],

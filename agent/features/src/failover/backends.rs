@@ -30,7 +30,7 @@ pub struct PodSeen {
     pub has_claim: bool,
 }
 
-/// An EndpointSlice that Kubernetes computes from pod readiness. In any other, nothing would undo a mark.
+/// An EndpointSlice that Kubernetes computes from pod readiness. Others are left out: nothing would undo a mark.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SliceSeen {
     pub name: String,
@@ -74,16 +74,15 @@ pub struct Marks {
 
 impl Backends {
     pub fn choose_marks(&self, machine: &MachineSeen) -> Marks {
-        let covered = self.list_covered_services();
+        let covered_services = self.list_covered_services();
         let mut spared = BTreeSet::new();
         let mut candidates = Vec::new();
         for slice in &self.slices {
             for endpoint in slice.endpoints.iter().filter(|endpoint| endpoint.is_on(machine)) {
-                if covered.contains(slice.service.as_str()) {
+                if covered_services.contains(slice.service.as_str()) {
                     candidates.push((slice, endpoint));
                 } else {
-                    // Leave this pod alone: readiness applies to all its Services, and this one has no other
-                    // endpoint.
+                    // This Service has no endpoint elsewhere. Spare the pod, as readiness applies to all its Services.
                     spared.extend(&endpoint.pod_uid);
                 }
             }
@@ -94,8 +93,7 @@ impl Backends {
             if slice.kind != ServiceKind::Api {
                 let pod = self.pods.iter().find(|pod| Some(&pod.uid) == endpoint.pod_uid.as_ref());
                 let Some(pod) = pod else { continue };
-                // Skip pods with a PVC, because a database operator may fail over when they are not ready, for
-                // good.
+                // Skip pods with a PVC: a database operator may react with a failover that cannot be undone.
                 if pod.has_claim || spared.contains(&pod.uid) {
                     continue;
                 }

@@ -1,6 +1,9 @@
 //! Fast failover: takes traffic away from a dead machine within seconds, where Kubernetes needs about a minute.
 //! Servers probe suspects (machines that seem down), and mark their pods as not ready once two servers agree
-//! through their claims (the state that each gossips). Agents close their connections to a dead API server.
+//! through their claims. Agents close their connections to a dead API server.
+//!
+//! It is on by default only in clusters that were created with it. The creator notes that on its disk, and
+//! annotates `kube-system` once the API is up.
 //!
 //! **Nothing here needs Muster to undo it.** A kubelet that lives sets its pods Ready again, Kubernetes computes
 //! the endpoints from the pods, and k3s reconnects. So any server acts, without a Lease.
@@ -25,14 +28,14 @@ pub use step::FailoverStep;
 /// How long a silent machine is watched. After that, Kubernetes has noticed the silence itself.
 const SUSPICION_PERIOD: Duration = Duration::from_secs(180);
 /// With more suspects than this, the outage is left to Kubernetes, which has a rate limit of its own.
-const MOST_SUSPECTS: usize = 16;
+const MAX_SUSPECTS: usize = 16;
 /// How long a renewal of its Lease shows that a kubelet is alive. It renews every 10 s.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Whether the cluster was created with fast failover, which an annotation (the mark) on `kube-system` records.
+/// Whether the cluster was created with fast failover, which the annotation on `kube-system` records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// It has just been created, and has no mark yet.
+    /// It has just been created, and has no annotation yet.
     Young,
     Marked,
     Older,
@@ -61,8 +64,7 @@ pub struct Failover {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Renewal {
     version: Option<String>,
-    /// When the Lease was last seen to change.
-    at: Option<Instant>,
+    changed_at: Option<Instant>,
 }
 
 impl Feature for Failover {
@@ -73,10 +75,10 @@ impl Feature for Failover {
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
         self.renewals.clone_from(&earlier.renewals);
         for machine in self.backends.iter().flat_map(|backends| &backends.machines) {
-            let first = Renewal { version: machine.lease.clone(), at: None };
+            let first = Renewal { version: machine.lease.clone(), changed_at: None };
             let last = self.renewals.entry(machine.address).or_insert(first);
             if last.version != machine.lease {
-                *last = Renewal { version: machine.lease.clone(), at: Some(seen.now) };
+                *last = Renewal { version: machine.lease.clone(), changed_at: Some(seen.now) };
             }
         }
         self.renewals.retain(|address, _| self.unreachable.contains(address));
@@ -95,7 +97,8 @@ impl Feature for Failover {
             Some(true) => Work::of(plan_disconnect(seen)),
             Some(false) | None => Work::default(),
         };
-        if seen.own.origin == Some(Origin::Young) && seen.own.is_creator == Some(true) && seen.core.serves() {
+        let must_annotate = seen.own.origin == Some(Origin::Young) && seen.own.is_creator == Some(true);
+        if must_annotate && seen.core.serves() {
             work.steps.push(FailoverStep::MarkAsNew);
         }
         work
@@ -128,8 +131,7 @@ pub fn is_on(seen: View<'_, Failover>) -> Option<bool> {
         return seen.own.setting;
     }
     if !seen.record.is_member_server() {
-        // An agent follows its servers. It never concludes "off", because a server that has just started claims
-        // nothing.
+        // An agent follows its servers. It never concludes "off", because a server's claim is silent after a start.
         return seen.other_servers().any(|server| server.failover.is_some()).then_some(true);
     }
     match seen.own.origin? {
@@ -146,9 +148,9 @@ pub struct Targets {
     pub all: BTreeSet<IpAddr>,
     /// The addresses that a server probes continuously, each with the name of its Node.
     pub suspects: BTreeMap<IpAddr, String>,
-    /// Whether some do not gossip, so that only their kubelets' Leases can raise a suspicion.
+    /// Whether some targets do not gossip, so that only their kubelets' Leases can raise a suspicion.
     pub has_workers: bool,
-    /// Whether they are the servers of this agent, so that its own connections raise a suspicion.
+    /// Whether the targets are the servers of this agent, so that its own connections raise a suspicion.
     pub are_own_servers: bool,
 }
 
@@ -157,7 +159,7 @@ pub fn list_targets(seen: View<'_, Failover>) -> Targets {
     let mut targets = Targets { are_own_servers: !is_server, ..Targets::default() };
     for peer in seen.peers.peers.values() {
         let claim = &peer.claim;
-        let is_target = claim.role == Role::Server || is_server && claim.role == Role::Agent;
+        let is_target = claim.role == Role::Server || (is_server && claim.role == Role::Agent);
         if !is_target || seen.core.silent_for(claim) >= SUSPICION_PERIOD {
             continue;
         }
@@ -167,30 +169,29 @@ pub fn list_targets(seen: View<'_, Failover>) -> Targets {
             targets.suspects.insert(claim.address, claim.name.clone());
         }
     }
-    if targets.suspects.len() > MOST_SUSPECTS {
+    if targets.suspects.len() > MAX_SUSPECTS {
         targets.suspects.clear();
     }
     targets
 }
 
 fn is_suspect(seen: View<'_, Failover>, peer: &Peer) -> bool {
-    !peer.live || peer.quiet && seen.own.overdue.contains(&peer.claim.name)
+    !peer.live || (peer.quiet && seen.own.overdue.contains(&peer.claim.name))
 }
 
 fn plan_marks(seen: View<'_, Failover>) -> Option<FailoverStep> {
     let backends = seen.own.backends.as_ref()?;
     let unreachable = &seen.own.unreachable;
-    // If half of the machines are unreachable, the network is the likelier fault, and the rest could not carry the
-    // load.
-    let machines = list_targets(seen).all.len() + 1;
-    if 2 * unreachable.len() >= machines {
+    // With half of the machines unreachable, the network is the likelier fault, and the rest could not carry the load.
+    let machine_count = list_targets(seen).all.len() + 1;
+    if 2 * unreachable.len() >= machine_count {
         return None;
     }
 
     for machine in backends.machines.iter().filter(|machine| unreachable.contains(&machine.address)) {
-        let renewed = seen.own.renewals.get(&machine.address).and_then(|renewal| renewal.at);
+        let renewed_at = seen.own.renewals.get(&machine.address).and_then(|renewal| renewal.changed_at);
         // Skip a machine whose kubelet still reaches some server, because it would keep setting its pods Ready.
-        if renewed.is_some_and(|at| seen.age(at) < RENEWAL_TIMEOUT) {
+        if renewed_at.is_some_and(|at| seen.age(at) < RENEWAL_TIMEOUT) {
             continue;
         }
         let Some(witness) = find_witness(seen, machine.address) else { continue };
@@ -206,7 +207,7 @@ fn plan_marks(seen: View<'_, Failover>) -> Option<FailoverStep> {
 /// Another server that cannot reach `address` either.
 fn find_witness(seen: View<'_, Failover>, address: IpAddr) -> Option<&Claim> {
     seen.other_servers()
-        .find(|server| server.failover.as_ref().is_some_and(|its| its.unreachable.contains(&address)))
+        .find(|server| server.failover.as_ref().is_some_and(|report| report.unreachable.contains(&address)))
 }
 
 /// Disconnects this agent from an unreachable server, if another is left. That needs no second opinion, because a

@@ -33,7 +33,7 @@ const NOT_READY: Write = Write {
 };
 
 /// The most pods to name in an Event, because its message is cut after 400 characters.
-const MOST_NAMED_PODS: usize = 6;
+const MAX_NAMED_PODS: usize = 6;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverStep {
@@ -100,7 +100,7 @@ fn describe(machine: &str, cause: &str, marks: &Marks) -> LogEntry {
             format!("{cause}: its endpoints are set to not ready"),
         );
     }
-    let named: Vec<&str> = marks.pods.iter().take(MOST_NAMED_PODS).map(String::as_str).collect();
+    let named: Vec<&str> = marks.pods.iter().take(MAX_NAMED_PODS).map(String::as_str).collect();
     let mut detail = format!("{cause}, so these pods leave their Services: {}", named.join(", "));
     if marks.pods.len() > named.len() {
         detail += &format!(", and {} more", marks.pods.len() - named.len());

@@ -1,5 +1,4 @@
-//! Corrects drift on the host while k3s runs: swap, the sysctls that k3s needs, and the rules for pods' host
-//! ports.
+//! Corrects drift on the host while k3s runs: swap, k3s's sysctls, and the packet rules for pods' host ports.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,9 +21,13 @@ impl Feature for HostUpkeep {
     type Step = CorrectHost;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<CorrectHost> {
-        let settings = (!seen.own.changed.is_empty()).then_some(CorrectHost::Settings);
-        let ports = seen.own.lacks_host_ports && seen.record.adopting().is_none();
-        let steps = settings.into_iter().chain(ports.then_some(CorrectHost::HostPorts));
+        let mut steps = Vec::new();
+        if !seen.own.changed.is_empty() {
+            steps.push(CorrectHost::Settings);
+        }
+        if seen.own.lacks_host_ports && seen.record.adopting().is_none() {
+            steps.push(CorrectHost::HostPorts);
+        }
         if is_watched(seen) { Work::of(steps) } else { Work::default() }
     }
 }

@@ -1,9 +1,8 @@
 //! Upgrades k3s one machine at a time. This file decides which release is wanted, and when a machine may restart
 //! with it. A release is "staged" once it is downloaded, and not yet running.
 //!
-//! No progress is stored. Each machine's claim (the state that it gossips) names its running and its staged
-//! release, from which every server derives whether it may restart. `muster_core` does the restart, the health
-//! checks afterwards (the trial), and the rollback.
+//! No progress is stored. Each machine's claim names its running and its staged release, from which every server
+//! derives whether it may restart. `muster_core` does the restart, the trial, and the rollback.
 
 mod step;
 
@@ -27,7 +26,7 @@ use muster_core::types::{Known, Phase, Planned, QueueEntry, QueueState, Rule, Up
 
 pub use step::FetchImages;
 
-/// How long agents wait for the first agent to try a release. The wait is limited because it may be unable to.
+/// How long agents wait for the first agent to try a release. That agent may never be able to.
 const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -60,7 +59,7 @@ impl Feature for K3sUpgrade {
     fn plan_while_serving(seen: View<'_, Self>, role: Role) -> Work<FetchImages> {
         match &seen.record.certificate {
             Some(certificate) if role == Role::Server => {
-                Work { saves: learns(seen, certificate).map(Saved::Upgrade), ..Work::default() }
+                Work { saves: find_newer_request(seen, certificate).map(Saved::Upgrade), ..Work::default() }
             }
             _ => Work::default(),
         }
@@ -79,7 +78,7 @@ impl Feature for K3sUpgrade {
     }
 
     fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<FetchImages>> {
-        other_release(seen, role)
+        find_due_restart(seen, role)
     }
 
     /// A release that has failed or was withdrawn is no longer staged, so it leaves the queue.
@@ -98,8 +97,8 @@ impl Feature for K3sUpgrade {
         Known::Yes(QueueEntry { state, operation: Planned::UpgradeK3s, machines_left: staged.len() })
     }
 
-    fn hold(seen: View<'_, Self>, passage: Checkpoint) -> Option<Hold<FetchImages>> {
-        if passage != Checkpoint::StartK3s
+    fn hold(seen: View<'_, Self>, checkpoint: Checkpoint) -> Option<Hold<FetchImages>> {
+        if checkpoint != Checkpoint::StartK3s
             || !seen.own.fetches_images
             || seen.core.running_for() >= CATCH_UP_TIMEOUT
         {
@@ -118,7 +117,7 @@ impl Feature for K3sUpgrade {
 
 /// An upgrade request that is newer than the saved one, made here or on another server. Anyone with the token can
 /// claim to be a server, so only etcd voters are believed.
-fn learns(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgrade> {
+fn find_newer_request(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgrade> {
     let cluster = &certificate.cluster_id;
     let voting = seen.other_servers().filter(|claim| seen.core.is_voter(&claim.owner) == Some(true));
     let all = voting.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.own.request);
@@ -135,28 +134,29 @@ fn recall_lost_request(seen: View<'_, K3sUpgrade>, certificate: &Certificate) ->
     is_running.then(|| Upgrade::new(0, release, certificate.cluster_id.clone()))
 }
 
-/// The version of etcd's cluster, gossiped while another server is not Ready, as it may need that to roll back.
+/// The version of etcd's cluster. It is gossiped while another server is not Ready, which may need it to roll back.
 pub fn etcd_claim(seen: View<'_, K3sUpgrade>) -> Option<u32> {
     let is_not_ready = |claim: &Claim| claim.ready != Some(true);
-    seen.own.etcd.filter(|_| seen.other_servers().any(is_not_ready))
+    if seen.other_servers().any(is_not_ready) { seen.own.etcd } else { None }
 }
 
 /// Asks for a restart if a release is staged. `hold` says why the restart must still wait.
-fn other_release(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchImages>> {
+fn find_due_restart(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchImages>> {
     let release = &seen.restart.release;
     let (runs, next) = release.runs.as_ref().zip(release.next.as_ref())?;
-    let ordered = || seen.record.wanted().is_some_and(|wanted| wanted.release == *next);
-    let by_hand = || leaves_it_to_a_person(seen.shared()).filter(|_| !ordered());
+    // Without a request, an operator may be upgrading by hand, and restart a server at the same time as Muster.
+    let is_requested = seen.record.wanted().is_some_and(|wanted| wanted.release == *next);
+    let wait_for_operator = || if is_requested { None } else { leaves_it_to_a_person(seen.shared()) };
     Some(Due {
         operation: Operation::UpgradeK3s,
         rule: Rule::K3sUpgrade,
         detail: format!("k3s {next} is downloaded, and {runs} is still running"),
         fix: "k3s is restarted with it; pods keep running",
-        hold: would_fail(seen, role, next).or_else(|| match role {
-            Role::Server => {
-                is_not_agreed(seen, next).or_else(by_hand).or_else(|| just_restarted(seen.shared()))
-            }
-            _ => just_restarted(seen.shared()).or_else(|| waits_for_other_agents(seen)),
+        hold: predict_failure(seen, role, next).or_else(|| match role {
+            Role::Server => find_missing_agreement(seen, next)
+                .or_else(wait_for_operator)
+                .or_else(|| just_restarted(seen.shared())),
+            _ => just_restarted(seen.shared()).or_else(|| find_wait_for_agents(seen)),
         }),
         required_servers: RequiredServers::All,
         act: None,
@@ -165,10 +165,10 @@ fn other_release(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchImag
 
 /// Why this agent must wait. One agent tries a release alone, so that a failure reaches the others before they
 /// restart. The others then follow in their time slots.
-fn waits_for_other_agents(seen: View<'_, K3sUpgrade>) -> Option<Cow<'static, str>> {
-    let named = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
+fn find_wait_for_agents(seen: View<'_, K3sUpgrade>) -> Option<Cow<'static, str>> {
+    let named_by_servers = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
     let has_waited = seen.restart.ready_since.is_none_or(|since| seen.age(since) >= FIRST_AGENT_TIMEOUT);
-    match named.filter(|agent| agent.first).map(|agent| &agent.name).min() {
+    match named_by_servers.filter(|agent| agent.first).map(|agent| &agent.name).min() {
         Some(first) if *first == seen.node.name => None,
         Some(first) if !has_waited => Some(format!("waits until {first} has tried it").into()),
         _ => outside_its_slot(seen.shared(), Role::Agent),
@@ -176,28 +176,28 @@ fn waits_for_other_agents(seen: View<'_, K3sUpgrade>) -> Option<Cow<'static, str
 }
 
 /// A reason, known beforehand, why the trial of a release would fail.
-fn would_fail(seen: View<'_, K3sUpgrade>, role: Role, next: &str) -> Option<Cow<'static, str>> {
-    let restart = seen.restart;
+fn predict_failure(seen: View<'_, K3sUpgrade>, role: Role, next: &str) -> Option<Cow<'static, str>> {
     if let Some(unfit) = &seen.own.unfit {
         return Some(unfit.clone().into());
     }
-    // A server applies the release's manifests, and their pods may go to any machine.
+    // A server needs the images on every machine, because it applies the release's manifests, whose pods go anywhere.
     let others = seen.live_members().filter(|_| role == Role::Server);
     let others = others.map(|claim| (&claim.name, &claim.restart.images));
-    let lacks = |images: &String| Release::parse(images) < Release::parse(next);
+    let are_too_old = |images: &String| Release::parse(images) < Release::parse(next);
     let mut all = [(&seen.node.name, &seen.own.images)].into_iter().chain(others);
-    if let Some((name, _)) = all.find(|(_, images)| images.as_ref().is_some_and(lacks)) {
+    if let Some((name, _)) = all.find(|(_, images)| images.as_ref().is_some_and(are_too_old)) {
         return Some(format!("waits until {name} has the images of {next}: see muster why there").into());
     }
-    let stopped = restart.health.stopped.as_ref()?;
-    Some(format!("waits for {stopped}, which has stopped running, for 10 minutes at most").into())
+    let stopped_workload = seen.restart.health.stopped.as_ref()?;
+    Some(format!("waits for {stopped_workload}, which has stopped running, for 10 minutes at most").into())
 }
 
 /// Why the servers may not begin yet: the API would go down without the operator's consent, or a server has not
 /// staged this release. So one machine with a different configuration or default cannot start an upgrade.
-fn is_not_agreed(seen: View<'_, K3sUpgrade>, next: &str) -> Option<Cow<'static, str>> {
-    let accepted = seen.record.wanted().is_some_and(|wanted| wanted.outage && wanted.release == next);
-    if restart_stops_api(voters(seen.core.members()).count()) && !accepted {
+fn find_missing_agreement(seen: View<'_, K3sUpgrade>, next: &str) -> Option<Cow<'static, str>> {
+    let is_outage_accepted =
+        seen.record.wanted().is_some_and(|wanted| wanted.outage && wanted.release == next);
+    if restart_stops_api(voters(seen.core.members()).count()) && !is_outage_accepted {
         let text = format!(
             "waits for a third server, since the API is down for a few seconds otherwise. To begin anyway: muster upgrade k3s {next} \
              --yes"

@@ -1,11 +1,11 @@
-//! The step that prepares a release. The restart is the core's.
+//! The step that prepares an upgrade of k3s. `muster_core` then restarts k3s.
 
 use std::time::Duration;
 
 use muster_core::feature::{Declaration, Guard, Retry, Step};
 use muster_core::types::Rule;
 
-/// Stage the archive with the images of this release, in the background.
+/// Download the archive with the container images of this release, in the background.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchImages {
     pub release: String,
@@ -15,7 +15,7 @@ pub struct FetchImages {
 
 impl Step for FetchImages {
     fn declare(&self) -> Declaration {
-        // For the cluster's present release, the operator's own archive may well be the right one.
+        // Retry rarely if the cluster runs the release already: the operator's own archive may then have its images.
         let pause = Duration::from_secs(if self.catches_up { 600 } else { 30 });
         Declaration {
             admission: None,

@@ -194,7 +194,7 @@ fn a_restored_cluster_requests_the_release_of_its_backup_and_no_downgrade() {
     facts_of::<K3sUpgrade>(&mut seen).restored_release = Some("v1.37.1+k3s1".into());
     let mut request_while_running = |release: &str| {
         heal_of(&mut seen).restart.release.runs = Some(release.into());
-        learns(view_of(&seen), &born).map(|request| request.release)
+        find_newer_request(view_of(&seen), &born).map(|request| request.release)
     };
 
     assert_eq!(request_while_running("v1.37.1+k3s1").as_deref(), Some("v1.37.1+k3s1"));

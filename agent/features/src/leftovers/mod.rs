@@ -34,8 +34,8 @@ impl Feature for Leftovers {
     }
 }
 
-/// Whether the object belongs to a pod test that its machine still asks for in its claim (the state that it
-/// gossips). If that request has not arrived yet, deleting is harmless, because the test writes the object again.
+/// Whether the object belongs to a pod test that its machine still asks for in its claim. If that request has
+/// not arrived here yet, deleting the object is harmless, because the test writes it again.
 fn is_needed(seen: View<'_, Leftovers>, found: &Leftover) -> bool {
     if !matches!(found.kind, LeftoverKind::TestPod | LeftoverKind::TestAnswer) {
         return false;
@@ -43,6 +43,6 @@ fn is_needed(seen: View<'_, Leftovers>, found: &Leftover) -> bool {
     if found.node == seen.node.name {
         return seen.own.is_tested;
     }
-    let asks = |claim: &Claim| claim.name == found.node && claim.restart.pod_test.is_some();
-    seen.live_members().any(asks)
+    let asks_for_test = |claim: &Claim| claim.name == found.node && claim.restart.pod_test.is_some();
+    seen.live_members().any(asks_for_test)
 }

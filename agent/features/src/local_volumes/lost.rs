@@ -6,7 +6,7 @@ use muster_core::feature::View;
 use muster_core::types::{Rule, Why, brief};
 
 use super::{
-    ClaimList, InterruptedRebind, LocalClaim, LocalVolumes, list_stranded, mark_command, prove_loss,
+    ClaimList, InterruptedRebind, LocalClaim, LocalVolumes, expendable_command, list_stranded, prove_loss,
 };
 
 /// The most warnings, to keep the status small. Further claims appear when these are repaired.
@@ -51,15 +51,15 @@ fn report_deleted_node(claim: &LocalClaim) -> Why {
     let next = format!(
         "bring {node} back, or {}. To start with an empty volume instead: {}",
         advise_restore(claim),
-        mark_command(name)
+        expendable_command(name)
     );
     Why::new(Rule::VolumeStranded, detail, next)
 }
 
 fn report_other_machine(claim: &LocalClaim) -> Why {
     let LocalClaim { name, node, .. } = claim;
-    let in_cloud = claim.find_former_instance().filter(|former| !former.is_without_cloud());
-    let former = in_cloud.map_or_else(|| "an earlier machine".to_owned(), |former| brief(former.id()));
+    let former_in_cloud = claim.find_former_instance().filter(|former| !former.is_without_cloud());
+    let former = former_in_cloud.map_or_else(|| "an earlier machine".to_owned(), |former| brief(former.id()));
 
     let mut detail = format!(
         "the volume of the claim {name} was on the disk of {former}, and {node} is another instance now"
@@ -69,7 +69,7 @@ fn report_other_machine(claim: &LocalClaim) -> Why {
     }
     let otherwise = match claim.is_expendable {
         true => format!("Otherwise Muster replaces the claim once the cloud reports {former} as terminated"),
-        false => format!("To start with an empty volume instead: {}", mark_command(name)),
+        false => format!("To start with an empty volume instead: {}", expendable_command(name)),
     };
     Why::new(Rule::VolumeStranded, detail, format!("{}. {otherwise}", advise_restore(claim)))
 }

@@ -1,6 +1,6 @@
 //! Protects local volumes, whose data is lost when their machine is terminated. In this file a "claim" is a
-//! PersistentVolumeClaim, except for the type `Claim`, which is a peer's gossiped state. The ledger is a machine's
-//! durable state file, and a machine "ends" when it is being terminated.
+//! PersistentVolumeClaim, except for the type `Claim`, which is a peer's gossiped state. A machine "ends" when it
+//! is being terminated.
 //!
 //! ```text
 //!  servers list the claims  -->  and name them on each Node  -->  that machine saves them in its ledger
@@ -54,10 +54,10 @@ impl Feature for LocalVolumes {
     type Step = VolumeStep;
 
     fn plan(seen: View<'_, Self>, settings: &Settings, situation: Situation<'_>) -> Work<VolumeStep> {
-        let heals = settings.healing.mode != HealingMode::Off;
-        let step = if situation.manages_cluster { next_step(seen, heals) } else { None };
-        Work { saves: save(seen, situation), ..Work::of(step) }
-            .explained(explain_silence(seen, situation.reasons))
+        let is_healing_on = settings.healing.mode != HealingMode::Off;
+        let step = if situation.manages_cluster { next_step(seen, is_healing_on) } else { None };
+        Work { saves: plan_ledger_update(seen, situation), ..Work::of(step) }
+            .explained(explain_withheld_consent(seen, situation.reasons))
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {
@@ -74,8 +74,8 @@ impl Feature for LocalVolumes {
     }
 
     fn object_to_end(seen: View<'_, Self>, then: &str) -> Option<Objection> {
-        let named = name_own_claims(seen, then).map(Objection::HasData);
-        named.or_else(|| await_claims(seen, then).map(Objection::MayHaveData))
+        let has_data = object_for_own_claims(seen, then).map(Objection::HasData);
+        has_data.or_else(|| object_for_unknown_claims(seen, then).map(Objection::MayHaveData))
     }
 }
 
@@ -153,12 +153,15 @@ impl ClaimList {
         by_node
     }
 
-    /// Adds the instances of the Nodes that no cloud has named. `live` has every live machine, also this one.
+    /// Gives each Node without a cloud instance a substitute, made from its machine's identity, provided that exactly
+    /// one live machine has the Node's name. `live` includes this machine.
     #[must_use]
     pub fn with_machines(mut self, live: &[&Claim]) -> Self {
         for claim in self.claims.iter_mut().filter(|claim| claim.instance_of_node.is_none()) {
-            let mut named = live.iter().filter(|machine| machine.name == claim.node);
-            if let (Some(machine), None, Some(uid)) = (named.next(), named.next(), &claim.node_uid)
+            let mut namesakes = live.iter().filter(|machine| machine.name == claim.node);
+            if let Some(machine) = namesakes.next()
+                && namesakes.next().is_none()
+                && let Some(uid) = &claim.node_uid
                 && machine.phase == Phase::Serving
                 && machine.instance.is_none()
             {
@@ -174,7 +177,10 @@ pub fn list_own_claims(seen: View<'_, LocalVolumes>) -> &[String] {
     if seen.discovery.group.in_warm_pool {
         return &[];
     }
-    seen.own.named_here.yes().filter(|_| seen.record.is_member()).unwrap_or(&seen.record.local_claims)
+    match seen.own.named_here.yes() {
+        Some(claims) if seen.record.is_member() => claims,
+        _ => &seen.record.local_claims,
+    }
 }
 
 /// Whether this machine ends, and does not know whether claims would be lost with it.
@@ -192,13 +198,14 @@ fn are_claims_unknown(seen: View<'_, LocalVolumes>) -> bool {
     } else {
         seen.record.are_claims_unknown
     };
+    // Running out of time confirms nothing, so claims that were unknown stay unknown.
     let has_waited_in_vain = seen.record.are_claims_unknown && seen.core.is_short_of_time();
     // The machine does not wait if an operator has ordered it to go, or if the whole cluster ends.
     is_unconfirmed && seen.instances.own.is_some() && (seen.core.can_wait_for_pods() || has_waited_in_vain)
 }
 
 /// Saves the claims, because the machine cannot read its Node after it has left.
-fn save(seen: View<'_, LocalVolumes>, situation: Situation<'_>) -> Option<Saved> {
+fn plan_ledger_update(seen: View<'_, LocalVolumes>, situation: Situation<'_>) -> Option<Saved> {
     // An operator who takes this machine out was shown its volumes by the command, and has accepted the loss.
     let is_accepted = situation.discarded_by == Some(Rule::Leaving) && !seen.core.is_unattended();
     let claims = match seen.own.named_here.yes() {
@@ -214,22 +221,28 @@ fn save(seen: View<'_, LocalVolumes>, situation: Situation<'_>) -> Option<Saved>
 
 /// Whether the servers must notice a changed claim within seconds.
 pub fn is_urgent(seen: View<'_, LocalVolumes>) -> bool {
-    let is_ending = |departure: Option<Departure>| departure.is_some_and(|one| one != Departure::Requested);
+    let is_ending = |departure: Option<Departure>| departure.is_some_and(|kind| kind != Departure::Requested);
 
-    seen.requests.notice.is_some() || seen.live_members().any(|one| is_ending(one.departure))
+    seen.requests.notice.is_some() || seen.live_members().any(|peer| is_ending(peer.departure))
 }
 
 /// A server's next step. Every server lists claims on Nodes, because the healer's Muster may be too old for that.
-fn next_step(seen: View<'_, LocalVolumes>, heals: bool) -> Option<VolumeStep> {
+fn next_step(seen: View<'_, LocalVolumes>, is_healing_on: bool) -> Option<VolumeStep> {
     let list = seen.own.list.as_ref()?;
 
-    name_claims(seen, list).or_else(|| free_claim(seen, list, heals)).or_else(|| tie_volume(list))
+    correct_node_list(seen, list)
+        .or_else(|| replace_lost_claim(seen, list, is_healing_on))
+        .or_else(|| record_volume_holder(list))
 }
 
-fn free_claim(seen: View<'_, LocalVolumes>, list: &ClaimList, heals: bool) -> Option<VolumeStep> {
+fn replace_lost_claim(
+    seen: View<'_, LocalVolumes>,
+    list: &ClaimList,
+    is_healing_on: bool,
+) -> Option<VolumeStep> {
     let (claim, by) = list_stranded(seen, list).find_map(|claim| Some((claim, prove_loss(seen, claim)?)))?;
 
-    let may_free = heals && seen.core.is_healer() && seen.core.waits(Operation::Heal).is_none();
+    let may_free = is_healing_on && seen.core.is_healer() && seen.core.waits(Operation::Heal).is_none();
     may_free.then(|| VolumeStep::Free { claim: claim.name.clone(), volume: claim.volume.clone(), by })
 }
 
@@ -245,7 +258,7 @@ fn prove_loss(seen: View<'_, LocalVolumes>, claim: &LocalClaim) -> Option<GonePr
 }
 
 /// Writes the instance on a volume that names none, or whose machine has only now been identified by its cloud.
-fn tie_volume(list: &ClaimList) -> Option<VolumeStep> {
+fn record_volume_holder(list: &ClaimList) -> Option<VolumeStep> {
     list.claims.iter().filter(|claim| !claim.predates_node).find_map(|claim| {
         let instance = claim.instance_of_node.clone()?;
         let has_gained_cloud = |holder: &Instance| holder.is_without_cloud() && !instance.is_without_cloud();
@@ -255,8 +268,9 @@ fn tie_volume(list: &ClaimList) -> Option<VolumeStep> {
     })
 }
 
-/// Corrects the first Node whose list of claims is not the wanted one. A wanted `None` removes the list.
-fn name_claims(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Option<VolumeStep> {
+/// Corrects the first Node whose list of claims is not the wanted one. A Node without claims should have no list
+/// (`None`), unless its machine ends: an empty list then confirms that the machine may go.
+fn correct_node_list(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Option<VolumeStep> {
     let mut wanted: BTreeMap<&str, Option<Vec<String>>> =
         list.named.keys().map(|node| (&**node, is_ending(seen, node).then(Vec::new))).collect();
     if list.is_recent {
@@ -264,10 +278,10 @@ fn name_claims(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Option<VolumeS
     }
 
     // Lists matter only in a cloud, because only an autoscaling group asks a machine whether it may go.
-    let is_asked =
+    let needs_list =
         |node: &str| seen.instances.own.is_some() || list.named.contains_key(node) || is_ending(seen, node);
-    let precious = list.claims.iter().filter(|claim| claim.is_in_cluster() && !claim.is_expendable);
-    for claim in precious.filter(|claim| is_asked(&claim.node)) {
+    let protected_claims = list.claims.iter().filter(|claim| claim.is_in_cluster() && !claim.is_expendable);
+    for claim in protected_claims.filter(|claim| needs_list(&claim.node)) {
         wanted.entry(&claim.node).or_default().get_or_insert_default().push(claim.name.clone());
     }
 
@@ -280,17 +294,17 @@ fn is_ending(seen: View<'_, LocalVolumes>, node: &str) -> bool {
     if node == seen.node.name {
         return seen.requests.notice.is_some();
     }
-    seen.heard().any(|one| one.name == node && one.ending)
+    seen.heard().any(|peer| peer.name == node && peer.ending)
 }
 
 /// The members that have a termination notice, and still have their Node.
 fn list_waiting_machines(seen: View<'_, LocalVolumes>) -> impl Iterator<Item = &str> {
-    let waits = |one: &&Claim| {
-        one.ending && one.instance.is_some() && one.ready.is_some() && one.asks() != Some(Ask::Leaving)
+    let waits = |peer: &&Claim| {
+        peer.ending && peer.instance.is_some() && peer.ready.is_some() && peer.asks() != Some(Ask::Leaving)
     };
     let own = are_claims_unknown(seen).then_some(&*seen.node.name);
 
-    seen.live_members().filter(waits).map(|one| &*one.name).chain(own)
+    seen.live_members().filter(waits).map(|peer| &*peer.name).chain(own)
 }
 
 /// The claims whose machine is gone. A live member is not gone if its Node was deleted, as it registers again.
@@ -298,18 +312,17 @@ fn list_stranded<'a>(
     seen: View<'a, LocalVolumes>,
     list: &'a ClaimList,
 ) -> impl Iterator<Item = &'a LocalClaim> {
-    let is_here = move |name: &str| {
-        let is_member = |role| role != Role::Undecided;
-        name == seen.node.name
-            || seen.live().any(|one| one.name == name && (is_member(one.role) || !one.is_departing()))
+    let has_left = |peer: &Claim| peer.role == Role::Undecided && peer.is_departing();
+    let is_present = move |name: &str| {
+        name == seen.node.name || seen.live().any(|peer| peer.name == name && !has_left(peer))
     };
 
     list.claims
         .iter()
-        .filter(move |claim| !claim.is_in_cluster() && (claim.has_node || !is_here(&claim.node)))
+        .filter(move |claim| !claim.is_in_cluster() && (claim.has_node || !is_present(&claim.node)))
 }
 
-fn name_first<'a>(mut claims: impl Iterator<Item = &'a str>) -> Option<String> {
+fn describe_volumes<'a>(mut claims: impl Iterator<Item = &'a str>) -> Option<String> {
     let first = claims.next()?;
 
     Some(match claims.count() {
@@ -318,19 +331,18 @@ fn name_first<'a>(mut claims: impl Iterator<Item = &'a str>) -> Option<String> {
     })
 }
 
-/// The command that marks a claim as expendable.
-fn mark_command(claim: &str) -> String {
+fn expendable_command(claim: &str) -> String {
     format!("kubectl annotate pvc -n {} {EXPENDABLE}=true", claim.replacen('/', " ", 1))
 }
 
 /// Objects to this machine's termination because it has volumes. `then` says what the machine does meanwhile.
-fn name_own_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
+fn object_for_own_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
     let claims = list_own_claims(seen);
-    let detail = format!("{} is on its own disk", name_first(claims.iter().map(String::as_str))?);
+    let detail = format!("{} is on its own disk", describe_volumes(claims.iter().map(String::as_str))?);
 
     let has_api = seen.core.serves() || seen.other_servers().any(|server| server.serves());
     let next = if seen.record.is_member() && has_api {
-        let command = mark_command(claims.first()?);
+        let command = expendable_command(claims.first()?);
         format!("{then}. Copy the data, and delete the claim. If the data may be lost: {command}")
     } else {
         format!("{then}. Copy the data from this disk. Then terminate the machine in your cloud")
@@ -339,7 +351,7 @@ fn name_own_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
 }
 
 /// Why this machine waits for the list of its claims. `then` is what it does meanwhile.
-fn await_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
+fn object_for_unknown_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
     if !are_claims_unknown(seen) {
         return None;
     }
@@ -361,14 +373,17 @@ fn await_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
 }
 
 /// Explains that volumes keep this machine from agreeing to its termination, unless `reasons` already says so.
-fn explain_silence(seen: View<'_, LocalVolumes>, reasons: &[Why]) -> Option<Why> {
-    seen.requests.notice.as_ref().filter(|_| seen.core.is_unattended())?;
+fn explain_withheld_consent(seen: View<'_, LocalVolumes>, reasons: &[Why]) -> Option<Why> {
+    if seen.requests.notice.is_none() || !seen.core.is_unattended() {
+        return None;
+    }
     let then = "it does not tell its group that it may go";
     // While the machine is a member, the reason for its delayed departure already covers the missing list.
-    let why = name_own_claims(seen, then)
-        .or_else(|| if seen.record.is_member() { None } else { await_claims(seen, then) })?;
+    let why = object_for_own_claims(seen, then)
+        .or_else(|| if seen.record.is_member() { None } else { object_for_unknown_claims(seen, then) })?;
 
-    reasons.iter().all(|given| !given.detail.ends_with(&*why.detail)).then_some(why)
+    let is_reported = reasons.iter().any(|reason| reason.detail.ends_with(&*why.detail));
+    (!is_reported).then_some(why)
 }
 
 /// Warns of the claims that an autoscaling group could destroy, and of those that are lost.
@@ -390,22 +405,22 @@ fn list_warnings(seen: View<'_, LocalVolumes>) -> Vec<Why> {
 }
 
 fn warn_of_replicas(claims: &[String]) -> Option<Why> {
-    let subject = name_first(claims.iter().map(String::as_str))?;
+    let subject = describe_volumes(claims.iter().map(String::as_str))?;
     let detail = format!("{subject} has all its replicas on machines that their group may delete together");
     let next = format!(
         "use a cloud's storage driver. If you have backups of the data: {}",
-        mark_command(claims.first()?)
+        expendable_command(claims.first()?)
     );
     Some(Why::new(Rule::VolumeLocal, detail, next))
 }
 
 fn warn_of_risk(claims: &[&LocalClaim]) -> Option<Why> {
     let first = claims.first()?;
-    let subject = name_first(claims.iter().map(|claim| &*claim.name))?;
+    let subject = describe_volumes(claims.iter().map(|claim| &*claim.name))?;
 
     let detail = format!("{subject} is on a machine's own disk ({}), which its group may delete", first.node);
     let next =
-        format!("use a cloud's storage driver. If the data may be lost: {}", mark_command(&first.name));
+        format!("use a cloud's storage driver. If the data may be lost: {}", expendable_command(&first.name));
     Some(Why::new(Rule::VolumeLocal, detail, next))
 }
 

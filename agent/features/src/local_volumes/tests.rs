@@ -229,12 +229,15 @@ fn a_machine_with_a_claim_waits_and_never_says_that_it_may_go() {
 fn without_an_api_the_advice_about_a_claim_needs_no_kubectl() {
     let (mut seen, _) = healer(&settings(&[]));
     record(&mut seen).local_claims = vec![CLAIM.into()];
-    assert!(name_own_claims(view_of(&seen), "").unwrap().next.contains("kubectl annotate"));
+    assert!(object_for_own_claims(view_of(&seen), "").unwrap().next.contains("kubectl annotate"));
 
     view(&mut seen).peers.clear();
     seen.k3s.api = Known::Yes(false);
     assert!(
-        name_own_claims(view_of(&seen), "").unwrap().next.ends_with("terminate the machine in your cloud")
+        object_for_own_claims(view_of(&seen), "")
+            .unwrap()
+            .next
+            .ends_with("terminate the machine in your cloud")
     );
 }
 
@@ -245,7 +248,7 @@ fn a_person_who_takes_a_machine_out_has_accepted_its_volumes() {
     let keeps_claims = |seen: &mut Observed, request| {
         heal_of(seen).requests.leave = Some(request);
         let situation = Situation { discarded_by: Some(Rule::Leaving), ..serving_situation() };
-        match save(view_of(seen), situation) {
+        match plan_ledger_update(view_of(seen), situation) {
             Some(Saved::LocalClaims { claims, .. }) => !claims.is_empty(),
             _ => true,
         }

@@ -1,7 +1,6 @@
 //! Upgrades Muster on every machine. All servers fetch the release, then they try it one at a time, and the agents
-//! follow. The first failure stops the others. Machines learn each other's progress from their claims (the state
-//! that each gossips). The trial, in which the new binary must prove healthy, and the rollback are in
-//! `cli/upgrade/trial.rs`.
+//! follow. The first failure stops the others. Machines learn each other's progress from their claims. A new
+//! machine upgrades before it joins. The trial and the rollback are in `cli/upgrade/trial.rs`.
 
 mod step;
 pub mod trial;
@@ -38,7 +37,7 @@ impl Feature for MusterUpgrade {
     type Step = MusterStep;
 
     fn plan_while_serving(seen: View<'_, Self>, role: Role) -> Work<MusterStep> {
-        fetches_muster(seen, role)
+        plan_fetch(seen, role)
     }
 
     fn claim(seen: View<'_, Self>, role: Role) -> Option<ClaimPart> {
@@ -55,7 +54,7 @@ impl Feature for MusterUpgrade {
     }
 
     fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<MusterStep>> {
-        other_muster(seen, role)
+        find_due_restart(seen, role)
     }
 
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
@@ -67,15 +66,16 @@ impl Feature for MusterUpgrade {
             return Known::Absent;
         }
         found(
-            muster_is_on_trial(seen)
+            describe_running_trial(seen)
                 .map(|next| Why::new(Rule::MusterUpgrade, "a new Muster is on trial", next)),
         )
     }
 
-    fn hold(seen: View<'_, Self>, passage: Checkpoint) -> Option<Hold<MusterStep>> {
-        if passage != Checkpoint::TakeRole {
+    fn hold(seen: View<'_, Self>, checkpoint: Checkpoint) -> Option<Hold<MusterStep>> {
+        if checkpoint != Checkpoint::TakeRole {
             return None;
         }
+        // A machine that cannot use the cluster's settings yet may need the newer Muster to understand them.
         let must_upgrade = shared_settings::lacks(seen.shared()).is_some();
         if !must_upgrade && seen.core.running_for() >= CATCH_UP_TIMEOUT {
             return None;
@@ -85,16 +85,16 @@ impl Feature for MusterUpgrade {
 }
 
 /// Another machine's progress with this release.
-fn stage(claim: &Claim, release: &MusterRelease) -> Option<MusterStage> {
+fn stage_of(claim: &Claim, release: &MusterRelease) -> Option<MusterStage> {
     let progress = claim.restart.muster.as_ref()?;
-    // Agents leave the checksums out of their claims.
-    let same = progress.release == *release
-        || claim.role == Role::Agent && progress.release.number == release.number;
-    same.then_some(progress.stage)
+    // Agents leave the checksums out of their claims, so only their release's number is compared.
+    let is_same_release = progress.release == *release
+        || (claim.role == Role::Agent && progress.release.number == release.number);
+    is_same_release.then_some(progress.stage)
 }
 
 fn has_finished(claim: &Claim, release: &MusterRelease) -> bool {
-    matches!(stage(claim, release), Some(MusterStage::Done | MusterStage::Skipped))
+    matches!(stage_of(claim, release), Some(MusterStage::Done | MusterStage::Skipped))
 }
 
 /// The upgrade's entry in the queue, while a machine has not finished it.
@@ -104,8 +104,8 @@ fn summarise_stages(seen: View<'_, MusterUpgrade>) -> Option<QueueEntry> {
     let release = &of_servers.chain(own).max()?.release;
 
     let mut stages = Vec::from_iter(own.filter(|own| own.release == *release).map(|own| own.stage));
-    stages.extend(seen.trusted_members().filter_map(|claim| stage(claim, release)));
-    let state = if muster_is_on_trial(seen).is_some() {
+    stages.extend(seen.trusted_members().filter_map(|claim| stage_of(claim, release)));
+    let state = if describe_running_trial(seen).is_some() {
         QueueState::Critical
     } else if stages.contains(&MusterStage::Failed) {
         QueueState::Blocked
@@ -121,49 +121,52 @@ fn summarise_stages(seen: View<'_, MusterUpgrade>) -> Option<QueueEntry> {
 }
 
 /// A server that has not finished this release, so that the agents must wait.
-fn unfinished<'a>(seen: View<'a, MusterUpgrade>, release: &MusterRelease) -> Option<&'a Claim> {
+fn find_unfinished_server<'a>(seen: View<'a, MusterUpgrade>, release: &MusterRelease) -> Option<&'a Claim> {
     let is_gone = |claim: &Claim| seen.core.silent_for(claim) >= TRIAL_SILENCE_LIMIT;
     seen.heard().find(|claim| claim.role == Role::Server && !is_gone(claim) && !has_finished(claim, release))
 }
 
 /// The release that this machine should install. A server accepts it from an etcd voter. An agent cannot identify
 /// voters, so it accepts a release that all servers have finished.
-fn offered(seen: View<'_, MusterUpgrade>, role: Role) -> Option<&MusterRelease> {
+fn find_offered_release(seen: View<'_, MusterUpgrade>, role: Role) -> Option<&MusterRelease> {
     let offers =
         seen.other_servers().filter_map(|claim| Some((claim, &claim.restart.muster.as_ref()?.release)));
     let trusted = offers.filter(|&(claim, release)| match role {
         Role::Server => seen.core.is_voter(&claim.owner) == Some(true),
-        _ => unfinished(seen, release).is_none(),
+        _ => find_unfinished_server(seen, release).is_none(),
     });
     trusted.map(|(_, release)| release).max()
 }
 
 /// Fetches the newest release, and reports one that is not installed here.
-fn fetches_muster(seen: View<'_, MusterUpgrade>, role: Role) -> Work<MusterStep> {
+fn plan_fetch(seen: View<'_, MusterUpgrade>, role: Role) -> Work<MusterStep> {
     let mut work = Work::default();
     let own = seen.own.progress.as_ref();
-    let is_at = |stage| own.filter(|own| own.stage == stage);
-    let newer = offered(seen, role).filter(|release| Some(*release) > own.map(|own| &own.release));
-    let wanted = newer.or(is_at(MusterStage::Fetching).map(|own| &own.release));
-    if let Some(release) = wanted.filter(|_| is_at(MusterStage::Trial).is_none()) {
-        let has_it =
-            |claim: &&Claim| stage(claim, release).is_some_and(|stage| stage != MusterStage::Fetching);
-        let from = seen.other_servers().filter(has_it).map(|claim| claim.address).collect();
+    let release_at = |stage| own.filter(|own| own.stage == stage).map(|own| &own.release);
+    let newer =
+        find_offered_release(seen, role).filter(|release| Some(*release) > own.map(|own| &own.release));
+    let wanted = newer.or(release_at(MusterStage::Fetching));
+    let is_on_trial = release_at(MusterStage::Trial).is_some();
+    if !is_on_trial && let Some(release) = wanted {
+        let has_fetched =
+            |claim: &&Claim| stage_of(claim, release).is_some_and(|stage| stage != MusterStage::Fetching);
+        let from = seen.other_servers().filter(has_fetched).map(|claim| claim.address).collect();
         work.steps.push(MusterStep::Fetch { release: Box::new(release.clone()), from });
     }
     work.why.extend(own.and_then(report));
-    work.why
-        .extend((role == Role::Agent && wanted.is_none()).then(|| waits_for_silent_server(seen)).flatten());
+    if role == Role::Agent && wanted.is_none() {
+        work.why.extend(explain_wait_for_silent_server(seen));
+    }
     work
 }
 
 /// Holds back a machine that has not joined yet, until it has the Muster that all servers run. Its own may be
-/// years older, and not know the cluster's settings. A failed fetch ends the attempt, unless `must_upgrade` is
-/// set.
+/// years older, and not know the cluster's settings. A failed fetch is repeated only with `must_upgrade`.
 fn upgrade_newcomer(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option<Hold<MusterStep>> {
-    let release = offered(seen, Role::Agent).filter(|release| release.compared_to_own().is_ge())?;
+    let release =
+        find_offered_release(seen, Role::Agent).filter(|release| release.compared_to_own().is_ge())?;
     if seen.core.waits(Operation::UpgradeMuster).is_some()
-        || waits_for_others(seen, Role::Agent, release).is_some()
+        || find_wait_for_others(seen, Role::Agent, release).is_some()
     {
         return None;
     }
@@ -176,7 +179,7 @@ fn upgrade_newcomer(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option
     let step = match own {
         None => fetch,
         Some(own) if own.stage == MusterStage::Trial || own.release > *release => return None,
-        Some(own) if own.release < *release || own.stage == MusterStage::Fetching && must_upgrade => fetch,
+        Some(own) if own.release < *release || (own.stage == MusterStage::Fetching && must_upgrade) => fetch,
         Some(own) if own.stage == MusterStage::Ready => MusterStep::Try,
         Some(_) => return None,
     };
@@ -188,13 +191,13 @@ fn upgrade_newcomer(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option
 }
 
 /// Explains an agent's wait for a silent server. No server reports that wait once all live ones have finished.
-fn waits_for_silent_server(seen: View<'_, MusterUpgrade>) -> Option<Why> {
+fn explain_wait_for_silent_server(seen: View<'_, MusterUpgrade>) -> Option<Why> {
     let release = &seen.other_servers().find_map(|claim| claim.restart.muster.as_ref())?.release;
     let is_new = seen.own.progress.as_ref().is_none_or(|own| own.release.number < release.number);
     if !is_new || !seen.other_servers().all(|claim| has_finished(claim, release)) {
         return None;
     }
-    let name = &unfinished(seen, release)?.name;
+    let name = &find_unfinished_server(seen, release)?.name;
     let detail =
         format!("the servers that answer have Muster {}, and {name} may still try it", release.version);
     Some(Why::new(
@@ -251,31 +254,32 @@ fn report(own: &MusterProgress) -> Option<Why> {
 }
 
 /// Asks for this machine's turn to restart Muster, once the release is fetched.
-fn other_muster(seen: View<'_, MusterUpgrade>, role: Role) -> Option<Due<MusterStep>> {
+fn find_due_restart(seen: View<'_, MusterUpgrade>, role: Role) -> Option<Due<MusterStep>> {
     let own = seen.own.progress.as_ref().filter(|own| own.stage == MusterStage::Ready)?;
     Some(Due {
         operation: Operation::UpgradeMuster,
         rule: Rule::MusterUpgrade,
         detail: format!("Muster {own}"),
         fix: "Muster restarts with it; k3s keeps running",
-        hold: waits_for_others(seen, role, &own.release).or_else(|| outside_its_slot(seen.shared(), role)),
+        hold: find_wait_for_others(seen, role, &own.release)
+            .or_else(|| outside_its_slot(seen.shared(), role)),
         required_servers: RequiredServers::All,
         act: Some(MusterStep::Try),
     })
 }
 
 /// Why this machine may not try the release yet: it failed elsewhere, or a server does not have it.
-fn waits_for_others(
+fn find_wait_for_others(
     seen: View<'_, MusterUpgrade>,
     role: Role,
     release: &MusterRelease,
 ) -> Option<Cow<'static, str>> {
     // Servers ignore failures on agents, because a worker must not be able to hold the servers up.
     let mut others = seen.live().filter(|claim| claim.role == Role::Server || claim.role == role);
-    if let Some(claim) = others.find(|claim| stage(claim, release) == Some(MusterStage::Failed)) {
+    if let Some(claim) = others.find(|claim| stage_of(claim, release) == Some(MusterStage::Failed)) {
         return Some(format!("stopped, because it failed on {}. See muster why there", claim.name).into());
     }
-    let text = seen.other_servers().find_map(|claim| match stage(claim, release) {
+    let text = seen.other_servers().find_map(|claim| match stage_of(claim, release) {
         Some(MusterStage::Fetching) => Some(format!("waits until {} has fetched it", claim.name)),
         None => Some(format!("waits until {} knows it", claim.name)),
         Some(_) => None,
@@ -283,11 +287,11 @@ fn waits_for_others(
     text.map(Cow::Owned)
 }
 
-fn muster_is_on_trial(seen: View<'_, MusterUpgrade>) -> Option<Cow<'static, str>> {
+fn describe_running_trial(seen: View<'_, MusterUpgrade>) -> Option<Cow<'static, str>> {
     let others = seen.other_servers().map(|claim| (&claim.name, claim.restart.muster.as_deref()));
-    let is_tried = |own: &MusterProgress| own.stage == MusterStage::Trial;
+    let is_on_trial = |progress: &MusterProgress| progress.stage == MusterStage::Trial;
     let mut all = [(&seen.node.name, seen.own.progress.as_ref())].into_iter().chain(others);
-    let (name, _) = all.find(|(_, own)| own.is_some_and(is_tried))?;
+    let (name, _) = all.find(|(_, progress)| progress.is_some_and(is_on_trial))?;
     Some(format!("waits while {name} tries a new Muster").into())
 }
 

@@ -1,4 +1,4 @@
-//! The steps towards a new Muster.
+//! The steps of an upgrade of Muster itself.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use muster_core::types::{MusterRelease, Rule};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MusterStep {
-    /// Fetch it from these servers.
+    /// Fetch the release's binary from these servers.
     Fetch { release: Box<MusterRelease>, from: Vec<IpAddr> },
-    /// Restart the agent, so that it tries the new program.
+    /// Restart Muster, so that the new binary begins its trial.
     Try,
 }
 

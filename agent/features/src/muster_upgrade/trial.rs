@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use muster_core::types::Instant;
 
-/// How long the new program must serve without a break.
+/// How long the new binary must serve without a break.
 const SOAK_PERIOD: Duration = Duration::from_secs(20);
 const DEADLINE: Duration = Duration::from_secs(180);
 
-/// The facts from the new program's status. The default stands for a missing status.
+/// The facts from a binary's status. The default stands for a missing status.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TrialStatus<'a> {
     pub serves: bool,
@@ -24,10 +24,10 @@ pub struct TrialStatus<'a> {
 
 #[derive(Debug)]
 pub struct MusterTrial {
-    began: Instant,
-    /// Whether the installed program heard any peer.
+    began_at: Instant,
+    /// Whether the installed binary heard any peer.
     had_peers: bool,
-    /// Whether the installed program had not joined yet. A join may outlast the trial, so joining is then enough.
+    /// Whether the installed binary had not joined yet. A join may outlast the trial, so joining is then enough.
     was_joining: bool,
     /// Since when the new binary has served, and the timestamp of the status that first showed that.
     serves_since: Option<(Instant, Option<i64>)>,
@@ -36,7 +36,7 @@ pub struct MusterTrial {
 impl MusterTrial {
     pub fn new(now: Instant, installed: TrialStatus<'_>) -> Self {
         Self {
-            began: now,
+            began_at: now,
             had_peers: installed.hears_peers,
             was_joining: installed.joins,
             serves_since: None,
@@ -45,16 +45,19 @@ impl MusterTrial {
 
     /// The verdict, with the cause of a failure; `None` while the trial lasts.
     pub fn observe(&mut self, now: Instant, status: TrialStatus<'_>) -> Option<Result<(), String>> {
-        let works = status.serves || status.joins && self.was_joining;
+        let works = status.serves || (status.joins && self.was_joining);
         let serves = works && (status.hears_peers || !self.had_peers);
         self.serves_since = serves.then(|| self.serves_since.unwrap_or((now, status.written_unix)));
         // The timestamp must have changed, because a binary that hangs leaves its last status behind.
-        let has_soaked = |(at, written)| now - at >= SOAK_PERIOD && written != status.written_unix;
+        let has_soaked = |(since, first_written_unix)| {
+            now - since >= SOAK_PERIOD && first_written_unix != status.written_unix
+        };
         if self.serves_since.is_some_and(has_soaked) {
             return Some(Ok(()));
         }
-        let (limit, rule) = (DEADLINE.as_secs(), status.rule.unwrap_or("nothing"));
-        (now - self.began >= DEADLINE)
+        let limit = DEADLINE.as_secs();
+        let rule = status.rule.unwrap_or("nothing");
+        (now - self.began_at >= DEADLINE)
             .then(|| Err(format!("it did not serve with its peers within {limit} s, and reported {rule}")))
     }
 }

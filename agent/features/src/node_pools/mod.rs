@@ -89,8 +89,8 @@ impl Feature for NodePools {
     }
 }
 
-/// Whether labels and taints may be removed. The live servers must agree on the pools, because this server's
-/// configuration may otherwise be the wrong one.
+/// Whether labels and taints may be removed. The live servers must agree on the pools (the part "labels" of their
+/// settings' digests), because this server's configuration may otherwise be the wrong one.
 pub fn may_remove(seen: View<'_, NodePools>) -> bool {
     let Some(own) = shared_settings::own(seen.shared()) else { return true };
     let mut others = seen.other_servers().filter_map(shared_settings::of);

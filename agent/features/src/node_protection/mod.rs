@@ -1,7 +1,7 @@
 //! Muster takes some orders, such as to leave or to reboot, from labels and annotations on Nodes. This feature
 //! keeps a ValidatingAdmissionPolicy in force that lets only administrators set them.
 //!
-//! Every server does so, because during an upgrade the server that makes repairs may not know the policy yet.
+//! Every server maintains the policy, because during an upgrade the one that makes repairs may be too old for it.
 
 mod step;
 

@@ -11,8 +11,7 @@
 //! ```
 //!
 //! **A server's files name only a password under which its own etcd has the keys**, so it can start after a power
-//! cut at any step. No progress is stored: it follows from etcd, k3s's files and the servers' claims (the state
-//! that each gossips).
+//! cut at any step. No progress is stored: it follows from etcd, k3s's files and the servers' claims.
 
 mod step;
 
@@ -39,7 +38,7 @@ impl Feature for Passwords {
     type Step = PasswordStep;
 
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<PasswordStep> {
-        change(seen).unwrap_or_default()
+        plan_etcd_step(seen).unwrap_or_default()
     }
 
     fn claim(seen: View<'_, Self>, role: Role) -> Option<ClaimPart> {
@@ -54,21 +53,21 @@ impl Feature for Passwords {
     }
 
     fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<PasswordStep>> {
-        password_changed(seen, role)
+        find_due_restart(seen, role)
     }
 
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
         let Some(own) = &seen.own.ids else { return Known::Absent };
         let Some(stored) = &own.stored else { return Known::unknown("k3s's entries in etcd", "no answer") };
-        let is_wanted = own.known.iter().skip(1).any(|old| stored.contains(old));
+        let has_old_entry = own.known.iter().skip(1).any(|old| stored.contains(old));
+        let has_several_entries = stored.len() > 1;
 
         // Two entries make the rotation critical, because k3s cannot save a key for Secrets while they exist.
-        let state = match (stored.len() > 1, is_wanted) {
+        let state = match (has_several_entries, has_old_entry) {
             (true, true) => QueueState::Critical,
             // Another server has a newer token than this one.
             (true, false) => QueueState::Running,
-            // After a leak, the rotation counts as running at once, so that it waits for no other planned
-            // operation.
+            // After a leak, the rotation counts as running at once, so that it waits for no other operation.
             (false, true) if seen.condition.has_token_leaked => QueueState::Running,
             (false, true) => QueueState::Waiting,
             (false, false) => return Known::Absent,
@@ -101,8 +100,9 @@ impl PasswordsSeen {
 pub fn to_configure(seen: View<'_, Passwords>) -> Option<&str> {
     let own = seen.own.ids.as_ref()?;
     let wanted = own.known.first()?;
-    let of_target = seen.core.find_target().and_then(|server| own.of_server(server));
-    let (configured, running) = (own.configured.as_ref(), own.running.as_ref());
+    let of_join_target = seen.core.find_target().and_then(|server| own.of_server(server));
+    let configured = own.configured.as_ref();
+    let running = own.running.as_ref();
     let allowed = match seen.record.data {
         Data::Member { role: Role::Server, .. } => [
             configured,
@@ -111,16 +111,18 @@ pub fn to_configure(seen: View<'_, Passwords>) -> Option<&str> {
         ],
         // The backup that this machine restores was prepared for one of these two.
         Data::Recovering { .. } | Data::Provisional { .. } => [configured, running, None],
-        // All other machines ask a server for admission, and k3s's files must not go back to an older
-        // password.
-        _ => [of_target.or(configured), running, None],
+        // Any other machine needs the password of the server that it joins, and never goes back to an older one.
+        _ => [of_join_target.or(configured), running, None],
     };
     Some(own.known.iter().find(|id| allowed.contains(&Some(id))).unwrap_or(wanted))
 }
 
 /// Asks for a restart if this server's files have another password than the one that k3s runs with.
-fn password_changed(seen: View<'_, Passwords>, role: Role) -> Option<Due<PasswordStep>> {
-    let own = seen.own.ids.as_ref().filter(|_| role == Role::Server)?;
+fn find_due_restart(seen: View<'_, Passwords>, role: Role) -> Option<Due<PasswordStep>> {
+    if role != Role::Server {
+        return None;
+    }
+    let own = seen.own.ids.as_ref()?;
     (own.configured.as_ref()? != own.running.as_ref()?).then(|| Due {
         operation: Operation::Restart,
         rule: Rule::K3sPasswordsChanging,
@@ -133,7 +135,7 @@ fn password_changed(seen: View<'_, Passwords>, role: Role) -> Option<Due<Passwor
 }
 
 /// The next step for etcd on a server that serves, or the reason for a wait.
-fn change(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
+fn plan_etcd_step(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
     let own = seen.own.ids.as_ref()?;
     let (wanted, old) = own.known.split_first()?;
     let stored = own.stored.as_ref()?;
@@ -143,13 +145,15 @@ fn change(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
     let report = |detail: String, next| Why::new(Rule::K3sPasswordsChanging, detail, next);
     let (why, step) = if !stored.contains(wanted) {
         let detail = "k3s's new passwords are not in use yet".to_owned();
-        if let Some(next) = seen.core.waits(Operation::AddPasswords).or_else(|| leaves_it_to_driver(seen)) {
+        if let Some(next) =
+            seen.core.waits(Operation::AddPasswords).or_else(|| find_wait_for_key_rotation(seen))
+        {
             (Why::new(Rule::K3sPasswordsChanging, detail, next), None)
         } else {
             (report(detail, "they are being stored"), Some(PasswordStep::AddPassword))
         }
     } else {
-        let behind = behind(seen, own, wanted)?;
+        let behind = list_servers_behind(seen, own, wanted)?;
         if behind.is_empty() {
             let detail = "every server runs with the new passwords".to_owned();
             (report(detail, "the old ones are being deleted"), Some(PasswordStep::RemoveOldPasswords))
@@ -163,23 +167,31 @@ fn change(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
     Some(Work { is_urgent: true, ..Work::of(step) }.explained([why]))
 }
 
-/// The members and joining servers that are not known to run with the wanted password; `None` without a
-/// member list.
-fn behind<'a>(seen: View<'a, Passwords>, own: &PasswordsSeen, wanted: &String) -> Option<BTreeSet<&'a str>> {
+/// The etcd members and joining servers that may not run with the wanted password. `None` without a member list.
+fn list_servers_behind<'a>(
+    seen: View<'a, Passwords>,
+    own: &PasswordsSeen,
+    wanted: &String,
+) -> Option<BTreeSet<&'a str>> {
     let servers = || seen.live_members().filter(|claim| claim.role == Role::Server);
-    let has_it = |name: &str| match name == seen.node.name {
+    let runs_wanted = |name: &str| match name == seen.node.name {
         true => own.running.as_ref() == Some(wanted),
         false => servers().any(|claim| claim.name == name && claim.token.password.as_ref() == Some(wanted)),
     };
     let members = seen.k3s.members.yes()?.iter().map(|member| member.node.as_str());
-    Some(members.chain(servers().map(|claim| claim.name.as_str())).filter(|name| !has_it(name)).collect())
+    Some(
+        members.chain(servers().map(|claim| claim.name.as_str())).filter(|name| !runs_wanted(name)).collect(),
+    )
 }
 
 /// Waits for the server that rotates the key for Secrets, if there is one. That rotation rewrites the entry that
 /// the new password copies, and only that server knows when none of its steps is under way.
-fn leaves_it_to_driver(seen: View<'_, Passwords>) -> Option<Cow<'static, str>> {
-    let driver = seen.other_servers().find(|claim| claim.restart.keys.is_some())?;
-    Some(format!("waits until {} stores them, because it rotates the key for Secrets", driver.name).into())
+fn find_wait_for_key_rotation(seen: View<'_, Passwords>) -> Option<Cow<'static, str>> {
+    let rotating_server = seen.other_servers().find(|claim| claim.restart.keys.is_some())?;
+    Some(
+        format!("waits until {} stores them, because it rotates the key for Secrets", rotating_server.name)
+            .into(),
+    )
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The changes of k3s's entries in etcd.
+//! The steps that rotate k3s's passwords. k3s keeps the cluster's keys in etcd, encrypted with the server password,
+//! and during a rotation there is one such entry for each password.
 
 use muster_core::decide::admission::Operation;
 use muster_core::feature::{Declaration, Guard, Retry, Step};

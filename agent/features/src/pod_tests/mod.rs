@@ -2,7 +2,7 @@
 //! runs it, and what the status reports.
 //!
 //! A Ready Node proves little, so every start of k3s opens a test. An agent may not create pods, so it asks in its
-//! claim (the state that it gossips), and a server answers. The result never changes the machine's phase, so no
+//! claim, and a server answers. The result never changes the machine's phase, so no
 //! repair of a quorum waits for it.
 
 pub mod network;
@@ -25,7 +25,7 @@ pub use step::Assignment;
 
 /// How long a machine waits for a first answer. A later one still counts.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(150);
-const MOST_REPORTED: usize = 7;
+const MAX_REPORTS: usize = 7;
 const DISK_PRESSURE: &str = "node.kubernetes.io/disk-pressure";
 const KUBELET_PORT: u16 = 10250;
 
@@ -144,10 +144,11 @@ pub struct PodsSeen {
 /// The state of the pod test since k3s last started.
 #[derive(Debug, Clone, Default)]
 struct PodTest {
+    /// The `Runtime::start` to which this state belongs.
     start: Option<i64>,
     result: PodResult,
     open_since_unix: Option<i64>,
-    opened: Instant,
+    opened_at: Instant,
     suspect: Option<String>,
     part: Part,
     network: NetworkTest,
@@ -159,7 +160,7 @@ impl PodTest {
             *self = Self::default();
             return PodsSeen::default();
         };
-        if seen.record.adopting().is_some() || *role == Role::Agent && has_no_tester(seen) {
+        if seen.record.adopting().is_some() || (*role == Role::Agent && has_no_tester(seen)) {
             return PodsSeen::default();
         }
         if self.start != Some(runtime.start) {
@@ -171,7 +172,7 @@ impl PodTest {
             self.suspect = reading.suspect;
             if self.open_since_unix.is_none() && (self.result == PodResult::Pending || has_new_suspect) {
                 self.open_since_unix = Some(reading.now_unix);
-                self.opened = seen.now;
+                self.opened_at = seen.now;
             }
         }
         self.take_answer(seen, reading.answer);
@@ -209,7 +210,7 @@ impl PodTest {
             }
             self.result = answer.result;
             self.part = answer.part;
-        } else if self.result == PodResult::Pending && seen.age(self.opened) >= ANSWER_TIMEOUT {
+        } else if self.result == PodResult::Pending && seen.age(self.opened_at) >= ANSWER_TIMEOUT {
             // An unanswered test is skipped, not failed, because a failure could roll an upgrade back.
             self.result = PodResult::Skipped;
         }
@@ -230,6 +231,7 @@ fn can_test(server: &Claim) -> bool {
     !server.adoption.as_ref().is_some_and(|adoption| adoption.watched)
 }
 
+/// Whether there are live servers, and none of them runs pod tests.
 fn has_no_tester(seen: View<'_>) -> bool {
     seen.other_servers().next().is_some() && !seen.other_servers().any(can_test)
 }
@@ -262,7 +264,7 @@ fn report_tests(seen: View<'_, PodTests>) -> Vec<Why> {
     let others = seen.live_members().filter(|claim| claim.ready == Some(true)).filter_map(report_other_test);
     let own = report_own_test(seen).map(|why| why.about(&seen.node.name));
 
-    own.into_iter().chain(others).take(MOST_REPORTED).collect()
+    own.into_iter().chain(others).take(MAX_REPORTS).collect()
 }
 
 fn describe_failure(node: &str, cause: &str) -> String {

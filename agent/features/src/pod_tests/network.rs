@@ -2,7 +2,7 @@
 //! visitor reaches the ingress.
 //!
 //! Each machine probes a few others in rounds, so the cost grows only linearly with the cluster. Every lasting
-//! failure is reported, also in the machine's claim (the state that it gossips). But the pod test, which decides
+//! failure is reported, also in the machine's claim. But the pod test, which decides
 //! whether this machine counts as able to run pods, fails only if this machine is cut off: a fault of another
 //! machine, or of DNS, must not keep a healthy machine from replacing the faulty one.
 
@@ -14,11 +14,11 @@ use muster_core::feature::View;
 use muster_core::gossip::{Claim, PodNetworkClaim, Role};
 use muster_core::types::{Instant, Rule, Why, brief};
 
-const MOST_PEERS: usize = 3;
+const MAX_PEERS: usize = 3;
 /// How long a failure must last. This is longer than Kubernetes keeps a dead machine's pods in their Services.
 const FAILURE_DELAY: Duration = Duration::from_secs(60);
 /// How many rounds in a row must fail, because two failures with a long gap are no lasting failure.
-const FEWEST_FAILURES: usize = 5;
+const MIN_FAILED_ROUNDS: usize = 5;
 /// How long the pod test waits for the first round.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the pod test waits for failures to either end or prove lasting.
@@ -38,7 +38,7 @@ pub enum Target {
     Dns,
     /// DNS as a pod with `hostNetwork` reaches it.
     HostDns,
-    /// The name servers behind the cluster's DNS. They are probed only while they answer the machine itself.
+    /// The upstream name servers of the cluster's DNS. They are probed only while they answer the machine itself.
     OutsideNames,
     /// An outside name below this search domain of the pods.
     SearchDomain(String),
@@ -72,11 +72,13 @@ pub struct Round {
 impl Round {
     /// The failures that no network policy can explain.
     pub fn list_failures(&self) -> impl Iterator<Item = &ProbeResult> {
-        let may_not_leave = self.policies.egress && self.source.is_some();
+        let is_egress_restricted = self.policies.egress && self.source.is_some();
         let is_excused = move |target: &Target| match target {
             Target::PortlessService(_) => false,
-            Target::Service => may_not_leave,
-            Target::Machine(_) | Target::Dns | Target::HostDns => may_not_leave || self.policies.ingress,
+            Target::Service => is_egress_restricted,
+            Target::Machine(_) | Target::Dns | Target::HostDns => {
+                is_egress_restricted || self.policies.ingress
+            }
             // These also need egress from CoreDNS's or ServiceLB's pods, so either policy can explain a failure.
             Target::OutsideNames
             | Target::SearchDomain(_)
@@ -133,10 +135,10 @@ struct Streak {
 #[derive(Debug, Clone, Default)]
 pub(super) struct NetworkTest {
     began: Option<Instant>,
-    last_round: Option<Instant>,
+    last_round_began_at: Option<Instant>,
     streaks: BTreeMap<Target, Streak>,
-    answered: BTreeSet<Target>,
-    is_proven: bool,
+    answered_targets: BTreeSet<Target>,
+    is_wait_over: bool,
 }
 
 impl NetworkTest {
@@ -144,14 +146,14 @@ impl NetworkTest {
     pub(super) fn observe(&mut self, seen: View<'_>, backend: &str, round: Option<&Round>) -> NetworkSeen {
         let began = *self.began.get_or_insert(seen.now);
         let Some(round) = round.filter(|round| round.began >= began) else {
-            self.is_proven |= seen.age(began) >= ROUND_TIMEOUT;
-            let reach = if self.is_proven { Reach::Enough } else { Reach::Unproven };
+            self.is_wait_over |= seen.age(began) >= ROUND_TIMEOUT;
+            let reach = if self.is_wait_over { Reach::Enough } else { Reach::Unproven };
             return NetworkSeen { is_probed: true, reach, ..NetworkSeen::default() };
         };
         self.count_failures(round);
 
         let failures: Vec<&ProbeResult> = round.list_failures().collect();
-        self.is_proven |= !is_cut_off(seen, round, &failures) || seen.age(began) >= VERDICT_TIMEOUT;
+        self.is_wait_over |= !is_cut_off(seen, round, &failures) || seen.age(began) >= VERDICT_TIMEOUT;
 
         let mut lasting: Vec<&ProbeResult> =
             failures.into_iter().filter(|failure| self.has_lasted(&failure.target, round)).collect();
@@ -161,7 +163,7 @@ impl NetworkTest {
 
         let reach = if is_cut_off(seen, round, &lasting) {
             Reach::CutOff
-        } else if self.is_proven {
+        } else if self.is_wait_over {
             Reach::Enough
         } else {
             Reach::Unproven
@@ -174,28 +176,29 @@ impl NetworkTest {
         }
     }
 
-    /// A security group may admit only a load balancer. If the ingress itself fails, its own machine reports that.
-    /// Machines do not share their firewall's findings, so this machine's stand in for the other's.
+    /// Whether a remote ingress has never answered, perhaps because a security group admits only a load balancer. A
+    /// broken ingress is still reported by its own machine. If this machine's firewall has a known problem, the remote
+    /// one is assumed to have it too, and the failure is not excused.
     fn may_be_closed_on_purpose(&self, seen: View<'_>, target: &Target) -> bool {
         matches!(target, Target::Ingress(_) | Target::FloatingIngress)
-            && !self.answered.contains(target)
+            && !self.answered_targets.contains(target)
             && seen.core.describe_firewall().is_none()
     }
 
     /// Forgets the failures, because nothing is probed while the Node is not Ready.
     pub(super) fn suspend(&mut self) -> NetworkSeen {
-        let answered = std::mem::take(&mut self.answered);
-        *self = Self { is_proven: self.is_proven, answered, ..Self::default() };
+        let answered_targets = std::mem::take(&mut self.answered_targets);
+        *self = Self { is_wait_over: self.is_wait_over, answered_targets, ..Self::default() };
         NetworkSeen::default()
     }
 
     fn count_failures(&mut self, round: &Round) {
-        if self.last_round.replace(round.began) == Some(round.began) {
+        if self.last_round_began_at.replace(round.began) == Some(round.began) {
             return;
         }
 
         let passed = round.results.iter().filter(|result| result.error.is_none());
-        self.answered.extend(passed.map(|result| result.target.clone()));
+        self.answered_targets.extend(passed.map(|result| result.target.clone()));
 
         let before = std::mem::take(&mut self.streaks);
         for ProbeResult { target, .. } in round.list_failures() {
@@ -211,11 +214,12 @@ impl NetworkTest {
 
         self.streaks
             .get(target)
-            .is_some_and(|streak| streak.rounds >= FEWEST_FAILURES && round.began - streak.since >= delay)
+            .is_some_and(|streak| streak.rounds >= MIN_FAILED_ROUNDS && round.began - streak.since >= delay)
     }
 }
 
-/// Whether these failures show a fault of this machine. Missing a peer that itself reaches nobody shows none.
+/// Whether the failures show that this machine is at fault: it misses the API's Service, or all probed machines.
+/// The latter proves nothing if each of those machines reports that it reaches nobody either.
 fn is_cut_off(seen: View<'_>, round: &Round, failures: &[&ProbeResult]) -> bool {
     let is_isolated = |name: &str| {
         let claim = seen.live_members().find(|claim| claim.name == name);
@@ -230,8 +234,7 @@ fn is_cut_off(seen: View<'_>, round: &Round, failures: &[&ProbeResult]) -> bool 
     })
 }
 
-/// Describes the most basic failure, by the order of `Target`: DNS, for example, needs Services and other
-/// machines.
+/// Describes the most basic failure, by the order of `Target`. DNS, for example, needs Services and other machines.
 fn describe_fault(
     seen: View<'_>,
     backend: &str,
@@ -289,7 +292,7 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
             .to_owned(),
         Target::OwnIngress => "check that the ingress has a ready pod: kubectl get pods -A -o wide".to_owned(),
         Target::Ingress(name) => {
-            // The firewall of this machine has no part in it.
+            // The arms that return early omit the note on this machine's firewall, which is not their cause.
             return format!(
                 "if the ingress has a ready pod, a firewall is the likely cause. Allow TCP ports 80 and 443 to {name}, \
                  also from the nodes. Its own firewall must let it forward them to pods. Run there: muster doctor"
@@ -328,7 +331,7 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
     }
 }
 
-/// Remarks that the only machine of a cluster cannot check its ingress from outside.
+/// Remarks that the ingress cannot be checked from outside: it has never answered, or this is the only machine.
 pub fn remark_on_visitors(seen: View<'_>, round: &Round, network: &NetworkSeen) -> Option<Why> {
     if let Some(address) = network.closed_ingress {
         return Some(Why::new(
@@ -360,7 +363,7 @@ pub fn list_peers(seen: View<'_>) -> Vec<String> {
     names.retain(|name| **name != seen.node.name);
     names.sort_by_key(|name| (**name < seen.node.name, *name));
 
-    names.into_iter().take(MOST_PEERS).cloned().collect()
+    names.into_iter().take(MAX_PEERS).cloned().collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The beginning of a pod test.
+//! The step with which a server begins a pod test: it runs a pod on a machine, to show that pods start there.
 
 use muster_core::feature::{Declaration, Guard, Retry, Step};
 use muster_core::footprint::Field::Annotation;
@@ -25,6 +25,7 @@ const TEST_POD: Write = Write {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Assignment {
     pub node: String,
+    /// When the machine opened its request, in seconds since 1970. It identifies the request.
     pub since: i64,
     pub image: String,
 }

@@ -24,9 +24,8 @@ impl Feature for Pruning {
     type Step = PruneStep;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<PruneStep> {
-        Work::of(
-            (seen.own.has_unused_programs && manages_binaries(seen)).then_some(PruneStep::DeletePrograms),
-        )
+        let is_due = seen.own.has_unused_programs && manages_binaries(seen);
+        Work::of(is_due.then_some(PruneStep::DeletePrograms))
     }
 
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<PruneStep> {
@@ -43,11 +42,8 @@ pub fn manages_binaries(seen: View<'_, Pruning>) -> bool {
 /// The branch whose redundant data may be deleted now.
 pub fn find_deletable(seen: View<'_, Pruning>) -> Option<Branch> {
     let Data::Member { role, .. } = seen.record.data else { return None };
-    if !seen.core.is_ready(role) || seen.k3s.damage.only_reports || seen.core.waits(Operation::Heal).is_some()
-    {
-        return None;
-    }
-    seen.record.branch()
+    let may_heal = !seen.k3s.damage.only_reports && seen.core.waits(Operation::Heal).is_none();
+    if seen.core.is_ready(role) && may_heal { seen.record.branch() } else { None }
 }
 
 #[cfg(test)]

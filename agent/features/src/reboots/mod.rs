@@ -1,5 +1,4 @@
-//! Rolling reboots, one machine at a time. The healer is the server that holds the Lease for repairs, and a
-//! machine's claim is the state that it gossips.
+//! Rolling reboots, one machine at a time. The healer is the server that holds the Lease for repairs.
 //!
 //! ```text
 //! machine: asks in its claim
@@ -39,10 +38,10 @@ const DEADLINE: Duration = Duration::from_secs(600);
 const BACK_OFF: Duration = Duration::from_secs(3_600);
 
 /// Limits Muster's own reboots, in case something asks for a reboot again after every boot.
-const MOST_IN_A_DAY: usize = 5;
+const MAX_PER_DAY: usize = 5;
 
-/// The most receipts (answers to a command) for blocked drains, to keep the healer's claim small.
-const MOST_HELD_RECEIPTS: usize = 4;
+/// The most receipts for blocked drains, to keep the healer's claim small.
+const MAX_BLOCKED_RECEIPTS: usize = 4;
 const MISSED_DEADLINE: &str =
     "it did not reboot within 10 minutes, and asks again after an hour. For the cause: muster log -v";
 
@@ -84,14 +83,14 @@ impl Feature for Reboots {
     }
 
     fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<Reboot>> {
-        system_wants_reboot(seen, role)
+        find_due_reboot(seen, role)
     }
 
     /// Each reboot takes the lock for itself, so other operations can run between two machines.
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
         let others = seen.live_members().filter(|claim| wants_reboot(claim)).count();
         let machines_left = others + usize::from(seen.own.is_needed);
-        let state = match (ordered(seen).count(), machines_left) {
+        let state = match (list_ordered_nodes(seen).count(), machines_left) {
             (0, 0) => return Known::Absent,
             (0, _) => QueueState::Waiting,
             _ => QueueState::Running,
@@ -99,10 +98,10 @@ impl Feature for Reboots {
         Known::Yes(QueueEntry { state, operation: Planned::Reboot, machines_left })
     }
 
-    fn advise_healer(seen: View<'_, Self>, occasion: HealerPhase<'_>) -> Option<Advice> {
-        match occasion {
-            HealerPhase::Finish => finishes(seen),
-            HealerPhase::Begin(healer) => Some(begins(seen, healer)),
+    fn advise_healer(seen: View<'_, Self>, healer_phase: HealerPhase<'_>) -> Option<Advice> {
+        match healer_phase {
+            HealerPhase::Finish => finish_turn(seen),
+            HealerPhase::Begin(healer) => Some(begin_next_turn(seen, healer)),
         }
     }
 }
@@ -122,7 +121,8 @@ pub enum RebootOrder {
 
 impl RebootOrder {
     fn next(self, order: &Known<Order>, now: Instant) -> Self {
-        match (self, *order == Known::Yes(Order::Reboot)) {
+        let is_ordered = *order == Known::Yes(Order::Reboot);
+        match (self, is_ordered) {
             (Self::Since(at), _) if now - at >= DEADLINE => Self::Expired(now),
             (Self::Expired(at), _) if now - at < BACK_OFF => self,
             _ if order.is_unknown() => self,
@@ -141,7 +141,7 @@ pub fn asks_for_reboot(seen: View<'_, Reboots>) -> bool {
         && !seen.core.is_paused()
         && match seen.own.order {
             RebootOrder::Since(_) => true,
-            RebootOrder::Absent => objection(seen, role).is_none() && !lets_others_go_first(seen),
+            RebootOrder::Absent => find_objection(seen, role).is_none() && !lets_others_go_first(seen),
             RebootOrder::MayBeOld | RebootOrder::Expired(_) => false,
         }
 }
@@ -152,21 +152,21 @@ fn wants_reboot(claim: &Claim) -> bool {
     claim.restart.reboot || claim.receipts.iter().any(|receipt| receipt.id == own_order)
 }
 
-/// Whether this is etcd's leader and another server asks. The leader goes last, so that it changes only once.
+/// Whether this is etcd's leader and another server asks. It goes last, so that etcd elects only once.
 fn lets_others_go_first(seen: View<'_, Reboots>) -> bool {
     seen.restart.leads && seen.live().any(|claim| claim.role == Role::Server && claim.restart.reboot)
 }
 
 /// Why this machine must not reboot now.
-fn objection(seen: View<'_, Reboots>, role: Role) -> Option<Cow<'static, str>> {
+fn find_objection(seen: View<'_, Reboots>, role: Role) -> Option<Cow<'static, str>> {
     if let Some(inhibitor) = &seen.own.inhibitor {
         return Some(format!("waits while {inhibitor}").into());
     }
     if let Some(limit) = seen.own.past_reboots.as_ref().and_then(daily_limit) {
         return Some(limit.into());
     }
-    if let Some(by_hand) = too_few_servers(role, voters(seen.core.members()).count()) {
-        return server_is_missing(seen.shared()).or(Some(by_hand.into()));
+    if let Some(manual_reboot_advice) = too_few_servers(role, voters(seen.core.members()).count()) {
+        return server_is_missing(seen.shared()).or(Some(manual_reboot_advice.into()));
     }
     if seen.restart.release.replaced {
         return Some("waits for the upgrade of k3s: a reboot would start the new release too early".into());
@@ -177,9 +177,9 @@ fn objection(seen: View<'_, Reboots>, role: Role) -> Option<Cow<'static, str>> {
 /// Why the daily limit forbids another reboot. An unreadable list forbids it too, because it may be full.
 pub fn daily_limit(past: &PastReboots) -> Option<String> {
     match past.within_a_day() {
-        Ok(recent) if recent.len() < MOST_IN_A_DAY => None,
+        Ok(recent) if recent.len() < MAX_PER_DAY => None,
         Ok(_) => Some(format!(
-            "waits while this machine has had {MOST_IN_A_DAY} reboots within a day. Find the program that keeps asking for one, then run: muster retry"
+            "waits while this machine has had {MAX_PER_DAY} reboots within a day. Find the program that keeps asking for one, then run: muster retry"
         )),
         Err(unread) => {
             Some(format!("waits, because Muster {unread}. To allow the reboot, run: muster retry"))
@@ -187,13 +187,13 @@ pub fn daily_limit(past: &PastReboots) -> Option<String> {
     }
 }
 
-fn system_wants_reboot(seen: View<'_, Reboots>, role: Role) -> Option<Due<Reboot>> {
+fn find_due_reboot(seen: View<'_, Reboots>, role: Role) -> Option<Due<Reboot>> {
     seen.own.is_needed.then(|| Due {
         operation: Operation::Reboot,
         rule: Rule::RebootDue,
         detail: "this machine needs a reboot".to_owned(),
         fix: "it was drained, and it reboots now",
-        hold: objection(seen, role).or(match seen.own.order {
+        hold: find_objection(seen, role).or(match seen.own.order {
             RebootOrder::Since(_) => None,
             RebootOrder::Expired(_) => Some(MISSED_DEADLINE.into()),
             RebootOrder::MayBeOld | RebootOrder::Absent => Some(
@@ -206,14 +206,13 @@ fn system_wants_reboot(seen: View<'_, Reboots>, role: Role) -> Option<Due<Reboot
     })
 }
 
-/// The Nodes that have a reboot order.
-fn ordered(seen: View<'_, Reboots>) -> impl Iterator<Item = &NodeSeen> {
+fn list_ordered_nodes(seen: View<'_, Reboots>) -> impl Iterator<Item = &NodeSeen> {
     let nodes = seen.listed_nodes();
     nodes.filter(|node| node.order == Some(Order::Reboot) && !node.deleting && !node.held.freed)
 }
 
 /// Uncordons a machine that serves and no longer asks for a reboot.
-fn finishes(seen: View<'_, Reboots>) -> Option<Advice> {
+fn finish_turn(seen: View<'_, Reboots>) -> Option<Advice> {
     let is_back = |name: &str| {
         let done = |claim: &Claim| claim.phase == Phase::Serving && !claim.restart.reboot;
         if name == seen.node.name {
@@ -222,14 +221,14 @@ fn finishes(seen: View<'_, Reboots>) -> Option<Advice> {
             seen.live_members().any(|claim| claim.name == name && done(claim))
         }
     };
-    let name = &ordered(seen).find(|node| node.is_ready() && is_back(&node.name))?.name;
+    let name = &list_ordered_nodes(seen).find(|node| node.is_ready() && is_back(&node.name))?.name;
     let why = Why::new(Rule::Rebooting, format!("the turn of {name} is over"), "pods may run there again");
     Some(Advice::act(why, Remedy::Settle { name: name.clone() }))
 }
 
 /// Gives the next machine its turn: the one that is already drained, then servers, then agents.
-fn begins(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
-    if let Some(NodeSeen { name, .. }) = ordered(seen).next() {
+fn begin_next_turn(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
+    if let Some(NodeSeen { name, .. }) = list_ordered_nodes(seen).next() {
         let next = "no other machine reboots before it is back. If it never returns: docs/recovery.md#programs-of-a-dead-machine";
         return Advice::wait(Why::new(Rule::Rebooting, format!("{name} has its turn to reboot"), next));
     }
@@ -238,21 +237,28 @@ fn begins(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
         name != seen.node.name && seen.live_members().filter(|claim| claim.name == name).count() == 1
     };
     let asking = seen.live_members().filter(|claim| claim.restart.reboot && claim.phase == Phase::Serving);
-    // Each entry is (is an agent, name, is this machine).
-    let mut asking: Vec<_> = asking.map(|claim| (claim.role != Role::Server, &*claim.name, false)).collect();
-    asking.extend(asks_for_reboot(seen).then_some((false, &*seen.node.name, true)));
-    asking.sort_by_key(|&(agent, name, _)| (healer.drained != Some(name), agent, name));
+    let mut queue: Vec<(&str, Role)> =
+        asking.filter(|claim| is_unique(&claim.name)).map(|claim| (&*claim.name, claim.role)).collect();
+    if asks_for_reboot(seen) {
+        queue.push((&*seen.node.name, Role::Server));
+    }
+    queue.sort_by_key(|&(name, role)| (healer.drained != Some(name), role != Role::Server, name));
+
     let mut why = Vec::new();
-    let mut names =
-        asking.into_iter().filter(|&(_, name, own)| own || is_unique(name)).map(|(_, name, _)| name);
-    let next = names.find(|name| is_held(seen, name).map(|held| why.push(held)).is_none());
-    let advice = next.map(|name| gives_turn(seen, name, healer)).unwrap_or_default();
-    why.extend(advice.why);
-    Advice { why, ..advice }
+    for (name, _) in queue {
+        if let Some(skipped) = explain_blocked_drain(seen, name) {
+            why.push(skipped);
+            continue;
+        }
+        let advice = give_turn(seen, name, healer);
+        why.extend(advice.why);
+        return Advice { why, ..advice };
+    }
+    Advice { why, ..Advice::default() }
 }
 
 /// Why a machine is skipped for now: its last drain was blocked.
-fn is_held(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
+fn explain_blocked_drain(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
     if is_forced(seen, name) {
         return None;
     }
@@ -274,7 +280,7 @@ fn is_forced(seen: View<'_, Reboots>, name: &str) -> bool {
     seen.live().any(|claim| claim.name == name && claim.restart.forced)
 }
 
-fn gives_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Advice {
+fn give_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Advice {
     let detail = format!("{name} needs a reboot");
     if let Some(holder) = Hazard::Busy.assumed(seen.core.hazard(Hazard::Busy)) {
         return Advice::wait(Why::new(Rule::RebootDue, detail, holder.next));
@@ -308,9 +314,10 @@ fn answer_reboots(seen: View<'_, Reboots>) -> Vec<Receipt> {
     let others = seen.live().filter(|claim| claim.restart.reboot).map(|claim| &claim.name);
     let asking = others.chain(asks_for_reboot(seen).then_some(&seen.node.name));
     let held = asking.filter_map(|name| {
-        Some(waiting(name, Blocker::from_hazard(Hazard::Budget, &is_held(seen, name)?).needing_person()))
+        let why = explain_blocked_drain(seen, name)?;
+        Some(waiting(name, Blocker::from_hazard(Hazard::Budget, &why).needing_person()))
     });
-    receipts.extend(held.take(MOST_HELD_RECEIPTS));
+    receipts.extend(held.take(MAX_BLOCKED_RECEIPTS));
     receipts
 }
 
@@ -322,7 +329,7 @@ fn find_own_blocker(seen: View<'_, Reboots>) -> Option<Blocker> {
     }
 
     let is_expired = matches!(seen.own.order, RebootOrder::Expired(_));
-    let detail = objection(seen, role).or(is_expired.then_some(MISSED_DEADLINE.into()))?;
+    let detail = find_objection(seen, role).or(is_expired.then_some(MISSED_DEADLINE.into()))?;
     Some(Blocker::from_reason(Cause::Turn, &Why::new(Rule::RebootDue, detail, "")))
 }
 
@@ -335,7 +342,7 @@ pub struct PastReboots {
 }
 
 impl PastReboots {
-    /// The reboots within a day of now, in either direction, so that a clock that was set back blocks no longer.
+    /// The reboots within a day of now, in either direction, because the clock may have been set back.
     pub fn within_a_day(&self) -> Result<Vec<i64>, Unread> {
         let times = self.times.clone().into_result()?.unwrap_or_default();
         Ok(times.into_iter().filter(|at| self.now_unix.abs_diff(*at) < 86_400).collect())

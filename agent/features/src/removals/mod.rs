@@ -1,5 +1,4 @@
-//! Keeps the record of the machine identities that `muster remove` has revoked. Servers announce them in their
-//! claims (the state that each gossips).
+//! Keeps the record of the machine identities that `muster remove` has revoked. Servers' claims announce them.
 //!
 //! ```text
 //! muster remove --> ConfigMap <--merged--> each server's disk --> its claim --> the other machines
@@ -19,10 +18,10 @@ use muster_core::identity::removals::Removals;
 use muster_core::status::Status;
 use muster_core::types::{NodeId, Rule, Why};
 
-/// The most identities to announce, because a claim must stay small. Servers refuse the others, too.
+/// The most identities to announce, because a claim must stay small. Servers also refuse unannounced ones.
 const MAX_ANNOUNCED: usize = 32;
 /// This many of the latest removals are always announced, because the command waits for the announcement.
-const LATEST: usize = 8;
+const ALWAYS_ANNOUNCED: usize = 8;
 
 const WRITES: &[Write] = &[Write {
     requests: &[whole(&[Create, Patch], "configmaps", "kube-system/muster-removed")],
@@ -111,6 +110,7 @@ pub fn merge_record(seen: View<'_, RemovedMachines>) -> Removals {
     if let Some(listed) = &seen.own.listed {
         record.merge(listed);
     }
+    // Trimming prefers to keep the entries of machines that are still known.
     record.trim(|id| is_live(seen, id) || seen.record.peers.contains_key(id));
     record
 }
@@ -141,8 +141,8 @@ fn is_live(seen: View<'_, RemovedMachines>, id: &NodeId) -> bool {
     seen.peers.peers.get(id).is_some_and(|peer| peer.live)
 }
 
-/// The identities to announce: the latest and the live ones first. An announced machine leaves, so a server
-/// announces nothing before it has read the ConfigMap, as it may have been off while a removal was cancelled.
+/// The identities to announce: the latest and the live ones first. A server announces none before it has read the
+/// ConfigMap: a removal may have been cancelled while the server was off, and an announced machine leaves.
 fn list_announced(seen: View<'_, RemovedMachines>) -> Vec<NodeId> {
     if seen.own.listed.is_none() {
         return Vec::new();
@@ -150,7 +150,7 @@ fn list_announced(seen: View<'_, RemovedMachines>) -> Vec<NodeId> {
 
     let record = merge_record(seen);
     let mut ranked = Vec::from_iter(record.list_removed().into_iter().enumerate());
-    ranked.sort_by_key(|(rank, id)| *rank >= LATEST && !is_live(seen, id));
+    ranked.sort_by_key(|(rank, id)| *rank >= ALWAYS_ANNOUNCED && !is_live(seen, id));
     ranked.into_iter().take(MAX_ANNOUNCED).map(|(_, id)| id.clone()).collect()
 }
 

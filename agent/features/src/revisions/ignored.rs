@@ -1,5 +1,5 @@
 //! Warns when all servers have a new setting in their files, or a newer k3s in their machine images, but the
-//! change has no effect. The cluster's revision (its shared version of the settings) overrides the files, and k3s
+//! change has no effect. The cluster's revision overrides the files, and k3s
 //! is upgraded only on request. Each server gossips the facts in its `RevisionClaim`.
 
 use muster_core::config::revisions::RevisionClaim;
@@ -10,7 +10,10 @@ use muster_core::types::{Rule, Why};
 
 /// The warning, if any. It needs the reports of as many servers as etcd has voters.
 pub(super) fn report(seen: View<'_>) -> Option<Why> {
-    let own = own(seen).filter(|_| seen.record.is_member_server())?;
+    if !seen.record.is_member_server() {
+        return None;
+    }
+    let own = own(seen)?;
     let others: Vec<&RevisionClaim> = seen.other_servers().map(of).collect::<Option<_>>()?;
     if others.len() + 1 < seen.record.voters.len() {
         return None;
@@ -20,7 +23,8 @@ pub(super) fn report(seen: View<'_>) -> Option<Why> {
 }
 
 fn report_key(own: &RevisionClaim, others: &[&RevisionClaim]) -> Option<Why> {
-    let key = own.ignored_keys.iter().find(|key| others.iter().all(|its| its.ignored_keys.contains(key)))?;
+    let key =
+        own.ignored_keys.iter().find(|key| others.iter().all(|server| server.ignored_keys.contains(key)))?;
 
     let detail = format!("the files of all servers set {key}, and the cluster's revision overrides that");
     let next = format!(
@@ -30,7 +34,7 @@ fn report_key(own: &RevisionClaim, others: &[&RevisionClaim]) -> Option<Why> {
 }
 
 fn report_release(seen: View<'_>, own: &RevisionClaim, others: &[&RevisionClaim]) -> Option<Why> {
-    let images = others.iter().copied().chain([own]).map(|its| its.image_release.as_deref());
+    let images = others.iter().copied().chain([own]).map(|server| server.image_release.as_deref());
     let images: Vec<&str> = images.collect::<Option<_>>()?;
     let oldest = images.into_iter().min_by_key(|release| Release::parse(release))?;
 

@@ -1,5 +1,5 @@
-//! When a server imports its own files as the cluster's settings. An import needs no rollout, because all servers
-//! already run with those files.
+//! Decides when a server imports its own configuration files as the cluster's settings: after it has founded the
+//! cluster, or when all servers have the same new files. No rollout is needed, as all already run with those files.
 
 use muster_core::config::revisions::{RevisionClaim, Stage};
 use muster_core::decide::shared_settings::of;
@@ -8,13 +8,14 @@ use muster_core::feature::View;
 /// Whether this server has just created a cluster. A restored or adopted one keeps the settings that it had.
 pub fn has_just_founded(seen: View<'_>) -> bool {
     let record = seen.record;
-    let is_founder = record.certificate.as_ref().is_some_and(|ours| ours.founder == seen.node.id);
+    let is_founder =
+        record.certificate.as_ref().is_some_and(|certificate| certificate.founder == seen.node.id);
     let is_new = record.restored.is_none() && record.adopting().is_none();
 
     is_founder && is_new && record.is_member_server() && !record.served
 }
 
-/// Whether all servers have the same new files, and this one is the first by name.
+/// Whether all servers have the same new files, and this server does the import, because it is the first by name.
 pub fn is_agreed(seen: View<'_>, own: &RevisionClaim) -> bool {
     let is_idle = own.stamp.as_ref().is_some_and(|stamp| stamp.stage != Stage::Rolling);
     if own.new_files.is_none() || !is_idle || !seen.record.is_member_server() {
@@ -23,7 +24,8 @@ pub fn is_agreed(seen: View<'_>, own: &RevisionClaim) -> bool {
 
     let mut servers = 1;
     for other in seen.other_servers() {
-        let agrees = of(other).is_some_and(|its| its.new_files == own.new_files && its.stamp == own.stamp);
+        let agrees =
+            of(other).is_some_and(|theirs| theirs.new_files == own.new_files && theirs.stamp == own.stamp);
         if !agrees || other.name < seen.node.name {
             return false;
         }

@@ -1,9 +1,7 @@
-//! Applies the cluster's settings on one machine. The writes are ordered so that a crash after any of them is
-//! safe.
+//! Applies the cluster's settings on one machine. The writes are ordered so that a crash after any of them is safe.
 //!
-//! A revision is one version of the settings and files. Each machine saves a "copy" (`Revisions`) of the revisions
-//! before and after the latest change, whose `Stamp` orders copies and gives the stage: proposed, rolling, done or
-//! undone. The machine gossips its stamp and progress in its claim. Its trial is the health check after a change.
+//! Each machine saves a "copy" (`Revisions`) of the revisions before and after the latest change. Its `Stamp` orders
+//! copies, and gives the stage: proposed, rolling, done or undone. The machine gossips its stamp and its progress.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,6 +30,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(1_800);
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Applied {
+    /// The stamp with which that change began.
     since: Option<Stamp>,
     /// Whether this machine was healthy before the change, so that a fault may be blamed on the change.
     worked_before: bool,
@@ -86,7 +85,7 @@ pub struct RevisionKeeper {
     /// Whether the machine has the same files and the same Muster process as when it last had no change to apply.
     is_untouched: bool,
     refused_at: Option<Instant>,
-    placed_at: Option<Instant>,
+    files_placed_at: Option<Instant>,
     reloads_at: Option<Instant>,
 }
 
@@ -94,30 +93,31 @@ impl RevisionKeeper {
     pub fn new(stored: Option<Revisions>, applied: Applied, is_worker: bool) -> Self {
         let mut keeper = Self { applied, ..Self::default() };
         if stored.is_some() {
-            keeper.hold(stored);
+            keeper.set_current(stored);
         }
         // A former worker has only a partial copy. That stays in force, but the machine claims no stamp, so that
         // it cannot be promoted to a server until it has fetched the whole.
-        keeper
-            .claim
-            .stamp
-            .take_if(|_| !is_worker && keeper.stored.as_ref().is_some_and(|own| own.is_partial));
+        if !is_worker && keeper.stored.as_ref().is_some_and(|copy| copy.is_partial) {
+            keeper.claim.stamp = None;
+        }
         keeper
     }
 
-    /// Makes `copy` the current one. Progress returns to `Receiving`, so that the claim accepts no proposal
-    /// unchecked.
-    fn hold(&mut self, copy: Option<Revisions>) {
+    /// Makes `copy` the current one. Progress returns to `Receiving`, because with any other progress the
+    /// servers would count the new stamp as accepting a proposal that this machine has not checked yet.
+    fn set_current(&mut self, copy: Option<Revisions>) {
         self.claim.stamp = copy.as_ref().map(|copy| copy.stamp.clone());
-        (self.claim.refuses, self.claim.progress) = (None, Progress::Receiving);
-        (self.stored, self.refused_at, self.placed_at) = (copy, None, None);
+        self.claim.refuses = None;
+        self.claim.progress = Progress::Receiving;
+        self.stored = copy;
+        self.refused_at = None;
+        self.files_placed_at = None;
     }
 
     pub fn stored(&self) -> Option<&Revisions> {
         self.stored.as_ref()
     }
 
-    /// What the status says about the cluster's settings.
     pub fn find_warning(&self, seen: View<'_>) -> Option<Why> {
         let warning = progress::warning(seen)?;
         let is_stalled = self.pending_since.is_some_and(|since| seen.now >= since + STALLED_AFTER);
@@ -128,20 +128,19 @@ impl RevisionKeeper {
         self.stored.as_ref()?.history.last().map(StatusRevision::of)
     }
 
-    /// This machine's state for the other decisions. A requested copy is claimed even before it is saved, unless
-    /// it begins a change. After a restore, other machines may already be joining, and must wait for the backup's
-    /// settings.
+    /// This machine's state for the other decisions. The claim names a requested copy even before it is saved, so that
+    /// machines that join just after a restore wait for the backup's settings. A copy that begins a change is excepted.
     pub fn seen(&self, requested: Option<&Stamp>) -> RevisionSeen {
         let mut claim = self.claim.clone();
         let requested = requested.filter(|stamp| stamp.stage != Stage::Rolling);
         if requested > claim.stamp.as_ref().max(claim.refuses.as_ref()) {
             (claim.stamp, claim.progress) = (requested.cloned(), Progress::Receiving);
         }
-        RevisionSeen { claim: Some(claim), ordered: self.is_ordered(), runs_failed: self.runs_failed }
+        RevisionSeen { claim: Some(claim), ordered: self.is_applying_change(), runs_failed: self.runs_failed }
     }
 
     /// Whether there is a change that this machine has not finished applying.
-    fn is_ordered(&self) -> bool {
+    fn is_applying_change(&self) -> bool {
         self.applied.since.is_some() && !self.applied.done
     }
 
@@ -152,11 +151,11 @@ impl RevisionKeeper {
 
     /// The machines to ask for a newer copy.
     pub fn sources(&self, seen: View<'_>) -> Vec<(IpAddr, Stamp)> {
-        progress::sources(seen, self.checked(seen))
+        progress::sources(seen, self.newest_checked_stamp(seen))
     }
 
     /// The newest copy that this machine has, or has just refused.
-    fn checked(&self, seen: View<'_>) -> Option<&Stamp> {
+    fn newest_checked_stamp(&self, seen: View<'_>) -> Option<&Stamp> {
         let is_refused = self.refused_at.is_some_and(|at| seen.now < at + RECHECK_INTERVAL);
         if is_refused { &self.claim.refuses } else { &self.claim.stamp }.as_ref()
     }
@@ -195,8 +194,12 @@ impl RevisionKeeper {
         store: &mut S,
         copy: Revisions,
     ) -> Result<(), S::Error> {
-        let is_ours = seen.record.certificate.as_ref().is_some_and(|ours| ours.ca_hash == copy.ca);
-        if !is_ours || Some(&copy.stamp) <= self.checked(seen) {
+        let is_of_this_cluster = seen
+            .record
+            .certificate
+            .as_ref()
+            .is_some_and(|own_certificate| own_certificate.ca_hash == copy.ca);
+        if !is_of_this_cluster || Some(&copy.stamp) <= self.newest_checked_stamp(seen) {
             return Ok(());
         }
         // Settings that this machine has had before are not checked, so that going back is always possible.
@@ -210,28 +213,29 @@ impl RevisionKeeper {
                 store.object_to_import(copy.in_force(), imported)
             }
             _ if self.stored.as_ref().is_some_and(is_known) => None,
-            _ => store.objection(copy.in_force(), false),
+            _ => store.objection(copy.in_force(), /* is_proposal */ false),
         };
         if let Some(cause) = objection {
-            (self.claim.refuses, self.claim.cause, self.refused_at) =
-                (Some(copy.stamp), cause, Some(seen.now));
+            self.claim.refuses = Some(copy.stamp);
+            self.claim.cause = cause;
+            self.refused_at = Some(seen.now);
             return Ok(());
         }
         store.save(Some(&copy))?;
         let files = self.stored.as_ref().map(|stored| &stored.in_force().files);
         self.is_untouched &= files.into_iter().flatten().eq(&copy.in_force().files);
-        self.hold(Some(copy));
+        self.set_current(Some(copy));
         Ok(())
     }
 
     /// Brings the files, the running Muster and the claim in line with the saved copy. A server also ends a change
     /// whose result is known.
     pub fn advance<S: RevisionStore>(&mut self, seen: View<'_>, store: &mut S) -> Result<(), S::Error> {
-        let Some(ours) = &seen.record.certificate else { return Ok(()) };
+        let Some(own_certificate) = &seen.record.certificate else { return Ok(()) };
         // Drop a copy that belongs to another cluster.
-        if self.stored.as_ref().is_some_and(|stored| stored.ca != ours.ca_hash) {
+        if self.stored.as_ref().is_some_and(|stored| stored.ca != own_certificate.ca_hash) {
             store.save(None)?;
-            self.hold(None);
+            self.set_current(None);
         }
         self.pending_since =
             progress::is_change_pending(seen).then(|| self.pending_since.unwrap_or(seen.now));
@@ -255,16 +259,16 @@ impl RevisionKeeper {
             store.save_applied(&applied)?;
             self.applied = applied;
         }
-        let none = Revision::default();
-        let in_force = self.stored.as_ref().map_or(&none, Revisions::in_force);
-        let is_due = self.placed_at.is_none_or(|at| seen.now >= at + RECHECK_INTERVAL);
+        let empty_revision = Revision::default();
+        let in_force = self.stored.as_ref().map_or(&empty_revision, Revisions::in_force);
+        let is_due = self.files_placed_at.is_none_or(|at| seen.now >= at + RECHECK_INTERVAL);
         if is_due && self.stored.is_some() && !store.is_saved() {
             store.save(self.stored.as_ref())?;
         }
         // Also place the files on every tick while joining, because the machine may have just moved them aside.
-        if is_due || seen.record.data == Data::None && !in_force.files.is_empty() {
+        if is_due || (seen.record.data == Data::None && !in_force.files.is_empty()) {
             store.place_files(in_force)?;
-            self.placed_at = Some(seen.now);
+            self.files_placed_at = Some(seen.now);
         }
         let imported = self.stored.as_ref().and_then(|stored| stored.imported.as_ref());
         // Load changed values, by a restart of Muster if they cannot be switched in place.
@@ -281,14 +285,17 @@ impl RevisionKeeper {
             }
         }
         self.reloads_at = None;
-        let proposal = self.stored.as_ref().filter(|stored| is_due && stored.stamp.stage == Stage::Proposed);
-        if let Some(proposal) = proposal.filter(|_| self.refused_at.is_none()) {
-            let objection = store.objection(&proposal.after, true);
+        let proposal = self.stored.as_ref().filter(|stored| stored.stamp.stage == Stage::Proposed);
+        if is_due
+            && self.refused_at.is_none()
+            && let Some(proposal) = proposal
+        {
+            let objection = store.objection(&proposal.after, /* is_proposal */ true);
             self.claim.refuses = objection.is_some().then(|| proposal.stamp.clone());
             self.claim.cause = objection.unwrap_or_default();
         }
-        self.judge(seen, store)?;
-        self.is_untouched |= !self.is_ordered();
+        self.advance_trial(seen, store)?;
+        self.is_untouched |= !self.is_applying_change();
 
         let Some(stored) = &self.stored else { return Ok(()) };
         let Some(result) = self.rollout.find_result(seen, &self.claim, stored) else { return Ok(()) };
@@ -307,14 +314,13 @@ impl RevisionKeeper {
         let Some(stored) = &self.stored else { return false };
         let goes_back =
             stored.history.last().is_some_and(|last| last.restores.is_some() || last.undone.is_some());
-        goes_back
-            || seen.condition.is_etcd_full
-            || !self.applied.worked_before && stored.checked_by.contains(&seen.node.name)
+        let was_unhealthy = !self.applied.worked_before && stored.checked_by.contains(&seen.node.name);
+        goes_back || seen.condition.is_etcd_full || was_unhealthy
     }
 
     /// Advances the trial, saves its milestones, and puts the progress into the claim.
-    fn judge<S: RevisionStore>(&mut self, seen: View<'_>, store: &mut S) -> Result<(), S::Error> {
-        let (progress, cause) = if self.is_ordered() {
+    fn advance_trial<S: RevisionStore>(&mut self, seen: View<'_>, store: &mut S) -> Result<(), S::Error> {
+        let (progress, cause) = if self.is_applying_change() {
             let has_failed = seen.restart.settings.failed.is_some() && !self.applied.failed_before;
             self.trial.restarts |= self.applied.restarts;
             self.trial.observe(seen, self.applied.worked_before || has_failed)
@@ -326,7 +332,7 @@ impl RevisionKeeper {
             store.save_applied(&applied)?;
             self.applied = applied;
         }
-        if progress == Progress::Applied && self.is_ordered() {
+        if progress == Progress::Applied && self.is_applying_change() {
             let applied = Applied { done: true, ..self.applied.clone() };
             store.save_applied(&applied)?;
             self.applied = applied;
@@ -339,8 +345,8 @@ impl RevisionKeeper {
         // would never get a turn while it is down.
         let is_undone = self.applied.since.as_ref().is_some_and(|since| since.stage == Stage::Undone);
         let is_repair = self.urgent_restart.is_due(seen) && self.may_repair(seen);
-        self.runs_failed =
-            progress == Progress::Waiting && (is_repair || is_undone && !progress::works(seen));
+        let is_down_after_undo = is_undone && !progress::works(seen);
+        self.runs_failed = progress == Progress::Waiting && (is_repair || is_down_after_undo);
         Ok(())
     }
 }

@@ -1,6 +1,5 @@
-//! The feature that changes the settings of the whole cluster. A revision is one version of those settings. Each
-//! machine saves a copy, gossips that copy's `Stamp` (its number and stage) in its claim, and fetches newer copies
-//! from its peers. `keeper.rs` applies a copy on one machine.
+//! The feature that changes the settings of the whole cluster. Each machine saves a copy of the revisions, gossips
+//! its stamp, and fetches newer copies from its peers. `keeper.rs` applies a copy on one machine.
 
 mod ignored;
 pub mod import;
@@ -19,6 +18,7 @@ use muster_core::types::{Known, Planned, QueueEntry, QueueState};
 
 pub use keeper::{Applied, RevisionKeeper, RevisionStore};
 pub use step::RevisionStep;
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterSettings {
     pub revision: RevisionSeen,
@@ -43,7 +43,7 @@ impl Feature for ClusterSettings {
         Some(ClaimPart::Revisions(Box::new(seen.own.revision.claim.clone()?)))
     }
 
-    /// The queue entry of a revision that is rolling out. One that has not begun waits in its command instead.
+    /// The queue entry of a revision that is rolling out. Until it begins, only its command knows of it.
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
         let mut claims = Vec::from_iter(&seen.own.revision.claim);
         claims.extend(seen.trusted_members().filter_map(|claim| claim.restart.revision.as_deref()));

@@ -1,6 +1,5 @@
-//! Judges how far this machine has come with a change of the cluster's settings, and what its status says about
-//! it. Each machine has a copy of the settings, and gossips that copy's `Stamp` (its number and stage) in its
-//! claim. The trial is the period after a change in which the machine must stay healthy.
+//! This machine's part in a change of the cluster's settings: where it fetches a newer copy of them, when its Muster
+//! restarts, whether it passes its trial, and what its status says.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -28,16 +27,18 @@ const CHANGED_BY_REFRESH: [&str; 4] = [
     "k3s.server-config.service-node-port-range",
 ];
 
-/// The machines that have a newer copy than `has`, each with its stamp.
-pub fn sources(seen: View<'_>, has: Option<&Stamp>) -> Vec<(IpAddr, Stamp)> {
-    let newer = members(seen).filter(|claim| !claim.token.worker && stamp(claim) > has);
+/// The machines that have a newer copy than `own_stamp`, each with its stamp.
+pub fn sources(seen: View<'_>, own_stamp: Option<&Stamp>) -> Vec<(IpAddr, Stamp)> {
+    let newer = members(seen).filter(|claim| !claim.token.worker && stamp(claim) > own_stamp);
     newer.filter_map(|claim| Some((claim.address, stamp(claim)?.clone()))).collect()
 }
 
 /// The longest that this machine waits before Muster restarts for new settings. Servers go in order of name.
 pub fn reload_delay(seen: View<'_>) -> Duration {
-    let earlier = seen.other_servers().filter(|claim| claim.name < seen.node.name);
-    earlier.filter(|_| seen.record.is_member_server()).map(|_| RELOAD_INTERVAL).sum()
+    if !seen.record.is_member_server() {
+        return Duration::ZERO;
+    }
+    seen.other_servers().filter(|claim| claim.name < seen.node.name).map(|_| RELOAD_INTERVAL).sum()
 }
 
 /// Whether the servers that restart Muster before this one are back with a copy, and can hold the floating address.
@@ -47,14 +48,15 @@ pub fn have_earlier_servers_reloaded(seen: View<'_>, copy: Option<&Stamp>) -> bo
     let elects_holder = servers.iter().any(|claim| claim.traffic.mac.is_some());
 
     servers.iter().filter(|claim| claim.name < seen.node.name).all(|claim| {
-        of(claim).is_some_and(|its| its.stamp.as_ref() == copy && its.progress != Progress::Receiving)
-            && claim.takes_requests()
-            && (claim.traffic.mac.is_some() || !elects_holder)
+        let has_reloaded = of(claim).is_some_and(|revision| {
+            revision.stamp.as_ref() == copy && revision.progress != Progress::Receiving
+        });
+        let is_back_in_election = claim.traffic.mac.is_some() || !elects_holder;
+        has_reloaded && claim.takes_requests() && is_back_in_election
     })
 }
 
-/// Whether this machine is ready, and k3s has not rejected its settings. A later fault may then be due to a
-/// change.
+/// Whether this machine is ready, and k3s has not rejected its settings. A later fault may then be due to a change.
 pub fn works(seen: View<'_>) -> bool {
     matches!(seen.record.data, Data::Member { role, .. } if seen.core.is_ready(role))
         && seen.restart.settings.failed.is_none()
@@ -63,7 +65,7 @@ pub fn works(seen: View<'_>) -> bool {
 /// Watches this machine's health once its files and its Muster have the new settings.
 #[derive(Debug, Default)]
 pub struct RevisionTrial {
-    began: Option<Instant>,
+    began_at: Option<Instant>,
     healthy_since: Option<Instant>,
     /// Whether k3s restarts for the change.
     pub(super) restarts: bool,
@@ -76,22 +78,23 @@ impl RevisionTrial {
         Self { is_needless: true, ..Self::default() }
     }
 
-    /// The progress, and the cause of a failure. `worked` is [`works`] from before the change.
-    pub fn observe(&mut self, seen: View<'_>, worked: bool) -> (Progress, String) {
+    /// The progress, and the cause of a failure. Only a machine that `worked_before` before the change can fail.
+    pub fn observe(&mut self, seen: View<'_>, worked_before: bool) -> (Progress, String) {
         let restart = seen.restart;
         let Data::Member { role, .. } = seen.record.data else { return Default::default() };
-        if let Some(cause) = restart.settings.failed.as_ref().filter(|_| worked) {
+        if worked_before && let Some(cause) = &restart.settings.failed {
             return (Progress::Failed, cause.clone());
         }
-        let is_left_alone = seen.k3s.stopped_by_hand || !can_pass(seen, role);
+        let cannot_be_judged = seen.k3s.stopped_by_hand || !can_pass(seen, role);
         let must_restart = !restart.changed.is_empty() || may_have_changed(seen);
-        if must_restart || is_left_alone {
+        // The trial starts over once k3s has restarted, and enough servers are up for it to become healthy.
+        if must_restart || cannot_be_judged {
             *self = Self { restarts: self.restarts || must_restart, ..Self::default() };
             let waits = must_restart || seen.k3s.stopped_by_hand;
             return (if waits { Progress::Waiting } else { Progress::Trying }, String::new());
         }
-        let trial_age = seen.age(*self.began.get_or_insert(seen.now));
-        if let Some(unhealthy) = restart.health.unhealthy.as_ref().filter(|_| worked) {
+        let trial_age = seen.age(*self.began_at.get_or_insert(seen.now));
+        if worked_before && let Some(unhealthy) = &restart.health.unhealthy {
             self.healthy_since = None;
             let (limit, cause) = limit_and_cause(seen, &unhealthy.cause);
             return if trial_age >= limit {
@@ -114,21 +117,21 @@ impl RevisionTrial {
 /// The settings that must be the same on all servers, and that a peer has with another value.
 pub fn differences(seen: View<'_>, claim: &Claim) -> Vec<String> {
     let theirs = seen.peers.peers.get(&claim.owner).and_then(|peer| peer.parameters.as_ref());
-    let Some(theirs) = theirs.filter(|_| claim.eligible && claim.parameters != seen.core.parameters().hash)
-    else {
+    let Some(theirs) = theirs else { return Vec::new() };
+    if !claim.eligible || claim.parameters == seen.core.parameters().hash {
         return Vec::new();
-    };
+    }
     let (ours, theirs) = (&seen.core.parameters().values.0, &theirs.0);
     let keys = ours.keys().chain(theirs.keys().filter(|key| !ours.contains_key(*key)));
     // `founders` is ignored, because it matters only until the cluster exists.
     keys.filter(|key| *key != "founders" && ours.get(*key) != theirs.get(*key)).cloned().collect()
 }
 
-/// Whether a change should be making progress.
+/// Whether a change should be making progress. One that this machine has refused is not expected to.
 pub fn is_change_pending(seen: View<'_>) -> bool {
     let Some(own) = own(seen).filter(|own| own.refuses <= own.stamp) else { return false };
     let is_rolling = own.stamp.as_ref().is_some_and(|stamp| stamp.stage == Stage::Rolling);
-    is_rolling && !seen.core.is_paused() || lacks(seen).is_some()
+    (is_rolling && !seen.core.is_paused()) || lacks(seen).is_some()
 }
 
 pub fn describe_stall(warning: &Why) -> Why {
@@ -140,7 +143,7 @@ pub fn describe_stall(warning: &Why) -> Why {
 pub fn warning(seen: View<'_>) -> Option<Why> {
     let stamp = own(seen)?.stamp.as_ref();
     if let Some(why) = lacks(seen) {
-        return Some(why).filter(|_| seen.record.data != Data::None);
+        return (seen.record.data != Data::None).then_some(why);
     }
     if let Some(stamp) = stamp.filter(|stamp| stamp.stage == Stage::Rolling) {
         let detail = format!("revision {} of the cluster's settings is being rolled out", stamp.number);
@@ -151,8 +154,10 @@ pub fn warning(seen: View<'_>) -> Option<Why> {
 }
 
 fn report_difference(seen: View<'_>, stamp: Option<&Stamp>) -> Option<Why> {
-    let is_settled = |its: &RevisionClaim| {
-        its.overrides.is_empty() && its.stamp.as_ref() == stamp && its.progress == Progress::Applied
+    let is_settled = |revision: &RevisionClaim| {
+        revision.overrides.is_empty()
+            && revision.stamp.as_ref() == stamp
+            && revision.progress == Progress::Applied
     };
     if !seen.record.is_member_server() || !own(seen).is_some_and(is_settled) {
         return None;

@@ -56,10 +56,9 @@ pub struct Snapshot<'a> {
 /// Why a machine has not applied `copy` yet, as text that follows its name. `None` once it has.
 pub fn describe_progress(machine: &Machine, copy: &Stamp) -> Option<String> {
     let Some(claim) = &machine.revision else { return Some("has not reported its settings".to_owned()) };
-    let has_copy = claim
-        .stamp
-        .as_ref()
-        .is_some_and(|its| its >= copy || its.stage == Stage::Rolling && its.at(Stage::Done) == *copy);
+    let is_same_change_rolling =
+        |stamp: &Stamp| stamp.stage == Stage::Rolling && stamp.at(Stage::Done) == *copy;
+    let has_copy = claim.stamp.as_ref().is_some_and(|stamp| stamp >= copy || is_same_change_rolling(stamp));
     let subject = if copy.stage == Stage::Undone { "the rollback" } else { "the change" };
 
     Some(match claim.progress {
@@ -104,11 +103,12 @@ impl Snapshot<'_> {
         let own = self.overview.machines.first().and_then(|own| own.revision.as_ref());
 
         let state = if let Some(saved) = self.saved.as_ref().filter(|saved| saved.stamp >= *stamp) {
-            // The contents are compared too, because two commands on one server may have the same stamp.
             let is_same = saved.stamp.at(stamp.stage) == *stamp;
             // The stamp may also have moved on, because an import can follow the end of a change at once.
             let has_ended = saved.stamp.number == stamp.number && saved.stamp.stage > Stage::Rolling;
-            if (is_same || has_ended && stamp.stage == Stage::Rolling) && saved.after == *after {
+            let is_stamp_ours = is_same || (has_ended && stamp.stage == Stage::Rolling);
+            // The contents are compared too, because two commands on one server may have the same stamp.
+            if is_stamp_ours && saved.after == *after {
                 return Ok(saved);
             }
             let detail = format!("another change was made on {}, and that one counts", saved.stamp.by);
@@ -134,8 +134,9 @@ impl Snapshot<'_> {
             return self.answer(*state, Vec::new());
         }
 
-        let own = self.overview.machines.is_empty().then_some(&self.status.node.name);
-        let mut pending = self.overview.awaited.first().or(own);
+        // An overview without machines means that even this server has not answered yet.
+        let this_server = self.overview.machines.is_empty().then_some(&self.status.node.name);
+        let mut pending = self.overview.awaited.first().or(this_server);
         for Machine { name, revision, .. } in &self.overview.machines {
             let Some(claim) = revision else { continue };
             match Vote::of(claim, &self.submitted.stamp) {
@@ -156,14 +157,11 @@ impl Snapshot<'_> {
         let mut steps = Vec::new();
         for machine in self.overview.machines.iter().filter(|machine| machine.revision.is_some()) {
             let progress = describe_progress(machine, &saved.stamp);
-            steps.push(Step::new(
-                progress.is_none(),
-                &machine.name,
-                progress.unwrap_or_else(|| "done".to_owned()),
-            ));
+            let is_done = progress.is_none();
+            steps.push(Step::new(is_done, &machine.name, progress.unwrap_or_else(|| "done".to_owned())));
         }
         steps.extend(self.overview.awaited.iter().map(|name| Step::new(false, name, "has not reported yet")));
-        let is_settled =
+        let have_all_finished =
             !steps.is_empty() && steps.iter().all(|step| step.stage == muster_core::order::Stage::Done);
 
         let number = saved.stamp.number;
@@ -181,13 +179,13 @@ impl Snapshot<'_> {
                     Blocker::new(Cause::Failed, format!("Revision {number} {verb} back. {machine}: {cause}"))
                         .on(machine)
                 };
-                if is_settled {
+                if have_all_finished {
                     State::Refused(blocker("was taken"))
                 } else {
                     State::Waiting(blocker("is being rolled"))
                 }
             }
-            (Stage::Undone, _) if is_settled => State::Done,
+            (Stage::Undone, _) if have_all_finished => State::Done,
             _ => self.find_blocker().map_or(State::Running, State::Waiting),
         };
         self.answer(state, steps)
@@ -198,24 +196,24 @@ impl Snapshot<'_> {
             return find_parked_blocker(self.status);
         }
 
-        let find_at = |progress| {
+        let find_machine_at = |progress| {
             let mut machines = self.overview.machines.iter();
             machines.find(|machine| machine.revision.as_ref().is_some_and(|claim| claim.progress == progress))
         };
-        if find_at(Progress::Receiving).or(find_at(Progress::Trying)).is_some() {
+        if find_machine_at(Progress::Receiving).or(find_machine_at(Progress::Trying)).is_some() {
             return None;
         }
 
-        let Some(waiting) = find_at(Progress::Waiting) else {
+        let Some(waiting) = find_machine_at(Progress::Waiting) else {
             return Some(blame_machine(
                 Cause::Silent,
                 self.overview.awaited.first()?,
                 "has not reported yet",
             ));
         };
-        let own = self.status.why.iter().find(|why| why.rule == Rule::K3sSettingsChanged);
+        let own_wait = self.status.why.iter().find(|why| why.rule == Rule::K3sSettingsChanged);
         let blocker =
-            find_cluster_blocker(self.status).or_else(|| Some(Blocker::from_reason(Cause::Turn, own?)));
+            find_cluster_blocker(self.status).or_else(|| Some(Blocker::from_reason(Cause::Turn, own_wait?)));
         blocker.or_else(|| Some(blame_machine(Cause::Turn, &waiting.name, "waits for its turn")))
     }
 }

@@ -1,6 +1,5 @@
 //! Decides when a change of the cluster's settings may begin, and when its rollout has succeeded or failed. No
-//! progress is stored: every server derives the result from the machines' claims (the state that each gossips). A
-//! stamp identifies one revision of the settings at one stage, such as proposed or rolling.
+//! progress is stored: every server derives the result from the machines' claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -92,7 +91,7 @@ pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str
     let is_rolling = copy.stamp.stage == Stage::Rolling;
 
     if is_rolling {
-        // A copy from Muster 0.3.0 lists no machines.
+        // Also wait for the voters that have the copy, because Muster 0.3.0 leaves `checked_by` empty.
         let voters =
             seen.heard().filter(|claim| has_copy(claim) && seen.record.voters.contains_key(&claim.name));
         awaited.extend(voters.map(|claim| &*claim.name));
@@ -101,10 +100,12 @@ pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str
     }
 
     for (claim, is_live) in seen.claims() {
-        let has_applied = has_copy(claim) && of(claim).is_some_and(|its| its.progress == Progress::Applied);
+        let has_applied =
+            has_copy(claim) && of(claim).is_some_and(|theirs| theirs.progress == Progress::Applied);
         let is_out = claim.asks() == Some(Ask::Leaving) || claim.role == Role::Undecided;
         // Only a recent stamp counts, because an older one may be from an earlier machine of the same name.
-        let has_left = is_out && stamp(claim).is_some_and(|its| its.number + 1 >= copy.stamp.number);
+        let has_left = is_out && stamp(claim).is_some_and(|theirs| theirs.number + 1 >= copy.stamp.number);
+        // Once the change has ended, only machines that were never heard are still awaited.
         if is_live || !is_rolling || has_applied || has_left {
             awaited.remove(&*claim.name);
         }
@@ -134,13 +135,14 @@ impl Rollout {
         let mut is_done = true;
         for (name, claim) in list_claims(seen, own) {
             let has_copy = claim.stamp.as_ref() == Some(&copy.stamp);
-            if has_copy && claim.progress == Progress::Failed || claim.refuses.as_ref() == Some(&copy.stamp) {
+            let has_failed = has_copy && claim.progress == Progress::Failed;
+            if has_failed || claim.refuses.as_ref() == Some(&copy.stamp) {
                 return Some(Err(Failure { machine: name.to_owned(), cause: brief(&claim.cause) }));
             }
             is_done &= has_copy && claim.progress == Progress::Applied;
         }
 
-        // A server that is cut off must not blame the others.
+        // A server that is cut off must not blame the others, so it keeps restarting their timers.
         let is_cut_off = !can_pass(seen, Role::Server) && !seen.core.serves();
         let awaited = list_awaited(seen, copy);
         self.silent_since.retain(|name, _| awaited.contains(&**name) && !is_cut_off);

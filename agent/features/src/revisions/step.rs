@@ -1,4 +1,4 @@
-//! The steps on the cluster's settings.
+//! The steps with which a machine keeps its copy of the cluster's settings, and the files from it, up to date.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use muster_core::types::Rule;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RevisionStep {
-    /// Take the newest copy, and bring this machine's files up to it. A new change asks the table itself, when the keeper
-    /// takes its request.
+    /// Save the newest copy, and update this machine's files from it. The step declares no admission, because
+    /// `RevisionKeeper::take_request` checks that for each new change.
     Follow,
-    /// Ask another machine for this newer copy. The pause after a request does not delay the next stage.
+    /// Ask another machine for this newer copy. The rate limit is per stamp, so it does not delay the next copy.
     Fetch(Stamp),
     /// After `muster reset`, the files of the old cluster must not reach a new one.
     RemoveFiles,

@@ -37,11 +37,12 @@ impl UrgentRestart {
             return false;
         }
 
-        let lasts = seen.age(*self.broken_since.get_or_insert(seen.now)) >= BROKEN_AFTER;
+        let has_lasted = seen.age(*self.broken_since.get_or_insert(seen.now)) >= BROKEN_AFTER;
         // After a split of the cluster, or while servers have different keys for Secrets, a restart may lose data.
-        let risks_data =
-            [Hazard::Split, Hazard::KeysDiffer].iter().any(|one| seen.core.hazard(*one).yes().is_some());
-        lasts && !risks_data && !waits_for_earlier_server(seen)
+        let risks_data = [Hazard::Split, Hazard::KeysDiffer]
+            .iter()
+            .any(|hazard| seen.core.hazard(*hazard).yes().is_some());
+        has_lasted && !risks_data && !waits_for_earlier_server(seen)
     }
 }
 
@@ -58,7 +59,7 @@ fn waits_for_earlier_server(seen: View<'_>) -> bool {
             || claim.restart.unhealthy.is_some()
     };
     let must_restart = |claim: &Claim| {
-        of(claim).is_some_and(|its| matches!(its.progress, Progress::Receiving | Progress::Waiting))
+        of(claim).is_some_and(|revision| matches!(revision.progress, Progress::Receiving | Progress::Waiting))
     };
     seen.other_servers().any(|claim| claim.name < seen.node.name && is_broken(claim) && must_restart(claim))
 }

@@ -1,6 +1,7 @@
-//! Rotates the encryption key for Secrets in k3s's three steps. One server, called the driver here, takes a step
-//! and restarts, and then the other servers restart. The driver is the server where `muster secrets rotate` ran.
-//! For a cluster's first key it is the healer (the server that holds the Lease for repairs).
+//! Rotates the encryption key for Secrets in k3s's three steps (prepare, rotate, reencrypt), and reports servers
+//! whose keys differ. One server, called the driver here, takes a step and restarts, and then the others restart.
+//! The driver is the server where `muster secrets rotate` ran. For a cluster's first key it is the healer (the server
+//! that holds the Lease for repairs). Each server's Node shows the state of its keys.
 //!
 //! **No step is taken before every server runs with the keys of the step before.** Otherwise one server would
 //! write Secrets that another one cannot read, or write with a key that is about to be deleted. k3s keeps the
@@ -61,7 +62,7 @@ impl Feature for SecretsKey {
         let seen = seen.with(&*self);
         let mut since = earlier.since.clone();
         track_since(&mut since.keys_behind, seen.now, keys_are_behind(seen));
-        track_since(&mut since.keys_differ, seen.now, with_other_keys(seen).is_some());
+        track_since(&mut since.keys_differ, seen.now, find_server_with_other_keys(seen).is_some());
         track_since(&mut since.rewriting, seen.now, rewrites_secrets(seen));
         self.since = since;
     }
@@ -78,7 +79,7 @@ impl Feature for SecretsKey {
     }
 
     fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<KeysStep>> {
-        keys_change(seen, role)
+        find_due_action(seen, role)
     }
 
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
@@ -90,7 +91,7 @@ impl Feature for SecretsKey {
 
     fn find_hazard(seen: View<'_, Self>, hazard: Hazard) -> Known<Why> {
         match hazard {
-            Hazard::KeysDiffer => has_own_key(seen),
+            Hazard::KeysDiffer => find_key_hazard(seen),
             _ => Known::Absent,
         }
     }
@@ -123,7 +124,7 @@ impl KeysSeen {
 }
 
 /// The keys on the driver's disk, if its k3s is certain to use them: it started with them, or no step was taken.
-fn loaded<'a>(seen: View<'a, SecretsKey>, request: &KeysRequest) -> Option<&'a KeyState> {
+fn find_loaded_keys<'a>(seen: View<'a, SecretsKey>, request: &KeysRequest) -> Option<&'a KeyState> {
     let keys = &seen.own.keys;
     let state = keys.on_disk.as_ref()?;
     let untouched = *state == request.from && state.next_step() == Some(KeyStep::Prepare);
@@ -133,7 +134,7 @@ fn loaded<'a>(seen: View<'a, SecretsKey>, request: &KeysRequest) -> Option<&'a K
 /// What this server gossips about its keys while it is the driver.
 pub fn keys_claim(seen: View<'_, SecretsKey>) -> Option<KeysClaim> {
     let request = seen.own.request.as_ref()?;
-    Some(KeysClaim { loaded: loaded(seen, request).cloned() })
+    Some(KeysClaim { loaded: find_loaded_keys(seen, request).cloned() })
 }
 
 /// The rotation's state in the queue of operations. k3s saves the keys some time after a step, so the step is
@@ -149,17 +150,20 @@ fn state_of_driver(driver: &KeysClaim) -> QueueState {
 /// the other servers.
 fn keys_are_behind(seen: View<'_, SecretsKey>) -> bool {
     let Some(own) = &seen.own.keys.on_disk else { return false };
-    let driven = seen.other_servers().filter_map(|claim| claim.restart.keys.as_ref()?.loaded.as_ref());
+    let keys_of_drivers =
+        seen.other_servers().filter_map(|claim| claim.restart.keys.as_ref()?.loaded.as_ref());
     let nodes = seen.own.request.as_ref().and(seen.nodes.yes()).into_iter().flatten();
-    let shown = nodes.filter(|node| node.name != seen.node.name).filter_map(|node| node.keys.as_ref());
-    driven.chain(shown).any(|theirs| own.is_behind(theirs))
+    let keys_on_nodes =
+        nodes.filter(|node| node.name != seen.node.name).filter_map(|node| node.keys.as_ref());
+    keys_of_drivers.chain(keys_on_nodes).any(|theirs| own.is_behind(theirs))
 }
 
 /// Whether every server has the new key, and no other one.
 pub fn keys_are_rotated(seen: View<'_, SecretsKey>) -> bool {
     let Some(request) = &seen.own.request else { return false };
-    loaded(seen, request)
-        .is_some_and(|state| state.is_finished_since(&request.from) && straggler(seen, state).is_none())
+    find_loaded_keys(seen, request).is_some_and(|state| {
+        state.is_finished_since(&request.from) && describe_straggler(seen, state).is_none()
+    })
 }
 
 /// Whether this server or another one drives a change.
@@ -168,29 +172,31 @@ fn is_driven(seen: View<'_, SecretsKey>) -> bool {
 }
 
 /// This server's keys, if the change to the cluster's first key is wanted or half done, and has no driver.
-fn awaiting_driver(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
+fn keys_awaiting_driver(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
     let keys = &seen.own.keys;
-    let state = keys.on_disk.as_ref().filter(|_| seen.record.is_member_server())?;
+    let state = keys.on_disk.as_ref()?;
     // A single key identifies the first change, because every later change has two keys until it ends.
-    let begun = keys.count == Known::Yes(1) && state.next_step() != Some(KeyStep::Prepare);
-    (!is_driven(seen) && (begun || keys.wanted && keys.count == Known::Yes(0))).then_some(state)
+    let is_half_done = keys.count == Known::Yes(1) && state.next_step() != Some(KeyStep::Prepare);
+    let is_wanted = keys.wanted && keys.count == Known::Yes(0);
+    (seen.record.is_member_server() && !is_driven(seen) && (is_half_done || is_wanted)).then_some(state)
 }
 
 /// Why no server starts as the driver for the first key.
-fn first_key_waits(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Cow<'static, str>> {
+fn find_first_key_wait(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Cow<'static, str>> {
     if let Some(obstacle) = seen.own.keys.obstacle {
         return Some(obstacle.into());
     }
-    let few = "with fewer than three servers, the API is down during each restart. To begin: muster secrets rotate --yes";
-    // A driver that takes over restarts the servers that are behind.
-    let begins = state.is_start().then(|| straggler(seen, state)).flatten();
-    begins.or_else(|| restart_stops_api(voters(seen.core.members()).count()).then(|| few.into()))
+    let too_few_servers = "with fewer than three servers, the API is down during each restart. To begin: muster secrets rotate --yes";
+    // Only a fresh start waits for the other servers. A driver that takes over restarts those that are behind.
+    let wait_for_server = if state.is_start() { describe_straggler(seen, state) } else { None };
+    wait_for_server
+        .or_else(|| restart_stops_api(voters(seen.core.members()).count()).then(|| too_few_servers.into()))
 }
 
 /// The request that makes the healer the driver for a cluster's first key, to begin that change or to resume it.
 pub fn first_key_request(seen: View<'_, SecretsKey>) -> Option<KeysRequest> {
-    let state = awaiting_driver(seen)?;
-    (seen.core.is_healer() && first_key_waits(seen, state).is_none())
+    let state = keys_awaiting_driver(seen)?;
+    (seen.core.is_healer() && find_first_key_wait(seen, state).is_none())
         .then(|| KeysRequest { from: state.clone() })
 }
 
@@ -209,20 +215,21 @@ fn own_keys(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
 }
 
 /// Another server whose keys differ from this one's by more than a step, with the keys that its Node shows.
-fn with_other_keys(seen: View<'_, SecretsKey>) -> Option<(&str, Option<&KeyState>)> {
+fn find_server_with_other_keys(seen: View<'_, SecretsKey>) -> Option<(&str, Option<&KeyState>)> {
     let own = own_keys(seen)?;
     let is_voter = |name: &str| name != seen.node.name && has_vote(seen.core.members(), name);
     let others = seen.nodes.yes()?.iter().filter(|node| is_voter(&node.name));
     others.map(|node| (node.name.as_str(), node.keys.as_ref())).find(|(name, theirs)| {
-        // A server that is off takes the datastore's keys when it starts. Keys that servers made themselves
-        // are not in the datastore.
+        // A server that is off does not count, because it takes the datastore's keys when it starts. The exception
+        // is keys that each server made itself and never rotated, because the datastore does not have those.
         let serves = seen.other_servers().any(|claim| claim.name == *name && claim.serves());
         theirs.map_or(serves, |theirs| {
             let in_step = theirs == own
                 || theirs.is_behind(own)
                 || own.is_behind(theirs)
                 || theirs.next_step().is_none();
-            !in_step && (serves || own.is_start() && theirs.is_start())
+            let are_self_made = own.is_start() && theirs.is_start();
+            !in_step && (serves || are_self_made)
         })
     })
 }
@@ -230,7 +237,7 @@ fn with_other_keys(seen: View<'_, SecretsKey>) -> Option<(&str, Option<&KeyState
 /// Reports servers that cannot read each other's Secrets. A restart or a replacement could make that worse.
 fn keys_differ(seen: View<'_, SecretsKey>) -> Option<Why> {
     seen.own.since.keys_differ.filter(|since| seen.age(*since) >= ANNOTATION_DELAY)?;
-    let (name, theirs) = with_other_keys(seen)?;
+    let (name, theirs) = find_server_with_other_keys(seen)?;
     let own = own_keys(seen)?;
     let next = match theirs {
         Some(theirs) if !own.is_start() || !theirs.is_start() => {
@@ -247,7 +254,7 @@ fn keys_differ(seen: View<'_, SecretsKey>) -> Option<Why> {
 }
 
 /// Whether this server has a key that another one lacks. That is unknown until the Nodes have caught up.
-fn has_own_key(seen: View<'_, SecretsKey>) -> Known<Why> {
+fn find_key_hazard(seen: View<'_, SecretsKey>) -> Known<Why> {
     if let Known::Unknown(unread) = &seen.own.keys.count
         && own_keys(seen).is_none()
         && seen.find_node(&seen.node.name).is_none()
@@ -258,7 +265,7 @@ fn has_own_key(seen: View<'_, SecretsKey>) -> Known<Why> {
     match (keys_differ(seen), seen.nodes) {
         (Some(why), _) => Known::Yes(why),
         (None, Known::Unknown(unread)) if seen.own.keys.may_have_keys() => Known::Unknown(unread.clone()),
-        _ if with_other_keys(seen).is_some() => {
+        _ if find_server_with_other_keys(seen).is_some() => {
             Known::unknown("the keys of the other servers", "their Nodes may be out of date")
         }
         _ => Known::Absent,
@@ -266,13 +273,13 @@ fn has_own_key(seen: View<'_, SecretsKey>) -> Known<Why> {
 }
 
 /// Describes the first server that may not use the keys `state` yet. `None` if every server is certain to.
-fn straggler(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Cow<'static, str>> {
+fn describe_straggler(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Cow<'static, str>> {
     let Some((members, nodes)) = seen.k3s.members.yes().zip(seen.nodes.yes()) else {
         return Some("waits until the servers are listed".into());
     };
     let keys_of = |name: &str| seen.find_node(name)?.keys.as_ref();
     if let Some(member) =
-        members.iter().find(|one| keys_of(&one.node).is_some_and(|keys| keys.next_step().is_none()))
+        members.iter().find(|member| keys_of(&member.node).is_some_and(|keys| keys.next_step().is_none()))
     {
         let name = &member.node;
         return Some(
@@ -312,9 +319,13 @@ fn straggler(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Cow<'static
 
 /// What the rotation needs next on this server: a restart that loads keys, or k3s's next step. A `hold` is the
 /// reason why that must wait.
-fn keys_change(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysStep>> {
+fn find_due_action(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysStep>> {
     let restart = seen.restart;
-    let state = seen.own.keys.on_disk.as_ref().filter(|_| role == Role::Server)?;
+    if role != Role::Server {
+        return None;
+    }
+    let state = seen.own.keys.on_disk.as_ref()?;
+    // Without a `step`, the action is a restart of k3s.
     let due = |detail: &str, hold, step: Option<KeyStep>| Due {
         operation: if step.is_some() { Operation::RotateKey } else { Operation::LoadKey },
         rule: Rule::SecretsKeyChanging,
@@ -326,17 +337,17 @@ fn keys_change(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysStep>> 
     };
     if let Some(since) = seen.own.since.keys_behind {
         let has_restarted = restart.restarted.is_some_and(|at| at > since);
-        let hold = "k3s has restarted, and still has the old ones. See journalctl -u k3s, then: systemctl restart k3s";
-        let unset = seen.own.keys.count == Known::Yes(0) && !seen.own.keys.wanted;
-        let hold = if unset {
+        let restart_did_not_help = "k3s has restarted, and still has the old ones. See journalctl -u k3s, then: systemctl restart k3s";
+        let lacks_setting = seen.own.keys.count == Known::Yes(0) && !seen.own.keys.wanted;
+        let hold = if lacks_setting {
             Some("set secrets-encryption on this server, too")
         } else {
-            has_restarted.then_some(hold)
+            has_restarted.then_some(restart_did_not_help)
         };
         return Some(due("another server has newer keys for Secrets", hold.map(Cow::Borrowed), None));
     }
-    if awaiting_driver(seen).is_some() {
-        let hold = first_key_waits(seen, state).unwrap_or("a server begins it in a moment".into());
+    if keys_awaiting_driver(seen).is_some() {
+        let hold = find_first_key_wait(seen, state).unwrap_or("a server begins it in a moment".into());
         return Some(due("secrets-encryption is set, and Secrets are not encrypted yet", Some(hold), None));
     }
     let request = seen.own.request.as_ref()?;
@@ -353,12 +364,17 @@ fn keys_change(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysStep>> 
         Some(KeyStep::Reencrypt) => "step 2 of 3: the servers write Secrets with the new key",
         _ => "step 1 of 3: the servers get a new key for Secrets",
     };
-    if loaded(seen, request).is_none() {
-        let saves = restart.ready_since.is_some_and(|at| seen.age(at) < SAVE_DELAY);
-        let again = just_restarted(seen.shared()).filter(|_| restart.restarted > restart.ready_since);
-        return Some(due(detail, saves.then_some("k3s saves the keys".into()).or(again), None));
+    if find_loaded_keys(seen, request).is_none() {
+        let hold = if restart.ready_since.is_some_and(|at| seen.age(at) < SAVE_DELAY) {
+            Some("k3s saves the keys".into())
+        } else if restart.restarted > restart.ready_since {
+            just_restarted(seen.shared())
+        } else {
+            None
+        };
+        return Some(due(detail, hold, None));
     }
-    match (straggler(seen, state), state.next_step()) {
+    match (describe_straggler(seen, state), state.next_step()) {
         (None, Some(_)) if is_finished => None,
         (None, None) => Some(due(detail, Some("see: k3s secrets-encrypt status".into()), None)),
         (hold, step) => Some(due(detail, hold.or(seen.own.keys.obstacle.map(Cow::Borrowed)), step)),

@@ -99,10 +99,10 @@ fn servers_with_different_keys_need_a_person_and_are_not_restarted() {
 fn an_unreadable_key_may_be_the_only_one_if_its_server_has_no_node() {
     let mut seen = servers(1, ["", "", ""]);
     facts_of::<SecretsKey>(&mut seen).keys.count = Known::unknown("the key file", "I/O error");
-    assert!(has_own_key(view_of(&seen)).is_absent(), "its Node shows that it has never had a key");
+    assert!(find_key_hazard(view_of(&seen)).is_absent(), "its Node shows that it has never had a key");
 
     heal_of(&mut seen).nodes = Known::Yes(vec![node(2), node(3)]);
-    assert!(has_own_key(view_of(&seen)).is_unknown());
+    assert!(find_key_hazard(view_of(&seen)).is_unknown());
 }
 
 #[test]

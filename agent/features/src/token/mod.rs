@@ -6,9 +6,8 @@
 //! done:  the old one is retired
 //! ```
 //!
-//! A machine advances a stage once every live member reports the previous one in its claim (the state that it
-//! gossips), so no machine sends with a token that another cannot read. A stale view only makes it wait. Each step
-//! is saved before it is taken.
+//! A machine advances a stage once every live member reports the previous one in its claim, so no machine sends
+//! with a token that another cannot read. A stale view only makes it wait. Each step is saved before it is taken.
 //!
 //! Workers take no part in these stages. Afterwards the servers answer a worker's polls by saying that its token is
 //! retired, and the worker asks them for the new one.
@@ -42,7 +41,7 @@ impl Feature for Token {
     type Step = TokenStep;
 
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<TokenStep> {
-        Work::of(change(seen, settings))
+        Work::of(next_step(seen, settings))
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
@@ -109,32 +108,44 @@ type TokenRule = fn(View<'_, Token>, &Settings, &TokenSeen) -> Option<TokenStep>
 
 /// The first matching rule decides. A token's members are listed before it advances, so that it waits for the
 /// right machines.
-const CHANGING: &[TokenRule] =
-    &[accepts, unlists_removed, lists_members, lists_newcomers, lists_workers, advances, restarts, asks];
-const ON_A_WORKER: &[TokenRule] = &[accepts, asks_for_worker_token];
+const MEMBER_RULES: &[TokenRule] = &[
+    accept_received,
+    unlist_removed,
+    list_members,
+    list_newcomers,
+    list_workers,
+    advance_stage,
+    schedule_restart,
+    ask_for_token,
+];
+const WORKER_RULES: &[TokenRule] = &[accept_received, ask_for_worker_token];
 
-fn change(seen: View<'_, Token>, settings: &Settings) -> Option<TokenStep> {
-    let own = seen.own.tokens.as_ref().filter(|_| seen.record.certificate.is_some())?;
-    let rules = if seen.own.claim.worker { ON_A_WORKER } else { CHANGING };
+fn next_step(seen: View<'_, Token>, settings: &Settings) -> Option<TokenStep> {
+    seen.record.certificate.as_ref()?;
+    let own = seen.own.tokens.as_ref()?;
+    let rules = if seen.own.claim.worker { WORKER_RULES } else { MEMBER_RULES };
     rules.iter().find_map(|rule| rule(seen, settings, own))
 }
 
 /// Accepts a token from another machine, unless the local one is newer or at a later stage.
-fn accepts(_: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
-    let (given, succeeds) = own.received.as_ref()?;
-    let better = match &own.next {
+fn accept_received(_: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let (offered, is_successor) = own.received.as_ref()?;
+    let is_better = match &own.next {
         None => true,
-        Some(own) if own.id == given.id => (given.stage, given.leaked) > (own.stage, own.leaked),
+        Some(saved) if saved.id == offered.id => {
+            (offered.stage, offered.leaked) > (saved.stage, saved.leaked)
+        }
         // Of two tokens that were created concurrently, the higher one wins everywhere.
-        Some(own) => *succeeds || own.stage == Stage::Known && given.id > own.id,
+        Some(saved) => *is_successor || (saved.stage == Stage::Known && offered.id > saved.id),
     };
-    better.then_some(TokenStep::Accept)
+    is_better.then_some(TokenStep::Accept)
 }
 
 /// Drops removed machines from the token's recipients. The lists are saved, so that these machines stay excluded
 /// when their removal is no longer announced.
-fn unlists_removed(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
-    let (next, removed) = (own.next.as_ref()?, &seen.peers.removed);
+fn unlist_removed(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let next = own.next.as_ref()?;
+    let removed = &seen.peers.removed;
     let mut members = next.members.clone();
     members.retain(|id| !removed.contains(id) || *id == seen.node.id);
     if members != next.members {
@@ -144,23 +155,23 @@ fn unlists_removed(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Opti
 }
 
 /// Makes the first list of the machines that get the new token. After a leak, only live machines are listed.
-fn lists_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+fn list_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.members.is_empty())?;
     // Include machines that are off: they ask when they return.
     let cluster = &seen.record.certificate.as_ref()?.cluster_id;
     let heard =
         seen.heard().filter(|claim| claim.is_of(cluster) && !claim.token.worker).map(|claim| &claim.owner);
     let is_live = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.live);
-    let is_doubted = |id: &&NodeId| next.leaked || next.left_out.contains(*id);
+    let must_be_live = |id: &&NodeId| next.leaked || next.left_out.contains(*id);
     // The ledger still remembers a machine after it was given a worker token, so workers are filtered out.
     let is_worker = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.claim.token.worker);
     let known = heard.chain(seen.record.peers.keys().filter(|id| !is_worker(id)));
-    let known = known.filter(|id| (!is_doubted(id) || is_live(id)) && !seen.peers.removed.contains(*id));
+    let known = known.filter(|id| (!must_be_live(id) || is_live(id)) && !seen.peers.removed.contains(*id));
     Some(TokenStep::List(known.chain([&seen.node.id]).cloned().collect()))
 }
 
 /// Adds machines that boot during the change, because they may join with the old token and then be shut out.
-fn lists_newcomers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+fn list_newcomers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.stage != Stage::Done && !next.leaked)?;
     let cluster = &seen.record.certificate.as_ref()?.cluster_id;
     let may_join =
@@ -173,7 +184,7 @@ fn lists_newcomers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Opti
 
 /// Lists the workers that get the new worker token. Every server adds those that it knows, because a server that
 /// has just restarted may not know them all.
-fn lists_workers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+fn list_workers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.stage != Stage::Done && !next.leaked)?;
     let cluster = &seen.record.certificate.as_ref()?.cluster_id;
 
@@ -190,31 +201,32 @@ fn lists_workers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option
     (is_server(seen.record) && workers != next.workers).then_some(TokenStep::ListWorkers(workers))
 }
 
-fn advances(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+fn advance_stage(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref()?;
-    let whole = match is_server(seen.record) {
+    let sees_enough_servers = match is_server(seen.record) {
         true => is_used_by_most(seen.shared(), settings),
         false => seen.live().any(|claim| claim.role == Role::Server),
     };
-    let stage = after(next.stage, &next.id, &RotationView { whole, members: awaited(seen, next) });
+    let group = RotationView { sees_enough_servers, members: list_awaited(seen, next) };
+    let stage = next_stage(next.stage, &next.id, &group);
     (stage != next.stage).then_some(TokenStep::Reach(stage))
 }
 
 /// Schedules Muster's restart once the change is done, staggered by node ID.
-fn restarts(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+fn schedule_restart(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.stage == Stage::Done && next.id != own.began)?;
     // A machine that has not joined restarts at once: only the restart gives it k3s's new passwords, and the
     // servers may have deleted the old ones by the time it joins.
     if matches!(seen.record.data, Data::None | Data::Joining { .. }) {
         return Some(TokenStep::RestartAfter(Duration::ZERO));
     }
-    let place = awaited(seen, next).iter().filter(|claim| claim.owner < seen.node.id).count();
+    let place = list_awaited(seen, next).iter().filter(|claim| claim.owner < seen.node.id).count();
     let wait = RESTART_SPACING * (1 + u32::try_from(place.min(9)).unwrap_or_default());
     (!own.restarts).then_some(TokenStep::RestartAfter(wait))
 }
 
 /// Requests a token that others have and this machine lacks.
-fn asks(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+fn ask_for_token(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let is_newer = |id: &String| match &own.next {
         Some(next) if next.stage == Stage::Known => *id > next.id,
         Some(next) => *id != next.id,
@@ -222,77 +234,78 @@ fn asks(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Option<T
     };
     let offers =
         |claim: &&Claim| claim.role == Role::Server && claim.token.knows.as_ref().is_some_and(is_newer);
-    let offered =
-        holders(seen).filter(offers).map(|claim| SocketAddr::new(claim.address, settings.gossip_port));
-    let remembered = seen.record.peers.values().filter(|_| seen.peers.retired).map(|peer| peer.address);
-    let at: Vec<SocketAddr> = offered.chain(remembered).collect();
-    (!at.is_empty()).then_some(TokenStep::Ask(at))
+    let servers = list_token_holders(seen).filter(offers);
+    let mut addresses =
+        Vec::from_iter(servers.map(|claim| SocketAddr::new(claim.address, settings.gossip_port)));
+    // With a retired token this machine gets no gossip, so it asks the peers in its ledger.
+    if seen.peers.retired {
+        addresses.extend(seen.record.peers.values().map(|peer| peer.address));
+    }
+    (!addresses.is_empty()).then_some(TokenStep::Ask(addresses))
 }
 
-fn asks_for_worker_token(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
-    let at: Vec<SocketAddr> = seen.record.peers.values().map(|peer| peer.address).collect();
-    (seen.peers.retired && !own.restarts && !at.is_empty()).then_some(TokenStep::Ask(at))
+fn ask_for_worker_token(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let addresses: Vec<SocketAddr> = seen.record.peers.values().map(|peer| peer.address).collect();
+    (seen.peers.retired && !own.restarts && !addresses.is_empty()).then_some(TokenStep::Ask(addresses))
 }
 
 /// Names the machines that a change waits for.
 pub fn progress(seen: View<'_, Token>) -> Option<Why> {
     let next = seen.own.tokens.as_ref()?.next.as_ref().filter(|next| next.stage != Stage::Done)?;
-    let missing = behind(next.stage, &next.id, &RotationView { whole: true, members: awaited(seen, next) });
+    let group = RotationView { sees_enough_servers: true, members: list_awaited(seen, next) };
+    let missing = list_members_behind(next.stage, &next.id, &group);
     let waits = if missing.is_empty() {
         "every machine that answers has it".to_owned()
     } else {
         format!("these machines do not have it yet: {}", missing.join(", "))
     };
-    let does = if next.stage == Stage::Known { "distributed" } else { "put to use" };
-    let after =
+    let activity = if next.stage == Stage::Known { "distributed" } else { "put to use" };
+    let advice =
         "continues by itself. If a machine is listed for minutes, upgrade Muster there or power it off";
-    Some(Why::new(Rule::TokenChanging, format!("the new token is being {does}; {waits}"), after))
+    Some(Why::new(Rule::TokenChanging, format!("the new token is being {activity}; {waits}"), advice))
 }
 
 /// The live machines of the cluster that have a cluster token, and were not removed.
-fn holders(seen: View<'_, Token>) -> impl Iterator<Item = &Claim> {
+fn list_token_holders(seen: View<'_, Token>) -> impl Iterator<Item = &Claim> {
     let removed = &seen.peers.removed;
     seen.live_members().filter(move |claim| !claim.token.worker && !removed.contains(&claim.owner))
 }
 
-fn awaited<'a>(seen: View<'a, Token>, next: &TokenChange) -> Vec<&'a Claim> {
-    holders(seen).filter(|claim| is_awaited(claim, next, seen.record)).collect()
+fn list_awaited<'a>(seen: View<'a, Token>, next: &TokenChange) -> Vec<&'a Claim> {
+    list_token_holders(seen).filter(|claim| is_awaited(claim, next, seen.record)).collect()
 }
 
-/// The facts that decide the next step.
 struct RotationView<'a> {
-    /// Whether this machine sees enough of the cluster to judge all of it.
-    whole: bool,
+    sees_enough_servers: bool,
     members: Vec<&'a Claim>,
 }
 
 /// The next stage of the token `id`, or `stage` again if the change must wait.
-fn after(stage: Stage, id: &str, group: &RotationView<'_>) -> Stage {
-    let is = |claimed: &Option<String>| claimed.as_deref() == Some(id);
-    let uses = |claim: &&Claim| is(&claim.token.uses);
-    let knows = |claim: &&Claim| is(&claim.token.knows) || uses(claim);
+fn next_stage(stage: Stage, id: &str, group: &RotationView<'_>) -> Stage {
+    let is_new_token = |claimed: &Option<String>| claimed.as_deref() == Some(id);
+    let uses = |claim: &&Claim| is_new_token(&claim.token.uses);
+    let knows = |claim: &&Claim| is_new_token(&claim.token.knows) || uses(claim);
     match stage {
-        Stage::Known if group.whole && group.members.iter().all(knows) => Stage::Used,
-        Stage::Used if group.whole && group.members.iter().all(uses) => Stage::Done,
+        Stage::Known if group.sees_enough_servers && group.members.iter().all(knows) => Stage::Used,
+        Stage::Used if group.sees_enough_servers && group.members.iter().all(uses) => Stage::Done,
         _ => stage,
     }
 }
 
 /// Names of the members that have not yet taken the step required for the next stage.
-fn behind(stage: Stage, id: &str, group: &RotationView<'_>) -> Vec<String> {
-    let late = group
-        .members
-        .iter()
-        .filter(|claim| after(stage, id, &RotationView { whole: true, members: vec![claim] }) == stage);
+fn list_members_behind(stage: Stage, id: &str, group: &RotationView<'_>) -> Vec<String> {
+    let late = group.members.iter().filter(|claim| {
+        next_stage(stage, id, &RotationView { sees_enough_servers: true, members: vec![claim] }) == stage
+    });
     if stage == Stage::Done { Vec::new() } else { late.map(|claim| claim.name.clone()).collect() }
 }
 
 /// The machines from which this one accepts a token: those that it knew as servers. An agent keeps no list of
 /// voters, so it trusts every peer in its ledger.
 pub fn trusted(record: &Record) -> BTreeSet<NodeId> {
-    let agent = matches!(record.data, Data::Member { role: Role::Agent, .. });
-    let known = record.peers.iter().filter(|(_, peer)| agent || peer.voter).map(|(id, _)| id);
-    let first = record.certificate.iter().flat_map(|born| &born.first_servers);
+    let is_agent = matches!(record.data, Data::Member { role: Role::Agent, .. });
+    let known = record.peers.iter().filter(|(_, peer)| is_agent || peer.voter).map(|(id, _)| id);
+    let first = record.certificate.iter().flat_map(|certificate| &certificate.first_servers);
     known.chain(first).cloned().collect()
 }
 
@@ -300,7 +313,7 @@ pub fn trusted(record: &Record) -> BTreeSet<NodeId> {
 /// machine cannot hold it up. Agents that fall behind learn that their token is retired, and ask for the new one.
 fn is_awaited(claim: &Claim, next: &TokenChange, record: &Record) -> bool {
     next.members.contains(&claim.owner)
-        && (!next.leaked || claim.role == Role::Server && trusted(record).contains(&claim.owner))
+        && (!next.leaked || (claim.role == Role::Server && trusted(record).contains(&claim.owner)))
 }
 
 #[cfg(test)]

@@ -52,7 +52,7 @@ fn play(
         } else {
             let others = (0..4).filter(|other| *other != who);
             let others: Vec<Claim> = others.map(|other| said(group[who].heard[other])).collect();
-            let seen = RotationView { whole: true, members: others.iter().collect() };
+            let seen = RotationView { sees_enough_servers: true, members: others.iter().collect() };
             group[who].stage = group[who].stage.map(|stage| next(stage, NEW, &seen));
         }
         for (a, b) in (0..4).flat_map(|a| (0..4).map(move |b| (a, b))) {
@@ -70,7 +70,7 @@ proptest! {
     fn every_member_understands_every_other_one(
         steps in proptest::collection::vec((0_usize..4, 0_usize..5), 0..200),
     ) {
-        prop_assert_eq!(play(steps, after), Ok(()));
+        prop_assert_eq!(play(steps, next_stage), Ok(()));
     }
 }
 
@@ -89,14 +89,17 @@ fn a_step_that_waits_for_nobody_is_noticed() {
 #[test]
 fn a_machine_that_hears_too_few_takes_no_step_and_names_who_is_late() {
     let (late, ready) = (said(None), said(Some(Stage::Known)));
-    let lonely = RotationView { whole: false, members: vec![&ready] };
-    assert_eq!(after(Stage::Known, NEW, &lonely), Stage::Known);
-    let both = RotationView { whole: true, members: vec![&ready, &late] };
-    assert_eq!(after(Stage::Known, NEW, &both), Stage::Known);
-    assert_eq!(behind(Stage::Known, NEW, &both).join(","), late.name);
+    let lonely = RotationView { sees_enough_servers: false, members: vec![&ready] };
+    assert_eq!(next_stage(Stage::Known, NEW, &lonely), Stage::Known);
+    let both = RotationView { sees_enough_servers: true, members: vec![&ready, &late] };
+    assert_eq!(next_stage(Stage::Known, NEW, &both), Stage::Known);
+    assert_eq!(list_members_behind(Stage::Known, NEW, &both).join(","), late.name);
     // A machine with an older Muster reports no tokens, so the change waits for it.
     let older = claim(&id(2), 1, 1);
-    assert_eq!(after(Stage::Known, NEW, &RotationView { whole: true, members: vec![&older] }), Stage::Known);
+    assert_eq!(
+        next_stage(Stage::Known, NEW, &RotationView { sees_enough_servers: true, members: vec![&older] }),
+        Stage::Known
+    );
 }
 
 pub(super) fn change_to(token: &str, stage: Stage) -> TokenChange {

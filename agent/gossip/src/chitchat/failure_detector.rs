@@ -18,70 +18,64 @@ const REQUIRED_HEARTBEATS: u8 = 2;
 const MAX_GREETINGS: u8 = 3;
 /// Intervals without a sign of life after which a node is pinged directly. In a group of forty, a heartbeat
 /// takes two rounds to spread, and at 10% loss one of them is often lost.
-const SUSPECT: f64 = 1.5;
-/// Like `SUSPECT`, for a node that this member leaves to other watchers. It matters only if both of those fail.
-const SUSPECT_UNWATCHED: u32 = 60;
+const SUSPECT_INTERVALS: f64 = 1.5;
+/// The same, for a node that this member leaves to other watchers. It matters only if both of those fail.
+const UNWATCHED_SUSPECT_INTERVALS: u32 = 60;
 /// Intervals in which a suspect must answer. This is a fixed time, not chitchat's estimate: after a burst of
 /// rounds that estimate expects heartbeats every few milliseconds, and would treat the following silence as
 /// death.
-const ANSWER: f64 = 1.5;
+const ANSWER_INTERVALS: f64 = 1.5;
 /// Pings to a suspect per interval, twelve in all. At 10% loss, all twelve fail twice in a billion times.
 const PINGS_PER_INTERVAL: u32 = 8;
 
 /// Pings to a node that may be back, each time its heartbeat advances.
 const RETURN_PINGS: u8 = 6;
 
-/// What the detector knows about one member.
-struct Heartbeat {
+struct MemberState {
     heartbeat: u64,
     advances: u8,
     greetings: u8,
     /// Pings since its last sign of life.
-    asked: u8,
-    /// The member counted as dead, but its heartbeat has advanced since, so it is pinged to see whether it is
-    /// back.
-    returns: bool,
+    unanswered_pings: u8,
+    /// Whether its heartbeat has advanced since it counted as dead. It is then pinged to see whether it is back.
+    seems_back: bool,
     /// How long it may be silent before it is pinged.
     timeout: Duration,
     /// When it becomes a suspect unless it shows a sign of life.
-    suspect: Instant,
-    /// When it may be pinged again.
-    next: Instant,
+    suspect_at: Instant,
+    next_ping_at: Instant,
 }
 
-impl Heartbeat {
-    fn is_live(&self, now: Instant, answer: Duration) -> bool {
-        self.advances >= REQUIRED_HEARTBEATS && now <= self.suspect + answer
+impl MemberState {
+    fn is_live(&self, now: Instant, answer_timeout: Duration) -> bool {
+        self.advances >= REQUIRED_HEARTBEATS && now <= self.suspect_at + answer_timeout
     }
 
-    fn may_return(&self) -> bool {
-        self.returns && self.asked < RETURN_PINGS
+    fn needs_return_ping(&self) -> bool {
+        self.seems_back && self.unanswered_pings < RETURN_PINGS
     }
 
-    /// Records a sign of life.
-    fn lives(&mut self, now: Instant) {
-        self.suspect = now + self.timeout;
-        (self.returns, self.asked) = (false, 0);
+    fn record_sign_of_life(&mut self, now: Instant) {
+        self.suspect_at = now + self.timeout;
+        (self.seems_back, self.unanswered_pings) = (false, 0);
     }
 }
 
-/// Tracks heartbeats as this node sees them advance.
 pub(super) struct FailureDetector {
     interval: Duration,
-    /// How long a suspect has to answer.
-    answer: Duration,
-    beats: HashMap<ChitchatId, Heartbeat>,
+    answer_timeout: Duration,
+    beats: HashMap<ChitchatId, MemberState>,
 }
 
 impl FailureDetector {
     pub(super) fn new(interval: Duration) -> Self {
-        Self { interval, answer: interval.mul_f64(ANSWER), beats: HashMap::new() }
+        Self { interval, answer_timeout: interval.mul_f64(ANSWER_INTERVALS), beats: HashMap::new() }
     }
 
     /// Records a heartbeat. With `may_be_old`, as in an idle group, an advance is no sign of life, because it may
     /// be many intervals old. The node must then answer a ping.
     pub(super) fn beat(&mut self, now: Instant, id: &ChitchatId, heartbeat: u64, may_be_old: bool) {
-        let answer = self.answer;
+        let answer_timeout = self.answer_timeout;
         match self.beats.get_mut(id) {
             Some(beat) if heartbeat > beat.heartbeat => {
                 // A new node has no stale heartbeats.
@@ -89,105 +83,102 @@ impl FailureDetector {
                 beat.heartbeat = heartbeat;
                 beat.advances = beat.advances.saturating_add(1);
                 if !may_be_old {
-                    beat.lives(now);
-                } else if !beat.is_live(now, answer) {
-                    (beat.returns, beat.asked) = (true, 0);
+                    beat.record_sign_of_life(now);
+                } else if !beat.is_live(now, answer_timeout) {
+                    (beat.seems_back, beat.unanswered_pings) = (true, 0);
                 }
             }
             Some(_) => {}
             None => {
-                let timeout = self.interval.mul_f64(SUSPECT);
-                let beat = Heartbeat {
+                let timeout = self.interval.mul_f64(SUSPECT_INTERVALS);
+                let beat = MemberState {
                     heartbeat,
                     advances: 0,
                     greetings: 0,
-                    asked: 0,
-                    returns: false,
+                    unanswered_pings: 0,
+                    seems_back: false,
                     timeout,
-                    suspect: now + timeout,
-                    next: now,
+                    suspect_at: now + timeout,
+                    next_ping_at: now,
                 };
                 self.beats.insert(id.clone(), beat);
             }
         }
     }
 
-    /// Whether a node counts as live.
     pub(super) fn is_beating(&self, now: Instant, id: &ChitchatId) -> bool {
-        self.beats.get(id).is_some_and(|beat| beat.is_live(now, self.answer))
+        self.beats.get(id).is_some_and(|beat| beat.is_live(now, self.answer_timeout))
     }
 
-    /// Live members that will soon count as dead unless they answer a ping, and dead members that may be
-    /// back.
+    /// Live members that will soon count as dead unless they answer a ping, and dead members that may be back.
     pub(super) fn suspects(&self, now: Instant) -> Vec<ChitchatId> {
-        let needs_ping = |beat: &Heartbeat| match beat.is_live(now, self.answer) {
-            true => beat.suspect <= now,
-            false => beat.may_return(),
+        let is_in_doubt = |beat: &MemberState| match beat.is_live(now, self.answer_timeout) {
+            true => beat.suspect_at <= now,
+            false => beat.needs_return_ping(),
         };
-        let needs_ping = |beat: &Heartbeat| beat.next <= now && needs_ping(beat);
+        let needs_ping = |beat: &MemberState| beat.next_ping_at <= now && is_in_doubt(beat);
         self.beats.iter().filter(|(_, beat)| needs_ping(beat)).map(|(id, _)| id.clone()).collect()
     }
 
-    /// Gives the long timeout to the members that are `left` to other watchers, and the short one to the rest.
-    pub(super) fn leave(&mut self, now: Instant, left: impl Fn(&ChitchatId) -> bool) {
-        let (short, long) = (self.interval.mul_f64(SUSPECT), self.interval * SUSPECT_UNWATCHED);
+    /// Gives the long timeout to the members that others watch, and the short one to the rest.
+    pub(super) fn leave(&mut self, now: Instant, is_watched_by_others: impl Fn(&ChitchatId) -> bool) {
+        let short = self.interval.mul_f64(SUSPECT_INTERVALS);
+        let long = self.interval * UNWATCHED_SUSPECT_INTERVALS;
         for (id, beat) in &mut self.beats {
-            // The longer timeout starts with the next sign of life, so a change of watcher keeps no node
-            // alive.
-            beat.timeout = if left(id) { long } else { short };
-            beat.suspect = beat.suspect.min(now + beat.timeout);
+            // A longer timeout starts only with the next sign of life, so that it keeps no dead node alive.
+            beat.timeout = if is_watched_by_others(id) { long } else { short };
+            beat.suspect_at = beat.suspect_at.min(now + beat.timeout);
         }
     }
 
     /// Makes every member a suspect, so that it is pinged. Called when another member has raised the alarm.
     pub(super) fn alarm(&mut self, now: Instant) {
         for beat in self.beats.values_mut() {
-            beat.suspect = beat.suspect.min(now);
+            beat.suspect_at = beat.suspect_at.min(now);
         }
     }
 
     /// This process was suspended since `last`. Members that were live then get fresh time to answer.
     pub(super) fn resume(&mut self, last: Instant, now: Instant) {
-        let answer = self.answer;
-        for beat in self.beats.values_mut().filter(|beat| beat.is_live(last, answer)) {
-            beat.suspect = beat.suspect.max(now);
+        let answer_timeout = self.answer_timeout;
+        for beat in self.beats.values_mut().filter(|beat| beat.is_live(last, answer_timeout)) {
+            beat.suspect_at = beat.suspect_at.max(now);
         }
     }
 
     /// Counts a ping, and returns the number since the last sign of life.
     pub(super) fn count_ping(&mut self, now: Instant, id: &ChitchatId) -> u8 {
-        let next = now + self.interval / PINGS_PER_INTERVAL;
+        let next_ping_at = now + self.interval / PINGS_PER_INTERVAL;
         self.beats.get_mut(id).map_or(u8::MAX, |beat| {
-            beat.next = next;
-            beat.asked = beat.asked.saturating_add(1);
-            beat.asked
+            beat.next_ping_at = next_ping_at;
+            beat.unanswered_pings = beat.unanswered_pings.saturating_add(1);
+            beat.unanswered_pings
         })
     }
 
-    /// Records that the members matching `named` answered a ping. That keeps a live member live. It revives a dead
-    /// one only if its heartbeat has also advanced.
-    pub(super) fn answered(&mut self, now: Instant, named: impl Fn(&ChitchatId) -> bool) {
-        let answer = self.answer;
-        let counts = |beat: &Heartbeat| beat.is_live(now, answer) || beat.returns;
-        for (_, beat) in self.beats.iter_mut().filter(|(id, beat)| counts(beat) && named(id)) {
-            beat.lives(now);
+    /// An answer to a ping keeps a live member live. It revives a dead one only if its heartbeat has also advanced.
+    pub(super) fn answered(&mut self, now: Instant, has_answered: impl Fn(&ChitchatId) -> bool) {
+        let answer_timeout = self.answer_timeout;
+        let counts = |beat: &MemberState| beat.is_live(now, answer_timeout) || beat.seems_back;
+        for (_, beat) in self.beats.iter_mut().filter(|(id, beat)| counts(beat) && has_answered(id)) {
+            beat.record_sign_of_life(now);
         }
     }
 
     /// The next deadline: a member becomes a suspect, needs another ping, or counts as dead.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
-        let of = |beat: &Heartbeat| {
-            if !beat.is_live(now, self.answer) {
-                return beat.may_return().then_some(beat.next.max(now));
+        let deadline_of = |beat: &MemberState| {
+            if !beat.is_live(now, self.answer_timeout) {
+                return beat.needs_return_ping().then_some(beat.next_ping_at.max(now));
             }
-            let dead = beat.suspect + self.answer + Duration::from_millis(1);
-            Some(beat.suspect.max(beat.next).min(dead))
+            let dead_at = beat.suspect_at + self.answer_timeout + Duration::from_millis(1);
+            Some(beat.suspect_at.max(beat.next_ping_at).min(dead_at))
         };
-        self.beats.values().filter_map(of).min()
+        self.beats.values().filter_map(deadline_of).min()
     }
 
-    /// Members whose heartbeat has not advanced enough to count as live, and that have not been greeted often
-    /// enough to be left to chitchat's own rounds.
+    /// Newly seen members, whose heartbeat has not advanced enough to count as live. After `MAX_GREETINGS` they
+    /// are left to chitchat's own rounds.
     pub(super) fn strangers(&self) -> Vec<ChitchatId> {
         let strangers = self.beats.iter().filter(|(_, beat)| is_stranger(beat));
         strangers.map(|(id, _)| id.clone()).collect()
@@ -209,7 +200,7 @@ impl FailureDetector {
     }
 }
 
-fn is_stranger(beat: &Heartbeat) -> bool {
+fn is_stranger(beat: &MemberState) -> bool {
     beat.advances < REQUIRED_HEARTBEATS && beat.greetings < MAX_GREETINGS
 }
 
@@ -251,16 +242,16 @@ mod tests {
         let mut detector = FailureDetector::new(SECOND);
         live(&mut detector, start, "silent");
         detector.beat(start, &id("heard of"), 9, false);
-        let (mut now, mut asked) = (start, 0);
+        let (mut now, mut unanswered_pings) = (start, 0);
         while let Some(due) = detector.due(now) {
             assert!(due > now, "time goes on");
             now = due;
-            for suspect in detector.suspects(now) {
-                asked += 1;
-                detector.count_ping(now, &suspect);
+            for suspect_at in detector.suspects(now) {
+                unanswered_pings += 1;
+                detector.count_ping(now, &suspect_at);
             }
         }
-        assert_eq!(asked, 13, "from 1.5 s on, eight times a second, and when it is over");
+        assert_eq!(unanswered_pings, 13, "from 1.5 s on, eight times a second, and when it is over");
         assert_eq!(now, start + 3 * SECOND + MS);
         assert!(!detector.is_beating(now, &id("silent")));
         detector.beat(now, &id("silent"), 4, false);
@@ -348,15 +339,15 @@ mod tests {
         let start = Instant::now();
         let mut detector = FailureDetector::new(SECOND);
         live(&mut detector, start, "silent");
-        let (mut asked, mut now) = (0, start);
+        let (mut unanswered_pings, mut now) = (0, start);
         while detector.is_beating(now, &id("silent")) {
             detector.alarm(now);
-            for suspect in detector.suspects(now) {
-                asked = detector.count_ping(now, &suspect);
+            for suspect_at in detector.suspects(now) {
+                unanswered_pings = detector.count_ping(now, &suspect_at);
             }
             now += MS;
         }
-        assert_eq!(asked, 13);
+        assert_eq!(unanswered_pings, 13);
     }
 
     #[test]

@@ -9,63 +9,62 @@ use tokio::time::Instant;
 
 use crate::seal::ping::Incarnation;
 
-/// Intervals without news after which a group is idle.
+/// Gossip intervals without news after which a group is idle.
 const IDLE_AFTER: u32 = 10;
 /// The number of members that watch each one.
 const WATCHERS: usize = 2;
-/// Unanswered pings after which the alarm is raised and the group stops being idle.
+/// Unanswered pings after which a watcher alerts all members (the alarm), and the group stops being idle.
 const ALARM_THRESHOLD: u8 = 5;
 /// Intervals after an idle period in which heartbeats may still be stale.
 const STALE_INTERVALS: u32 = 10;
 
-/// Whether this member is idle.
 pub(super) struct Idle {
     interval: Duration,
     /// When there was last news, or a member that did not answer.
-    disturbed: Instant,
-    /// When this member was last found to be idle.
-    rested: Option<Instant>,
+    disturbed_at: Instant,
+    last_idle_at: Option<Instant>,
 }
 
 impl Idle {
     pub(super) fn new(now: Instant, interval: Duration) -> Self {
-        Self { interval, disturbed: now, rested: None }
+        Self { interval, disturbed_at: now, last_idle_at: None }
     }
 
     /// Ends the idle state, because there is news or a member does not answer.
     pub(super) fn disturb(&mut self, now: Instant) {
-        self.disturbed = now;
+        self.disturbed_at = now;
     }
 
-    /// Decides and records whether this member is idle now. `group_can` says whether the group may be idle.
-    pub(super) fn is_idle(&mut self, now: Instant, group_can: bool) -> bool {
-        let is_idle = group_can && now.duration_since(self.disturbed) >= self.interval * IDLE_AFTER;
+    /// Decides and records whether this member is idle now.
+    pub(super) fn is_idle(&mut self, now: Instant, may_group_idle: bool) -> bool {
+        let is_idle = may_group_idle && now.duration_since(self.disturbed_at) >= self.interval * IDLE_AFTER;
         if is_idle {
-            self.rested = Some(now);
+            self.last_idle_at = Some(now);
         }
         is_idle
     }
 
     /// Whether this member was idle so recently that the heartbeats that it holds may still be stale.
     pub(super) fn was_idle_recently(&self, now: Instant) -> bool {
-        self.rested.is_some_and(|rested| now.duration_since(rested) <= self.interval * STALE_INTERVALS)
+        self.last_idle_at
+            .is_some_and(|last_idle_at| now.duration_since(last_idle_at) <= self.interval * STALE_INTERVALS)
     }
 
-    /// Records that a member has left `times` pings unanswered, and returns whether to alert all other members.
-    pub(super) fn unanswered(&mut self, now: Instant, times: u8) -> bool {
-        if times >= ALARM_THRESHOLD {
+    /// Records that a member has left `ping_count` pings unanswered, and returns whether to alert all other members.
+    pub(super) fn unanswered(&mut self, now: Instant, ping_count: u8) -> bool {
+        if ping_count >= ALARM_THRESHOLD {
             self.disturb(now);
         }
-        // Raise it twice, in case the first is lost.
-        times == ALARM_THRESHOLD || times == ALARM_THRESHOLD + 2
+        // Raise the alarm twice, in case the first datagram is lost.
+        ping_count == ALARM_THRESHOLD || ping_count == ALARM_THRESHOLD + 2
     }
 }
 
 /// The members that this one watches: its successors in the ring of live members. So each has a watcher,
 /// whichever others fail.
 pub(super) fn followers(own: Incarnation, live: &BTreeSet<Incarnation>) -> BTreeSet<Incarnation> {
-    let after = live.range(own..).chain(live.range(..own));
-    after.filter(|member| **member != own).take(WATCHERS).copied().collect()
+    let successors = live.range(own..).chain(live.range(..own));
+    successors.filter(|member| **member != own).take(WATCHERS).copied().collect()
 }
 
 #[cfg(test)]
@@ -92,7 +91,7 @@ mod tests {
         let mut idle = Idle::new(start, SECOND);
         let later = start + 10 * SECOND;
         assert!(idle.is_idle(later, true));
-        let reported: Vec<u8> = (1..20).filter(|times| idle.unanswered(later, *times)).collect();
+        let reported: Vec<u8> = (1..20).filter(|ping_count| idle.unanswered(later, *ping_count)).collect();
         assert_eq!(reported, [5, 7]);
         assert!(!idle.is_idle(later + SECOND, true));
     }

@@ -1,8 +1,8 @@
 //! Drives one run of the gossip library chitchat, from the spawn of its task to its end.
 //!
-//! The driver publishes this node's claim (the signed state that it gossips), reads the peers' claims, tracks who
-//! is live, and starts extra rounds so that news spreads quickly. To "greet" a node is to start a gossip exchange
-//! with it. "Clients" are machines that poll a member instead of gossiping.
+//! The driver publishes this node's claim, reads the peers' claims, tracks who is live, renews the encryption session,
+//! and starts extra rounds so that news spreads quickly. To "greet" a node is to start a gossip exchange with it.
+//! "Clients" are machines that poll a member instead of gossiping. A group without news is "idle", and gossips less.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -48,8 +48,7 @@ const GREETING_INTERVAL: Duration = Duration::from_millis(20);
 const REMIND_TICKS: u64 = 10;
 /// For how many of its first ticks a member greets the machines that have polled it.
 const CLIENT_GREETING_TICKS: u64 = 3;
-/// Time between two log lines about dropped datagrams.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const DROP_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Pings to a suspect before it gets a full greeting. A greeting also works between new sessions, and with
 /// agents that know no pings.
 const PINGS_BEFORE_GREETING: u8 = 4;
@@ -60,6 +59,7 @@ const MAX_VERSION: u64 = u64::MAX / 2;
 #[derive(Default)]
 struct ChitchatSnapshot {
     heartbeats: Vec<(ChitchatId, u64)>,
+    /// Each as node ID, key and value.
     values: Vec<(Arc<str>, &'static str, String)>,
     /// Whether this node's own state has a version above `MAX_VERSION`, which ends the run.
     poisoned: bool,
@@ -73,25 +73,23 @@ struct Driver {
     rounds: Rounds,
     detector: FailureDetector,
     idle: Idle,
-    /// The failure detector's next deadline.
-    silence: Option<Instant>,
+    detector_due_at: Option<Instant>,
     /// The earliest time at which the next batch of suspects may be pinged.
-    asks: Instant,
+    next_pings_at: Instant,
     /// When `refresh` last ran. A long gap shows that this process was suspended.
-    looked: Instant,
+    refreshed_at: Instant,
     dice: Dice,
-    /// For each member, the versions of its claim and its parameters (shared settings) that were last read.
-    read: HashMap<ChitchatId, [u64; 2]>,
+    /// For each member, the versions of its claim and its parameters that were last read.
+    read_versions: HashMap<ChitchatId, [u64; 2]>,
     known: HashSet<ChitchatId>,
     live: HashSet<SocketAddr>,
     ticks: u64,
-    /// How often remembered nodes were greeted.
-    reminded: u64,
+    reminder_count: u64,
     renewal: Renewal,
-    logged: (Instant, GossipCounters),
+    drops_logged_at: Instant,
+    logged_counters: GossipCounters,
 }
 
-/// Runs chitchat until it ends.
 pub(crate) async fn run(
     run: Run,
     wire: Arc<dyn Wire>,
@@ -110,27 +108,28 @@ pub(crate) async fn run(
         Err(error) => return Ended::NotStarted(error),
     };
     drop(transport);
-    shared.link.sealer().set_mark(named(&own));
+    shared.link.sealer().set_mark(incarnation_of(&own));
     let now = Instant::now();
     let mut driver = Driver {
         chitchat: handle.chitchat(),
         rounds: Rounds::new(now, shared.interval),
         detector: FailureDetector::new(shared.interval),
         idle: Idle::new(now, shared.interval),
-        silence: None,
-        asks: now,
-        looked: now,
+        detector_due_at: None,
+        next_pings_at: now,
+        refreshed_at: now,
         dice: Dice(run.dice),
         run,
         handle,
         own,
-        read: HashMap::new(),
+        read_versions: HashMap::new(),
         known: HashSet::new(),
         live: HashSet::new(),
         ticks: 0,
-        reminded: 0,
+        reminder_count: 0,
         renewal: Renewal::new(system::now(), system::wall_milliseconds()),
-        logged: (now, *shared.link.counters()),
+        drops_logged_at: now,
+        logged_counters: *shared.link.counters(),
     };
     let ended = driver.handle.termination_watcher();
     tokio::pin!(ended);
@@ -142,20 +141,21 @@ pub(crate) async fn run(
             let _ = driver.handle.shutdown().await;
             return Ended::Turned;
         }
-        let (due, silence) = (driver.rounds.due(), driver.silence);
+        let due = driver.rounds.due();
+        let detector_due_at = driver.detector_due_at;
         let outcome = tokio::select! {
             result = &mut ended => return result.map_or_else(Ended::Chitchat, |()| Ended::Silently),
-            () = shared.republished.notified() => driver.say().await,
+            () = shared.republished.notified() => driver.publish().await,
             () = shared.link.processed.notified() => driver.refresh().await,
             () = sleep_until(due) => {
                 driver.round();
                 Ok(())
             }
-            () = sleep_until(silence) => driver.ask().await,
+            () = sleep_until(detector_due_at) => driver.ping_suspects().await,
             _ = gossips.changed() => Ok(()),
             Some(poll_message) = post.recv() => {
                 if let Some(answer) = shared.serve(&poll_message, true).await {
-                    driver.hear(&poll_message, &answer);
+                    driver.handle_poll_reply(&poll_message, &answer);
                 }
                 Ok(())
             }
@@ -179,7 +179,7 @@ pub(crate) async fn run(
 }
 
 /// The short identifier of one run of a node, by which pings address it.
-fn named(id: &ChitchatId) -> Incarnation {
+fn incarnation_of(id: &ChitchatId) -> Incarnation {
     mark(&id.node_id, id.generation_id, id.gossip_advertise_addr)
 }
 
@@ -207,7 +207,7 @@ fn config(run: &Run) -> ChitchatConfig {
 
 impl Driver {
     /// Writes this node's values into its gossip state, and sends changes at once.
-    async fn say(&mut self) -> Result<(), Ended> {
+    async fn publish(&mut self) -> Result<(), Ended> {
         let Some(published) = self.run.shared.published() else { return Ok(()) };
         let mut chitchat = self.chitchat.lock().await;
         let state = chitchat.self_node_state();
@@ -232,11 +232,11 @@ impl Driver {
     /// Verifies new values, updates liveness, and forwards news.
     async fn refresh(&mut self) -> Result<(), Ended> {
         let now = Instant::now();
-        let last = std::mem::replace(&mut self.looked, now);
+        let last = std::mem::replace(&mut self.refreshed_at, now);
         if now.duration_since(last) > self.run.shared.interval * 2 {
             self.detector.resume(last, now);
         }
-        let snapshot = self.peek().await;
+        let snapshot = self.take_snapshot().await;
         if snapshot.poisoned {
             return Err(Ended::Poisoned);
         }
@@ -250,14 +250,15 @@ impl Driver {
                 OfferResult::Ignored => shared.link.counters().ignored_claims += 1,
             }
         }
+        // In an idle group a heartbeat spreads slowly, so an advance may be old, and is no sign of life.
         let may_be_old = self.is_small() && self.idle.was_idle_recently(now);
         for (id, heartbeat) in &snapshot.heartbeats {
             let may_be_old = may_be_old && knowledge.has_claim(&id.node_id);
             self.detector.beat(now, id, *heartbeat, may_be_old);
         }
-        let living = shared.link.take_pongs();
-        if !living.is_empty() {
-            self.detector.answered(now, |id| living.contains(&named(id)));
+        let answered_pings = shared.link.take_pongs();
+        if !answered_pings.is_empty() {
+            self.detector.answered(now, |id| answered_pings.contains(&incarnation_of(id)));
         }
         if shared.link.take_alarm() && self.is_small() {
             self.detector.alarm(now);
@@ -265,8 +266,8 @@ impl Driver {
             // heartbeat through the others.
             self.idle.disturb(now);
         }
-        self.silence = self.detector.due(now).map(|due| due.max(self.asks));
-        let (live, addresses) = self.judge(now, &snapshot, &knowledge);
+        self.detector_due_at = self.detector.due(now).map(|due| due.max(self.next_pings_at));
+        let (live, addresses) = self.judge_liveness(now, &snapshot, &knowledge);
         let changed = knowledge.set_live(&live, &addresses);
         drop(knowledge);
         if news {
@@ -289,29 +290,29 @@ impl Driver {
     }
 
     /// Decides whether the group is idle. If so, this member watches only a few others, and gossips less.
-    fn rest(&mut self) {
+    fn update_idle_state(&mut self) {
         let now = Instant::now();
         let live = self.known.iter().filter(|id| self.detector.is_beating(now, id));
-        let live: BTreeSet<Incarnation> = live.map(named).collect();
-        let group_can = !live.is_empty()
+        let live: BTreeSet<Incarnation> = live.map(incarnation_of).collect();
+        let may_group_idle = !live.is_empty()
             && self.is_small()
             && !self.detector.has_strangers()
             && self.run.shared.knowledge().has_all_claims();
-        let is_idle = self.idle.is_idle(now, group_can);
-        let watched = followers(named(&self.own), &live);
-        self.detector.leave(now, |id| is_idle && !watched.contains(&named(id)));
+        let is_idle = self.idle.is_idle(now, may_group_idle);
+        let watched = followers(incarnation_of(&self.own), &live);
+        self.detector.leave(now, |id| is_idle && !watched.contains(&incarnation_of(id)));
         self.run.shared.link.set_idle(is_idle);
     }
 
     /// Copies the changes out of chitchat's state, so that its lock is held as briefly as possible.
-    async fn peek(&mut self) -> ChitchatSnapshot {
+    async fn take_snapshot(&mut self) -> ChitchatSnapshot {
         let chitchat = self.chitchat.lock().await;
         let mut snapshot = ChitchatSnapshot::default();
         let states = chitchat.node_states();
         if self.known.len() != states.len() || !states.keys().all(|id| self.known.contains(id)) {
             self.known = states.keys().cloned().collect();
             self.detector.retain(&self.known);
-            self.read.retain(|id, _| self.known.contains(id));
+            self.read_versions.retain(|id, _| self.known.contains(id));
         }
         for (id, state) in states {
             if *id == self.own {
@@ -319,11 +320,11 @@ impl Driver {
             } else {
                 snapshot.heartbeats.push((id.clone(), state.heartbeat().into()));
             }
-            let read = self.read.entry(id.clone()).or_insert([0; 2]);
-            for (seen, key) in read.iter_mut().zip([CLAIM, PARAMETERS]) {
+            let read_versions = self.read_versions.entry(id.clone()).or_insert([0; 2]);
+            for (read_version, key) in read_versions.iter_mut().zip([CLAIM, PARAMETERS]) {
                 let Some(value) = state.get_versioned(key) else { continue };
-                if value.version != *seen && !value.is_deleted() {
-                    *seen = value.version;
+                if value.version != *read_version && !value.is_deleted() {
+                    *read_version = value.version;
                     snapshot.values.push((Arc::clone(&id.node_id), key, value.value.clone()));
                 }
             }
@@ -333,12 +334,13 @@ impl Driver {
 
     /// Determines each node's liveness and address. The address is that of its latest live incarnation, or
     /// else of its latest.
-    fn judge(
+    fn judge_liveness(
         &mut self,
         now: Instant,
         snapshot: &ChitchatSnapshot,
         knowledge: &Knowledge,
     ) -> (HashSet<NodeId>, BTreeMap<NodeId, SocketAddr>) {
+        // For each node, the highest (is live, generation, address).
         let mut best: BTreeMap<&str, (bool, u64, SocketAddr)> = BTreeMap::new();
         let mut live_addresses = HashSet::new();
         for (id, _) in &snapshot.heartbeats {
@@ -349,12 +351,12 @@ impl Driver {
             }
 
             // A silent node is live again only after a new claim, because its old one may say that it votes.
-            let has_claim = self.read.get(id).is_some_and(|[claim, _]| *claim != 0);
+            let has_claim = self.read_versions.get(id).is_some_and(|[claim, _]| *claim != 0);
             let is_live = is_beating && (has_claim || knowledge.is_live(&id.node_id));
             let candidate = (is_live, id.generation_id, id.gossip_advertise_addr);
-            let place = best.entry(&id.node_id).or_insert(candidate);
-            if !is_own && candidate > *place {
-                *place = candidate;
+            let best_of_node = best.entry(&id.node_id).or_insert(candidate);
+            if !is_own && candidate > *best_of_node {
+                *best_of_node = candidate;
             }
         }
         if live_addresses != self.live {
@@ -396,25 +398,28 @@ impl Driver {
     }
 
     /// Pings or greets up to [`QUESTIONS`] suspects, and alerts the other members if one keeps failing to answer.
-    async fn ask(&mut self) -> Result<(), Ended> {
+    async fn ping_suspects(&mut self) -> Result<(), Ended> {
         let now = Instant::now();
-        // In a busy group the first suspect gets a full greeting, which also brings news of the others.
-        let (mut greeted, busy) = (0, !(self.is_small() && self.idle.was_idle_recently(now)));
+        let is_idle_group = self.is_small() && self.idle.was_idle_recently(now);
+        let mut greeted_count = 0;
         let mut alarm = false;
         let suspects = self.detector.suspects(now);
         if suspects.len() > QUESTIONS {
-            self.asks = now + self.run.shared.interval / 8;
+            self.next_pings_at = now + self.run.shared.interval / 8;
         }
         for suspect in self.dice.choose(suspects, QUESTIONS) {
             let address = suspect.gossip_advertise_addr;
-            let times = self.detector.count_ping(now, &suspect);
-            alarm |= self.detector.is_beating(now, &suspect) && self.idle.unanswered(now, times);
-            let ping_suffices = times <= PINGS_BEFORE_GREETING || !busy && times.is_multiple_of(2);
-            if ping_suffices && (greeted > 0 || !busy) {
+            let ping_count = self.detector.count_ping(now, &suspect);
+            alarm |= self.detector.is_beating(now, &suspect) && self.idle.unanswered(now, ping_count);
+            let ping_suffices =
+                ping_count <= PINGS_BEFORE_GREETING || (is_idle_group && ping_count.is_multiple_of(2));
+            // In a busy group the first suspect gets a full greeting, which also brings news of the others.
+            let must_greet = !is_idle_group && greeted_count == 0;
+            if ping_suffices && !must_greet {
                 // A ping that cannot be sent is retried shortly.
-                let _ = self.run.shared.link.ping(address, named(&suspect)).await;
-            } else if greeted < FANOUT {
-                greeted += 1;
+                let _ = self.run.shared.link.ping(address, incarnation_of(&suspect)).await;
+            } else if greeted_count < FANOUT {
+                greeted_count += 1;
                 self.greet(address);
             }
         }
@@ -430,7 +435,7 @@ impl Driver {
     }
 
     /// Handles a reply to a poll: records a client's claim, and greets the listed members that are not live here.
-    fn hear(&self, poll_message: &PollMessage, answer: &PollReply) {
+    fn handle_poll_reply(&self, poll_message: &PollMessage, answer: &PollReply) {
         let shared = &self.run.shared;
         if answer.quiet
             && let Some((_, claim)) = answer.values.first()
@@ -438,8 +443,8 @@ impl Driver {
         {
             shared.show();
         }
-        for one in answer.list.iter().filter(|one| !one.quiet && !self.live.contains(&one.at)) {
-            self.greet(one.at);
+        for listed in answer.list.iter().filter(|listed| !listed.quiet && !self.live.contains(&listed.at)) {
+            self.greet(listed.at);
         }
     }
 
@@ -456,8 +461,8 @@ impl Driver {
     fn greet_remembered(&mut self, wanted: usize) {
         let mut forgotten = self.run.shared.knowledge().addresses();
         forgotten.retain(|(_, address)| !self.known.iter().any(|id| id.gossip_advertise_addr == *address));
-        self.reminded += 1;
-        for address in self.dice.choose(worth_greeting(forgotten, self.reminded), wanted) {
+        self.reminder_count += 1;
+        for address in self.dice.choose(worth_greeting(forgotten, self.reminder_count), wanted) {
             self.greet(address);
         }
     }
@@ -487,9 +492,9 @@ impl Driver {
             self.run.shared.show();
         }
         // Publish again, because a member may have overwritten this node's state, and only the disk counts.
-        self.say().await?;
+        self.publish().await?;
         self.refresh().await?;
-        self.rest();
+        self.update_idle_state();
         if self.live.is_empty() {
             self.greet_remembered(FANOUT);
         } else if self.ticks.is_multiple_of(REMIND_TICKS) {
@@ -501,12 +506,12 @@ impl Driver {
 
     /// Logs at most one line per minute about dropped datagrams.
     fn log_drops(&mut self) {
-        let (at, before) = self.logged;
-        if at.elapsed() < LOG_EVERY {
+        if self.drops_logged_at.elapsed() < DROP_LOG_INTERVAL {
             return;
         }
         let now = *self.run.shared.link.counters();
-        self.logged = (Instant::now(), now);
+        let before = std::mem::replace(&mut self.logged_counters, now);
+        self.drops_logged_at = Instant::now();
         let unopened = now.dropped_unopened - before.dropped_unopened;
         let replayed = now.dropped_replayed - before.dropped_replayed;
         let undecoded = now.dropped_undecoded - before.dropped_undecoded;

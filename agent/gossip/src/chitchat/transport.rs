@@ -2,7 +2,8 @@
 //! unwanted datagrams are counted and dropped, because an error from `recv` would end gossip permanently.
 //!
 //! The socket also carries pings, discovery probes, direct messages (mail), and the polls of machines that do not
-//! gossip. To "greet" a member is to start a gossip exchange with it (chitchat's SYN).
+//! gossip. To "greet" a member is to start a gossip exchange with it (chitchat's SYN), and a throttle limits those.
+//! An "incarnation" is one run of a member.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
@@ -30,7 +31,7 @@ use crate::system;
 
 /// The prefix that marks a message as mail. Older versions drop such messages.
 pub(crate) const MAIL_PREFIX: &[u8] = b"muster@1";
-/// Maximum number of such messages that are unread. The oldest are dropped.
+/// Maximum number of unread mail messages. The oldest are dropped.
 const MAX_MAIL: usize = 64;
 /// Maximum number of replies waiting to be sent. More are dropped, as on a network.
 const MAX_OUTBOX: usize = 512;
@@ -75,36 +76,35 @@ struct Throttle {
     interval: Duration,
     live: HashSet<SocketAddr>,
     /// For each address, how many greetings Muster has requested. Those bypass the limit.
-    asked: HashMap<SocketAddr, u32>,
-    /// When the current round began. `greeted` counts the greetings in it.
-    since: Option<Instant>,
-    greeted: usize,
-    /// Whether the group is idle.
+    requested_greetings: HashMap<SocketAddr, u32>,
+    round_began_at: Option<Instant>,
+    greetings_in_round: usize,
+    /// Whether the group has had no news for a while.
     is_idle: bool,
 }
 
 impl Throttle {
     fn allows(&mut self, now: Instant, to: SocketAddr) -> bool {
-        if let Some(times) = self.asked.get_mut(&to) {
+        if let Some(times) = self.requested_greetings.get_mut(&to) {
             *times -= 1;
             if *times == 0 {
-                self.asked.remove(&to);
+                self.requested_greetings.remove(&to);
             }
             return true;
         }
         if !self.live.contains(&to) {
             return true;
         }
-        let (intervals, most) =
-            if self.is_idle { (IDLE_ROUND_INTERVALS, 1) } else { (1, greetings(self.live.len())) };
+        let intervals = if self.is_idle { IDLE_ROUND_INTERVALS } else { 1 };
+        let max_greetings = if self.is_idle { 1 } else { greetings(self.live.len()) };
         // A round is half an interval short, so that the next one may come slightly early.
         let round = self.interval * (2 * intervals - 1) / 2;
-        if self.since.is_none_or(|since| now.duration_since(since) >= round) {
-            self.since = Some(now);
-            self.greeted = 0;
+        if self.round_began_at.is_none_or(|round_began_at| now.duration_since(round_began_at) >= round) {
+            self.round_began_at = Some(now);
+            self.greetings_in_round = 0;
         }
-        self.greeted += 1;
-        self.greeted <= most
+        self.greetings_in_round += 1;
+        self.greetings_in_round <= max_greetings
     }
 }
 
@@ -133,7 +133,7 @@ pub(crate) struct TransportState {
     pub(crate) processed: Notify,
     sealer: Mutex<Sealer>,
     /// Seals messages for machines that have only a worker token.
-    clients: Option<Mutex<Sealer>>,
+    worker_sealer: Option<Mutex<Sealer>>,
     /// Incoming polls and replies.
     post: mpsc::Sender<PollMessage>,
     pub(crate) mail: broadcast::Sender<Vec<u8>>,
@@ -143,19 +143,19 @@ pub(crate) struct TransportState {
     /// Announces the addresses that have answered a probe.
     here: broadcast::Sender<SocketAddr>,
     /// Incarnations that answered a ping since the last refresh.
-    living: Mutex<HashSet<Incarnation>>,
+    pongs: Mutex<HashSet<Incarnation>>,
     /// Whether a member raised the alarm since the last refresh.
     alarmed: AtomicBool,
     /// The members that have reported this node's token as retired, and whether each was an orphan the last time.
     refusals: Mutex<BTreeMap<IpAddr, bool>>,
     throttle: Mutex<Throttle>,
-    started: Instant,
+    started_at: Instant,
 }
 
 impl TransportState {
     pub(crate) fn new(
         sealer: Sealer,
-        clients: Option<Sealer>,
+        worker_sealer: Option<Sealer>,
         post: mpsc::Sender<PollMessage>,
         interval: Duration,
     ) -> Self {
@@ -163,16 +163,16 @@ impl TransportState {
             counters: Mutex::default(),
             processed: Notify::new(),
             sealer: Mutex::new(sealer),
-            clients: clients.map(Mutex::new),
+            worker_sealer: worker_sealer.map(Mutex::new),
             post,
             mail: broadcast::Sender::new(MAX_MAIL),
             wire: Mutex::new(None),
             here: broadcast::Sender::new(MAX_OUTBOX),
-            living: Mutex::default(),
+            pongs: Mutex::default(),
             alarmed: AtomicBool::new(false),
             refusals: Mutex::default(),
             throttle: Mutex::new(Throttle { interval, ..Throttle::default() }),
-            started: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 
@@ -191,8 +191,8 @@ impl TransportState {
         lock(&self.sealer)
     }
 
-    fn clients(&self) -> Option<MutexGuard<'_, Sealer>> {
-        Some(lock(self.clients.as_ref()?))
+    fn worker_sealer(&self) -> Option<MutexGuard<'_, Sealer>> {
+        Some(lock(self.worker_sealer.as_ref()?))
     }
 
     /// Starts new sessions, because after a clock jump the machine may be a snapshot whose counters repeat.
@@ -200,30 +200,30 @@ impl TransportState {
         if let Ok(session) = system::random() {
             self.sealer().renew(session);
         }
-        if let (Some(mut clients), Ok(session)) = (self.clients(), system::random()) {
-            clients.renew(session);
+        if let (Some(mut worker_sealer), Ok(session)) = (self.worker_sealer(), system::random()) {
+            worker_sealer.renew(session);
         }
     }
 
     /// The scope that workers can read, too. On a machine with only a worker token, that is its `Group` key.
     pub(crate) fn common_lane(&self) -> KeyScope {
-        if self.clients.is_some() { KeyScope::Workers } else { KeyScope::Group }
+        if self.worker_sealer.is_some() { KeyScope::Workers } else { KeyScope::Group }
     }
 
     /// Passes on a message that is not for chitchat. It does not wait for a slow consumer: the sender retries.
-    fn deliver(&self, from: SocketAddr, bytes: Vec<u8>, lane: KeyScope) {
+    fn deliver(&self, from: SocketAddr, bytes: Vec<u8>, scope: KeyScope) {
         match bytes.strip_prefix(MAIL_PREFIX) {
             Some(message) => drop(self.mail.send(message.to_vec())),
-            None => drop(self.post.try_send((from, bytes, lane))),
+            None => drop(self.post.try_send((from, bytes, scope))),
         }
     }
 
     /// Sends a poll, its reply, or a message of the mailbox.
-    pub(crate) async fn write(&self, to: SocketAddr, message: &[u8], lane: KeyScope) -> io::Result<()> {
+    pub(crate) async fn write(&self, to: SocketAddr, message: &[u8], scope: KeyScope) -> io::Result<()> {
         let mut datagrams = Vec::new();
-        match (lane, self.clients()) {
+        match (scope, self.worker_sealer()) {
             (KeyScope::Group, _) => self.sealer().seal(self.now(), to, message, &mut datagrams),
-            (KeyScope::Workers, Some(mut clients)) => clients.seal(self.now(), to, message, &mut datagrams),
+            (KeyScope::Workers, Some(mut sealer)) => sealer.seal(self.now(), to, message, &mut datagrams),
             (KeyScope::Workers, None) => return Ok(()),
         }
         .map_err(io::Error::other)?;
@@ -234,10 +234,10 @@ impl TransportState {
     }
 
     /// When the missing fragments of a partial message must next be requested.
-    fn repairs(&self) -> Option<Instant> {
-        let clients = self.clients().and_then(|clients| clients.due());
-        let due = self.sealer().due().into_iter().chain(clients).min()?;
-        Some(self.started + due.since_origin())
+    fn next_fragment_request_at(&self) -> Option<Instant> {
+        let due_for_workers = self.worker_sealer().and_then(|sealer| sealer.due());
+        let due = self.sealer().due().into_iter().chain(due_for_workers).min()?;
+        Some(self.started_at + due.since_origin())
     }
 
     fn throttle(&self) -> MutexGuard<'_, Throttle> {
@@ -247,18 +247,17 @@ impl TransportState {
     /// Addresses from which members have sent recently.
     pub(crate) fn recent_senders(&self) -> BTreeSet<IpAddr> {
         let mut recent_senders = self.sealer().recent_senders(self.now(), ADDRESS_PROOF_LIFETIME);
-        if let Some(clients) = self.clients() {
-            recent_senders.extend(clients.recent_senders(self.now(), ADDRESS_PROOF_LIFETIME));
+        if let Some(worker_sealer) = self.worker_sealer() {
+            recent_senders.extend(worker_sealer.recent_senders(self.now(), ADDRESS_PROOF_LIFETIME));
         }
         recent_senders
     }
 
     /// Exempts the next greeting to this address from the throttle.
     pub(crate) fn ask(&self, address: SocketAddr) {
-        *self.throttle().asked.entry(address).or_default() += 1;
+        *self.throttle().requested_greetings.entry(address).or_default() += 1;
     }
 
-    /// Sets the addresses of the live members.
     pub(crate) fn set_live(&self, live: HashSet<SocketAddr>) {
         self.throttle().live = live;
     }
@@ -273,7 +272,6 @@ impl TransportState {
         self.send(probe).await
     }
 
-    /// Pings an incarnation.
     pub(crate) async fn ping(&self, to: SocketAddr, mark: Incarnation) -> io::Result<()> {
         let ping = self.sealer().ping(self.now(), to, mark).map_err(io::Error::other)?;
         self.send(ping).await
@@ -313,7 +311,6 @@ impl TransportState {
         self.processed.notify_one();
     }
 
-    /// Switches to another key ring.
     pub(crate) fn rotate(&self, keys: &GossipKeys) {
         self.sealer().rotate(keys);
         // The refusals applied to the previous key.
@@ -328,34 +325,32 @@ impl TransportState {
         Ok(())
     }
 
-    /// Records an answer to a ping.
-    fn lives(&self, mark: Incarnation) {
-        let mut living = lock(&self.living);
+    fn record_pong(&self, mark: Incarnation) {
+        let mut pongs = lock(&self.pongs);
         // Expect no more answers than pings between two refreshes, and ignore the excess.
-        if living.len() < MAX_OUTBOX {
-            living.insert(mark);
+        if pongs.len() < MAX_OUTBOX {
+            pongs.insert(mark);
         }
-        drop(living);
+        drop(pongs);
         self.processed.notify_one();
     }
 
     /// The incarnations that answered a ping since the last call.
     pub(crate) fn take_pongs(&self) -> HashSet<Incarnation> {
-        std::mem::take(&mut *lock(&self.living))
+        std::mem::take(&mut *lock(&self.pongs))
     }
 
-    /// Subscribes to the addresses that answer probes from now on.
     pub(crate) fn here(&self) -> broadcast::Receiver<SocketAddr> {
         self.here.subscribe()
     }
 
     /// Forgets the greetings requested from a chitchat that has ended.
     pub(crate) fn forget_asked(&self) {
-        self.throttle().asked.clear();
+        self.throttle().requested_greetings.clear();
     }
 
     fn now(&self) -> types::Instant {
-        types::Instant::from_origin(self.started.elapsed())
+        types::Instant::from_origin(self.started_at.elapsed())
     }
 }
 
@@ -374,7 +369,7 @@ impl Transport for SealedTransport {
             wire: Arc::clone(&self.wire),
             outbox: VecDeque::new(),
             buffer: vec![0; MAX_DATAGRAM + 1].into_boxed_slice(),
-            handed: false,
+            has_returned_message: false,
         }))
     }
 }
@@ -382,16 +377,15 @@ impl Transport for SealedTransport {
 struct SealedSocket {
     link: Arc<TransportState>,
     wire: Arc<dyn Wire>,
-    /// Challenges and answers to them. They are kept here, not in the future of `recv`, which may be dropped
-    /// at any time.
+    /// The sealer's own datagrams, such as replies. They wait here, because `recv`'s future may be dropped any time.
     outbox: VecDeque<Datagram>,
     buffer: Box<[u8]>,
     /// Whether `recv` has returned a message. When it is called again, chitchat has processed that message.
-    handed: bool,
+    has_returned_message: bool,
 }
 
 impl SealedSocket {
-    async fn put(&self, datagram: &Datagram) {
+    async fn send_and_count(&self, datagram: &Datagram) {
         // A failure, such as a missing route, is only counted, because the next round sends again.
         match self.wire.send_to(&datagram.bytes, datagram.to).await {
             Ok(()) => self.link.count_sent(datagram),
@@ -401,7 +395,7 @@ impl SealedSocket {
 
     async fn flush(&mut self) {
         while let Some(datagram) = self.outbox.front() {
-            self.put(datagram).await;
+            self.send_and_count(datagram).await;
             self.outbox.pop_front();
         }
     }
@@ -414,9 +408,9 @@ impl SealedSocket {
         let mut opened = self.link.sealer().open(now, from, &self.buffer[..length], &mut replies);
         // If the group's key does not fit, try the workers' key. `Partial` then stands for "nothing left to do".
         if opened == Opened::Unopened
-            && let Some(mut clients) = self.link.clients()
+            && let Some(mut worker_sealer) = self.link.worker_sealer()
         {
-            opened = clients.open(now, from, &self.buffer[..length], &mut replies);
+            opened = worker_sealer.open(now, from, &self.buffer[..length], &mut replies);
             if let Opened::Message(bytes) = opened {
                 self.link.deliver(from, bytes, KeyScope::Workers);
                 opened = Opened::Partial;
@@ -440,7 +434,7 @@ impl SealedSocket {
             // The error is ignored, because there is no receiver while no network scan runs.
             Opened::Here(address) => drop(self.link.here.send(address)),
             Opened::Asked => self.link.counters().said_again += 1,
-            Opened::Lives(mark) => self.link.lives(mark),
+            Opened::Lives(mark) => self.link.record_pong(mark),
             Opened::Alarm => {
                 self.link.alarmed.store(true, Ordering::Relaxed);
                 self.link.processed.notify_one();
@@ -451,15 +445,14 @@ impl SealedSocket {
         None
     }
 
-    /// Requests the missing fragments of partial messages.
-    fn ask(&mut self) {
-        let mut questions = Vec::new();
-        self.link.sealer().ask(self.link.now(), &mut questions);
-        if let Some(mut clients) = self.link.clients() {
-            clients.ask(self.link.now(), &mut questions);
+    fn request_missing_fragments(&mut self) {
+        let mut requests = Vec::new();
+        self.link.sealer().ask(self.link.now(), &mut requests);
+        if let Some(mut worker_sealer) = self.link.worker_sealer() {
+            worker_sealer.ask(self.link.now(), &mut requests);
         }
         let room = MAX_OUTBOX.saturating_sub(self.outbox.len());
-        self.outbox.extend(questions.into_iter().take(room));
+        self.outbox.extend(requests.into_iter().take(room));
     }
 }
 
@@ -479,23 +472,23 @@ impl Socket for SealedSocket {
             return Ok(());
         }
         for datagram in &datagrams {
-            self.put(datagram).await;
+            self.send_and_count(datagram).await;
         }
         Ok(())
     }
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
-        if std::mem::take(&mut self.handed) {
+        if std::mem::take(&mut self.has_returned_message) {
             self.link.processed.notify_one();
         }
         let mut errors = 0;
         loop {
             self.flush().await;
-            let due = self.link.repairs();
+            let due = self.link.next_fragment_request_at();
             let received = tokio::select! {
                 received = self.wire.recv_from(&mut self.buffer) => received,
                 () = sleep_until(due) => {
-                    self.ask();
+                    self.request_missing_fragments();
                     continue;
                 }
             };
@@ -503,7 +496,7 @@ impl Socket for SealedSocket {
                 Ok((length, from)) => {
                     errors = 0;
                     if let Some(message) = self.handle_datagram(length, from) {
-                        self.handed = true;
+                        self.has_returned_message = true;
                         return Ok((from, message));
                     }
                 }
@@ -557,7 +550,7 @@ fn compressed_blocks(bytes: &[u8]) -> Option<usize> {
     // tag: 0 ends the list, and 1 means compressed.
     let (kind, mut rest) = bytes.get(3..)?.split_first()?;
     match kind {
-        1 => rest = after_digest(rest)?,
+        1 => rest = skip_digest(rest)?,
         2 => {}
         _ => return Some(0),
     }
@@ -568,15 +561,15 @@ fn compressed_blocks(bytes: &[u8]) -> Option<usize> {
             return Some(blocks);
         }
         blocks += usize::from(*tag == 1);
-        rest = after_counted(after)?;
+        rest = skip_length_prefixed(after)?;
     }
 }
 
 /// Skips a digest, which has each member's name, generation, address, port and three counters.
-fn after_digest(bytes: &[u8]) -> Option<&[u8]> {
+fn skip_digest(bytes: &[u8]) -> Option<&[u8]> {
     let (members, mut rest) = bytes.split_first_chunk::<2>()?;
     for _ in 0..u16::from_le_bytes(*members) {
-        rest = after_counted(rest)?.get(8..)?;
+        rest = skip_length_prefixed(rest)?.get(8..)?;
         let (family, after) = rest.split_first()?;
         let address = match family {
             4 => 4,
@@ -589,7 +582,7 @@ fn after_digest(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 /// Skips a two-byte length and that many bytes.
-fn after_counted(bytes: &[u8]) -> Option<&[u8]> {
+fn skip_length_prefixed(bytes: &[u8]) -> Option<&[u8]> {
     let (length, rest) = bytes.split_first_chunk::<2>()?;
     rest.get(usize::from(u16::from_le_bytes(*length))..)
 }
@@ -609,30 +602,31 @@ mod tests {
         let mut throttle = Throttle {
             interval: Duration::from_secs(1),
             live: (1..=4).map(address).collect(),
-            asked: HashMap::new(),
-            since: None,
-            greeted: 0,
+            requested_greetings: HashMap::new(),
+            round_began_at: None,
+            greetings_in_round: 0,
             is_idle: false,
         };
         for _ in 0..3 {
             let now = Instant::now();
-            let greeted = [1, 2, 3].map(|port| throttle.allows(now, address(port)));
-            assert_eq!(greeted, [true, true, false]);
+            let greetings_in_round = [1, 2, 3].map(|port| throttle.allows(now, address(port)));
+            assert_eq!(greetings_in_round, [true, true, false]);
             assert!(throttle.allows(now, address(99)), "not live");
-            throttle.asked.insert(address(3), 1);
+            throttle.requested_greetings.insert(address(3), 1);
             assert!(throttle.allows(now, address(3)), "asked for");
             assert!(!throttle.allows(now, address(3)), "once");
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         throttle.is_idle = true;
         tokio::time::advance(Duration::from_secs(10)).await;
-        let mut greeted = 0;
+        let mut greetings_in_round = 0;
         for _ in 0..20 {
             let now = Instant::now();
-            greeted += [1, 2, 3].into_iter().filter(|port| throttle.allows(now, address(*port))).count();
+            greetings_in_round +=
+                [1, 2, 3].into_iter().filter(|port| throttle.allows(now, address(*port))).count();
             tokio::time::advance(Duration::from_secs(1)).await;
         }
-        assert_eq!(greeted, 2, "one in ten intervals where nothing happens");
+        assert_eq!(greetings_in_round, 2, "one in ten intervals where nothing happens");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The host's UDP.
+//! The real UDP sockets under gossip.
 //!
 //! A datagram is sent from the local address at which its receiver last reached this machine. On a machine with
 //! several addresses the kernel might choose another one, and neither the receiver nor a firewall would accept
@@ -21,13 +21,12 @@ use tokio::net::UdpSocket;
 use super::{Network, Wire};
 
 /// Bytes of datagrams that may wait in the kernel. A datagram to a silent address on the link waits three
-/// seconds for neighbour resolution, and counts against the socket. With the usual 208 KiB, a sweep stalls
-/// after about 280 addresses, and all gossip with it.
+/// seconds for neighbour resolution, and counts against the socket. With the usual 208 KiB, a sweep (a scan
+/// of the network for peers) stalls after about 280 addresses, and all gossip with it.
 const SEND_BUFFER_BYTES: usize = 4 << 20;
-/// How many senders `asked_at` remembers. Forgetting one costs at most one more handshake.
+/// How many senders `reply_sources` remembers. Forgetting one costs at most one more handshake.
 const MAX_SENDERS: usize = 1_024;
 
-/// The host's own UDP.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct UdpNetwork;
 
@@ -60,10 +59,9 @@ impl Network for GroupNetwork {
 
 struct UdpWire {
     socket: UdpSocket,
-    /// Whether the socket is bound to an IPv6 address.
-    six: bool,
+    is_ipv6: bool,
     /// For each sender, the address of this machine to which it last wrote, in the socket's family.
-    asked_at: Mutex<HashMap<SocketAddr, IpAddr>>,
+    reply_sources: Mutex<HashMap<SocketAddr, IpAddr>>,
 }
 
 impl UdpWire {
@@ -78,21 +76,21 @@ impl UdpWire {
         } else {
             setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?;
         }
-        Ok(Self { socket, six: address.is_ipv6(), asked_at: Mutex::default() })
+        Ok(Self { socket, is_ipv6: address.is_ipv6(), reply_sources: Mutex::default() })
     }
 
     fn send_from(&self, source: IpAddr, bytes: &[u8], to: SocketAddr) -> io::Result<usize> {
-        let (four, six);
+        let (info_v4, info_v6);
         let control = match source {
             IpAddr::V4(ip) => {
                 let ip = libc::in_addr { s_addr: ip.to_bits().to_be() };
-                four = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: ip, ipi_addr: ip };
-                ControlMessage::Ipv4PacketInfo(&four)
+                info_v4 = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: ip, ipi_addr: ip };
+                ControlMessage::Ipv4PacketInfo(&info_v4)
             }
             IpAddr::V6(ip) => {
-                six =
+                info_v6 =
                     libc::in6_pktinfo { ipi6_ifindex: 0, ipi6_addr: libc::in6_addr { s6_addr: ip.octets() } };
-                ControlMessage::Ipv6PacketInfo(&six)
+                ControlMessage::Ipv6PacketInfo(&info_v6)
             }
         };
         let to = SockaddrStorage::from(to);
@@ -107,7 +105,8 @@ impl UdpWire {
 
     /// Receives one datagram, and remembers at which local address it arrived.
     fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let (mut parts, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(libc::in6_pktinfo));
+        let mut parts = [IoSliceMut::new(buffer)];
+        let mut control = nix::cmsg_space!(libc::in6_pktinfo);
         let message = recvmsg::<SockaddrStorage>(
             self.socket.as_raw_fd(),
             &mut parts,
@@ -116,19 +115,19 @@ impl UdpWire {
         )?;
         let from = message.address.as_ref().and_then(socket_address).ok_or(io::ErrorKind::InvalidData)?;
 
-        let own = match message.cmsgs()?.next() {
+        let local_ip = match message.cmsgs()?.next() {
             Some(ControlMessageOwned::Ipv4PacketInfo(info)) => {
                 IpAddr::V4(Ipv4Addr::from_bits(u32::from_be(info.ipi_spec_dst.s_addr)))
             }
             Some(ControlMessageOwned::Ipv6PacketInfo(info)) => IpAddr::from(info.ipi6_addr.s6_addr),
             _ => return Ok((message.bytes, from)),
         };
-        let mut asked_at = lock(&self.asked_at);
-        if asked_at.len() >= MAX_SENDERS {
-            asked_at.clear();
+        let mut reply_sources = lock(&self.reply_sources);
+        if reply_sources.len() >= MAX_SENDERS {
+            reply_sources.clear();
         }
-        if !own.is_multicast() {
-            asked_at.insert(from, own);
+        if !local_ip.is_multicast() {
+            reply_sources.insert(from, local_ip);
         }
         Ok((message.bytes, from))
     }
@@ -141,10 +140,10 @@ impl Wire for UdpWire {
     }
 
     async fn send_to(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()> {
-        let source = lock(&self.asked_at).get(&to).copied();
+        let source = lock(&self.reply_sources).get(&to).copied();
         // A socket bound to an IPv6 address reaches IPv4 only under a mapped address.
         let to = match to.ip() {
-            IpAddr::V4(ip) if self.six => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
+            IpAddr::V4(ip) if self.is_ipv6 => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
             _ => to,
         };
         // If this machine has lost that address, such as the floating one, let the kernel choose the source.
@@ -164,13 +163,13 @@ impl Wire for UdpWire {
 fn socket_address(address: &SockaddrStorage) -> Option<SocketAddr> {
     match address.as_sockaddr_in() {
         Some(four) => Some(SocketAddr::V4((*four).into())),
-        None => Some(plain_address(SocketAddr::V6((*address.as_sockaddr_in6()?).into()))),
+        None => Some(normalise_address(SocketAddr::V6((*address.as_sockaddr_in6()?).into()))),
     }
 }
 
-/// Normalises an address: IPv4 is never mapped IPv6, and there is no flow label. The scope is kept if it
-/// names the interface.
-fn plain_address(address: SocketAddr) -> SocketAddr {
+/// Normalises an address: IPv4 is never mapped IPv6, and there is no flow label. Only a link-local address
+/// keeps its scope, which names the interface.
+fn normalise_address(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V4(_) => address,
         SocketAddr::V6(six) => match six.ip().to_ipv4_mapped() {
@@ -190,7 +189,7 @@ mod tests {
 
     #[test]
     fn every_address_has_one_form() {
-        let plain = |text: &str| plain_address(text.parse().unwrap()).to_string();
+        let plain = |text: &str| normalise_address(text.parse().unwrap()).to_string();
         assert_eq!(plain("[::ffff:10.0.0.1]:7846"), "10.0.0.1:7846");
         assert_eq!(plain("10.0.0.1:7846"), "10.0.0.1:7846");
         assert_eq!(plain("[fe80::1%3]:7846"), "[fe80::1%3]:7846");
@@ -227,7 +226,7 @@ mod tests {
         let server = UdpWire::bind("0.0.0.0:0".parse().unwrap()).await.unwrap();
         let client = UdpWire::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let to = client.local_addr().unwrap();
-        lock(&server.asked_at).insert(to, [192, 0, 2, 100].into());
+        lock(&server.reply_sources).insert(to, [192, 0, 2, 100].into());
         server.send_to(b"back", to).await.unwrap();
         assert_eq!(client.recv_from(&mut [0; 32]).await.unwrap().1.ip(), to.ip());
     }

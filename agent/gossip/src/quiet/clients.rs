@@ -1,6 +1,5 @@
 //! A gossip member's list of its clients: the machines that poll it instead of gossiping. For each client it keeps
-//! the claim (the signed state that a machine publishes) and whether the client is live. It uses no socket or
-//! clock.
+//! the claim, and whether the client is live or silent (its poll is overdue). It uses no socket or clock.
 //!
 //! Polls are encrypted with the group's key (from the cluster token), or with the less trusted workers' key.
 
@@ -17,13 +16,11 @@ use tokio::time::Instant;
 use super::messages::{PollRequest, name_of};
 use crate::chitchat::transport::{KeyScope, PollMessage};
 
-/// Maximum number of machines to remember.
 const MAX_CLIENTS: usize = 10_000;
-/// Maximum number of silent machines to remember.
-const MOST_SILENT: usize = 500;
+const MAX_SILENT_CLIENTS: usize = 500;
 /// How long a poll may be overdue before the machine counts as silent.
 const GRACE: Duration = Duration::from_secs(15);
-/// How many times a machine is prompted to poll for the same news.
+/// When a member has news, it prompts its clients to poll at once. Each gets at most this many prompts.
 const MAX_PROMPTS: u8 = 3;
 /// How many machines are prompted at a time, so that their polls fit into the queue.
 const PROMPT_BATCH: usize = 128;
@@ -36,7 +33,7 @@ struct Client {
     digest: u64,
     at: SocketAddr,
     /// When the machine counts as silent, unless it polls again.
-    until: Instant,
+    silent_after: Instant,
     live: bool,
     /// The machine has the cluster token, so its claim is trusted like a gossiped one.
     trusted: bool,
@@ -58,8 +55,7 @@ pub(crate) enum Recognition {
 #[derive(Default)]
 pub(crate) struct Clients {
     list: BTreeMap<NodeId, Client>,
-    /// The cluster's birth certificate (its founding record). Thousands of claims contain it, so they share this
-    /// copy.
+    /// The cluster's birth certificate. Thousands of claims contain it, so they share this copy.
     certificate: Option<Arc<Certificate>>,
     changed: bool,
 }
@@ -70,43 +66,49 @@ impl Clients {
         &mut self,
         cluster: &str,
         now: Instant,
-        (owner, from, lane): (&NodeId, SocketAddr, KeyScope),
-        question: &PollRequest,
+        (owner, from, key_scope): (&NodeId, SocketAddr, KeyScope),
+        poll: &PollRequest,
     ) -> Recognition {
         if let Some(client) = self.list.get_mut(owner) {
             client.prompts_left = 0;
         }
-        // A message under the workers' key cannot update a machine that has the group's key.
-        if lane == KeyScope::Workers
+        // A message under the workers' key cannot update a machine that has the group's key. If its digest is new, ask
+        // for the claim, which may show that the machine has changed its token.
+        if key_scope == KeyScope::Workers
             && let Some(known) = self.list.get(owner).filter(|known| known.trusted && known.live)
-            && !has_changed_its_token(cluster, owner, question, known)
+            && !has_changed_its_token(cluster, owner, poll, known)
         {
-            let news = question.claim.is_none() && question.digest != known.digest;
-            return if news { Recognition::Unknown } else { Recognition::Known };
+            let lacks_claim = poll.claim.is_none() && poll.digest != known.digest;
+            return if lacks_claim { Recognition::Unknown } else { Recognition::Known };
         }
-        let until = now + Duration::from_secs(question.again.into()) + GRACE;
-        if let Some(value) = &question.claim
-            && let Some(mut claim) = read(cluster, owner, value)
+        let silent_after = now + Duration::from_secs(poll.again.into()) + GRACE;
+        if let Some(value) = &poll.claim
+            && let Some(mut claim) = parse_claim(cluster, owner, value)
         {
-            let number = |claim: &Claim| (claim.generation, claim.counter);
-            if !self.list.contains_key(owner) && !self.has_room() {
+            if !self.list.contains_key(owner) && !self.try_make_room() {
+                // The claim cannot be stored, so do not ask for it again.
                 return Recognition::Known;
             }
             match self.list.get(owner) {
-                Some(known) if number(&known.claim) >= number(&claim) && &*known.value != value.as_str() => {
+                Some(known)
+                    if claim_version(&known.claim) >= claim_version(&claim)
+                        && &*known.value != value.as_str() =>
+                {
                     return Recognition::Other(Arc::clone(&known.value));
                 }
                 Some(known) => self.changed |= !known.live || &*known.value != value.as_str(),
                 None => self.changed = true,
             }
             let digest = name_of(value);
-            let trusted = lane == KeyScope::Group;
+            let trusted = key_scope == KeyScope::Group;
             if !trusted {
                 restrict_to_worker(&mut claim);
             }
+            let may_set_shared_copy = trusted || self.certificate.is_none();
             if claim.certificate == self.certificate {
+                // Point to the shared copy, which frees the claim's own.
                 claim.certificate.clone_from(&self.certificate);
-            } else if claim.certificate.is_some() && (trusted || self.certificate.is_none()) {
+            } else if claim.certificate.is_some() && may_set_shared_copy {
                 self.certificate.clone_from(&claim.certificate);
             }
             let value = value.as_str().into();
@@ -115,7 +117,7 @@ impl Clients {
                 value,
                 digest,
                 at: from,
-                until,
+                silent_after,
                 live: true,
                 trusted,
                 prompts_left: 0,
@@ -124,9 +126,11 @@ impl Clients {
             return Recognition::Known;
         }
         match self.list.get_mut(owner) {
-            Some(client) if client.digest == question.digest => {
+            Some(client) if client.digest == poll.digest => {
                 self.changed |= !client.live || client.at != from;
-                (client.until, client.live, client.at) = (until, true, from);
+                client.silent_after = silent_after;
+                client.live = true;
+                client.at = from;
                 Recognition::Known
             }
             _ => Recognition::Unknown,
@@ -139,21 +143,22 @@ impl Clients {
         &mut self,
         cluster: &str,
         now: Instant,
-        poll_message: &PollMessage,
+        &(from, _, key_scope): &PollMessage,
         value: &str,
     ) -> bool {
         let Ok((owner, _)) = signed::open(cluster, crate::knowledge::CLAIM, value) else {
             return false;
         };
-        if poll_message.2 == KeyScope::Workers {
+        if key_scope == KeyScope::Workers {
             return false;
         }
-        let question = PollRequest { claim: Some(value.to_owned()), again: 120, ..PollRequest::default() };
-        let before = std::mem::take(&mut self.changed);
-        self.hear(cluster, now, (&owner, poll_message.0, poll_message.2), &question);
-        let news = self.changed;
-        self.changed |= before;
-        news
+        // Treat the reply as a poll that promises the next one within 120 seconds.
+        let poll = PollRequest { claim: Some(value.to_owned()), again: 120, ..PollRequest::default() };
+        let had_changed = std::mem::take(&mut self.changed);
+        self.hear(cluster, now, (&owner, from, key_scope), &poll);
+        let has_changed_now = self.changed;
+        self.changed |= had_changed;
+        has_changed_now
     }
 
     /// Records that every live machine should poll now.
@@ -174,7 +179,7 @@ impl Clients {
     }
 
     /// Whether another machine fits into the list. If the list is full, this evicts a silent machine.
-    fn has_room(&mut self) -> bool {
+    fn try_make_room(&mut self) -> bool {
         if self.list.len() < MAX_CLIENTS {
             return true;
         }
@@ -184,7 +189,7 @@ impl Clients {
 
     /// Marks overdue machines as silent, and returns whether anything changed since the last call.
     pub(crate) fn settle(&mut self, now: Instant) -> bool {
-        for client in self.list.values_mut().filter(|client| client.live && client.until < now) {
+        for client in self.list.values_mut().filter(|client| client.live && client.silent_after < now) {
             client.live = false;
             self.changed = true;
         }
@@ -192,11 +197,11 @@ impl Clients {
             .list
             .iter()
             .filter(|(_, client)| !client.live)
-            .map(|(id, client)| (client.until, id.clone()))
+            .map(|(id, client)| (client.silent_after, id.clone()))
             .collect();
-        if silent.len() > MOST_SILENT {
+        if silent.len() > MAX_SILENT_CLIENTS {
             silent.sort();
-            for (_, id) in &silent[..silent.len() - MOST_SILENT] {
+            for (_, id) in &silent[..silent.len() - MAX_SILENT_CLIENTS] {
                 self.list.remove(id);
             }
         }
@@ -206,11 +211,12 @@ impl Clients {
     /// Up to four signed claims of live machines that may be copies of `owner`, because they share its name, its
     /// address or an identity hash.
     pub(crate) fn like(&self, owner: &NodeId) -> Vec<(Arc<str>, SocketAddr)> {
-        let Some(own) = self.list.get(owner).map(|client| &client.claim) else { return Vec::new() };
+        let Some(original) = self.list.get(owner).map(|client| &client.claim) else { return Vec::new() };
         let alike = |claim: &Claim| {
-            claim.name == own.name
-                || claim.address == own.address
-                || !claim.identity_hashes.shared([("", &own.identity_hashes)]).is_empty()
+            let label = "";
+            claim.name == original.name
+                || claim.address == original.address
+                || !claim.identity_hashes.shared([(label, &original.identity_hashes)]).is_empty()
         };
         let others =
             self.list.iter().filter(|(id, client)| *id != owner && client.live && alike(&client.claim));
@@ -222,26 +228,25 @@ impl Clients {
         self.list.values().filter(|client| client.live && client.trusted).map(|client| client.at).collect()
     }
 
-    /// A machine's own claim.
     pub(crate) fn claim(&self, owner: &NodeId) -> Option<Arc<Claim>> {
         self.list.get(owner).map(|client| Arc::clone(&client.claim))
     }
 
-    /// Adds the clients to the view. A machine's gossiped entry stays, unless only its polls are live and at least
-    /// as new. `known` has the claims of the members.
-    pub(crate) fn join(&self, view: &mut PeerView, own: &NodeId, known: &[Arc<Claim>]) {
+    /// Adds the clients to the view. A machine that is already there from gossip is replaced only if it has gone
+    /// silent in gossip, still polls, and polled with a claim that is at least as new.
+    pub(crate) fn join(&self, view: &mut PeerView, own_id: &NodeId, member_claims: &[Arc<Claim>]) {
         for (id, client) in &self.list {
-            let number = |claim: &Claim| (claim.generation, claim.counter);
-            let gossips =
-                |peer: &Peer| peer.live || !client.live || number(&peer.claim) > number(&client.claim);
-            if id == own || view.peers.get(id).is_some_and(gossips) {
+            let gossip_wins = |peer: &Peer| {
+                peer.live || !client.live || claim_version(&peer.claim) > claim_version(&client.claim)
+            };
+            if id == own_id || view.peers.get(id).is_some_and(gossip_wins) {
                 continue;
             }
             let peer = Peer {
                 claim: if client.trusted {
                     Arc::clone(&client.claim)
                 } else {
-                    confirmed(&client.claim, known)
+                    strip_unconfirmed(&client.claim, member_claims)
                 },
                 parameters: None,
                 live: client.live,
@@ -253,22 +258,25 @@ impl Clients {
     }
 }
 
+fn claim_version(claim: &Claim) -> (u64, u64) {
+    (claim.generation, claim.counter)
+}
+
 /// Whether a machine that had the group's key now polls under the workers' key, because it was given a worker
 /// token and has restarted.
 ///
 /// The machine signed the poll, and its claim is later than the known one, so the poll is no replay: a holder of
 /// the workers' key cannot read polls under the group's key, and any older poll has an earlier claim.
-fn has_changed_its_token(cluster: &str, owner: &NodeId, question: &PollRequest, known: &Client) -> bool {
-    let number = |claim: &Claim| (claim.generation, claim.counter);
-    let claim = question.claim.as_deref().and_then(|value| read(cluster, owner, value));
-    claim.is_some_and(|claim| number(&claim) > number(&known.claim))
+fn has_changed_its_token(cluster: &str, owner: &NodeId, poll: &PollRequest, known: &Client) -> bool {
+    let claim = poll.claim.as_deref().and_then(|value| parse_claim(cluster, owner, value));
+    claim.is_some_and(|claim| claim_version(&claim) > claim_version(&known.claim))
 }
 
-/// Parses a signed claim, if `owner` signed it and it is about `owner`.
-fn read(cluster: &str, owner: &NodeId, value: &str) -> Option<Claim> {
-    let (by, text) = signed::open(cluster, crate::knowledge::CLAIM, value).ok()?;
+/// Parses a signed claim, if `owner` signed it, it is about `owner`, and its format (`v`) is known.
+fn parse_claim(cluster: &str, owner: &NodeId, value: &str) -> Option<Claim> {
+    let (signer, text) = signed::open(cluster, crate::knowledge::CLAIM, value).ok()?;
     let claim = serde_json::from_str::<Claim>(text).ok()?;
-    (by == *owner && claim.owner == *owner && claim.v == 1).then_some(claim)
+    (signer == *owner && claim.owner == *owner && claim.v == 1).then_some(claim)
 }
 
 /// Removes the fields reserved for members, because the workers' key must not allow a decision or a vote.
@@ -285,18 +293,16 @@ fn restrict_to_worker(claim: &mut Claim) {
     }
 }
 
-/// A worker's claim, without any certificate or recovery that no member's claim in `known` confirms.
-fn confirmed(claim: &Arc<Claim>, known: &[Arc<Claim>]) -> Arc<Claim> {
-    let certified =
-        claim.certificate.is_none() || known.iter().any(|member| member.certificate == claim.certificate);
-    let recovered = claim.recovery.is_none() || known.iter().any(|member| member.recovery == claim.recovery);
-    if certified && recovered {
-        return Arc::clone(claim);
+/// A worker's claim, without any certificate or recovery that no member's claim confirms.
+fn strip_unconfirmed(claim: &Arc<Claim>, members: &[Arc<Claim>]) -> Arc<Claim> {
+    let mut claim = Arc::clone(claim);
+    if claim.certificate.is_some() && members.iter().all(|member| member.certificate != claim.certificate) {
+        Arc::make_mut(&mut claim).certificate = None;
     }
-    let mut less = Claim::clone(claim);
-    less.certificate = less.certificate.filter(|_| certified);
-    less.recovery = less.recovery.filter(|_| recovered);
-    Arc::new(less)
+    if claim.recovery.is_some() && members.iter().all(|member| member.recovery != claim.recovery) {
+        Arc::make_mut(&mut claim).recovery = None;
+    }
+    claim
 }
 
 #[cfg(test)]
@@ -317,11 +323,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_machine_is_live_for_as_long_as_it_said_and_silent_after_that() {
         let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
-        let question = asks(1, &claim(&id, 1, 1));
-        let short = PollRequest { claim: None, ..question.clone() };
+        let poll = asks(1, &claim(&id, 1, 1));
+        let short = PollRequest { claim: None, ..poll.clone() };
         let who = (&id, at(1), KeyScope::Workers);
         assert_eq!(clients.hear("lab", Instant::now(), who, &short), Recognition::Unknown);
-        assert_eq!(clients.hear("lab", Instant::now(), who, &question), Recognition::Known);
+        assert_eq!(clients.hear("lab", Instant::now(), who, &poll), Recognition::Known);
         assert!(clients.settle(Instant::now()));
         tokio::time::advance(Duration::from_secs(60)).await;
         assert_eq!(clients.hear("lab", Instant::now(), who, &short), Recognition::Known);
@@ -361,10 +367,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_key_of_a_poll_shows_a_worker_whatever_it_claims() {
-        for (lane, is_worker) in [(KeyScope::Workers, true), (KeyScope::Group, false)] {
+        for (key_scope, is_worker) in [(KeyScope::Workers, true), (KeyScope::Group, false)] {
             let mut clients = Clients::default();
             let id = signer(1).node_id().clone();
-            clients.hear("lab", Instant::now(), (&id, at(1), lane), &asks(1, &claim(&id, 1, 1)));
+            clients.hear("lab", Instant::now(), (&id, at(1), key_scope), &asks(1, &claim(&id, 1, 1)));
             assert_eq!(clients.claim(&id).unwrap().token.worker, is_worker);
         }
     }
@@ -374,10 +380,10 @@ mod tests {
         let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
         let certified =
             Claim { certificate: Some(muster_core::founding::testing::certificate(1)), ..claim(&id, 1, 1) };
-        let question = asks(1, &certified);
-        clients.hear("lab", Instant::now(), (&id, at(1), KeyScope::Group), &question);
+        let poll = asks(1, &certified);
+        clients.hear("lab", Instant::now(), (&id, at(1), KeyScope::Group), &poll);
         // Its poll is recorded, and replayed under the workers' key from another address.
-        clients.hear("lab", Instant::now(), (&id, at(2), KeyScope::Workers), &question);
+        clients.hear("lab", Instant::now(), (&id, at(2), KeyScope::Workers), &poll);
         let mut view = PeerView::default();
         clients.join(&mut view, signer(9).node_id(), &[]);
         let peer = &view.peers[&id];
@@ -424,7 +430,7 @@ mod tests {
         };
         let mut humble = bold.clone();
         restrict_to_worker(&mut humble);
-        let heard = confirmed(&Arc::new(humble), &[]);
+        let heard = strip_unconfirmed(&Arc::new(humble), &[]);
         let works = |mut claim: Claim| {
             claim.token.worker = true;
             Claim { eligible: false, wants: WantedRole::Agent, ..claim }
@@ -437,6 +443,6 @@ mod tests {
         let worker = Arc::new(works(worker));
         let mut humble = Claim::clone(&worker);
         restrict_to_worker(&mut humble);
-        assert_eq!(confirmed(&Arc::new(humble), &[member]), worker);
+        assert_eq!(strip_unconfirmed(&Arc::new(humble), &[member]), worker);
     }
 }

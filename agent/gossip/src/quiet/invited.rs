@@ -1,4 +1,4 @@
-//! Limits how many polling machines a member invites to gossip at once.
+//! Limits how many machines a gossip member invites at once to stop polling it and to gossip as spares.
 
 use std::time::Duration;
 
@@ -9,21 +9,22 @@ use tokio::time::Instant;
 /// How long an invitation stays valid for a machine that is about to gossip.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(20);
 
-/// Members that were invited recently.
+/// The machines that were invited recently, and when.
 #[derive(Default)]
 pub(crate) struct Invited(Vec<(NodeId, Instant)>);
 
 impl Invited {
-    /// Whether to invite this machine to gossip, given the current spares.
+    /// Records an invitation, unless the gossiping spares and the open invitations already reach the limit `SPARES`.
+    /// Returns whether the machine is invited.
     pub(super) fn wants(&mut self, now: Instant, who: &NodeId, spares: usize) -> bool {
         self.0.retain(|(_, at)| now.duration_since(*at) < INVITATION_LIFETIME);
-        let known = self.0.iter().any(|(id, _)| id == who);
-        if !known && spares + self.0.len() >= SPARES {
+        if self.0.iter().any(|(id, _)| id == who) {
+            return true;
+        }
+        if spares + self.0.len() >= SPARES {
             return false;
         }
-        if !known {
-            self.0.push((who.clone(), now));
-        }
+        self.0.push((who.clone(), now));
         true
     }
 }

@@ -1,14 +1,14 @@
-//! The polls of machines that do not gossip, and the replies of gossip members. Both carry claims (the signed
-//! state that each machine publishes), or only their digests if the other side already has the claims.
+//! The polls of machines that do not gossip, and the replies of gossip members. Both carry claims, or only
+//! their digests if the other side already has the claims.
 //!
 //! ```text
-//! question: "muster?1" | signed by the asker under `q`
-//! answer:   "muster!1" | signed with the group's directory key under `a`
+//! poll:  "muster?1" | JSON, signed by the polling machine with the label `q`
+//! reply: "muster!1" | JSON, signed by the directory key with the label `a`
 //! ```
 //!
 //! Both are encrypted with the group's key, or with the workers' key if one side has only a worker token. Every
-//! worker knows the workers' key. So an answer is accepted only if it is signed with the directory key, which no
-//! worker has, and repeats the question's random number.
+//! worker knows the workers' key. So a reply is accepted only if it repeats the poll's random number, and is signed
+//! with the "directory key", which is derived from the cluster token and which no worker has.
 
 use std::net::SocketAddr;
 
@@ -17,13 +17,12 @@ use muster_core::types::NodeId;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-const ASKS: &[u8] = b"muster?1";
-const ANSWERS: &[u8] = b"muster!1";
-const QUESTION: &str = "q";
-const ANSWER: &str = "a";
+const POLL_PREFIX: &[u8] = b"muster?1";
+const REPLY_PREFIX: &[u8] = b"muster!1";
+const POLL_LABEL: &str = "q";
+const REPLY_LABEL: &str = "a";
 
-/// The 32-bit digest that identifies a signed value. It can be short, because a signer gains nothing from a
-/// collision.
+/// The 32-bit digest that identifies a signed value. It can be short, as a signer gains nothing from a collision.
 pub(crate) fn name_of(value: &str) -> u64 {
     let sum = digest(&SHA256, value.as_bytes());
     let first = sum.as_ref().first_chunk::<4>().copied().unwrap_or_default();
@@ -47,7 +46,6 @@ pub(crate) struct PollRequest {
     pub(crate) again: u32,
 }
 
-/// A machine listed in a reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Listed {
     /// The digest of its claim.
@@ -71,7 +69,7 @@ pub(crate) struct PollReply {
     /// The live members, and possible copies of the polling machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) list: Vec<Listed>,
-    /// Signed values that the polling machine lacks, each under its key.
+    /// The signed claims and parameters that the polling machine lacks, as (gossip key, value).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) values: Vec<(String, String)>,
     /// The responder does not gossip either. Its own claim is the first value, and the rest is second-hand.
@@ -93,45 +91,46 @@ pub(crate) struct PollReply {
 
 /// Whether a message is a poll or a reply, and not gossip.
 pub(crate) fn is_poll_message(bytes: &[u8]) -> bool {
-    bytes.starts_with(ASKS) || bytes.starts_with(ANSWERS)
+    bytes.starts_with(POLL_PREFIX) || bytes.starts_with(REPLY_PREFIX)
 }
 
-/// A parsed message.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Heard {
     /// A poll and its sender.
     Asked(NodeId, PollRequest),
-    /// A member's reply.
     Answered(PollReply),
 }
 
 impl PollRequest {
     pub(crate) fn signed(&self, cluster: &str, signer: &Signer) -> Option<Vec<u8>> {
         let text = serde_json::to_string(self).ok()?;
-        Some([ASKS, signer.sign(cluster, QUESTION, &text).as_bytes()].concat())
+        Some([POLL_PREFIX, signer.sign(cluster, POLL_LABEL, &text).as_bytes()].concat())
     }
 }
 
 impl PollReply {
     pub(crate) fn signed(&self, cluster: &str, directory: &Signer) -> Option<Vec<u8>> {
         let text = serde_json::to_string(self).ok()?;
-        Some([ANSWERS, directory.sign(cluster, ANSWER, &text).as_bytes()].concat())
+        Some([REPLY_PREFIX, directory.sign(cluster, REPLY_LABEL, &text).as_bytes()].concat())
     }
 }
 
 /// Parses a message and verifies its signature; `None` if it is invalid. A reply must be signed by `directory`.
 pub(crate) fn read(cluster: &str, directory: &NodeId, bytes: &[u8]) -> Option<Heard> {
-    let (kind, value) = bytes.split_at_checked(ASKS.len())?;
+    let (kind, value) = bytes.split_at_checked(POLL_PREFIX.len())?;
     let value = std::str::from_utf8(value).ok()?;
-    if kind == ASKS {
-        let (owner, text) = signed::open(cluster, QUESTION, value).ok()?;
+    if kind == POLL_PREFIX {
+        let (owner, text) = signed::open(cluster, POLL_LABEL, value).ok()?;
         return Some(Heard::Asked(owner, serde_json::from_str(text).ok()?));
     }
-    if kind != ANSWERS {
+    if kind != REPLY_PREFIX {
         return None;
     }
-    let (by, text) = signed::open(cluster, ANSWER, value).ok()?;
-    (by == *directory).then(|| serde_json::from_str(text).ok().map(Heard::Answered)).flatten()
+    let (signer, text) = signed::open(cluster, REPLY_LABEL, value).ok()?;
+    if signer != *directory {
+        return None;
+    }
+    serde_json::from_str(text).ok().map(Heard::Answered)
 }
 
 #[cfg(test)]
@@ -154,7 +153,7 @@ mod tests {
             matches!(read("lab", directory.node_id(), &question), Some(Heard::Asked(who, _)) if who == *worker.node_id())
         );
         // A signed poll is not accepted as a reply, whatever its prefix.
-        let turned = [ANSWERS, &question[8..]].concat();
+        let turned = [REPLY_PREFIX, &question[8..]].concat();
         assert_eq!(read("lab", worker.node_id(), &turned), None);
         for cut in [0, 7, 8, good.len() - 1] {
             assert_eq!(read("lab", directory.node_id(), &good[..cut]), None);

@@ -1,10 +1,10 @@
 //! Polling, for "quiet" machines: those that do not gossip. They poll a gossip member periodically for the
-//! members' claims (the signed state that each machine publishes), and members keep a list of them. The cost per
-//! quiet machine does not grow with the size of the cluster.
+//! members' claims, and each member keeps a list of the machines that poll it. The cost per quiet machine does not
+//! grow with the size of the cluster.
 //!
 //! ```text
-//! quiet machine: asker  --question: who I am, what I hold-->  member: responder -> Clients -> PeerView
-//!                       <--answer: members' signed claims---
+//! quiet machine: poller --poll: who I am, which claims I have-->  member: responder -> Clients -> PeerView
+//!                       <--reply: members' signed claims---------
 //! ```
 //!
 //! A server whose claim has news for these machines, such as a revision or an upgrade, prompts them to poll at once.
@@ -25,11 +25,11 @@ use super::keys::GossipKeys;
 
 /// The keys for polls and their replies. The "directory key" signs replies, and is derived from the cluster token.
 pub struct DirectoryKeys {
-    /// The keys shared with machines that have only a worker token.
+    /// The encryption keys for talking to workers. `None` on a worker, whose ordinary gossip keys are these keys.
     pub seal: Option<GossipKeys>,
     /// The identity that must sign replies.
     pub id: NodeId,
-    /// Signs answers; none on a machine that has only a worker token.
+    /// Signs replies; none on a machine that has only a worker token.
     pub signer: Option<Signer>,
 }
 

@@ -1,5 +1,5 @@
 //! The loop of a "quiet" machine, which polls gossip members instead of gossiping: which member it polls, when,
-//! and how it uses the replies. A poll exchanges claims (the signed state that each machine publishes).
+//! and how it uses the replies. A poll exchanges claims. If no member replies for long, the machine starts to gossip.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -20,16 +20,14 @@ use crate::system;
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between polls while the machine is joining.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
-/// How long to wait for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The longest back-off after a round without replies. While no member is known, greeting a candidate also
-/// polls it.
+/// The longest back-off after a round without replies. Meanwhile `meet` still polls newly discovered addresses.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// How long a machine that has just started polls without a reply before it gossips.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout before gossiping once a member has replied. The first machines to gossip then answer the others.
+/// The same timeout after a member has replied at least once. It is added to `IDLE_INTERVAL`, and jittered, so that
+/// the first machines to gossip answer the others.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The most addresses from discovery to remember.
 const MAX_DISCOVERED: usize = 64;
 /// The number of servers that get a new claim at once.
 const NEWS_FANOUT: usize = 5;
@@ -38,25 +36,30 @@ const MAX_REPEATS: u8 = 3;
 /// Maximum number of servers in the round robin.
 const MAX_SERVERS: usize = 12;
 
+/// How much of this machine's claim a poll carries.
+#[derive(PartialEq, Eq)]
+enum OwnClaim {
+    Whole,
+    Digest,
+}
+
 struct MemberPoller {
     shared: Arc<GossipState>,
     dice: Dice,
     /// Addresses from discovery and from other quiet machines, newest first.
-    met: VecDeque<SocketAddr>,
+    discovered: VecDeque<SocketAddr>,
     /// Polls that await their reply, by their random number: where and when each was sent.
     open: BTreeMap<u64, (SocketAddr, Instant)>,
     /// The servers whose last poll got no reply, and how often it has been repeated.
     repeats: BTreeMap<SocketAddr, u8>,
-    /// When the next regular poll is due.
-    next: Instant,
-    turn: usize,
-    /// Consecutive unanswered polls.
-    failed: u32,
-    /// The interval between polls while the machine is ready. News resets it, and it doubles with every other
-    /// reply. It starts short because more changes may follow, and a restarted server knows no machine to prompt.
+    next_poll_at: Instant,
+    round_robin: usize,
+    failures_in_a_row: u32,
+    /// The interval between polls while the machine is ready. News resets it, and it doubles with each reply
+    /// without news. It starts short as more changes may follow, and a restarted server knows no machine to prompt.
     interval: Duration,
     /// When this machine starts to gossip, unless a member answers first.
-    alone: Instant,
+    gossip_fallback_at: Instant,
 }
 
 /// Polls until it must stop or start gossiping.
@@ -65,9 +68,11 @@ pub(crate) async fn run(
     wire: Arc<dyn Wire>,
     commands: Arc<Mutex<mpsc::UnboundedReceiver<GossipCommand>>>,
 ) -> Ended {
-    let (mut commands, shared) = (commands.lock().await, Arc::clone(&run.shared));
-    let mut post = shared.post.lock().await;
+    let mut commands = commands.lock().await;
+    let shared = Arc::clone(&run.shared);
+    let mut poll_queue = shared.post.lock().await;
     let mut gossips = shared.gossips.subscribe();
+    // Stop answering the members' pings, because this machine is no longer a gossip member.
     shared.link.sealer().forget_mark();
     let transport = SealedTransport { link: Arc::clone(&shared.link), wire };
     let mut socket = match chitchat::transport::Transport::open(&transport, run.listen).await {
@@ -76,21 +81,21 @@ pub(crate) async fn run(
     };
     drop(transport);
     let mut renewal = Renewal::new(system::now(), system::wall_milliseconds());
-    let mut asker = MemberPoller {
+    let mut poller = MemberPoller {
         shared: Arc::clone(&shared),
         dice: Dice(run.dice),
-        met: VecDeque::new(),
+        discovered: VecDeque::new(),
         open: BTreeMap::new(),
         repeats: BTreeMap::new(),
-        next: Instant::now(),
-        turn: 0,
-        failed: 0,
+        next_poll_at: Instant::now(),
+        round_robin: 0,
+        failures_in_a_row: 0,
         interval: BUSY_INTERVAL,
-        alone: Instant::now(),
+        gossip_fallback_at: Instant::now(),
     };
-    asker.alone = Instant::now() + asker.jittered(FIRST_ANSWER_TIMEOUT);
+    poller.gossip_fallback_at = Instant::now() + poller.jittered(FIRST_ANSWER_TIMEOUT);
     // Report to the servers now. Otherwise those that knew this machine from gossip would miss it until polled.
-    asker.tell_news().await;
+    poller.announce_claim().await;
     loop {
         if *gossips.borrow_and_update() {
             return Ended::Turned;
@@ -98,25 +103,27 @@ pub(crate) async fn run(
         if renewal.is_due(system::now(), system::wall_milliseconds()) {
             shared.link.renew();
         }
-        let due = asker.due();
+        let due = poller.due();
         tokio::select! {
             received = socket.recv() => match received {
-                Ok((from, _)) => asker.redirect(from).await,
+                Ok((from, _)) => poller.redirect(from).await,
                 Err(error) => return Ended::Chitchat(error),
             },
-            Some(poll_message) = post.recv() => {
-                if let Some(answer) = shared.serve(&poll_message, false).await {
-                    asker.handle_reply(poll_message.0, &answer).await;
+            Some(poll_message) = poll_queue.recv() => {
+                let (from, ..) = poll_message;
+                let is_member = false;
+                if let Some(reply) = shared.serve(&poll_message, is_member).await {
+                    poller.handle_reply(from, &reply).await;
                 }
             }
-            () = shared.republished.notified() => asker.tell_news().await,
+            () = shared.republished.notified() => poller.announce_claim().await,
             () = shared.link.processed.notified() => shared.show(),
             _ = gossips.changed() => {}
             command = commands.recv() => match command {
-                Some(GossipCommand::Meet(address)) => asker.meet(address).await,
+                Some(GossipCommand::Meet(address)) => poller.meet(address).await,
                 Some(GossipCommand::Shutdown) | None => return Ended::Asked,
             },
-            () = sleep_until(Some(due)) => asker.poll_due().await,
+            () = sleep_until(Some(due)) => poller.poll_due().await,
         }
     }
 }
@@ -124,18 +131,18 @@ pub(crate) async fn run(
 impl MemberPoller {
     /// When the next poll is due or the first open one times out.
     fn due(&self) -> Instant {
-        let late = self.open.values().map(|(_, at)| *at + REPLY_TIMEOUT).min();
-        late.map_or(self.next, |late| late.min(self.next))
+        self.open.values().map(|(_, sent_at)| *sent_at + REPLY_TIMEOUT).fold(self.next_poll_at, Instant::min)
     }
 
     fn servers(&self) -> Vec<SocketAddr> {
         self.server_generations().into_iter().map(|(at, _)| at).collect()
     }
 
+    /// Each server's address and generation, which grows whenever the server restarts.
     fn server_generations(&self) -> Vec<(SocketAddr, u64)> {
         let members = self.shared.knowledge().members();
-        let servers = members.iter().filter(|one| !one.quiet && one.serves());
-        servers.map(|one| (one.at, one.claim.generation)).collect()
+        let servers = members.iter().filter(|member| !member.quiet && member.serves());
+        servers.map(|member| (member.at, member.claim.generation)).collect()
     }
 
     fn awaits_reply(&self, from: SocketAddr) -> bool {
@@ -149,13 +156,16 @@ impl MemberPoller {
             return servers;
         }
         let knowledge = self.shared.knowledge();
-        let all: Vec<_> = knowledge.members().iter().filter(|one| !one.quiet).map(|one| one.at).collect();
+        let all: Vec<_> =
+            knowledge.members().iter().filter(|member| !member.quiet).map(|member| member.at).collect();
         if !all.is_empty() {
             return all;
         }
         let mut known: Vec<SocketAddr> =
             knowledge.addresses().into_iter().map(|(_, address)| address).collect();
-        known.extend(self.met.iter().copied().filter(|address| !known.contains(address)).collect::<Vec<_>>());
+        known.extend(
+            self.discovered.iter().copied().filter(|address| !known.contains(address)).collect::<Vec<_>>(),
+        );
         known.retain(|address| *address != self.shared.address);
         known
     }
@@ -168,46 +178,48 @@ impl MemberPoller {
         self.remember(address);
         // Poll a known address again, because its machine may have booted since.
         if self.shared.knowledge().members().is_empty() {
-            self.ask(address, true).await;
+            self.send_poll(address, OwnClaim::Whole).await;
         }
     }
 
     /// Sends the polls that are due. An unanswered poll is retried elsewhere.
     async fn poll_due(&mut self) {
         let now = Instant::now();
-        let late: Vec<u64> =
+        let timed_out: Vec<u64> =
             self.open.iter().filter(|(_, (_, at))| *at + REPLY_TIMEOUT <= now).map(|(n, _)| *n).collect();
         let silent: Vec<SocketAddr> =
-            late.iter().filter_map(|number| Some(self.open.remove(number)?.0)).collect();
+            timed_out.iter().filter_map(|number| Some(self.open.remove(number)?.0)).collect();
         self.note_unanswered(&silent);
-        if self.alone <= now && self.shared.set_unanswered(true) {
+        if self.gossip_fallback_at <= now && self.shared.set_unanswered(true) {
             tracing::info!("no member has answered this machine for a while");
             self.shared.show();
         }
         let targets = self.targets();
-        if !late.is_empty() && self.open.is_empty() {
-            self.failed = self.failed.saturating_add(1);
-            let all = u32::try_from(targets.len()).unwrap_or(u32::MAX);
-            if self.failed >= all && self.shared.knowledge().list(&[]) {
+        if !timed_out.is_empty() && self.open.is_empty() {
+            self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
+            let target_count = u32::try_from(targets.len()).unwrap_or(u32::MAX);
+            // Once every target has failed, no member counts as live.
+            if self.failures_in_a_row >= target_count && self.shared.knowledge().list(&[]) {
                 self.shared.show();
             }
             // Try every target once, then back off exponentially. A member that returns answers in the next round.
-            let (rounds, within) = ((self.failed / all.max(1)).min(8), self.failed % all.max(1));
-            let wait = if within == 0 {
+            let rounds = (self.failures_in_a_row / target_count.max(1)).min(8);
+            let is_round_over = self.failures_in_a_row.is_multiple_of(target_count.max(1));
+            let wait = if is_round_over {
                 (BUSY_INTERVAL * 2_u32.pow(rounds) / 4).min(MAX_BACKOFF)
             } else {
                 Duration::ZERO
             };
-            self.next = now + self.jittered(wait);
+            self.next_poll_at = now + self.jittered(wait);
         }
-        if self.next > now {
+        if self.next_poll_at > now {
             return;
         }
-        self.next = now + self.jittered(self.pace());
+        self.next_poll_at = now + self.jittered(self.poll_interval());
         if !targets.is_empty() {
-            self.turn = self.turn.wrapping_add(1);
-            let sends_claim = self.failed > 0;
-            self.ask(targets[self.turn % targets.len()], sends_claim).await;
+            self.round_robin = self.round_robin.wrapping_add(1);
+            let own_claim = if self.failures_in_a_row > 0 { OwnClaim::Whole } else { OwnClaim::Digest };
+            self.send_poll(targets[self.round_robin % targets.len()], own_claim).await;
         }
     }
 
@@ -230,12 +242,12 @@ impl MemberPoller {
                 && !is_open
             {
                 *count += 1;
-                self.ask(at, true).await;
+                self.send_poll(at, OwnClaim::Whole).await;
             }
         }
     }
 
-    fn pace(&self) -> Duration {
+    fn poll_interval(&self) -> Duration {
         let is_idle = self.shared.published().is_some_and(|published| published.is_idle());
         if is_idle { self.interval } else { BUSY_INTERVAL }
     }
@@ -246,82 +258,86 @@ impl MemberPoller {
         wait * (800 + part) / 1_000
     }
 
-    /// Sends one poll. With `sends_claim` it carries this machine's whole claim, and not only the digest.
-    async fn ask(&mut self, at: SocketAddr, sends_claim: bool) {
+    async fn send_poll(&mut self, at: SocketAddr, own_claim: OwnClaim) {
         let Some(published) = self.shared.published() else { return };
-        let claim = &published.values[0].1;
+        let [(_, claim), _parameters] = &published.values;
         let servers = u32::try_from(self.targets().len()).unwrap_or(1).clamp(1, MAX_SERVERS as u32);
-        // Announce the longest interval, because the member must not count slower polls as silence.
+        // Announce when this member is polled again at the latest: after a whole round at the slowest pace, plus half.
+        // Otherwise the member would count slow polls as silence.
         let longest = if published.is_idle() { IDLE_INTERVAL } else { BUSY_INTERVAL };
         let again = longest * servers * 3 / 2;
-        let question = PollRequest {
+        let poll = PollRequest {
             n: self.dice.roll() >> 12,
             digest: name_of(claim),
-            claim: sends_claim.then(|| claim.clone()),
+            claim: (own_claim == OwnClaim::Whole).then(|| claim.clone()),
             have: self.shared.knowledge().names(),
             again: u32::try_from(again.as_secs()).unwrap_or(u32::MAX).max(10),
         };
-        self.open.insert(question.n, (at, Instant::now()));
-        if let Some(bytes) = question.signed(&self.shared.cluster, &self.shared.signer) {
+        self.open.insert(poll.n, (at, Instant::now()));
+        if let Some(bytes) = poll.signed(&self.shared.cluster, &self.shared.signer) {
             // A poll that cannot be sent times out and is retried elsewhere.
             let _ = self.shared.link.write(at, &bytes, KeyScope::Group).await;
         }
     }
 
     /// Sends this machine's claim to several servers at once.
-    async fn tell_news(&mut self) {
+    async fn announce_claim(&mut self) {
         let targets = self.targets();
         for at in self.dice.choose(targets, NEWS_FANOUT) {
-            self.ask(at, true).await;
+            self.send_poll(at, OwnClaim::Whole).await;
         }
     }
 
-    async fn handle_reply(&mut self, from: SocketAddr, answer: &PollReply) {
-        if answer.prompts && !self.awaits_reply(from) && self.targets().contains(&from) {
-            return self.ask(from, false).await;
+    async fn handle_reply(&mut self, from: SocketAddr, reply: &PollReply) {
+        // A server that has news sends an unrequested reply, which only prompts this machine to poll.
+        if reply.prompts && !self.awaits_reply(from) && self.targets().contains(&from) {
+            return self.send_poll(from, OwnClaim::Digest).await;
         }
-        let Some((asked, _)) = self.open.remove(&answer.n) else { return };
+        let Some((asked, _)) = self.open.remove(&reply.n) else { return };
         self.repeats.remove(&asked);
-        if answer.quiet {
+        if reply.quiet {
             // The responder is not a member, but knows where members were.
-            answer.list.iter().filter(|one| !one.quiet).for_each(|one| self.remember(one.at));
+            reply.list.iter().filter(|member| !member.quiet).for_each(|member| self.remember(member.at));
             self.forget_member(asked);
             return;
         }
         let known = self.server_generations();
-        let (mut changed, lacks_claim) = self.learn(answer);
+        let (mut changed, lacks_claim) = self.apply_reply(reply);
         let servers = self.server_generations();
         if servers.iter().any(|server| server.0 != from && !known.contains(server)) {
             // Poll a new or restarted server at once, or it would count this machine as silent until the round
             // robin reaches it. Poll the others too, because more servers make each round longer.
             for server in servers.into_iter().take(MAX_SERVERS) {
-                self.ask(server.0, !known.contains(&server)).await;
+                let own_claim = if known.contains(&server) { OwnClaim::Digest } else { OwnClaim::Whole };
+                self.send_poll(server.0, own_claim).await;
             }
         }
-        self.failed = 0;
+        self.failures_in_a_row = 0;
         self.interval =
-            if changed || answer.tell { BUSY_INTERVAL } else { IDLE_INTERVAL.min(self.interval * 2) };
-        self.alone = Instant::now() + IDLE_INTERVAL + self.jittered(ANSWER_TIMEOUT);
-        changed |= self.shared.set_invited(answer.come) | self.shared.set_unanswered(false);
+            if changed || reply.tell { BUSY_INTERVAL } else { IDLE_INTERVAL.min(self.interval * 2) };
+        self.gossip_fallback_at = Instant::now() + IDLE_INTERVAL + self.jittered(ANSWER_TIMEOUT);
+        changed |= self.shared.set_invited(reply.come) | self.shared.set_unanswered(false);
         if changed {
             self.shared.show();
         }
-        if answer.tell || answer.more || lacks_claim && !answer.values.is_empty() {
-            self.ask(from, answer.tell).await;
+        let has_more_to_fetch = reply.more || (lacks_claim && !reply.values.is_empty());
+        if reply.tell {
+            self.send_poll(from, OwnClaim::Whole).await;
+        } else if has_more_to_fetch {
+            self.send_poll(from, OwnClaim::Digest).await;
         }
         self.repeat_unanswered().await;
-        self.next = Instant::now() + self.jittered(self.pace());
+        self.next_poll_at = Instant::now() + self.jittered(self.poll_interval());
     }
 
-    /// Removes a machine that no longer gossips from the members. It still answers polls, so no timeout would do
-    /// so.
+    /// Removes a machine that no longer gossips from the members. It still answers, so it never times out.
     fn forget_member(&self, at: SocketAddr) {
         let mut members = self.shared.knowledge().members();
-        members.retain(|one| one.quiet || one.at != at);
+        members.retain(|member| member.quiet || member.at != at);
 
         let remaining: Vec<Listed> = members
             .iter()
-            .map(|one| Listed { digest: name_of(&one.value), at: one.at, quiet: one.quiet })
+            .map(|member| Listed { digest: name_of(&member.value), at: member.at, quiet: member.quiet })
             .collect();
         let has_changed = self.shared.knowledge().list(&remaining);
         if has_changed {
@@ -330,33 +346,33 @@ impl MemberPoller {
     }
 
     /// Applies a reply. Returns whether it had news, and whether a listed claim is still missing.
-    fn learn(&self, answer: &PollReply) -> (bool, bool) {
+    fn apply_reply(&self, reply: &PollReply) -> (bool, bool) {
         let mut knowledge = self.shared.knowledge();
         let mut changed = false;
-        for (key, value) in &answer.values {
+        for (key, value) in &reply.values {
             changed |= knowledge.accept(key, value);
         }
-        if answer.same {
+        if reply.same {
             return (changed, false);
         }
-        changed |= knowledge.list(&answer.list);
+        changed |= knowledge.list(&reply.list);
         let names = knowledge.names();
-        (changed, answer.list.iter().any(|one| !names.contains(&one.digest)))
+        (changed, reply.list.iter().any(|member| !names.contains(&member.digest)))
     }
 
-    /// Answers an unknown machine's greeting with the known members and cluster.
+    /// Answers an unknown machine that tries to gossip with this one, with the known members and cluster.
     async fn redirect(&self, from: SocketAddr) {
-        let known = self.shared.knowledge().members().iter().any(|one| one.at == from);
-        if !known && let Some(answer) = self.shared.pointer(from) {
+        let known = self.shared.knowledge().members().iter().any(|member| member.at == from);
+        if !known && let Some(reply) = self.shared.pointer(from) {
             // The peer greets again if this is lost.
-            let _ = self.shared.link.write(from, &answer, KeyScope::Group).await;
+            let _ = self.shared.link.write(from, &reply, KeyScope::Group).await;
         }
     }
 
     fn remember(&mut self, address: SocketAddr) {
-        if !self.met.contains(&address) {
-            self.met.truncate(MAX_DISCOVERED - 1);
-            self.met.push_front(address);
+        if !self.discovered.contains(&address) {
+            self.discovered.truncate(MAX_DISCOVERED - 1);
+            self.discovered.push_front(address);
         }
     }
 }

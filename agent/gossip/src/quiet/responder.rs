@@ -1,6 +1,5 @@
-//! Answers the polls of "quiet" machines, which do not gossip. A reply has the members' claims (the signed state
-//! that each machine publishes) that the polling machine lacks. It may also invite the machine to gossip as a
-//! spare: an agent that can be promoted to a server.
+//! Answers the polls of "quiet" machines, which do not gossip. A reply has the members' claims that the polling
+//! machine (the client) lacks, and may invite it to gossip as a spare. A member with news prompts its clients to poll.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,15 +16,15 @@ use crate::state::GossipState;
 
 /// Maximum number of members listed, servers first.
 const MAX_LISTED_MEMBERS: usize = 12;
-/// Maximum size of the values in one reply.
 const MAX_ANSWER_BYTES: usize = 40_000;
 
 /// Whether a server's claim has changed in a way that agents act on: a revision, an upgrade, a pause or a token.
 pub(crate) fn has_news_for_agents(last: &Claim, next: &Claim) -> bool {
     // Ignore the results of pod probes, because they change too often in a large cluster.
-    let planned = |claim: &Claim| RestartClaim { pod_test: None, pod_network: None, ..claim.restart.clone() };
+    let without_probes =
+        |claim: &Claim| RestartClaim { pod_test: None, pod_network: None, ..claim.restart.clone() };
     next.role == Role::Server
-        && (planned(last) != planned(next)
+        && (without_probes(last) != without_probes(next)
             || last.k3s_version != next.k3s_version
             || last.token != next.token)
 }
@@ -34,74 +33,80 @@ impl GossipState {
     /// Prompts some of the machines that have not polled since the last news.
     pub(crate) async fn prompt_clients(&self) {
         let prompts = self.clients().take_prompts();
-        let signer = self.directory.as_ref().and_then(|directory| directory.signer.as_ref());
-        let Some(signer) = signer.filter(|_| !prompts.is_empty()) else { return };
+        if prompts.is_empty() {
+            return;
+        }
+        let Some(signer) = self.directory.as_ref().and_then(|directory| directory.signer.as_ref()) else {
+            return;
+        };
         let prompt = PollReply { prompts: true, ..PollReply::default() };
         let Some(bytes) = prompt.signed(&self.cluster, signer) else { return };
 
-        for (at, lane) in prompts {
+        for (at, key_scope) in prompts {
             // A failed send is harmless, because the prompt is repeated in the next interval.
-            let _ = self.link.write(at, &bytes, lane).await;
+            let _ = self.link.write(at, &bytes, key_scope).await;
         }
     }
 
     /// Handles a received message: answers it if it is a poll, and returns it if it is a reply.
     pub(crate) async fn serve(&self, poll_message: &PollMessage, gossips: bool) -> Option<PollReply> {
-        let (from, bytes, lane) = poll_message;
+        let (from, bytes, key_scope) = poll_message;
         match read(&self.cluster, &self.directory.as_ref()?.id, bytes)? {
-            Heard::Answered(answer) => Some(answer),
-            Heard::Asked(owner, question) => {
-                if let Some(reply) = self.reply((&owner, *from, *lane), &question, gossips) {
+            Heard::Answered(reply) => Some(reply),
+            Heard::Asked(owner, poll) => {
+                if let Some(bytes) = self.build_reply((&owner, *from, *key_scope), &poll, gossips) {
                     // A lost reply is requested again.
-                    let _ = self.link.write(*from, &reply, *lane).await;
+                    let _ = self.link.write(*from, &bytes, *key_scope).await;
                 }
                 None
             }
         }
     }
 
-    /// The reply with which a quiet machine answers a gossip greeting: its own claim and the members that it
-    /// knows.
+    /// A quiet machine's reply to a peer that tries to gossip with it: its own claim and the members that it knows.
     pub(crate) fn pointer(&self, to: SocketAddr) -> Option<Vec<u8>> {
-        self.reply((&self.node, to, KeyScope::Group), &PollRequest::default(), false)
+        let gossips = false;
+        self.build_reply((&self.node, to, KeyScope::Group), &PollRequest::default(), gossips)
     }
 
     /// Records the poll, and builds the signed reply. `gossips` says whether this machine is a gossip member.
-    fn reply(
+    fn build_reply(
         &self,
         client: (&NodeId, SocketAddr, KeyScope),
-        question: &PollRequest,
+        poll: &PollRequest,
         gossips: bool,
     ) -> Option<Vec<u8>> {
-        let owner = client.0;
+        let (owner, ..) = client;
         let signer = self.directory.as_ref()?.signer.as_ref()?;
         let now = Instant::now();
-        let mut answer = PollReply { n: question.n, quiet: !gossips, ..PollReply::default() };
+        let mut reply = PollReply { n: poll.n, quiet: !gossips, ..PollReply::default() };
         let mut values: Vec<(&str, String)> = Vec::new();
         let mut list = Vec::new();
-        let known = self.knowledge().members();
+        let known_members = self.knowledge().members();
         let mut clients = self.clients();
-        match clients.hear(&self.cluster, now, client, question) {
+        match clients.hear(&self.cluster, now, client, poll) {
             Recognition::Known => {}
-            Recognition::Unknown => answer.tell = true,
+            Recognition::Unknown => reply.tell = true,
             Recognition::Other(value) => values.push((CLAIM, value.to_string())),
         }
-        let client = clients.claim(owner);
-        // If a twin (a member with the same identity) has a claim that is at least as new, send that claim.
-        let number = |claim: &Claim| (claim.generation, claim.counter);
-        let twin =
-            known.iter().find(|one| one.claim.owner == *owner && name_of(&one.value) != question.digest);
-        if let (Some(twin), Some(claim)) = (twin, &client)
-            && number(&twin.claim) >= number(claim)
+        let client_claim = clients.claim(owner);
+        // A twin is a member with the client's identity. If its claim is at least as new, send it, so that the client
+        // learns that it was cloned or rolled back.
+        let version = |claim: &Claim| (claim.generation, claim.counter);
+        let twin = known_members
+            .iter()
+            .find(|member| member.claim.owner == *owner && name_of(&member.value) != poll.digest);
+        if let (Some(twin), Some(claim)) = (twin, &client_claim)
+            && version(&twin.claim) >= version(claim)
         {
             values.push((CLAIM, twin.value.to_string()));
         }
-        let like = clients.like(owner);
+        let possible_clones = clients.like(owner);
         drop(clients);
         if let Some(published) = self.published() {
             let [(_, claim), (_, parameters)] = published.values;
             list.push(Listed { digest: name_of(&claim), at: self.address, quiet: !gossips });
-            if !question.have.contains(&name_of(&claim)) {
+            if !poll.have.contains(&name_of(&claim)) {
                 values.insert(0, (CLAIM, claim));
                 values.push((PARAMETERS, parameters));
             }
@@ -109,47 +114,49 @@ impl GossipState {
                 claim.eligible && matches!(claim.wants, WantedRole::Auto | WantedRole::Server)
             };
             let is_spare = |claim: &Claim| claim.role != Role::Server;
-            let own = published.claim;
-            let spares = known.iter().filter(|one| !one.quiet && is_spare(&one.claim)).count()
-                + usize::from(is_spare(&own));
-            // Invite a machine from a zone without a spare even if there are enough spares, unless each is alone
-            // in its zone.
-            let zones: BTreeSet<&str> = known
-                .iter()
-                .filter(|one| !one.quiet && is_spare(&one.claim))
-                .map(|one| one.claim.zone.as_str())
-                .collect();
-            let bare = |claim: &Claim| !claim.zone.is_empty() && !zones.contains(claim.zone.as_str());
-            let bare = zones.len() < SPARES && client.as_deref().is_some_and(bare);
-            let spares = if bare { spares.min(SPARES - 1) } else { spares };
-            answer.come = gossips
-                && own.certificate.is_some()
-                && client.is_some_and(|claim| may_be_server(&claim))
+            let own_claim = published.claim;
+            let other_spares = known_members.iter().filter(|member| !member.quiet && is_spare(&member.claim));
+            let spare_zones: BTreeSet<&str> =
+                other_spares.clone().map(|spare| spare.claim.zone.as_str()).collect();
+            let mut spares = other_spares.count() + usize::from(is_spare(&own_claim));
+            // Even at the limit of `SPARES`, leave one place for a client from a zone without a spare, unless the
+            // spares already cover that many zones.
+            let adds_zone =
+                |claim: &Claim| !claim.zone.is_empty() && !spare_zones.contains(claim.zone.as_str());
+            if spare_zones.len() < SPARES && client_claim.as_deref().is_some_and(adds_zone) {
+                spares = spares.min(SPARES - 1);
+            }
+            reply.come = gossips
+                && own_claim.certificate.is_some()
+                && client_claim.is_some_and(|claim| may_be_server(&claim))
                 && self.invited().wants(now, owner, spares);
         }
-        let mut members: Vec<_> =
-            known.into_iter().filter(|one| !one.quiet && one.claim.owner != *owner).collect();
-        members.sort_by_key(|one| (one.claim.role != Role::Server, one.claim.certificate.is_none()));
+        let mut members: Vec<_> = known_members
+            .into_iter()
+            .filter(|member| !member.quiet && member.claim.owner != *owner)
+            .collect();
+        members.sort_by_key(|member| (member.claim.role != Role::Server, member.claim.certificate.is_none()));
         members.truncate(MAX_LISTED_MEMBERS);
-        let members = members.into_iter().map(|one| (one.value, one.at, false));
-        for (value, at, quiet) in members.chain(like.into_iter().map(|(value, at)| (value, at, true))) {
+        let members = members.into_iter().map(|member| (member.value, member.at, member.quiet));
+        let possible_clones = possible_clones.into_iter().map(|(value, at)| (value, at, true));
+        for (value, at, quiet) in members.chain(possible_clones) {
             let digest = name_of(&value);
             list.push(Listed { digest, at, quiet });
-            if question.have.contains(&digest) {
+            if poll.have.contains(&digest) {
                 continue;
             }
             if values.iter().map(|(_, value)| value.len()).sum::<usize>() + value.len() > MAX_ANSWER_BYTES {
-                answer.more = true;
+                reply.more = true;
                 break;
             }
             values.push((CLAIM, value.to_string()));
         }
-        let listed: BTreeSet<u64> = list.iter().map(|one| one.digest).collect();
-        answer.same = values.is_empty() && listed == question.have.iter().copied().collect();
-        if !answer.same {
-            answer.list = list;
+        let listed: BTreeSet<u64> = list.iter().map(|member| member.digest).collect();
+        reply.same = values.is_empty() && listed == poll.have.iter().copied().collect();
+        if !reply.same {
+            reply.list = list;
         }
-        answer.values = values.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
-        answer.signed(&self.cluster, signer)
+        reply.values = values.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+        reply.signed(&self.cluster, signer)
     }
 }

@@ -38,8 +38,8 @@ pub(crate) fn fragments(data: &[u8]) {
         assert!(reassembly.due().is_none_or(|due| due > now), "what was asked for is due again at once");
         for (session, Missing { message, fragments }) in missing {
             let partial = &reassembly.partials[&(session, message)];
-            assert!(fragments != 0 && fragments & partial.got == 0, "asked for what is there");
-            assert!(partial.asked <= QUESTIONS && partial.ask_at > now);
+            assert!(fragments != 0 && fragments & partial.received_mask == 0, "asked for what is there");
+            assert!(partial.requests_sent <= QUESTIONS && partial.next_request_at > now);
         }
         let held: usize = reassembly.partials.values().map(|partial| partial.bytes).sum();
         assert_eq!(held, reassembly.bytes);

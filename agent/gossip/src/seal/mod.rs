@@ -5,9 +5,11 @@
 //! version 1 | key id 4 | session 16 | counter 8 | AES-256-GCM( kind 1 | cookie 0 or 16 | body ) | tag 16
 //! ```
 //!
-//! The header is authenticated. A session is a random ID that a sender picks at each start. Each session has its
-//! own key, and the counter is the nonce. The counter only grows, and ends in a plaintext hash: see
-//! `Sealer::spend`.
+//! Sizes are in bytes, and the header is authenticated. The key id selects a key of the "ring": the keys that this
+//! node accepts during a token rotation.
+//!
+//! A session is a random ID that a sender picks at each start. Each session has its own key, and the counter is
+//! the nonce. The counter only grows, and its low bits are a hash of the plaintext: see `Sealer::advance_counter`.
 //!
 //! A receiver knows a session together with its address and a window of counters. A datagram from an unknown
 //! session, or from a known one at another address, is answered with a challenge smaller than three times the
@@ -18,7 +20,7 @@
 //! extra round trip for both sides together.
 //!
 //! The receiver requests lost fragments: see `repair`. A member that has been silent for long is pinged: see
-//! `ping`. A greeting under the key of a retired token gets a refusal: see `retired`.
+//! `ping`. Discovery scans for peers: see `probe`. The key of a replaced token gets a refusal: see `retired`.
 
 #[cfg(any(test, feature = "fuzz"))]
 pub(super) mod fuzz;
@@ -70,7 +72,6 @@ pub enum SealError {
     Exhausted,
 }
 
-/// Bytes for an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Datagram {
     pub to: SocketAddr,
@@ -97,11 +98,11 @@ pub enum Opened {
     Here(SocketAddr),
     /// A ping, which was answered.
     Pinged,
-    /// The answer to a recent ping: this incarnation is live.
+    /// The answer to a recent ping: this run of a peer is live.
     Lives(ping::Incarnation),
     /// A report that some member fell silent.
     Alarm,
-    /// A greeting under the key of a rotated token. It got only a refusal.
+    /// A message or probe under the key of a replaced token. It got only a refusal.
     Refused,
     /// A member of the cluster reports that this node's own token is retired.
     Retired { by_orphan: bool },
@@ -118,7 +119,7 @@ pub enum Opened {
 struct PeerSession {
     address: SocketAddr,
     window: ReplayWindow,
-    used: Instant,
+    last_used_at: Instant,
 }
 
 /// Seals a node's outgoing datagrams and opens its incoming ones.
@@ -127,7 +128,7 @@ pub struct Sealer {
     ring: Ring,
     session: SessionId,
     /// The previous session. Its datagrams may still come back to this node.
-    former: Option<SessionId>,
+    previous_session: Option<SessionId>,
     own_key: Option<LessSafeKey>,
     counter: u64,
     /// The local secret for cookies and for the hash in the counter.
@@ -157,7 +158,7 @@ impl Sealer {
             cluster: cluster.to_owned(),
             ring,
             session,
-            former: None,
+            previous_session: None,
             own_key,
             counter: 0,
             mac,
@@ -185,7 +186,7 @@ impl Sealer {
     /// Starts a new session, whose ID must be fresh random bytes. Peers challenge its first datagram.
     pub fn renew(&mut self, session: SessionId) {
         self.own_key = self.ring.sealing().session(&self.cluster, &session);
-        self.former = Some(std::mem::replace(&mut self.session, session));
+        self.previous_session = Some(std::mem::replace(&mut self.session, session));
         self.counter = 0;
         self.pending = Pending::default();
     }
@@ -196,8 +197,8 @@ impl Sealer {
 
     /// Addresses from which sessions have sent within the given time.
     pub fn recent_senders(&self, now: Instant, within: Duration) -> BTreeSet<IpAddr> {
-        let lately = self.sessions.values().filter(|session| now - session.used <= within);
-        lately.map(|session| session.address.ip().to_canonical()).collect()
+        let recent = self.sessions.values().filter(|session| now - session.last_used_at <= within);
+        recent.map(|session| session.address.ip().to_canonical()).collect()
     }
 
     /// Seals a message for an address, in as many datagrams as it takes, and remembers it for a moment in
@@ -216,7 +217,7 @@ impl Sealer {
             return Err(SealError::TooLarge(message.len()));
         }
         let first = self.counter + 1;
-        self.seal_pieces(now, to, None, message, out)?;
+        self.seal_message(now, to, None, message, out)?;
         self.pending.sent(now, to, first..=self.counter, message);
         Ok(())
     }
@@ -230,80 +231,80 @@ impl Sealer {
         datagram: &[u8],
         out: &mut Vec<Datagram>,
     ) -> Opened {
-        let Some((known, counter)) = read_header(datagram) else { return Opened::Unopened };
-        if known.1 == self.session || Some(known.1) == self.former {
+        let Some((sender, counter)) = read_header(datagram) else { return Opened::Unopened };
+        let (key_id, session_id) = sender;
+        if session_id == self.session || Some(session_id) == self.previous_session {
             return Opened::Own;
         }
-        if self.ring.by_id(&known.0).is_none() {
-            return self.refuse(now, from, datagram, out);
-        }
-        let mut sealed = datagram[HEADER..].to_vec();
-        let key = self.ring.by_id(&known.0).and_then(|key| key.session(&self.cluster, &known.1));
-        let plain = key.and_then(|key| unseal(&key, counter, &datagram[..HEADER], &mut sealed));
-        let Some(sealed) = plain.and_then(|plain| read_plain(known, counter, plain)) else {
+        let Some(ring_key) = self.ring.by_id(&key_id) else { return self.refuse(now, from, datagram, out) };
+        let mut buffer = datagram[HEADER..].to_vec();
+        let key = ring_key.session(&self.cluster, &session_id);
+        let plain = key.and_then(|key| unseal(&key, counter, &datagram[..HEADER], &mut buffer));
+        let Some(received) = plain.and_then(|plain| read_plain(sender, counter, plain)) else {
             return Opened::Unopened;
         };
-        // These kinds bypass the replay window. A challenge is valid once for the message that it names. With the
-        // window, two nodes that contact each other at once would reject a challenge that an answer has overtaken.
-        match sealed.kind {
-            KIND_CHALLENGE => return self.answer(now, from, &sealed, out),
-            KIND_PROBE => return self.answer_probe(now, from, &sealed, out),
-            KIND_ANSWER => return self.read_answer(now, from, &sealed),
-            KIND_RETIRED | KIND_RETIRED_BY_ORPHAN => return self.read_refusal(&sealed),
+        // These kinds have their own checks instead of the replay window. When two nodes contact each other at once, a
+        // peer's resent message can overtake that peer's challenge, and the window would then reject the challenge.
+        match received.kind {
+            KIND_CHALLENGE => return self.answer_challenge(now, from, &received, out),
+            KIND_PROBE => return self.answer_probe(now, from, &received, out),
+            KIND_ANSWER => return self.read_answer(now, from, &received),
+            KIND_RETIRED | KIND_RETIRED_BY_ORPHAN => return self.read_refusal(&received),
             _ => {}
         }
-        if self.sessions.get(&known).is_some_and(|session| !session.window.is_fresh(sequence(counter))) {
+        if self.sessions.get(&sender).is_some_and(|session| !session.window.is_fresh(sequence(counter))) {
             return Opened::Replayed;
         }
-        if sealed.cookie.is_some_and(|cookie| self.is_cookie(now, &sealed.known.1, from, cookie)) {
-            self.admit(now, sealed.known, from, counter);
-        } else if self.sessions.get(&known).is_none_or(|session| session.address != from) {
+        if received.cookie.is_some_and(|cookie| self.is_cookie(now, &session_id, from, cookie)) {
+            self.admit(now, received.known, from, counter);
+        } else if self.sessions.get(&sender).is_none_or(|session| session.address != from) {
             // Only established sessions send these kinds, so a challenge would be useless.
-            if matches!(sealed.kind, KIND_MISSING | KIND_PING | KIND_PONG | KIND_ALARM) {
+            if matches!(received.kind, KIND_MISSING | KIND_PING | KIND_PONG | KIND_ALARM) {
                 return Opened::Replayed;
             }
-            return self.challenge(now, from, &sealed, out);
-        } else if let Some(session) = self.sessions.get_mut(&known) {
+            return self.challenge(now, from, &received, out);
+        } else if let Some(session) = self.sessions.get_mut(&sender) {
             session.window.mark(sequence(counter));
-            session.used = now;
+            session.last_used_at = now;
         }
-        match sealed.kind {
-            KIND_MISSING => self.resend_missing(now, from, sealed.body, out),
-            KIND_PING => self.answer_ping(from, &sealed, out),
-            KIND_PONG => self.read_pong(now, &sealed),
+        match received.kind {
+            KIND_MISSING => self.resend_missing(now, from, received.body, out),
+            KIND_PING => self.answer_ping(from, &received, out),
+            KIND_PONG => self.read_pong(now, &received),
             KIND_ALARM => Opened::Alarm,
-            _ => self.deliver(now, &sealed),
+            _ => self.deliver(now, &received),
         }
     }
 
     /// Returns a whole message, or adds a fragment. A fragment begins with: message number 4 | index 1 | count 1.
-    fn deliver(&mut self, now: Instant, sealed: &Unsealed<'_>) -> Opened {
-        if sealed.kind == KIND_WHOLE {
-            return Opened::Message(sealed.body.to_vec());
+    fn deliver(&mut self, now: Instant, received: &Unsealed<'_>) -> Opened {
+        if received.kind == KIND_WHOLE {
+            return Opened::Message(received.body.to_vec());
         }
-        let Some((head, part)) = sealed.body.split_at_checked(6) else { return Opened::Unopened };
+        let Some((head, part)) = received.body.split_at_checked(6) else { return Opened::Unopened };
         let message = u32::from_be_bytes([head[0], head[1], head[2], head[3]]);
-        let place = FragmentPosition { message, index: head[4], count: head[5] };
-        self.reassembly.add(now, sealed.known, place, part).map_or(Opened::Partial, Opened::Message)
+        let position = FragmentPosition { message, index: head[4], count: head[5] };
+        self.reassembly.add(now, received.known, position, part).map_or(Opened::Partial, Opened::Message)
     }
 
     /// Admits a session, or updates its address.
-    fn admit(&mut self, now: Instant, known: SessionRef, address: SocketAddr, counter: u64) {
-        if let Some(session) = self.sessions.get_mut(&known) {
+    fn admit(&mut self, now: Instant, sender: SessionRef, address: SocketAddr, counter: u64) {
+        if let Some(session) = self.sessions.get_mut(&sender) {
             session.address = address;
-            session.used = now;
+            session.last_used_at = now;
             session.window.mark(sequence(counter));
             return;
         }
         if self.sessions.len() >= MAX_SESSIONS {
-            let oldest = self.sessions.iter().min_by_key(|(_, session)| session.used).map(|(id, _)| *id);
+            let oldest =
+                self.sessions.iter().min_by_key(|(_, session)| session.last_used_at).map(|(id, _)| *id);
             if let Some(oldest) = oldest {
                 self.sessions.remove(&oldest);
                 self.reassembly.forget(oldest);
             }
         }
         let window = ReplayWindow::starting_at(sequence(counter));
-        self.sessions.insert(known, PeerSession { address, window, used: now });
+        self.sessions.insert(sender, PeerSession { address, window, last_used_at: now });
     }
 
     /// Answers a datagram from an unknown session or address with a cookie, which the sender must echo.
@@ -311,11 +312,11 @@ impl Sealer {
         &mut self,
         now: Instant,
         from: SocketAddr,
-        sealed: &Unsealed<'_>,
+        received: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
     ) -> Opened {
         // Challenge only the first fragment of a message. Byte 4 is the fragment's index.
-        if sealed.kind == KIND_FRAGMENT && sealed.body.get(4) != Some(&0) {
+        if received.kind == KIND_FRAGMENT && received.body.get(4) != Some(&0) {
             return Opened::Replayed;
         }
         let expected = self.pending.has_written_to(now, &from);
@@ -323,22 +324,25 @@ impl Sealer {
             return Opened::Replayed;
         }
         let mut plain = vec![KIND_CHALLENGE | WITH_COOKIE];
-        plain.extend_from_slice(&self.cookie(ticks(now), &sealed.known.1, from));
-        plain.extend_from_slice(&sealed.known.1);
-        plain.extend_from_slice(&sealed.counter.to_be_bytes());
+        let (_, session_id) = &received.known;
+        plain.extend_from_slice(&self.cookie(ticks(now), session_id, from));
+        plain.extend_from_slice(session_id);
+        plain.extend_from_slice(&received.counter.to_be_bytes());
         self.reply(from, plain, Opened::Challenged, out)
     }
 
     /// Answers a challenge: resends the message that it names, with its cookie.
-    fn answer(
+    fn answer_challenge(
         &mut self,
         now: Instant,
         from: SocketAddr,
-        sealed: &Unsealed<'_>,
+        received: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
     ) -> Opened {
-        let Some((session, counter)) = sealed.body.split_first_chunk::<16>() else { return Opened::Unopened };
-        let (Ok(counter), Some(cookie)) = (<[u8; 8]>::try_from(counter), sealed.cookie) else {
+        let Some((session, counter)) = received.body.split_first_chunk::<16>() else {
+            return Opened::Unopened;
+        };
+        let (Ok(counter), Some(cookie)) = (<[u8; 8]>::try_from(counter), received.cookie) else {
             return Opened::Unopened;
         };
         if *session != self.session {
@@ -347,16 +351,16 @@ impl Sealer {
         let Some(message) = self.pending.resend(now, from, u64::from_be_bytes(counter)) else {
             return Opened::Replayed;
         };
-        self.admit(now, sealed.known, from, sealed.counter);
+        self.admit(now, received.known, from, received.counter);
         let first = self.counter + 1;
-        if self.seal_pieces(now, from, Some(cookie), &message, out).is_err() {
+        if self.seal_message(now, from, Some(cookie), &message, out).is_err() {
             return Opened::Replayed;
         }
         self.pending.resent(now, from, first..=self.counter, message);
         Opened::Answered
     }
 
-    fn seal_pieces(
+    fn seal_message(
         &mut self,
         now: Instant,
         to: SocketAddr,
@@ -366,7 +370,7 @@ impl Sealer {
     ) -> Result<(), SealError> {
         // An unfragmented message needs no fragment header, so 6 more bytes fit.
         if message.len() <= PIECE + 6 {
-            let mut plain = start(KIND_WHOLE, cookie);
+            let mut plain = start_plaintext(KIND_WHOLE, cookie);
             plain.extend_from_slice(message);
             let bytes = self.seal_one(&mut plain)?;
             out.push(Datagram { to, bytes });
@@ -374,24 +378,25 @@ impl Sealer {
         }
         self.next_message = self.next_message.wrapping_add(1);
         self.sent.keep(now, to, self.next_message, message);
-        self.seal_fragments(to, cookie, self.next_message, message, u64::MAX, out)
+        let all_fragments = u64::MAX;
+        self.seal_fragments(to, cookie, self.next_message, message, all_fragments, out)
     }
 
-    /// Seals those fragments of a message whose bits are set in `which`. The lowest bit is the first fragment.
+    /// Seals those fragments of a message whose bits are set in `fragment_mask`. The lowest bit is the first fragment.
     fn seal_fragments(
         &mut self,
         to: SocketAddr,
         cookie: Option<&[u8]>,
         number: u32,
         message: &[u8],
-        which: u64,
+        fragment_mask: u64,
         out: &mut Vec<Datagram>,
     ) -> Result<(), SealError> {
         let count = message.len().div_ceil(PIECE);
         let count = u8::try_from(count).map_err(|_| SealError::TooLarge(message.len()))?;
         let fragments = (0_u8..count).zip(message.chunks(PIECE));
-        for (index, part) in fragments.filter(|(index, _)| which & (1 << index) != 0) {
-            let mut plain = start(KIND_FRAGMENT, cookie);
+        for (index, part) in fragments.filter(|(index, _)| fragment_mask & (1 << index) != 0) {
+            let mut plain = start_plaintext(KIND_FRAGMENT, cookie);
             plain.extend_from_slice(&number.to_be_bytes());
             plain.extend_from_slice(&[index, count]);
             plain.extend_from_slice(part);
@@ -415,7 +420,7 @@ impl Sealer {
     }
 
     fn seal_one(&mut self, plain: &mut Vec<u8>) -> Result<Vec<u8>, SealError> {
-        let counter = self.spend(plain)?;
+        let counter = self.advance_counter(plain)?;
         let key = self.own_key.as_ref().ok_or(SealError::Exhausted)?;
         seal_under((&self.ring.sealing().id, key), &self.session, counter, plain)
     }
@@ -425,7 +430,7 @@ impl Sealer {
     /// The low 36 bits are a keyed hash of the plaintext, because a machine restored from a memory snapshot
     /// repeats its counters. With the hash, a different plaintext gets a different nonce, except once in 2^36
     /// datagrams.
-    fn spend(&mut self, plain: &[u8]) -> Result<u64, SealError> {
+    fn advance_counter(&mut self, plain: &[u8]) -> Result<u64, SealError> {
         let next = (self.counter | HASH_MASK).checked_add(1).ok_or(SealError::Exhausted)?;
         let mut context = hmac::Context::with_key(&self.mac);
         context.update(b"nonce");
@@ -480,7 +485,7 @@ fn seal_under(
 }
 
 /// The start of a plaintext: the kind, and the cookie if there is one.
-fn start(kind: u8, cookie: Option<&[u8]>) -> Vec<u8> {
+fn start_plaintext(kind: u8, cookie: Option<&[u8]>) -> Vec<u8> {
     let mut plain = Vec::with_capacity(MAX_DATAGRAM);
     plain.push(kind | if cookie.is_some() { WITH_COOKIE } else { 0 });
     plain.extend_from_slice(cookie.unwrap_or_default());

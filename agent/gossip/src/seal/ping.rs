@@ -1,5 +1,6 @@
-//! Pings ask a silent gossip member whether this exact incarnation (its node ID, generation and address) is live.
-//! A "mark" is the hash that identifies an incarnation. Pings work only between established sessions.
+//! Pings check whether a silent gossip member is live. They name its incarnation: its node ID, its address, and its
+//! generation, which grows with every start. A "mark" is the hash of these three. An alarm tells another member to
+//! ping, too. Both work only between peers that have already completed the handshake.
 //!
 //! ```text
 //! ping: kind | mark of the incarnation, 16 | when it was asked, 8 | padding, 16
@@ -7,8 +8,8 @@
 //! alarm: kind
 //! ```
 //!
-//! Both replay windows drop duplicates. The sender's timestamp comes back sealed, so a delayed answer cannot
-//! keep a dead member alive. A machine that took over an address is another incarnation and does not answer.
+//! Each side's replay window drops duplicates. The sender's timestamp comes back encrypted, so a delayed answer
+//! cannot keep a dead member alive. A machine that took over an address is another incarnation and does not answer.
 //! An alarm names no member: its receiver pings all of them and trusts only their answers.
 
 use std::time::Duration;
@@ -18,12 +19,11 @@ use ring::digest;
 
 use super::{Datagram, KIND_ALARM, KIND_PING, KIND_PONG, Opened, SealError, Sealer, SocketAddr, Unsealed};
 
-/// Identifies one incarnation of a node.
+/// The mark of one incarnation of a node.
 pub type Incarnation = [u8; 16];
 
 /// The size of the body of a ping and of a pong: mark, timestamp and session.
-const BODY: usize = 16 + 8 + 16;
-/// How long an answer is valid.
+const BODY_BYTES: usize = 16 + 8 + 16;
 const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
 
 /// Hashes a node's ID, generation and address into its mark. The address is included because copies of one disk
@@ -58,11 +58,11 @@ impl Sealer {
         let mut plain = vec![KIND_PING];
         plain.extend_from_slice(&mark);
         plain.extend_from_slice(&millis(now).to_be_bytes());
-        plain.resize(1 + BODY, 0);
+        plain.resize(1 + BODY_BYTES, 0);
         Ok(Datagram { to, bytes: self.seal_one(&mut plain)? })
     }
 
-    /// Alerts a member that some peer is silent, so that it pings them itself.
+    /// Alerts a member that some peer is silent, so that the member pings all its peers.
     pub fn alarm(&mut self, to: SocketAddr) -> Result<Datagram, SealError> {
         Ok(Datagram { to, bytes: self.seal_one(&mut vec![KIND_ALARM])? })
     }
@@ -71,25 +71,26 @@ impl Sealer {
     pub(super) fn answer_ping(
         &mut self,
         from: SocketAddr,
-        sealed: &Unsealed<'_>,
+        received: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
     ) -> Opened {
-        if sealed.body.len() != BODY {
+        if received.body.len() != BODY_BYTES {
             return Opened::Unopened;
         }
-        if self.mark.is_none_or(|own| own != sealed.body[..16]) {
+        if self.mark.is_none_or(|own| own != received.body[..16]) {
             return Opened::Replayed;
         }
         let mut plain = vec![KIND_PONG];
         // Echo the mark (16 bytes) and the timestamp (8), then add the asker's session.
-        plain.extend_from_slice(&sealed.body[..24]);
-        plain.extend_from_slice(&sealed.known.1);
+        plain.extend_from_slice(&received.body[..24]);
+        let (_, askers_session) = &received.known;
+        plain.extend_from_slice(askers_session);
         self.reply(from, plain, Opened::Pinged, out)
     }
 
     /// Accepts a pong only if it answers a recent ping of this session.
-    pub(super) fn read_pong(&self, now: Instant, sealed: &Unsealed<'_>) -> Opened {
-        let Some((mark, rest)) = sealed.body.split_first_chunk::<16>() else { return Opened::Unopened };
+    pub(super) fn read_pong(&self, now: Instant, received: &Unsealed<'_>) -> Opened {
+        let Some((mark, rest)) = received.body.split_first_chunk::<16>() else { return Opened::Unopened };
         let Some((asked, session)) = rest.split_first_chunk::<8>() else { return Opened::Unopened };
         let asked = u64::from_be_bytes(*asked);
         let age = millis(now).checked_sub(asked);

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! probe:  kind | cookie of the probed address | address it is sent from, 16 | padding, 18
-//! answer: kind | the same cookie              | session of the probe, 16    | address to greet, 16 + port, 2
+//! answer: kind | the same cookie              | session of the probe, 16    | gossip address, 16 + port, 2
 //! ```
 //!
 //! Without the key, a probe looks like noise and nothing gets an answer. A probe names its source address, so
@@ -21,43 +21,48 @@ use super::{
 };
 
 /// Bytes after the cookie, in a probe as in its answer.
-const BODY: usize = 16 + 16 + 2;
+const BODY_BYTES: usize = 16 + 16 + 2;
 /// Number of probes to remember, so that none is answered twice.
 const MAX_REMEMBERED_PROBES: usize = 4_096;
 /// Answers in a burst, and per second.
-const ANSWERS: f64 = 256.0;
+const ANSWER_RATE: f64 = 256.0;
 
-/// A node's state for probes. `seen` and `order` hold the answered ones, `spent` and `counted` their rate limit.
 #[derive(Default)]
 pub(super) struct Probes {
-    seen: HashSet<(SessionId, u64)>,
-    order: VecDeque<(SessionId, u64)>,
-    spent: f64,
-    counted: Instant,
-    /// The address at which this node should be greeted.
-    own: Option<SocketAddr>,
+    /// The answered probes, by their sender's session and counter.
+    answered: HashSet<(SessionId, u64)>,
+    answered_in_order: VecDeque<(SessionId, u64)>,
+    /// The rate limit, as a leaky bucket that each answer fills by one.
+    bucket_level: f64,
+    drained_at: Instant,
+    /// The address at which this node gossips.
+    own_address: Option<SocketAddr>,
     /// The probed multicast address. Its answers come from other addresses.
     group: Option<SocketAddr>,
 }
 
 impl Probes {
     /// Whether a probe is new and within the rate limit. If so, it is recorded as answered.
-    fn admits(&mut self, now: Instant, probe: (SessionId, u64)) -> bool {
-        let waited = (now - self.counted).as_secs_f64();
-        self.counted = now;
-        self.spent = (self.spent - waited * ANSWERS).max(0.0);
-        if self.spent > ANSWERS - 1.0 || !self.seen.insert(probe) {
+    fn try_admit(&mut self, now: Instant, probe: (SessionId, u64)) -> bool {
+        let waited = (now - self.drained_at).as_secs_f64();
+        self.drained_at = now;
+        self.bucket_level = (self.bucket_level - waited * ANSWER_RATE).max(0.0);
+        if self.bucket_level > ANSWER_RATE - 1.0 || !self.answered.insert(probe) {
             return false;
         }
-        self.spent += 1.0;
-        self.order.push_back(probe);
-        if self.order.len() > MAX_REMEMBERED_PROBES
-            && let Some(oldest) = self.order.pop_front()
+        self.bucket_level += 1.0;
+        self.answered_in_order.push_back(probe);
+        if self.answered_in_order.len() > MAX_REMEMBERED_PROBES
+            && let Some(oldest) = self.answered_in_order.pop_front()
         {
-            self.seen.remove(&oldest);
+            self.answered.remove(&oldest);
         }
         true
     }
+}
+
+fn cookie_if_well_formed<'a>(received: &Unsealed<'a>) -> Option<&'a [u8]> {
+    if received.body.len() == BODY_BYTES { received.cookie } else { None }
 }
 
 fn bytes_of(ip: IpAddr) -> [u8; 16] {
@@ -69,8 +74,8 @@ fn bytes_of(ip: IpAddr) -> [u8; 16] {
 
 impl Sealer {
     /// Sets the address that answers to probes advertise.
-    pub fn set_address(&mut self, own: SocketAddr) {
-        self.probes.own = Some(own);
+    pub fn set_address(&mut self, own_address: SocketAddr) {
+        self.probes.own_address = Some(own_address);
     }
 
     /// A probe for an address, which may be a multicast one. `source` is the address it will leave from.
@@ -81,7 +86,7 @@ impl Sealer {
         let mut plain = vec![KIND_PROBE | WITH_COOKIE];
         plain.extend_from_slice(&self.cookie(ticks(now), &self.session, to));
         plain.extend_from_slice(&bytes_of(source));
-        plain.resize(1 + COOKIE + BODY, 0);
+        plain.resize(1 + COOKIE + BODY_BYTES, 0);
         Ok(Datagram { to, bytes: self.seal_one(&mut plain)? })
     }
 
@@ -90,35 +95,33 @@ impl Sealer {
         &mut self,
         now: Instant,
         from: SocketAddr,
-        sealed: &Unsealed<'_>,
+        received: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
     ) -> Opened {
-        let (Some(cookie), true) = (sealed.cookie, sealed.body.len() == BODY) else {
-            return Opened::Unopened;
-        };
-        if sealed.body[..16] != bytes_of(from.ip()) {
+        let Some(cookie) = cookie_if_well_formed(received) else { return Opened::Unopened };
+        let (_, probers_session) = received.known;
+        if received.body[..16] != bytes_of(from.ip()) {
             return Opened::Replayed;
         }
-        let Some(own) = self.probes.own else { return Opened::Probed };
-        if !self.probes.admits(now, (sealed.known.1, sealed.counter)) {
+        let Some(own_address) = self.probes.own_address else { return Opened::Probed };
+        if !self.probes.try_admit(now, (probers_session, received.counter)) {
             return Opened::Replayed;
         }
         let mut plain = vec![KIND_ANSWER | WITH_COOKIE];
         plain.extend_from_slice(cookie);
-        plain.extend_from_slice(&sealed.known.1);
-        plain.extend_from_slice(&bytes_of(own.ip()));
-        plain.extend_from_slice(&own.port().to_be_bytes());
+        plain.extend_from_slice(&probers_session);
+        plain.extend_from_slice(&bytes_of(own_address.ip()));
+        plain.extend_from_slice(&own_address.port().to_be_bytes());
         self.reply(from, plain, Opened::Probed, out)
     }
 
-    /// Returns the address to greet, if the answer's cookie is from a recent probe of this session.
-    pub(super) fn read_answer(&self, now: Instant, from: SocketAddr, sealed: &Unsealed<'_>) -> Opened {
-        let (Some(cookie), true) = (sealed.cookie, sealed.body.len() == BODY) else {
-            return Opened::Unopened;
-        };
-        let (session, address) = sealed.body.split_at(16);
+    /// Returns the peer's gossip address, if the answer's cookie is from a recent probe of this session.
+    pub(super) fn read_answer(&self, now: Instant, from: SocketAddr, received: &Unsealed<'_>) -> Opened {
+        let Some(cookie) = cookie_if_well_formed(received) else { return Opened::Unopened };
+        let (session, address) = received.body.split_at(16);
         let was_probed = |at: SocketAddr| self.is_cookie(now, &self.session, at, cookie);
-        if session != self.session || !(was_probed(from) || self.probes.group.is_some_and(was_probed)) {
+        let is_cookie_valid = was_probed(from) || self.probes.group.is_some_and(was_probed);
+        if session != self.session || !is_cookie_valid {
             return Opened::Replayed;
         }
         let Some((ip, port)) = address.split_first_chunk::<16>() else { return Opened::Unopened };
@@ -206,7 +209,7 @@ mod tests {
             (0..256).for_each(|_| assert!(answered(NOW + Duration::from_secs(second))));
         }
         assert_eq!(
-            (b.probes.seen.len(), b.probes.order.len()),
+            (b.probes.answered.len(), b.probes.answered_in_order.len()),
             (MAX_REMEMBERED_PROBES, MAX_REMEMBERED_PROBES)
         );
     }

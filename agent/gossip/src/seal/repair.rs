@@ -3,7 +3,7 @@
 //! at 10% loss, and not at all at 30%. A lossless network carries no extra traffic.
 //!
 //! ```text
-//! question: kind | number of the message 4 | missing fragments, a bit for each 8
+//! request: kind | message number, 4 bytes | bit mask of the missing fragments, 8 bytes
 //! ```
 //!
 //! Requests go only to an established session (one that has answered a challenge), at its address. Only an
@@ -15,19 +15,18 @@ use std::time::Duration;
 
 use muster_core::types::Instant;
 
-use super::{Datagram, KIND_MISSING, Opened, Sealer, SocketAddr, start};
+use super::{Datagram, KIND_MISSING, Opened, Sealer, SocketAddr, start_plaintext};
 use crate::reassembly::QUESTIONS;
 
-/// How long a message's fragments may be requested. Its receiver waits no longer than this for the rest.
+/// How long a message's fragments may be requested. By then its receiver has given up on the message.
 const KEPT_FOR: Duration = Duration::from_secs(3);
-/// Maximum total size of kept messages.
 const MAX_BYTES: usize = 2 * 1024 * 1024;
 
 struct Message {
     to: SocketAddr,
     number: u32,
     at: Instant,
-    answers: u8,
+    resend_count: u8,
     bytes: Vec<u8>,
 }
 
@@ -42,7 +41,7 @@ impl SentMessages {
     /// Keeps a message, evicting the oldest if necessary.
     pub(super) fn keep(&mut self, now: Instant, to: SocketAddr, number: u32, message: &[u8]) {
         self.bytes += message.len();
-        self.messages.push_back(Message { to, number, at: now, answers: 0, bytes: message.to_vec() });
+        self.messages.push_back(Message { to, number, at: now, resend_count: 0, bytes: message.to_vec() });
         while let Some(oldest) = self.messages.front() {
             if self.bytes <= MAX_BYTES && now - oldest.at <= KEPT_FOR {
                 break;
@@ -53,13 +52,13 @@ impl SentMessages {
     }
 
     /// Finds a message that was recently sent to this address and may be resent once more, and counts the resend.
-    fn find(&mut self, now: Instant, to: SocketAddr, number: u32) -> Option<&[u8]> {
+    fn take_resend(&mut self, now: Instant, to: SocketAddr, number: u32) -> Option<&[u8]> {
         let message =
             self.messages.iter_mut().rfind(|message| message.number == number && message.to == to)?;
-        if message.answers >= QUESTIONS || now - message.at > KEPT_FOR {
+        if message.resend_count >= QUESTIONS || now - message.at > KEPT_FOR {
             return None;
         }
-        message.answers += 1;
+        message.resend_count += 1;
         Some(&message.bytes)
     }
 }
@@ -72,9 +71,9 @@ impl Sealer {
 
     /// Adds requests for the missing fragments of partial messages.
     pub fn ask(&mut self, now: Instant, out: &mut Vec<Datagram>) {
-        for (known, missing) in self.reassembly.missing(now) {
-            let Some(to) = self.sessions.get(&known).map(|session| session.address) else { continue };
-            let mut plain = start(KIND_MISSING, None);
+        for (sender, missing) in self.reassembly.missing(now) {
+            let Some(to) = self.sessions.get(&sender).map(|session| session.address) else { continue };
+            let mut plain = start_plaintext(KIND_MISSING, None);
             plain.extend_from_slice(&missing.message.to_be_bytes());
             plain.extend_from_slice(&missing.fragments.to_be_bytes());
             let Ok(bytes) = self.seal_one(&mut plain) else { return };
@@ -92,7 +91,7 @@ impl Sealer {
         let Some((number, fragments)) = body.split_first_chunk::<4>() else { return Opened::Unopened };
         let Ok(fragments) = <[u8; 8]>::try_from(fragments) else { return Opened::Unopened };
         let number = u32::from_be_bytes(*number);
-        let Some(message) = self.sent.find(now, from, number).map(<[u8]>::to_vec) else {
+        let Some(message) = self.sent.take_resend(now, from, number).map(<[u8]>::to_vec) else {
             return Opened::Replayed;
         };
         match self.seal_fragments(from, None, number, &message, u64::from_be_bytes(fragments), out) {
@@ -207,7 +206,7 @@ mod tests {
         let mut now = due;
         let mut answered = 0;
         for _ in 0..2 * QUESTIONS {
-            let mut plain = start(KIND_MISSING, None);
+            let mut plain = start_plaintext(KIND_MISSING, None);
             plain.extend_from_slice(&1_u32.to_be_bytes());
             plain.extend_from_slice(&u64::MAX.to_be_bytes());
             let bytes = b.seal_one(&mut plain).unwrap();
@@ -219,7 +218,7 @@ mod tests {
         }
         assert_eq!(answered, usize::from(QUESTIONS), "however often it is asked");
         say(&mut a, now, 2, &[7; 5_000]);
-        let mut plain = start(KIND_MISSING, None);
+        let mut plain = start_plaintext(KIND_MISSING, None);
         plain.extend_from_slice(&2_u32.to_be_bytes());
         plain.extend_from_slice(&1_u64.to_be_bytes());
         let bytes = b.seal_one(&mut plain).unwrap();

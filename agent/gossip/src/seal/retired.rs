@@ -27,39 +27,44 @@ impl Sealer {
         datagram: &[u8],
         out: &mut Vec<Datagram>,
     ) -> Opened {
-        let Some((known, counter)) = read_header(datagram) else { return Opened::Unopened };
-        let Some(retired) = self.ring.retired(&known.0) else { return Opened::Unopened };
-        let Some(theirs) = retired.session(&self.cluster, &known.1) else { return Opened::Unopened };
-        let mut sealed = datagram[HEADER..].to_vec();
-        let plain = unseal(&theirs, counter, &datagram[..HEADER], &mut sealed);
-        let greets = plain.and_then(|plain| read_plain(known, counter, plain)).is_some_and(|sealed| {
+        let Some((sender, counter)) = read_header(datagram) else { return Opened::Unopened };
+        let (key_id, peer_session) = sender;
+        let Some(retired) = self.ring.retired(&key_id) else { return Opened::Unopened };
+        let Some(peer_key) = retired.session(&self.cluster, &peer_session) else { return Opened::Unopened };
+        let mut buffer = datagram[HEADER..].to_vec();
+        let plain = unseal(&peer_key, counter, &datagram[..HEADER], &mut buffer);
+        let received = plain.and_then(|plain| read_plain(sender, counter, plain));
+        let is_greeting = received.is_some_and(|received| match received.kind {
+            KIND_WHOLE | KIND_PROBE => true,
             // Refuse only the first fragment of a message. Byte 4 is the fragment's index.
-            let first = sealed.kind != KIND_FRAGMENT || sealed.body.get(4) == Some(&0);
-            matches!(sealed.kind, KIND_WHOLE | KIND_FRAGMENT | KIND_PROBE) && first
+            KIND_FRAGMENT => received.body.get(4) == Some(&0),
+            _ => false,
         });
-        if !greets {
+        if !is_greeting {
             return Opened::Unopened;
         }
         let Some(key) = retired.session(&self.cluster, &self.session) else { return Opened::Unopened };
-        // Refusals have their own rate limit, so that replayed greetings cannot use up the challenges.
-        if !self.refusals.allow(now, from.ip(), false) {
+        // Refusals have their own rate limit, so that replayed greetings cannot block the handshakes of real peers.
+        let is_sender_expected = false;
+        if !self.refusals.allow(now, from.ip(), is_sender_expected) {
             return Opened::Refused;
         }
         let mut plain = vec![if self.is_orphan { KIND_RETIRED_BY_ORPHAN } else { KIND_RETIRED }];
-        plain.extend_from_slice(&known.1);
-        let sealed =
-            self.spend(&plain).and_then(|own| seal_under((&known.0, &key), &self.session, own, &mut plain));
+        plain.extend_from_slice(&peer_session);
+        let sealed = self
+            .advance_counter(&plain)
+            .and_then(|counter| seal_under((&key_id, &key), &self.session, counter, &mut plain));
         out.extend(sealed.ok().map(|bytes| Datagram { to: from, bytes }));
         Opened::Refused
     }
 
-    /// Accepts a refusal only for this session and under the current key.
-    pub(super) fn read_refusal(&self, sealed: &Unsealed<'_>) -> Opened {
-        let own = [Some(&self.session), self.former.as_ref()];
-        let meant = own.into_iter().flatten().any(|session| session[..] == *sealed.body);
-        let by_orphan = sealed.kind == KIND_RETIRED_BY_ORPHAN;
-        if meant && sealed.known.0 == self.ring.sealing().id {
-            Opened::Retired { by_orphan }
+    /// Accepts a refusal only for this node's current or previous session, and under the current key.
+    pub(super) fn read_refusal(&self, refusal: &Unsealed<'_>) -> Opened {
+        let (key_id, _) = refusal.known;
+        let own_sessions = [Some(&self.session), self.previous_session.as_ref()];
+        let is_for_this_node = own_sessions.into_iter().flatten().any(|session| session[..] == *refusal.body);
+        if is_for_this_node && key_id == self.ring.sealing().id {
+            Opened::Retired { by_orphan: refusal.kind == KIND_RETIRED_BY_ORPHAN }
         } else {
             Opened::Replayed
         }

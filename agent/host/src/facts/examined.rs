@@ -12,18 +12,17 @@ use x509_parser::pem::Pem;
 
 use super::super::Measured;
 
-/// The results of these checks. Only checks that were made are judged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Examined {
     /// Disk latency, memory, processors.
     pub measured: Known<Measured>,
     /// Free space in k3s's data directory, in MiB.
     pub disk_free_mib: Known<u64>,
-    /// The largest directories there with their sizes, while space is short.
+    /// The largest directories in k3s's data directory, with their sizes. Empty unless space is short.
     pub largest: Vec<String>,
     /// How well the wall clock is synchronised.
     pub clock: Known<ClockSync>,
-    /// Ports of the peers that were given.
+    /// How the ports of the peers on the command line answered.
     pub peers: Vec<PeerAnswer>,
     /// The path MTU to each peer, whether given on the command line or remembered.
     pub paths: Vec<PathSeen>,
@@ -102,12 +101,12 @@ pub fn parse_validity(pem: &[u8]) -> anyhow::Result<(i64, i64)> {
 /// The limits for disk latency, free space and clock offset that the machine violates. Unknown values violate
 /// none.
 pub fn shortcomings(examined: &Examined, limits: &Limits) -> Vec<Why> {
-    let judged = [
+    let limit_checks = [
         examined.measured.yes().map(|disk| latency(disk.fdatasync_p99_micros, disk.writes, limits)),
         examined.disk_free_mib.yes().map(|free| free_space(*free, &examined.largest, limits)),
         examined.clock.yes().map(|clock| offset(clock.synchronised, clock.offset_micros, limits)),
     ];
-    judged.into_iter().flatten().filter_map(Result::err).collect()
+    limit_checks.into_iter().flatten().filter_map(Result::err).collect()
 }
 
 /// The machine's fitness as a server, from 0 to 3 (best), which it gossips. A machine that violates a limit gets

@@ -1,5 +1,5 @@
-//! Parses the configuration of ufw and firewalld, to find out whether they block the cluster's traffic. A "closed"
-//! chain is one that rejects or drops whatever its rules do not accept.
+//! Parses the configuration of ufw and firewalld, to find out whether they block the cluster's traffic, and finds
+//! the includes of nftables files. A "closed" chain rejects or drops whatever its rules do not accept.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ pub struct SavedRules {
 
 /// The plain rules of ufw's `user.rules`, as `ufw allow` takes them: `6443/tcp`, `2379:2380/tcp`,
 /// `from 10.42.0.0/16`, `proto udp from 10.0.0.0/24 to any port 8472`. Rules with more conditions (an interface, a
-/// direction, a refusal) are left out, because they open less than ours.
+/// direction, a refusal) are left out, because they open less than Muster's.
 pub fn parse_ufw(text: &str) -> BTreeSet<String> {
     let tuples = text.lines().filter_map(|line| line.strip_prefix("### tuple ### "));
     tuples
@@ -59,7 +59,8 @@ pub fn ufw_chains(rules: &str, defaults: &str, ipv6: bool) -> Vec<ClosedChain> {
     let rules: Vec<&str> = rules.lines().collect();
     let prefix = if ipv6 { "ufw6-user" } else { "ufw-user" };
     let drops = setting(defaults, "DEFAULT_INPUT_POLICY") != Some("ACCEPT");
-    // For FORWARD only REJECT matters: ufw makes it a rule that precedes flannel's, while DROP is just the policy.
+    // For FORWARD only REJECT matters: ufw makes it a rule that precedes flannel's rules. DROP is only the chain's
+    // policy, which applies after flannel has accepted its packets.
     let rejects = setting(defaults, "DEFAULT_FORWARD_POLICY") == Some("REJECT");
     let input = closed_chain(&rules, "INPUT", &format!("{prefix}-input"), ipv6, drops);
     input
@@ -76,6 +77,7 @@ pub fn setting<'a>(text: &'a str, key: &str) -> Option<&'a str> {
 
 /// Translates firewalld's default zone and its zone `trusted` into an INPUT chain. There is no FORWARD chain,
 /// because firewalld forwards the packets of trusted sources, and those that k3s has redirected to a pod.
+/// `zone` and `trusted` are the zones' XML files.
 pub fn firewalld_chain(zone: &str, trusted: &str, ipv6: bool) -> Option<ClosedChain> {
     let mut rules = Vec::new();
     for element in trusted.split('<').filter(|element| element.starts_with("source ")) {
@@ -84,26 +86,26 @@ pub fn firewalld_chain(zone: &str, trusted: &str, ipv6: bool) -> Option<ClosedCh
     }
 
     // The conditions of the rich rule that is being read. `None` outside one.
-    let mut rich: Option<String> = None;
+    let mut rich_rule: Option<String> = None;
     for element in zone.split('<') {
         let port = attribute(element, "protocol").zip(attribute(element, "port"));
         let port = port.map(|(protocol, port)| format!(" -p {protocol} --dport {}", port.replace('-', ":")));
-        let source = attribute(element, "address").filter(|_| !element.contains("invert="));
-        match (element.split([' ', '>']).next().unwrap_or_default(), &mut rich) {
+        let source = if element.contains("invert=") { None } else { attribute(element, "address") };
+        match (element.split([' ', '>']).next().unwrap_or_default(), &mut rich_rule) {
             ("zone", _) if attribute(element, "target") == Some("ACCEPT") => return None,
             ("port", None) => rules.extend(port.map(|port| format!("-A zone{port} -j ACCEPT"))),
-            ("rule", _) => rich = Some(String::new()),
-            ("/rule", _) => rich = None,
+            ("rule", _) => rich_rule = Some(String::new()),
+            ("/rule", _) => rich_rule = None,
             ("port", Some(conditions)) => conditions.extend(port),
             ("source", Some(conditions)) if source.is_some() => conditions.extend([" -s ", source?]),
             ("accept" | "accept/", Some(conditions)) => rules.push(format!("-A zone{conditions} -j ACCEPT")),
-            // An unknown condition limits the rule to loopback, so that it counts as opening none of the cluster's
-            // ports.
+            // Limit a rule with an unknown condition to loopback, so that it counts as opening no port.
             (_, Some(conditions)) => conditions.push_str(" -i lo"),
             (_, None) => {}
         }
     }
-    closed_chain(&rules, "INPUT", "zone", ipv6, true)
+    let drops_by_default = true;
+    closed_chain(&rules, "INPUT", "zone", ipv6, drops_by_default)
 }
 
 fn attribute<'a>(element: &'a str, name: &str) -> Option<&'a str> {

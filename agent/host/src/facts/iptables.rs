@@ -26,7 +26,8 @@ pub struct ClosedChain {
 }
 
 impl ClosedChain {
-    /// Whether a rule accepts this port from all of a network, whose packets arrive at this interface.
+    /// Whether a rule accepts this port from all of a network, whose packets arrive at this interface. If the
+    /// interface is unknown, every rule counts except those for the interfaces of pods.
     pub fn accepts_port(&self, protocol: Protocol, port: u16, from: &IpNet, interface: Option<&str>) -> bool {
         self.accepts.iter().any(|rule| {
             rule.protocol.as_deref().is_none_or(|name| name == protocol.word())
@@ -43,7 +44,7 @@ impl ClosedChain {
                 && rule.ports.iter().any(|range| range.contains(&port))
                 && rule.source.is_none_or(|source| source.prefix_len() == 0)
                 && rule.interface.is_none()
-                && !rule.has_other
+                && !rule.has_unparsed_condition
         })
     }
 
@@ -60,7 +61,8 @@ impl ClosedChain {
     pub fn accepts_destination(&self, network: &IpNet) -> bool {
         self.accepts.iter().any(|rule| {
             rule.takes_all_ports()
-                && (rule.source, &rule.interface) == (None, &None)
+                && rule.source.is_none()
+                && rule.interface.is_none()
                 && rule.destination.is_some_and(|destination| destination.contains(network))
         })
     }
@@ -75,14 +77,13 @@ struct Match {
     destination: Option<IpNet>,
     interface: Option<String>,
     /// Whether it matches only the loopback interface, or only connections that already exist.
-    never_new: bool,
-    /// Whether it has a condition that is not read here.
-    has_other: bool,
+    ignores_new_traffic: bool,
+    has_unparsed_condition: bool,
 }
 
 impl Match {
     fn takes_all_ports(&self) -> bool {
-        self.protocol.is_none() && !self.has_other
+        self.protocol.is_none() && !self.has_unparsed_condition
     }
 
     fn matches_interface(&self, name: &str) -> bool {
@@ -104,9 +105,10 @@ pub fn closed_chains(text: &str, ipv6: bool) -> Vec<ClosedChain> {
     let rules: Vec<&str> = table.take_while(|line| *line != "COMMIT").collect();
     // Ignore the policy of FORWARD, because the rules that flannel appends precede it. A final REJECT or DROP
     // counts.
-    let drops = rules.iter().any(|line| words(line).starts_with(&[":INPUT", "DROP"]));
-    let input = closed_chain(&rules, "INPUT", "INPUT", ipv6, drops);
-    input.into_iter().chain(closed_chain(&rules, "FORWARD", "FORWARD", ipv6, false)).collect()
+    let forward_drops = false;
+    let input_drops = rules.iter().any(|line| words(line).starts_with(&[":INPUT", "DROP"]));
+    let input = closed_chain(&rules, "INPUT", "INPUT", ipv6, input_drops);
+    input.into_iter().chain(closed_chain(&rules, "FORWARD", "FORWARD", ipv6, forward_drops)).collect()
 }
 
 /// Evaluates the chain `own_name`, which acts as the built-in chain `name`. `None` unless it refuses the packets
@@ -119,11 +121,13 @@ pub(super) fn closed_chain(
     drops: bool,
 ) -> Option<ClosedChain> {
     let lines: Vec<Vec<&str>> = rules.iter().map(|line| words(line.as_ref())).collect();
-    let mut walk = Walk { lines: &lines, accepts: Vec::new(), rules_left: RULE_LIMIT };
+    let mut walk = ChainWalker { lines: &lines, accepts: Vec::new(), rules_left: RULE_LIMIT };
+    // In rules translated from nftables, the spaces in a chain's name are slashes.
     let end = match walk.follow(&own_name.replace(' ', "/"), &Match::default(), 0) {
         Some("ACCEPT") => return None,
         Some(target) => target,
-        None => drops.then_some("policy DROP")?,
+        None if drops => "policy DROP",
+        None => return None,
     };
     Some(ClosedChain {
         name,
@@ -145,15 +149,15 @@ fn words(line: &str) -> Vec<&str> {
     unquoted.skip_while(|word| word.starts_with('[')).collect()
 }
 
-struct Walk<'a> {
+struct ChainWalker<'a> {
     lines: &'a [Vec<&'a str>],
     accepts: Vec<Match>,
     rules_left: usize,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> ChainWalker<'a> {
     /// Collects the accepting rules of a chain. Returns the target that takes all remaining packets, if one
-    /// does.
+    /// does. `outer` has the conditions of the jumps that lead to this chain.
     fn follow(&mut self, chain: &str, outer: &Match, depth: usize) -> Option<&'a str> {
         let lines = self.lines;
         for line in lines {
@@ -164,11 +168,11 @@ impl<'a> Walk<'a> {
             self.rules_left = self.rules_left.checked_sub(1)?;
             let Some(jump) = rule.iter().position(|word| matches!(*word, "-j" | "-g")) else { continue };
             let conditions = parse_match(&rule[..jump], outer);
-            let always = conditions == Match::default();
+            let is_unconditional = conditions == Match::default();
             match *rule.get(jump + 1)? {
-                target @ ("ACCEPT" | "REJECT" | "DROP") if always => return Some(target),
+                target @ ("ACCEPT" | "REJECT" | "DROP") if is_unconditional => return Some(target),
                 "RETURN" if conditions == *outer => return None,
-                "ACCEPT" if !conditions.never_new => self.accepts.push(conditions),
+                "ACCEPT" if !conditions.ignores_new_traffic => self.accepts.push(conditions),
                 target if depth < JUMP_LIMIT => {
                     if let Some(end) = self.follow(target, &conditions, depth + 1) {
                         return Some(end);
@@ -193,21 +197,21 @@ fn parse_match(words: &[&str], outer: &Match) -> Match {
             "--dport" | "--dports" => found.ports = value.split(',').map(port_range).collect(),
             "-s" => {
                 found.source = parse_network(value);
-                found.has_other |= found.source.is_none();
+                found.has_unparsed_condition |= found.source.is_none();
             }
             "-d" => {
                 found.destination = parse_network(value);
-                found.has_other |= found.destination.is_none();
+                found.has_unparsed_condition |= found.destination.is_none();
             }
-            "-i" if value == "lo" => found.never_new = true,
+            "-i" if value == "lo" => found.ignores_new_traffic = true,
             "-i" => found.interface = Some(value.to_owned()),
-            "--state" | "--ctstate" => found.never_new |= !value.contains("NEW"),
-            // A negated condition matches nearly everything, so skip its option and value.
+            "--state" | "--ctstate" => found.ignores_new_traffic |= !value.contains("NEW"),
+            // A negated condition matches nearly everything, so ignore its option and value, and count it as unparsed.
             "!" => {
                 words.nth(1);
-                found.has_other = true;
+                found.has_unparsed_condition = true;
             }
-            _ => found.has_other = true,
+            _ => found.has_unparsed_condition = true,
         }
     }
     found

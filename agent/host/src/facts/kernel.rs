@@ -1,5 +1,5 @@
-//! Parsers for the files that describe the kernel and the distribution: modules, cgroups, memory, CPUs,
-//! os-release.
+//! Parsers for the files that describe the kernel and the distribution (modules, cgroups, memory, CPUs,
+//! os-release), and explanations of modprobe's errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The properties of interfaces, and the limits of the first process.
+//! The properties of network interfaces, and PID 1's limit of open files.
 
 use anyhow::Context;
 use muster_core::types::Known;
@@ -11,7 +11,7 @@ pub struct Link {
     pub mtu: u32,
     /// Hardware address, as the kernel writes it.
     pub mac: String,
-    /// Its own reverse path filter. The higher number of this and that of all interfaces applies.
+    /// Its own reverse path filter. The kernel uses the higher of this and `net.ipv4.conf.all.rp_filter`.
     pub rp_filter: Known<String>,
 }
 

@@ -1,5 +1,5 @@
 //! Parses the listening sockets in `/proc/net` and the name servers in resolv.conf, and judges whether pods can
-//! use those.
+//! use those name servers.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -67,26 +67,26 @@ pub fn parse_name_servers(text: &str) -> Vec<String> {
     text.lines()
         .filter_map(|line| {
             let mut fields = line.split_whitespace();
-            (fields.next() == Some("nameserver")).then(|| fields.next()).flatten()
+            if fields.next() == Some("nameserver") { fields.next() } else { None }
         })
         .map(ToOwned::to_owned)
         .collect()
 }
 
 /// The name server of several clouds, at the address of their metadata service.
-const OF_CLOUDS: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
+const CLOUD_RESOLVER: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 
 /// Whether pods can use all name servers of a resolver file. k3s gives CoreDNS the first file for which this
 /// holds.
-pub fn all_reach_pods(servers: &[String], takes_clouds: bool) -> bool {
-    !servers.is_empty() && servers.iter().all(|server| reaches_pods(server, takes_clouds))
+pub fn all_reach_pods(servers: &[String], accepts_cloud_resolver: bool) -> bool {
+    !servers.is_empty() && servers.iter().all(|server| reaches_pods(server, accepts_cloud_resolver))
 }
 
 /// Whether a pod could use this name server. By k3s's own rule it must not be loopback, link-local, multicast or
-/// unspecified. `takes_clouds` says that k3s accepts 169.254.169.254, as it does from v1.33.4 on.
-pub fn reaches_pods(server: &str, takes_clouds: bool) -> bool {
+/// unspecified. `accepts_cloud_resolver` says that k3s accepts 169.254.169.254, as it does from v1.33.4 on.
+pub fn reaches_pods(server: &str, accepts_cloud_resolver: bool) -> bool {
     match server.split('%').next().unwrap_or_default().parse::<IpAddr>() {
-        Ok(IpAddr::V4(OF_CLOUDS)) => takes_clouds,
+        Ok(IpAddr::V4(CLOUD_RESOLVER)) => accepts_cloud_resolver,
         Ok(IpAddr::V4(v4)) => {
             !(v4.is_loopback() || v4.is_link_local() || v4.is_multicast() || v4.is_unspecified())
         }

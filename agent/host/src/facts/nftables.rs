@@ -7,14 +7,19 @@ use super::iptables::{ClosedChain, closed_chain, parse_network};
 
 /// The base chains on input and forward that refuse whatever they have not accepted, once for each of their families.
 pub fn closed_chains(text: &str) -> Vec<ClosedChain> {
-    let (mut table, mut chain) = ("ip filter".to_owned(), String::new());
-    let (mut rules, mut base_chains, mut with_drop_policy) = (Vec::new(), Vec::new(), Vec::new());
-    let (statements, mut defined) = (split_statements(text), BTreeMap::new());
+    let statements = split_statements(text);
+    // The table and the chain that are being read, with their full names, such as `inet filter input`.
+    let mut table = "ip filter".to_owned();
+    let mut chain = String::new();
+    let mut variables = BTreeMap::new();
+    let mut rules = Vec::new();
+    let mut base_chains = Vec::new();
+    let mut with_drop_policy = Vec::new();
     for statement in &statements {
         let words = statement.split_whitespace();
-        let words: Vec<&str> = words.map(|word| defined.get(word).copied().unwrap_or(word)).collect();
+        let words: Vec<&str> = words.map(|word| variables.get(word).copied().unwrap_or(word)).collect();
         match words[..] {
-            ["define", name, "=", value] => drop(defined.insert(format!("${name}"), value)),
+            ["define", name, "=", value] => drop(variables.insert(format!("${name}"), value)),
             ["table", name] => table = format!("ip {name}"),
             ["table", family, name] => table = format!("{family} {name}"),
             ["chain", name] => chain = format!("{table} {name}"),
@@ -72,11 +77,12 @@ fn opens_block(statement: &str) -> bool {
 
 /// Translates one rule into iptables rules, one for each source address. Empty if the rule is not understood.
 fn translate(chain: &str, mut words: &[&str]) -> Vec<String> {
+    // An iptables chain's name is one word, so it becomes `family/table/chain`.
     let chain = chain.replace(' ', "/");
-    let (mut rule, mut sources) = (String::new(), None);
+    let mut rule = String::new();
+    let mut sources = None;
     let target = loop {
-        // `length` is the number of words that this condition takes up.
-        let (option, length) = match *words {
+        let (option, words_used) = match *words {
             [protocol @ ("tcp" | "udp"), "dport", ports, ..] => {
                 (format!(" -p {protocol} --dports {}", ports.replace('-', ":")), 3)
             }
@@ -91,12 +97,13 @@ fn translate(chain: &str, mut words: &[&str]) -> Vec<String> {
             ["counter" | "log", ..] => (String::new(), 1),
             [verdict @ ("accept" | "drop" | "reject" | "return"), ..] => break verdict.to_uppercase(),
             ["jump" | "goto", name, ..] => {
-                break format!("{}/{name}", chain.rsplit_once('/').unwrap_or_default().0);
+                let (table, _) = chain.rsplit_once('/').unwrap_or_default();
+                break format!("{table}/{name}");
             }
             _ => return Vec::new(),
         };
         rule.push_str(&option);
-        words = &words[length..];
+        words = &words[words_used..];
     };
 
     let Some(sources) = sources else { return vec![format!("-A {chain}{rule} -j {target}")] };

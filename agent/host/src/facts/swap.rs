@@ -24,7 +24,9 @@ pub fn parse_swaps(text: &str) -> anyhow::Result<Vec<ActiveSwap>> {
         let [path, kind, size, used, priority] = line.split_whitespace().collect::<Vec<_>>()[..] else {
             return None;
         };
-        size.parse::<u64>().and(used.parse::<u64>()).ok()?;
+        if size.parse::<u64>().is_err() || used.parse::<u64>().is_err() {
+            return None;
+        }
         Some(ActiveSwap { path: unescape(path), kind: kind.to_owned(), priority: priority.parse().ok()? })
     };
     let lines = text.lines().skip(1).filter(|line| !line.trim().is_empty());
@@ -35,7 +37,6 @@ pub fn parse_swaps(text: &str) -> anyhow::Result<Vec<ActiveSwap>> {
 pub enum FstabLine<'a> {
     /// A blank line or a comment.
     Comment,
-    /// A file system that is not swap.
     Other,
     /// An entry of type `swap`, with its first field.
     Swap(&'a str),
@@ -130,7 +131,7 @@ pub fn parse_zram(text: &str) -> Vec<ZramDevice> {
         if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             let name = name.trim();
             let is_device = name.strip_prefix("zram").is_some_and(|digits| digits.parse::<u32>().is_ok());
-            // The keys of a section that is not a device are ignored with it.
+            // Another section gets a nameless entry, which absorbs its keys and is removed at the end.
             devices.push(ZramDevice {
                 name: if is_device { name.to_owned() } else { String::new() },
                 swap: is_device,

@@ -28,8 +28,8 @@ pub fn key_path(key: &str) -> String {
 }
 
 /// Parses a sysctl file: `key = value` with blanks trimmed, `#` and `;` comments, a leading `-` that
-/// tolerates failure. Lines without `=` are left out. A key may be a pattern, which never overrides an
-/// explicit line.
+/// tolerates failure. Lines without `=` are left out. A key with wildcards is not expanded, because it
+/// never overrides an explicit line. Returns (key as a path, value, line number).
 pub fn parse_file(text: &str) -> Vec<(String, String, usize)> {
     let mut sets = Vec::new();
     for (number, line) in text.lines().enumerate() {

@@ -17,7 +17,7 @@ impl ContainerdTemplate {
             actions.filter(|action| !action.trim_start_matches(['-', ' ']).starts_with("/*")).collect();
         let fields = actions.iter().flat_map(|action| action.split(".NodeConfig.").skip(1));
         let mut fields = fields.filter_map(|rest| rest.split(|c: char| !c.is_ascii_alphanumeric()).next());
-        // Flannel's settings are one field, `Flannel`. They were `NoFlannel`, `FlannelBackend` and so on.
+        // k3s 1.36 has one field, `Flannel`, in place of the earlier `NoFlannel`, `FlannelBackend` and so on.
         let removed = fields.find(|field| field.contains("Flannel") && *field != "Flannel");
         let includes_base =
             actions.iter().any(|action| action.contains("template") && action.contains("\"base\""));

@@ -6,7 +6,6 @@ use std::path::Path;
 
 use muster_sys::edge::fs;
 
-/// A running process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Runner {
     pub pid: u32,
@@ -28,7 +27,7 @@ pub fn runners(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<Runner>> {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
             continue;
         };
-        // Gone meanwhile, or a kernel thread: neither has a root of its own.
+        // Skip a process that has exited since the listing.
         let Ok(Some(name)) = fs::read_text(&entry.path().join("comm")) else { continue };
         let within =
             std::fs::metadata(entry.path().join("root/.")).is_ok_and(|at| (at.dev(), at.ino()) == root);
@@ -38,20 +37,25 @@ pub fn runners(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<Runner>> {
     Ok(all)
 }
 
-/// Why the image must not be sealed now, if anything. `live` says that it is the running machine's root,
-/// `this_machine` that `--this-machine` was given, and `me` is this process's PID.
-pub fn refusal(live: bool, this_machine: bool, me: u32, runners: &[Runner]) -> Option<String> {
-    let within: Vec<&Runner> = runners.iter().filter(|runner| runner.within && runner.pid != me).collect();
-    if !live {
-        let runner = within.first()?;
+/// Why the image must not be sealed now, if anything. `this_machine` says that `--this-machine` was given.
+pub fn refusal(
+    is_running_root: bool,
+    this_machine: bool,
+    own_pid: u32,
+    runners: &[Runner],
+) -> Option<String> {
+    let in_image: Vec<&Runner> =
+        runners.iter().filter(|runner| runner.within && runner.pid != own_pid).collect();
+    if !is_running_root {
+        let runner = in_image.first()?;
         return Some(format!(
             "`{}` (process {}) runs from this tree; stop what runs in it and try again, nothing was changed",
             runner.name, runner.pid
         ));
     }
     // k3s's process names have these prefixes. A shim outlives k3s and keeps pods running.
-    let k3s = |name: &str| name.starts_with("k3s") || name.starts_with("containerd-shim");
-    if let Some(runner) = within.iter().find(|runner| k3s(&runner.name)) {
+    let is_k3s = |name: &str| name.starts_with("k3s") || name.starts_with("containerd-shim");
+    if let Some(runner) = in_image.iter().find(|runner| is_k3s(&runner.name)) {
         return Some(format!(
             "this machine serves: `{}` (process {}) runs; a node is never sealed, nothing was changed. Make the image of a \
              machine that has not joined a cluster, or first take this one out of its cluster (muster leave --yes) and \
@@ -59,7 +63,7 @@ pub fn refusal(live: bool, this_machine: bool, me: u32, runners: &[Runner]) -> O
             runner.name, runner.pid
         ));
     }
-    if let Some(runner) = within.iter().find(|runner| runner.name == "muster") {
+    if let Some(runner) = in_image.iter().find(|runner| runner.name == "muster") {
         return Some(format!(
             "Muster runs (process {}) and would write its ledger again; `systemctl stop muster.service` first, nothing was \
              changed",

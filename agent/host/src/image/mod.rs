@@ -2,13 +2,13 @@
 //! that copies of the image must not share. Each "row" of `ROWS` describes one kind of such files.
 //!
 //! ```text
-//! ROWS (data) --> survey (read only) --> offences --+--> verify: findings, and nothing is changed
+//! ROWS (data) --> scan (read only) --> violations --+--> verify: findings, and nothing is changed
 //!                      ^                            |
-//!                      +---- scan again <--- seal --+ (one act for each offence, the worst first)
+//!                      +---- scan again <--- seal --+ (one action for each violation, the worst first)
 //! ```
 //!
 //! No marker records that an image was sealed: only its content counts, each time. So an interrupted seal is
-//! noticed, and the next one continues where it ended. An image is foreign data: [`ImageTree`] resolves every
+//! noticed, and the next one continues where it ended. An image is untrusted: [`ImageTree`] resolves every
 //! path of it within its root.
 
 mod live;
@@ -123,34 +123,32 @@ pub struct Done {
     pub what: &'static str,
 }
 
-/// An open image, with the options.
 #[derive(Debug)]
 struct OpenImage {
     tree: ImageTree,
     mounts: ImageMounts,
     keep: Vec<&'static ImageRow>,
     secret: Option<Vec<u8>>,
-    /// Whether the image is the running machine's root.
-    live: bool,
+    is_running_root: bool,
 }
 
 impl OpenImage {
-    fn of(order: &ImageOptions) -> Result<Self, ImageError> {
-        let keep = order.keep.iter().map(|name| kept(name)).collect::<Result<_, _>>()?;
-        let secret = order.secret_file.as_deref().map(secret_of).transpose()?;
-        let tree = ImageTree::open(&order.root)?;
-        let live = tree.number()? == ImageTree::open(Path::new("/"))?.number()?;
-        let root = if live { Path::new("/") } else { tree.root() };
+    fn of(options: &ImageOptions) -> Result<Self, ImageError> {
+        let keep = options.keep.iter().map(|name| find_row_to_keep(name)).collect::<Result<_, _>>()?;
+        let secret = options.secret_file.as_deref().map(read_secret).transpose()?;
+        let tree = ImageTree::open(&options.root)?;
+        let is_running_root = tree.number()? == ImageTree::open(Path::new("/"))?.number()?;
+        let root = if is_running_root { Path::new("/") } else { tree.root() };
         let mountinfo = "/proc/self/mountinfo";
         let text = fs::read(Path::new(mountinfo)).map_err(|error| std::io::Error::from(error.io().kind()));
         let text = text.and_then(|text| text.ok_or_else(|| std::io::ErrorKind::NotFound.into()));
         let text = text.map_err(|source| ImageError::Machine { what: mountinfo, source })?;
         let mounts = ImageMounts::beneath(&text, root);
-        Ok(Self { tree, mounts, keep, secret, live })
+        Ok(Self { tree, mounts, keep, secret, is_running_root })
     }
 
     fn survey(&self) -> Scan {
-        let wanted = ScanFor { keep: &self.keep, secret: self.secret.as_deref(), live: self.live };
+        let wanted = ScanFor { keep: &self.keep, secret: self.secret.as_deref(), live: self.is_running_root };
         survey(&self.tree, &self.mounts, &wanted)
     }
 
@@ -165,8 +163,8 @@ impl OpenImage {
 }
 
 /// Checks an image and changes nothing.
-pub fn verify(order: &ImageOptions) -> Result<Verified, ImageError> {
-    Ok(OpenImage::of(order)?.verified(&[]))
+pub fn verify(options: &ImageOptions) -> Result<Verified, ImageError> {
+    Ok(OpenImage::of(options)?.verified(&[]))
 }
 
 /// Removes everything that must not be copied, then verifies the image. A path that cannot be removed becomes
@@ -174,36 +172,39 @@ pub fn verify(order: &ImageOptions) -> Result<Verified, ImageError> {
 ///
 /// # Errors
 /// When the image cannot or must not be sealed. Nothing was changed then.
-pub fn seal(order: &ImageOptions) -> Result<SealReport, ImageError> {
-    sealed(order, ImageTree::sync)
+pub fn seal(options: &ImageOptions) -> Result<SealReport, ImageError> {
+    seal_with_sync(options, ImageTree::sync)
 }
 
-/// `seal`, with a replaceable sync. One sync at the end is enough, because verifying finds what a power cut
-/// restores.
-fn sealed(
-    order: &ImageOptions,
+/// `seal`, with a replaceable sync. One sync at the end is enough: if a power cut brings removed files back, the
+/// next verification finds them.
+fn seal_with_sync(
+    options: &ImageOptions,
     sync: impl FnOnce(&ImageTree) -> Result<(), TreeError>,
 ) -> Result<SealReport, ImageError> {
-    let opened = OpenImage::of(order)?;
-    let seen = runners(Path::new("/proc"), opened.tree.number()?)
+    let opened = OpenImage::of(options)?;
+    let processes = runners(Path::new("/proc"), opened.tree.number()?)
         .map_err(|source| ImageError::Machine { what: "/proc", source })?;
-    if let Some(reason) = refusal(opened.live, order.this_machine, std::process::id(), &seen) {
+    if let Some(reason) =
+        refusal(opened.is_running_root, options.this_machine, std::process::id(), &processes)
+    {
         return Err(ImageError::Refused(reason));
     }
     if let Some(path) = opened.mounts.shared.first() {
         return Err(ImageError::Shared { path: path.clone() });
     }
-    let (mut done, mut failed) = (Vec::new(), Vec::new());
+    let mut done = Vec::new();
+    let mut failed = Vec::new();
     // Repeat until nothing changes, because one removal, such as that of a link to a directory, can enable
     // another.
     for _ in 0..SCAN_LIMIT {
         let before = done.len();
         failed.clear();
-        for offence in opened.survey().violations {
-            match perform(&opened.tree, &offence) {
+        for violation in opened.survey().violations {
+            match perform(&opened.tree, &violation) {
                 Ok(Some(change)) => done.push(change),
                 Ok(None) => {}
-                Err(error) => failed.push((offence.path, chain(&error))),
+                Err(error) => failed.push((violation.path, chain(&error))),
             }
         }
         if done.len() == before {
@@ -211,55 +212,59 @@ fn sealed(
         }
     }
     if let Err(error) = sync(&opened.tree) {
+        // `findings` recognises a failed sync by the path `/`.
         failed.push((PathBuf::from("/"), chain(&error)));
     }
     Ok(SealReport { done, verified: opened.verified(&failed) })
 }
 
-fn perform(tree: &ImageTree, offence: &Violation) -> Result<Option<Done>, TreeError> {
-    let what = match offence.act {
+fn perform(tree: &ImageTree, violation: &Violation) -> Result<Option<Done>, TreeError> {
+    let what = match violation.act {
         SealAction::Remove => {
-            tree.remove(&offence.path)?;
+            tree.remove(&violation.path)?;
             "removed"
         }
         SealAction::Put(text) => {
             // The empty file is the machine ID, which is world-readable. The iSCSI initiator name is not.
-            tree.put(&offence.path, text, if text.is_empty() { 0o444 } else { 0o600 })?;
+            tree.put(&violation.path, text, if text.is_empty() { 0o444 } else { 0o600 })?;
             "replaced"
         }
         SealAction::Name(_) => return Ok(None),
     };
-    Ok(Some(Done { row: offence.row.name, path: offence.path.clone(), what }))
+    Ok(Some(Done { row: violation.row.name, path: violation.path.clone(), what }))
 }
 
 /// The findings for a scan's violations and unreadable paths. `failed` has the paths that sealing could not
 /// change.
 fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
     let mut all: Vec<ImageFinding> = Vec::new();
-    for offence in &survey.violations {
-        let failure = failed.iter().find(|(path, _)| *path == offence.path).map(|(_, cause)| cause.as_str());
-        let (what, next) = match (offence.act, failure) {
+    for violation in &survey.violations {
+        let failure =
+            failed.iter().find(|(path, _)| *path == violation.path).map(|(_, cause)| cause.as_str());
+        let (what, next) = match (violation.act, failure) {
             (_, Some(cause)) => (cause.to_owned(), "fix that and seal again".to_owned()),
             (SealAction::Remove | SealAction::Put(_), None) => {
-                (offence.row.reason.to_owned(), "`muster image seal` removes it".to_owned())
+                (violation.row.reason.to_owned(), "`muster image seal` removes it".to_owned())
             }
-            (SealAction::Name(words), None) => match words.split_once(": ") {
+            // The text is "problem: advice", or only the kind of token that was found.
+            (SealAction::Name(text), None) => match text.split_once(": ") {
                 Some((what, next)) => (what.to_owned(), next.to_owned()),
                 None => (
-                    words.to_owned(),
+                    text.to_owned(),
                     "take it out. Anyone who has had the image has the token: make a new one".to_owned(),
                 ),
             },
         };
         // Merge a row's identical findings.
-        let same =
-            |one: &&mut ImageFinding| one.row == offence.row.name && one.what == what && one.next == next;
+        let same = |other: &&mut ImageFinding| {
+            other.row == violation.row.name && other.what == what && other.next == next
+        };
         match all.iter_mut().find(same) {
             Some(finding) => finding.more += 1,
             None => all.push(ImageFinding {
-                row: offence.row.name,
-                class: offence.row.class,
-                path: offence.path.clone(),
+                row: violation.row.name,
+                class: violation.row.class,
+                path: violation.path.clone(),
                 more: 0,
                 what,
                 next,
@@ -286,20 +291,21 @@ fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
     all
 }
 
-/// The row that `--keep` names, if it may be kept.
-fn kept(name: &str) -> Result<&'static ImageRow, ImageError> {
+fn find_row_to_keep(name: &str) -> Result<&'static ImageRow, ImageError> {
     let fail = |reason: String| ImageError::Keep { name: name.to_owned(), reason };
-    let may: Vec<&str> = ROWS.iter().filter(|row| row.class.may_stay()).map(|row| row.name).collect();
+    let keepable: Vec<&str> = ROWS.iter().filter(|row| row.class.may_stay()).map(|row| row.name).collect();
     match ROWS.iter().find(|row| row.name == name) {
         Some(row) if row.class.may_stay() => Ok(row),
-        Some(row) => {
-            Err(fail(format!("a {} is never kept in an image; {} may be", row.class.word(), may.join(", "))))
-        }
-        None => Err(fail(format!("there is no such row; {} may be kept", may.join(", ")))),
+        Some(row) => Err(fail(format!(
+            "a {} is never kept in an image; {} may be",
+            row.class.word(),
+            keepable.join(", ")
+        ))),
+        None => Err(fail(format!("there is no such row; {} may be kept", keepable.join(", ")))),
     }
 }
 
-fn secret_of(path: &Path) -> Result<Vec<u8>, ImageError> {
+fn read_secret(path: &Path) -> Result<Vec<u8>, ImageError> {
     let fail = |reason: &str| ImageError::Secret { path: path.to_owned(), reason: reason.to_owned() };
     let bytes = fs::read(path).map_err(|error| fail(&error.io().to_string()))?;
     let bytes = bytes.ok_or_else(|| fail("there is no such file"))?;

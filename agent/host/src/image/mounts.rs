@@ -38,17 +38,18 @@ impl ImageMounts {
     /// The mounts strictly beneath a root.
     pub fn beneath(mountinfo: &[u8], root: &Path) -> Self {
         let all = Mount::parse_all(mountinfo);
-        let outside = |mount: &Mount| !mount.point.starts_with(root) || mount.point == root;
+        let is_outside = |mount: &Mount| !mount.point.starts_with(root) || mount.point == root;
         let mut found = Self::default();
-        for mount in all.iter().filter(|mount| !outside(mount)) {
-            let Ok(inner) = mount.point.strip_prefix(root) else { continue };
-            let inner = Path::new("/").join(inner);
+        for mount in all.iter().filter(|mount| !is_outside(mount)) {
+            let Ok(path_in_image) = mount.point.strip_prefix(root) else { continue };
+            let path_in_image = Path::new("/").join(path_in_image);
+            let is_also_mounted_outside =
+                all.iter().any(|other| is_outside(other) && other.device == mount.device);
+            // If the image is the running machine (root `/`), there is no separate build machine to protect.
             if VOLATILE.contains(&mount.kind.as_str()) {
-                found.volatile.push(inner);
-            } else if root != Path::new("/")
-                && all.iter().any(|other| outside(other) && other.device == mount.device)
-            {
-                found.shared.push(inner);
+                found.volatile.push(path_in_image);
+            } else if root != Path::new("/") && is_also_mounted_outside {
+                found.shared.push(path_in_image);
             }
         }
         found.volatile.sort();

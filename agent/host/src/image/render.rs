@@ -9,10 +9,10 @@ use crate::image::{ImageFinding, SealReport, Verified};
 pub fn render_verified(verified: &Verified) -> String {
     let mut text = String::new();
     for finding in &verified.findings {
-        let _ = writeln!(text, "{}", line(finding));
+        let _ = writeln!(text, "{}", render_finding(finding));
     }
     for path in &verified.volatile {
-        let _ = writeln!(text, "not looked at: {} (every boot recreates it)", shown(path));
+        let _ = writeln!(text, "not looked at: {} (every boot recreates it)", printable(path));
     }
     for row in &verified.kept {
         let _ = writeln!(text, "not looked at: the row {row} (--keep)");
@@ -26,11 +26,10 @@ pub fn render_verified(verified: &Verified) -> String {
     text
 }
 
-/// The changes that sealing made, and the findings that remain.
 pub fn render_sealed(sealed: &SealReport) -> String {
     let mut text = String::new();
     for done in &sealed.done {
-        let _ = writeln!(text, "{:<8} {} ({})", done.what, shown(&done.path), done.row);
+        let _ = writeln!(text, "{:<8} {} ({})", done.what, printable(&done.path), done.row);
     }
     if sealed.done.is_empty() {
         text.push_str("nothing to remove\n");
@@ -38,16 +37,16 @@ pub fn render_sealed(sealed: &SealReport) -> String {
     text + &render_verified(&sealed.verified)
 }
 
-fn line(finding: &ImageFinding) -> String {
+fn render_finding(finding: &ImageFinding) -> String {
     let more = match finding.more {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
     let ImageFinding { row, class, path, what, next, .. } = finding;
-    format!("{} {row}: {}{more}: {}; {next}", class.word(), shown(path), brief(what))
+    format!("{} {row}: {}{more}: {}; {next}", class.word(), printable(path), brief(what))
 }
 
 /// A path with its control characters replaced, because a file name in an image may contain even newlines.
-fn shown(path: &std::path::Path) -> String {
+fn printable(path: &std::path::Path) -> String {
     path.to_string_lossy().chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }

@@ -42,17 +42,16 @@ pub enum PathPattern {
     Bare(&'static str, &'static [&'static str]),
     /// A directory may be here, with directories in it, but no file.
     NoFiles(&'static str),
-    /// Absent, empty, or the word `uninitialized`; else replaced by an empty file.
+    /// A file that must be absent, empty or the word `uninitialized`. Anything else is replaced by an empty file.
     Blank(&'static str),
     /// The first path must be absent, or a link to the second. Anything else is removed.
     LinkTo(&'static str, &'static str),
-    /// (path, text, service). The file must be absent or have exactly the text, which makes the distribution
-    /// regenerate it at boot. Otherwise it gets the text. If the service exists, the file is removed for it to
-    /// recreate.
+    /// (path, placeholder, unit file), for a file that the distribution regenerates at boot. If the unit exists, it
+    /// does that, so the file is removed. Otherwise the file gets the placeholder text, which requests a new one.
     Renewed(&'static str, &'static str, &'static str),
     /// k3s's configuration directory. Settings for all machines may stay, but nothing from one machine or cluster.
     K3sSettings(&'static str),
-    /// Absent, or without a name or password for a registry.
+    /// A registries.yaml, which is removed if it has a name or password for a registry.
     NoLogin(&'static str),
     /// The token files that the image's own Muster configuration names.
     ConfiguredTokens,
@@ -315,19 +314,18 @@ pub const ROWS: &[ImageRow] = &[
 ];
 
 impl PathPattern {
-    /// Describes the place and its allowed content, for people.
-    fn words(&self) -> String {
+    fn describe(&self) -> String {
         let list =
             |names: &[&str]| names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
         match self {
             Gone(path) => format!("`{path}`"),
             Bare(path, []) => format!("what is in `{path}`"),
-            Bare(path, stays) => format!("what is in `{path}`, except {}", list(stays)),
+            Bare(path, exceptions) => format!("what is in `{path}`, except {}", list(exceptions)),
             NoFiles(path) => format!("files below `{path}`"),
             Blank(path) => format!("`{path}`, unless it is empty or `uninitialized`: becomes empty"),
             LinkTo(path, target) => format!("`{path}`, unless it is a link to `{target}`"),
-            Renewed(path, text, unless) => {
-                format!("`{path}`: becomes `{}`, or is removed where `{unless}` exists", text.trim_end())
+            Renewed(path, text, unit_file) => {
+                format!("`{path}`: becomes `{}`, or is removed where `{unit_file}` exists", text.trim_end())
             }
             K3sSettings(path) => format!(
                 "what is in `{path}`, except `registries.yaml` and, unless they contain a secret, `config.yaml` and \
@@ -349,7 +347,7 @@ impl PathPattern {
 pub fn document_table() -> String {
     let mut text = String::from("| row | kind | what `seal` removes |\n|---|---|---|\n");
     for row in ROWS {
-        let places: Vec<String> = row.places.iter().map(PathPattern::words).collect();
+        let places: Vec<String> = row.places.iter().map(PathPattern::describe).collect();
         let _ = writeln!(text, "| `{}` | {} | {} |", row.name, row.class.word(), places.join("; "));
     }
     text

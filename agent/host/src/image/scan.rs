@@ -20,16 +20,13 @@ const SMALL_FILE_BYTES: u64 = 64 << 10;
 /// Top-level directories that are not searched for tokens, except for the paths in the second list.
 const NOT_SEARCHED: [&str; 8] = ["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32", "lost+found"];
 const SEARCHED_IN_USR: [&str; 2] = ["/usr/local", "/usr/lib/muster"];
-/// Deepest directory that is searched.
 const DEPTH_LIMIT: usize = 64;
-/// The path of Muster's configuration in an image.
 const CONFIG_FILE: &str = "/etc/muster/muster.toml";
 const CONFIG_DIRS: [&str; 3] = ["/usr/lib/muster/conf.d", "/etc/muster/conf.d", "/run/muster/conf.d"];
 /// The files in Muster's state directory, in addition to the ledger and the cluster's settings.
 const STATE_FILES: [&str; 6] =
     ["lock", "token", "annul.json", "host.lock", permanent::FILE.name, inherited::FILE.name];
 
-/// The action that sealing takes on one path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SealAction {
     /// It is removed, with everything in it.
@@ -59,7 +56,6 @@ pub struct Skipped {
     pub cause: String,
 }
 
-/// The result of a scan.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Scan {
     /// In the order of the table.
@@ -67,15 +63,14 @@ pub struct Scan {
     pub uninspected: Vec<Skipped>,
 }
 
-/// The options of a scan.
 #[derive(Debug, Default)]
 pub struct ScanFor<'a> {
     /// Rows that are not scanned, from `--keep`.
     pub keep: &'a [&'static ImageRow],
     /// A secret that must not be anywhere in the image.
     pub secret: Option<&'a [u8]>,
-    /// Whether the tree is this machine's. Files hidden by a volatile file system then cannot be seen, which
-    /// is not an error.
+    /// Whether the tree is the running machine's root. Files under a volatile mount (such as a tmpfs) then cannot be
+    /// seen, which is not an error.
     pub live: bool,
 }
 
@@ -89,11 +84,11 @@ pub fn survey(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanFor) -> Scan 
         configured: Configured::default(),
         kept: resolve_kept_paths(tree),
     };
-    scanner.configuration();
+    scanner.read_configuration();
     for row in ROWS.iter().filter(|row| !wanted.keep.iter().any(|kept| kept.name == row.name)) {
         scanner.row = row;
         for place in row.places {
-            scanner.place(place);
+            scanner.check_pattern(place);
         }
     }
     scanner.found
@@ -122,7 +117,6 @@ struct Scanner<'a> {
     tree: &'a ImageTree,
     mounts: &'a ImageMounts,
     wanted: &'a ScanFor<'a>,
-    /// The row that is being checked.
     row: &'static ImageRow,
     found: Scan,
     configured: Configured,
@@ -138,7 +132,7 @@ impl Scanner<'_> {
         }
     }
 
-    fn uninspected(&mut self, path: &Path, cause: String) {
+    fn add_uninspected(&mut self, path: &Path, cause: String) {
         self.found.uninspected.push(Skipped { row: self.row, path: path.to_owned(), cause });
     }
 
@@ -147,7 +141,7 @@ impl Scanner<'_> {
         match outcome {
             Ok(value) => value,
             Err(error) => {
-                self.uninspected(path, format!("{error}: {}", error.source));
+                self.add_uninspected(path, format!("{error}: {}", error.source));
                 None
             }
         }
@@ -163,19 +157,19 @@ impl Scanner<'_> {
 
     /// Whether a volatile mount hides the path. Unless the image is the running machine, that is reported as
     /// unchecked.
-    fn hidden(&mut self, path: &Path) -> bool {
+    fn check_hidden(&mut self, path: &Path) -> bool {
         if !self.mounts.hides(path) {
             return false;
         }
         if !self.wanted.live {
             let cause = "a temporary file system is mounted over it; unmount it and verify again".to_owned();
-            self.uninspected(path, cause);
+            self.add_uninspected(path, cause);
         }
         true
     }
 
     /// Reads the image's configuration. One that cannot be read is reported under the row of tokens.
-    fn configuration(&mut self) {
+    fn read_configuration(&mut self) {
         let mut files = vec![PathBuf::from(CONFIG_FILE)];
         for directory in CONFIG_DIRS.map(Path::new) {
             let names = self.names(directory);
@@ -187,7 +181,7 @@ impl Scanner<'_> {
             };
             let text = std::str::from_utf8(&bytes).context("it is not UTF-8");
             if let Err(cause) = text.and_then(|text| self.configured.add(text)) {
-                self.uninspected(
+                self.add_uninspected(
                     file,
                     format!("it is not TOML, so Muster cannot tell where its token is: {cause}"),
                 );
@@ -195,35 +189,35 @@ impl Scanner<'_> {
         }
     }
 
-    fn place(&mut self, place: &PathPattern) {
+    fn check_pattern(&mut self, place: &PathPattern) {
         match *place {
             PathPattern::Gone(pattern) => {
-                for path in self.matching(pattern) {
-                    self.gone(path);
+                for path in self.expand_pattern(pattern) {
+                    self.require_absent(path);
                 }
             }
-            PathPattern::Bare(path, stays) => self.bare(Path::new(path), "", stays),
-            PathPattern::NoFiles(path) => self.no_files(Path::new(path), 0),
-            PathPattern::Blank(path) => self.blank(Path::new(path)),
-            PathPattern::LinkTo(path, target) => self.link(Path::new(path), Path::new(target)),
-            PathPattern::Renewed(path, text, unless) => {
-                self.renewed(Path::new(path), text, Path::new(unless))
+            PathPattern::Bare(path, stays) => self.require_only(Path::new(path), "", stays),
+            PathPattern::NoFiles(path) => self.require_no_files(Path::new(path), 0),
+            PathPattern::Blank(path) => self.require_blank(Path::new(path)),
+            PathPattern::LinkTo(path, target) => self.check_link(Path::new(path), Path::new(target)),
+            PathPattern::Renewed(path, text, unit_file) => {
+                self.check_renewed(Path::new(path), text, Path::new(unit_file))
             }
-            PathPattern::K3sSettings(path) => self.k3s_settings(Path::new(path)),
+            PathPattern::K3sSettings(path) => self.check_k3s_settings(Path::new(path)),
             PathPattern::NoLogin(path) => {
                 let path = Path::new(path);
-                if self.holds(path, secrets::login_in) {
-                    self.gone(path.to_owned());
+                if self.file_matches(path, secrets::login_in) {
+                    self.require_absent(path.to_owned());
                 }
             }
-            PathPattern::ConfiguredTokens => self.configured_tokens(),
-            PathPattern::ConfiguredState => self.configured_state(),
-            PathPattern::TokenText => self.token_text(),
+            PathPattern::ConfiguredTokens => self.check_configured_tokens(),
+            PathPattern::ConfiguredState => self.check_configured_state(),
+            PathPattern::TokenText => self.search_for_tokens(),
         }
     }
 
     /// Every path of the image that a pattern matches. Its last component may be anything, links included.
-    fn matching(&mut self, pattern: &'static str) -> Vec<PathBuf> {
+    fn expand_pattern(&mut self, pattern: &'static str) -> Vec<PathBuf> {
         let mut paths = vec![PathBuf::from("/")];
         for part in pattern.split('/').filter(|part| !part.is_empty()) {
             let Some((before, after)) = part.split_once('*') else {
@@ -247,25 +241,24 @@ impl Scanner<'_> {
         paths
     }
 
-    /// Checks a path that must not exist.
-    fn gone(&mut self, path: PathBuf) {
-        if self.hidden(&path) {
+    fn require_absent(&mut self, path: PathBuf) {
+        if self.check_hidden(&path) {
             return;
         }
         let Some(kind) = self.kind(&path) else { return };
-        if kind == EntryKind::Link && self.row.class != Class::Trace && self.behind(&path) {
+        if kind == EntryKind::Link && self.row.class != Class::Trace && self.check_link_target(&path) {
             return;
         }
         self.add_violation(path, SealAction::Remove);
     }
 
-    /// Handles a link to a secret or an identity. A target file is removed first. A target directory may hold
-    /// anything, so it is reported, and the link stays for the next scan to find. Returns whether the link
-    /// stays.
-    fn behind(&mut self, link: &Path) -> bool {
+    /// Checks the target of a link that must go, and returns whether the link stays. A target file is removed first,
+    /// unless the row is about k3s's data. A target directory outside the link's own directory may hold anything, so
+    /// it is only reported, and the link stays for the next scan to find.
+    fn check_link_target(&mut self, link: &Path) -> bool {
         let Some(real) = self.note_failure(link, self.tree.real(link)) else { return false };
         match self.kind(&real) {
-            Some(EntryKind::File) if self.row.class != Class::K3s && !self.hidden(&real) => {
+            Some(EntryKind::File) if self.row.class != Class::K3s && !self.check_hidden(&real) => {
                 self.add_violation(real, SealAction::Remove);
                 false
             }
@@ -291,92 +284,100 @@ impl Scanner<'_> {
 
     /// Checks a directory that may contain only `stays`. `within` is its own path, relative to the same base as
     /// `stays`.
-    fn bare(&mut self, path: &Path, within: &str, stays: &[&str]) {
-        if self.hidden(path) {
+    fn require_only(&mut self, path: &Path, within: &str, stays: &[&str]) {
+        if self.check_hidden(path) {
             return;
         }
         for entry in self.names(path) {
             let name = entry.name.to_string_lossy();
-            let inner = if within.is_empty() { name.into_owned() } else { format!("{within}/{name}") };
-            let at = path.join(&entry.name);
-            if stays.contains(&inner.as_str()) || self.is_kept(&at) {
+            let relative = if within.is_empty() { name.into_owned() } else { format!("{within}/{name}") };
+            let child = path.join(&entry.name);
+            if stays.contains(&relative.as_str()) || self.is_kept(&child) {
                 continue;
             }
             let is_parent_of_kept = stays
                 .iter()
-                .any(|stay| stay.strip_prefix(inner.as_str()).is_some_and(|rest| rest.starts_with('/')));
-            if entry.kind == EntryKind::Directory && (is_parent_of_kept || self.contains_kept_path(&at)) {
-                self.bare(&at, &inner, stays);
+                .any(|stay| stay.strip_prefix(relative.as_str()).is_some_and(|rest| rest.starts_with('/')));
+            if entry.kind == EntryKind::Directory && (is_parent_of_kept || self.contains_kept_path(&child)) {
+                self.require_only(&child, &relative, stays);
             } else {
-                self.gone(at);
+                self.require_absent(child);
             }
         }
     }
 
     /// Checks k3s's configuration directory. An operator's own settings may stay, as long as they hold no secret.
-    fn k3s_settings(&mut self, path: &Path) {
+    fn check_k3s_settings(&mut self, path: &Path) {
         match self.kind(path) {
             None => return,
-            Some(EntryKind::Directory) if self.hidden(path) => return,
+            Some(EntryKind::Directory) if self.check_hidden(path) => return,
             Some(EntryKind::Directory) => {}
-            Some(_) => return self.gone(path.to_owned()),
+            Some(_) => return self.require_absent(path.to_owned()),
         }
         for entry in self.names(path) {
-            let at = path.join(&entry.name);
+            let child = path.join(&entry.name);
             if entry.name == "registries.yaml" && entry.kind != EntryKind::Directory {
                 continue;
             }
-            let inner = if entry.name == "config.yaml.d" && entry.kind == EntryKind::Directory {
-                let names = self.names(&at);
-                names.into_iter().map(|inner| (at.join(inner.name), inner.kind == EntryKind::File)).collect()
+            // Each file comes with whether it may stay if it holds no secret.
+            let files = if entry.name == "config.yaml.d" && entry.kind == EntryKind::Directory {
+                let names = self.names(&child);
+                names
+                    .into_iter()
+                    .map(|drop_in| (child.join(drop_in.name), drop_in.kind == EntryKind::File))
+                    .collect()
             } else {
-                let named = self.configured.paths.iter().any(|path| inner(path) == at);
+                let is_configured = self.configured.paths.iter().any(|path| path_in_image(path) == child);
+                // The config.yaml that Muster writes begins with `MARK`.
                 let is_operators_file = entry.name == "config.user.yaml"
                     || (entry.name == "config.yaml"
-                        && !self.holds(&at, |bytes| bytes.starts_with(MARK.as_bytes())));
-                vec![(at, (named || is_operators_file) && entry.kind == EntryKind::File)]
+                        && !self.file_matches(&child, |bytes| bytes.starts_with(MARK.as_bytes())));
+                vec![(child, (is_configured || is_operators_file) && entry.kind == EntryKind::File)]
             };
-            for (file, may_stay) in inner {
-                if !may_stay || self.holds(&file, secrets::k3s_secret_in) {
-                    self.gone(file);
+            for (file, may_stay) in files {
+                if !may_stay || self.file_matches(&file, secrets::k3s_secret_in) {
+                    self.require_absent(file);
                 }
             }
         }
     }
 
     /// Whether a file matches. One that cannot be read is reported, and stays.
-    fn holds(&mut self, path: &Path, what: fn(&[u8]) -> bool) -> bool {
+    fn file_matches(&mut self, path: &Path, what: fn(&[u8]) -> bool) -> bool {
         self.note_failure(path, self.tree.read(path, TOKEN_SEARCH_BYTES)).is_some_and(|bytes| what(&bytes))
     }
 
-    fn no_files(&mut self, path: &Path, depth: usize) {
-        if self.hidden(path) {
+    fn require_no_files(&mut self, path: &Path, depth: usize) {
+        if self.check_hidden(path) {
             return;
         }
         if depth > DEPTH_LIMIT {
-            self.uninspected(path, format!("it lies more than {DEPTH_LIMIT} directories deep; remove it"));
+            self.add_uninspected(
+                path,
+                format!("it lies more than {DEPTH_LIMIT} directories deep; remove it"),
+            );
             return;
         }
         for entry in self.names(path) {
-            let at = path.join(&entry.name);
+            let child = path.join(&entry.name);
             match entry.kind {
-                _ if self.is_kept(&at) => {}
-                EntryKind::Directory => self.no_files(&at, depth + 1),
+                _ if self.is_kept(&child) => {}
+                EntryKind::Directory => self.require_no_files(&child, depth + 1),
                 EntryKind::Link => {}
-                EntryKind::File | EntryKind::Other => self.add_violation(at, SealAction::Remove),
+                EntryKind::File | EntryKind::Other => self.add_violation(child, SealAction::Remove),
             }
         }
     }
 
     /// Checks a file that must be empty, like the machine ID.
-    fn blank(&mut self, path: &Path) {
+    fn require_blank(&mut self, path: &Path) {
         // systemd follows a link there, so its target counts.
         let Some(real) = self.note_failure(path, self.tree.real(path)) else { return };
-        if self.hidden(&real) {
+        if self.check_hidden(&real) {
             return;
         }
-        // Two rows that want different texts in one file would alternate forever, so replace the link with an
-        // empty file.
+        // If the link leads to a file into which another row writes a text, the two rows would overwrite each other
+        // forever. So replace the link itself with an empty file.
         if self.is_renewed(&real) {
             return self.add_violation(path.to_owned(), SealAction::Put(""));
         }
@@ -386,7 +387,7 @@ impl Scanner<'_> {
             // A bind mount of a file, or a device in the place of the file.
             Some(_) => {
                 return self
-                    .uninspected(&real, "it is not a regular file; put an empty one there".to_owned());
+                    .add_uninspected(&real, "it is not a regular file; put an empty one there".to_owned());
             }
         }
         let Some(bytes) = self.note_failure(&real, self.tree.read(&real, SMALL_FILE_BYTES)) else { return };
@@ -407,30 +408,31 @@ impl Scanner<'_> {
     }
 
     /// Checks a path that may only be a link to `target`.
-    fn link(&mut self, path: &Path, target: &Path) {
+    fn check_link(&mut self, path: &Path, target: &Path) {
         let Some(kind) = self.kind(path) else { return };
         if kind == EntryKind::Link {
             let real = self.tree.real(path);
-            let (real, wanted) = (self.note_failure(path, real), self.tree.real(target).ok().flatten());
+            let real = self.note_failure(path, real);
+            let wanted = self.tree.real(target).ok().flatten();
             let link_target = self.tree.target(path).ok().flatten();
             if (real.is_some() && real == wanted) || link_target.as_deref() == Some(target) {
                 return;
             }
         }
-        self.gone(path.to_owned());
+        self.require_absent(path.to_owned());
     }
 
-    /// Checks a file that must have exactly `text`, or be absent if the path `unless` exists.
-    fn renewed(&mut self, path: &Path, text: &'static str, unless: &Path) {
+    /// Checks a file that must have exactly `text`, or be absent if the path `unit_file` exists.
+    fn check_renewed(&mut self, path: &Path, text: &'static str, unit_file: &Path) {
         let Some(kind) = self.kind(path) else { return };
-        if self.kind(unless).is_some() {
-            return self.gone(path.to_owned());
+        if self.kind(unit_file).is_some() {
+            return self.require_absent(path.to_owned());
         }
         let read = self.tree.read(path, SMALL_FILE_BYTES);
         let same =
             kind == EntryKind::File && self.note_failure(path, read).as_deref() == Some(text.as_bytes());
         if !same {
-            if kind == EntryKind::Link && self.behind(path) {
+            if kind == EntryKind::Link && self.check_link_target(path) {
                 return;
             }
             self.add_violation(
@@ -440,99 +442,99 @@ impl Scanner<'_> {
         }
     }
 
-    fn configured_tokens(&mut self) {
+    fn check_configured_tokens(&mut self) {
         for path in self.configured.tokens.clone() {
-            let path = inner(&path);
+            let path = path_in_image(&path);
             // Skip directories, so that an image's configuration cannot have a whole tree removed as a "token".
             if matches!(self.kind(&path), Some(EntryKind::File | EntryKind::Link | EntryKind::Other)) {
-                self.gone(path);
+                self.require_absent(path);
             }
         }
     }
 
-    fn configured_state(&mut self) {
+    fn check_configured_state(&mut self) {
         for path in self.configured.state_dirs.clone() {
             // Remove only known names, so that an image whose configuration names `/etc` does not have its
             // `/etc` emptied.
-            let state = inner(&path);
+            let state = path_in_image(&path);
             for entry in self.names(&state) {
                 let name = entry.name.to_string_lossy();
                 if name.starts_with("ledger.json")
                     || name.starts_with("revision")
                     || STATE_FILES.contains(&&*name)
                 {
-                    self.gone(state.join(&entry.name));
+                    self.require_absent(state.join(&entry.name));
                 }
             }
         }
         for path in self.configured.data_dirs.clone() {
-            let data = inner(&path);
+            let data = path_in_image(&path);
             for part in ["server", "agent"] {
-                self.bare(&data.join(part), part, K3S_STAYS);
+                self.require_only(&data.join(part), part, K3S_STAYS);
             }
         }
     }
 
     /// Walks the image, and searches its files for tokens and for the secret of `--secret-file`.
-    fn token_text(&mut self) {
+    fn search_for_tokens(&mut self) {
         let mut todo: BTreeMap<PathBuf, usize> =
             SEARCHED_IN_USR.iter().chain(&["/"]).map(|path| (PathBuf::from(path), 0)).collect();
-        let mut seen: BTreeSet<PathBuf> = BTreeSet::new();
+        let mut visited: BTreeSet<PathBuf> = BTreeSet::new();
         while let Some((directory, depth)) = todo.pop_first() {
-            if self.mounts.hides(&directory) || !seen.insert(directory.clone()) {
+            if self.mounts.hides(&directory) || !visited.insert(directory.clone()) {
                 continue;
             }
             if depth > DEPTH_LIMIT {
-                self.uninspected(
+                self.add_uninspected(
                     &directory,
                     format!("it lies more than {DEPTH_LIMIT} directories deep; remove it"),
                 );
                 continue;
             }
             for entry in self.names(&directory) {
-                let at = directory.join(&entry.name);
+                let child = directory.join(&entry.name);
                 let skipped =
                     directory == Path::new("/") && NOT_SEARCHED.iter().any(|name| entry.name == *name);
                 match entry.kind {
                     // With a known secret the whole image is searched.
                     EntryKind::Directory if !skipped || self.wanted.secret.is_some() => {
-                        todo.insert(at, depth + 1);
+                        todo.insert(child, depth + 1);
                     }
-                    EntryKind::File if entry.size > 0 => self.file(&at, entry.size),
+                    EntryKind::File if entry.size > 0 => self.search_file(&child, entry.size),
                     _ => {}
                 }
             }
         }
     }
 
-    fn file(&mut self, at: &Path, size: u64) {
+    fn search_file(&mut self, path: &Path, size: u64) {
         // Skip large files, such as k3s's binaries and images, unless a known secret is searched for.
         if self.wanted.secret.is_none() && size > TOKEN_SEARCH_BYTES {
             return;
         }
-        let in_usr = at.starts_with("/usr") && !SEARCHED_IN_USR.iter().any(|path| at.starts_with(path));
+        let in_usr = path.starts_with("/usr") && !SEARCHED_IN_USR.iter().any(|dir| path.starts_with(dir));
         if let Some(secret) = self.wanted.secret {
-            let holds = self.tree.file(at).and_then(|file| {
+            let file_matches = self.tree.file(path).and_then(|file| {
                 let Some(file) = file else { return Ok(None) };
-                secrets::stream_holds(file, secret).map(Some).map_err(|source| TreeError::read(at, source))
+                secrets::stream_holds(file, secret).map(Some).map_err(|source| TreeError::read(path, source))
             });
-            if self.note_failure(at, holds) == Some(true) {
+            if self.note_failure(path, file_matches) == Some(true) {
                 return self.add_violation(
-                    at.to_owned(),
+                    path.to_owned(),
                     SealAction::Name("the secret of --secret-file: remove it"),
                 );
             }
         }
         if !in_usr && size <= TOKEN_SEARCH_BYTES {
-            let bytes = self.note_failure(at, self.tree.read(at, TOKEN_SEARCH_BYTES));
+            let bytes = self.note_failure(path, self.tree.read(path, TOKEN_SEARCH_BYTES));
             if let Some(what) = bytes.as_deref().and_then(secrets::token_in) {
-                self.add_violation(at.to_owned(), SealAction::Name(what));
+                self.add_violation(path.to_owned(), SealAction::Name(what));
             }
         }
     }
 }
 
-/// A configured path inside the image. The kernel resolves `..` within the image.
-fn inner(path: &str) -> PathBuf {
+/// A configured path as an absolute path inside the image. The kernel resolves `..` within the image.
+fn path_in_image(path: &str) -> PathBuf {
     Path::new("/").join(path.trim_start_matches('/'))
 }

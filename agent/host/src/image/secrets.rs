@@ -11,20 +11,21 @@ use memchr::memmem::{Finder, find_iter};
 
 /// The kind of token in a text, if it has one. The text itself is never quoted.
 pub fn token_in(bytes: &[u8]) -> Option<&'static str> {
-    if hex_after(bytes, b"K10", 64, b"::") {
+    if contains_hex_between(bytes, b"K10", 64, b"::") {
         return Some("a full k3s token");
     }
-    if hex_after(bytes, b"muster-worker.", 64, b"") {
+    if contains_hex_between(bytes, b"muster-worker.", 64, b"") {
         return Some("a worker token");
     }
-    if find_iter(bytes, b"muster-").any(|at| is_cluster_token(&bytes[at + 7..])) {
+    if find_iter(bytes, b"muster-").any(|at| is_cluster_token(&bytes[at + "muster-".len()..])) {
         return Some("a cluster token");
     }
-    let given = |name: &str| assigns(bytes, name.as_bytes());
-    if given("MUSTER_TOKEN") {
+    let is_assigned = |name: &str| assigns_variable(bytes, name.as_bytes());
+    if is_assigned("MUSTER_TOKEN") {
         return Some("a value of MUSTER_TOKEN");
     }
-    (given("K3S_TOKEN") || given("K3S_AGENT_TOKEN")).then_some("a value of K3S_TOKEN or K3S_AGENT_TOKEN")
+    (is_assigned("K3S_TOKEN") || is_assigned("K3S_AGENT_TOKEN"))
+        .then_some("a value of K3S_TOKEN or K3S_AGENT_TOKEN")
 }
 
 /// Whether the text after `muster-` has the format of `muster token new`: `YYYY-MM-DD-<days>d-<64 hex digits>`.
@@ -65,7 +66,7 @@ pub fn stream_holds(mut from: impl Read, secret: &[u8]) -> io::Result<bool> {
 }
 
 /// Whether the bytes contain `before`, then exactly `digits` hexadecimal digits, then `after`.
-fn hex_after(bytes: &[u8], before: &[u8], digits: usize, after: &[u8]) -> bool {
+fn contains_hex_between(bytes: &[u8], before: &[u8], digits: usize, after: &[u8]) -> bool {
     find_iter(bytes, before).any(|at| {
         let rest = &bytes[at + before.len()..];
         rest.len() >= digits
@@ -77,7 +78,7 @@ fn hex_after(bytes: &[u8], before: &[u8], digits: usize, after: &[u8]) -> bool {
 
 /// Whether the text has `NAME=value` with a value of at least eight characters that is neither a reference to
 /// another variable nor a placeholder.
-fn assigns(bytes: &[u8], name: &[u8]) -> bool {
+fn assigns_variable(bytes: &[u8], name: &[u8]) -> bool {
     find_iter(bytes, name).any(|at| {
         let previous_byte = at.checked_sub(1).and_then(|before| bytes.get(before));
         if previous_byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_') {
@@ -108,16 +109,16 @@ const LOGINS: [&str; 5] = ["username", "password", "auth", "identity_token", "to
 
 /// Whether a file of k3s's settings holds a secret.
 pub fn k3s_secret_in(bytes: &[u8]) -> bool {
-    K3S_SECRETS.iter().any(|key| gives(bytes, key.as_bytes())) || token_in(bytes).is_some()
+    K3S_SECRETS.iter().any(|key| sets_yaml_key(bytes, key.as_bytes())) || token_in(bytes).is_some()
 }
 
 /// Whether a registries.yaml holds a name, a password or a token for a registry.
 pub fn login_in(bytes: &[u8]) -> bool {
-    LOGINS.iter().any(|key| gives(bytes, key.as_bytes()))
+    LOGINS.iter().any(|key| sets_yaml_key(bytes, key.as_bytes()))
 }
 
 /// Whether a YAML text gives `key` a non-empty value on the same line, also within braces or with a quoted key.
-fn gives(bytes: &[u8], key: &[u8]) -> bool {
+fn sets_yaml_key(bytes: &[u8], key: &[u8]) -> bool {
     let blank = |byte: &u8| matches!(byte, b' ' | b'\t');
     bytes.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii_start().starts_with(b"#")).any(|line| {
         find_iter(line, key).any(|at| {
@@ -129,6 +130,7 @@ fn gives(bytes: &[u8], key: &[u8]) -> bool {
             let rest = rest.strip_prefix(b"\"").or(rest.strip_prefix(b"'")).unwrap_or(rest);
             let Some(value) = rest.trim_ascii_start().strip_prefix(b":") else { return false };
             let value: Vec<u8> = value.iter().copied().skip_while(blank).collect();
+            // These count as no value: nothing, a comment, a nested mapping, the line's end, and an empty string.
             !matches!(value.as_slice(), [] | [b'#' | b'{' | b'\r', ..] | b"\"\"" | b"''")
         })
     })
@@ -157,28 +159,28 @@ impl Configured {
         let path = |value: Option<&toml::Value>| {
             value?.as_str().filter(|path| path.starts_with('/')).map(str::to_owned)
         };
-        let own = |key: &str| path(table.get(key));
+        let muster = |key: &str| path(table.get(key));
         let k3s = |key: &str| path(table.get("k3s")?.get(key));
         let tokens =
-            [own("token-file"), own("previous-token-file"), k3s("token-file"), k3s("agent-token-file")];
+            [muster("token-file"), muster("previous-token-file"), k3s("token-file"), k3s("agent-token-file")];
         self.tokens.extend(tokens.into_iter().flatten());
-        self.state_dirs.extend(own("state-dir"));
+        self.state_dirs.extend(muster("state-dir"));
         self.data_dirs.extend(k3s("data-dir"));
-        table.values().for_each(|value| all_paths(value, &mut self.paths));
+        table.values().for_each(|value| collect_paths(value, &mut self.paths));
         let tokens = &self.tokens;
         self.paths.retain(|path| !tokens.contains(path));
         Ok(())
     }
 }
 
-fn all_paths(value: &toml::Value, paths: &mut Vec<String>) {
+fn collect_paths(value: &toml::Value, paths: &mut Vec<String>) {
     match value {
         toml::Value::String(text) => {
             let parts = text.split(|c: char| c.is_whitespace() || matches!(c, '=' | ',' | '"' | '\''));
             paths.extend(parts.filter(|part| part.starts_with('/')).map(ToOwned::to_owned));
         }
-        toml::Value::Array(all) => all.iter().for_each(|value| all_paths(value, paths)),
-        toml::Value::Table(table) => table.values().for_each(|value| all_paths(value, paths)),
+        toml::Value::Array(all) => all.iter().for_each(|value| collect_paths(value, paths)),
+        toml::Value::Table(table) => table.values().for_each(|value| collect_paths(value, paths)),
         _ => {}
     }
 }

@@ -47,7 +47,7 @@ fn link(image: &Path, path: &str, target: &str) {
 
 /// Sealing without its sync of the whole disk, which on a busy machine takes seconds.
 fn seal(order: &ImageOptions) -> Result<SealReport, ImageError> {
-    sealed(order, |_| Ok(()))
+    seal_with_sync(order, |_| Ok(()))
 }
 
 fn order(root: &Path) -> ImageOptions {

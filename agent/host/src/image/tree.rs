@@ -31,13 +31,11 @@ pub struct TreeError {
 }
 
 impl TreeError {
-    /// A file that could not be read.
     pub fn read(path: &Path, source: std::io::Error) -> Self {
         Self { doing: "read", path: path.to_owned(), source }
     }
 }
 
-/// The kind of a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EntryKind {
     Directory,
@@ -59,7 +57,6 @@ impl EntryKind {
     }
 }
 
-/// One name in a directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TreeEntry {
     pub name: OsString,
@@ -76,7 +73,6 @@ pub struct ImageTree {
 }
 
 impl ImageTree {
-    /// The tree under a directory.
     pub fn open(root: &Path) -> Result<Self, TreeError> {
         let fail =
             |source: std::io::Error| TreeError { doing: "open as a root", path: root.to_owned(), source };
@@ -102,11 +98,11 @@ impl ImageTree {
         let how = OpenHow::new()
             .flags(flags | OFlag::O_CLOEXEC)
             .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-        let inner = path.strip_prefix("/").unwrap_or(path);
-        let inner = if inner.as_os_str().is_empty() { Path::new(".") } else { inner };
+        let path_in_image = path.strip_prefix("/").unwrap_or(path);
+        let path_in_image = if path_in_image.as_os_str().is_empty() { Path::new(".") } else { path_in_image };
         // EAGAIN: directories are being renamed concurrently, and the kernel requires a retry.
-        for _ in 0..16 {
-            match openat2(&self.root, inner, how) {
+        for _attempt in 0..16 {
+            match openat2(&self.root, path_in_image, how) {
                 Ok(fd) => return Ok(Some(fd)),
                 Err(Errno::ENOENT | Errno::ENOTDIR) => return Ok(None),
                 Err(Errno::EAGAIN) => {}
@@ -145,9 +141,9 @@ impl ImageTree {
             return Ok(None);
         };
         #[expect(clippy::disallowed_methods, reason = "it returns every error")]
-        let outer = std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd())).map_err(fail)?;
-        match outer.strip_prefix(&self.path) {
-            Ok(inner) => Ok(Some(Path::new("/").join(inner))),
+        let path_on_host = std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd())).map_err(fail)?;
+        match path_on_host.strip_prefix(&self.path) {
+            Ok(path_in_image) => Ok(Some(Path::new("/").join(path_in_image))),
             Err(_) => Err(fail(std::io::Error::other("it was moved meanwhile"))),
         }
     }
@@ -221,7 +217,6 @@ impl ImageTree {
         renameat(&parent, temporary, &parent, name).map_err(fail)
     }
 
-    /// Syncs all changes to the disk.
     pub fn sync(&self) -> Result<(), TreeError> {
         syncfs(&self.root).map_err(|errno| error("sync", Path::new("/"), errno))
     }

@@ -1,5 +1,6 @@
 //! Judges the host requirements (rows of the table) that Muster only checks and never fixes itself. A function
-//! returns `None` if its row does not apply to this machine.
+//! returns `None` if its row does not apply to this machine. `try_fact!` turns a `Known` into an `Option`, or returns
+//! an unknown result at once.
 
 use std::path::Path;
 
@@ -23,17 +24,17 @@ const USUAL_DATA_DIR: &str = "/var/lib/rancher/k3s";
 const CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
 
 pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
-    // `live` is `None` when an OS image is prepared, so each `live?` leaves out a row that needs a running
-    // machine.
-    let (files, live) = (&facts.files, facts.live.as_ref());
-    let reported = |(detail, next): &(String, &str)| RowResult::missing(detail, *next);
+    let files = &facts.files;
+    // `live` is `None` when an OS image is prepared, so each `live?` leaves out a row that needs a running machine.
+    let live = facts.live.as_ref();
+    let to_finding = |(detail, next): &(String, &str)| RowResult::missing(detail, *next);
     let memory = |live: &LiveFacts, least| {
-        number(&live.memory_kib.as_ref().map(|kib| kib / 1024), least, "MiB of memory")
+        require_at_least(&live.memory_kib.as_ref().map(|kib| kib / 1024), least, "MiB of memory")
     };
     match check {
         Check::NmCloudSetup => nm_cloud_setup(files),
         Check::Multipath => runtime::multipath(files, wanted),
-        Check::MachineId => unique(machine::machine_id(facts), Rule::MachineIdShared, wanted),
+        Check::MachineId => unless_duplicate(machine::machine_id(facts), Rule::MachineIdShared, wanted),
         Check::Configuration => measured::configuration(wanted),
         Check::FastFailover => wanted.lacks_fast_failover.then(|| {
             RowResult::missing(
@@ -43,8 +44,8 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         }),
         Check::OddServers => measured::odd_servers(wanted),
         Check::OtherK3s => other_k3s(live?, wanted),
-        Check::NodeAddress => live.and(wanted.no_address.as_ref()).map(reported),
-        Check::FloatingAddress => live.and(wanted.foreign.as_ref()).map(reported),
+        Check::NodeAddress => live.and(wanted.no_address.as_ref()).map(to_finding),
+        Check::FloatingAddress => live.and(wanted.foreign.as_ref()).map(to_finding),
         Check::MemoryReserve => live.and(wanted.missing_reserve).map(machine::memory_reserve),
         Check::AutomaticReboot => machine::automatic_reboot(facts, wanted),
         Check::SudoPath => machine::sudo_path(facts),
@@ -67,14 +68,15 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::Memory(least) => Some(memory(live?, least)),
         Check::ServerMemory => Some(memory(live?, wanted.limits.min_memory_mib)),
         Check::Processors(least) => {
-            Some(number(&live?.cpus.clone().map(u64::from), u64::from(least), "processors online"))
+            Some(require_at_least(&live?.cpus.clone().map(u64::from), u64::from(least), "processors online"))
         }
         Check::Clock => Some(clock(live?)),
         Check::CgroupControllers => Some(controllers(live?)),
         Check::CgroupVersion => Some(cgroup_version(live?, wanted)),
         Check::Vxlan => modules::vxlan(files, live?, wanted),
         Check::FlannelInterface => networks::flannel_interface(live?, wanted),
-        Check::ServerFiles => live.filter(|_| !wanted.lacking_files.is_empty()).map(|_| {
+        Check::ServerFiles if wanted.lacking_files.is_empty() => None,
+Check::ServerFiles => live.map(|_| {
             RowResult::missing(
                 format!("this machine cannot be a server without {}", wanted.lacking_files.join(", ")),
                 "copy that from a server, or set role = \"agent\"",
@@ -84,19 +86,20 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         // Skip the ports if a k3s runs here: they are either Muster's own, or the row `other-k3s` reports them all
         // at once.
         Check::Port(..) if wanted.k3s_runs || live?.k3s.yes().is_some() => None,
-        Check::Port(protocol, port) => Some(free(protocol, port, live?, wanted)),
+        Check::Port(protocol, port) => Some(port_is_free(protocol, port, live?, wanted)),
         Check::ShadowedPorts => shadowed_ports::judge(live?, wanted),
-        Check::GossipPort => Some(free(Protocol::Udp, wanted.gossip_port?, live?, wanted)),
-        Check::RouterAdvertisements => advertisements(live.filter(|_| wanted.ipv6)?),
+        Check::GossipPort => Some(port_is_free(Protocol::Udp, wanted.gossip_port?, live?, wanted)),
+        Check::RouterAdvertisements if !wanted.ipv6 => None,
+Check::RouterAdvertisements => advertisements(live?),
         Check::ReversePath => reverse_path(live?, wanted),
         Check::NameServers => name_servers(live?, wanted),
         Check::Selinux => selinux(files, live?, wanted),
         Check::AppArmor => apparmor(files, live?),
         Check::OpenFiles => machine::open_files(live?),
         Check::Mtu => machine::mtu(live?, wanted),
-        Check::ProductUuid => unique(machine::product_uuid(live?), Rule::ProductUuidShared, wanted),
+        Check::ProductUuid => unless_duplicate(machine::product_uuid(live?), Rule::ProductUuidShared, wanted),
         Check::HardwareAddress => {
-            unique(machine::hardware_address(live?, wanted), Rule::HardwareAddressShared, wanted)
+            unless_duplicate(machine::hardware_address(live?, wanted), Rule::HardwareAddressShared, wanted)
         }
         Check::DiskLatency
         | Check::DiskFree
@@ -110,7 +113,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
 
 /// For an identifier that must be unique: a duplicate that the running Muster has seen on a peer overrides the
 /// local result.
-fn unique(judged: Option<RowResult>, rule: Rule, wanted: &HostWanted) -> Option<RowResult> {
+fn unless_duplicate(judged: Option<RowResult>, rule: Rule, wanted: &HostWanted) -> Option<RowResult> {
     match wanted.shared.iter().find(|why| why.rule == rule) {
         Some(why) => Some(RowResult::missing(why.detail.clone(), why.next.clone())),
         None => judged,
@@ -154,7 +157,10 @@ fn executable(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
 /// Checks that there is a writable place for the k3s binary, if `/usr/local/bin` is read-only and k3s does not run
 /// yet.
 fn programs(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
-    let (directory, writable) = live.programs.yes().filter(|_| !wanted.k3s_runs)?;
+    if wanted.k3s_runs {
+        return None;
+    }
+    let (directory, writable) = live.programs.yes()?;
     Some(if *writable {
         RowResult::ok(format!("/usr/local/bin is read-only: k3s is put into {directory}"))
     } else {
@@ -211,15 +217,15 @@ fn host_name(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     }
 }
 
-fn number(seen: &Known<u64>, least: u64, of: &str) -> RowResult {
-    match seen {
-        Known::Yes(seen) if *seen >= least => RowResult::ok(format!("{seen} {of}")),
-        Known::Yes(seen) => RowResult::missing(
-            format!("{seen} {of}, wanted {least}"),
+fn require_at_least(amount: &Known<u64>, least: u64, unit: &str) -> RowResult {
+    match amount {
+        Known::Yes(amount) if *amount >= least => RowResult::ok(format!("{amount} {unit}")),
+        Known::Yes(amount) => RowResult::missing(
+            format!("{amount} {unit}, wanted {least}"),
             "use a larger machine, or set role = \"agent\"",
         ),
         Known::Absent => {
-            RowResult::missing(format!("no {of} are told by this kernel"), "use a larger machine")
+            RowResult::missing(format!("no {unit} are told by this kernel"), "use a larger machine")
         }
         Known::Unknown(unread) => RowResult::unknown(unread),
     }
@@ -238,9 +244,9 @@ fn clock(live: &LiveFacts) -> RowResult {
 }
 
 fn controllers(live: &LiveFacts) -> RowResult {
-    let (version, seen) = match try_fact!(live.cgroups) {
-        Some(Cgroups::V2(seen)) => (2, seen),
-        Some(Cgroups::V1(seen)) => (1, seen),
+    let (version, available) = match try_fact!(live.cgroups) {
+        Some(Cgroups::V2(available)) => (2, available),
+        Some(Cgroups::V1(available)) => (1, available),
         Some(Cgroups::Unmounted) => {
             return RowResult::missing(
                 "no control groups are mounted at /sys/fs/cgroup",
@@ -254,7 +260,7 @@ fn controllers(live: &LiveFacts) -> RowResult {
             );
         }
     };
-    let lacking: Vec<&str> = CONTROLLERS.into_iter().filter(|name| !seen.contains(*name)).collect();
+    let lacking: Vec<&str> = CONTROLLERS.into_iter().filter(|name| !available.contains(*name)).collect();
     if lacking.is_empty() {
         return RowResult::ok(format!("version {version}"));
     }
@@ -289,7 +295,7 @@ fn cgroup_version(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     }
 }
 
-fn free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+fn port_is_free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     let mut listeners = try_fact!(live.listeners).into_iter().flatten();
     let holds = |listener: &&Listener| listener.protocol == protocol && listener.port == port;
     let Some(listener) = listeners.find(holds) else { return RowResult::ok("free") };
@@ -314,7 +320,7 @@ fn free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) ->
 /// Checks interfaces that learn their IPv6 default route from router advertisements. They lose it when forwarding
 /// is switched on, unless `accept_ra` is 2.
 fn advertisements(live: &LiveFacts) -> Option<RowResult> {
-    // The route may be lost already, or the network may have no IPv6 router, so only the doctor mentions this.
+    // The route may be lost already, but the network may also have no IPv6 router, so this is only a warning.
     if live.route6.is_absent() && live.uplink_accept_ra.yes().is_some_and(|accept| accept.trim() == "1") {
         let uplink = live.route4.yes()?;
         let detail = format!(
@@ -342,18 +348,18 @@ fn advertisements(live: &LiveFacts) -> Option<RowResult> {
 /// interface's own; 1 is strict, and 2 is loose.
 fn reverse_path(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     let all = live.sysctls.get(LiveFacts::RP_FILTER)?;
-    let named = machine::interface_name(live, wanted).map(|name| format!("net.ipv4.conf.{name}.rp_filter"));
-    let own = machine::interface(live, wanted).and_then(|(_, link)| link.rp_filter.clone());
-    // So a 2 in either place wins.
-    if [all, &own].into_iter().any(|value| value.yes().is_some_and(|value| value == "2")) {
+    let interface_key =
+        machine::interface_name(live, wanted).map(|name| format!("net.ipv4.conf.{name}.rp_filter"));
+    let interface_value = machine::interface(live, wanted).and_then(|(_, link)| link.rp_filter.clone());
+    if [all, &interface_value].into_iter().any(|value| value.yes().is_some_and(|value| value == "2")) {
         return Some(RowResult::ok("loose"));
     }
     let strict = |value: &Known<String>| value.yes().is_some_and(|value| value == "1");
-    let key = match (strict(all), strict(&own), named) {
-        (true, _, _) => LiveFacts::RP_FILTER.to_owned(),
-        (false, true, Some(key)) => key,
+    let key = match interface_key {
+        _ if strict(all) => LiveFacts::RP_FILTER.to_owned(),
+        Some(key) if strict(&interface_value) => key,
         _ => {
-            return Some(match (all, &own) {
+            return Some(match (all, &interface_value) {
                 (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => RowResult::unknown(unread),
                 _ => RowResult::ok("not strict"),
             });
@@ -439,12 +445,13 @@ fn install_policy(files: &FileFacts) -> String {
     if id.contains("suse") || id.starts_with("sle") {
         return "zypper install k3s-selinux".to_owned();
     }
-    let image = ["CoreOS", "IoT", "Atomic", "Silverblue"].iter().any(|word| pretty.contains(word));
-    let (place, install) = match (image, id) {
-        (true, _) => ("coreos", "rpm-ostree install k3s-selinux && reboot"),
-        (false, "fedora") => ("centos/8", "dnf install k3s-selinux"),
-        (false, _) if version.starts_with('8') => ("centos/8", "dnf install k3s-selinux"),
-        (false, _) => ("centos/9", "dnf install k3s-selinux"),
+    let is_image_based = ["CoreOS", "IoT", "Atomic", "Silverblue"].iter().any(|word| pretty.contains(word));
+    let (place, install) = if is_image_based {
+        ("coreos", "rpm-ostree install k3s-selinux && reboot")
+    } else if id == "fedora" || version.starts_with('8') {
+        ("centos/8", "dnf install k3s-selinux")
+    } else {
+        ("centos/9", "dnf install k3s-selinux")
     };
     format!(
         "printf '[k3s]\\nname=k3s\\nbaseurl=https://rpm.rancher.io/k3s/stable/common/{place}/noarch\\ngpgcheck=1\\n\

@@ -1,4 +1,5 @@
-//! Reports the firewall of the host, or opens it if that is configured.
+//! Checks that the host's firewalls admit the cluster's traffic. With `host.firewall = "open"`, it plans the rules
+//! for ufw and firewalld. In all other cases it only advises the operator.
 
 mod advice;
 
@@ -13,10 +14,10 @@ use crate::{FIREWALLD_FILES, HostFacts, OpenPorts, render};
 /// Judges the host's firewall. `None` if no firewall is enabled, unless the settings ask to open one.
 pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
     let files = &facts.files;
-    let firewalld = try_fact!(files.enabled).is_some_and(|enabled| enabled.contains("firewalld.service"));
-    let ufw = try_fact!(files.ufw).is_some();
+    let has_firewalld = try_fact!(files.enabled).is_some_and(|enabled| enabled.contains("firewalld.service"));
+    let has_ufw = try_fact!(files.ufw).is_some();
     // The nodes' addresses are unknown in an OS image, so the ports that only nodes may reach are opened at boot.
-    let live = facts.live.as_ref().filter(|_| wanted.opening.is_some());
+    let live = if wanted.opening.is_some() { facts.live.as_ref() } else { None };
     let nodes = match live.map(|live| node_networks::list(live, wanted)).transpose() {
         Ok(nodes) => nodes.unwrap_or_default(),
         Err(unread) => return Some(RowResult::unknown(&unread)),
@@ -24,36 +25,41 @@ pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult>
     let opening = wanted.opening.clone().map(|opening| OpenPorts { nodes, ..opening });
     let opening = opening.as_ref();
     let mut parts = Vec::new();
-    if let Some(opening) = opening.filter(|_| wanted.open_firewall) {
-        if firewalld {
+    if wanted.open_firewall
+        && let Some(opening) = opening
+    {
+        if has_firewalld {
             let policies = FIREWALLD_FILES.iter().zip(&files.firewalld_policies);
             for ((path, before), text) in policies.zip(render::firewalld_policies(opening)) {
                 parts.push(managed_file(path, before, Some(text), facts.owner, None));
             }
         }
-        parts.extend(ufw.then(|| with_ufw(facts, &opening.ufw_rules())));
+        if has_ufw {
+            parts.push(plan_ufw_rules(facts, &opening.ufw_rules()));
+        }
     }
     match &files.firewalls {
         Known::Unknown(unread) => parts.push(RowResult::unknown(unread)),
         saved => {
             for rules in saved.yes().into_iter().flatten() {
                 let can_open = matches!(rules.firewall, Firewall::Ufw | Firewall::Firewalld);
-                if !(can_open && wanted.open_firewall && opening.is_some()) {
+                let is_opened_by_muster = can_open && wanted.open_firewall && opening.is_some();
+                if !is_opened_by_muster {
                     parts.extend(advice::judge(rules, opening, live, wanted));
                 }
             }
         }
     }
-    if parts.is_empty() && !ufw && !firewalld {
+    if parts.is_empty() && !has_ufw && !has_firewalld {
         return wanted
             .open_firewall
             .then(|| RowResult::ok("nothing to open: neither ufw nor firewalld is on"));
     }
-    Some(merged(parts.into_iter()))
+    Some(merge_results(parts.into_iter()))
 }
 
-/// Merges the results of all firewalls into that of the row. The worst verdict counts.
-fn merged(parts: impl Iterator<Item = RowResult>) -> RowResult {
+/// Merges the results of all firewalls into one. `Unknown` wins over `Missing`, and `Missing` over `Ok`.
+fn merge_results(parts: impl Iterator<Item = RowResult>) -> RowResult {
     let (mut judged, mut details) = (RowResult::ok(""), Vec::new());
     for part in parts {
         if part.verdict != HostVerdict::Ok {
@@ -69,29 +75,32 @@ fn merged(parts: impl Iterator<Item = RowResult>) -> RowResult {
     judged
 }
 
-/// Plans the ufw rules that are missing. Once none is, plans to delete Muster's outdated ones.
-fn with_ufw(facts: &HostFacts, rules: &[String]) -> RowResult {
-    let there = try_fact!(facts.files.ufw_rules);
+/// Plans the ufw rules that are missing. Only when all are there does it plan to delete outdated rules.
+fn plan_ufw_rules(facts: &HostFacts, rules: &[String]) -> RowResult {
+    let existing_rules = try_fact!(facts.files.ufw_rules);
     let lacking: Vec<&String> =
-        rules.iter().filter(|rule| there.is_none_or(|all| !all.contains(*rule))).collect();
+        rules.iter().filter(|rule| existing_rules.is_none_or(|all| !all.contains(*rule))).collect();
     if lacking.is_empty() {
-        return without_surplus(facts, rules);
+        return plan_ufw_deletions(facts, rules);
     }
-    let words = lacking.iter().map(|rule| rule.as_str()).collect::<Vec<_>>().join(", ");
+    let lacking_list = lacking.iter().map(|rule| rule.as_str()).collect::<Vec<_>>().join(", ");
     if facts.live.is_none() {
         return RowResult::missing(
-            format!("ufw lacks {words}"),
+            format!("ufw lacks {lacking_list}"),
             "muster apply adds them on the running machine: ufw cannot be told about an image",
         );
     }
     let steps = lacking.into_iter().map(|rule| HostAct::UfwAllow { rule: rule.clone() }).collect();
-    RowResult::with_steps(format!("ufw lacks {words}"), steps)
+    RowResult::with_steps(format!("ufw lacks {lacking_list}"), steps)
 }
 
 /// Plans to delete Muster's own ufw rules that open VXLAN or etcd to others than the current nodes.
-fn without_surplus(facts: &HostFacts, rules: &[String]) -> RowResult {
-    let own = try_fact!(facts.files.ufw_own_rules).filter(|_| facts.live.is_some());
-    let surplus = own.into_iter().flatten().filter(|rule| opens_node_port(rule) && !rules.contains(rule));
+fn plan_ufw_deletions(facts: &HostFacts, rules: &[String]) -> RowResult {
+    let musters_rules = try_fact!(facts.files.ufw_own_rules);
+    // ufw cannot change the rules of an OS image.
+    let deletable = if facts.live.is_some() { musters_rules } else { None };
+    let surplus =
+        deletable.into_iter().flatten().filter(|rule| opens_node_port(rule) && !rules.contains(rule));
     let steps: Vec<HostAct> = surplus.map(|rule| HostAct::UfwDelete { rule: rule.clone() }).collect();
     if steps.is_empty() {
         return RowResult::ok("ufw has every rule");

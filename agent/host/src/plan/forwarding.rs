@@ -12,7 +12,7 @@ use super::{HostWanted, machine};
 use crate::probe::is_bridge_of_pods;
 use crate::{LiveFacts, SysctlFile};
 
-/// The family of a key in the table: `ipv4` or `ipv6`.
+/// `key` is the switch for all interfaces, here and below: `FORWARDING`, or its IPv6 counterpart.
 fn family(key: &str) -> &'static str {
     if key == FORWARDING { "ipv4" } else { "ipv6" }
 }
@@ -24,23 +24,24 @@ fn interface_of<'a>(path: &'a str, family: &str) -> Option<&'a str> {
 
 /// The switches that are off on interfaces that receive k3s's packets, as sysctl keys.
 pub(super) fn closed(key: &str, live: &LiveFacts, wanted: &HostWanted) -> Vec<String> {
-    let node = machine::interface_name(live, wanted);
-    live.forwarding.yes().map(|all| closed_among(key, all, node)).unwrap_or_default()
+    let node_interface = machine::interface_name(live, wanted);
+    live.forwarding.yes().map(|all| closed_among(key, all, node_interface)).unwrap_or_default()
 }
 
 /// Like `closed`, for switches given by their paths.
 pub(crate) fn closed_among(
     key: &str,
     switches: &BTreeMap<String, String>,
-    node: Option<&str>,
+    node_interface: Option<&str>,
 ) -> Vec<String> {
-    let counts = |name: &str| name == "default" || Some(name) == node || is_bridge_of_pods(name);
-    let off = |(path, value): &(&String, &String)| {
-        *value == "0" && interface_of(path, family(key)).is_some_and(counts)
+    let carries_k3s =
+        |name: &str| name == "default" || Some(name) == node_interface || is_bridge_of_pods(name);
+    let is_off = |(path, value): &(&String, &String)| {
+        *value == "0" && interface_of(path, family(key)).is_some_and(carries_k3s)
     };
     // Write the key with dots, unless the interface's name contains one, as in `eth0.100`.
     let dotted = |path: &String| if path.contains('.') { path.clone() } else { path.replace('/', ".") };
-    switches.iter().filter(off).map(|(path, _)| dotted(path)).collect()
+    switches.iter().filter(is_off).map(|(path, _)| dotted(path)).collect()
 }
 
 /// Replays the sysctl files in boot order, with Muster's own at its place. Returns the file, line and key that
@@ -50,42 +51,47 @@ pub(super) fn off_at_boot<'a>(
     others: &'a [SysctlFile],
 ) -> Option<(&'a SysctlFile, usize, &'a str)> {
     let family = family(key);
-    let our_name = SYSCTL_FILE.rsplit('/').next().unwrap_or_default();
-    // A file with an empty name is read last.
-    let later = |file: &SysctlFile| file.name.as_str() > our_name || file.name.is_empty();
-    let ours = others.iter().position(later).unwrap_or(others.len());
-    let mut all = None;
-    let mut on = false;
-    let mut single: BTreeMap<&str, Option<(&SysctlFile, usize, &str)>> = BTreeMap::new();
-    for at in 0..=others.len() {
-        if at == ours && !on {
-            (on, all) = (true, None);
-            single.clear();
+    let is_pattern = |name: &str| name.contains(['*', '?', '[']);
+    let musters_position = others.iter().position(is_read_after_musters).unwrap_or(others.len());
+    let mut is_on_for_all = false;
+    // The lines that have turned off the switch for all, and the switch of each interface. `None` where none has.
+    let mut all_off_by = None;
+    let mut interface_off_by: BTreeMap<&str, Option<(&SysctlFile, usize, &str)>> = BTreeMap::new();
+    for position in 0..=others.len() {
+        // Muster's file turns the switch for all on.
+        if position == musters_position && !is_on_for_all {
+            is_on_for_all = true;
+            all_off_by = None;
+            interface_off_by.clear();
         }
-        let Some(file) = others.get(at) else { break };
+        let Some(file) = others.get(position) else { break };
         for (path, value, line) in &file.sets {
-            let off = (value == "0").then_some((file, *line, path.as_str()));
-            match interface_of(path, family) {
-                Some("all") => {}
-                Some(name) if !name.contains(['*', '?', '[']) => {
-                    single.insert(name, off);
-                    continue;
-                }
-                // A pattern applies to all interfaces, also to new ones.
+            let turns_on = value != "0";
+            let off_by = if turns_on { None } else { Some((file, *line, path.as_str())) };
+            let writes_switch_for_all = match interface_of(path, family) {
+                Some("all") => true,
                 Some(name) => {
-                    single.insert(name, off);
+                    interface_off_by.insert(name, off_by);
+                    // A pattern is taken to match `all`, too.
+                    is_pattern(name)
                 }
-                None if family == "ipv4" && path == "net/ipv4/ip_forward" => {}
-                None => continue,
-            }
-            if on == off.is_some() {
-                on = off.is_none();
-                all = off;
-                single.retain(|name, _| name.contains(['*', '?', '[']));
+                None => family == "ipv4" && path == "net/ipv4/ip_forward",
+            };
+            if writes_switch_for_all && is_on_for_all != turns_on {
+                is_on_for_all = turns_on;
+                all_off_by = off_by;
+                // This overwrites each interface's switch, but a pattern still applies to interfaces that appear later.
+                interface_off_by.retain(|name, _| is_pattern(name));
             }
         }
     }
-    all.or_else(|| single.into_values().flatten().next())
+    all_off_by.or_else(|| interface_off_by.into_values().flatten().next())
+}
+
+/// Sysctl files are read in the order of their names, and a file with an empty name is read last.
+pub(super) fn is_read_after_musters(file: &SysctlFile) -> bool {
+    let musters_name = SYSCTL_FILE.rsplit('/').next().unwrap_or_default();
+    file.name.as_str() > musters_name || file.name.is_empty()
 }
 
 #[cfg(test)]

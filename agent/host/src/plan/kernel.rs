@@ -1,5 +1,6 @@
-//! Plans the kernel modules and sysctls that k3s needs, and the files that restore them at boot. A module's
-//! "effect" is a sign that its feature is available, whether it is loaded or built in.
+//! Plans the kernel modules and sysctls that k3s needs, the files that restore them at boot, and a drop-in for
+//! NetworkManager. Each is a "row" in `ROWS`, the table of host requirements. A module's "effect" is a sign that
+//! its feature is available, whether it is loaded or built in. `facts.live` is `None` for an OS image.
 
 use std::path::Path;
 
@@ -9,7 +10,7 @@ use muster_core::profile::{
 use muster_core::types::{Known, Unread, try_known};
 use muster_sys::edge::fs::mounts::Mount;
 
-use super::forwarding::{closed, off_at_boot};
+use super::forwarding::{closed, is_read_after_musters, off_at_boot};
 use super::managed_file::managed_file;
 use super::modules::advise_extra_modules;
 use super::{HostAct, HostVerdict, HostWanted, RowResult, few};
@@ -21,7 +22,7 @@ pub(super) fn module(name: &'static str, files: &FileFacts, live: &LiveFacts) ->
         let is_loaded = live.loaded.yes().is_some_and(|loaded| loaded.contains(name));
         return Some(RowResult::ok(if is_loaded { "loaded" } else { "built in" }));
     }
-    let Some(manager) = try_fact!(live.container) else { return Some(to_load(name, files)) };
+    let Some(manager) = try_fact!(live.container) else { return Some(plan_module_load(name, files)) };
     Some(RowResult::missing(
         format!("{name} is missing in the kernel of the machine outside this {manager} container"),
         format!("load it there: modprobe {name}"),
@@ -29,7 +30,7 @@ pub(super) fn module(name: &'static str, files: &FileFacts, live: &LiveFacts) ->
 }
 
 /// For a module whose feature is not available: plans to load it, unless the kernel has no such module.
-fn to_load(name: &'static str, files: &FileFacts) -> RowResult {
+fn plan_module_load(name: &'static str, files: &FileFacts) -> RowResult {
     match (&files.loadable, &files.builtin) {
         (Known::Unknown(unread), _) | (Known::Yes(_), Known::Unknown(unread)) => RowResult::unknown(unread),
         (Known::Yes(loadable), builtin)
@@ -48,27 +49,26 @@ pub(super) fn keep_modules(facts: &HostFacts, wanted: &HostWanted) -> RowResult 
         before.and_then(FileState::text).is_some_and(|text| text.lines().any(|line| line.trim() == name))
     };
     let mut unread = None;
-    let mut keep = Vec::new();
-    let asked = |row: &&muster_core::profile::Row| !wanted.skip.contains(row.name) && wanted.asks(row);
-    for row in ROWS.iter().filter(asked) {
+    let mut to_persist = Vec::new();
+    let is_required = |row: &&muster_core::profile::Row| !wanted.skip.contains(row.name) && wanted.asks(row);
+    for row in ROWS.iter().filter(is_required) {
         let RowKind::Module(name, _) = row.kind else { continue };
         match built_in(name, facts) {
             Known::Yes(()) => {}
-            Known::Absent => keep.push(name),
+            Known::Absent => to_persist.push(name),
             Known::Unknown(what) => {
                 unread = Some(what);
                 // It is unknown whether the module is built in, so keep its line if the file has one.
                 if in_file(name) {
-                    keep.push(name);
+                    to_persist.push(name);
                 }
             }
         }
     }
-    let text = (!keep.is_empty()).then(|| render::modules_file(keep.iter().copied()));
+    let text = (!to_persist.is_empty()).then(|| render::modules_file(to_persist.iter().copied()));
     managed_file(MODULES_FILE, &facts.files.modules_file, text, facts.owner, unread.as_ref())
 }
 
-/// Whether a module is part of the kernel.
 fn built_in(name: &str, facts: &HostFacts) -> Known<()> {
     let listed = facts.files.builtin.as_ref().and_then(|builtin| match builtin.contains(name) {
         true => Known::Yes(()),
@@ -76,7 +76,10 @@ fn built_in(name: &str, facts: &HostFacts) -> Known<()> {
     });
     // The kernel's list settles it if it names the module. An OS image has nothing else to go by, and loading a
     // built-in module at boot does no harm.
-    let Some(live) = facts.live.as_ref().filter(|_| listed.yes().is_none()) else { return listed };
+    if listed.yes().is_some() {
+        return listed;
+    }
+    let Some(live) = &facts.live else { return listed };
     match (live.effects.get(name), &live.loaded) {
         (Some(Known::Yes(())), Known::Yes(loaded)) if loaded.contains(name) => Known::Absent,
         // The feature works although no such module is loaded, so it is built in.
@@ -89,7 +92,7 @@ fn built_in(name: &str, facts: &HostFacts) -> Known<()> {
     }
 }
 
-/// A sysctl of the running kernel. Keys of a module that is about to be loaded are set after it.
+/// Judges a sysctl of the running kernel. A key that appears only once a planned module is loaded is no fault.
 pub(super) fn sysctl(
     key: &'static str,
     wanted_value: SysctlValue,
@@ -99,7 +102,7 @@ pub(super) fn sysctl(
     let live = facts.live.as_ref()?;
     let value = match live.sysctls.get(key)? {
         Known::Yes(value) => plain(value),
-        Known::Absent if brought_by_module(key, live, wanted) => {
+        Known::Absent if comes_with_planned_module(key, live, wanted) => {
             return Some(RowResult::ok("comes with its module").harmless());
         }
         Known::Absent => {
@@ -113,14 +116,14 @@ pub(super) fn sysctl(
     let after = match wanted_value {
         SysctlValue::Exactly(wanted_value) if value == wanted_value => {
             return Some(match key {
-                FORWARDING | IPV6_FORWARDING => interfaces(key, &value, live, wanted),
+                FORWARDING | IPV6_FORWARDING => judge_interfaces(key, &value, live, wanted),
                 _ => RowResult::ok(value),
             });
         }
         SysctlValue::Exactly(wanted) => wanted.to_owned(),
-        SysctlValue::AtLeast(least) => match value.parse::<u64>() {
-            Ok(number) if number >= least => return Some(RowResult::ok(value)),
-            Ok(_) => least.to_string(),
+        SysctlValue::AtLeast(minimum) => match value.parse::<u64>() {
+            Ok(number) if number >= minimum => return Some(RowResult::ok(value)),
+            Ok(_) => minimum.to_string(),
             Err(_) => {
                 let unread = Unread { what: key.into(), cause: format!("{value:?} is not a number").into() };
                 return Some(RowResult::unknown(&unread));
@@ -128,7 +131,7 @@ pub(super) fn sysctl(
         },
     };
     let detail = format!("{key} is {value}, wanted {}", describe_wanted(wanted_value));
-    if OUTSIDE_ONLY.contains(&key)
+    if HOST_NAMESPACE_KEYS.contains(&key)
         && let Some(manager) = try_fact!(live.container)
     {
         return Some(RowResult::missing(
@@ -137,32 +140,32 @@ pub(super) fn sysctl(
         ));
     }
     if key == IPV6_FORWARDING
-        && let Some(interface) = try_fact!(learned_route(live))
+        && let Some(interface) = try_fact!(find_advertised_route(live))
     {
         return Some(RowResult::missing(
             format!("{detail}, which would drop the default route that {interface} learns by advertisement"),
             format!("set net.ipv6.conf.{interface}.accept_ra = 2 first; Muster then sets this one"),
         ));
     }
-    Some(set(detail, vec![HostAct::SetSysctl { key: key.to_owned(), before: value, after }], live))
+    let step = HostAct::SetSysctl { key: key.to_owned(), before: value, after };
+    Some(plan_if_writable(detail, vec![step], live))
 }
 
 /// Checks forwarding on each interface that receives k3s's packets. Called once the global switch is on.
-fn interfaces(key: &'static str, value: &str, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+fn judge_interfaces(key: &'static str, value: &str, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     if let Known::Unknown(unread) = &live.forwarding {
         return RowResult::unknown(unread);
     }
-    let closed = closed(key, live, wanted);
-    if closed.is_empty() {
+    let off_keys = closed(key, live, wanted);
+    if off_keys.is_empty() {
         return RowResult::ok(value);
     }
-    let detail = format!("{} is 0, wanted 1", few(&closed));
-    let on = |key: String| HostAct::SetSysctl { key, before: "0".to_owned(), after: "1".to_owned() };
-    set(detail, closed.into_iter().map(on).collect(), live)
+    let detail = format!("{} is 0, wanted 1", few(&off_keys));
+    let turn_on = |key: String| HostAct::SetSysctl { key, before: "0".to_owned(), after: "1".to_owned() };
+    plan_if_writable(detail, off_keys.into_iter().map(turn_on).collect(), live)
 }
 
-/// Plans to set these sysctls, if that is possible.
-fn set(detail: String, steps: Vec<HostAct>, live: &LiveFacts) -> RowResult {
+fn plan_if_writable(detail: String, steps: Vec<HostAct>, live: &LiveFacts) -> RowResult {
     let mounts = try_fact!(live.proc_mounts).map_or(&[][..], Vec::as_slice);
     let read_only = steps.iter().find_map(|step| match step {
         HostAct::SetSysctl { key, .. } => {
@@ -180,8 +183,9 @@ fn set(detail: String, steps: Vec<HostAct>, live: &LiveFacts) -> RowResult {
     }
 }
 
-/// The interface that would lose its default route through IPv6 forwarding.
-fn learned_route(live: &LiveFacts) -> Known<String> {
+/// The interface that would lose its default route: with IPv6 forwarding on, the kernel ignores router
+/// advertisements unless `accept_ra` is 2.
+fn find_advertised_route(live: &LiveFacts) -> Known<String> {
     live.advertised.as_ref().and_then(|learned| {
         let first = learned.iter().find(|(_, accept)| accept.trim() != "2");
         first.map_or(Known::Absent, |(interface, _)| Known::Yes(interface.clone()))
@@ -191,7 +195,7 @@ fn learned_route(live: &LiveFacts) -> Known<String> {
 fn describe_wanted(wanted_value: SysctlValue) -> String {
     match wanted_value {
         SysctlValue::Exactly(value) => value.to_owned(),
-        SysctlValue::AtLeast(least) => format!("{least} or more"),
+        SysctlValue::AtLeast(minimum) => format!("{minimum} or more"),
     }
 }
 
@@ -205,7 +209,7 @@ fn module_of(key: &str) -> Option<(&'static str, &'static str)> {
 }
 
 /// Whether a step of this plan loads the module that makes the key.
-fn brought_by_module(key: &str, live: &LiveFacts, wanted: &HostWanted) -> bool {
+fn comes_with_planned_module(key: &str, live: &LiveFacts, wanted: &HostWanted) -> bool {
     let Some((row, module)) = module_of(key) else { return false };
     !wanted.skip.contains(row)
         && live.container.is_absent()
@@ -213,57 +217,59 @@ fn brought_by_module(key: &str, live: &LiveFacts, wanted: &HostWanted) -> bool {
 }
 
 /// Keys that the kernel lets only the machine's own network namespace set.
-const OUTSIDE_ONLY: [&str; 1] = ["net.netfilter.nf_conntrack_max"];
+const HOST_NAMESPACE_KEYS: [&str; 1] = ["net.netfilter.nf_conntrack_max"];
 
 /// Plans Muster's sysctl file, and reports later files that override its values at boot.
 pub(super) fn keep_sysctls(facts: &HostFacts, wanted: &HostWanted) -> RowResult {
     let before = try_fact!(facts.files.sysctl_file);
     let others = try_fact!(facts.files.sysctl_others).map_or(&[][..], Vec::as_slice);
-    let ours = before.and_then(FileState::text).map(crate::facts::sysctl::parse_file).unwrap_or_default();
-    let mut keep = Vec::new();
+    let musters_lines =
+        before.and_then(FileState::text).map(crate::facts::sysctl::parse_file).unwrap_or_default();
+    let mut to_persist = Vec::new();
     let mut unread = None;
     let mut overridden = Vec::new();
     for row in ROWS.iter().filter(|row| !wanted.skip.contains(row.name) && wanted.asks(row)) {
         let RowKind::Sysctl(key, wanted_value) = row.kind else { continue };
-        let mine = ours.iter().find(|(path, ..)| *path == key_path(key)).map(|(_, value, _)| value.clone());
-        let value = match (kept_key(key, facts, wanted), wanted_value) {
+        let musters_value =
+            musters_lines.iter().find(|(path, ..)| *path == key_path(key)).map(|(_, value, _)| value.clone());
+        let value = match (can_persist(key, facts, wanted), wanted_value) {
             (Known::Absent, _) => None,
             (Known::Unknown(what), _) => {
                 unread = Some(what);
-                mine
+                musters_value
             }
             (Known::Yes(()), SysctlValue::Exactly(value)) => Some(value.to_owned()),
-            (Known::Yes(()), SysctlValue::AtLeast(least)) => {
-                match enough_already(key, least, facts, others, mine.is_some()) {
+            (Known::Yes(()), SysctlValue::AtLeast(minimum)) => {
+                match is_met_without_muster(key, minimum, facts, others, musters_value.is_some()) {
                     Ok(true) => None,
-                    Ok(false) => Some(largest(key, least, others).to_string()),
+                    Ok(false) => Some(largest_value(key, minimum, others).to_string()),
                     Err(what) => {
                         unread = Some(what);
-                        mine
+                        musters_value
                     }
                 }
             }
         };
         if let Some(value) = value {
             overridden.extend(later_override(key, wanted_value, others));
-            keep.push((key, value));
+            to_persist.push((key, value));
         }
     }
-    let text = (!keep.is_empty()).then(|| render::sysctl_file(keep));
+    let text = (!to_persist.is_empty()).then(|| render::sysctl_file(to_persist));
     let judged = managed_file(SYSCTL_FILE, &facts.files.sysctl_file, text, facts.owner, unread.as_ref());
     overridden
         .into_iter()
         .fold(judged, |judged, (detail, next)| judged.also(HostVerdict::Missing, detail, next))
 }
 
-/// Whether a key exists when the file is read at boot: now, or once the module of the table that creates it
-/// is loaded. procps fails on a missing key.
-fn kept_key(key: &'static str, facts: &HostFacts, wanted: &HostWanted) -> Known<()> {
+/// Whether a key may be written into Muster's file. procps fails on a missing key, so the key must exist now, or
+/// come with a module that Muster will load.
+fn can_persist(key: &'static str, facts: &HostFacts, wanted: &HostWanted) -> Known<()> {
     let Some(live) = &facts.live else {
         // The kernel of an image is unknown.
         return Known::Yes(());
     };
-    if key == IPV6_FORWARDING && try_known!(learned_route(live)).is_some() {
+    if key == IPV6_FORWARDING && try_known!(find_advertised_route(live)).is_some() {
         // Leave IPv6 forwarding out of the file, because it would drop the learned default route at boot.
         return Known::Absent;
     }
@@ -271,12 +277,12 @@ fn kept_key(key: &'static str, facts: &HostFacts, wanted: &HostWanted) -> Known<
         Some(Known::Yes(_)) => Known::Yes(()),
         Some(Known::Unknown(unread)) => Known::Unknown(unread.clone()),
         Some(Known::Absent) | None => match module_of(key) {
-            Some((_, module)) if brought_by_module(key, live, wanted) => {
-                let judged = to_load(module, &facts.files);
-                match (judged.verdict, judged.steps.is_empty()) {
-                    (HostVerdict::Unknown, _) => Known::unknown(key, judged.detail),
-                    (_, false) => Known::Yes(()),
-                    (_, true) => Known::Absent,
+            Some((_, module)) if comes_with_planned_module(key, live, wanted) => {
+                let judged = plan_module_load(module, &facts.files);
+                match judged.verdict {
+                    HostVerdict::Unknown => Known::unknown(key, judged.detail),
+                    _ if judged.steps.is_empty() => Known::Absent,
+                    _ => Known::Yes(()),
                 }
             }
             _ => Known::Absent,
@@ -287,30 +293,29 @@ fn kept_key(key: &'static str, facts: &HostFacts, wanted: &HostWanted) -> Known<
 /// Whether a minimum is met without Muster, so that its file needs no line for it. A line that is already there
 /// stays. A live value exactly at the minimum does not count, because an interrupted run of Muster may have set
 /// it.
-fn enough_already(
+fn is_met_without_muster(
     key: &str,
-    least: u64,
+    minimum: u64,
     facts: &HostFacts,
     others: &[SysctlFile],
-    in_ours: bool,
+    is_in_musters_file: bool,
 ) -> Result<bool, Unread> {
-    if in_ours {
+    if is_in_musters_file {
         return Ok(false);
     }
     let Some(live) = &facts.live else {
-        return Ok(
-            last_set(key, others).is_some_and(|(_, value, _)| value.parse().is_ok_and(|n: u64| n >= least))
-        );
+        return Ok(find_last_assignment(key, others)
+            .is_some_and(|(_, value, _)| value.parse().is_ok_and(|n: u64| n >= minimum)));
     };
     match live.sysctls.get(key) {
-        Some(Known::Yes(value)) => Ok(value.trim().parse().is_ok_and(|number: u64| number > least)),
+        Some(Known::Yes(value)) => Ok(value.trim().parse().is_ok_and(|number: u64| number > minimum)),
         Some(Known::Absent) | None => Ok(true),
         Some(Known::Unknown(unread)) => Err(unread.clone()),
     }
 }
 
 /// The last file that sets a key: path, value, line.
-fn last_set<'a>(key: &str, files: &'a [SysctlFile]) -> Option<(&'a str, &'a str, usize)> {
+fn find_last_assignment<'a>(key: &str, files: &'a [SysctlFile]) -> Option<(&'a str, &'a str, usize)> {
     let path = key_path(key);
     files.iter().rev().find_map(|file| {
         let (_, value, line) = file.sets.iter().rev().find(|(set, ..)| *set == path)?;
@@ -319,13 +324,13 @@ fn last_set<'a>(key: &str, files: &'a [SysctlFile]) -> Option<(&'a str, &'a str,
 }
 
 /// The larger of the wanted value and those in other files, because Muster must not lower it.
-fn largest(key: &str, least: u64, others: &[SysctlFile]) -> u64 {
+fn largest_value(key: &str, minimum: u64, others: &[SysctlFile]) -> u64 {
     let path = key_path(key);
     let set = others.iter().flat_map(|file| &file.sets).filter(|(set, ..)| *set == path);
-    set.filter_map(|(_, value, _)| value.parse().ok()).max().unwrap_or(0).max(least)
+    set.filter_map(|(_, value, _)| value.parse().ok()).max().unwrap_or(0).max(minimum)
 }
 
-/// A file that is read after ours and sets the key to an insufficient value.
+/// A message and advice, if a file that is read after Muster's sets the key to an insufficient value.
 fn later_override(key: &str, wanted_value: SysctlValue, others: &[SysctlFile]) -> Option<(String, String)> {
     let next = || format!("remove the line, or leave this row to others: host.skip = [\"sysctl.{key}\"]");
     if matches!(key, FORWARDING | IPV6_FORWARDING) {
@@ -334,13 +339,11 @@ fn later_override(key: &str, wanted_value: SysctlValue, others: &[SysctlFile]) -
         let detail = format!("line {line} of {} sets {set} to 0 at boot: forwarding is off then", file.path);
         return Some((detail, next()));
     }
-    let our_name = SYSCTL_FILE.rsplit('/').next().unwrap_or_default();
-    let later: Vec<SysctlFile> =
-        others.iter().filter(|file| file.name.as_str() > our_name || file.name.is_empty()).cloned().collect();
-    let (path, value, line) = last_set(key, &later)?;
+    let later: Vec<SysctlFile> = others.iter().filter(|file| is_read_after_musters(file)).cloned().collect();
+    let (path, value, line) = find_last_assignment(key, &later)?;
     let met = match wanted_value {
         SysctlValue::Exactly(wanted) => value == wanted,
-        SysctlValue::AtLeast(least) => value.parse::<u64>().is_ok_and(|number| number >= least),
+        SysctlValue::AtLeast(minimum) => value.parse::<u64>().is_ok_and(|number| number >= minimum),
     };
     (!met).then(|| {
         (format!("line {line} of {path} sets {key} to {value} at boot, after {SYSCTL_FILE}"), next())

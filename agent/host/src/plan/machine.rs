@@ -1,5 +1,5 @@
 //! Judges host requirements about the machine itself: its identifiers, network interface, limits, shutdown and
-//! packages. A function returns `None` if its requirement does not apply.
+//! packages. A function returns `None` if its requirement does not apply. `facts.live` is `None` for an OS image.
 
 use std::time::Duration;
 
@@ -19,14 +19,14 @@ const MIN_MTU: u32 = 1_280;
 
 pub(super) fn machine_id(facts: &HostFacts) -> Option<RowResult> {
     let id = try_fact!(facts.files.machine_id).map_or("", String::as_str);
-    let empty = matches!(id, "" | "uninitialized");
-    Some(match (&facts.live, empty) {
+    let is_id_empty = matches!(id, "" | "uninitialized");
+    Some(match (&facts.live, is_id_empty) {
         (None, true) => RowResult::ok("none in this image: each machine made from it gets its own"),
         (None, false) => RowResult::missing(
             "this image carries a machine-id, which every machine made from it would share",
             "empty it at the end of the build: : >/etc/machine-id",
         ),
-        // OpenRC has none and needs none.
+        // OpenRC needs no machine-id.
         (Some(_), true) if facts.files.systemd.is_absent() => return None,
         (Some(_), true) => {
             RowResult::missing("/etc/machine-id is missing or empty", "make one: systemd-machine-id-setup")
@@ -42,21 +42,18 @@ pub(super) fn machine_id(facts: &HostFacts) -> Option<RowResult> {
 }
 
 /// Plans the drop-in that lets logind delay a shutdown until the pods have ended. If the operator has set that
-/// limit in another file, it is left alone.
+/// limit in another file, Muster writes no drop-in, and removes an earlier one.
 pub(super) fn logind(facts: &HostFacts, period: Duration) -> Option<RowResult> {
     let files = &facts.files;
     try_fact!(files.logind)?;
-    let own = try_fact!(files.logind_own);
-    if let Some(path) = own.filter(|_| files.logind_file.is_absent()) {
+    let operators_file = try_fact!(files.logind_own);
+    if files.logind_file.is_absent()
+        && let Some(path) = operators_file
+    {
         return Some(RowResult::ok(format!("{path} says how long a shutdown may wait")));
     }
-    Some(managed_file(
-        LOGIND_FILE,
-        &files.logind_file,
-        own.is_none().then(|| render::logind_file(period)),
-        facts.owner,
-        None,
-    ))
+    let wanted_text = operators_file.is_none().then(|| render::logind_file(period));
+    Some(managed_file(LOGIND_FILE, &files.logind_file, wanted_text, facts.owner, None))
 }
 
 pub(super) fn automatic_reboot(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
@@ -133,18 +130,15 @@ pub(super) fn mtu(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
 
 pub(super) fn hardware_address(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     let (name, link) = *try_fact!(interface(live, wanted))?;
-    let first = link.mac.split(':').next().and_then(|part| u8::from_str_radix(part, 16).ok());
-    let zero = link.mac.bytes().all(|byte| matches!(byte, b'0' | b':'));
-    Some(match first {
-        // A tunnel has no MAC address. Otherwise it must be neither zero nor multicast (the lowest bit of the
-        // first byte).
-        None => return None,
-        Some(first) if zero || first & 1 == 1 => RowResult::missing(
-            format!("{name} has the hardware address {}, which no card may have", link.mac),
-            "give it one of its own",
-        ),
-        Some(_) => RowResult::ok(format!("{} on {name}", link.mac)),
-    })
+    // A tunnel has no MAC address, so there is nothing to judge.
+    let first_byte = link.mac.split(':').next().and_then(|part| u8::from_str_radix(part, 16).ok())?;
+    let is_zero = link.mac.bytes().all(|byte| matches!(byte, b'0' | b':'));
+    let is_multicast = first_byte & 1 == 1;
+    if is_zero || is_multicast {
+        let detail = format!("{name} has the hardware address {}, which no card may have", link.mac);
+        return Some(RowResult::missing(detail, "give it one of its own"));
+    }
+    Some(RowResult::ok(format!("{} on {name}", link.mac)))
 }
 
 pub(super) fn open_files(live: &LiveFacts) -> Option<RowResult> {

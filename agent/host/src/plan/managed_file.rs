@@ -1,17 +1,18 @@
-//! Small files that belong to Muster.
+//! Plans to write, replace or remove a small file on the host that belongs to Muster.
 
 use muster_core::types::{Known, Unread};
 
 use super::{HostAct, HostVerdict, RowResult};
 use crate::{Content, FileState};
 
-/// A file of Muster: it must have this text, or not exist.
+/// Plans to give the file this `text`, or to remove it if `text` is `None`. `unreadable_input` is a fact that the
+/// text depends on, and that the caller could not read. It is reported, and does not stop the change.
 pub(super) fn managed_file(
     path: &str,
     before: &Known<FileState>,
     text: Option<String>,
-    owner: (u32, u32),
-    unread: Option<&Unread>,
+    (uid, gid): (u32, u32),
+    unreadable_input: Option<&Unread>,
 ) -> RowResult {
     let judged = match (try_fact!(*before), &text) {
         (None, None) => RowResult::ok("nothing to keep"),
@@ -35,10 +36,10 @@ pub(super) fn managed_file(
             let after = new.as_ref().map(|text| FileState::File {
                 content: Content::new(text.as_bytes()),
                 mode,
-                uid: owner.0,
-                gid: owner.1,
+                uid,
+                gid,
             });
-            let lines = difference(
+            let lines = diff_lines(
                 old.and_then(FileState::text).unwrap_or_default(),
                 new.as_deref().unwrap_or_default(),
             );
@@ -52,7 +53,7 @@ pub(super) fn managed_file(
             RowResult::with_steps(does, vec![act])
         }
     };
-    match unread {
+    match unreadable_input {
         Some(unread) => judged.also(
             HostVerdict::Unknown,
             unread.to_string(),
@@ -62,11 +63,10 @@ pub(super) fn managed_file(
     }
 }
 
-/// The removed and added lines of a small file.
-fn difference(old: &str, new: &str) -> Vec<String> {
-    let gone =
+fn diff_lines(old: &str, new: &str) -> Vec<String> {
+    let removed =
         old.lines().filter(|line| !new.lines().any(|other| other == *line)).map(|line| format!("-{line}"));
-    let come =
+    let added =
         new.lines().filter(|line| !old.lines().any(|other| other == *line)).map(|line| format!("+{line}"));
-    gone.chain(come).collect()
+    removed.chain(added).collect()
 }

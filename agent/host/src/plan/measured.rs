@@ -1,4 +1,5 @@
-//! Judges the host's measurements, its paths to peers, k3s's certificates and the configuration.
+//! Judges the host's measurements, its paths to peers, k3s's certificates, the configuration and the number of
+//! servers. A function returns `None` if there is nothing to judge. A `harmless` result is only a warning.
 
 use muster_core::decide::shortcoming::{WithinLimit, free_space, latency, offset, path_mtu, synchronisation};
 use muster_core::profile::Check;
@@ -13,18 +14,18 @@ const RENEW_DAYS: i64 = 30;
 const SECONDS_PER_DAY: i64 = 86_400;
 
 pub(super) fn configuration(wanted: &HostWanted) -> Option<RowResult> {
-    let (problem, token_only) = wanted.misconfigured.as_ref()?;
+    let (problem, lacks_only_token) = wanted.misconfigured.as_ref()?;
     let judged = RowResult::missing(
         problem.clone(),
         "correct what is named; muster config show prints every value and where it is set",
     );
     // The doctor may run before the machine has its token.
-    Some(if *token_only { judged.harmless() } else { judged })
+    Some(if *lacks_only_token { judged.harmless() } else { judged })
 }
 
 pub(super) fn odd_servers(wanted: &HostWanted) -> Option<RowResult> {
-    // The configuration refuses an even number. A cluster may still have one, between two changes or because
-    // of a person.
+    // The configuration refuses an even number of servers. etcd may still have an even number of voters, between
+    // two membership changes or after a manual one.
     if let Some(voters) = wanted.voters.filter(|voters| *voters > 0) {
         return Some(if voters % 2 == 1 {
             RowResult::ok(format!("{voters} voters, of which {} may fail", (voters - 1) / 2))
@@ -82,10 +83,13 @@ fn check_limit<T>(seen: &Known<T>, judge: impl FnOnce(&T) -> WithinLimit) -> Row
 }
 
 fn certificates(seen: &Known<Vec<CertificateSeen>>, clock: &Known<i64>) -> Option<RowResult> {
-    let (seen, now) = (try_fact!(*seen)?, *try_fact!(*clock)?);
-    let is_ending =
-        |one: &CertificateSeen| one.is_ca_ending(now) || one.ends - now < RENEW_DAYS * SECONDS_PER_DAY;
-    let first = seen.iter().min_by_key(|certificate| (!is_ending(certificate), certificate.ends))?;
+    let seen = try_fact!(*seen)?;
+    let now = *try_fact!(*clock)?;
+    let expires_soon = |certificate: &CertificateSeen| {
+        certificate.is_ca_ending(now) || certificate.ends - now < RENEW_DAYS * SECONDS_PER_DAY
+    };
+    // A CA has its own warning period, so prefer a certificate that needs a warning to one that only expires earlier.
+    let first = seen.iter().min_by_key(|certificate| (!expires_soon(certificate), certificate.ends))?;
     let days = (first.ends - now).div_euclid(SECONDS_PER_DAY);
     let restart = "restart k3s: it renews its certificates when it starts (k3s certificate check tells more)";
     let next = if first.is_ca() { muster_core::k3s::authority::CA_ADVICE } else { restart };
@@ -98,14 +102,14 @@ fn certificates(seen: &Known<Vec<CertificateSeen>>, clock: &Known<i64>) -> Optio
             "set the clock",
         ));
     }
-    if is_ending(first) {
+    if expires_soon(first) {
         return Some(RowResult::missing(format!("{} expires in {days} days", first.path), next));
     }
     Some(RowResult::ok(format!("{} of them; the first expires in {days} days", seen.len())))
 }
 
-/// Judges whether the peers are reachable on one port, or on all other ports for `None`. A single silent peer is
-/// only a warning, because it may be switched off. If none answers, this machine or the network is at fault.
+/// Judges whether the peers are reachable on one port, or for `None` on the ports outside `PEER_PORTS`. If some
+/// answer, the others may be switched off, which is only a warning. If none does, the fault is here or in the network.
 fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
     let asked: Vec<&PeerAnswer> = answers
         .iter()
@@ -114,7 +118,7 @@ fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
     if asked.is_empty() {
         return None;
     }
-    let words = |answer: &&PeerAnswer| {
+    let describe = |answer: &&PeerAnswer| {
         let what = match &answer.answer {
             PortAnswer::Open => "open".to_owned(),
             PortAnswer::Refused => "reached, nothing listens".to_owned(),
@@ -123,19 +127,19 @@ fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
         };
         format!("{} TCP {}: {what}", answer.peer, answer.port)
     };
-    let lost: Vec<&PeerAnswer> = asked.iter().copied().filter(|answer| !answer.is_reached()).collect();
-    let Some(first) = lost.first() else {
-        return Some(RowResult::ok(asked.iter().map(words).collect::<Vec<_>>().join("; ")));
+    let unreached: Vec<&PeerAnswer> = asked.iter().copied().filter(|answer| !answer.is_reached()).collect();
+    let Some(first) = unreached.first() else {
+        return Some(RowResult::ok(asked.iter().map(describe).collect::<Vec<_>>().join("; ")));
     };
     let next = format!(
         "open TCP {} in the firewalls between the nodes, or check that the machine is on",
         first.port
     );
-    let detail = lost.iter().map(words).collect::<Vec<_>>().join("; ");
-    Some(if lost.len() == asked.len() {
+    let detail = unreached.iter().map(describe).collect::<Vec<_>>().join("; ");
+    Some(if unreached.len() == asked.len() {
         RowResult::missing(detail, next)
     } else {
-        let reached: Vec<_> = asked.iter().filter(|answer| answer.is_reached()).map(words).collect();
+        let reached: Vec<_> = asked.iter().filter(|answer| answer.is_reached()).map(describe).collect();
         RowResult::ok(reached.join("; ")).also(HostVerdict::Missing, detail, next).harmless()
     })
 }
@@ -145,25 +149,26 @@ fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
 fn paths(seen: &[PathSeen]) -> Option<RowResult> {
     let mut passed = Vec::new();
     let mut judged: Vec<(HostVerdict, String, String)> = Vec::new();
-    for one in seen {
-        match check_path_mtu(one) {
+    for path in seen {
+        match check_path_mtu(path) {
             Known::Absent => {}
             Known::Yes(Ok(description)) => passed.push(description),
             Known::Yes(Err(why)) => judged.push((HostVerdict::Missing, why.detail.into(), why.next.into())),
             Known::Unknown(unread) => {
                 let next = "let it answer on a closed UDP port (ICMP port unreachable), or compare the \
                             networks by hand";
-                judged.push((HostVerdict::Unknown, format!("{}: {unread}", one.peer), next.to_owned()));
+                judged.push((HostVerdict::Unknown, format!("{}: {unread}", path.peer), next.to_owned()));
             }
         }
     }
-    let worst = judged.iter().map(|(verdict, ..)| *verdict).find(|verdict| *verdict == HostVerdict::Missing);
+    let is_any_too_narrow = judged.iter().any(|(verdict, ..)| *verdict == HostVerdict::Missing);
     let detail = match judged.first() {
         None if passed.is_empty() => return None,
         None => passed.join("; "),
         Some((_, detail, _)) => detail.clone(),
     };
-    let verdict = worst.or_else(|| judged.first().map(|(verdict, ..)| *verdict)).unwrap_or(HostVerdict::Ok);
+    let first_verdict = judged.first().map_or(HostVerdict::Ok, |(verdict, ..)| *verdict);
+    let verdict = if is_any_too_narrow { HostVerdict::Missing } else { first_verdict };
     Some(RowResult { verdict, findings: judged, ..RowResult::ok(detail) })
 }
 
@@ -173,7 +178,7 @@ fn check_path_mtu(PathSeen { peer, mtu }: &PathSeen) -> Known<WithinLimit> {
 
 /// The warning for a path whose MTU is too small. `None` if it is large enough or unknown.
 pub fn narrow(seen: &PathSeen) -> Option<Why> {
-    check_path_mtu(seen).assume_absent("an unknown measurement misses no limit")?.err()
+    check_path_mtu(seen).assume_absent("a path that could not be measured gets no warning")?.err()
 }
 
 #[cfg(test)]

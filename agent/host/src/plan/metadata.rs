@@ -1,6 +1,7 @@
 //! Plans the routing rules that keep pods away from a cloud's metadata service.
 //!
-//! Every machine gets them, because Muster cannot know what its user-data and its cloud identity lead to.
+//! Every machine gets them, because Muster cannot know what access a pod would gain from the machine's user-data
+//! and cloud identity.
 
 use muster_core::types::Known;
 use muster_sys::edge::net::metadata_block::MetadataBlock;
@@ -8,7 +9,7 @@ use muster_sys::edge::net::metadata_block::MetadataBlock;
 use super::{HostAct, RowResult};
 use crate::HostFacts;
 
-/// There is no row for an image, because the rules last only until the next boot.
+/// `None` for an OS image, because the rules last only until the next boot.
 pub(super) fn judge(facts: &HostFacts) -> Option<RowResult> {
     Some(match &facts.live.as_ref()?.metadata_block {
         Known::Absent => return None,
@@ -20,7 +21,7 @@ pub(super) fn judge(facts: &HostFacts) -> Option<RowResult> {
     })
 }
 
-/// An operator skips this row for pods that need the service, so the rules must not stay until the next boot.
+/// Called if `host.skip` turns the block off. Pods then need the service, so the rules are removed at once.
 pub(super) fn plan_removal(facts: &HostFacts) -> Vec<HostAct> {
     match facts.live.as_ref().and_then(|live| live.metadata_block.yes()) {
         Some(MetadataBlock::Complete | MetadataBlock::Partial) => vec![HostAct::BlockMetadata(false)],

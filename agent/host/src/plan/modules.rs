@@ -1,4 +1,4 @@
-//! Modules that the kernel loads on demand. Muster only checks that they exist.
+//! Checks that the kernel has the modules for VXLAN and iptables. It loads them on demand, so Muster loads none.
 
 use std::collections::BTreeSet;
 
@@ -36,17 +36,17 @@ pub(super) fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) ->
 }
 
 pub(super) fn iptables(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
-    let is_met = |name: &&str| {
-        let has_effect = live.effects.get(name).is_some_and(|effect| effect.yes().is_some());
-        has_effect || find(name, files, live).is_some() || wanted.skip.contains(&format!("module.{name}"))
+    let is_available = |name: &&str| {
+        let feature_works = live.effects.get(name).is_some_and(|effect| effect.yes().is_some());
+        feature_works || find(name, files, live).is_some() || wanted.skip.contains(&format!("module.{name}"))
     };
-    let unmet = IPTABLES_MODULES.iter().filter(|group| !group.iter().any(is_met));
+    let unmet = IPTABLES_MODULES.iter().filter(|group| !group.iter().any(is_available));
     let lacking: Vec<String> = unmet.map(|group| group.join(" or ")).collect();
     let judged = if !lacking.is_empty() {
         judge_unlisted(&lacking.join(", no "), files, live, advise_extra_modules(files))
-    } else if let Some((module, other)) = find_unfit_variant(files, wanted, is_met) {
+    } else if let Some((module, other_variant)) = find_unsupported_variant(files, wanted, is_available) {
         let next = format!(
-            "switch to iptables-{other}. On Debian and Ubuntu: update-alternatives --set iptables /usr/sbin/iptables-{other}, \
+            "switch to iptables-{other_variant}. On Debian and Ubuntu: update-alternatives --set iptables /usr/sbin/iptables-{other_variant}, \
              and the same for ip6tables"
         );
         judge_unlisted(&format!("{module}, which this host's iptables needs"), files, live, &next)
@@ -66,16 +66,19 @@ pub(super) fn iptables(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted)
 
 /// If the kernel lacks the module for the host's variant of iptables, returns that module and the other variant.
 /// k3s's bundled iptables needs no check, because it chooses a variant by itself.
-fn find_unfit_variant(
+fn find_unsupported_variant(
     files: &FileFacts,
     wanted: &HostWanted,
-    is_met: impl Fn(&&str) -> bool,
+    is_available: impl Fn(&&str) -> bool,
 ) -> Option<(&'static str, &'static str)> {
-    let program = files.iptables_program.yes().filter(|_| !wanted.options.is_set("prefer-bundled-bin"))?;
+    if wanted.options.is_set("prefer-bundled-bin") {
+        return None;
+    }
+    let program = files.iptables_program.yes()?;
     let (_, module) =
         IPTABLES_VARIANTS.into_iter().find(|(variant, _)| *program == format!("xtables-{variant}-multi"))?;
-    let (other, _) = IPTABLES_VARIANTS.into_iter().find(|(_, other)| *other != module)?;
-    (!is_met(&module)).then_some((module, other))
+    let (other_variant, _) = IPTABLES_VARIANTS.into_iter().find(|(_, its_module)| *its_module != module)?;
+    (!is_available(&module)).then_some((module, other_variant))
 }
 
 pub(super) fn advise_extra_modules(files: &FileFacts) -> &'static str {
@@ -92,7 +95,7 @@ pub(super) fn advise_extra_modules(files: &FileFacts) -> &'static str {
     }
 }
 
-/// How the kernel has a module, if one of its lists names it.
+/// Whether a module is loaded, built in or loadable, in words. `None` if none of the kernel's three lists has it.
 fn find(name: &str, files: &FileFacts, live: &LiveFacts) -> Option<&'static str> {
     let lists_it = |list: &Known<BTreeSet<String>>| list.yes().is_some_and(|list| list.contains(name));
     let lists =

@@ -18,8 +18,8 @@ const FOREIGN_BRIDGES: [&str; 7] = ["docker", "br-", "podman", "nerdctl", "virbr
 /// Name prefixes of interfaces that network plugins create, but that [`kind_of`] does not recognise as such.
 const PLUGIN_INTERFACES: [&str; 4] = ["tunl", "vxlan.calico", "wireguard.cali", "weave"];
 /// Networks to suggest instead of one that is in use.
-const SPARE_POD_NETWORKS: [&str; 3] = ["10.52.0.0/16", "172.28.0.0/16", "fd52::/56"];
-const SPARE_SERVICE_NETWORKS: [&str; 3] = ["10.53.0.0/16", "172.29.0.0/16", "fd53::/112"];
+const SUGGESTED_POD_NETWORKS: [&str; 3] = ["10.52.0.0/16", "172.28.0.0/16", "fd52::/56"];
+const SUGGESTED_SERVICE_NETWORKS: [&str; 3] = ["10.53.0.0/16", "172.29.0.0/16", "fd53::/112"];
 
 /// The cluster's networks, and the addresses in the settings that must lie outside them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct ClusterNetworks {
 impl ClusterNetworks {
     pub(super) fn of(settings: &Settings) -> Self {
         fn list<T: std::str::FromStr>(text: &str) -> Vec<T> {
-            text.split(',').filter_map(|one| one.trim().parse().ok()).collect()
+            text.split(',').filter_map(|item| item.trim().parse().ok()).collect()
         }
         let services: Vec<IpNet> = list(&settings.k3s.service_cidr);
         // k3s's default is the network's address plus ten.
@@ -61,8 +61,8 @@ impl ClusterNetworks {
 }
 
 /// An address or network that the machine uses.
-struct Used {
-    what: String,
+struct UsedNetwork {
+    label: String,
     network: IpNet,
 }
 
@@ -73,8 +73,8 @@ pub(super) fn overlap(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult
     if networks.services.is_empty() {
         return None;
     }
-    let used = essential(live, wanted);
-    let found = conflicts(&used, live, wanted);
+    let used = list_essential_addresses(live, wanted);
+    let found = find_conflicts(&used, live, wanted);
     Some(match (&live.addresses, &live.routes) {
         _ if !found.is_empty() && wanted.knows_cluster => {
             report(&found, wanted, "network.overlap").harmless()
@@ -91,19 +91,19 @@ pub(super) fn routes(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult>
     if !has_flannel(wanted) {
         return None;
     }
-    let counts = |route: &&Route| {
+    let is_reportable = |route: &&Route| {
         let is_flannels = route.gateway.is_some() && wanted.flannel_backend == "host-gw";
         // A route for the whole service network is the usual substitute for a default route.
         let is_for_services = wanted.networks.services.contains(&route.destination);
-        let is_essential = route.gateway.is_none() && is_own(&route.interface, live, wanted);
-        !(is_flannels || is_for_services || is_essential || is_of_cluster(&route.interface))
+        let is_checked_as_overlap = route.gateway.is_none() && is_of_machine(&route.interface, live, wanted);
+        !(is_flannels || is_for_services || is_checked_as_overlap || is_of_cluster(&route.interface))
     };
-    let used = |route: &Route| Used {
-        what: format!("the route to {} on {}", route.destination, route.interface),
+    let used = |route: &Route| UsedNetwork {
+        label: format!("the route to {} on {}", route.destination, route.interface),
         network: route.destination,
     };
-    let used: Vec<Used> = live.routes.yes()?.iter().filter(counts).map(used).collect();
-    let found = conflicts(&used, live, wanted);
+    let used: Vec<UsedNetwork> = live.routes.yes()?.iter().filter(is_reportable).map(used).collect();
+    let found = find_conflicts(&used, live, wanted);
     (!found.is_empty()).then(|| report(&found, wanted, "network.routes"))
 }
 
@@ -116,12 +116,12 @@ pub(super) fn flannel_interface(live: &LiveFacts, wanted: &HostWanted) -> Option
     // The label of an additional address, such as `eth0:1`, begins with its interface.
     let present: BTreeSet<&str> =
         live.addresses.yes()?.iter().filter_map(|address| address.interface.split(':').next()).collect();
-    let missing: Vec<Option<&str>> = wanted
+    let missing_by_role: Vec<Option<&str>> = wanted
         .options
         .values("flannel-iface")
         .map(|name| name.filter(|name| !present.contains(name)))
         .collect();
-    let name = missing.iter().flatten().next()?;
+    let name = missing_by_role.iter().flatten().next()?;
     let others: Vec<&str> = present.iter().copied().filter(|name| !is_of_cluster(name)).collect();
     let judged = RowResult::missing(
         format!(
@@ -132,7 +132,7 @@ pub(super) fn flannel_interface(live: &LiveFacts, wanted: &HostWanted) -> Option
          muster up. Without flannel-iface, flannel uses the interface of the node's address",
     );
     // Only warn if the flag is right, or unset, for one of the roles that this machine may take.
-    Some(if missing.iter().all(Option::is_some) { judged } else { judged.harmless() })
+    Some(if missing_by_role.iter().all(Option::is_some) { judged } else { judged.harmless() })
 }
 
 pub(super) fn has_flannel(wanted: &HostWanted) -> bool {
@@ -141,31 +141,33 @@ pub(super) fn has_flannel(wanted: &HostWanted) -> bool {
 
 /// Whether an interface belongs to a cluster's own networking, perhaps that of an earlier k3s.
 pub(super) fn is_of_cluster(interface: &str) -> bool {
-    let among = |prefixes: &[&str]| prefixes.iter().any(|prefix| interface.starts_with(prefix));
-    among(&PLUGIN_INTERFACES)
-        || matches!(kind_of(interface), LinkKind::Container | LinkKind::Loopback) && !among(&FOREIGN_BRIDGES)
+    let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| interface.starts_with(prefix));
+    let is_internal = matches!(kind_of(interface), LinkKind::Container | LinkKind::Loopback);
+    has_prefix(&PLUGIN_INTERFACES) || (is_internal && !has_prefix(&FOREIGN_BRIDGES))
 }
 
-/// Whether an interface is certainly the machine's own.
-fn is_own(interface: &str, live: &LiveFacts, wanted: &HostWanted) -> bool {
-    interface_name(live, wanted) == Some(interface)
-        || has_flannel(wanted) && kind_of(interface) == LinkKind::Machine && !is_of_cluster(interface)
+/// Whether an interface certainly belongs to the machine, and not to a cluster. Other plugins than flannel create
+/// interfaces of any name, so with them only the node's interface is certain.
+fn is_of_machine(interface: &str, live: &LiveFacts, wanted: &HostWanted) -> bool {
+    let has_machine_name = kind_of(interface) == LinkKind::Machine && !is_of_cluster(interface);
+    interface_name(live, wanted) == Some(interface) || (has_flannel(wanted) && has_machine_name)
 }
 
 /// The addresses and networks that the machine cannot do without.
-fn essential(live: &LiveFacts, wanted: &HostWanted) -> Vec<Used> {
-    let address = |what: &str, ip: IpAddr| Used { what: format!("{what} {ip}"), network: ip.into() };
+fn list_essential_addresses(live: &LiveFacts, wanted: &HostWanted) -> Vec<UsedNetwork> {
+    let address =
+        |label: &str, ip: IpAddr| UsedNetwork { label: format!("{label} {ip}"), network: ip.into() };
     let mut used = Vec::new();
-    for own in live.addresses.yes().into_iter().flatten().filter(|own| is_own(&own.interface, live, wanted)) {
-        used.push(address("this machine's address", own.ip));
+    let addresses = live.addresses.yes().into_iter().flatten();
+    for local in addresses.filter(|local| is_of_machine(&local.interface, live, wanted)) {
+        used.push(address("this machine's address", local.ip));
     }
-    for route in
-        live.routes.yes().into_iter().flatten().filter(|route| is_own(&route.interface, live, wanted))
-    {
+    let routes = live.routes.yes().into_iter().flatten();
+    for route in routes.filter(|route| is_of_machine(&route.interface, live, wanted)) {
         match route.gateway {
             Some(gateway) if route.is_default() => used.push(address("the gateway", gateway)),
-            None if !wanted.networks.services.contains(&route.destination) => used.push(Used {
-                what: format!("the network {} on {}", route.destination, route.interface),
+            None if !wanted.networks.services.contains(&route.destination) => used.push(UsedNetwork {
+                label: format!("the network {} on {}", route.destination, route.interface),
                 network: route.destination,
             }),
             _ => {}
@@ -175,7 +177,7 @@ fn essential(live: &LiveFacts, wanted: &HostWanted) -> Vec<Used> {
     let servers =
         servers.filter_map(|server| server.parse().ok()).filter(|ip| !wanted.networks.dns.contains(ip));
     used.extend(servers.map(|ip| address("the name server", ip)));
-    used.extend(wanted.networks.configured.iter().map(|(what, ip)| address(what, *ip)));
+    used.extend(wanted.networks.configured.iter().map(|(label, ip)| address(label, *ip)));
     used
 }
 
@@ -188,25 +190,25 @@ struct Conflict {
 
 /// Finds the pod and service networks that contain something in `used`. A wider route, such as 10.0.0.0/8 over a
 /// VPN, is no conflict, because the cluster's routes are more specific.
-fn conflicts(used: &[Used], live: &LiveFacts, wanted: &HostWanted) -> Vec<Conflict> {
+fn find_conflicts(used: &[UsedNetwork], live: &LiveFacts, wanted: &HostWanted) -> Vec<Conflict> {
     // Without flannel, pods may take their addresses from the machines' network by design.
     let pods = if has_flannel(wanted) { wanted.networks.pods.as_slice() } else { &[] };
     let mut found = Vec::new();
-    for (name, key, networks, spares) in [
-        ("pod", "cluster-cidr", pods, SPARE_POD_NETWORKS),
-        ("service", "service-cidr", wanted.networks.services.as_slice(), SPARE_SERVICE_NETWORKS),
+    for (name, key, networks, choices) in [
+        ("pod", "cluster-cidr", pods, SUGGESTED_POD_NETWORKS),
+        ("service", "service-cidr", wanted.networks.services.as_slice(), SUGGESTED_SERVICE_NETWORKS),
     ] {
-        let has_conflict = |network: &IpNet| used.iter().any(|one| network.contains(&one.network));
+        let has_conflict = |network: &IpNet| used.iter().any(|item| network.contains(&item.network));
         let Some(network) = networks.iter().find(|network| has_conflict(network)) else { continue };
-        let mut inside: Vec<(&IpNet, &str)> = Vec::new();
-        for one in used.iter().filter(|one| network.contains(&one.network)) {
-            if inside.iter().all(|(other, _)| **other != one.network) {
-                inside.push((&one.network, &one.what));
+        let mut listed_networks = BTreeSet::new();
+        let mut inside: Vec<&str> = Vec::new();
+        for item in used {
+            if network.contains(&item.network) && listed_networks.insert(item.network) {
+                inside.push(&item.label);
             }
         }
-        let inside: Vec<&str> = inside.into_iter().map(|(_, what)| what).collect();
         let replace = |old: &IpNet| match has_conflict(old) {
-            true => spare(*old, &spares, live, wanted).unwrap_or("A FREE NETWORK").to_owned(),
+            true => find_free(*old, &choices, live, wanted).unwrap_or("A FREE NETWORK").to_owned(),
             false => old.to_string(),
         };
         found.push(Conflict {
@@ -218,21 +220,27 @@ fn conflicts(used: &[Used], live: &LiveFacts, wanted: &HostWanted) -> Vec<Confli
 }
 
 /// A network of the same family as `old` that overlaps nothing known on this machine.
-fn spare(old: IpNet, spares: &[&'static str], live: &LiveFacts, wanted: &HostWanted) -> Option<&'static str> {
+fn find_free(
+    old: IpNet,
+    choices: &[&'static str],
+    live: &LiveFacts,
+    wanted: &HostWanted,
+) -> Option<&'static str> {
     let routes = live.routes.yes().into_iter().flatten().map(|route| route.destination);
-    let taken: Vec<IpNet> = routes.chain(essential(live, wanted).iter().map(|one| one.network)).collect();
+    let taken: Vec<IpNet> =
+        routes.chain(list_essential_addresses(live, wanted).iter().map(|item| item.network)).collect();
     let cluster = || wanted.networks.pods.iter().chain(&wanted.networks.services);
-    let is_free = |spare: IpNet| {
-        spare.addr().is_ipv4() == old.addr().is_ipv4()
-            && !taken.iter().any(|taken| spare.contains(taken))
-            && !cluster().any(|other| spare.contains(other) || other.contains(&spare))
+    let is_free = |candidate: IpNet| {
+        candidate.addr().is_ipv4() == old.addr().is_ipv4()
+            && !taken.iter().any(|taken| candidate.contains(taken))
+            && !cluster().any(|other| candidate.contains(other) || other.contains(&candidate))
     };
-    spares.iter().copied().find(|spare| spare.parse().is_ok_and(is_free))
+    choices.iter().copied().find(|candidate| candidate.parse().is_ok_and(is_free))
 }
 
 fn report(found: &[Conflict], wanted: &HostWanted, row: &str) -> RowResult {
-    let details: Vec<&str> = found.iter().map(|one| one.detail.as_str()).collect();
-    let remedies: Vec<&str> = found.iter().map(|one| one.remedy.as_str()).collect();
+    let details: Vec<&str> = found.iter().map(|item| item.detail.as_str()).collect();
+    let remedies: Vec<&str> = found.iter().map(|item| item.remedy.as_str()).collect();
     let existing = format!(
         "keeps its networks for life, so do not change them: move these addresses, or accept the overlap \
          with host.skip = [\"{row}\"]"

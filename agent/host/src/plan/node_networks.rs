@@ -31,7 +31,7 @@ pub(super) fn list_peers(settings: &Settings, record: Option<&Record>) -> BTreeS
     peers
 }
 
-/// The subnets and single addresses that cover this machine and all known nodes.
+/// The subnets and single addresses that cover all known nodes, and this machine's private addresses.
 pub(super) fn list(live: &LiveFacts, wanted: &HostWanted) -> Result<BTreeSet<String>, Unread> {
     // If the peers cannot be read, mere advice can do without them. Changing the firewall cannot, because it would
     // delete the rules that admit them.
@@ -39,29 +39,35 @@ pub(super) fn list(live: &LiveFacts, wanted: &HostWanted) -> Result<BTreeSet<Str
         Err(unread) if wanted.open_firewall => return Err(unread),
         peers => peers.ok().flatten().unwrap_or_default(),
     };
-    let own = live.addresses.clone().into_result()?.unwrap_or_default();
-    let of_flannel = live.vxlan_peers.clone().into_result()?.unwrap_or_default();
+    let addresses = live.addresses.clone().into_result()?.unwrap_or_default();
+    let flannel_peers = live.vxlan_peers.clone().into_result()?.unwrap_or_default();
     let interface = wanted.interface.as_ref().or(live.route4.yes()).or(live.route6.yes());
 
     let is_private = |ip: &IpAddr| match ip {
         IpAddr::V6(ip) => ip.is_unique_local(),
         IpAddr::V4(_) => !is_public(*ip),
     };
-    let here =
-        own.iter().filter(|one| Some(&one.interface) == interface).map(|one| one.ip).filter(is_private);
-    let nodes = here.chain(peers).chain(of_flannel);
-    Ok(nodes.map(|ip| cover(ip, &own)).collect())
+    let private_ips = addresses
+        .iter()
+        .filter(|local| Some(&local.interface) == interface)
+        .map(|local| local.ip)
+        .filter(is_private);
+    let nodes = private_ips.chain(peers).chain(flannel_peers);
+    Ok(nodes.map(|ip| rule_source_for(ip, &addresses)).collect())
 }
 
 /// The source for a rule that admits `ip`: the address itself if it is public, or else its subnet.
-fn cover(ip: IpAddr, own: &[Address]) -> String {
+fn rule_source_for(ip: IpAddr, addresses: &[Address]) -> String {
     if is_public(ip) {
         return ip.to_string();
     }
     // A subnet's size is known only if this machine is in it; otherwise assume /24 or /64. Ignore a /32 of this
     // machine, as Google Cloud assigns.
-    let (usual, single) = if ip.is_ipv4() { (24, 32) } else { (64, 128) };
-    let mut subnets =
-        own.iter().filter(|one| one.prefix < single).map(|one| Cidr::around(one.ip, one.prefix));
-    subnets.find(|subnet| subnet.contains(ip)).unwrap_or(Cidr::around(ip, usual)).to_string()
+    let assumed_prefix = if ip.is_ipv4() { 24 } else { 64 };
+    let host_prefix = if ip.is_ipv4() { 32 } else { 128 };
+    let mut subnets = addresses
+        .iter()
+        .filter(|local| local.prefix < host_prefix)
+        .map(|local| Cidr::around(local.ip, local.prefix));
+    subnets.find(|subnet| subnet.contains(ip)).unwrap_or(Cidr::around(ip, assumed_prefix)).to_string()
 }

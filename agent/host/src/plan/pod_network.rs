@@ -17,11 +17,11 @@ pub(super) fn judge(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> 
         ));
     }
 
-    // While a bridge has no pod, the kernel may prefer the default route.
+    // The source address that the kernel picks for packets to local pods shows by which interface they leave. The
+    // interface of the default route is no fault, because the kernel may prefer it while the pods' bridge is empty.
     let diverted = live.addresses.yes()?.iter().find(|address| {
-        live.sources_toward_pods.contains(&address.ip)
-            && !is_of_cluster(&address.interface)
-            && live.route4.yes() != Some(&address.interface)
+        let is_expected = is_of_cluster(&address.interface) || live.route4.yes() == Some(&address.interface);
+        live.sources_toward_pods.contains(&address.ip) && !is_expected
     })?;
     let pods = wanted.networks.pods.iter().find(|network| network.addr().is_ipv4())?;
     Some(RowResult::missing(

@@ -6,17 +6,19 @@ use muster_core::types::Known;
 use super::{HostWanted, RowResult, minor};
 use crate::{FileFacts, LiveFacts};
 
-/// The oldest minor release that is known to lack the old flannel fields of a containerd template.
+/// From k3s 1.36 on, and perhaps earlier, a containerd template cannot use the old flannel fields.
 const MINOR_WITHOUT_FLANNEL_FIELDS: u32 = 36;
 
-fn runs_own_containerd(wanted: &HostWanted) -> bool {
+fn uses_bundled_containerd(wanted: &HostWanted) -> bool {
     !wanted.options.is_set("docker") && !wanted.options.is_set("container-runtime-endpoint")
 }
 
 /// Checks that a custom template for containerd's configuration works with this k3s. `None` if there is none.
 pub(super) fn containerd_template(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    if !uses_bundled_containerd(wanted) {
+        return None;
+    }
     let template = match &live.containerd_template {
-        _ if !runs_own_containerd(wanted) => return None,
         Known::Yes(template) => template,
         Known::Absent => return None,
         Known::Unknown(unread) => return Some(RowResult::unknown(unread).harmless()),
@@ -53,11 +55,11 @@ pub(super) fn containerd_template(live: &LiveFacts, wanted: &HostWanted) -> Opti
     })
 }
 
-/// Reports a data directory on a file system that cannot hold overlayfs. Once k3s runs, it reports that itself.
+/// Reports a data directory on a file system that cannot hold overlayfs. A running k3s reports that itself.
 pub(super) fn snapshotter(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     let uses_overlays =
         wanted.options.values("snapshotter").all(|name| name.is_none_or(|name| name == "overlayfs"));
-    if wanted.k3s_runs || !uses_overlays || !runs_own_containerd(wanted) {
+    if wanted.k3s_runs || !uses_overlays || !uses_bundled_containerd(wanted) {
         return None;
     }
     let mount = live.images_mount.yes().filter(|mount| matches!(&*mount.kind, "nfs" | "nfs4" | "overlay"))?;
@@ -70,15 +72,16 @@ pub(super) fn snapshotter(live: &LiveFacts, wanted: &HostWanted) -> Option<RowRe
         "mount a local disk at k3s's data directory, or set k3s.data-dir to one; or write snapshotter = \"native\" \
          under [k3s.server-config] and [k3s.agent-config] in muster.toml, which needs more space",
     );
-    // Only warn in a container, whose root is usually an overlay even if a setup is only built or tried there.
+    // In a container this is only a warning: its root is usually an overlay, and k3s may never be meant to run there.
     Some(if mount.kind == "overlay" && !live.container.is_absent() { judged.harmless() } else { judged })
 }
 
 /// Checks that multipathd will not claim iSCSI volumes. `None` unless iSCSI is wanted and multipathd is enabled.
 pub(super) fn multipath(files: &FileFacts, wanted: &HostWanted) -> Option<RowResult> {
     let enabled = files.enabled.yes()?;
-    let starts = ["multipathd.service", "multipathd.socket"].iter().any(|unit| enabled.contains(*unit));
-    if !starts || !wanted.packages.contains(Package::Iscsi.word()) {
+    let starts_at_boot =
+        ["multipathd.service", "multipathd.socket"].iter().any(|unit| enabled.contains(*unit));
+    if !starts_at_boot || !wanted.packages.contains(Package::Iscsi.word()) {
         return None;
     }
     if *try_fact!(files.multipath_spares_disks)? {

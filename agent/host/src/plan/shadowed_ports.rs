@@ -8,37 +8,39 @@ use muster_k3s::service::host_ports::HostPort;
 use super::{HostWanted, RowResult};
 use crate::{K3sOptions, Listener, LiveFacts};
 
-const INGRESS: [&str; 2] = ["traefik", "servicelb"];
+const INGRESS_ADD_ONS: [&str; 2] = ["traefik", "servicelb"];
 const INGRESS_PORTS: [u16; 2] = [80, 443];
 
 pub(super) fn has_ingress(disabled: &[String], options: &K3sOptions) -> bool {
-    INGRESS.iter().all(|name| {
-        !disabled.iter().any(|one| one == name) && !options.has_argument("disable", name).any(|is| is)
-    })
+    let is_disabled = |name: &&str| {
+        let mut disabled_by_role = options.has_argument("disable", name);
+        disabled.iter().any(|add_on| add_on == name) || disabled_by_role.any(|is_listed| is_listed)
+    };
+    !INGRESS_ADD_ONS.iter().any(is_disabled)
 }
 
 pub(super) fn judge(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     // Predict a conflict only while the ingress is yet to start. Afterwards its pods show which ports it really
     // uses.
-    let is_off = INGRESS.iter().any(|name| live.disabled_add_ons.contains(name));
-    let is_new = !wanted.k3s_runs && live.k3s.yes().is_none();
-    let ingress_is_coming = wanted.has_ingress && (is_off || is_new);
+    let is_disabled_now = INGRESS_ADD_ONS.iter().any(|name| live.disabled_add_ons.contains(name));
+    let k3s_is_down = !wanted.k3s_runs && live.k3s.yes().is_none();
+    let ingress_is_coming = wanted.has_ingress && (is_disabled_now || k3s_is_down);
 
     for listener in try_fact!(live.listeners)? {
         let port = format!("{} port {}", listener.protocol.word().to_uppercase(), listener.port);
         let owner = listener.owner.as_ref().map_or("another program".to_owned(), |name| format!("`{name}`"));
-        let victim = format!("{port} from {owner}, which listens on {}", listener.address);
+        let port_from_owner = format!("{port} from {owner}, which listens on {}", listener.address);
 
-        if let Some(taken) = live.host_ports.iter().find(|taken| shadows(taken, listener)) {
+        if let Some(host_port) = live.host_ports.iter().find(|host_port| shadows(host_port, listener)) {
             return Some(RowResult::missing(
-                format!("the pod {} has taken {victim}", taken.pod),
+                format!("the pod {} has taken {port_from_owner}", host_port.pod),
                 "give that pod, its LoadBalancer Service or the program another port. For Traefik, you can also set \
                  k3s.disable = [\"traefik\"]. If the pod should get these clients, add \"port.shadowed\" to host.skip",
             ));
         }
         if ingress_is_coming && listener.protocol == Protocol::Tcp && INGRESS_PORTS.contains(&listener.port) {
             return Some(RowResult::missing(
-                format!("k3s's ingress, Traefik, would take {victim}"),
+                format!("k3s's ingress, Traefik, would take {port_from_owner}"),
                 "stop that process or move it to another port. To keep it, set k3s.disable = [\"traefik\"] for the \
                  cluster. If your ingress uses other ports or machines, add \"port.shadowed\" to host.skip",
             ));
@@ -47,10 +49,10 @@ pub(super) fn judge(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> 
     None
 }
 
-fn shadows(taken: &HostPort, listener: &Listener) -> bool {
-    taken.port == u64::from(listener.port)
-        && taken.protocol == listener.protocol.word()
-        && taken
+fn shadows(host_port: &HostPort, listener: &Listener) -> bool {
+    host_port.port == u64::from(listener.port)
+        && host_port.protocol == listener.protocol.word()
+        && host_port
             .address
             .is_none_or(|address| address == listener.address || listener.address.is_unspecified())
 }

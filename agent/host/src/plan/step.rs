@@ -38,7 +38,6 @@ pub enum HostAct {
         package: Package,
         manager: Manager,
     },
-    /// Adds a rule to ufw.
     UfwAllow {
         /// As `ufw allow` takes it.
         rule: String,
@@ -47,7 +46,7 @@ pub enum HostAct {
     UfwDelete {
         rule: String,
     },
-    /// Adds the routing rules that block the metadata service, or deletes them.
+    /// Adds (`true`) or deletes (`false`) the routing rules that keep pods from the cloud's metadata service.
     BlockMetadata(bool),
     /// Sets a sysctl in the running kernel.
     SetSysctl {
@@ -81,6 +80,7 @@ impl fmt::Display for HostAct {
 /// One step of a plan, with its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostStep {
+    /// The name of the host requirement that this step fulfils.
     pub row: &'static str,
     pub level: Level,
     pub act: HostAct,

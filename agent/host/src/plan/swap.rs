@@ -1,5 +1,5 @@
 //! Plans how to turn swap off, now and at every later boot. The order is: swapoff, edit fstab, reload systemd,
-//! mask the swap units, reload systemd.
+//! mask the swap units, reload systemd. An OS image, for which `facts.live` is `None`, gets only the file changes.
 
 use std::collections::BTreeSet;
 
@@ -13,14 +13,16 @@ pub(super) fn judge(facts: &HostFacts) -> RowResult {
     let mut details: Vec<String> = Vec::new();
     let mut judged = RowResult::ok("");
     if let Some(live) = &facts.live {
-        active(live, &mut judged, &mut details);
+        plan_swapoff(live, &mut judged, &mut details);
     }
-    let fstab = fstab(facts, &mut judged, &mut details);
-    let systemd = read(&facts.files.systemd, &mut judged).is_some();
-    if fstab && systemd && facts.live.is_some() {
+    let edits_fstab = plan_fstab_edit(facts, &mut judged, &mut details);
+    let has_systemd = value_or_report(&facts.files.systemd, &mut judged).is_some();
+    let systemd_runs = has_systemd && facts.live.is_some();
+    if edits_fstab && systemd_runs {
         judged.steps.push(HostAct::ReloadUnits);
     }
-    if systemd && masks(facts, &mut judged, &mut details) && facts.live.is_some() {
+    let adds_masks = has_systemd && plan_masks(facts, &mut judged, &mut details);
+    if adds_masks && systemd_runs {
         judged.steps.push(HostAct::ReloadUnits);
     }
     if !details.is_empty() {
@@ -36,8 +38,8 @@ pub(super) fn judge(facts: &HostFacts) -> RowResult {
     judged
 }
 
-/// A fact, if it is there. One that could not be read becomes a finding, and does not stop the other steps.
-fn read<'a, T>(fact: &'a Known<T>, judged: &mut RowResult) -> Option<&'a T> {
+/// A fact that could not be read is reported in `judged`, and does not stop the other steps.
+fn value_or_report<'a, T>(fact: &'a Known<T>, judged: &mut RowResult) -> Option<&'a T> {
     if let Known::Unknown(unread) = fact {
         judged.findings.extend(RowResult::unknown(unread).findings);
     }
@@ -45,10 +47,10 @@ fn read<'a, T>(fact: &'a Known<T>, judged: &mut RowResult) -> Option<&'a T> {
 }
 
 /// Plans to turn off the active swap. In a container it belongs to the host, so it is only reported.
-fn active(live: &LiveFacts, judged: &mut RowResult, details: &mut Vec<String>) {
-    let Some(swaps) = read(&live.swaps, judged).filter(|swaps| !swaps.is_empty()) else { return };
+fn plan_swapoff(live: &LiveFacts, judged: &mut RowResult, details: &mut Vec<String>) {
+    let Some(swaps) = value_or_report(&live.swaps, judged).filter(|swaps| !swaps.is_empty()) else { return };
     let paths: Vec<&str> = swaps.iter().map(|swap| swap.path.as_str()).collect();
-    if let Some(manager) = read(&live.container, judged) {
+    if let Some(manager) = value_or_report(&live.container, judged) {
         details.push(format!("active on {}, outside this {manager} container", few(&paths)));
         judged.findings.push((
             HostVerdict::Missing,
@@ -64,9 +66,9 @@ fn active(live: &LiveFacts, judged: &mut RowResult, details: &mut Vec<String>) {
 }
 
 /// Plans to comment out lines of type swap. True if a step was planned.
-fn fstab(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<String>) -> bool {
-    let Some(kept) = read(&facts.files.fstab, judged) else { return false };
-    let FileState::File { content, mode, uid, gid } = kept else {
+fn plan_fstab_edit(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<String>) -> bool {
+    let Some(fstab_state) = value_or_report(&facts.files.fstab, judged) else { return false };
+    let FileState::File { content, mode, uid, gid } = fstab_state else {
         judged.findings.push((
             HostVerdict::Unknown,
             format!("{FSTAB} is a symbolic link: another program writes it"),
@@ -74,42 +76,45 @@ fn fstab(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<String>) -
         ));
         return false;
     };
-    let mut named = Vec::new();
+    let mut swap_lines = Vec::new();
     let mut lines = Vec::new();
-    let mut nonsense = Vec::new();
+    let mut malformed_lines = Vec::new();
     for (number, (_, text)) in fstab_lines(content.bytes()).enumerate() {
         match fstab_line(&text) {
             FstabLine::Swap(spec) => {
-                named.push(format!("line {} ({spec})", number + 1));
+                swap_lines.push(format!("line {} ({spec})", number + 1));
                 let line = text.trim_end();
                 lines.extend([format!("-{line}"), format!("+{}{line}", render::FSTAB_MARK)]);
             }
-            FstabLine::Nonsense => nonsense.push(format!("line {}", number + 1)),
+            FstabLine::Nonsense => malformed_lines.push(format!("line {}", number + 1)),
             FstabLine::Comment | FstabLine::Other => {}
         }
     }
-    if !nonsense.is_empty() {
+    if !malformed_lines.is_empty() {
         judged.findings.push((
             HostVerdict::Unknown,
-            format!("{} of {FSTAB}: fewer than three fields; nothing was changed there", few(&nonsense)),
+            format!(
+                "{} of {FSTAB}: fewer than three fields; nothing was changed there",
+                few(&malformed_lines)
+            ),
             "correct it, or put # in front".into(),
         ));
     }
-    if named.is_empty() {
+    if swap_lines.is_empty() {
         return false;
     }
-    let named = few(&named);
-    details.push(format!("{FSTAB} has {named}"));
+    let swap_lines = few(&swap_lines);
+    details.push(format!("{FSTAB} has {swap_lines}"));
     judged.steps.push(HostAct::PutFile {
         path: FSTAB.into(),
-        before: Some(kept.clone()),
+        before: Some(fstab_state.clone()),
         after: Some(FileState::File {
             content: Content::new(render::fstab_without_swap(content.bytes())),
             mode: *mode,
             uid: *uid,
             gid: *gid,
         }),
-        does: format!("comment out {named} of {FSTAB}"),
+        does: format!("comment out {swap_lines} of {FSTAB}"),
         lines,
     });
     true
@@ -117,39 +122,39 @@ fn fstab(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<String>) -
 
 /// Plans to mask units and zram files that would bring swap back, with links to `/dev/null`. True if a step
 /// was planned.
-fn masks(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<String>) -> bool {
-    let mut names: BTreeSet<String> = BTreeSet::new();
-    let mut planned = false;
-    for config in read(&facts.files.zram, judged).into_iter().flatten() {
+fn plan_masks(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<String>) -> bool {
+    let mut unit_names: BTreeSet<String> = BTreeSet::new();
+    let mut masks_zram_file = false;
+    for config in value_or_report(&facts.files.zram, judged).into_iter().flatten() {
         let swaps = config.devices.iter().filter(|device| device.swap);
-        names.extend(swaps.map(|device| swap_unit(&format!("/dev/{}", device.name))));
+        unit_names.extend(swaps.map(|device| swap_unit(&format!("/dev/{}", device.name))));
         // Mask a whole zram file only if all its devices are swap. Otherwise only their units are masked, below.
         if !config.devices.is_empty() && config.devices.iter().all(|device| device.swap) {
-            planned |= mask(&config.override_path, &config.in_etc, judged);
+            masks_zram_file |= plan_mask(&config.override_path, &config.in_etc, judged);
         }
     }
-    let Some(units) = read(&facts.files.units, judged) else { return planned };
-    names.extend(units.iter().filter(|(_, unit)| unit.wanted).map(|(name, _)| name.clone()));
-    names.extend(named_by_fstab(facts));
+    let Some(units) = value_or_report(&facts.files.units, judged) else { return masks_zram_file };
+    unit_names.extend(units.iter().filter(|(_, unit)| unit.wanted).map(|(name, _)| name.clone()));
+    unit_names.extend(list_fstab_units(facts));
     let mut masked = Vec::new();
-    for name in names {
+    for name in unit_names {
         let in_etc = units.get(&name).map_or(Known::Absent, |unit| unit.in_etc.clone());
-        if mask(&format!("{}/{name}", FileFacts::UNITS), &in_etc, judged) {
+        if plan_mask(&format!("{}/{name}", FileFacts::UNITS), &in_etc, judged) {
             masked.push(name);
         }
     }
     if !masked.is_empty() {
         details.push(format!("started again by {}", few(&masked)));
-    } else if planned {
+    } else if masks_zram_file {
         details.push("made by the zram generator".into());
     }
-    planned || !masked.is_empty()
+    masks_zram_file || !masked.is_empty()
 }
 
 /// The units that systemd generates from fstab's swap lines, including lines that Muster has commented out.
 /// So the plan is the same whether or not systemd has reread fstab, and a line that a script restores has no
 /// effect.
-fn named_by_fstab(facts: &HostFacts) -> Vec<String> {
+fn list_fstab_units(facts: &HostFacts) -> Vec<String> {
     let Some(FileState::File { content, .. }) = facts.files.fstab.yes() else { return Vec::new() };
     let unit = |line: &str| match fstab_line(line.strip_prefix(render::FSTAB_MARK).unwrap_or(line)) {
         // Skip a name that is not UTF-8, because the derived unit name would be wrong. The unit that systemd
@@ -162,8 +167,9 @@ fn named_by_fstab(facts: &HostFacts) -> Vec<String> {
     fstab_lines(content.bytes()).filter_map(|(_, text)| unit(&text)).collect()
 }
 
-fn mask(path: &str, in_etc: &Known<FileState>, judged: &mut RowResult) -> bool {
-    let before = read(in_etc, judged).cloned();
+/// `in_etc` is what is at `path` now. True if a step was planned.
+fn plan_mask(path: &str, in_etc: &Known<FileState>, judged: &mut RowResult) -> bool {
+    let before = value_or_report(in_etc, judged).cloned();
     if in_etc.is_unknown() || before.as_ref().is_some_and(FileState::masks) {
         return false;
     }

@@ -27,14 +27,15 @@ use crate::facts::{kernel, network, swap, sysctl};
 use crate::{Cgroups, FileState, Listener, LiveFacts, Tree};
 
 pub(super) fn live(tree: &Tree, known_listeners: Option<Known<Vec<Listener>>>) -> LiveFacts {
+    if let Some(listeners) = known_listeners {
+        return LiveFacts { listeners, ..all_but_listeners(tree) };
+    }
     // List the sockets on another thread, because that is slow on a kernel without `sock_diag`.
     std::thread::scope(|scope| {
-        let walk = known_listeners.is_none().then(|| scope.spawn(|| listeners(tree)));
+        let listing = scope.spawn(|| listeners(tree));
         let mut facts = all_but_listeners(tree);
-        facts.listeners = match (known_listeners, walk.map(std::thread::ScopedJoinHandle::join)) {
-            (Some(known_listeners), _) | (None, Some(Ok(known_listeners))) => known_listeners,
-            (None, _) => Known::unknown("/proc/net/tcp", "the look at it broke off"),
-        };
+        facts.listeners =
+            listing.join().unwrap_or_else(|_| Known::unknown("/proc/net/tcp", "the look at it broke off"));
         facts
     })
 }
@@ -57,7 +58,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
     sysctls.insert(LiveFacts::RP_FILTER, sysctl_value(tree, LiveFacts::RP_FILTER));
     let (routes4, routes6) = (routes(tree, RouteTable::V4), routes(tree, RouteTable::V6));
     let route4 = default_route(&routes4);
-    let written = musters_keys(&Paths::under(tree.root())).unwrap_or_default();
+    let k3s_config = musters_keys(&Paths::under(tree.root())).unwrap_or_default();
     LiveFacts {
         container: container(tree),
         swaps: parsed(tree, "/proc/swaps", swap::parse_swaps),
@@ -71,10 +72,10 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
             .and_then(|name| tree.text(&format!("/proc/sys/net/ipv6/conf/{name}/accept_ra"))),
         k3s: k3s_process(tree),
         forwarding: forwarding(tree),
-        noexec: noexec(tree, Path::new(DATA_DIR)),
-        images_mount: images_mount(tree, Path::new(DATA_DIR)),
-        containerd_template: containerd_template(tree, Path::new(DATA_DIR)),
-        programs: programs(tree),
+        noexec: noexec(tree, Path::new(DEFAULT_DATA_DIR)),
+        images_mount: images_mount(tree, Path::new(DEFAULT_DATA_DIR)),
+        containerd_template: containerd_template(tree, Path::new(DEFAULT_DATA_DIR)),
+        programs: fallback_bin_dir(tree),
         kmsg: tree.there("/dev/kmsg"),
         host_name: tree.text("/proc/sys/kernel/hostname").map(|name| name.trim().to_owned()),
         memory_kib: parsed(tree, "/proc/meminfo", |text| {
@@ -99,7 +100,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         vxlan_peers: vxlan_peers(tree),
         listeners: Known::Absent,
         host_ports: list_host_ports(tree.root()),
-        disabled_add_ons: written.get("disable").map(ToString::to_string).unwrap_or_default(),
+        disabled_add_ons: k3s_config.get("disable").map(ToString::to_string).unwrap_or_default(),
         name_servers: name_servers(tree),
         selinux: tree.text("/sys/fs/selinux/enforce").map(|text| text.trim() == "1"),
         apparmor: tree.text("/sys/module/apparmor/parameters/enabled").map(|text| text.trim() == "Y"),
@@ -162,6 +163,7 @@ fn sources_toward_pods(tree: &Tree, routes: &Known<Vec<Route>>) -> Vec<IpAddr> {
     if tree.root() != Path::new("/") {
         return Vec::new();
     }
+    // Ask for the last address of each pod subnet. The port is arbitrary.
     let to_pods = routes.yes().into_iter().flatten().filter(|route| is_bridge_of_pods(&route.interface));
     let pods = to_pods.filter_map(|route| route.destination.hosts().next_back());
     pods.filter_map(|pod| netif::source_toward((pod, 9).into())).collect()
@@ -171,6 +173,7 @@ fn flatten<T>(known: Known<Option<T>>) -> Known<T> {
     known.and_then(|value| value.map_or(Known::Absent, Known::Yes))
 }
 
+/// Looks for a module's "effect": the path or file system type that exists once the module is loaded or built in.
 pub(crate) fn effect_seen(tree: &Tree, effect: Effect, file_systems: &Known<BTreeSet<String>>) -> Known<()> {
     match (effect, file_systems) {
         (Effect::Path(path), _) => tree.there(path),
@@ -210,15 +213,16 @@ pub fn container(tree: &Tree) -> Known<String> {
     Known::Absent
 }
 
-/// k3s's default data directory.
-const DATA_DIR: &str = "/var/lib/rancher/k3s";
+const DEFAULT_DATA_DIR: &str = "/var/lib/rancher/k3s";
 
-fn programs(tree: &Tree) -> Known<(String, bool)> {
+/// If the usual directory for binaries is read-only: the directory that replaces it, and whether that is writable.
+fn fallback_bin_dir(tree: &Tree) -> Known<(String, bool)> {
     // This process's mounts do not apply to another tree.
-    let other = muster_k3s::other_programs().filter(|_| tree.root() == Path::new("/"));
-    other.map_or(Known::Absent, |other| {
-        Known::Yes((other.to_owned(), !muster_k3s::is_read_only(Path::new(other))))
-    })
+    if tree.root() != Path::new("/") {
+        return Known::Absent;
+    }
+    let Some(directory) = muster_k3s::other_programs() else { return Known::Absent };
+    Known::Yes((directory.to_owned(), !muster_k3s::is_read_only(Path::new(directory))))
 }
 
 /// The mounts below `/proc`, both of process 1 and of this process. Process 1's are included because systemd gives
@@ -226,9 +230,9 @@ fn programs(tree: &Tree) -> Known<(String, bool)> {
 /// would change the host's settings.
 fn proc_mounts(tree: &Tree) -> Known<Vec<Mount>> {
     let read = |path| tree.text(path).map(|text| Mount::parse_all(text.as_bytes()));
-    read("/proc/self/mountinfo").map(|own| {
+    read("/proc/self/mountinfo").map(|process_mounts| {
         let mut mounts = read("/proc/1/mountinfo").yes().cloned().unwrap_or_default();
-        mounts.extend(own);
+        mounts.extend(process_mounts);
         mounts.retain(|mount| mount.point.starts_with("/proc"));
         mounts
     })
@@ -272,7 +276,7 @@ fn is_daemon(tree: &Tree, pid: &str, name: &str) -> bool {
         Known::Yes(line) if name == "k3s" => {
             line.split(['\0', ' ']).any(|word| matches!(word, "server" | "agent"))
         }
-        // A process that has just ended has no arguments, and then no files.
+        // The other names are a daemon's, unless it has just ended: its command line is then empty, and later gone.
         Known::Yes(line) => !line.is_empty(),
         Known::Absent => false,
         // The read also fails if the process has just ended, so check whether it still exists.
@@ -293,8 +297,8 @@ pub fn k3s_process(tree: &Tree) -> Known<String> {
             continue;
         }
         let status = tree.text(&format!("/proc/{pid}/status"));
-        let numbers = status.yes().and_then(|text| text.lines().find_map(|line| line.strip_prefix("NSpid:")));
-        if numbers.is_none_or(|numbers| numbers.split_whitespace().count() == 1) {
+        let pids = status.yes().and_then(|text| text.lines().find_map(|line| line.strip_prefix("NSpid:")));
+        if pids.is_none_or(|pids| pids.split_whitespace().count() == 1) {
             return Known::Yes(format!("{name}, process {pid}"));
         }
     }
@@ -307,8 +311,10 @@ pub(crate) fn forwarding(tree: &Tree) -> Known<BTreeMap<String, String>> {
     for family in ["ipv4", "ipv6"] {
         let directory = format!("/proc/sys/net/{family}/conf");
         let Some(names) = try_known!(tree.names(&directory)) else { continue };
-        let of_pods = |name: &str| kind_of(name) == LinkKind::Container && !is_bridge_of_pods(name);
-        for name in names.iter().filter(|name| !matches!(name.as_str(), "all" | "lo") && !of_pods(name)) {
+        let is_of_single_pod = |name: &str| kind_of(name) == LinkKind::Container && !is_bridge_of_pods(name);
+        for name in
+            names.iter().filter(|name| !matches!(name.as_str(), "all" | "lo") && !is_of_single_pod(name))
+        {
             // The file is absent if the interface has just disappeared.
             if let Some(value) = try_known!(tree.text(&format!("{directory}/{name}/forwarding"))) {
                 all.insert(format!("net/{family}/conf/{name}/forwarding"), value.trim().to_owned());
@@ -324,7 +330,8 @@ pub(crate) fn is_bridge_of_pods(name: &str) -> bool {
 }
 
 fn init_limits(tree: &Tree) -> Known<InitLimits> {
-    let (limits, status) = (try_known!(tree.text("/proc/1/limits")), try_yes!(tree.text("/proc/1/status")));
+    let limits = try_known!(tree.text("/proc/1/limits"));
+    let status = try_yes!(tree.text("/proc/1/status"));
     limits.map_or(Known::Absent, |limits| {
         Known::of_result("/proc/1/limits", parse_init_limits(&limits, &status))
     })
@@ -349,6 +356,7 @@ fn links(tree: &Tree) -> Known<BTreeMap<String, Link>> {
     Known::Yes(links)
 }
 
+/// The interfaces that have learned a default route by router advertisement, each with its `accept_ra`.
 fn advertised(tree: &Tree, routes: &Known<Vec<Route>>) -> Known<Vec<(String, String)>> {
     let routes = try_yes!(routes.as_ref());
     let mut learned = Vec::new();
@@ -368,11 +376,11 @@ fn listeners(tree: &Tree) -> Known<Vec<Listener>> {
     if tree.root() == Path::new("/")
         && let Ok(listening) = sockets::listening()
     {
-        let listener = |one: ListeningSocket| Listener {
-            protocol: if one.tcp { Protocol::Tcp } else { Protocol::Udp },
-            address: one.address,
-            port: one.port,
-            inode: one.inode,
+        let listener = |socket: ListeningSocket| Listener {
+            protocol: if socket.tcp { Protocol::Tcp } else { Protocol::Udp },
+            address: socket.address,
+            port: socket.port,
+            inode: socket.inode,
             owner: None,
         };
         return Known::Yes(listening.into_iter().map(listener).collect());
@@ -406,6 +414,7 @@ fn name_servers(tree: &Tree) -> Known<Vec<(String, Vec<String>)>> {
 
 /// The name servers that the machine itself uses, with those behind systemd-resolved.
 pub fn upstream_name_servers(tree: &Tree) -> Vec<std::net::IpAddr> {
-    let files = name_servers(tree).assume_absent("outside names are then not probed").unwrap_or_default();
+    let files =
+        name_servers(tree).assume_absent("external DNS names are then not tested").unwrap_or_default();
     files.iter().flat_map(|(_, servers)| servers).filter_map(|server| server.parse().ok()).collect()
 }

@@ -25,21 +25,22 @@ const IPTABLES_FILES: [(&str, bool, &str); 8] = [
     ("/etc/iptables/rules6-save", true, "ip6tables"),
 ];
 
-/// The rules of every firewall that starts at boot.
+/// The rules of every firewall that starts at boot. Only "closed" chains are kept: those that end by dropping or
+/// rejecting packets. `enabled` holds the units that start at boot.
 pub(super) fn firewalls(
     tree: &Tree,
     enabled: &Known<BTreeSet<String>>,
     ufw: &Known<()>,
 ) -> Known<Vec<SavedRules>> {
     let mut all = try_known!(saved_iptables(tree, enabled)).unwrap_or_default();
-    let starts = |unit: &str| enabled.yes().is_some_and(|enabled| enabled.contains(unit));
+    let starts_at_boot = |unit: &str| enabled.yes().is_some_and(|enabled| enabled.contains(unit));
     if ufw.yes().is_some() {
         all.extend(try_known!(saved_ufw(tree)));
     }
-    if starts("firewalld.service") {
+    if starts_at_boot("firewalld.service") {
         all.extend(try_known!(saved_firewalld(tree)));
     }
-    if starts("nftables.service") {
+    if starts_at_boot("nftables.service") {
         all.extend(try_known!(saved_nftables(tree)).unwrap_or_default());
     }
     Known::Yes(all)
@@ -59,14 +60,14 @@ fn saved_ufw(tree: &Tree) -> Known<SavedRules> {
 }
 
 fn saved_firewalld(tree: &Tree) -> Known<SavedRules> {
-    let read = |zone: &str| {
-        let own = tree.text(&format!("/etc/firewalld/zones/{zone}.xml"));
-        own.or_else(|| tree.text(&format!("/usr/lib/firewalld/zones/{zone}.xml")))
+    let read_zone = |zone: &str| {
+        let in_etc = tree.text(&format!("/etc/firewalld/zones/{zone}.xml"));
+        in_etc.or_else(|| tree.text(&format!("/usr/lib/firewalld/zones/{zone}.xml")))
     };
     let settings = try_known!(tree.text("/etc/firewalld/firewalld.conf")).unwrap_or_default();
-    let zone =
-        try_known!(read(firewall::setting(&settings, "DefaultZone").unwrap_or("public"))).unwrap_or_default();
-    let trusted = try_known!(read("trusted")).unwrap_or_default();
+    let zone = try_known!(read_zone(firewall::setting(&settings, "DefaultZone").unwrap_or("public")))
+        .unwrap_or_default();
+    let trusted = try_known!(read_zone("trusted")).unwrap_or_default();
     let closed = [false, true]
         .into_iter()
         .filter_map(|ipv6| firewall::firewalld_chain(&zone, &trusted, ipv6))
@@ -80,13 +81,13 @@ fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<S
     let mut files = Vec::new();
     for (path, ipv6, service) in IPTABLES_FILES {
         let unit = format!("{service}.service");
-        let places = [
+        let service_files = [
             format!("/usr/lib/systemd/system/{unit}"),
             format!("/lib/systemd/system/{unit}"),
             format!("/etc/init.d/{service}"),
         ];
         let is_disabled = enabled.yes().is_some_and(|enabled| !enabled.contains(&unit));
-        if is_disabled && places.iter().any(|place| tree.there(place).yes().is_some()) {
+        if is_disabled && service_files.iter().any(|file| tree.there(file).yes().is_some()) {
             continue;
         }
         if let Some(text) = try_known!(tree.text(path)) {
@@ -97,6 +98,7 @@ fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<S
     Known::Yes(files)
 }
 
+/// Whether any file of multipathd keeps it from claiming every disk. `Absent` if it has no files.
 pub(super) fn multipath_spares_disks(tree: &Tree) -> Known<bool> {
     let mut found = Known::Absent;
     for path in matching_files(tree, "/etc/multipath/conf.d/*.conf")
@@ -107,7 +109,7 @@ pub(super) fn multipath_spares_disks(tree: &Tree) -> Known<bool> {
         match tree.text(path).map(|text| multipath::spares_disks(&text)) {
             Known::Yes(false) => found = Known::Yes(false),
             Known::Absent => {}
-            decided => return decided,
+            yes_or_unknown => return yes_or_unknown,
         }
     }
     found
@@ -145,7 +147,7 @@ fn runlevels(tree: &Tree) -> Known<BTreeSet<String>> {
     let levels = try_yes!(tree.names(RUNLEVELS));
     let mut enabled = BTreeSet::new();
     for level in levels {
-        // Absent: a file among the directories.
+        // An entry that is not a directory is skipped.
         if let Some(names) = try_known!(tree.names(&format!("{RUNLEVELS}/{level}"))) {
             enabled.extend(names.into_iter().map(|name| format!("{name}.service")));
         }

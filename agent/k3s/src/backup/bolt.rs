@@ -17,22 +17,22 @@ use std::os::unix::fs::FileExt;
 const MAX_PAGE_BYTES: u64 = 64 << 20;
 /// More levels than any database has.
 const MAX_DEPTH: usize = 32;
-/// Size of pages that are written.
-const PAGE: usize = 4096;
+/// The page size of a database that `Writer` writes.
+const PAGE_BYTES: usize = 4096;
 const HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
 /// This and the next three are the page types, in a page's `flags`.
 const BRANCH: u16 = 0x01;
 const LEAF: u16 = 0x02;
 const META: u16 = 0x04;
-const FREE: u16 = 0x10;
+const FREELIST: u16 = 0x10;
 /// The flag of a leaf element whose value is a bucket.
 const BUCKET: u32 = 0x01;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// The length of the metadata without its checksum, and with it.
-const CHECKED: usize = 56;
-const META_SIZE: usize = CHECKED + 8;
+/// The length of the metadata without its checksum.
+const META_BODY_BYTES: usize = 56;
+const META_SIZE: usize = META_BODY_BYTES + 8;
 
 /// Why a database cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -88,12 +88,12 @@ impl Page {
             match u16_at(&self.0, 8)? {
                 LEAF => {
                     let part = |place| u32_at(&self.0, at + place).map(|number| number as usize);
-                    let (offset, key, value) = (part(4)?, part(8)?, part(12)?);
+                    let (offset, key_length, value_length) = (part(4)?, part(8)?, part(12)?);
                     let bucket = u32_at(&self.0, at)? & BUCKET != 0;
                     Some(Element::Leaf {
                         bucket,
-                        key: slice(offset, key)?,
-                        value: slice(offset.checked_add(key)?, value)?,
+                        key: slice(offset, key_length)?,
+                        value: slice(offset.checked_add(key_length)?, value_length)?,
                     })
                 }
                 BRANCH => Some(Element::Branch(u64_at(&self.0, at + 8)?)),
@@ -137,8 +137,7 @@ impl Root {
 pub struct Bolt {
     file: File,
     length: u64,
-    /// The page size in bytes.
-    page: u64,
+    page_size: u64,
     root: u64,
     transaction: u64,
 }
@@ -155,19 +154,20 @@ impl Bolt {
             let meta = &bytes[HEADER_BYTES..];
             let is_intact = u32_at(meta, 0)? == MAGIC
                 && u32_at(meta, 4)? == VERSION
-                && u64_at(meta, CHECKED)? == checksum(&meta[..CHECKED]);
+                && u64_at(meta, META_BODY_BYTES)? == checksum(&meta[..META_BODY_BYTES]);
             // The transaction, the page size and the root.
             is_intact.then_some((u64_at(meta, 48)?, u64::from(u32_at(meta, 8)?), u64_at(meta, 16)?))
         };
         // The second metadata page starts one page in, and the first may be damaged, so try every page size. The
         // intact page with the newest transaction wins.
         let sizes = (9..=16).map(|power| 1_u64 << power);
-        let found = sizes.filter_map(|at| meta(at).filter(|(_, page, _)| *page == at)).chain(meta(0)).max();
-        let (transaction, page, root) = found.ok_or(BoltError::Damaged("its metadata is not whole"))?;
-        if !page.is_power_of_two() || !(512..=65_536).contains(&page) {
+        let second_pages = sizes.filter_map(|at| meta(at).filter(|(_, page_size, _)| *page_size == at));
+        let newest = second_pages.chain(meta(0)).max();
+        let (transaction, page_size, root) = newest.ok_or(BoltError::Damaged("its metadata is not whole"))?;
+        if !page_size.is_power_of_two() || !(512..=65_536).contains(&page_size) {
             return Err(BoltError::Damaged("its pages have no size that pages have"));
         }
-        Ok(Self { file, length, page, root, transaction })
+        Ok(Self { file, length, page_size, root, transaction })
     }
 
     /// The number of the last commit.
@@ -177,14 +177,16 @@ impl Bolt {
 
     /// Reads every page of every bucket, however deeply nested.
     pub fn check(&self) -> Result<(), BoltError> {
-        let mut roots = std::collections::BTreeSet::new();
-        let mut open = vec![Root::Page(self.root)];
-        while let Some(root) = open.pop() {
-            if matches!(root, Root::Page(id) if !roots.insert(id)) {
+        let mut visited_roots = std::collections::BTreeSet::new();
+        let mut pending = vec![Root::Page(self.root)];
+        while let Some(root) = pending.pop() {
+            if matches!(root, Root::Page(id) if !visited_roots.insert(id)) {
                 return Err(BoltError::Damaged("its pages lead in a circle"));
             }
             self.walk(self.root_page(&root)?, &mut |(is_bucket, _, value)| {
-                open.extend(is_bucket.then(|| Root::of(value)).transpose()?);
+                if is_bucket {
+                    pending.push(Root::of(value)?);
+                }
                 Ok(())
             })?;
         }
@@ -200,23 +202,24 @@ impl Bolt {
 
     fn page(&self, id: u64) -> Result<Page, BoltError> {
         let outside = BoltError::Damaged("a page lies outside of the file");
-        let Some(at) = id.checked_mul(self.page).filter(|at| at.saturating_add(self.page) <= self.length)
+        let Some(at) =
+            id.checked_mul(self.page_size).filter(|at| at.saturating_add(self.page_size) <= self.length)
         else {
             return Err(outside);
         };
-        let mut bytes = vec![0_u8; self.page as usize];
+        let mut bytes = vec![0_u8; self.page_size as usize];
         self.file.read_exact_at(&mut bytes, at)?;
         // A page of zeros would otherwise pass as an empty one.
         if u64_at(&bytes, 0) != Some(id) || !matches!(u16_at(&bytes, 8), Some(BRANCH | LEAF)) {
             return Err(BoltError::Damaged("a page was overwritten"));
         }
-        let overflow_bytes = u64::from(u32_at(&bytes, 12).unwrap_or_default()) * self.page;
+        let overflow_bytes = u64::from(u32_at(&bytes, 12).unwrap_or_default()) * self.page_size;
         if overflow_bytes > 0 {
-            if overflow_bytes > MAX_PAGE_BYTES || at + self.page + overflow_bytes > self.length {
+            if overflow_bytes > MAX_PAGE_BYTES || at + self.page_size + overflow_bytes > self.length {
                 return Err(outside);
             }
-            bytes.resize((self.page + overflow_bytes) as usize, 0);
-            self.file.read_exact_at(&mut bytes[self.page as usize..], at + self.page)?;
+            bytes.resize((self.page_size + overflow_bytes) as usize, 0);
+            self.file.read_exact_at(&mut bytes[self.page_size as usize..], at + self.page_size)?;
         }
         Ok(Page(bytes))
     }
@@ -224,8 +227,10 @@ impl Bolt {
     /// The buckets, in the order of their names.
     pub fn buckets(&self) -> Result<Vec<BoltBucket>, BoltError> {
         let mut found = Vec::new();
-        self.walk(self.page(self.root)?, &mut |element| {
-            let (true, name, value) = element else { return Ok(()) };
+        self.walk(self.page(self.root)?, &mut |(is_bucket, name, value)| {
+            if !is_bucket {
+                return Ok(());
+            }
             let (root, sequence) = (Root::of(value)?, u64_at(value, 8).unwrap_or_default());
             found.push(BoltBucket { name: name.to_vec(), sequence, root });
             Ok(())
@@ -276,7 +281,7 @@ impl Bolt {
                 Element::Branch(id) => {
                     pages += 1;
                     // A tree with a cycle would have more pages than the file.
-                    if path.len() >= MAX_DEPTH || pages > self.length / self.page {
+                    if path.len() >= MAX_DEPTH || pages > self.length / self.page_size {
                         return Err(BoltError::Damaged("its pages lead in a circle"));
                     }
                     let below = self.page(id)?;
@@ -296,6 +301,7 @@ pub struct Writer {
     out: BufWriter<File>,
     /// The number of the next page.
     next: u64,
+    /// The name and the value of each finished bucket.
     buckets: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -307,8 +313,10 @@ pub struct TreeWriter<'a> {
     leaf: Leaf,
 }
 
+/// Fills the leaf pages of one tree, and then writes the branch pages above them.
 #[derive(Default)]
 struct Leaf {
+    /// The flags, key and value of each element of the page that is being filled.
     elements: Vec<(u32, Vec<u8>, Vec<u8>)>,
     bytes: usize,
     /// First keys of the pages that are written, and their numbers.
@@ -320,25 +328,25 @@ impl Writer {
     pub fn new(file: File) -> Result<Self, BoltError> {
         let mut out = BufWriter::with_capacity(1 << 20, file);
         // Both pages of metadata are written last, when the root is known.
-        out.write_all(&[0; 2 * PAGE])?;
+        out.write_all(&[0; 2 * PAGE_BYTES])?;
         Ok(Self { out, next: 2, buckets: Vec::new() })
     }
 
-    /// Starts the next bucket. Buckets must come in the order of their names.
+    /// Starts the next bucket, with the name and sequence of `like`. Buckets must come in the order of their names.
     pub fn bucket(&mut self, like: &BoltBucket) -> TreeWriter<'_> {
         TreeWriter { name: like.name.clone(), sequence: like.sequence, leaf: Leaf::default(), writer: self }
     }
 
     /// Writes a page and returns its number.
     fn page(&mut self, flags: u16, count: usize, body: &[u8]) -> Result<u64, BoltError> {
-        let pages = (HEADER_BYTES + body.len()).div_ceil(PAGE);
+        let pages = (HEADER_BYTES + body.len()).div_ceil(PAGE_BYTES);
         let count = u16::try_from(count).map_err(|_| BoltError::Damaged("a page has too many elements"))?;
         self.out.write_all(&self.next.to_le_bytes())?;
         self.out.write_all(&flags.to_le_bytes())?;
         self.out.write_all(&count.to_le_bytes())?;
         self.out.write_all(&((pages - 1) as u32).to_le_bytes())?;
         self.out.write_all(body)?;
-        self.out.write_all(&vec![0; pages * PAGE - HEADER_BYTES - body.len()])?;
+        self.out.write_all(&vec![0; pages * PAGE_BYTES - HEADER_BYTES - body.len()])?;
         let id = self.next;
         self.next += pages as u64;
         Ok(id)
@@ -351,7 +359,7 @@ impl Writer {
             leaf.put(&mut self, BUCKET, &name, &value)?;
         }
         let root = leaf.finish(&mut self)?;
-        let free = self.page(FREE, 0, &[])?;
+        let free = self.page(FREELIST, 0, &[])?;
         let pages = self.next;
         let mut file = self.out.into_inner().map_err(|error| BoltError::Io(error.into_error()))?;
         for id in 0..2_u64 {
@@ -359,7 +367,7 @@ impl Writer {
             page.extend(id.to_le_bytes());
             page.extend(META.to_le_bytes());
             page.extend([0; 6]);
-            for number in [MAGIC, VERSION, PAGE as u32, 0] {
+            for number in [MAGIC, VERSION, PAGE_BYTES as u32, 0] {
                 page.extend(number.to_le_bytes());
             }
             // Root, its sequence, the list of free pages, the end, the transaction.
@@ -367,10 +375,10 @@ impl Writer {
                 page.extend(number.to_le_bytes());
             }
             page.extend(checksum(&page[HEADER_BYTES..]).to_le_bytes());
-            file.write_all_at(&page, id * PAGE as u64)?;
+            file.write_all_at(&page, id * PAGE_BYTES as u64)?;
         }
         file.flush()?;
-        Ok((file, pages * PAGE as u64))
+        Ok((file, pages * PAGE_BYTES as u64))
     }
 }
 
@@ -380,7 +388,6 @@ impl TreeWriter<'_> {
         self.leaf.put(self.writer, 0, key, value)
     }
 
-    /// Ends the bucket.
     pub fn finish(self) -> Result<(), BoltError> {
         let Self { writer, name, sequence, leaf } = self;
         let empty = leaf.elements.is_empty() && leaf.written.is_empty();
@@ -400,7 +407,7 @@ impl TreeWriter<'_> {
 impl Leaf {
     fn put(&mut self, writer: &mut Writer, flags: u32, key: &[u8], value: &[u8]) -> Result<(), BoltError> {
         let bytes = ELEMENT_BYTES + key.len() + value.len();
-        if !self.elements.is_empty() && HEADER_BYTES + self.bytes + bytes > PAGE {
+        if !self.elements.is_empty() && HEADER_BYTES + self.bytes + bytes > PAGE_BYTES {
             self.flush(writer)?;
         }
         self.bytes += bytes;
@@ -411,17 +418,17 @@ impl Leaf {
     fn flush(&mut self, writer: &mut Writer) -> Result<(), BoltError> {
         let elements = std::mem::take(&mut self.elements);
         self.bytes = 0;
-        let (mut heads, mut data) = (Vec::new(), Vec::new());
+        let (mut body, mut data) = (Vec::new(), Vec::new());
         for (index, (flags, key, value)) in elements.iter().enumerate() {
             let offset = (elements.len() - index) * ELEMENT_BYTES + data.len();
             for number in [*flags, offset as u32, key.len() as u32, value.len() as u32] {
-                heads.extend(number.to_le_bytes());
+                body.extend(number.to_le_bytes());
             }
             data.extend_from_slice(key);
             data.extend_from_slice(value);
         }
-        heads.extend(data);
-        let id = writer.page(LEAF, elements.len(), &heads)?;
+        body.extend(data);
+        let id = writer.page(LEAF, elements.len(), &body)?;
         let first = elements.into_iter().next().map(|(_, key, _)| key).unwrap_or_default();
         self.written.push((first, id));
         Ok(())
@@ -434,30 +441,30 @@ impl Leaf {
         }
         let mut level = self.written;
         while level.len() > 1 {
-            let mut above = Vec::new();
+            let mut parent_level = Vec::new();
             let mut rest = level.as_slice();
             while let Some((first, _)) = rest.first() {
                 let mut bytes = HEADER_BYTES;
                 let fits = |(key, _): &&(Vec<u8>, u64)| {
                     bytes += ELEMENT_BYTES + key.len();
-                    bytes <= PAGE
+                    bytes <= PAGE_BYTES
                 };
                 // At least two, because each level must be shorter than the one below it.
                 let count = rest.iter().take_while(fits).count().max(2).min(rest.len());
                 let (page, later) = rest.split_at(count);
-                let (mut heads, mut data) = (Vec::new(), Vec::new());
+                let (mut body, mut data) = (Vec::new(), Vec::new());
                 for (index, (key, id)) in page.iter().enumerate() {
                     let offset = (count - index) * ELEMENT_BYTES + data.len();
-                    heads.extend((offset as u32).to_le_bytes());
-                    heads.extend((key.len() as u32).to_le_bytes());
-                    heads.extend(id.to_le_bytes());
+                    body.extend((offset as u32).to_le_bytes());
+                    body.extend((key.len() as u32).to_le_bytes());
+                    body.extend(id.to_le_bytes());
                     data.extend_from_slice(key);
                 }
-                heads.extend(data);
-                above.push((first.clone(), writer.page(BRANCH, count, &heads)?));
+                body.extend(data);
+                parent_level.push((first.clone(), writer.page(BRANCH, count, &body)?));
                 rest = later;
             }
-            level = above;
+            level = parent_level;
         }
         Ok(level[0].1)
     }
@@ -545,7 +552,7 @@ mod tests {
         half[20] ^= 1;
         assert_eq!(read(&half).unwrap(), 2_000);
         // Whichever byte of the structure is wrong, reading ends and does not panic.
-        for at in (2 * PAGE..whole.len()).step_by(97) {
+        for at in (2 * PAGE_BYTES..whole.len()).step_by(97) {
             let mut damaged = whole.clone();
             damaged[at] ^= 0xff;
             let _ = read(&damaged);

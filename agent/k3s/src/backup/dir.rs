@@ -11,48 +11,41 @@ use tempfile::TempDir;
 use super::pack::{self, About, PackError};
 use super::rule;
 
-/// File extension of a backup.
-const END: &str = ".muster-backup";
+const BACKUP_EXTENSION: &str = ".muster-backup";
 /// File extension of the empty marker that says that a backup was uploaded to the store (the bucket).
-const STORED: &str = ".stored";
-/// Prefix of a directory for unfinished backups.
-const UNFINISHED: &str = "unfinished-";
-/// Free space to leave for etcd and k3s, in bytes and in percent of the disk.
-const FREE: (u64, u64) = (1 << 30, 10);
+const STORED_EXTENSION: &str = ".stored";
+const SCRATCH_PREFIX: &str = "unfinished-";
+/// The free space to leave for etcd and k3s is the smaller of these two.
+const RESERVE_BYTES: u64 = 1 << 30;
+const RESERVE_PERCENT: u64 = 10;
 
-/// A machine's backups.
 #[derive(Debug, Clone)]
 pub struct BackupDir(PathBuf);
 
 impl BackupDir {
-    /// The backup directory below the state directory.
     pub fn new(state_dir: &Path) -> Self {
         Self(state_dir.join("backups"))
     }
 
     /// The path of a backup. None if the name is not that of a backup.
     pub fn path(&self, id: &str) -> Option<PathBuf> {
-        muster_core::backup::made_at(id).map(|_| self.0.join(format!("{id}{END}")))
+        muster_core::backup::made_at(id).map(|_| self.0.join(format!("{id}{BACKUP_EXTENSION}")))
     }
 
     /// A new directory for unfinished backups, deleted when it is dropped. One that a crash left behind is
     /// deleted after a day.
     pub fn scratch_dir(&self) -> Result<TempDir, FsError> {
         fs::create_directory(&self.0, 0o700)?;
-        for name in fs::known_names(&self.0)
-            .assume_absent("they then stay")
-            .into_iter()
-            .flatten()
-            .filter(|name| name.starts_with(UNFINISHED))
-        {
+        let names = fs::known_names(&self.0).assume_absent("leftovers are then not deleted");
+        for name in names.into_iter().flatten().filter(|name| name.starts_with(SCRATCH_PREFIX)) {
             let path = self.0.join(name);
-            let found = fs::known_metadata(&path).assume_absent("it then stays");
+            let found = fs::known_metadata(&path).assume_absent("a leftover of unknown age is not deleted");
             let age = found.and_then(|found| found.modified().ok()?.elapsed().ok());
             if age.is_some_and(|age| age > Duration::from_secs(86_400)) {
                 fs::remove_tree(&path)?;
             }
         }
-        let made = tempfile::Builder::new().prefix(UNFINISHED).tempdir_in(&self.0);
+        let made = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(&self.0);
         made.map_err(FsError::changing(&self.0, "create a directory in"))
     }
 
@@ -63,8 +56,8 @@ impl BackupDir {
         fs::sync_directory_of(&path)
     }
 
-    fn mark(&self, id: &str) -> PathBuf {
-        self.0.join(format!("{id}{STORED}"))
+    fn stored_marker(&self, id: &str) -> PathBuf {
+        self.0.join(format!("{id}{STORED_EXTENSION}"))
     }
 
     /// Notes that a backup is in the store.
@@ -72,20 +65,20 @@ impl BackupDir {
     /// # Errors
     /// A disk error. Then the backup is uploaded again.
     pub fn note_stored(&self, id: &str) -> Result<(), FsError> {
-        fs::write_atomic(&self.mark(id), b"", 0o600)
+        fs::write_atomic(&self.stored_marker(id), b"", 0o600)
     }
 
     /// Whether this machine put a backup into the store.
     pub fn is_stored(&self, id: &str) -> bool {
-        fs::known_there(&self.mark(id)).assume_absent("it is then uploaded again").is_some()
+        fs::known_there(&self.stored_marker(id)).assume_absent("the backup is then uploaded again").is_some()
     }
 
     /// The names of all files that look like backups.
     pub fn names(&self) -> Vec<String> {
         let mut names = fs::known_names(&self.0)
-            .assume_absent("it only tells when to list and prune")
+            .assume_absent("the names only decide when to list, prune or wait")
             .unwrap_or_default();
-        names.retain(|name| name.ends_with(END));
+        names.retain(|name| name.ends_with(BACKUP_EXTENSION));
         names.sort();
         names
     }
@@ -96,14 +89,16 @@ impl BackupDir {
         let mut found: Vec<(About, u64)> = names
             .iter()
             .filter_map(|name| {
-                let path = self.path(name.strip_suffix(END)?)?;
-                let size =
-                    fs::known_metadata(&path).assume_absent("it is then neither offered nor pruned")?.len();
+                let path = self.path(name.strip_suffix(BACKUP_EXTENSION)?)?;
+                let size = fs::known_metadata(&path)
+                    .assume_absent("the backup is then neither offered nor pruned")?
+                    .len();
                 Some((pack::about(&path).ok()?, size)).filter(|(about, _)| name.starts_with(&about.id))
             })
             .collect();
 
-        // Group the backups by CA, and order the groups by their last backup. Ranks compare only within one group.
+        // A backup's rank orders it only among those with the same CA: one cluster and its restores. So group the
+        // backups by CA, and order the groups by the time of their last backup.
         found.sort_by_key(|(about, _)| about.taken_unix);
         rule::inherit_recoveries(found.iter_mut().map(|(about, _)| about));
         let last_taken: BTreeMap<CaHash, i64> =
@@ -114,35 +109,40 @@ impl BackupDir {
         Known::Yes(found)
     }
 
-    /// Deletes the expired backups of the cluster with this CA and of its restores, except the one in `never`.
+    /// Deletes the expired backups of the cluster with this CA and of its restores, apart from `except`.
     /// Returns their IDs. Backups of other clusters stay, whatever their age.
-    pub fn prune(&self, ca: &CaHash, now_unix: i64, never: Option<&str>) -> Vec<String> {
+    pub fn prune(&self, ca: &CaHash, now_unix: i64, except: Option<&str>) -> Vec<String> {
         let Known::Yes(found) = self.list() else { return Vec::new() };
         let with_this_ca: Vec<About> =
             found.into_iter().map(|(about, _)| about).filter(|about| about.ca == *ca).collect();
         let kept = rule::kept(&with_this_ca, now_unix);
-        let expired =
-            with_this_ca.iter().filter(|about| !kept.contains(about.id.as_str()) && never != Some(&about.id));
-        expired
-            .filter(|about| self.path(&about.id).is_some_and(|path| fs::remove(&path).is_ok()))
-            .inspect(|about| drop(fs::remove(&self.mark(&about.id))))
-            .map(|about| about.id.clone())
-            .collect()
+        let expired = with_this_ca
+            .iter()
+            .filter(|about| !kept.contains(about.id.as_str()) && except != Some(&about.id));
+        let mut deleted = Vec::new();
+        for about in expired {
+            if self.path(&about.id).is_some_and(|path| fs::remove(&path).is_ok()) {
+                drop(fs::remove(&self.stored_marker(&about.id)));
+                deleted.push(about.id.clone());
+            }
+        }
+        deleted
     }
 
     /// Checks that the disk has room for `bytes` more bytes.
     pub fn has_room(&self, bytes: u64) -> anyhow::Result<()> {
-        let place =
-            self.0.ancestors().find(|place| !fs::known_metadata(place).is_absent()).unwrap_or(Path::new("/"));
-        let Ok(disk) = nix::sys::statvfs::statvfs(place) else { return Ok(()) };
+        let dir =
+            self.0.ancestors().find(|dir| !fs::known_metadata(dir).is_absent()).unwrap_or(Path::new("/"));
+        let Ok(disk) = nix::sys::statvfs::statvfs(dir) else { return Ok(()) };
         let size = disk.fragment_size();
-        let (free, all) = (disk.blocks_available() * size, disk.blocks() * size);
-        let reserve = FREE.0.min(all / 100 * FREE.1);
+        let free = disk.blocks_available() * size;
+        let total = disk.blocks() * size;
+        let reserve = RESERVE_BYTES.min(total / 100 * RESERVE_PERCENT);
         let mib = |bytes: u64| bytes >> 20;
         anyhow::ensure!(
             free.saturating_sub(bytes) >= reserve,
             "{} has {} MiB free; {} MiB are needed, and {} MiB stay free for k3s",
-            place.display(),
+            dir.display(),
             mib(free),
             mib(bytes).max(1),
             mib(reserve)

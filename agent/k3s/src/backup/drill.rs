@@ -36,16 +36,16 @@ use crate::passwords::PasswordHistory;
 use crate::service::logtext;
 use crate::{Paths, loopback};
 
-/// Name of the service. It must not begin with `k3s`, or k3s's own scripts would treat it as theirs.
+/// The drill's service. Its name must not begin with `k3s`, or k3s's own scripts would treat it as theirs.
 pub const SERVICE: &str = "muster-drill";
 /// A rehearsal has a sandbox of its own, because the agent may test a backup at the same time.
-const REHEARSAL: &str = "muster-rehearsal";
+const REHEARSAL_SERVICE: &str = "muster-rehearsal";
 /// The timeout of a drill, to which a large backup adds the time for copying it.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The least time that a rehearsal gets.
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(90);
-/// Memory that must be free for a rehearsal of flags, in MiB. It also starts the controllers or the kubelet.
-const FREE_MIB_IF_EMPTY: u64 = 700;
+/// The memory that a rehearsal without a backup needs. It has no data, but may start the controllers or the kubelet.
+const EMPTY_SANDBOX_MIB: u64 = 700;
 /// Room for the programs that a release unpacks, which are about 250 MB.
 const PROGRAMS_BYTES: u64 = 400 << 20;
 /// Objects that are counted, by the kind that etcd has and the path of the API.
@@ -109,23 +109,23 @@ pub async fn run(
     let _lock = lock_sandbox(&settings.state_dir, SERVICE).await?;
 
     let (began, at_unix) = (clock::now(), clock::wall_seconds());
-    let tried = in_sandbox(settings, Some(Backup { finder, id, peers }), init, None).await;
+    let outcome = run_in_sandbox(settings, Some(Backup { finder, id, peers }), init, None).await;
     let seconds = (clock::now() - began).as_secs();
-    let (objects, failed) = match tried {
+    let (objects, failed) = match outcome {
         Ok(objects) => (objects, None),
         // This machine could not run the drill. Unless it was only overloaded, verify the backup without k3s.
-        Err(Attempt::Unfit(cause)) if cause.is::<Starved>() => return Err(cause),
-        Err(Attempt::Unfit(cause)) => match verify_copy(finder, id, peers).await {
+        Err(SandboxFailure::CannotTest(cause)) if cause.is::<Starved>() => return Err(cause),
+        Err(SandboxFailure::CannotTest(cause)) => match verify_copy(finder, id, peers).await {
             Ok(objects) => {
                 VERIFIED.replace(&settings.state_dir, &at_unix)?;
                 bail!(
                     "{cause:#}. Muster has verified it without k3s instead: its checksums are right, and its database has all {objects} objects"
                 );
             }
-            Err(Attempt::Unfit(_)) => return Err(cause),
-            Err(Attempt::Bad(damage)) => (0, Some(damage)),
+            Err(SandboxFailure::CannotTest(_)) => return Err(cause),
+            Err(SandboxFailure::Bad(damage)) => (0, Some(damage)),
         },
-        Err(Attempt::Bad(cause)) => (0, Some(cause)),
+        Err(SandboxFailure::Bad(cause)) => (0, Some(cause)),
     };
     let drilled = DrillResult { id: id.to_owned(), at_unix, objects, seconds, failed };
     LAST.replace(&settings.state_dir, &drilled)?;
@@ -133,17 +133,17 @@ pub async fn run(
 }
 
 /// Checks a backup's checksums and database without starting k3s. Returns the number of its objects.
-async fn verify_copy(finder: &Finder, id: &str, peers: &[SocketAddr]) -> Result<u64, Attempt> {
-    let room = finder.backup_dir.scratch_dir()?;
-    let file = finder.find_copy(id, peers, room.path()).await?;
+async fn verify_copy(finder: &Finder, id: &str, peers: &[SocketAddr]) -> Result<u64, SandboxFailure> {
+    let scratch = finder.backup_dir.scratch_dir()?;
+    let file = finder.find_copy(id, peers, scratch.path()).await?;
     let key = finder.key.clone();
 
     let verify = move || {
-        let (about, manifest) = match pack::open(&file, &key, Some(room.path())) {
+        let (about, manifest) = match pack::open(&file, &key, Some(scratch.path())) {
             Err(PackError::Io(error)) => return Err(error.into()),
             opened => opened.map_err(bad)?,
         };
-        verify_database(room.path(), &about, &manifest).map_err(bad)?;
+        verify_database(scratch.path(), &about, &manifest).map_err(bad)?;
         Ok(manifest.objects.values().sum())
     };
     tokio::task::spawn_blocking(verify).await?
@@ -161,11 +161,13 @@ pub async fn rehearse(
     init: &dyn Init,
     rehearsals: [&Rehearsal; 2],
 ) -> anyhow::Result<Option<String>> {
-    let _lock = lock_sandbox(&settings.state_dir, REHEARSAL).await?;
+    let _lock = lock_sandbox(&settings.state_dir, REHEARSAL_SERVICE).await?;
 
+    // Arguments that need the machine's files or addresses cannot work in the sandbox. So first check, without
+    // data, that k3s at least knows their names.
     let [changed, _] = rehearsals;
     if changed.checks_names()
-        && let (Some(cause), _) = try_rehearsal(settings, None, init, &changed.with_local_arguments()).await?
+        && let Some(cause) = try_rehearsal(settings, None, init, &changed.with_local_arguments()).await?
         && is_refused_argument(&cause)
     {
         return Ok(Some(cause));
@@ -186,7 +188,7 @@ pub async fn rehearse_flags(
     init: &dyn Init,
     flags: &Rehearsal,
 ) -> anyhow::Result<Option<String>> {
-    let _lock = lock_sandbox(&settings.state_dir, REHEARSAL).await?;
+    let _lock = lock_sandbox(&settings.state_dir, REHEARSAL_SERVICE).await?;
 
     match (rehearse_control_plane(settings, init, flags).await?, flags.of_node()) {
         (None, Some(node)) => rehearse_node(settings, init, &node).await,
@@ -194,13 +196,14 @@ pub async fn rehearse_flags(
     }
 }
 
-/// Returns the cause if the kubelet or kube-proxy refuses an argument other than the sentinel `LAST_ARGUMENT`.
+/// Returns the cause if the kubelet or kube-proxy refuses one of the operator's arguments. The run always fails,
+/// because the last argument is the invalid `LAST_ARGUMENT`. If that one is refused, all others were accepted.
 async fn rehearse_node(
     settings: &Settings,
     init: &dyn Init,
     node: &Rehearsal,
 ) -> anyhow::Result<Option<String>> {
-    let cause = try_rehearsal(settings, None, init, node).await?.0.unwrap_or_default();
+    let cause = try_rehearsal(settings, None, init, node).await?.unwrap_or_default();
     ensure!(is_refused_argument(&cause), "the kubelet has not read its arguments: {cause}");
 
     Ok(Some(cause).filter(|cause| !cause.contains(LAST_ARGUMENT)))
@@ -215,12 +218,12 @@ async fn rehearse_control_plane(
     init: &dyn Init,
     flags: &Rehearsal,
 ) -> anyhow::Result<Option<String>> {
-    let whole = flags.with_local_arguments();
-    if !whole.starts_k3s() {
+    let with_local = flags.with_local_arguments();
+    if !with_local.starts_k3s() {
         return Ok(None);
     }
 
-    let (Some(cause), _) = try_rehearsal(settings, None, init, &whole).await? else { return Ok(None) };
+    let Some(cause) = try_rehearsal(settings, None, init, &with_local).await? else { return Ok(None) };
     if is_refused_argument(&cause) {
         return Ok(Some(cause));
     }
@@ -232,20 +235,18 @@ async fn rehearse_control_plane(
     compare_rehearsals(settings, None, init, [flags, &Rehearsal::default()]).await
 }
 
-/// Runs one rehearsal. Returns the cause if k3s failed, and how long the run took.
+/// Runs one rehearsal. Returns the cause if k3s failed.
 async fn try_rehearsal(
     settings: &Settings,
     backup: Option<Backup<'_>>,
     init: &dyn Init,
     rehearsal: &Rehearsal,
-) -> anyhow::Result<(Option<String>, Duration)> {
-    let began = clock::now();
-    let failure = match in_sandbox(settings, backup, init, Some(rehearsal)).await {
-        Ok(_) => None,
-        Err(Attempt::Bad(cause)) => Some(cause),
-        Err(Attempt::Unfit(cause)) => return Err(cause),
-    };
-    Ok((failure, clock::now() - began))
+) -> anyhow::Result<Option<String>> {
+    match run_in_sandbox(settings, backup, init, Some(rehearsal)).await {
+        Ok(_) => Ok(None),
+        Err(SandboxFailure::Bad(cause)) => Ok(Some(cause)),
+        Err(SandboxFailure::CannotTest(cause)) => Err(cause),
+    }
 }
 
 /// Runs the changed k3s. If it fails, runs the current one as a control, to rule out the sandbox and a slow
@@ -254,13 +255,19 @@ async fn compare_rehearsals(
     settings: &Settings,
     backup: Option<Backup<'_>>,
     init: &dyn Init,
-    [changed, today]: [&Rehearsal; 2],
+    [changed, current]: [&Rehearsal; 2],
 ) -> anyhow::Result<Option<String>> {
-    let (Some(cause), took) = try_rehearsal(settings, backup, init, changed).await? else { return Ok(None) };
-    let (failure, usual) = try_rehearsal(settings, backup, init, today).await?;
-    failure.map_or(Ok(()), |cause| Err(anyhow!("the sandbox fails without the change, too: {cause}")))?;
-    let limit = find_rehearsal_timeout(settings);
-    ensure!(took < limit || usual * 2 < limit, "this machine is too slow for it: {cause}");
+    let began = clock::now();
+    let Some(cause) = try_rehearsal(settings, backup, init, changed).await? else { return Ok(None) };
+    let control_began = clock::now();
+    if let Some(cause) = try_rehearsal(settings, backup, init, current).await? {
+        bail!("the sandbox fails without the change, too: {cause}");
+    }
+    let control_took = clock::now() - control_began;
+    let timeout = find_rehearsal_timeout(settings);
+    // A timeout counts against the change only if the control needed less than half of the time.
+    let failed_before_timeout = control_began - began < timeout;
+    ensure!(failed_before_timeout || control_took * 2 < timeout, "this machine is too slow for it: {cause}");
     Ok(Some(cause))
 }
 
@@ -278,39 +285,40 @@ fn find_drill_timeout(sandbox: &Path) -> Duration {
 }
 
 fn service(rehearsal: Option<&Rehearsal>) -> &'static str {
-    if rehearsal.is_some() { REHEARSAL } else { SERVICE }
+    if rehearsal.is_some() { REHEARSAL_SERVICE } else { SERVICE }
 }
 
-async fn in_sandbox(
+/// Runs a drill, or the `rehearsal` if there is one, and cleans up. Returns the number of objects counted.
+async fn run_in_sandbox(
     settings: &Settings,
     backup: Option<Backup<'_>>,
     init: &dyn Init,
     rehearsal: Option<&Rehearsal>,
-) -> Result<u64, Attempt> {
+) -> Result<u64, SandboxFailure> {
     if init.kind() != InitKind::Systemd {
         return Err(anyhow!("the sandbox needs systemd").into());
     }
     let sandbox = settings.state_dir.join(if rehearsal.is_some() { "rehearsal" } else { "drill" });
     // An interrupted command leaves its sandbox running. There may be no such unit.
     let _ = init.stop(service(rehearsal), Duration::from_secs(30)).await;
-    let tried = attempt(settings, backup, init, &sandbox, rehearsal).await;
+    let outcome = prepare_and_run(settings, backup, init, &sandbox, rehearsal).await;
     // In any case the copy is deleted.
     let stopped = init.stop(service(rehearsal), Duration::from_secs(30)).await;
     // Stopping the unit while it still counts objects fails it, and systemd would then call the machine degraded.
     init.forget_failure(service(rehearsal)).await;
     fs::remove_tree(&sandbox)?;
-    tried.and_then(|objects| Ok(stopped.map(|()| objects)?))
+    outcome.and_then(|objects| Ok(stopped.map(|()| objects)?))
 }
 
-/// The first fatal line that k3s has logged after `mark`, the line with which this run began.
-fn find_fatal_line(log: &str, mark: &str) -> Option<String> {
-    let is_end = |line: &&str| {
+/// The first fatal line that k3s has logged after `start_line`, the line with which this run began.
+fn find_fatal_line(log: &str, start_line: &str) -> Option<String> {
+    let is_fatal = |line: &&str| {
         logtext::classify(line).is_some_and(|found| {
             matches!(found.rule, Rule::K3sComponentArgument | Rule::K3sFilesNewer | Rule::K3sFatal)
         })
     };
-    let line = log.lines().rev().take_while(|line| !line.contains(mark)).filter(is_end).last();
-    line.filter(|_| log.contains(mark)).map(logtext::clean)
+    let line = log.lines().rev().take_while(|line| !line.contains(start_line)).filter(is_fatal).last();
+    line.filter(|_| log.contains(start_line)).map(logtext::clean)
 }
 
 /// The address of the sandbox's API, and the number of objects of each kind that it must have.
@@ -327,35 +335,36 @@ enum Counted {
     Err(String),
 }
 
-/// Why an attempt counted no objects.
-enum Attempt {
+/// Why a run in the sandbox counted no objects.
+enum SandboxFailure {
     /// This machine cannot test it now.
-    Unfit(anyhow::Error),
-    /// The backup cannot be restored.
+    CannotTest(anyhow::Error),
+    /// The backup, or the change that is rehearsed, is at fault.
     Bad(String),
 }
 
 /// Any other error says nothing about the backup.
-impl<E: Into<anyhow::Error>> From<E> for Attempt {
+impl<E: Into<anyhow::Error>> From<E> for SandboxFailure {
     fn from(cause: E) -> Self {
-        Self::Unfit(cause.into())
+        Self::CannotTest(cause.into())
     }
 }
 
-fn bad(cause: impl std::fmt::Display) -> Attempt {
-    Attempt::Bad(format!("{cause:#}"))
+fn bad(cause: impl std::fmt::Display) -> SandboxFailure {
+    SandboxFailure::Bad(format!("{cause:#}"))
 }
 
-async fn attempt(
+async fn prepare_and_run(
     settings: &Settings,
     backup: Option<Backup<'_>>,
     init: &dyn Init,
     sandbox: &Path,
     rehearsal: Option<&Rehearsal>,
-) -> Result<u64, Attempt> {
-    let rehearsal_limit = rehearsal.map(|_| find_rehearsal_timeout(settings));
+) -> Result<u64, SandboxFailure> {
+    let rehearsal_timeout = rehearsal.map(|_| find_rehearsal_timeout(settings));
     let id = backup.map_or("none", |backup| backup.id);
-    let mark = format!("k3s starts on backup {id}, {} ms after the boot", clock::since_boot().as_millis());
+    let start_line =
+        format!("k3s starts on backup {id}, {} ms after the boot", clock::since_boot().as_millis());
     fs::remove_tree(sandbox)?;
     fs::create_directory(sandbox, 0o700)?;
     // A drill prefers a remote copy of the backup, because a restore after a disaster depends on those.
@@ -368,40 +377,42 @@ async fn attempt(
         }
         (None, _) => None,
     };
-    let (tried, start_line) = (rehearsal.cloned(), mark.clone());
-    let (settings, place) = (settings.clone(), sandbox.to_owned());
-    let laid = tokio::task::spawn_blocking(move || {
-        let data = match found {
-            Some((finder, file)) => unpack(&settings, &finder, &file, &place, tried.as_ref())?,
-            None => SandboxData::empty()?,
-        };
-        lay_out(&settings, data, &place, tried.as_ref(), &start_line)
-    })
-    .await;
-    let free = laid??;
-    let limit = rehearsal_limit.unwrap_or_else(|| find_drill_timeout(sandbox));
+    let write_files = {
+        let (settings, sandbox) = (settings.clone(), sandbox.to_owned());
+        let (rehearsal, start_line) = (rehearsal.cloned(), start_line.clone());
+        move || {
+            let data = match found {
+                Some((finder, file)) => unpack(&settings, &finder, &file, &sandbox, rehearsal.as_ref())?,
+                None => SandboxData::empty()?,
+            };
+            write_sandbox_files(&settings, data, &sandbox, rehearsal.as_ref(), &start_line)
+        }
+    };
+    let free = tokio::task::spawn_blocking(write_files).await??;
+    let timeout = rehearsal_timeout.unwrap_or_else(|| find_drill_timeout(sandbox));
     init.reload().await?;
     tracing::info!(id, free_mib = free, "a backup is tried in a sandbox");
 
     let load = Load::read();
-    match start_and_count(init, sandbox, rehearsal, &mark, limit, free).await {
+    match start_and_count(init, sandbox, rehearsal, &start_line, timeout, free).await {
         // Only a drill checks the load, because a rehearsal's control run already reveals a slow machine.
-        Err(Attempt::Bad(cause)) if rehearsal.is_none() && Load::read().was_starved_since(&load) => {
+        Err(SandboxFailure::Bad(cause)) if rehearsal.is_none() && Load::read().was_starved_since(&load) => {
             Err(Starved(cause).into())
         }
         result => result,
     }
 }
 
-/// Starts the sandbox, and waits for its count of objects. `free` is the memory that was free before, in MiB.
+/// Starts the sandbox, and waits until `count`, which the unit runs next to k3s, has written its result. `free` is
+/// the memory that was free before, in MiB.
 async fn start_and_count(
     init: &dyn Init,
     sandbox: &Path,
     rehearsal: Option<&Rehearsal>,
-    mark: &str,
-    limit: Duration,
+    start_line: &str,
+    timeout: Duration,
     free: u64,
-) -> Result<u64, Attempt> {
+) -> Result<u64, SandboxFailure> {
     let service = service(rehearsal);
     // Note when the unit last failed, so that an old failure does not count for this run.
     let old_failure = match init.state(service).await {
@@ -409,9 +420,9 @@ async fn start_and_count(
         _ => None,
     };
     init.start(service).await?;
-    let until = clock::now() + limit;
+    let deadline = clock::now() + timeout;
     let counted = sandbox.join("counted.json");
-    while clock::now() < until {
+    while clock::now() < deadline {
         let state = init.state(service).await;
         let failure = state
             .yes()
@@ -429,26 +440,26 @@ async fn start_and_count(
         {
             return match serde_json::from_str(&text)? {
                 Counted::Ok(objects) => Ok(objects),
-                Counted::Err(cause) => Err(Attempt::Bad(cause)),
+                Counted::Err(cause) => Err(SandboxFailure::Bad(cause)),
             };
         }
         // Check the log too, because systemd may still wait for the count although k3s has exited.
         let may_have_ended = rehearsal.is_some() || this_run.is_some_and(|state| state.result == "exit-code");
         if may_have_ended
             && let Known::Yes(log) = init.tail(service, 1_000).await
-            && let Some(words) = find_fatal_line(&log, mark)
+            && let Some(fatal_line) = find_fatal_line(&log, start_line)
         {
-            return Err(Attempt::Bad(format!("k3s has ended: {words}")));
+            return Err(SandboxFailure::Bad(format!("k3s has ended: {fatal_line}")));
         }
         if failure.is_some() {
             let log = init.tail(service, 3).await;
             let log = log.yes().map(|log| Vec::from_iter(log.lines().map(logtext::clean)).join("; "));
             let log = log.unwrap_or_default();
-            return Err(Attempt::Bad(format!("k3s did not start with it: {log}")));
+            return Err(SandboxFailure::Bad(format!("k3s did not start with it: {log}")));
         }
         tokio::time::sleep(Duration::from_millis(if rehearsal.is_some() { 1_000 } else { 250 })).await;
     }
-    Err(Attempt::Bad(format!("its API did not answer within {} s", limit.as_secs())))
+    Err(SandboxFailure::Bad(format!("its API did not answer within {} s", timeout.as_secs())))
 }
 
 /// The data on which k3s starts in a sandbox.
@@ -464,8 +475,8 @@ struct SandboxData {
 
 impl SandboxData {
     fn empty() -> anyhow::Result<Self> {
-        let free_mib = require_memory(FREE_MIB_IF_EMPTY)?;
-        Ok(Self { needed_mib: FREE_MIB_IF_EMPTY, free_mib, ..Self::default() })
+        let free_mib = require_memory(EMPTY_SANDBOX_MIB)?;
+        Ok(Self { needed_mib: EMPTY_SANDBOX_MIB, free_mib, ..Self::default() })
     }
 }
 
@@ -482,7 +493,7 @@ fn unpack(
     file: &Path,
     sandbox: &Path,
     rehearsal: Option<&Rehearsal>,
-) -> Result<SandboxData, Attempt> {
+) -> Result<SandboxData, SandboxFailure> {
     let open = sandbox.join("open");
     fs::create_directory(&open, 0o700)?;
     let (_, manifest) = pack::open(file, &finder.key, Some(&open)).map_err(bad)?;
@@ -491,8 +502,8 @@ fn unpack(
     let needed = sandbox_limits::estimate_memory_mib(length);
     // A quarter of the free memory stays with the machine's own work.
     let free = require_memory(needed * 4 / 3)?;
-    let unpacks = rehearsal.is_some_and(|rehearsal| rehearsal.binary.is_some());
-    finder.backup_dir.has_room(length * 3 + if unpacks { PROGRAMS_BYTES } else { 0 })?;
+    let unpacks_programs = rehearsal.is_some_and(|rehearsal| rehearsal.binary.is_some());
+    finder.backup_dir.has_room(length * 3 + if unpacks_programs { PROGRAMS_BYTES } else { 0 })?;
     let target = sandbox.join("snapshot");
     let to = fs::create_new(&target)?;
     let history = PasswordHistory::of(settings);
@@ -507,17 +518,18 @@ fn unpack(
 }
 
 /// Writes the files of the sandbox. Returns how many MiB of memory are free.
-fn lay_out(
+fn write_sandbox_files(
     settings: &Settings,
     data: SandboxData,
     sandbox: &Path,
     rehearsal: Option<&Rehearsal>,
-    mark: &str,
-) -> Result<u64, Attempt> {
+    start_line: &str,
+) -> Result<u64, SandboxFailure> {
     let SandboxData { snapshot_bytes, objects, flags, needed_mib, free_mib } = data;
     let mut paths = Paths::of(settings);
     if let Some(binary) = rehearsal.and_then(|rehearsal| rehearsal.binary.clone()) {
-        // Another release unpacks its programs into the sandbox.
+        // The unit mounts the programs that k3s has unpacked in `data_dir`. Name a directory that does not exist, so
+        // that the other release unpacks its own into the sandbox.
         (paths.binary, paths.data_dir) = (binary, sandbox.join("none"));
     }
     let history = PasswordHistory::of(settings);
@@ -528,7 +540,7 @@ fn lay_out(
     let secret = |name: &str, text: &Secret| file(sandbox.join(name), format!("{}\n", text.expose()), 0o600);
     let program = std::env::current_exe()?;
     let memory_mib = sandbox_limits::choose_memory_mib(needed_mib, free_mib);
-    let unit = unit(&paths, sandbox, &program, settings, memory_mib, mark, snapshot_bytes.is_some());
+    let unit = unit(&paths, sandbox, &program, settings, memory_mib, start_line, snapshot_bytes.is_some());
     let length = snapshot_bytes.unwrap_or_default();
     let files = [
         secret("token", &passwords.server),
@@ -551,11 +563,11 @@ fn free_mib() -> Option<u64> {
 /// For each pod CIDR: its family as a flag of `ip`, and an address and a gateway from the documentation ranges.
 fn addresses(cluster_cidr: &str) -> Vec<(&'static str, &'static str, &'static str)> {
     let is_ipv6 = |network: &str| network.contains(':');
-    let one = |network: &str| match is_ipv6(network) {
+    let choose = |network: &str| match is_ipv6(network) {
         true => ("-6", "2001:db8::1", "2001:db8::2"),
         false => ("-4", "192.0.2.1", "192.0.2.2"),
     };
-    cluster_cidr.split(',').map(one).collect()
+    cluster_cidr.split(',').map(choose).collect()
 }
 
 /// k3s's configuration: an API server over etcd, without any component that acts on the objects.
@@ -603,9 +615,10 @@ fn config(
     }
     if rehearsal.is_some_and(Rehearsal::is_of_node) {
         keys["disable-agent"] = Value::Bool(false);
-        // It works on every file system, and no container runs.
+        // The native snapshotter works on every file system, and no container runs here.
         keys["snapshotter"] = json!("native");
-        // Without flannel, containerd must write to /etc/cni. Flannel waits for a Node, and so never starts.
+        // With the backend "none", containerd would write to the read-only /etc/cni. Flannel itself never starts,
+        // because it waits for a Node.
         keys["flannel-backend"] = json!("host-gw");
     }
     flags.add_to(&mut keys);
@@ -621,7 +634,7 @@ fn unit(
     program: &Path,
     settings: &Settings,
     memory_mib: u64,
-    mark: &str,
+    start_line: &str,
     has_snapshot: bool,
 ) -> String {
     let (k3s, muster, at) = (unit_path(&paths.binary), unit_path(program), unit_path(sandbox));
@@ -673,7 +686,7 @@ TimeoutStopSec=20
 ExecStartPre=/usr/bin/env ip link add drill0 type veth peer name drill1
 ExecStartPre=/usr/bin/env ip link set drill0 up
 ExecStartPre=/usr/bin/env ip link set drill1 up
-{links}{restore}ExecStartPre=/usr/bin/env echo {mark}
+{links}{restore}ExecStartPre=/usr/bin/env echo {start_line}
 ExecStart={k3s} server {files}
 ExecStartPost={muster} backup count {at}
 ExecStopPost=-/usr/bin/env rm -rf {at}/open {at}/snapshot {at}/k3s/server
@@ -684,19 +697,20 @@ Restart=no
     )
 }
 
-/// Counts the objects of the API in this sandbox, and leaves the result there.
+/// Runs inside the sandbox, as `muster backup count`: counts the API's objects, and writes `counted.json`.
 pub async fn count(sandbox: &Path) -> anyhow::Result<()> {
-    let result = counted(sandbox).await.map_or_else(|cause| Counted::Err(format!("{cause:#}")), Counted::Ok);
+    let result =
+        count_objects(sandbox).await.map_or_else(|cause| Counted::Err(format!("{cause:#}")), Counted::Ok);
     Ok(fs::write_json(&sandbox.join("counted.json"), &result)?)
 }
 
-async fn counted(sandbox: &Path) -> anyhow::Result<u64> {
+async fn count_objects(sandbox: &Path) -> anyhow::Result<u64> {
     let text = fs::known_text(&sandbox.join("expected.json"));
     let text = text.yes().context("nobody said what is to be counted")?;
     let wanted: Expected = serde_json::from_str(text)?;
     let paths = Paths::new(&sandbox.join("k3s"), sandbox);
     let http = Http::new();
-    let until = clock::now() + find_drill_timeout(sandbox);
+    let deadline = clock::now() + find_drill_timeout(sandbox);
     let api = loop {
         let api = KubeReader::local(&http, K3sRole::Server, &paths, wanted.api);
         if let Known::Yes(api) = api
@@ -704,7 +718,7 @@ async fn counted(sandbox: &Path) -> anyhow::Result<u64> {
         {
             break api;
         }
-        ensure!(clock::now() < until, "its API is not ready");
+        ensure!(clock::now() < deadline, "its API is not ready");
         tokio::time::sleep(Duration::from_millis(250)).await;
     };
     let mut all = 0;

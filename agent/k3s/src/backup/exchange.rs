@@ -23,7 +23,6 @@ use muster_sys::edge::http::{Credentials, Http, HttpRequest};
 
 use super::BackupDir;
 
-/// The URL path of the backups.
 pub const PATH: &str = "/backups/";
 /// Longest transfer, whatever its size.
 pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(1_800);
@@ -53,10 +52,12 @@ fn answer<T>(
     let (Some(id), Some(key), &Method::GET) = (id, key, request.method()) else {
         return response(StatusCode::NOT_FOUND, "there are only backups\n");
     };
-    if challenges.verify(request, |challenge, proof| key.proves(&signed_text(challenge, id), proof)).is_none()
-    {
+    let verified =
+        challenges.verify(request, |challenge, proof| key.proves(&signed_text(challenge, id), proof));
+    if verified.is_none() {
         return challenges.issue();
     }
+    // Only the empty ID has no path here.
     let Some(path) = backup_dir.path(id) else { return answer_list(backup_dir) };
     match File::open(&path) {
         Ok(file) => Response::new(Body::from(tokio::fs::File::from_std(file))),
@@ -75,7 +76,7 @@ fn answer_list(backup_dir: &BackupDir) -> Response<Body> {
     }
 }
 
-async fn prove(
+async fn fetch_authorization(
     http: &Http,
     url: &str,
     id: &str,
@@ -91,7 +92,7 @@ pub async fn list(http: &Http, from: SocketAddr, key: &BackupKey) -> anyhow::Res
     const TIMEOUT: Duration = Duration::from_secs(2);
 
     let url = format!("http://{from}{PATH}");
-    let proof = prove(http, &url, "", key, TIMEOUT).await?;
+    let proof = fetch_authorization(http, &url, "", key, TIMEOUT).await?;
     let credentials = Credentials::Proof(&proof);
     let answer =
         http.get(&HttpRequest { credentials, ..HttpRequest::anonymous(&url, TIMEOUT, 64 << 10) }).await?;
@@ -109,22 +110,24 @@ pub async fn fetch(
     mut to: File,
 ) -> anyhow::Result<()> {
     let url = format!("http://{from}{PATH}{id}");
-    let proof = prove(http, &url, id, key, Duration::from_secs(10)).await?;
-    let (began, mut bytes, mut next_check_at) = (clock::now(), 0_u64, 0_u64);
+    let proof = fetch_authorization(http, &url, id, key, Duration::from_secs(10)).await?;
+    let began = clock::now();
+    let mut bytes = 0_u64;
+    let mut next_check_bytes = 0_u64;
     let mut write = |part: &[u8]| {
         bytes += part.len() as u64;
-        if bytes >= next_check_at {
-            next_check_at = bytes + CHECK_EVERY_BYTES;
+        if bytes >= next_check_bytes {
+            next_check_bytes = bytes + CHECK_EVERY_BYTES;
             backup_dir.has_room(CHECK_EVERY_BYTES).map_err(std::io::Error::other)?;
         }
         to.write_all(part)?;
         // Return how long to pause, to stay within the rate limit.
-        let taken = clock::now() - began;
-        Ok(Duration::from_millis(bytes * 1_000 / MAX_BYTES_PER_SECOND).saturating_sub(taken))
+        let elapsed = clock::now() - began;
+        Ok(Duration::from_millis(bytes * 1_000 / MAX_BYTES_PER_SECOND).saturating_sub(elapsed))
     };
     let credentials = Credentials::Proof(&proof);
-    let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, CONNECTION_TIMEOUT, 4_096) };
-    let answer = http.stream(&ask, None, &mut write).await?;
+    let request = HttpRequest { credentials, ..HttpRequest::anonymous(&url, CONNECTION_TIMEOUT, 4_096) };
+    let answer = http.stream(&request, None, &mut write).await?;
     anyhow::ensure!(answer.status == 200, "{url} answers {}: {}", answer.status, answer.excerpt());
     Ok(to.sync_all()?)
 }

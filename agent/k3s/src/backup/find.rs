@@ -12,14 +12,12 @@ use muster_sys::edge::http::Http;
 use super::store::Store;
 use super::{BackupDir, exchange};
 
-/// Looks for backups.
 #[derive(Clone)]
 pub struct Finder {
     /// This machine's backups.
     pub backup_dir: BackupDir,
     /// The key that decrypts backups.
     pub key: BackupKey,
-    /// The store, if there is one.
     pub store: Option<Arc<Store>>,
     /// The client for fetching from other machines.
     pub http: Arc<Http>,
@@ -35,36 +33,35 @@ impl Finder {
         }
     }
 
-    /// Like [`Finder::find`], but prefers a copy from another place, to check that copies are good.
+    /// Like [`Finder::find`], but prefers a copy from a peer or the store, so that a test covers those copies.
     pub async fn find_copy(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
-        let here = self.find_local(id)?;
-        self.fetched(id, peers, scratch).await.or_else(|error| here.ok_or(error))
+        let local_path = self.find_local(id)?;
+        self.fetched(id, peers, scratch).await.or_else(|error| local_path.ok_or(error))
     }
 
     fn find_local(&self, id: &str) -> anyhow::Result<Option<PathBuf>> {
         let path = self.backup_dir.path(id).with_context(|| format!("{id} is no name of a backup"))?;
-        Ok(fs::known_there(&path)
-            .assume_absent("it is then fetched from elsewhere")
-            .is_some()
-            .then_some(path))
+        let exists =
+            fs::known_there(&path).assume_absent("the backup is then fetched from elsewhere").is_some();
+        Ok(exists.then_some(path))
     }
 
     /// Fetches a copy from the first of these peers that delivers it, or else from the store.
     pub async fn fetched(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
         let file = scratch.join("backup");
-        let mut failed = anyhow!("no machine that answers has it");
-        for at in peers {
+        let mut last_error = anyhow!("no machine that answers has it");
+        for peer in peers {
             fs::remove(&file)?;
             let to = fs::create_new(&file)?;
-            match exchange::fetch(&self.http, *at, id, &self.key, &self.backup_dir, to).await {
+            match exchange::fetch(&self.http, *peer, id, &self.key, &self.backup_dir, to).await {
                 Ok(()) => return Ok(file),
-                Err(cause) => failed = cause,
+                Err(cause) => last_error = cause,
             }
         }
-        let Some(store) = &self.store else { return Err(failed) };
+        let Some(store) = &self.store else { return Err(last_error) };
         let stored = store.list().await?;
-        let stored = stored.into_iter().rev().find(|one| one.id == id);
-        let stored = stored.with_context(|| format!("{failed:#}, and it is not in the bucket"))?;
+        let stored = stored.into_iter().rev().find(|backup| backup.id == id);
+        let stored = stored.with_context(|| format!("{last_error:#}, and it is not in the bucket"))?;
         self.backup_dir.has_room(stored.bytes)?;
         fs::remove(&file)?;
         let mut to = fs::create_new(&file)?;

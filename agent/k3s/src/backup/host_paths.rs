@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use memchr::memmem::find;
 
 const VOLUMES: &[u8] = b"/registry/persistentvolumes/";
-/// An operator who has created a volume by hand has chosen its type.
+/// Only volumes that local-path has provisioned are changed. A volume created by hand keeps its operator's choice.
 const SIGNS_OF_PROVISIONER: [&[u8]; 2] = [b"pv.kubernetes.io/provisioned-by", b"local-path"];
 
 /// The type in each encoding of the API server, and a replacement of the same length, so that the enclosing messages

@@ -1,6 +1,6 @@
 //! Makes a backup on a server: downloads and checks etcd's snapshot, adds the operator's configuration files,
 //! encrypts both, and reads the result back. With an external database, the backup has only the files. A sequence
-//! number orders the backups, and a `Certificate` is the record of the cluster's founding.
+//! number orders the backups. `Certificate` is the cluster's birth certificate.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -33,13 +33,11 @@ use crate::config::memory_reserve;
 use crate::etcd::EtcdReader;
 use crate::passwords::PasswordHistory;
 
-/// Limits for configuration files.
-const MAX_BYTES: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_FILES: usize = 500;
-/// The timeout for listing the store (the bucket), which must not prevent a backup if it hangs.
+/// The timeout for listing the store, which must not prevent a backup if it hangs.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Makes backups on this machine.
 #[derive(Clone)]
 pub struct BackupMaker {
     backup_dir: BackupDir,
@@ -57,18 +55,19 @@ pub struct BackupMaker {
     is_etcd_stopped: bool,
     store: Option<Arc<Store>>,
     /// The highest sequence number that another machine has reported.
-    reported: Arc<AtomicI64>,
+    reported_sequence: Arc<AtomicI64>,
 }
 
 impl BackupMaker {
     /// Creates a maker for the machine with this name. `None` on a machine with a worker token, because that
     /// token cannot decrypt backups.
     pub fn new(settings: &Settings, name: &str) -> Option<Self> {
-        let (key, token) = (settings.backup_key()?, settings.token.cluster()?.clone());
+        let key = settings.backup_key()?;
+        let token = settings.token.cluster()?.clone();
         let worker = Secret::new(settings.cluster_keys()?.worker_token.secret().to_owned());
         let passwords = PasswordHistory::of(settings);
-        let of_k3s = passwords.all().flat_map(|one| [one.server.clone(), one.agent.clone()]);
-        let secrets = of_k3s
+        let k3s_passwords = passwords.all().flat_map(|pair| [pair.server.clone(), pair.agent.clone()]);
+        let secrets = k3s_passwords
             .chain([worker, token.clone()])
             .chain(settings.previous_token.clone())
             .chain(token_history(&token))
@@ -85,7 +84,7 @@ impl BackupMaker {
             datastore: settings.k3s.datastore.clone(),
             is_etcd_stopped: false,
             store: None,
-            reported: Arc::default(),
+            reported_sequence: Arc::default(),
         })
     }
 
@@ -97,24 +96,24 @@ impl BackupMaker {
     /// Makes later sequence numbers continue after that of the newest backup in the status.
     pub fn follow(&self, status: &Status) {
         if let Some(sequence) = status.backup.as_ref().and_then(|backup| backup.sequence) {
-            self.reported.fetch_max(sequence, Ordering::Relaxed);
+            self.reported_sequence.fetch_max(sequence, Ordering::Relaxed);
         }
     }
 
     /// The sequence numbers of this cluster's backups: here, on other machines, and in the store.
     async fn list_sequences(&self, cluster: &ClusterId) -> Vec<i64> {
-        let here =
+        let local_backups =
             self.backup_dir.list().assume_absent("the clock then orders the backups").unwrap_or_default();
-        let ours = here.iter().filter(|(about, _)| about.cluster_id == *cluster);
-        let mut known: Vec<i64> = ours.map(|(about, _)| about.rank().sequence).collect();
-        known.push(self.reported.load(Ordering::Relaxed));
+        let of_this_cluster = local_backups.iter().filter(|(about, _)| about.cluster_id == *cluster);
+        let mut sequences: Vec<i64> = of_this_cluster.map(|(about, _)| about.rank().sequence).collect();
+        sequences.push(self.reported_sequence.load(Ordering::Relaxed));
 
         if let Some(store) = &self.store
             && let Ok(Ok(last)) = tokio::time::timeout(STORE_TIMEOUT, store.find_last_sequence(cluster)).await
         {
-            known.extend(last);
+            sequences.extend(last);
         }
-        known
+        sequences
     }
 
     /// A maker that copies etcd's database from the disk. k3s must be down.
@@ -135,7 +134,7 @@ impl BackupMaker {
         // Room for the snapshot and for the backup.
         self.backup_dir.has_room(size.saturating_mul(2))?;
         let scratch = self.backup_dir.scratch_dir()?;
-        let known = self.list_sequences(&certificate.cluster_id).await;
+        let sequences = self.list_sequences(&certificate.cluster_id).await;
         // Avoid two backups in one second: an older Muster orders them by name, and the names would sort randomly.
         let this_second = clock::utc_short(clock::wall_seconds());
         if self.backup_dir.names().iter().any(|name| name.starts_with(&this_second)) {
@@ -153,9 +152,10 @@ impl BackupMaker {
             }
             None => Some(self.snapshot(http, scratch.path(), size).await?),
         };
-        // List the PersistentVolumeClaims after the snapshot, so that even its newest one is included.
+        // List the PersistentVolumeClaims after the snapshot, so that the list includes all that the snapshot has.
         let manifest = Manifest { local_claims: self.locate_local_claims(http).await, ..Manifest::default() };
         let revisions = revision::FILE.read(&self.paths.state_dir).into_result()?;
+        // Three bytes for the name, and 16 for the salt.
         let random: [u8; 19] = clock::random()?;
         let about = About {
             id: rule::name(taken_unix, [random[0], random[1], random[2]]),
@@ -166,12 +166,13 @@ impl BackupMaker {
             taken_unix,
             by: self.name.clone(),
             why,
+            // etcd's revision, which `pack` reads from the snapshot.
             revision: 0,
             recovery,
             k3s: k3s.to_owned(),
             salt: hex::encode(&random[3..]),
             token: self.key.age(),
-            sequence: Some(next_sequence(taken_unix, known)),
+            sequence: Some(next_sequence(taken_unix, sequences)),
             key_mark: Some(self.key.mark()),
             settings: revisions.map(|revisions| revisions.settled_number()),
             reserves_memory: memory_reserve::is_on(&self.paths).yes() == Some(&true),
@@ -180,14 +181,14 @@ impl BackupMaker {
         tokio::task::spawn_blocking(move || maker.pack(&scratch, file.as_deref(), about, manifest)).await?
     }
 
-    /// The node of each claim with a local volume. `None` if the API does not answer, which must not prevent a
+    /// The node of each PVC with a local volume. `None` if the API does not answer, which must not prevent a
     /// backup.
     async fn locate_local_claims(&self, http: &Http) -> Option<BTreeMap<String, String>> {
         if self.is_etcd_stopped {
             return None;
         }
         let api = KubeReader::local(http, K3sRole::Server, &self.paths, self.api);
-        api.assume_absent("the backup then says that they are unknown")?.locate_local_claims().await.ok()
+        api.assume_absent("the backup then records no local volumes")?.locate_local_claims().await.ok()
     }
 
     /// Downloads a snapshot of etcd into `scratch`.
@@ -208,31 +209,32 @@ impl BackupMaker {
     ) -> anyhow::Result<About> {
         if let Some(file) = file {
             let length = snapshot::checked(file)?;
-            let seen = snapshot::summary(file, length)?;
-            (manifest.objects, manifest.tokens, about.revision) = (seen.objects, seen.tokens, seen.revision);
+            let summary = snapshot::summary(file, length)?;
+            (manifest.objects, manifest.tokens, about.revision) =
+                (summary.objects, summary.tokens, summary.revision);
         }
         anyhow::ensure!(
             manifest.opens_with(&self.passwords),
             "the snapshot is of another k3s token than this machine has"
         );
-        let whole = scratch.path().join("backup");
-        let to = fs::create_new(&whole)?;
+        let backup_file = scratch.path().join("backup");
+        let to = fs::create_new(&backup_file)?;
         let files = self.files(&mut manifest.omitted)?;
         if let Some((path, cause)) = manifest.omitted.first_key_value() {
             tracing::warn!(path, cause, all = manifest.omitted.len(), "files are left out of the backup");
         }
         pack::write(to, &about, &self.key, file, &files, manifest)?;
         // A backup that cannot be read again is worthless.
-        proven(&whole, &about.id, &about.cluster_id, &self.key)?;
-        self.backup_dir.put(&about.id, &whole)?;
+        proven(&backup_file, &about.id, &about.cluster_id, &self.key)?;
+        self.backup_dir.put(&about.id, &backup_file)?;
         Ok(about)
     }
 
     /// The operator's files for k3s and Muster, except those that contain a secret of the cluster or its database.
     fn files(&self, omitted: &mut BTreeMap<String, String>) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
         let mut secrets = self.secrets.clone();
-        // A short password may occur in any file by chance. So only its own file is left out, and files with
-        // the whole endpoint.
+        // The database's password may be short, and occur in any file by chance. So a file is left out for it only
+        // if it holds nothing but the password, or contains the database's whole URL.
         let database = self.datastore.as_ref().map(muster_database::database_address).transpose()?;
         secrets.extend(database.as_ref().map(DatabaseAddress::endpoint));
         let is_password = |content: &[u8]| {
@@ -246,8 +248,9 @@ impl BackupMaker {
             self.paths.config_dir(),
             self.paths.data_dir.join("server/manifests"),
         ];
-        let is_secret =
-            |content: &[u8]| is_password(content) || secrets.iter().any(|secret| holds(content, secret));
+        let is_secret = |content: &[u8]| {
+            is_password(content) || secrets.iter().any(|secret| contains_secret(content, secret))
+        };
         let mut files = collect(&roots, is_secret, omitted);
         // Save a change of settings that is still rolling out as failed, so that a restore does not apply it.
         if let Some(mut revisions) = revision::FILE.read(&self.paths.state_dir).into_result()? {
@@ -255,7 +258,7 @@ impl BackupMaker {
                 let cause =
                     "the cluster was restored from a backup that was made during this change".to_owned();
                 revisions = revisions.end(Err(Failure { machine: self.name.clone(), cause }));
-                // Lower its stage, so that this copy cannot win over the real outcome of that change.
+                // Machines adopt the copy with the higher stamp. Lower this one, so that the real outcome wins.
                 revisions.stamp.stage = Stage::Proposed;
             }
             files.push((revision::FILE.name.to_owned(), serde_json::to_vec(&revisions)?));
@@ -270,9 +273,11 @@ fn collect(
     is_secret: impl Fn(&[u8]) -> bool,
     omitted: &mut BTreeMap<String, String>,
 ) -> Vec<(String, Vec<u8>)> {
-    let (mut found, mut open) = (Vec::new(), roots.iter().rev().cloned().collect::<Vec<_>>());
-    while let Some(path) = open.pop() {
+    let mut found = Vec::new();
+    let mut pending: Vec<PathBuf> = roots.iter().rev().cloned().collect();
+    while let Some(path) = pending.pop() {
         let name = path.to_string_lossy().into_owned();
+        // `Absent` means nothing to save, and `Unknown` carries the reason why a file is omitted.
         let mut read = || {
             // Follow symbolic links only for the roots themselves.
             let entry = try_yes!(if roots.contains(&path) {
@@ -281,14 +286,17 @@ fn collect(
                 fs::known_entry(&path)
             });
             if entry.is_dir() {
-                open.extend(try_yes!(fs::known_names(&path)).iter().rev().map(|name| path.join(name)));
+                pending.extend(try_yes!(fs::known_names(&path)).iter().rev().map(|name| path.join(name)));
                 return Known::Absent;
             }
-            match (entry.is_file(), entry.len() <= MAX_BYTES, found.len() < MAX_FILES) {
-                (false, ..) => Known::unknown("", "it is not a regular file"),
-                (_, false, _) => Known::unknown("", "it is larger than 1 MiB"),
-                (.., false) => Known::unknown("", format!("a backup holds at most {MAX_FILES} files")),
-                _ => fs::known_bytes(&path),
+            if !entry.is_file() {
+                Known::unknown("", "it is not a regular file")
+            } else if entry.len() > MAX_FILE_BYTES {
+                Known::unknown("", "it is larger than 1 MiB")
+            } else if found.len() >= MAX_FILES {
+                Known::unknown("", format!("a backup holds at most {MAX_FILES} files"))
+            } else {
+                fs::known_bytes(&path)
             }
         };
         match read() {
@@ -301,7 +309,7 @@ fn collect(
     found
 }
 
-fn holds(content: &[u8], secret: &Secret) -> bool {
+fn contains_secret(content: &[u8], secret: &Secret) -> bool {
     memchr::memmem::find(content, secret.expose().as_bytes()).is_some()
 }
 

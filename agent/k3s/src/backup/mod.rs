@@ -1,10 +1,8 @@
 //! Backups of the cluster: etcd's snapshot and the configuration of k3s and Muster, encrypted with a key from
 //! the cluster token, on the disks of several machines.
 //!
-//! ```text
-//! a server that serves --snapshot--> checked --pack--> its directory
-//!     --claim: "I have ID"--> others fetch it, and claim the same
-//! ```
+//! A serving server takes a snapshot, checks it, and packs it into its backup directory. It then announces the
+//! backup in its claim. Other machines fetch a copy, and announce that too.
 
 pub mod bolt;
 pub mod dir;

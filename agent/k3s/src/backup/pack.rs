@@ -29,17 +29,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::passwords::PasswordHistory;
 
-/// How a backup begins.
 const MAGIC: &str = "muster-backup 1\n";
 /// Longest second line.
 const MAX_LINE_BYTES: u64 = 64 * 1024;
-const CHUNK: usize = 64 * 1024;
-const TAG: usize = 16;
+const CHUNK_BYTES: usize = 64 * 1024;
+const TAG_BYTES: usize = 16;
 /// Name of the snapshot in the archive.
 pub const SNAPSHOT: &str = "etcd-snapshot.db";
 const MANIFEST: &str = "manifest.json";
-/// Largest manifest that is read.
-const MOST_MANIFEST: u64 = 16 << 20;
+const MAX_MANIFEST_BYTES: u64 = 16 << 20;
 
 /// Why a backup was made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -59,11 +57,9 @@ pub enum Reason {
 pub struct About {
     /// Its name: the time when it was made, and some random digits.
     pub id: String,
-    /// Name of the cluster.
     pub cluster: String,
     pub cluster_id: ClusterId,
-    /// The cluster's era, a number that grows whenever the machines start over. A restored cluster has the next
-    /// one.
+    /// The cluster's era. A cluster that is restored from this backup has the next era.
     pub era: u64,
     /// Hash of the cluster's CA.
     pub ca: CaHash,
@@ -143,14 +139,14 @@ pub struct Manifest {
     /// Why each of these files or directories is not in the backup. Files with a secret are not listed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub omitted: BTreeMap<String, String>,
-    /// The node of each claim with a local volume, whose data no backup has. Absent if the API did not
+    /// The node of each PVC with a local volume, whose data no backup has. Absent if the API did not
     /// answer, and in old backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_claims: Option<BTreeMap<String, String>>,
 }
 
 impl Manifest {
-    /// Whether the cluster is in it. If an external database has the cluster, the backup has only files.
+    /// Whether the backup has etcd's snapshot. If an external database has the cluster, the backup has only files.
     pub fn has_cluster(&self) -> bool {
         self.files.contains_key(SNAPSHOT)
     }
@@ -198,10 +194,10 @@ impl From<io::Error> for PackError {
     }
 }
 
-fn nonce(number: u64, last: bool) -> Nonce {
+fn nonce(number: u64, is_last: bool) -> Nonce {
     let mut bytes = [0_u8; 12];
     bytes[3..11].copy_from_slice(&number.to_be_bytes());
-    bytes[11] = u8::from(last);
+    bytes[11] = u8::from(is_last);
     Nonce::assume_unique_for_key(bytes)
 }
 
@@ -221,9 +217,9 @@ struct EncryptingWriter<W> {
 }
 
 impl<W: Write> EncryptingWriter<W> {
-    fn seal(&mut self, last: bool) -> io::Result<()> {
+    fn encrypt_chunk(&mut self, is_last: bool) -> io::Result<()> {
         let sealed =
-            self.key.seal_in_place_append_tag(nonce(self.number, last), Aad::empty(), &mut self.chunk);
+            self.key.seal_in_place_append_tag(nonce(self.number, is_last), Aad::empty(), &mut self.chunk);
         sealed.map_err(|_| io::Error::other("a chunk could not be sealed"))?;
         self.to.write_all(&self.chunk)?;
         self.chunk.clear();
@@ -232,7 +228,7 @@ impl<W: Write> EncryptingWriter<W> {
     }
 
     fn finish(mut self) -> io::Result<W> {
-        self.seal(true)?;
+        self.encrypt_chunk(true)?;
         Ok(self.to)
     }
 }
@@ -240,10 +236,10 @@ impl<W: Write> EncryptingWriter<W> {
 impl<W: Write> Write for EncryptingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // A full chunk waits until it is known whether another one follows.
-        if self.chunk.len() == CHUNK {
-            self.seal(false)?;
+        if self.chunk.len() == CHUNK_BYTES {
+            self.encrypt_chunk(false)?;
         }
-        let part = bytes.len().min(CHUNK - self.chunk.len());
+        let part = bytes.len().min(CHUNK_BYTES - self.chunk.len());
         self.chunk.extend_from_slice(&bytes[..part]);
         Ok(part)
     }
@@ -258,30 +254,33 @@ struct DecryptingReader<R> {
     from: R,
     key: LessSafeKey,
     chunk: Vec<u8>,
-    read: usize,
+    position: usize,
     number: u64,
     is_last_chunk: bool,
 }
 
 impl<R: BufRead> DecryptingReader<R> {
-    fn open(&mut self) -> io::Result<()> {
+    fn decrypt_next_chunk(&mut self) -> io::Result<()> {
         let mut chunk = std::mem::take(&mut self.chunk);
         chunk.clear();
-        (&mut self.from).take((CHUNK + TAG) as u64).read_to_end(&mut chunk)?;
-        let last = self.from.fill_buf()?.is_empty();
-        let opens = |last: bool, mut bytes: Vec<u8>| {
+        (&mut self.from).take((CHUNK_BYTES + TAG_BYTES) as u64).read_to_end(&mut chunk)?;
+        let is_last = self.from.fill_buf()?.is_empty();
+        let decrypt = |is_last: bool, mut bytes: Vec<u8>| {
             let length =
-                self.key.open_in_place(nonce(self.number, last), Aad::empty(), &mut bytes).ok()?.len();
+                self.key.open_in_place(nonce(self.number, is_last), Aad::empty(), &mut bytes).ok()?.len();
             bytes.truncate(length);
             Some(bytes)
         };
-        let Some(opened) = opens(last, chunk.clone()) else {
+        let Some(opened) = decrypt(is_last, chunk.clone()) else {
             // If the file was cut at the end of a chunk, that chunk decrypts as a non-final one.
-            let cut = self.number > 0 || last && opens(false, chunk).is_some();
+            // If an earlier chunk has decrypted, the key is right, so an unreadable last chunk was cut, too.
+            let is_truncated = is_last && (self.number > 0 || decrypt(false, chunk).is_some());
             let ends_early = PackError::Damaged("its end is missing".to_owned());
-            return Err(io::Error::other(if cut && last { ends_early } else { PackError::Sealed }));
+            return Err(io::Error::other(if is_truncated { ends_early } else { PackError::Sealed }));
         };
-        (self.chunk, self.read, self.is_last_chunk) = (opened, 0, last);
+        self.chunk = opened;
+        self.position = 0;
+        self.is_last_chunk = is_last;
         self.number += 1;
         Ok(())
     }
@@ -289,15 +288,15 @@ impl<R: BufRead> DecryptingReader<R> {
 
 impl<R: BufRead> Read for DecryptingReader<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        while self.read == self.chunk.len() {
+        while self.position == self.chunk.len() {
             if self.is_last_chunk {
                 return Ok(0);
             }
-            self.open()?;
+            self.decrypt_next_chunk()?;
         }
-        let part = to.len().min(self.chunk.len() - self.read);
-        to[..part].copy_from_slice(&self.chunk[self.read..self.read + part]);
-        self.read += part;
+        let part = to.len().min(self.chunk.len() - self.position);
+        to[..part].copy_from_slice(&self.chunk[self.position..self.position + part]);
+        self.position += part;
         Ok(part)
     }
 }
@@ -341,13 +340,13 @@ pub fn write(
     let lines = format!("{MAGIC}{}\n", serde_json::to_string(about).map_err(io::Error::other)?);
     let mut to = BufWriter::with_capacity(1 << 20, to);
     to.write_all(lines.as_bytes())?;
-    let sealer = EncryptingWriter {
+    let encryptor = EncryptingWriter {
         to,
         key: cipher(key, about, &lines)?,
-        chunk: Vec::with_capacity(CHUNK + TAG),
+        chunk: Vec::with_capacity(CHUNK_BYTES + TAG_BYTES),
         number: 0,
     };
-    let mut archive = tar::Builder::new(zstd::Encoder::new(sealer, 3)?);
+    let mut archive = tar::Builder::new(zstd::Encoder::new(encryptor, 3)?);
     let mut put = |name: &str, length: u64, from: &mut dyn Read| -> io::Result<()> {
         let mut header = tar::Header::new_gnu();
         header.set_size(length);
@@ -376,15 +375,16 @@ pub fn write(
 }
 
 /// Reads the two header lines. Returns the description, and the lines' text, from which the key is derived.
-fn lines(from: &mut impl BufRead) -> Result<(About, String), PackError> {
+fn read_header(from: &mut impl BufRead) -> Result<(About, String), PackError> {
     let mut lines = String::new();
-    let mut line = |most: u64| {
+    let mut line = |max_bytes: u64| {
         // If it is not text, it is another kind of file.
-        (&mut *from).take(most).read_line(&mut lines).map_err(|error| match error.kind() {
+        (&mut *from).take(max_bytes).read_line(&mut lines).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => PackError::Foreign,
             _ => PackError::Io(error),
         })
     };
+    // Leave room for a longer version number.
     line(MAGIC.len() as u64 + 8)?;
     line(MAX_LINE_BYTES)?;
     let Some(rest) = lines.strip_prefix(MAGIC) else {
@@ -405,30 +405,31 @@ pub const START: usize = MAGIC.len() + MAX_LINE_BYTES as usize;
 
 /// Reads the description from the beginning of a backup.
 pub fn about_in(mut start: &[u8]) -> Result<About, PackError> {
-    lines(&mut start).map(|(about, _)| about)
+    read_header(&mut start).map(|(about, _)| about)
 }
 
 /// Reads the description of a file. This needs no key.
 pub fn about(path: &Path) -> Result<About, PackError> {
-    lines(&mut BufReader::new(File::open(path)?)).map(|(about, _)| about)
+    read_header(&mut BufReader::new(File::open(path)?)).map(|(about, _)| about)
 }
 
 /// Reads a whole backup, and compares every file with its checksum. With a directory, the files are written
 /// there.
 pub fn open(path: &Path, key: &BackupKey, into: Option<&Path>) -> Result<(About, Manifest), PackError> {
     let mut from = BufReader::with_capacity(1 << 20, File::open(path)?);
-    let (about, lines) = lines(&mut from)?;
+    let (about, lines) = read_header(&mut from)?;
     let key = cipher(key, &about, &lines)?;
-    let opener = DecryptingReader { from, key, chunk: Vec::new(), read: 0, number: 0, is_last_chunk: false };
-    let mut archive = tar::Archive::new(zstd::Decoder::new(opener)?);
-    let manifest = contents(&mut archive, into)?;
+    let decryptor =
+        DecryptingReader { from, key, chunk: Vec::new(), position: 0, number: 0, is_last_chunk: false };
+    let mut archive = tar::Archive::new(zstd::Decoder::new(decryptor)?);
+    let manifest = read_archive(&mut archive, into)?;
     // Read to the end, so that the last chunk is authenticated too. The tar archive ends before it does.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     Ok((about, manifest))
 }
 
 /// Reads an archive, and compares every file with its checksum.
-fn contents<R: Read>(archive: &mut tar::Archive<R>, into: Option<&Path>) -> Result<Manifest, PackError> {
+fn read_archive<R: Read>(archive: &mut tar::Archive<R>, into: Option<&Path>) -> Result<Manifest, PackError> {
     let mut sums = BTreeMap::new();
     let mut manifest: Option<Manifest> = None;
     for entry in archive.entries()? {
@@ -436,7 +437,7 @@ fn contents<R: Read>(archive: &mut tar::Archive<R>, into: Option<&Path>) -> Resu
         let name = entry.path()?.to_string_lossy().into_owned();
         if name == MANIFEST {
             let mut text = Vec::new();
-            (&mut entry).take(MOST_MANIFEST).read_to_end(&mut text)?;
+            (&mut entry).take(MAX_MANIFEST_BYTES).read_to_end(&mut text)?;
             let read = serde_json::from_slice(&text);
             manifest = Some(read.map_err(|error| PackError::Damaged(format!("{MANIFEST}: {error}")))?);
             if let Some(into) = into {
@@ -481,7 +482,7 @@ pub fn fuzz(input: &[u8]) {
     let Ok(directory) = tempfile::tempdir() else { return };
     let inside = directory.path().join("inside");
     if fs::create_directory(&inside, 0o700).is_ok() {
-        let _ = contents(&mut tar::Archive::new(input), Some(&inside));
+        let _ = read_archive(&mut tar::Archive::new(input), Some(&inside));
     }
     let names = fs::known_names(directory.path());
     assert_eq!(names.yes().map(Vec::as_slice), Some(&["inside".to_owned()][..]), "a file left its directory");
@@ -583,7 +584,7 @@ mod tests {
     fn a_backup_is_read_again_by_its_token_alone() {
         let directory = tempfile::tempdir().unwrap();
         let (path, into) = (directory.path().join("one"), directory.path().join("into"));
-        for size in [0, 1, CHUNK, 700_000] {
+        for size in [0, 1, CHUNK_BYTES, 700_000] {
             let _ = std::fs::remove_dir_all(&into);
             std::fs::create_dir(&into).unwrap();
             backup(&path, &sample("one", 5), TOKEN, size);
@@ -647,7 +648,7 @@ mod tests {
         };
         assert!(read(&whole).is_ok());
         for chunks in [0, 1, 2] {
-            let cut = read(&whole[..start + chunks * (CHUNK + TAG)]).unwrap_err();
+            let cut = read(&whole[..start + chunks * (CHUNK_BYTES + TAG_BYTES)]).unwrap_err();
             assert!(matches!(cut, PackError::Damaged(_) | PackError::Sealed), "{chunks}: {cut:?}");
         }
         for at in (0..whole.len()).step_by(4_001).chain([20, start, whole.len() - 1]) {

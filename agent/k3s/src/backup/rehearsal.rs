@@ -17,7 +17,7 @@ use crate::config::config_file::read_mapping;
 
 const API: &str = "kube-apiserver-arg";
 /// The flags that can be rehearsed, because they need no kubelet, and none of the machine's files or networks.
-const FLAGS: &str = "kube-apiserver-arg etcd-arg kube-controller-manager-arg kube-scheduler-arg enable-pprof \
+const REHEARSABLE_FLAGS: &str = "kube-apiserver-arg etcd-arg kube-controller-manager-arg kube-scheduler-arg enable-pprof \
     etcd-expose-metrics etcd-snapshot-retention secrets-encryption service-node-port-range supervisor-metrics";
 const GATES: &str = "feature-gates=";
 const KUBELET: &str = "kubelet-arg";
@@ -30,12 +30,13 @@ pub(super) const LAST_ARGUMENT: &str = "zz-no-such-flag";
 pub struct Rehearsal {
     /// Another release than the installed one.
     pub binary: Option<PathBuf>,
+    /// The values of each flag that can work in the sandbox.
     pub(super) arguments: BTreeMap<String, Vec<String>>,
     /// The names of the arguments that cannot work in the sandbox.
     pub skipped: Vec<String>,
     /// The skipped arguments that a component in the sandbox would at least parse.
     local_arguments: BTreeMap<String, Vec<String>>,
-    /// The arguments of the kubelet and of kube-proxy that an agent does not have.
+    /// The arguments of the kubelet and of kube-proxy that only servers get. Those of agents are already tested.
     node_arguments: BTreeMap<String, Vec<String>>,
 }
 
@@ -50,33 +51,39 @@ impl Rehearsal {
     }
 
     fn of_arguments(mut all: BTreeMap<String, Vec<String>>) -> Self {
-        let (mut arguments, mut skipped, mut gates) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut gates = Vec::new();
         // Give all feature gates to the API server. It knows the kubelet's too, because k3s's components share a
         // process.
         for flag in ["kubelet-arg", "kube-proxy-arg", API] {
             let (of_gates, rest): (Vec<String>, _) =
-                all.remove(flag).unwrap_or_default().into_iter().partition(|one| one.contains(GATES));
-            gates.extend(of_gates.iter().filter_map(|one| Some(one.split_once(GATES)?.1.to_owned())));
+                all.remove(flag).unwrap_or_default().into_iter().partition(|arg| arg.contains(GATES));
+            gates.extend(of_gates.iter().filter_map(|arg| Some(arg.split_once(GATES)?.1.to_owned())));
             all.insert(flag.to_owned(), rest);
         }
         if !gates.is_empty() {
             all.entry(API.to_owned()).or_default().push(format!("{GATES}{}", gates.join(",")));
         }
+        let mut arguments = BTreeMap::new();
+        let mut skipped = Vec::new();
         let mut local_arguments = BTreeMap::new();
-        for (flag, given) in all {
-            // Skip a whole family (such as `oidc-*`) if one of it is local, because the others are refused without
-            // it.
-            let family = |one: &str| name(one).split('-').next().unwrap_or_default().to_owned();
-            let local: Vec<String> =
-                given.iter().filter(|one| is_local(one)).map(|one| family(one)).collect();
-            let is_rehearsable = FLAGS.split(' ').any(|one| one == flag);
-            let (works, rest): (Vec<_>, Vec<_>) =
-                given.into_iter().partition(|one| is_rehearsable && !local.contains(&family(one)));
-            let shown =
-                |one| if flag.ends_with("-arg") { format!("{flag} {}", name(one)) } else { flag.clone() };
+        for (flag, values) in all {
+            // If an argument is local, skip its whole family (such as `oidc-*`): the others are refused without it.
+            let family = |arg: &str| name(arg).split('-').next().unwrap_or_default().to_owned();
+            let local_families: Vec<String> =
+                values.iter().filter(|arg| is_local(arg)).map(|arg| family(arg)).collect();
+            let is_rehearsable = REHEARSABLE_FLAGS.split(' ').any(|listed| listed == flag);
+            let (usable, rest): (Vec<_>, Vec<_>) =
+                values.into_iter().partition(|arg| is_rehearsable && !local_families.contains(&family(arg)));
+            let shown = |arg| {
+                if flag.ends_with("-arg") { format!("{flag} {}", name(arg)) } else { flag.clone() }
+            };
             skipped.extend(rest.iter().map(String::as_str).map(shown));
-            local_arguments.extend((is_rehearsable && !rest.is_empty()).then(|| (flag.clone(), rest)));
-            arguments.extend((!works.is_empty()).then_some((flag, works)));
+            if is_rehearsable && !rest.is_empty() {
+                local_arguments.insert(flag.clone(), rest);
+            }
+            if !usable.is_empty() {
+                arguments.insert(flag, usable);
+            }
         }
         skipped.dedup();
         Self { arguments, skipped, local_arguments, ..Self::default() }
@@ -105,17 +112,20 @@ impl Rehearsal {
 
     /// This rehearsal with its local arguments added. k3s may then fail, but it checks their names first.
     pub(super) fn with_local_arguments(&self) -> Self {
-        let mut whole = self.clone();
-        for (flag, given) in std::mem::take(&mut whole.local_arguments) {
-            whole.arguments.entry(flag).or_default().extend(given);
+        let mut extended = self.clone();
+        for (flag, values) in std::mem::take(&mut extended.local_arguments) {
+            extended.arguments.entry(flag).or_default().extend(values);
         }
-        whole
+        extended
     }
 
     /// A rehearsal in which the kubelet and kube-proxy only parse their arguments, and k3s then exits. `None` if a
     /// k3s agent has all these arguments too, so that they are already tested.
     pub(super) fn of_node(&self) -> Option<Self> {
-        let mut arguments = Some(self.node_arguments.clone()).filter(|all| !all.is_empty())?;
+        if self.node_arguments.is_empty() {
+            return None;
+        }
+        let mut arguments = self.node_arguments.clone();
         arguments.entry(KUBELET.to_owned()).or_default().push(LAST_ARGUMENT.to_owned());
 
         Some(Self { arguments, ..Self::default() })
@@ -138,13 +148,13 @@ impl Rehearsal {
 
 /// Whether an argument needs the machine's files or addresses, which the sandbox lacks. An HTTPS URL does not
 /// count, because the API server starts without reaching its OIDC issuer, for example.
-fn is_local(argument: &str) -> bool {
-    let is_path = argument.contains('/') && !argument.contains("=https://");
-    is_path || name(argument).ends_with("-address") || name(argument).ends_with("-port")
+fn is_local(arg: &str) -> bool {
+    let is_path = arg.contains('/') && !arg.contains("=https://");
+    is_path || name(arg).ends_with("-address") || name(arg).ends_with("-port")
 }
 
-fn name(argument: &str) -> &str {
-    argument.trim_start_matches('-').split('=').next().unwrap_or_default()
+fn name(arg: &str) -> &str {
+    arg.trim_start_matches('-').split('=').next().unwrap_or_default()
 }
 
 /// The values of each flag, with those of the revision's drop-ins.
@@ -154,9 +164,9 @@ fn collect_arguments(keys: BTreeMap<String, Value>, revision: &Revision) -> BTre
 
     let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (key, value) in keys.into_iter().chain(drop_ins) {
-        let given = value.as_array().cloned().unwrap_or_else(|| vec![value.clone()]);
-        let given = given.iter().map(|one| one.as_str().map_or_else(|| texts(one).concat(), str::to_owned));
-        all.entry(plain_key(&key).to_owned()).or_default().extend(given);
+        let values = value.as_array().cloned().unwrap_or_else(|| vec![value.clone()]);
+        let values = values.iter().map(|arg| arg.as_str().map_or_else(|| texts(arg).concat(), str::to_owned));
+        all.entry(plain_key(&key).to_owned()).or_default().extend(values);
     }
     all
 }
@@ -166,11 +176,11 @@ fn list_node_arguments(
     of_agents: &BTreeMap<String, Vec<String>>,
 ) -> BTreeMap<String, Vec<String>> {
     let list = |flag: &str| {
-        let is_tried = |one: &String| of_agents.get(flag).is_some_and(|theirs| theirs.contains(one));
+        let is_on_agents = |arg: &String| of_agents.get(flag).is_some_and(|theirs| theirs.contains(arg));
         // k3s itself reads these two, from paths that the sandbox may hide.
-        let is_file = |one: &String| matches!(name(one), "config" | "config-dir");
+        let is_file = |arg: &String| matches!(name(arg), "config" | "config-dir");
 
-        let new = of_servers.get(flag)?.iter().filter(|one| !is_tried(one) && !is_file(one));
+        let new = of_servers.get(flag)?.iter().filter(|arg| !is_on_agents(arg) && !is_file(arg));
         Some((flag.to_owned(), new.cloned().collect::<Vec<_>>())).filter(|(_, new)| !new.is_empty())
     };
     NODE_FLAGS.into_iter().filter_map(list).collect()

@@ -7,13 +7,12 @@ use muster_sys::edge::clock;
 
 use super::pack::{About, Reason};
 
-/// The name of a backup that is made at the time `unix`. `chance` holds random bytes.
-pub fn name(unix: i64, chance: [u8; 3]) -> String {
-    format!("{}-{}", clock::utc_short(unix), hex::encode(chance))
+/// The name of a backup that is made at the time `unix`.
+pub fn name(unix: i64, random: [u8; 3]) -> String {
+    format!("{}-{}", clock::utc_short(unix), hex::encode(random))
 }
 
-/// Whether a backup is kept because a person made it less than two weeks ago.
-fn is_kept_by_hand(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
+fn is_recent_and_manual(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
     why != Reason::Schedule && now_unix.saturating_sub(taken_unix) < 14 * DAY
 }
 
@@ -30,18 +29,19 @@ pub fn kept<'a>(all: impl IntoIterator<Item = &'a About> + Clone, now_unix: i64)
 /// for four weeks, and manual ones for two weeks.
 pub(super) fn kept_by_age<'a>(all: impl IntoIterator<Item = &'a About>, now_unix: i64) -> BTreeSet<&'a str> {
     let mut kept = BTreeSet::new();
-    let mut last_of_period: BTreeMap<(u8, i64), (i64, &str)> = BTreeMap::new();
+    // The time and ID of each period's last backup, by the period's length and number.
+    let mut last_of_period: BTreeMap<(i64, i64), (i64, &str)> = BTreeMap::new();
     for about in all {
         let (id, taken_unix, why) = (about.id.as_str(), about.taken_unix, about.why);
         let age = now_unix.saturating_sub(taken_unix);
-        if age < DAY || is_kept_by_hand(why, taken_unix, now_unix) {
+        if age < DAY || is_recent_and_manual(why, taken_unix, now_unix) {
             kept.insert(id);
         }
-        for (kind, length, max_age) in [(0, DAY, 7 * DAY), (1, 7 * DAY, 28 * DAY)] {
+        for (length, max_age) in [(DAY, 7 * DAY), (7 * DAY, 28 * DAY)] {
             if age < max_age {
-                let place =
-                    last_of_period.entry((kind, taken_unix.div_euclid(length))).or_insert((taken_unix, id));
-                *place = (*place).max((taken_unix, id));
+                let period = (length, taken_unix.div_euclid(length));
+                let latest = last_of_period.entry(period).or_insert((taken_unix, id));
+                *latest = (*latest).max((taken_unix, id));
             }
         }
     }
@@ -49,14 +49,14 @@ pub(super) fn kept_by_age<'a>(all: impl IntoIterator<Item = &'a About>, now_unix
     kept
 }
 
-/// Fills in the recovery number, which Muster 0.4.0 did not record, from the previous backup of the same cluster.
-/// `all` must be sorted by time.
+/// Muster 0.4.0 did not record the number of the cluster's latest recovery in a backup. This fills it in from the
+/// previous backup of the same cluster. `all` must be sorted by time.
 pub(super) fn inherit_recoveries<'a>(all: impl IntoIterator<Item = &'a mut About>) {
     let mut last = BTreeMap::new();
     for about in all {
-        let known = last.entry(about.cluster_id.clone()).or_insert(None);
-        about.recovery = about.recovery.or(*known);
-        *known = about.recovery;
+        let previous_recovery = last.entry(about.cluster_id.clone()).or_insert(None);
+        about.recovery = about.recovery.or(*previous_recovery);
+        *previous_recovery = about.recovery;
     }
 }
 

@@ -2,8 +2,8 @@
 //! from the backup, because the machine that tests it may be an agent, or have newer settings.
 //!
 //! Few flags matter. The CAs, the keys of service accounts and k3s's own keys for Secrets are in the snapshot.
-//! The networks never change, and Muster refuses `etcd-prefix` and `etcd-servers-overrides`. The other flags
-//! that Muster holds are about tokens, Nodes and pods, which the sandbox does not use.
+//! The networks never change, and Muster refuses `etcd-prefix` and `etcd-servers-overrides`. Other flags that must
+//! match concern tokens, Nodes and pods, which the sandbox does not use. That leaves encryption and NodePorts.
 
 use std::path::{Path, PathBuf};
 
@@ -38,16 +38,18 @@ pub(super) struct SandboxFlags {
 }
 
 impl SandboxFlags {
-    /// Reads the backup that is unpacked in `open`. `stored` is the encryption of its objects.
+    /// Reads the backup that is unpacked in `dir`. `stored` is the encryption of its objects.
     ///
     /// # Errors
     /// If the sandbox lacks something that it needs to decrypt the objects. That does not mean that the backup is
     /// bad.
-    pub(super) fn read(open: &Path, manifest: &Manifest, stored: Encryption) -> anyhow::Result<Self> {
-        let server = Paths { root: open.join("files"), ..Paths::new(open, open) };
-        let named = held::written(&server, K3sRole::Server).and_then(|mut all| all.remove(PROVIDER)?.pop());
+    pub(super) fn read(dir: &Path, manifest: &Manifest, stored: Encryption) -> anyhow::Result<Self> {
+        // The backup's files mirror the root file system of the server that made it.
+        let server = Paths { root: dir.join("files"), ..Paths::new(dir, dir) };
+        let provider_path =
+            held::written(&server, K3sRole::Server).and_then(|mut all| all.remove(PROVIDER)?.pop());
 
-        let provider = match (stored, named) {
+        let provider = match (stored, provider_path) {
             (Encryption::None, _) | (Encryption::K3s, None) => None,
             (Encryption::Other, None) => bail!(
                 "its objects are encrypted with keys that k3s did not make, and no file in it sets {PROVIDER}. \
@@ -55,7 +57,7 @@ impl SandboxFlags {
             ),
             (_, Some(path)) => {
                 let content = read_provider(&server, manifest, Path::new(&path))?;
-                Some(WantedFile { path: open.join(PROVIDER), content, mode: 0o600 })
+                Some(WantedFile { path: dir.join(PROVIDER), content, mode: 0o600 })
             }
         };
 
@@ -68,13 +70,15 @@ impl SandboxFlags {
         })
     }
 
-    /// Adds the flags to k3s's configuration, `keys`. A port range under test wins, but encryption is never turned
-    /// off.
+    /// Adds the flags to k3s's configuration, `keys`. If `keys` already has a port range, which is then being
+    /// tested, that range stays. Encryption is turned on whatever `keys` says.
     pub(super) fn add_to(&self, keys: &mut Value) {
         if self.has_k3s_keys {
             keys[key_file::FLAG] = Value::Bool(true);
         }
-        if let Some(ports) = self.node_ports.as_ref().filter(|_| keys.get(NODE_PORTS).is_none()) {
+        if keys.get(NODE_PORTS).is_none()
+            && let Some(ports) = &self.node_ports
+        {
             keys[NODE_PORTS] = ports.clone();
         }
         if let Some(provider) = &self.provider {
@@ -120,8 +124,9 @@ fn read_file(server: &Paths, manifest: &Manifest, path: &Path) -> anyhow::Result
 
     let Some(revisions) = revision::FILE.read(&server.root).into_result()? else { return Ok(None) };
     let names = [FileKind::ServerFile, FileKind::File].map(|kind| PathBuf::from(kind.prefix()).join(path));
-    let carried = revisions.in_force().files.iter().find(|(name, _)| names.contains(&PathBuf::from(name)));
-    Ok(carried.map(|(_, text)| Secret::new(text.clone())))
+    let from_revision =
+        revisions.in_force().files.iter().find(|(name, _)| names.contains(&PathBuf::from(name)));
+    Ok(from_revision.map(|(_, text)| Secret::new(text.clone())))
 }
 
 #[cfg(test)]

@@ -14,7 +14,8 @@ const ROOM_BYTES: u64 = 2 << 30;
 /// Whether an etcd key is left out of the sandbox's copy: those of machines, and webhooks. No webhook is reachable
 /// there, and one that fails closed would refuse the objects that a new release writes at its start.
 pub(super) fn is_left_out(key: &[u8]) -> bool {
-    snapshot::is_of_a_machine(key, |_| true)
+    let every_node_is_gone = |_: &str| true;
+    snapshot::is_of_a_machine(key, every_node_is_gone)
         || key.starts_with(b"/registry/validatingwebhookconfigurations/")
         || key.starts_with(b"/registry/mutatingwebhookconfigurations/")
 }
@@ -27,8 +28,8 @@ pub(super) fn add_quota(mut etcd_arguments: Vec<String>, snapshot_bytes: u64) ->
     etcd_arguments
 }
 
-/// The least memory with which a test is worth trying: see docs/development/measurements.md. A large snapshot may
-/// consist of free pages, so only the sandbox's limit shows whether it fits.
+/// The least memory with which a test is worth trying: see docs/development/measurements.md. It is deliberately low
+/// for a large snapshot, which may consist mostly of free pages. Only the test itself shows whether such a one fits.
 pub(super) fn estimate_memory_mib(snapshot_bytes: u64) -> u64 {
     const EMPTY_MIB: u64 = 450;
     const SMALL_SNAPSHOT_MIB: u64 = 100;
@@ -56,7 +57,7 @@ pub(super) fn ran_out_of_memory(root: &Path, service: &str, this_run: Option<&Un
         format!("sys/fs/cgroup/memory/system.slice/{service}.service/memory.oom_control"),
     ];
     counters.iter().any(|file| {
-        let text = fs::known_text(&root.join(file)).assume_absent("the unit's result then counts");
+        let text = fs::known_text(&root.join(file)).assume_absent("only the unit's state then shows a kill");
         text.unwrap_or_default().lines().any(|line| line.starts_with("oom_kill ") && line != "oom_kill 0")
     })
 }

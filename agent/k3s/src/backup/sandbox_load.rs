@@ -38,11 +38,11 @@ impl Load {
     /// Whether, since `start`, less than half a processor was idle on average, or I/O wait took over half of the
     /// time.
     pub(super) fn was_starved_since(&self, start: &Self) -> bool {
-        let passed = self.at - start.at;
+        let elapsed = self.at - start.at;
         let idle = self.idle.saturating_sub(start.idle);
         let waiting_for_disk = self.waiting_for_disk.saturating_sub(start.waiting_for_disk);
 
-        passed >= SHORTEST_TIMEOUT && (idle < passed / 2 || waiting_for_disk > passed / 2)
+        elapsed >= SHORTEST_TIMEOUT && (idle < elapsed / 2 || waiting_for_disk > elapsed / 2)
     }
 }
 

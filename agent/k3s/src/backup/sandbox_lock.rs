@@ -28,7 +28,7 @@ pub(super) async fn lock_sandbox(state_dir: &Path, service: &str) -> Result<fs::
         }
 
         if second == 0 {
-            // Commands have no log, and the service's log is its standard error.
+            // Standard error reaches both the user of a command and the log of Muster's service.
             let _ = writeln!(stderr(), "Another test uses the sandbox. Waiting for up to {WAIT_SECONDS} s.");
         }
         tokio::time::sleep(Duration::from_secs(1)).await;

@@ -11,18 +11,19 @@ use muster_core::status::KindSize;
 use super::bolt::{Bolt, BoltError};
 use super::snapshot::{key_of, kind};
 
-const MOST_KINDS: usize = 3;
+const MAX_KINDS: usize = 3;
 
 /// The largest first. It is an estimate: a running etcd may reuse a page meanwhile, which ends the count early.
 pub fn find_largest_kinds(database: &Path) -> Result<Vec<KindSize>, BoltError> {
     let file = File::open(database)?;
     let length = file.metadata()?.len();
     let bolt = Bolt::open(file, length)?;
+    // etcd's bucket `key` has one entry for every change to an object.
     let changes = bolt.buckets()?.into_iter().find(|bucket| bucket.name == b"key");
     let changes = changes.ok_or(BoltError::Damaged("it has no keys"))?;
 
     let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
-    let counted = bolt.each(&changes, &mut |_, change| {
+    let scan_result = bolt.each(&changes, &mut |_, change| {
         let kind = match key_of(change).and_then(kind) {
             Some(kind) if kind == "minions" => "nodes".to_owned(),
             Some(kind) => kind,
@@ -31,13 +32,14 @@ pub fn find_largest_kinds(database: &Path) -> Result<Vec<KindSize>, BoltError> {
         *sizes.entry(kind).or_default() += change.len() as u64;
         Ok(())
     });
+    // A partial count will do, so an error matters only if nothing was counted.
     if sizes.is_empty() {
-        counted?;
+        scan_result?;
     }
 
     let mut largest: Vec<KindSize> =
         sizes.into_iter().map(|(kind, bytes)| KindSize { kind, bytes }).collect();
-    largest.sort_by_key(|one| Reverse(one.bytes));
-    largest.truncate(MOST_KINDS);
+    largest.sort_by_key(|size| Reverse(size.bytes));
+    largest.truncate(MAX_KINDS);
     Ok(largest)
 }

@@ -1,7 +1,7 @@
 //! etcd's snapshot: checks it, counts its content, and rewrites it with a higher revision.
 //!
 //! A snapshot is the database and the SHA-256 of it. Its bucket `key` has every change in the order of
-//! revisions; `meta` has etcd's own notes.
+//! revisions; `meta` has etcd's metadata. k3s keeps its CAs in "bootstrap" entries, one for each password.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
@@ -20,11 +20,10 @@ use super::pack::HashingReader;
 use crate::etcd::bootstrap::{self, Entries};
 use crate::secrets::key_file::ENCRYPTED;
 
-/// Length of the checksum at the end.
-const SUM: u64 = 32;
+const CHECKSUM_BYTES: u64 = 32;
 /// The length of a revision as a key: 8 bytes for its number, `_`, and 8 for its position within the transaction.
 /// The key of a deletion (a tombstone) has one more byte, `t`.
-const REVISION: usize = 17;
+const REVISION_KEY_BYTES: usize = 17;
 /// By how much a restore raises the revision: more than can be written since the snapshot.
 pub const RAISE: u64 = 1_000_000_000;
 /// The prefix of the keys that hold k3s's CAs. It is followed by the first digits of the SHA-256 of the
@@ -101,9 +100,9 @@ pub(super) fn estimate_copy_time(bytes: u64) -> Duration {
 /// Checks the checksum at the end of a file. Returns the length of the database.
 pub fn checked(path: &Path) -> Result<u64, SnapshotError> {
     let mut file = File::open(path)?;
-    let length = file.metadata()?.len().checked_sub(SUM).ok_or(SnapshotError::Checksum)?;
+    let length = file.metadata()?.len().checked_sub(CHECKSUM_BYTES).ok_or(SnapshotError::Checksum)?;
     let sum = digest(&mut file, length)?;
-    let mut end = [0_u8; SUM as usize];
+    let mut end = [0_u8; CHECKSUM_BYTES as usize];
     file.read_exact(&mut end)?;
     if sum == end { Ok(length) } else { Err(SnapshotError::Checksum) }
 }
@@ -122,13 +121,17 @@ fn digest(file: &mut File, length: u64) -> std::io::Result<Vec<u8>> {
     Ok(hashing.sum.finish().as_ref().to_vec())
 }
 
-fn revision_key(number: u64, place: u64) -> Vec<u8> {
-    [&number.to_be_bytes()[..], b"_", &place.to_be_bytes()].concat()
+fn revision_key(number: u64, index: u64) -> Vec<u8> {
+    [&number.to_be_bytes()[..], b"_", &index.to_be_bytes()].concat()
+}
+
+fn is_tombstone(revision: &[u8]) -> bool {
+    revision.len() > REVISION_KEY_BYTES
 }
 
 /// The number of a revision; none if the key is not a revision.
 fn number_of(revision: &[u8]) -> Option<u64> {
-    let (number, _) = revision.first_chunk::<REVISION>()?.split_first_chunk()?;
+    let (number, _) = revision.first_chunk::<REVISION_KEY_BYTES>()?.split_first_chunk()?;
     Some(u64::from_be_bytes(*number)).filter(|number| i64::try_from(*number).is_ok())
 }
 
@@ -148,7 +151,7 @@ fn field_of(mut message: &[u8], wanted: u64) -> Option<&[u8]> {
             return Some(field);
         }
     }
-    // An empty field is left out.
+    // Protobuf omits an empty field.
     Some(b"")
 }
 
@@ -188,7 +191,7 @@ pub(super) fn kind(key: &[u8]) -> Option<String> {
     Some(kind)
 }
 
-/// Summarises a snapshot. `length` is the length of its database, as `checked` returns it.
+/// `length` is the length of its database, as `checked` returns it.
 pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
     let bolt = Bolt::open(File::open(path)?, length)?;
     let buckets = bolt.buckets()?;
@@ -196,9 +199,9 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
     let changes = changes.ok_or(SnapshotError::Foreign("it has no keys"))?;
     let mut summary = Summary::default();
     let mut kinds: Vec<String> = Vec::new();
-    let mut places: HashMap<String, u32> = HashMap::new();
+    let mut kind_indices: HashMap<String, u32> = HashMap::new();
     // The kind's index and the encryption of each existing object, by a hash of its key, as there may be millions.
-    let mut living: HashMap<u64, (u32, Encryption)> = HashMap::new();
+    let mut live_objects: HashMap<u64, (u32, Encryption)> = HashMap::new();
     let mut is_malformed = false;
     bolt.each(changes, &mut |revision, value| {
         let (Some(number), Some(key)) = (number_of(revision), key_of(value)) else {
@@ -209,8 +212,8 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
         let mut hasher = DefaultHasher::new();
         key.hash(&mut hasher);
         let hash = hasher.finish();
-        if revision.len() > REVISION {
-            living.remove(&hash);
+        if is_tombstone(revision) {
+            live_objects.remove(&hash);
             if let Some(digits) = key.strip_prefix(BOOTSTRAP) {
                 summary.tokens.remove(&*String::from_utf8_lossy(digits));
             }
@@ -220,20 +223,20 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
             summary.tokens.insert(String::from_utf8_lossy(digits).into_owned());
         }
         if let Some(kind) = kind(key) {
-            let place = *places.entry(kind).or_insert_with_key(|kind| {
+            let index = *kind_indices.entry(kind).or_insert_with_key(|kind| {
                 kinds.push(kind.clone());
                 (kinds.len() - 1) as u32
             });
-            living.insert(hash, (place, Encryption::of(field_of(value, VALUE).unwrap_or_default())));
+            live_objects.insert(hash, (index, Encryption::of(field_of(value, VALUE).unwrap_or_default())));
         }
         Ok(())
     })?;
     if is_malformed {
         return Err(SnapshotError::Foreign("a change has another form"));
     }
-    for (place, encryption) in living.into_values() {
+    for (index, encryption) in live_objects.into_values() {
         summary.encryption = summary.encryption.max(encryption);
-        *summary.objects.entry(kinds[place as usize].clone()).or_default() += 1;
+        *summary.objects.entry(kinds[index as usize].clone()).or_default() += 1;
     }
     Ok(summary)
 }
@@ -291,7 +294,7 @@ fn read_node_address(node: &[u8]) -> Option<IpAddr> {
 
     if let Ok(node) = serde_json::from_slice::<serde_json::Value>(node) {
         let internal =
-            node["status"]["addresses"].as_array()?.iter().find(|one| one["type"] == "InternalIP")?;
+            node["status"]["addresses"].as_array()?.iter().find(|address| address["type"] == "InternalIP")?;
         return internal["address"].as_str()?.parse().ok();
     }
     let start = memchr::memmem::find(node, INTERNAL_IP)? + INTERNAL_IP.len();
@@ -299,12 +302,12 @@ fn read_node_address(node: &[u8]) -> Option<IpAddr> {
     std::str::from_utf8(rest.get(..usize::from(*length))?).ok()?.parse().ok()
 }
 
-/// The Node that a key belongs to. A restore deletes such keys, which would block a new machine with the same
-/// name.
+/// The Node that a key belongs to. A restore deletes such keys, which would block a new machine with the same name.
 fn find_node(key: &[u8]) -> Option<&str> {
     let key = std::str::from_utf8(key).ok()?.strip_prefix("/registry/")?;
-    let object =
-        ["minions/", "csinodes/", "leases/kube-node-lease/"].iter().find_map(|place| key.strip_prefix(place));
+    let object = ["minions/", "csinodes/", "leases/kube-node-lease/"]
+        .iter()
+        .find_map(|prefix| key.strip_prefix(prefix));
     object.or_else(|| key.strip_prefix("secrets/kube-system/")?.strip_suffix(".node-password.k3s"))
 }
 
@@ -314,11 +317,11 @@ pub fn is_of_a_machine(key: &[u8], is_gone: impl Fn(&str) -> bool) -> bool {
 }
 
 /// Prepares the snapshot of an opened backup for k3s: checks it, raises the revision, and removes the keys
-/// for which `gone` is true. Leftovers of an earlier attempt next to `target` are removed.
+/// for which `should_delete` is true. Leftovers of an earlier attempt next to `target` are removed.
 pub fn prepare(
     from: &Path,
     target: &Path,
-    gone: &dyn Fn(&[u8]) -> bool,
+    should_delete: &dyn Fn(&[u8]) -> bool,
     rekey: Rekey<'_>,
 ) -> Result<(), SnapshotError> {
     let length = checked(from)?;
@@ -326,24 +329,25 @@ pub fn prepare(
         fs::remove_tree(parent)?;
         fs::create_directory(parent, 0o700)?;
     }
-    raised(from, length, RAISE, gone, rekey, fs::create_new(target)?).map(drop)
+    raised(from, length, RAISE, should_delete, rekey, fs::create_new(target)?).map(drop)
 }
 
-/// Rewrites a snapshot with a revision that is higher by `by`, and marks everything before it as compacted. A
+/// Rewrites a snapshot with a revision that is higher by `increment`, and marks everything before it as compacted. A
 /// client that watched the cluster from a later revision than the snapshot's must then list again. Without
 /// this it would miss writes without an error. `etcdutl snapshot restore --bump-revision --mark-compacted`
-/// does the same. Keys for which `gone` is true are deleted.
+/// does the same. Keys for which `should_delete` is true are deleted, and local-path's hostPath volumes stop
+/// creating missing directories.
 pub fn raised(
     from: &Path,
     length: u64,
-    by: u64,
-    gone: &dyn Fn(&[u8]) -> bool,
+    increment: u64,
+    should_delete: &dyn Fn(&[u8]) -> bool,
     rekey: Rekey<'_>,
     to: File,
 ) -> Result<u64, SnapshotError> {
     let bolt = Bolt::open(File::open(from)?, length)?;
     let buckets = bolt.buckets()?;
-    let mut last = None;
+    let mut last_revision = None;
     let mut writer = Writer::new(to)?;
     let mut revision = 0;
     // Buckets come in the order of their names, so `key` has set `revision` before `meta` needs it.
@@ -353,53 +357,55 @@ pub fn raised(
             b"key" => {
                 let mut to_delete: BTreeSet<Vec<u8>> = BTreeSet::new();
                 let mut entries = Entries::new();
-                bolt.each(bucket, &mut |key, value| {
-                    last = number_of(key);
-                    if let Some(id) = key_of(value).and_then(|key| key.strip_prefix(BOOTSTRAP)) {
+                // Copy every change, and note which bootstrap entries and which `should_delete` keys exist at the end.
+                bolt.each(bucket, &mut |change_key, change| {
+                    last_revision = number_of(change_key);
+                    if let Some(id) = key_of(change).and_then(|key| key.strip_prefix(BOOTSTRAP)) {
                         let id = String::from_utf8_lossy(id).into_owned();
-                        match field_of(value, VALUE).filter(|_| key.len() <= REVISION) {
-                            Some(sealed) => entries.insert(id, sealed.to_vec()),
-                            None => entries.remove(&id),
+                        match field_of(change, VALUE) {
+                            Some(value) if !is_tombstone(change_key) => entries.insert(id, value.to_vec()),
+                            _ => entries.remove(&id),
                         };
                     }
-                    if let Some(object) = key_of(value).filter(|object| gone(object)) {
-                        if key.len() > REVISION {
+                    if let Some(object) = key_of(change).filter(|object| should_delete(object)) {
+                        if is_tombstone(change_key) {
                             to_delete.remove(object);
                         } else {
                             to_delete.insert(object.to_vec());
                         }
                     }
-                    tree.put(key, &require_directory(key_of(value).unwrap_or_default(), value))
+                    tree.put(change_key, &require_directory(key_of(change).unwrap_or_default(), change))
                 })?;
-                revision = last.and_then(|last| last.checked_add(by)).unwrap_or_default();
+                revision = last_revision.and_then(|last| last.checked_add(increment)).unwrap_or_default();
                 if i64::try_from(revision).is_err() {
                     return Err(SnapshotError::Foreign("its counter of changes is too high"));
                 }
-                let at = |place| revision_key(revision, place);
+                // Append one transaction at the new revision, with the deletions and the new bootstrap entries.
+                let at = |index| revision_key(revision, index);
                 let wanted =
                     rekey(entries.clone()).map_err(|error| SnapshotError::Passwords(error.to_string()))?;
                 let key = |id: &String| [BOOTSTRAP, id.as_bytes()].concat();
                 to_delete.extend(entries.keys().filter(|id| !wanted.contains_key(*id)).map(key));
-                let mut place = 0;
+                let mut index = 0;
                 for object in to_delete {
-                    tree.put(&[&at(place)[..], b"t"].concat(), &deletion(&object))?;
-                    place += 1;
+                    tree.put(&[&at(index)[..], b"t"].concat(), &deletion(&object))?;
+                    index += 1;
                 }
                 for (id, value) in wanted.iter().filter(|(id, _)| !entries.contains_key(*id)) {
-                    tree.put(&at(place), &creation(&key(id), value, revision))?;
-                    place += 1;
+                    tree.put(&at(index), &creation(&key(id), value, revision))?;
+                    index += 1;
                 }
                 // An empty change ensures that the new revision exists.
-                tree.put(&at(place), b"")?;
+                tree.put(&at(index), b"")?;
             }
             b"meta" => {
-                let mut notes: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
+                let mut metadata: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
                 bolt.each(bucket, &mut |key, value| {
-                    notes.insert(key.to_vec(), value.to_vec());
+                    metadata.insert(key.to_vec(), value.to_vec());
                     Ok(())
                 })?;
-                notes.insert(b"scheduledCompactRev".to_vec(), revision_key(revision, 0));
-                for (key, value) in &notes {
+                metadata.insert(b"scheduledCompactRev".to_vec(), revision_key(revision, 0));
+                for (key, value) in &metadata {
                     tree.put(key, value)?;
                 }
             }
@@ -479,7 +485,7 @@ pub mod testing {
                 }
             }
             if name == "meta" {
-                tree.put(b"finishedCompactRev", &[0; REVISION]).unwrap();
+                tree.put(b"finishedCompactRev", &[0; REVISION_KEY_BYTES]).unwrap();
                 tree.put(b"term", &[0; 8]).unwrap();
             }
             tree.finish().unwrap();

@@ -2,7 +2,7 @@
 //! that the cluster is alive, and a marker (`restored`), which is a lock that lets only one machine restore it.
 //!
 //! ```text
-//! FOLDER/CLUSTER-MARK/            the mark comes from the token: two clusters of one name do not meet
+//! FOLDER/CLUSTER-FINGERPRINT/     the token's fingerprint keeps two clusters of one name apart
 //!     0123456789abcdef/ID.muster-backup     backups of the cluster whose id has this prefix
 //!     0123456789abcdef/restored             the machine that restores that cluster, or has done so
 //!     alive                                 the heartbeat of the cluster that owns the folder
@@ -32,13 +32,11 @@ use self::credentials::CredentialSource;
 use super::pack::{self, About, PackError};
 use super::rule;
 
-const END: &str = ".muster-backup";
-const RESTORED: &str = "restored";
+const BACKUP_EXTENSION: &str = ".muster-backup";
+const MARKER_NAME: &str = "restored";
 
-/// A backup in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredBackup {
-    /// Its name.
     pub id: String,
     /// The beginning of the id of its cluster.
     pub cluster: String,
@@ -61,15 +59,15 @@ pub enum ClaimResult {
 #[derive(Default)]
 pub struct DescriptionCache(BTreeMap<(String, u64), Option<About>>);
 
-/// A listed backup. Without a description it is damaged, unless reading it has failed.
-struct Described {
+/// A listed backup. `about` is `None` if the backup is damaged, or if reading it has ended in a `failure`.
+struct DescribedBackup {
     stored: StoredBackup,
     about: Option<About>,
     failure: Option<String>,
 }
 
-fn list_intact(all: &[Described]) -> Vec<BackupInfo> {
-    all.iter().filter_map(|one| one.about.as_ref()).map(About::info).collect()
+fn list_intact(all: &[DescribedBackup]) -> Vec<BackupInfo> {
+    all.iter().filter_map(|backup| backup.about.as_ref()).map(About::info).collect()
 }
 
 /// Treats a denied read as an empty result, because the credentials may be write-only.
@@ -80,7 +78,6 @@ fn unless_denied<T: Default>(result: Result<T, StoreError>) -> Result<T, StoreEr
     }
 }
 
-/// The store of one cluster.
 pub struct Store {
     bucket: Bucket,
     root: String,
@@ -135,12 +132,12 @@ impl Store {
     }
 
     fn object_key(&self, stored: &StoredBackup) -> String {
-        format!("{}/{}/{}{END}", self.root, stored.cluster, stored.id)
+        format!("{}/{}/{}{BACKUP_EXTENSION}", self.root, stored.cluster, stored.id)
     }
 
     /// Puts a backup into the store.
     pub async fn keep(&self, about: &About, file: &Path) -> Result<(), StoreError> {
-        let key = format!("{}/{}/{}{END}", self.root, folder(&about.cluster_id), about.id);
+        let key = format!("{}/{}/{}{BACKUP_EXTENSION}", self.root, folder(&about.cluster_id), about.id);
         self.bucket.upload(&key, File::open(file).map_err(failed)?).await
     }
 
@@ -152,11 +149,13 @@ impl Store {
             .into_iter()
             .filter_map(|object| {
                 let (cluster, name) = object.key.strip_prefix(&prefix)?.split_once('/')?;
-                let id = name.strip_suffix(END).filter(|id| muster_core::backup::made_at(id).is_some())?;
+                let id = name
+                    .strip_suffix(BACKUP_EXTENSION)
+                    .filter(|id| muster_core::backup::made_at(id).is_some())?;
                 Some(StoredBackup { id: id.to_owned(), cluster: cluster.to_owned(), bytes: object.bytes })
             })
             .collect();
-        found.sort_by(|one, other| one.id.cmp(&other.id));
+        found.sort_by(|backup, other| backup.id.cmp(&other.id));
         Ok(found)
     }
 
@@ -176,7 +175,7 @@ impl Store {
 
     /// Lists the backups with their descriptions. One may be unreadable on its own, as after the bucket has
     /// archived it.
-    async fn describe_all(&self, cache: &mut DescriptionCache) -> Result<Vec<Described>, StoreError> {
+    async fn describe_all(&self, cache: &mut DescriptionCache) -> Result<Vec<DescribedBackup>, StoreError> {
         let mut all = Vec::new();
         for stored in self.list().await? {
             let key = (self.object_key(&stored), stored.bytes);
@@ -188,14 +187,14 @@ impl Store {
                 cache.0.insert(key, about.clone());
             }
             let failure = result.as_ref().err().map(ToString::to_string);
-            all.push(Described { stored, about: result.ok().flatten(), failure });
+            all.push(DescribedBackup { stored, about: result.ok().flatten(), failure });
         }
-        rule::inherit_recoveries(all.iter_mut().filter_map(|one| one.about.as_mut()));
+        rule::inherit_recoveries(all.iter_mut().filter_map(|backup| backup.about.as_mut()));
         Ok(all)
     }
 
-    /// Reads everything that a restore depends on. See [`StoreContents::new`] for `named`. Once listing works, no
-    /// failure is returned as `Denied`, because there may be backups.
+    /// Reads everything that a restore depends on. `named` is the backup that the operator has chosen, if any. Once
+    /// listing works, no failure is returned as `Denied`, because there may be backups.
     pub async fn read_contents(
         &self,
         named: Option<&str>,
@@ -212,21 +211,23 @@ impl Store {
         // Muster 0.4.0 recorded no recovery number, so the cluster's last backup gets the heartbeat's if it has
         // none.
         if let Some(roster) = heartbeat.as_ref().and_then(|heartbeat| heartbeat.roster.as_ref()) {
-            let mut described = all.iter_mut().rev().filter_map(|one| one.about.as_mut());
+            let mut described = all.iter_mut().rev().filter_map(|backup| backup.about.as_mut());
             if let Some(last) = described.find(|about| about.cluster_id == roster.cluster) {
                 last.recovery = last.recovery.or(Some(roster.recovery));
             }
         }
 
         let mut contents = StoreContents::new(list_intact(&all), heartbeat, named);
-        for one in all.into_iter().filter(|one| one.about.is_none()) {
-            let may_be_newest = named.is_none() && contents.may_be_newest(&one.stored.id);
-            if may_be_newest && let Some(cause) = one.failure {
-                return Err(failed(format!("backup {} cannot be read: {cause}", one.stored.id)));
+        for backup in all.into_iter().filter(|backup| backup.about.is_none()) {
+            // Fail rather than restore an older backup only because the newest could not be read.
+            let may_be_newest = named.is_none() && contents.may_be_newest(&backup.stored.id);
+            if may_be_newest && let Some(cause) = backup.failure {
+                return Err(failed(format!("backup {} cannot be read: {cause}", backup.stored.id)));
             }
-            contents.unreadable.insert(one.stored.id);
+            contents.unreadable.insert(backup.stored.id);
         }
-        if let Some(folder) = contents.find_marker_folder(u64::MAX, None) {
+        let latest_era = u64::MAX;
+        if let Some(folder) = contents.find_marker_folder(latest_era, None) {
             contents.restorer = self.restorer(&folder).await.map_err(failed)?;
         }
         Ok(contents)
@@ -244,27 +245,31 @@ impl Store {
         fetched.map_err(|error| failed(format!("{}: {error}", stored.id)))
     }
 
-    /// Deletes the expired backups of the lineage with this CA, except the one in `never`. If that is not permitted, a
-    /// rule of the bucket must do it.
-    pub async fn prune(&self, ca: &CaHash, now_unix: i64, never: Option<&str>) -> Result<(), StoreError> {
+    /// Deletes the expired backups of the "lineage" with this CA (a cluster and its restores), apart from `except`.
+    /// If the credentials may not delete, a lifecycle rule of the bucket must do it.
+    pub async fn prune(&self, ca: &CaHash, now_unix: i64, except: Option<&str>) -> Result<(), StoreError> {
         let heartbeat = unless_denied(self.read_heartbeat().await)?;
         let all = unless_denied(self.describe_all(&mut DescriptionCache::default()).await)?;
         let contents = StoreContents::of_lineage(list_intact(&all), heartbeat, Some(ca));
 
         let lineage: Vec<(&StoredBackup, &About)> = all
             .iter()
-            .filter_map(|one| Some((&one.stored, one.about.as_ref().filter(|about| about.ca == *ca)?)))
+            .filter_map(|backup| {
+                Some((&backup.stored, backup.about.as_ref().filter(|about| about.ca == *ca)?))
+            })
             .collect();
         let mut kept = rule::kept_by_age(lineage.iter().map(|(_, about)| *about), now_unix);
+        // Whatever their age, keep the latest backup, and those of rival clusters that clients may have used since.
         kept.extend(
             contents.lineage.first().into_iter().chain(contents.list_rivals()).map(|backup| &*backup.id),
         );
 
-        for (one, _) in
-            lineage.iter().filter(|(one, _)| !kept.contains(one.id.as_str()) && never != Some(&one.id))
+        for (backup, _) in lineage
+            .iter()
+            .filter(|(backup, _)| !kept.contains(backup.id.as_str()) && except != Some(&backup.id))
         {
-            match self.bucket.delete(&self.object_key(one)).await {
-                Ok(()) => tracing::info!(id = one.id, "an old backup was deleted from the bucket"),
+            match self.bucket.delete(&self.object_key(backup)).await {
+                Ok(()) => tracing::info!(id = backup.id, "an old backup was deleted from the bucket"),
                 Err(StoreError::Denied(_)) => return Ok(()),
                 Err(error) => return Err(error),
             }
@@ -276,9 +281,9 @@ impl Store {
         format!("{}/alive", self.root)
     }
 
-    /// Reads what decides whether this cluster may write here. With write-only credentials the folder counts as
-    /// empty, so the cluster keeps writing. Otherwise its heartbeat would stop, and it would be restored
-    /// elsewhere.
+    /// Reads what decides whether this cluster may write here: the heartbeat and, unless it is this cluster's, the
+    /// backups and markers. With write-only credentials the folder counts as empty, so the cluster keeps writing.
+    /// Otherwise its heartbeat would stop, and it would be restored elsewhere.
     pub async fn read_folder(
         &self,
         cluster: &ClusterId,
@@ -300,7 +305,7 @@ impl Store {
     async fn list_markers(&self) -> Result<Vec<Restorer>, StoreError> {
         let mut markers = Vec::new();
         for object in self.bucket.list(&format!("{}/", self.root)).await? {
-            if object.key.ends_with(RESTORED)
+            if object.key.ends_with(MARKER_NAME)
                 && let Some(found) = self.bucket.get_whole(&object.key).await?
             {
                 // A damaged marker proves nothing, and must not stop the heartbeat.
@@ -336,8 +341,8 @@ impl Store {
     }
 
     /// Tries to take the lock for restoring a cluster, by writing `me` into the marker with a conditional write.
-    /// `Restorer::yields_to` decides, from `heard` and `replaces`, whether another machine's marker may be taken
-    /// over.
+    /// Another machine's marker may be taken over if that machine is outranked and among those `heard` in gossip, or
+    /// if it is gone and `me` `replaces` it: see `Restorer::yields_to`.
     ///
     /// # Errors
     /// If the store fails. It is then unknown whether this machine has the lock, and a second call finds out.
@@ -348,11 +353,11 @@ impl Store {
         heard: &BTreeSet<String>,
         replaces: Option<&str>,
     ) -> Result<ClaimResult, StoreError> {
-        let key = self.mark(cluster);
+        let key = self.marker_key(cluster);
         let text = serde_json::to_vec(me).map_err(failed)?;
         // Read the marker first, because a store that silently ignores conditions would overwrite another
         // machine's.
-        let found = self.read(&key).await?;
+        let found = self.read_marker(&key).await?;
         if let Some((other, _)) = found.as_ref().filter(|(other, _)| other.node != me.node)
             && !other.yields_to(me, heard, replaces)
         {
@@ -366,16 +371,17 @@ impl Store {
                 other => other,
             };
         }
+        // A marker exists by now, so any answer but a refusal shows that the store ignores conditions.
         if put != PutResult::Unmet {
             return Ok(ClaimResult::Unknown);
         }
-        let Some((other, tag)) = found else {
+        let Some((other, version)) = found else {
             return Err(failed("another machine wrote its mark at the same moment"));
         };
         if other.covers(me) {
             return Ok(ClaimResult::Ours);
         }
-        Ok(match self.bucket.put(&key, &text, WriteIf::Same(&tag)).await? {
+        Ok(match self.bucket.put(&key, &text, WriteIf::Same(&version)).await? {
             PutResult::Done => ClaimResult::Ours,
             PutResult::Unmet => ClaimResult::By(other),
             PutResult::Unconditional => ClaimResult::Unknown,
@@ -386,25 +392,25 @@ impl Store {
     /// conditions.
     pub async fn claim_for_operator(&self, cluster: &str, me: &Restorer) -> Result<(), StoreError> {
         let text = serde_json::to_vec(me).map_err(failed)?;
-        self.bucket.put(&self.mark(cluster), &text, WriteIf::Always).await.map(drop)
+        self.bucket.put(&self.marker_key(cluster), &text, WriteIf::Always).await.map(drop)
     }
 
     /// Makes this machine's lock permanent, before the machines vote to accept the restored cluster.
     pub async fn seal(&self, cluster: &str, node: &str) -> Result<ClaimResult, StoreError> {
-        let key = self.mark(cluster);
-        let (now, tag) = self.read(&key).await?.ok_or_else(|| failed("its mark is gone"))?;
-        if now.node != node {
-            return Ok(ClaimResult::By(now));
+        let key = self.marker_key(cluster);
+        let (holder, version) = self.read_marker(&key).await?.ok_or_else(|| failed("its mark is gone"))?;
+        if holder.node != node {
+            return Ok(ClaimResult::By(holder));
         }
-        if now.sealed {
+        if holder.sealed {
             return Ok(ClaimResult::Ours);
         }
-        let sealed = Restorer { sealed: true, ..now };
+        let sealed = Restorer { sealed: true, ..holder };
         let text = serde_json::to_vec(&sealed).map_err(failed)?;
-        match self.bucket.put(&key, &text, WriteIf::Same(&tag)).await? {
+        match self.bucket.put(&key, &text, WriteIf::Same(&version)).await? {
             PutResult::Done => Ok(ClaimResult::Ours),
             PutResult::Unmet => Err(failed("its mark has changed")),
-            // Without this condition, no machine takes the mark over unless an operator commands it.
+            // On a store without conditions no machine takes a marker over by itself, so a plain write will do.
             PutResult::Unconditional => {
                 self.claim_for_operator(cluster, &sealed).await.map(|()| ClaimResult::Unknown)
             }
@@ -413,15 +419,15 @@ impl Store {
 
     /// The machine that restored a cluster, if there is one.
     pub async fn restorer(&self, cluster: &str) -> Result<Option<Restorer>, StoreError> {
-        Ok(self.read(&self.mark(cluster)).await?.map(|(restorer, _)| restorer))
+        Ok(self.read_marker(&self.marker_key(cluster)).await?.map(|(restorer, _)| restorer))
     }
 
-    fn mark(&self, cluster: &str) -> String {
-        format!("{}/{cluster}/{RESTORED}", self.root)
+    fn marker_key(&self, cluster: &str) -> String {
+        format!("{}/{cluster}/{MARKER_NAME}", self.root)
     }
 
     /// The machine that the marker names, and the marker's version for a conditional write.
-    async fn read(&self, key: &str) -> Result<Option<(Restorer, Version)>, StoreError> {
+    async fn read_marker(&self, key: &str) -> Result<Option<(Restorer, Version)>, StoreError> {
         let Some(found) = self.bucket.get_whole(key).await? else { return Ok(None) };
         let restorer = serde_json::from_slice(&found.body).map_err(failed)?;
         Ok(Some((restorer, found.version)))

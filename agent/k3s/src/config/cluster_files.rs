@@ -1,5 +1,5 @@
-//! Checks and installs the files of a revision (a version of the cluster's settings), and restores the originals
-//! when a later revision drops them. A revision can also "prune" a file, which removes the machine's own copy.
+//! Checks and installs the files of a revision, and restores the originals when a later revision drops them. A
+//! revision can also "prune" a file, which removes the machine's own copy.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -33,11 +33,12 @@ pub const PLACED: StateFile<BTreeMap<String, String>> =
     StateFile::json("revision-placed.json", "the cluster's files then replace their edited copies here");
 
 /// The path of a file. Fails if the file or its directory is a symbolic link.
-fn unlinked(paths: &Paths, name: &str) -> anyhow::Result<PathBuf> {
+fn path_without_links(paths: &Paths, name: &str) -> anyhow::Result<PathBuf> {
     let path = path_of(paths, name)?;
     // For a file that a setting names, check only the file: its directory may well be a link, as k3s's often is.
-    let is_named = FileKind::of(name).is_some_and(FileKind::needs_setting);
-    for part in path.ancestors().take(if is_named { 1 } else { name.split('/').count() }) {
+    let is_named_by_setting = FileKind::of(name).is_some_and(FileKind::needs_setting);
+    let levels_to_check = if is_named_by_setting { 1 } else { name.split('/').count() };
+    for part in path.ancestors().take(levels_to_check) {
         let is_link = fs::known_entry(part).into_result()?.is_some_and(|entry| entry.is_symlink());
         ensure!(!is_link, "{} is a link, and Muster writes through none", part.display());
     }
@@ -45,10 +46,11 @@ fn unlinked(paths: &Paths, name: &str) -> anyhow::Result<PathBuf> {
 }
 
 pub fn check(paths: &Paths, name: &str, text: &str) -> anyhow::Result<()> {
-    unlinked(paths, name)?;
+    path_without_links(paths, name)?;
     ensure!(text.len() <= MAX_BYTES, "{name} is larger than 1 MiB");
     let stem = name.strip_prefix(FileKind::Manifest.prefix()).and_then(|file| file.strip_suffix(".yaml"));
-    ensure!(stem.is_none_or(|stem| !PACKAGED.contains(&stem)), "k3s overwrites {name}. Choose another name");
+    let is_packaged_with_k3s = stem.is_some_and(|stem| PACKAGED.contains(&stem));
+    ensure!(!is_packaged_with_k3s, "k3s overwrites {name}. Choose another name");
     if name.starts_with(DROP_INS) {
         let keys = read_mapping(text).ok().with_context(|| format!("{name} is not a list of k3s's flags"))?;
         if let Some((key, reason)) = refused_k3s_keys(&keys).into_iter().next() {
@@ -70,8 +72,9 @@ pub fn read_with(paths: &Paths, revision: &Revision, name: &str) -> Option<Strin
         return revision.files.get(name).cloned();
     }
 
-    let replaced = REPLACED.read(&paths.state_dir).assume_absent("no file changes while it is damaged");
-    match replaced.unwrap_or_default().remove(name) {
+    let originals =
+        REPLACED.read(&paths.state_dir).assume_absent("while this record is damaged, `put` changes no file");
+    match originals.unwrap_or_default().remove(name) {
         Some(original) => text::decode(original?.as_bytes()).ok(),
         None => text::read(&path_of(paths, name).ok()?, MAX_BYTES).ok()?,
     }
@@ -81,65 +84,67 @@ pub fn read_with(paths: &Paths, revision: &Revision, name: &str) -> Option<Strin
 /// and forgotten only after it is restored, so this may be repeated after a crash at any point.
 pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
     let (state, files) = (&paths.state_dir, &revision.files);
-    // Do not prune a path that is also written. Both kinds of static pod share a directory, so two names may
-    // collide.
+    // Do not prune a path that is also written. Two names can have one path, because Muster's two kinds of static
+    // pod share a directory.
     let mut pruned = revision.pruned_files();
     pruned.retain(|name| files.keys().all(|other| path_of(paths, other).ok() != path_of(paths, name).ok()));
 
-    let mut replaced = REPLACED.read(state).into_result()?.unwrap_or_default();
-    let mut placed = PLACED.read(state).into_result()?.unwrap_or_default();
+    let mut originals = REPLACED.read(state).into_result()?.unwrap_or_default();
+    let mut placed_digests = PLACED.read(state).into_result()?.unwrap_or_default();
     let write =
         |path, text: &str| place::put(&[WantedFile { path, content: Secret::new(text.into()), mode: 0o600 }]);
 
     // Restore the originals of the files that the revision no longer mentions.
-    for (name, original) in replaced.clone() {
+    for (name, original) in originals.clone() {
         if files.contains_key(&name) || pruned.contains(&name) {
             continue;
         }
-        let path = unlinked(paths, &name)?;
-        if placed.remove(&name).is_some() {
-            PLACED.write(state, &placed)?;
+        let path = path_without_links(paths, &name)?;
+        if placed_digests.remove(&name).is_some() {
+            PLACED.write(state, &placed_digests)?;
         }
         match original {
             Some(text) => _ = write(path, &text)?,
             None if fs::known_there(&path).is_absent() => {}
             None => fs::remove_synced(&path)?,
         }
-        replaced.remove(&name);
-        REPLACED.write(state, &replaced)?;
+        originals.remove(&name);
+        REPLACED.write(state, &originals)?;
     }
 
     for name in pruned {
-        let path = unlinked(paths, &name)?;
+        let path = path_without_links(paths, &name)?;
         let Some(text) = fs::read_text(&path)? else { continue };
         // A pruned file that has reappeared is an operator's, so save it as the new original.
-        if !replaced.contains_key(&name) || placed.get(&name).is_some_and(|mark| mark == PRUNED) {
-            replaced.insert(name.clone(), Some(text));
-            REPLACED.write(state, &replaced)?;
+        let has_reappeared = placed_digests.get(&name).is_some_and(|mark| mark == PRUNED);
+        if !originals.contains_key(&name) || has_reappeared {
+            originals.insert(name.clone(), Some(text));
+            REPLACED.write(state, &originals)?;
         }
         fs::remove_synced(&path)?;
-        placed.insert(name, PRUNED.to_owned());
-        PLACED.write(state, &placed)?;
+        placed_digests.insert(name, PRUNED.to_owned());
+        PLACED.write(state, &placed_digests)?;
     }
 
     for (name, text) in files {
-        let path = unlinked(paths, name)?;
-        if !replaced.contains_key(name) {
-            replaced.insert(name.clone(), fs::read_text(&path)?);
-            REPLACED.write(state, &replaced)?;
+        let path = path_without_links(paths, name)?;
+        if !originals.contains_key(name) {
+            originals.insert(name.clone(), fs::read_text(&path)?);
+            REPLACED.write(state, &originals)?;
         }
 
         let digest = FileKind::of(name).is_some_and(FileKind::keeps_edits).then(|| digest_of(text));
         // Keep local edits while the revision's text is the one that was last written.
-        if digest.is_some() && placed.get(name) == digest.as_ref() && !fs::known_there(&path).is_absent() {
+        let was_written_before = digest.is_some() && placed_digests.get(name) == digest.as_ref();
+        if was_written_before && !fs::known_there(&path).is_absent() {
             continue;
         }
 
         fs::create_directory(fs::directory_of(&path), 0o700)?;
         write(path, text)?;
         if let Some(digest) = digest {
-            placed.insert(name.clone(), digest);
-            PLACED.write(state, &placed)?;
+            placed_digests.insert(name.clone(), digest);
+            PLACED.write(state, &placed_digests)?;
         }
     }
     Ok(())

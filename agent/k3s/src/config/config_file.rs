@@ -1,4 +1,5 @@
-//! Parses k3s's configuration files, for the keys that decide whether k3s creates or joins a cluster.
+//! Parses k3s's configuration files, for the keys that decide whether k3s creates or joins a cluster. Also
+//! recognises the file that Muster wrote, and later edits to it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,19 +17,18 @@ use crate::Paths;
 /// The start of every configuration that any release of Muster writes.
 pub const MARK: &str = "# Written by muster";
 /// The start of the last line of Muster's file.
-const CHECKSUM: &str = "# Checksum: ";
+const CHECKSUM_PREFIX: &str = "# Checksum: ";
 
 /// Appends a checksum line to Muster's configuration, so that a later edit can be detected.
 pub fn with_checksum(text: &str) -> String {
-    format!("{text}{CHECKSUM}{}\n", &digest_of(text)[..16])
+    format!("{text}{CHECKSUM_PREFIX}{}\n", &digest_of(text)[..16])
 }
 
 /// Whether the text no longer matches its checksum. False without a checksum, because older versions wrote none.
 pub(super) fn is_edited(text: &str) -> bool {
-    text.rfind(CHECKSUM).is_some_and(|end| with_checksum(&text[..end]) != text)
+    text.rfind(CHECKSUM_PREFIX).is_some_and(|end| with_checksum(&text[..end]) != text)
 }
 
-/// Whether a text is a configuration that Muster wrote.
 pub fn is_musters(text: &str) -> bool {
     text.starts_with(MARK)
 }
@@ -47,6 +47,7 @@ pub fn parse_config(text: &str) -> Result<ConfigFile, YamlError> {
         digest: digest_of(text),
         by_muster: is_musters(text),
         cluster_init: is_set("cluster-init"),
+        // `s`, `t` and `d` are k3s's short forms of `server`, `token` and `data-dir`.
         server: text_of("server").or_else(|| text_of("s")),
         token_file: text_of("token-file").map(PathBuf::from),
         inline_token: ["token", "t", "agent-token"].iter().any(|key| text_of(key).is_some()),
@@ -70,7 +71,7 @@ pub fn deciding(key: &str, value: &Value) -> Option<String> {
 pub fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, YamlError> {
     // Every tick parses the same few files several times.
     static RECENT: Mutex<Vec<(String, BTreeMap<String, Value>)>> = Mutex::new(Vec::new());
-    if let Some((_, keys)) = lock(&RECENT).iter().find(|(known, _)| known == text) {
+    if let Some((_, keys)) = lock(&RECENT).iter().find(|(cached_text, _)| cached_text == text) {
         return Ok(keys.clone());
     }
     let keys = yaml::read_flags(text)?;

@@ -1,5 +1,4 @@
-//! Blocks the creation of a cluster (its "founding") while k3s's existing files have settings that Muster cannot
-//! adopt by itself. The "gate" is Muster's check before each start of k3s.
+//! Blocks the founding of a cluster while k3s's existing files have settings that Muster cannot adopt by itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -22,19 +21,19 @@ use crate::facts::critical_keys_of;
 
 /// Why no cluster may be created here; `None` if nothing conflicts, or if this machine already has or joins one. A
 /// conflict is an external datastore (permanent, and its password needs a file of its own), a flag in another
-/// installer's unit (which Muster will replace), or a server URL that may belong to another cluster. `is_ours`
+/// installer's unit (which Muster will replace), or a server URL that may belong to another cluster. `is_our_host`
 /// says whether a host is one of Muster's machines.
 pub fn blocks_founding(
     record: Option<&Record>,
     settings: &K3sSettings,
     paths: &Paths,
-    is_ours: &dyn Fn(&str) -> bool,
+    is_our_host: &dyn Fn(&str) -> bool,
 ) -> Option<Why> {
-    let begun = |record: &Record| record.certificate.is_some() || record.data != Data::None;
-    if record.is_some_and(begun) {
+    let has_cluster_state = |record: &Record| record.certificate.is_some() || record.data != Data::None;
+    if record.is_some_and(has_cluster_state) {
         return None;
     }
-    match find_conflicts(settings, paths, is_ours) {
+    match find_conflicts(settings, paths, is_our_host) {
         Ok(conflicts) => describe(conflicts, paths),
         Err(cause) => {
             let next = "correct that file, or remove it. Until then no cluster is created, because the file \
@@ -54,11 +53,11 @@ struct Conflict {
 /// What the operator must do.
 enum Fix {
     /// The keys must go, because Muster has no such setting. The text gives the reason.
-    TakeOut(&'static str),
+    RemoveUnsupported(&'static str),
     /// The keys work only in `config.yaml`, for this reason.
     MoveToConfig(&'static str),
     /// Muster sets these keys itself.
-    Remove,
+    RemoveManaged,
     /// Muster's own configuration needs this line.
     AddSetting(String),
 }
@@ -66,29 +65,34 @@ enum Fix {
 fn find_conflicts(
     settings: &K3sSettings,
     paths: &Paths,
-    is_ours: &dyn Fn(&str) -> bool,
+    is_our_host: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<Conflict>, String> {
-    let check = |file: &Path, keys: &BTreeMap<String, Value>, counts: fn(&str) -> bool| {
+    let check = |file: &Path, keys: &BTreeMap<String, Value>, is_relevant: fn(&str) -> bool| {
         let mut conflicts = Vec::new();
-        for one in list_conflicting_keys(keys, settings).into_iter().chain(joins_others(keys, is_ours)) {
-            if counts(&one.key) {
-                let fix = one.line.map_or_else(Fix::TakeOut, Fix::AddSetting);
-                conflicts.push(Conflict { file: file.to_owned(), keys: vec![one.key], fix });
+        for found in
+            list_conflicting_keys(keys, settings).into_iter().chain(find_foreign_server(keys, is_our_host))
+        {
+            if is_relevant(&found.key) {
+                let fix = match found.line {
+                    Ok(line) => Fix::AddSetting(line),
+                    Err(reason) => Fix::RemoveUnsupported(reason),
+                };
+                conflicts.push(Conflict { file: file.to_owned(), keys: vec![found.key], fix });
             }
         }
         conflicts
     };
-    // Which keys conflict in `config.yaml` and the environment. Muster's own datastore overrides theirs, if it has
-    // one.
-    let not_overruled: fn(&str) -> bool =
-        if settings.datastore.is_some() { names_server } else { is_elsewhere };
+    // In `config.yaml` and the environment, a server to join is a conflict. So is a datastore, unless Muster's
+    // settings have one, which overrides it.
+    let is_conflict: fn(&str) -> bool =
+        if settings.datastore.is_some() { names_server } else { names_datastore_or_server };
 
     let mut conflicts = Vec::new();
     let mut users_keys = BTreeMap::new();
     if let Some((path, text)) = users_file(paths).into_result().map_err(|unread| unread.to_string())? {
         users_keys =
             read_mapping(&text).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        conflicts.extend(check(&path, &users_keys, not_overruled));
+        conflicts.extend(check(&path, &users_keys, is_conflict));
     }
 
     // The gate reports unreadable files.
@@ -100,7 +104,7 @@ fn find_conflicts(
                 conflicts.extend(check(path, &keys, |key| key == "datastore-endpoint"));
                 conflicts.extend(list_refused_in_drop_in(path, &text));
             }
-            ForeignKind::Environment => conflicts.extend(check(path, &variables(&text), not_overruled)),
+            ForeignKind::Environment => conflicts.extend(check(path, &variables(&text), is_conflict)),
             ForeignKind::UnitDropIn => {}
         }
     }
@@ -113,15 +117,12 @@ fn find_conflicts(
         conflicts.extend(check(&unit, &flags, |_| true));
 
         let is_configured = |key: &&String| {
-            let in_settings = settings.server_config.keys().any(|has| plain_key(has) == key.as_str());
+            let in_settings = settings.server_config.keys().any(|setting| plain_key(setting) == key.as_str());
             users_keys.contains_key(*key) || in_settings
         };
-        let lost = obeyed(&flags).filter(|key| !is_configured(key)).cloned().collect();
-        conflicts.push(Conflict {
-            file: unit,
-            keys: lost,
-            fix: Fix::MoveToConfig("Muster rewrites that file"),
-        });
+        let only_in_unit = obeyed(&flags).filter(|key| !is_configured(key)).cloned().collect();
+        let fix = Fix::MoveToConfig("Muster rewrites that file");
+        conflicts.push(Conflict { file: unit, keys: only_in_unit, fix });
     }
 
     conflicts.retain(|conflict| !conflict.keys.is_empty());
@@ -131,13 +132,14 @@ fn find_conflicts(
 /// The keys of a drop-in with which the gate would not start k3s.
 fn list_refused_in_drop_in(file: &Path, text: &str) -> [Conflict; 2] {
     let mut refused = critical_keys_of(text);
+    // An entry in parentheses is no key: it stands for a file that cannot be parsed.
     refused.retain(|key| !key.starts_with('('));
     let (movable, others) = refused.into_iter().partition(|key| WORK_IN_CONFIG.contains(&key.as_str()));
 
     let move_to_config = Fix::MoveToConfig("k3s is not started with that there");
     [
         Conflict { file: file.to_owned(), keys: movable, fix: move_to_config },
-        Conflict { file: file.to_owned(), keys: others, fix: Fix::Remove },
+        Conflict { file: file.to_owned(), keys: others, fix: Fix::RemoveManaged },
     ]
 }
 
@@ -151,18 +153,18 @@ fn describe(conflicts: Vec<Conflict>, paths: &Paths) -> Option<Why> {
     let mut lines = Vec::new();
     let mut are_permanent = false;
     for Conflict { file, keys, fix } in conflicts {
-        if matches!(fix, Fix::TakeOut(_) | Fix::AddSetting(_)) {
+        if matches!(fix, Fix::RemoveUnsupported(_) | Fix::AddSetting(_)) {
             are_permanent |= keys.iter().any(|key| is_permanent(key));
         }
 
         let names = keys.join(", ");
         let place = file.display();
         match fix {
-            Fix::TakeOut(reason) => fixes.push(format!("take {names} out of {place}: {reason}")),
+            Fix::RemoveUnsupported(reason) => fixes.push(format!("take {names} out of {place}: {reason}")),
             Fix::MoveToConfig(reason) => {
                 fixes.push(format!("move {names} from {place} into {}: {reason}", paths.config().display()));
             }
-            Fix::Remove => fixes.push(format!("remove {names} from {place}: Muster sets that")),
+            Fix::RemoveManaged => fixes.push(format!("remove {names} from {place}: Muster sets that")),
             Fix::AddSetting(line) => lines.push(line),
         }
         by_file.entry(file).or_default().extend(keys);
@@ -191,7 +193,7 @@ fn describe(conflicts: Vec<Conflict>, paths: &Paths) -> Option<Why> {
 const WORK_IN_CONFIG: [&str; 3] = ["data-dir", "node-ip", "node-name"];
 
 /// Whether a key places the cluster in a database, or on another server.
-fn is_elsewhere(key: &str) -> bool {
+fn names_datastore_or_server(key: &str) -> bool {
     key == "datastore-endpoint" || names_server(key)
 }
 
@@ -199,13 +201,16 @@ fn names_server(key: &str) -> bool {
     ["server", "s", "K3S_URL"].contains(&key)
 }
 
-/// The server that k3s is configured to join, if it is outside this group.
-fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) -> Option<ConflictingKey> {
+/// The server that k3s is configured to join, unless it is one of Muster's machines.
+fn find_foreign_server(
+    keys: &BTreeMap<String, Value>,
+    is_our_host: &dyn Fn(&str) -> bool,
+) -> Option<ConflictingKey> {
     let key = keys.keys().find(|key| names_server(plain_key(key)))?;
     let url = items(&keys[key]).filter_map(Value::as_str).map(str::trim).find(|url| !url.is_empty())?;
     let reason = "with it this machine would join the cluster of that server. For such a cluster, see muster adopt. Muster finds \
                   the servers of its own cluster by itself";
-    (!is_ours(url_host(url))).then(|| ConflictingKey { key: key.clone(), line: Err(reason) })
+    (!is_our_host(url_host(url))).then(|| ConflictingKey { key: key.clone(), line: Err(reason) })
 }
 
 /// The flags with which another installer's service starts k3s, as keys.
@@ -214,14 +219,14 @@ pub fn flags(unit: &str) -> BTreeMap<String, Value> {
     let commands = text.lines().filter_map(|line| line.trim().strip_prefix("ExecStart="));
     let words = commands.flat_map(str::split_whitespace).map(|word| word.trim_matches(['"', '\'']));
     let mut found: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    let mut last = None;
+    let mut awaiting_value = None;
     for word in words {
         if let Some(flag) = word.strip_prefix("--") {
             let (key, value) = flag.split_once('=').map_or((flag, None), |(key, value)| (key, Some(value)));
             let values = found.entry(key.to_owned()).or_default();
             values.extend(value.map(Value::from));
-            last = value.is_none().then(|| key.to_owned());
-        } else if let Some(values) = last.take().and_then(|key| found.get_mut(&key)) {
+            awaiting_value = value.is_none().then(|| key.to_owned());
+        } else if let Some(values) = awaiting_value.take().and_then(|key| found.get_mut(&key)) {
             values.push(Value::from(word));
         }
     }
@@ -232,8 +237,8 @@ pub fn flags(unit: &str) -> BTreeMap<String, Value> {
 /// The flags that Muster would obey if the operator moved them into `config.yaml`.
 fn obeyed(flags: &BTreeMap<String, Value>) -> impl Iterator<Item = &String> {
     let refused: BTreeSet<&str> = refused_k3s_keys(flags).into_iter().map(|(key, _)| key).collect();
-    let named = ["node-name", "node-ip", "tls-san"];
-    flags.keys().filter(move |key| named.contains(&key.as_str()) || !refused.contains(key.as_str()))
+    let always_obeyed = ["node-name", "node-ip", "tls-san"];
+    flags.keys().filter(move |key| always_obeyed.contains(&key.as_str()) || !refused.contains(key.as_str()))
 }
 
 #[cfg(test)]

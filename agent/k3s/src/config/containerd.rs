@@ -26,7 +26,7 @@ pub fn write_drop_in(paths: &Paths) -> Result<(), FsError> {
     if fs::read(&path)?.as_deref() == Some(TEXT.as_bytes()) {
         return Ok(());
     }
-    // These are the modes that k3s gives them.
+    // k3s gives its directories the same modes.
     fs::create_directory(&paths.data_dir, 0o755)?;
     fs::create_directory(fs::directory_of(&path), 0o700)?;
     fs::write_atomic(&path, TEXT.as_bytes(), 0o600)

@@ -1,5 +1,6 @@
 //! Holds back changes to k3s flags that need a manual procedure, and not just a restart. Each such flag has a
-//! `Procedure`. k3s keeps its running value until the operator lists the flag in `k3s.allow-change`.
+//! `Procedure`, which may cover just one `argument` of a flag such as `kube-apiserver-arg`. k3s keeps its running
+//! value until the operator lists the flag or argument in `k3s.allow-change`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -36,8 +37,9 @@ fn value_in(keys: &Keys, procedure: &Procedure) -> Vec<String> {
     let Some((_, value)) = keys.iter().find(|(key, _)| plain_key(key) == procedure.flag) else {
         return Vec::new();
     };
-    if procedure.default == "false" {
-        return (!is_false(value)).then(|| "true".to_owned()).into_iter().collect();
+    let is_switch = procedure.default == "false";
+    if is_switch {
+        return if is_false(value) { Vec::new() } else { vec!["true".to_owned()] };
     }
     let values = items(value).filter(|item| !item.is_null()).map(text);
     let values: Vec<String> = match procedure.argument {
@@ -56,7 +58,7 @@ pub(super) fn differ(before: &Keys, after: &Keys) -> bool {
 }
 
 /// The value that k3s takes from `keys` and the drop-ins after them.
-fn effective(keys: &Keys, drop_ins: &[OperatorsFile], procedure: &Procedure) -> Vec<String> {
+fn effective_value(keys: &Keys, drop_ins: &[OperatorsFile], procedure: &Procedure) -> Vec<String> {
     let mut value = value_in(keys, procedure);
     for file in drop_ins.iter().filter(|file| file.keys.contains_key(procedure.flag)) {
         if !file.appends(procedure.flag) {
@@ -93,7 +95,7 @@ pub fn written(paths: &Paths, role: K3sRole) -> Option<FlagValues> {
     let (keys, drop_ins) = (musters_keys(paths)?, drop_ins(paths));
     Some(
         procedures_of(role)
-            .map(|procedure| (procedure.name().to_owned(), effective(&keys, &drop_ins, &procedure)))
+            .map(|procedure| (procedure.name().to_owned(), effective_value(&keys, &drop_ins, &procedure)))
             .collect(),
     )
 }
@@ -165,25 +167,29 @@ pub fn hold_changes(
     role: K3sRole,
     paths: &Paths,
 ) -> Vec<HeldChange> {
-    let (drop_ins, mut notes) = (drop_ins(paths), Vec::new());
+    let drop_ins = drop_ins(paths);
+    let mut held_changes = Vec::new();
     let keys = if role == K3sRole::Server { &mut settings.server_config } else { &mut settings.agent_config };
+    // Treat the backend like any other key during the loop, and move it back into its field afterwards.
     keys.insert(BACKEND.to_owned(), settings.flannel_backend.as_str().into());
-    for procedure in procedures_of(role)
-        .filter(|procedure| !settings.allow_change.iter().any(|name| name == procedure.name()))
-    {
-        let wanted = effective(keys, &drop_ins, &procedure);
+    for procedure in procedures_of(role) {
+        if settings.allow_change.iter().any(|name| name == procedure.name()) {
+            continue;
+        }
+        let wanted = effective_value(keys, &drop_ins, &procedure);
         let Some(current) = running.get(procedure.name()).filter(|current| **current != wanted) else {
             continue;
         };
         set(keys, &procedure, current);
-        let overrides = effective(keys, &drop_ins, &procedure) != *current;
-        let drop_in = drop_ins.iter().rfind(|file| overrides && file.keys.contains_key(procedure.flag));
+        let drop_in_overrides = effective_value(keys, &drop_ins, &procedure) != *current;
+        let drop_in =
+            drop_ins.iter().rfind(|file| drop_in_overrides && file.keys.contains_key(procedure.flag));
         let why = describe_held(&procedure, current, &wanted, drop_in.map(|file| &*file.path));
-        notes.push(HeldChange { name: procedure.name(), wanted, why });
+        held_changes.push(HeldChange { name: procedure.name(), wanted, why });
     }
     let backend = keys.remove(BACKEND).as_ref().map(text);
     settings.flannel_backend = backend.unwrap_or_else(|| "vxlan".to_owned());
-    notes
+    held_changes
 }
 
 #[cfg(test)]

@@ -40,14 +40,14 @@ pub struct Failed {
 
 /// Whether a key can be rolled back. Encryption must match the cluster, and flannel's interface must match the
 /// machine's address, so those two cannot.
-fn can_go_back(key: &str) -> bool {
+fn can_roll_back(key: &str) -> bool {
     is_for_operators(key) && key != key_file::FLAG && key != "flannel-iface"
 }
 
 impl Flags {
     fn of(spec: &K3sSpec) -> Self {
         let mut keys = spec.keys.clone();
-        keys.retain(|key, _| can_go_back(key));
+        keys.retain(|key, _| can_roll_back(key));
         Self { role: spec.role.word().to_owned(), keys }
     }
 }
@@ -62,6 +62,7 @@ impl last_good::Flags for Flags {
 /// `wanted`, with its settings replaced by those now in `config.yaml`. Its keys for joining and for the datastore
 /// stay. `None` unless Muster has written that file for the same role.
 fn with_written_settings(wanted: &K3sSpec, paths: &Paths) -> Option<K3sSpec> {
+    // Servers and agents have different token files, so that key shows the role.
     let written =
         musters_keys(paths).filter(|keys| keys.get("token-file") == wanted.keys.get("token-file"))?;
     let is_setting = |key: &str| !NOT_SETTINGS.contains(&key) && !key.starts_with("datastore-");
@@ -83,7 +84,7 @@ impl LastGood {
     }
 
     /// The error of the first unreadable state file, among those needed to judge a change of settings.
-    fn damaged(&self) -> Option<Unread> {
+    fn find_damaged_state(&self) -> Option<Unread> {
         let state = &self.paths.state_dir;
         let files =
             [GOOD.read(state).map(drop), FAILED.read(state).map(drop), permanent::FILE.read(state).map(drop)];
@@ -97,7 +98,7 @@ impl LastGood {
     pub fn choose(&mut self, wanted: &K3sSpec) -> Result<K3sSpec, Unread> {
         match unreadable::of_users_file(&self.paths) {
             Some(fault) => with_written_settings(wanted, &self.paths).ok_or(fault),
-            None if self.damaged().is_some() => {
+            None if self.find_damaged_state().is_some() => {
                 Ok(with_written_settings(wanted, &self.paths).unwrap_or_else(|| wanted.clone()))
             }
             None => Ok(self.instead_of(wanted)),
@@ -106,13 +107,19 @@ impl LastGood {
 
     /// Returns `wanted`, but with the last good flags if exactly the wanted flags have failed on this machine.
     fn instead_of(&mut self, wanted: &K3sSpec) -> K3sSpec {
-        let (flags, mut spec) = (Flags::of(wanted), wanted.clone());
-        let failed = FAILED.read(&self.paths.state_dir).assume_absent("`choose` has looked for damage");
-        let (has_failed, good) = (failed.is_some(), self.good());
-        if let Some(good) = self.written.instead_of(&flags, good, failed.map(|one| (one.flags, one.cause))) {
-            spec.keys.retain(|key, _| !can_go_back(key));
+        let flags = Flags::of(wanted);
+        let mut spec = wanted.clone();
+        let failed =
+            FAILED.read(&self.paths.state_dir).assume_absent("`choose` has checked that it is readable");
+        let has_failed = failed.is_some();
+        let good = self.good();
+        if let Some(good) =
+            self.written.instead_of(&flags, good, failed.map(|failure| (failure.flags, failure.cause)))
+        {
+            spec.keys.retain(|key, _| !can_roll_back(key));
             spec.keys.extend(good.keys);
         } else if has_failed {
+            // The recorded failure causes no rollback any more, so it is out of date.
             self.forget_failure();
         }
         spec
@@ -137,33 +144,32 @@ impl LastGood {
     }
 
     /// Whether k3s was started with the files as they are.
-    fn runs_written(&self) -> bool {
+    fn runs_written_flags(&self) -> bool {
         Started::is_current(&self.paths) == Some(true)
     }
 
     pub fn untried(&self) -> Option<UntestedSettings> {
-        self.written.untried(self.good().as_ref(), || self.runs_written())
+        self.written.untried(self.good().as_ref(), || self.runs_written_flags())
     }
 
-    /// The state of the settings. It omits their trial (the health check after a restart), which `muster_core`
-    /// times.
+    /// The state of the settings, without their trial, which `muster_core` times.
     pub fn read(&mut self) -> SettingsSeen {
         let mut written = std::mem::take(&mut self.written);
-        let seen = written.read(|| self.good(), || self.runs_written());
+        let seen = written.read(|| self.good(), || self.runs_written_flags());
         self.written = written;
-        // A restart that changes no setting needs none of the damaged files.
-        let unjudged = || self.damaged().filter(|_| !self.runs_written());
-        let unreadable = unreadable::for_k3s(&self.paths).into_iter().next().or_else(unjudged);
+        // A damaged state file matters only if a restart would change k3s's settings.
+        let damaged_state = || {
+            let damage = self.find_damaged_state()?;
+            if self.runs_written_flags() { None } else { Some(damage) }
+        };
+        let unreadable = unreadable::for_k3s(&self.paths).into_iter().next().or_else(damaged_state);
         SettingsSeen { unreadable, unrecorded: Started::read(&self.paths).is_none(), ..seen }
     }
 
     /// Saves the verdict on the written flags. If saving fails, the next observation repeats the verdict.
     pub fn save(&mut self, verdict: Option<SettingsVerdict>) {
-        let Some((verdict, flags)) =
-            verdict.and_then(|verdict| Some((verdict, self.written.flags()?.clone())))
-        else {
-            return;
-        };
+        let Some(verdict) = verdict else { return };
+        let Some(flags) = self.written.flags().cloned() else { return };
         let state = &self.paths.state_dir;
         match verdict {
             SettingsVerdict::Good => _ = GOOD.try_write(state, &flags),

@@ -1,5 +1,5 @@
 //! Makes the kubelet reserve memory for k3s and the system. Linux OOM-kills a pod when all pods together exceed
-//! the rest. There is no eviction threshold, because the kubelet counts a pod's page cache as used memory.
+//! the rest. Muster sets no eviction threshold, because the kubelet counts a pod's page cache as used memory.
 //!
 //! The reserve is a kubelet drop-in, which also records whether this cluster uses a reserve. A new cluster does, a
 //! joining machine follows the servers, and a backup carries the choice to a restored cluster. So a cluster that
@@ -18,11 +18,11 @@ use crate::Paths;
 /// Comment lines in the drop-in, which record that the `host.memory-reserve` setting made the choice.
 const SET_ON: &str = "# host.memory-reserve = \"on\"\n";
 const SET_OFF: &str = "# host.memory-reserve = \"off\"\n";
-/// The choice that comes back when the setting is removed.
+/// Comment lines that record the choice from before that setting. It applies again when the setting is removed.
 const WAS_ON: &str = "# Before that setting: on\n";
 const WAS_OFF: &str = "# Before that setting: off\n";
 /// The fields that reserve memory, with their flags. The kubelet adds them up.
-const RESERVES: [(&str, &str); 2] =
+const RESERVE_FIELDS: [(&str, &str); 2] =
     [("kubeReserved", "kube-reserved"), ("systemReserved", "system-reserved")];
 
 /// (minimum machine memory, memory to reserve), in MiB. The thresholds lie between the usual machine sizes.
@@ -52,22 +52,23 @@ pub fn is_on(paths: &Paths) -> Known<bool> {
 /// Whether this machine has the reserve once the setting is removed.
 pub fn is_on_without_setting(paths: &Paths) -> Result<bool, fs::FsError> {
     let Some(text) = fs::read_text(&path(paths))? else { return Ok(false) };
-    Ok(text.contains(WAS_ON) || !text.contains(WAS_OFF) && !text.contains(SET_OFF))
+    let mentions_off = text.contains(WAS_OFF) || text.contains(SET_OFF);
+    Ok(text.contains(WAS_ON) || !mentions_off)
 }
 
-fn is_set(text: &str) -> bool {
+fn is_chosen_by_setting(text: &str) -> bool {
     text.contains(SET_ON) || text.contains(SET_OFF)
 }
 
-/// The drop-in's text, if the setting made the choice. Only then does the file count as a setting that needs a k3s
-/// restart, so that after a rollback a Muster that does not know the file sees no change.
+/// The drop-in's text, if the setting made the choice. Only then is the file among the settings recorded at k3s's
+/// start. An older Muster does not know the file, so after a downgrade it would take that entry for a change.
 pub(super) fn read_if_set(paths: &Paths) -> Result<Option<String>, fs::FsError> {
-    Ok(fs::read_text(&path(paths))?.filter(|text| is_set(text)))
+    Ok(fs::read_text(&path(paths))?.filter(|text| is_chosen_by_setting(text)))
 }
 
-/// Writes the file. Call it after k3s's configuration is written.
+/// Writes the drop-in, or removes it if the cluster uses no reserve. Call it after k3s's configuration is written.
 pub fn put(paths: &Paths, role: K3sRole, choice: Choice) -> anyhow::Result<()> {
-    let note = match choice {
+    let choice_comments = match choice {
         Choice::Inherited(false) => return Ok(fs::remove(&path(paths))?),
         Choice::Inherited(true) => String::new(),
         Choice::Set(true) => format!("{SET_ON}{}", note_earlier_choice(paths)?),
@@ -75,11 +76,11 @@ pub fn put(paths: &Paths, role: K3sRole, choice: Choice) -> anyhow::Result<()> {
     };
     let fields = if choice == Choice::Set(false) { Ok(String::new()) } else { render(paths, role) };
 
-    // A new machine must record the choice even while a file of the owner's cannot be read.
+    // A new machine must record the choice even while the operator's kubelet configuration cannot be read.
     if fields.is_err() && fs::known_there(&path(paths)).is_absent() {
-        kubelet::put(paths, MEMORY_FILE, &note)?;
+        kubelet::put(paths, MEMORY_FILE, &choice_comments)?;
     }
-    Ok(kubelet::put(paths, MEMORY_FILE, &format!("{note}{}", fields?))?)
+    Ok(kubelet::put(paths, MEMORY_FILE, &format!("{choice_comments}{}", fields?))?)
 }
 
 /// The comment line that records the choice before the setting. Empty if the machine never ran without the
@@ -88,7 +89,7 @@ fn note_earlier_choice(paths: &Paths) -> anyhow::Result<&'static str> {
     let has_run = fs::known_there(&paths.data_dir.join("agent/client-kubelet.crt")).into_result()?.is_some();
 
     Ok(match fs::read_text(&path(paths))? {
-        Some(text) if text.contains(WAS_ON) || !is_set(&text) => WAS_ON,
+        Some(text) if text.contains(WAS_ON) || !is_chosen_by_setting(&text) => WAS_ON,
         Some(text) if text.contains(WAS_OFF) => WAS_OFF,
         None if has_run => WAS_OFF,
         _ => "",
@@ -96,34 +97,34 @@ fn note_earlier_choice(paths: &Paths) -> anyhow::Result<&'static str> {
 }
 
 fn render(paths: &Paths, role: K3sRole) -> anyhow::Result<String> {
-    let owners = KubeletConfig::read(paths, Layers::Owners)?;
-    if reserves_memory(&owners) {
+    let operator_config = KubeletConfig::read(paths, Layers::Owners)?;
+    if reserves_memory(&operator_config) {
         return Ok(String::new());
     }
 
-    Ok(match (find_free_field(&owners), size_mib(role, read_memory_mib(paths)?)) {
+    Ok(match (find_free_field(&operator_config), choose_reserve_mib(role, read_memory_mib(paths)?)) {
         (Some(field), Some(reserved)) => format!("{field}:\n  memory: {reserved}Mi\n"),
         _ => String::new(),
     })
 }
 
-fn size_mib(role: K3sRole, memory_mib: u64) -> Option<u64> {
+fn choose_reserve_mib(role: K3sRole, memory_mib: u64) -> Option<u64> {
     let steps: &[(u64, u64)] = if role == K3sRole::Server { &SERVER_STEPS } else { &AGENT_STEPS };
     steps.iter().rfind(|(least, _)| memory_mib >= *least).map(|(_, reserved)| *reserved)
 }
 
 fn reserves_memory(config: &KubeletConfig) -> bool {
-    RESERVES.iter().any(|(field, _)| !config.fields[field]["memory"].is_null())
+    RESERVE_FIELDS.iter().any(|(field, _)| !config.fields[field]["memory"].is_null())
         || !config.list("reservedMemory").is_empty()
         || config.flags.last_value("reserved-memory").is_some()
 }
 
-/// The reserve field that Muster can use. A field is taken if the owner passes its flag, which replaces the whole
+/// The reserve field that Muster can use. A field is taken if the operator passes its flag, which replaces the whole
 /// field, or enforces it, which would turn the reserve into a limit for k3s or the system.
-fn find_free_field(owners: &KubeletConfig) -> Option<&'static str> {
-    for (field, flag) in RESERVES {
-        let is_enforced = owners.list("enforceNodeAllocatable").contains(&flag.into());
-        if !is_enforced && owners.flags.last_value(flag).is_none() {
+fn find_free_field(operator_config: &KubeletConfig) -> Option<&'static str> {
+    for (field, flag) in RESERVE_FIELDS {
+        let is_enforced = operator_config.list("enforceNodeAllocatable").contains(&flag.into());
+        if !is_enforced && operator_config.flags.last_value(flag).is_none() {
             return Some(field);
         }
     }
@@ -135,16 +136,16 @@ fn find_free_field(owners: &KubeletConfig) -> Option<&'static str> {
 pub enum MissingReserve {
     /// The cluster has never had one.
     Off,
-    /// The owner's settings occupy both `kubeReserved` and `systemReserved`, but reserve no memory.
+    /// The operator's settings occupy both `kubeReserved` and `systemReserved`, but reserve no memory.
     NoFreeField,
 }
 
 pub fn find_missing(paths: &Paths, setting: Option<bool>) -> Option<MissingReserve> {
-    let owners = KubeletConfig::read(paths, Layers::Owners).ok()?;
+    let operator_config = KubeletConfig::read(paths, Layers::Owners).ok()?;
 
-    if setting == Some(false) || reserves_memory(&owners) {
+    if setting == Some(false) || reserves_memory(&operator_config) {
         None
-    } else if find_free_field(&owners).is_none() {
+    } else if find_free_field(&operator_config).is_none() {
         Some(MissingReserve::NoFreeField)
     } else if setting.is_none() && is_on(paths) == Known::Yes(false) {
         Some(MissingReserve::Off)
@@ -178,9 +179,9 @@ mod tests {
         for (steps, role) in [(&SERVER_STEPS[..], K3sRole::Server), (&AGENT_STEPS[..], K3sRole::Agent)] {
             for (least, reserved) in steps {
                 assert!(least - reserved >= 400, "{role}: {least} MiB");
-                assert_eq!(size_mib(role, *least), Some(*reserved));
+                assert_eq!(choose_reserve_mib(role, *least), Some(*reserved));
             }
-            assert_eq!(size_mib(role, 450), None);
+            assert_eq!(choose_reserve_mib(role, 450), None);
         }
     }
 
@@ -219,7 +220,8 @@ mod tests {
             put(&paths, K3sRole::Agent, Choice::Inherited(true)).unwrap();
 
             let fields = effective(&paths);
-            let reserved = RESERVES.map(|(field, _)| fields[field]["memory"].as_str().unwrap_or_default());
+            let reserved =
+                RESERVE_FIELDS.map(|(field, _)| fields[field]["memory"].as_str().unwrap_or_default());
             assert_eq!(reserved, expected, "{flags:?}");
             assert!(fields["evictionHard"].is_null());
             assert_eq!(find_missing(&paths, None).is_some(), expected == ["", ""], "{flags:?}");

@@ -1,5 +1,6 @@
 //! Handles an operator's own k3s `config.yaml`. Muster overwrites that file, so it keeps the original as
-//! `config.user.yaml`. Muster's settings loader imports its flags, and this module reports those without effect.
+//! `config.user.yaml`. This module reads that file and the operator's drop-ins for Muster's settings loader, and
+//! warns about keys in them that have no effect or that override Muster's settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -18,20 +19,20 @@ use super::extra_files::{extra_config_files, text_for_k3s, variables};
 use super::render::yaml;
 use crate::Paths;
 
-/// The name of the kept file, next to `config.yaml`. k3s does not read it.
-const KEPT: &str = "config.user.yaml";
+/// The operator's original, next to `config.yaml`. k3s does not read it.
+const KEPT_FILE: &str = "config.user.yaml";
 /// The name of the copy of Muster's own file that somebody edited.
-const EDITED: &str = "config.edited.yaml";
-const TAKE_OUT: &str =
+const EDITED_FILE: &str = "config.edited.yaml";
+const REMOVE_KEY_ADVICE: &str =
     "k3s runs without it; take the key out of that file, or use the one that is named, in muster.toml";
 
 /// Warnings about lines in k3s's files that have no effect, or that override one of Muster's settings.
 pub fn list_ignored(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
-    let mut notes = list_managed(settings, paths);
-    notes.extend(overridden(settings, paths));
-    let edited = paths.config_dir().join(EDITED);
-    if fs::known_there(&edited).assume_absent("it only gives a warning").is_some() {
-        notes.push(Why::new(
+    let mut warnings = list_ignored_keys(settings, paths);
+    warnings.extend(list_overrides(settings, paths));
+    let edited = paths.config_dir().join(EDITED_FILE);
+    if fs::known_there(&edited).assume_absent("only a warning is lost").is_some() {
+        warnings.push(Why::new(
             Rule::K3sConfigIgnored,
             format!("somebody edited {}, and Muster has undone that", paths.config().display()),
             format!(
@@ -41,59 +42,63 @@ pub fn list_ignored(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
             ),
         ));
     }
-    notes
+    warnings
 }
 
 /// Reports drop-ins that replace a list of Muster's, or one of its cluster-wide settings.
-fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
-    let written = musters_keys(paths);
-    let written = |key: &str| written.as_ref().and_then(|keys| keys.get(key)).map(texts).unwrap_or_default();
+fn list_overrides(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
+    let written_keys = musters_keys(paths);
+    let written =
+        |key: &str| written_keys.as_ref().and_then(|keys| keys.get(key)).map(texts).unwrap_or_default();
     // k3s puts the node's own name and addresses on the certificate anyway.
     let node_identity = [written("node-ip"), written("node-name")].concat();
-    let names = [written("tls-san"), settings.tls_san.clone(), settings.own_tls_san.clone()].concat();
-    let names: BTreeSet<String> = names.into_iter().filter(|name| !node_identity.contains(name)).collect();
-    let (files, mut notes) = (drop_ins(paths), Vec::new());
-    for (key, ours) in [("tls-san", names), ("disable", settings.disable.iter().cloned().collect())] {
+    let sans = [written("tls-san"), settings.tls_san.clone(), settings.own_tls_san.clone()].concat();
+    let sans: BTreeSet<String> = sans.into_iter().filter(|name| !node_identity.contains(name)).collect();
+    let files = drop_ins(paths);
+    let mut warnings = Vec::new();
+    for (key, wanted) in [("tls-san", sans), ("disable", settings.disable.iter().cloned().collect())] {
         let Some(last) = files.iter().rposition(|file| file.keys.contains_key(key) && !file.appends(key))
         else {
             continue;
         };
-        let kept: Vec<String> =
+        let effective_items: Vec<String> =
             files[last..].iter().filter_map(|file| file.keys.get(key)).flat_map(texts).collect();
-        let lost: Vec<String> = ours.into_iter().filter(|item| !kept.contains(item)).collect();
-        if !lost.is_empty() {
+        let lost_items: Vec<String> =
+            wanted.into_iter().filter(|item| !effective_items.contains(item)).collect();
+        if !lost_items.is_empty() {
             let file = files[last].path.display();
-            notes.push(Why::new(
+            warnings.push(Why::new(
                 Rule::K3sFileOverrides,
-                format!("{file} replaces the list {key}, so k3s ignores {}", lost.join(", ")),
+                format!("{file} replaces the list {key}, so k3s ignores {}", lost_items.join(", ")),
                 format!("write {key}+ there, which adds to the list"),
             ));
         }
     }
-    for (flag, ours) in settings.shared_flags() {
+    // Once Muster has written `config.yaml`, flags are compared with the running values elsewhere.
+    let is_set_up = !node_identity.is_empty();
+    for (flag, wanted) in settings.shared_flags() {
         let Some(file) = files.iter().rfind(|file| file.keys.contains_key(flag)) else { continue };
-        // Report only before Muster has written `config.yaml`. Later, flags are compared with the running values.
-        if node_identity.is_empty()
-            && list_conflicting_keys(&file.keys, settings).iter().any(|one| one.key == flag)
+        if !is_set_up
+            && list_conflicting_keys(&file.keys, settings).iter().any(|conflict| conflict.key == flag)
         {
-            let theirs = brief(&texts(&file.keys[flag]).join(","));
+            let file_value = brief(&texts(&file.keys[flag]).join(","));
             let file = file.path.display();
-            notes.push(Why::new(
+            warnings.push(Why::new(
                 Rule::K3sFileOverrides,
-                format!("{file} sets {flag} to {theirs:?}, so k3s ignores k3s.{flag} = {ours:?}"),
+                format!("{file} sets {flag} to {file_value:?}, so k3s ignores k3s.{flag} = {wanted:?}"),
                 "remove the one that you do not mean",
             ));
         }
     }
-    notes
+    warnings
 }
 
 /// The warning about a cluster-wide key in the operator's file. `values` is (the file's value, Muster's value), if
 /// Muster has such a setting.
-fn describe_group_key(file: &Path, key: &str, values: Option<(String, String)>, is_set_up: bool) -> Why {
+fn describe_shared_key(file: &Path, key: &str, values: Option<(String, String)>, is_set_up: bool) -> Why {
     let effect = match values {
-        Some((theirs, ours)) => {
-            format!(" to {theirs:?}, and k3s gets {ours:?} from Muster's settings")
+        Some((file_value, wanted)) => {
+            format!(" to {file_value:?}, and k3s gets {wanted:?} from Muster's settings")
         }
         None => ", which this cluster does not have".to_owned(),
     };
@@ -113,53 +118,54 @@ fn describe_group_key(file: &Path, key: &str, values: Option<(String, String)>, 
 }
 
 /// Warnings about the keys of the operator's `config.yaml` that Muster sets itself.
-fn list_managed(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
+fn list_ignored_keys(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
     let Some(OperatorsFile { path, mut keys, text, .. }) = read_users_file(paths) else { return Vec::new() };
     keys.remove("tls-san");
-    let mut notes = Vec::new();
-    // Both keys apply when a node first gets its name and address. An existing node keeps its own.
+    let mut warnings = Vec::new();
+    // `node-name` and `node-ip` apply only to a new node. An existing node keeps those that Muster wrote.
     let written = text_for_k3s(&paths.config()).yes().and_then(|text| crate::parse_config(text).ok());
-    let (wanted, written) =
-        (crate::parse_config(&text).unwrap_or_default(), written.filter(|written| written.by_muster));
+    let written = written.filter(|written| written.by_muster);
+    let is_set_up = written.is_some();
+    let requested = crate::parse_config(&text).unwrap_or_default();
     for (key, differs) in [
-        ("node-name", written.as_ref().is_some_and(|written| written.node_name != wanted.node_name)),
-        ("node-ip", written.as_ref().is_some_and(|written| written.node_ip != wanted.node_ip)),
+        ("node-name", written.as_ref().is_some_and(|written| written.node_name != requested.node_name)),
+        ("node-ip", written.as_ref().is_some_and(|written| written.node_ip != requested.node_ip)),
     ] {
         if keys.remove(key).is_some() && differs {
             let detail = format!("{} sets {key}, and this node has another one: use {key}", path.display());
-            notes.push(Why::new(Rule::K3sConfigIgnored, detail, TAKE_OUT));
+            warnings.push(Why::new(Rule::K3sConfigIgnored, detail, REMOVE_KEY_ADVICE));
         }
     }
-    let (for_group, keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
+    let (cluster_wide_keys, keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
         keys.into_iter().partition(|(key, _)| is_for_group(key));
-    for key in list_conflicting_keys(&for_group, settings).into_iter().map(|one| one.key) {
-        let theirs = brief(&texts(&for_group[&key]).join(","));
+    for key in list_conflicting_keys(&cluster_wide_keys, settings).into_iter().map(|conflict| conflict.key) {
+        let file_value = brief(&texts(&cluster_wide_keys[&key]).join(","));
         let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == key);
-        let ours = match &*key {
+        let wanted = match &*key {
             "disable" => Some(settings.disable.join(",")),
             "data-dir" | "d" => Some(settings.data_dir.display().to_string()),
             _ => shared.map(|(_, value)| value.to_owned()),
         };
         // A key without a Muster value may be a database address with a password, so its value is not shown.
         // Before k3s is set up it needs no warning, because it blocks the creation of the cluster instead.
-        let (values, is_set_up) = (ours.map(|ours| (theirs, ours)), written.is_some());
+        let values = wanted.map(|wanted| (file_value, wanted));
         if values.is_some() || is_set_up {
-            notes.push(describe_group_key(&path, &key, values, is_set_up));
+            warnings.push(describe_shared_key(&path, &key, values, is_set_up));
         }
     }
-    if for_group.contains_key("no-deploy") {
+    if cluster_wide_keys.contains_key("no-deploy") {
         let detail = format!("{} sets no-deploy: k3s has dropped it, so use k3s.disable", path.display());
-        notes.push(Why::new(Rule::K3sConfigIgnored, detail, TAKE_OUT));
+        warnings.push(Why::new(Rule::K3sConfigIgnored, detail, REMOVE_KEY_ADVICE));
     }
     for (key, reason) in refused_k3s_keys(&keys) {
         let detail = format!("{} sets {}: {reason}", path.display(), brief(key));
-        notes.push(Why::new(Rule::K3sConfigIgnored, detail, TAKE_OUT));
+        warnings.push(Why::new(Rule::K3sConfigIgnored, detail, REMOVE_KEY_ADVICE));
     }
-    notes
+    warnings
 }
 
 pub fn kept_file(paths: &Paths) -> PathBuf {
-    paths.config_dir().join(KEPT)
+    paths.config_dir().join(KEPT_FILE)
 }
 
 /// Writes `config.user.yaml` for an adopted machine, whose k3s another installer set up.
@@ -191,7 +197,7 @@ pub fn users_file(paths: &Paths) -> Known<(PathBuf, String)> {
         Known::Unknown(unread) => return Known::Unknown(unread),
         Known::Yes(_) | Known::Absent => {}
     }
-    let path = path.with_file_name(KEPT);
+    let path = path.with_file_name(KEPT_FILE);
     text_for_k3s(&path).map(|text| (path, text))
 }
 
@@ -206,7 +212,7 @@ pub fn operators_files(paths: &Paths) -> Vec<OperatorsFile> {
     let environment = extra.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::Environment);
     let environment = environment.filter_map(|(_, path)| {
         let text = text_for_k3s(path).assume_absent("the gate reports it")?;
-        // k3s has a variable for no other cluster-wide flag that Muster can take over.
+        // Of the cluster-wide flags that Muster imports, only `data-dir` has an environment variable.
         let mut keys = variables(&text);
         keys.retain(|key, _| key == "data-dir");
         Some(OperatorsFile { path: path.clone(), keys, is_drop_in: false, text })
@@ -231,20 +237,20 @@ pub fn names_interface(paths: &Paths) -> Option<bool> {
     is_musters(&text).then(|| read_mapping(&text).is_ok_and(|keys| keys.contains_key("flannel-iface")))
 }
 
-/// Keeps a `config.yaml` that Muster did not write, or that somebody edited, before another one replaces it.
+/// Keeps a `config.yaml` that Muster did not write, or that somebody edited, before Muster replaces or removes it.
 ///
 /// # Errors
 /// When it cannot be renamed, or its author cannot be determined. It stays in place then.
 pub fn keep(config: &Path) -> Result<(), FsError> {
     match fs::read(config)?.filter(|text| !is_wiped(text)) {
         Some(text) if !text.starts_with(MARK.as_bytes()) => {
-            let kept = config.with_file_name(KEPT);
+            let kept = config.with_file_name(KEPT_FILE);
             fs::rename(config, &kept)?;
             tracing::warn!(from = %config.display(), to = %kept.display(), "a configuration of k3s that muster did not write is kept");
             Ok(())
         }
         Some(text) if is_edited(&String::from_utf8_lossy(&text)) => {
-            fs::write_atomic(&config.with_file_name(EDITED), &text, 0o600)
+            fs::write_atomic(&config.with_file_name(EDITED_FILE), &text, 0o600)
         }
         _ => Ok(()),
     }
@@ -284,8 +290,8 @@ pub(crate) mod tests {
         fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
     }
 
-    fn rules(notes: &[Why]) -> String {
-        notes.iter().map(|why| format!("{}\n", why.detail)).collect()
+    fn rules(warnings: &[Why]) -> String {
+        warnings.iter().map(|why| format!("{}\n", why.detail)).collect()
     }
 
     #[test]
@@ -318,7 +324,7 @@ pub(crate) mod tests {
         let wanted = WantedFile { path: paths.config(), content: Secret::new(ours.clone()), mode: 0o600 };
         let first = read_users_file(&paths).unwrap().keys;
         place::put(std::slice::from_ref(&wanted)).unwrap();
-        let kept = paths.config_dir().join(KEPT);
+        let kept = paths.config_dir().join(KEPT_FILE);
         assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
         assert_eq!(fs::read_text(&paths.config()).unwrap(), Some(ours));
         assert_eq!(read_users_file(&paths).unwrap().keys, first);
@@ -338,7 +344,7 @@ pub(crate) mod tests {
         let edited = format!("{ours}kube-apiserver-arg: [oidc-client-id=k3s]\n");
         write(&paths, "etc/rancher/k3s/config.yaml", &edited);
         place::put(&[WantedFile { path: paths.config(), content: Secret::new(ours), mode: 0o600 }]).unwrap();
-        assert_eq!(fs::read_text(&paths.config_dir().join(EDITED)).unwrap(), Some(edited));
+        assert_eq!(fs::read_text(&paths.config_dir().join(EDITED_FILE)).unwrap(), Some(edited));
         assert!(rules(&list_ignored(&settings(), &paths)).contains("Muster has undone that"));
     }
 
@@ -373,8 +379,8 @@ pub(crate) mod tests {
             ("cluster-cidr: 10.52.0.0/16", "leave Muster's settings as they are"),
         ] {
             write(&paths, "etc/rancher/k3s/config.user.yaml", text);
-            let notes = list_ignored(&settings(), &paths);
-            assert!(notes[0].next.contains(expected), "{notes:?}");
+            let warnings = list_ignored(&settings(), &paths);
+            assert!(warnings[0].next.contains(expected), "{warnings:?}");
         }
     }
 
@@ -391,7 +397,7 @@ pub(crate) mod tests {
         let (_root, paths) = host("tls-san: [\n");
         assert_eq!(unreadable::reasons(&paths)[0].rule, "k3s-file-unreadable");
         disarm(&paths).unwrap();
-        assert!(fs::known_there(&paths.config_dir().join(KEPT)).yes().is_some());
+        assert!(fs::known_there(&paths.config_dir().join(KEPT_FILE)).yes().is_some());
     }
 
     #[test]

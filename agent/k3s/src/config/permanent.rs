@@ -1,10 +1,8 @@
 //! Records a cluster's permanent values, which later settings cannot change: its networks, domain and datastore,
-//! and its rotated CAs. "Certificate" here is the birth certificate: the record of the cluster's creation and
-//! first CA.
+//! and its rotated CAs. It also records the flags whose change needs a manual procedure, and not just a restart.
 //!
-//! The values have their own file, because older Muster versions refuse a ledger (the main state file) with an
-//! extra field. The file describes one cluster, identified by its first CA. If it is lost, the values are learned
-//! again.
+//! The values have their own file, because older Muster versions refuse a ledger with an extra field. The
+//! file describes one cluster, identified by its first CA. If the file is lost, the values are learned again.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -46,8 +44,8 @@ pub struct Permanent {
 impl Permanent {
     /// Reads the values of the cluster with this CA from the state directory.
     pub fn read(state_dir: &Path, certificate: &CaHash) -> Self {
-        let kept = FILE.read(state_dir).assume_absent("k3s keeps its settings while the file is damaged");
-        kept.filter(|kept| kept.is_of(certificate)).unwrap_or_else(|| Self {
+        let stored = FILE.read(state_dir).assume_absent("k3s keeps its settings while the file is damaged");
+        stored.filter(|stored| stored.is_of(certificate)).unwrap_or_else(|| Self {
             certificate: certificate.clone(),
             keys: None,
             cas: Vec::new(),
@@ -60,17 +58,17 @@ impl Permanent {
         FILE.try_write(state_dir, self)
     }
 
-    /// Whether it describes the cluster whose certificate has this CA.
+    /// Whether these are the values of the cluster whose birth certificate names this CA.
     pub fn is_of(&self, certificate: &CaHash) -> bool {
         self.certificate == *certificate
     }
 
-    /// Whether a CA is the cluster's: that of its certificate, or one that followed it.
+    /// Whether a CA is the cluster's: its first CA, or a rotated one.
     pub fn has(&self, ca: &CaHash) -> bool {
         self.certificate == *ca || self.cas.contains(ca)
     }
 
-    /// Maps a successor CA to the one on the certificate.
+    /// Maps a rotated CA to the cluster's first CA. A foreign CA is returned unchanged.
     pub fn certified(&self, ca: CaHash) -> CaHash {
         if self.has(&ca) { self.certificate.clone() } else { ca }
     }
@@ -82,29 +80,29 @@ impl Permanent {
 
     /// Accepts a CA that a known one has signed, as `k3s certificate rotate-ca` requires. Returns whether it
     /// is new.
-    pub fn learn(&mut self, shown: &CaBundle) -> bool {
-        let new = !self.has(shown.hash()) && shown.signers().iter().any(|signer| self.has(signer));
-        if new {
-            self.cas.push(shown.hash().clone());
+    pub fn learn(&mut self, bundle: &CaBundle) -> bool {
+        let is_new = !self.has(bundle.hash()) && bundle.signers().iter().any(|signer| self.has(signer));
+        if is_new {
+            self.cas.push(bundle.hash().clone());
         }
-        new
+        is_new
     }
 
-    /// Records the permanent keys from a working server's files, once, and returns whether it did. `pods` are its
+    /// Records the permanent keys from a working server's files, once, and returns whether it did. `pod_cidrs` are its
     /// Node's pod CIDRs. If one lies outside `cluster-cidr`, the files were edited under the running cluster and
     /// are ignored.
-    pub fn keep(&mut self, paths: &Paths, pods: &[String]) -> bool {
+    pub fn keep(&mut self, paths: &Paths, pod_cidrs: &[String]) -> bool {
         if self.keys.is_some() {
             return false;
         }
-        let Some(keys) = written(paths) else { return false };
+        let Some(keys) = read_effective_keys(paths) else { return false };
         let networks = keys.get("cluster-cidr").into_iter().flat_map(|text| text.split(','));
         let networks: Vec<Cidr> = networks.filter_map(Cidr::containing).collect();
-        let within = |pods: &String| {
-            let first = pods.split('/').next().and_then(|text| text.parse().ok());
-            first.is_some_and(|first| networks.iter().any(|network| network.contains(first)))
+        let is_in_cluster_cidr = |cidr: &String| {
+            let address = cidr.split('/').next().and_then(|text| text.parse().ok());
+            address.is_some_and(|address| networks.iter().any(|network| network.contains(address)))
         };
-        let matches_node = pods.iter().all(within);
+        let matches_node = pod_cidrs.iter().all(is_in_cluster_cidr);
         if matches_node {
             self.keys = Some(keys);
         }
@@ -118,10 +116,11 @@ impl Permanent {
     /// Records the flags of a k3s that serves, unless its files have changed since it started. Returns
     /// whether anything is new.
     pub fn keep_flags(&mut self, paths: &Paths, role: K3sRole) -> bool {
-        let Some(written) = held::written(paths, role).filter(|written| *written != self.flags) else {
+        let Some(written) = held::written(paths, role) else { return false };
+        if written == self.flags {
             return false;
-        };
-        // Without a record of the start, the files are all that is known.
+        }
+        // If k3s's start was not recorded, trust the files only while no flags are known yet.
         let runs_with_written = Started::is_current(paths).unwrap_or(self.flags.is_empty());
         if runs_with_written {
             self.flags = written;
@@ -139,10 +138,10 @@ impl Permanent {
         self.keys
     }
 
-    /// Reports an extra configuration file that contradicts the cluster. k3s would read it at its next start.
+    /// Reports a drop-in that contradicts the cluster. k3s would read it at its next start.
     pub fn contradicted(&self, paths: &Paths) -> Option<StartHazard> {
         let keys = self.keys.as_ref()?;
-        let (path, key) = extra_settings(paths).into_iter().find_map(|(path, in_file)| {
+        let (path, key) = read_drop_in_keys(paths).into_iter().find_map(|(path, in_file)| {
             let (key, _) = in_file.iter().find(|(key, value)| keys.get(*key) != Some(*value))?;
             Some((path, key.clone()))
         })?;
@@ -152,20 +151,21 @@ impl Permanent {
 
 /// The permanent values in k3s's files; later files win. `None` if `config.yaml` is unreadable or not
 /// Muster's.
-fn written(paths: &Paths) -> Option<BTreeMap<String, String>> {
+fn read_effective_keys(paths: &Paths) -> Option<BTreeMap<String, String>> {
     let all = musters_keys(paths)?;
+    // Record only that there is an external database, and not its address.
     let external_database =
         all.contains_key(DATABASE_FLAG).then(|| (DATABASE_FLAG.to_owned(), String::new()));
     let mut keys = permanent_keys(all);
     keys.extend(external_database);
-    for (_, in_file) in extra_settings(paths) {
+    for (_, in_file) in read_drop_in_keys(paths) {
         keys.extend(in_file);
     }
     Some(keys)
 }
 
 /// The permanent values in each of k3s's drop-ins.
-fn extra_settings(paths: &Paths) -> Vec<(PathBuf, BTreeMap<String, String>)> {
+fn read_drop_in_keys(paths: &Paths) -> Vec<(PathBuf, BTreeMap<String, String>)> {
     drop_ins(paths).into_iter().map(|file| (file.path, permanent_keys(file.keys))).collect()
 }
 

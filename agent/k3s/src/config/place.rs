@@ -28,7 +28,8 @@ pub fn put(files: &[WantedFile]) -> Result<Vec<PathBuf>, FsError> {
         let mut changed = !is_in_place(file);
         if changed {
             // k3s's configuration shares its directory with the kubeconfig, which a group may read.
-            let is_shared = file.mode & 0o004 != 0 || directory.ends_with("etc/rancher/k3s");
+            let is_world_readable = file.mode & 0o004 != 0;
+            let is_shared = is_world_readable || directory.ends_with("etc/rancher/k3s");
             fs::create_directory(directory, if is_shared { 0o755 } else { 0o700 })?;
             if file.path.ends_with("k3s/config.yaml") {
                 own::keep(&file.path)?;
@@ -43,8 +44,8 @@ pub fn put(files: &[WantedFile]) -> Result<Vec<PathBuf>, FsError> {
     Ok(written)
 }
 
-/// Deletes the drop-in that the removal of Muster's package left so that k3s could start without the gate
-/// (Muster's check before every start). Returns whether the unit had that drop-in.
+/// Uninstalling Muster's package leaves a drop-in that lets k3s start without the gate. Deletes that drop-in now
+/// that Muster is back, and returns whether the unit had it.
 fn remove_gate_bypass(unit: &Path) -> Result<bool, FsError> {
     if unit.extension().is_none_or(|end| end != "service") {
         return Ok(false);

@@ -1,5 +1,5 @@
 //! Renders k3s's files: config.yaml, token files, the systemd unit and the OpenRC script. Both services run the
-//! gate (`muster gate`) before every start, a check that keeps k3s from creating a second cluster.
+//! gate (`muster gate`) before every start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -44,7 +44,8 @@ pub fn with_secrets(spec: &K3sSpec, paths: &Paths, config: PathBuf, text: String
 
 /// The service of a role for an init system, on a machine with these addresses.
 pub fn service_file(kind: InitKind, spec: &K3sSpec, paths: &Paths, addresses: &[Address]) -> WantedFile {
-    let (role, flags) = (spec.role, &(fixed_flags(spec) + &other_addresses_flag(spec, addresses)));
+    let role = spec.role;
+    let flags = &(command_line_flags(spec) + &extra_san_flags(spec, addresses));
     let (path, text, mode) = match kind {
         InitKind::Systemd => {
             let path = paths.root.join("etc/systemd/system").join(format!("{}.service", role.service()));
@@ -59,7 +60,7 @@ pub fn service_file(kind: InitKind, spec: &K3sSpec, paths: &Paths, addresses: &[
 
 /// Flags for k3s's command line, each after a space. They win over every file, so a file that is edited just
 /// before a restart cannot change them.
-fn fixed_flags(spec: &K3sSpec) -> String {
+fn command_line_flags(spec: &K3sSpec) -> String {
     match spec.role {
         K3sRole::Server => format!(" --{}={}", key_file::FLAG, spec.encrypts()),
         K3sRole::Agent => String::new(),
@@ -68,11 +69,11 @@ fn fixed_flags(spec: &K3sSpec) -> String {
 
 /// A `--tls-san` flag for each further address of the machine, because etcd refuses a peer whose certificate lacks
 /// the address it connects from. They are not in `config.yaml`, where a change would trigger a restart.
-fn other_addresses_flag(spec: &K3sSpec, addresses: &[Address]) -> String {
-    let Some(Value::Array(named)) = spec.keys.get("tls-san") else { return String::new() };
+fn extra_san_flags(spec: &K3sSpec, addresses: &[Address]) -> String {
+    let Some(Value::Array(configured_names)) = spec.keys.get("tls-san") else { return String::new() };
     let mut flags = BTreeSet::new();
     for Address { ip, .. } in addresses.iter().filter(|address| address.may_reach_nodes()) {
-        if !named.contains(&ip.to_string().into()) {
+        if !configured_names.contains(&ip.to_string().into()) {
             flags.insert(format!(" --tls-san={ip}"));
         }
     }
@@ -151,8 +152,11 @@ pub fn is_musters_service(text: &str) -> bool {
 /// The files in which k3s's own installer and documentation put variables such as `HTTPS_PROXY`. A machine's
 /// role is not known in advance, so an agent reads the server's files too, and then its own.
 fn environment_files(role: K3sRole) -> impl Iterator<Item = String> {
-    let both = [K3sRole::Server, K3sRole::Agent];
-    both.into_iter().filter(move |other| role == K3sRole::Agent || *other == role).flat_map(|role| {
+    let roles: &'static [K3sRole] = match role {
+        K3sRole::Server => &[K3sRole::Server],
+        K3sRole::Agent => &[K3sRole::Server, K3sRole::Agent],
+    };
+    roles.iter().flat_map(|role| {
         let service = role.service();
         [
             format!("/etc/default/{service}"),

@@ -1,6 +1,6 @@
 //! Configures the kubelet's graceful node shutdown: the time that pods get when the machine shuts down.
 //!
-//! The kubelet exits if these settings contradict each other, so Muster derives its values from the owner's.
+//! The kubelet exits if these settings contradict each other, so Muster fits its values to the operator's.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use muster_sys::edge::fs;
 use super::kubelet::{self, KubeletConfig, Layers, SHUTDOWN_FILE};
 use crate::Paths;
 
-const TOTAL: &str = "shutdownGracePeriod";
-const CRITICAL: &str = "shutdownGracePeriodCriticalPods";
-const BY_PRIORITY: &str = "shutdownGracePeriodByPodPriority";
+const TOTAL_FIELD: &str = "shutdownGracePeriod";
+const CRITICAL_FIELD: &str = "shutdownGracePeriodCriticalPods";
+const BY_PRIORITY_FIELD: &str = "shutdownGracePeriodByPodPriority";
 /// The most time that is reserved for critical pods, which are terminated last.
-const LONGEST_CRITICAL: Duration = Duration::from_secs(20);
+const MAX_CRITICAL_PERIOD: Duration = Duration::from_secs(20);
 
 pub fn path(paths: &Paths) -> PathBuf {
     kubelet::directory(paths).join(SHUTDOWN_FILE)
@@ -23,45 +23,49 @@ pub fn path(paths: &Paths) -> PathBuf {
 
 /// Writes or removes Muster's kubelet drop-in. Returns the [`total_period`].
 pub fn put(paths: &Paths, default: Duration) -> anyhow::Result<Duration> {
-    let owners = KubeletConfig::read(paths, Layers::Owners)?;
+    let config = KubeletConfig::read(paths, Layers::Owners)?;
     let logind_file = fs::known_there(&paths.root.join(LOGIND_FILE.trim_start_matches('/'))).into_result()?;
 
-    let fields = render(&owners, default);
-    // Without Muster's logind drop-in, the owner controls logind's delay limit, and the kubelet would override it.
+    let fields = render(&config, default);
+    // The kubelet raises logind's delay limit to fit its grace period. Without Muster's logind drop-in that limit is
+    // the operator's to choose, so Muster then sets no grace period.
     if fields.is_empty() || logind_file.is_none() {
         fs::remove(&path(paths))?;
     } else {
         kubelet::put(paths, SHUTDOWN_FILE, &fields)?;
     }
-    Ok(total_period(&owners, default))
+    Ok(total_period(&config, default))
 }
 
-/// How long the kubelet delays a shutdown. If logind allows less, the kubelet delays none.
-pub fn total_period(owners: &KubeletConfig, default: Duration) -> Duration {
-    let steps = owners.list(BY_PRIORITY);
+/// How long the kubelet delays a shutdown, given the operator's `config`. If logind allows less, it delays none.
+pub fn total_period(config: &KubeletConfig, default: Duration) -> Duration {
+    let steps = config.list(BY_PRIORITY_FIELD);
     if !steps.is_empty() {
         let seconds = steps.iter().filter_map(|step| step["shutdownGracePeriodSeconds"].as_u64());
         return Duration::from_secs(seconds.fold(0, u64::saturating_add));
     }
 
-    let read = |field: &str| parse_go_duration(owners.fields[field].as_str()?);
-    match (read(TOTAL), read(CRITICAL)) {
+    let read = |field: &str| parse_go_duration(config.fields[field].as_str()?);
+    match (read(TOTAL_FIELD), read(CRITICAL_FIELD)) {
         (Some(total), _) => total,
+        // The total includes the critical pods' period, so it must be longer to leave time for other pods.
         (None, Some(critical)) if critical >= default => critical.saturating_add(default),
         (None, _) => default,
     }
 }
 
-/// The YAML for the shutdown fields that the owner has not set.
-fn render(owners: &KubeletConfig, default: Duration) -> String {
+/// The YAML for the shutdown fields that the operator has not set.
+fn render(config: &KubeletConfig, default: Duration) -> String {
     let mut fields = String::new();
-    if !owners.list(BY_PRIORITY).is_empty() || owners.feature_gate("GracefulNodeShutdown") == Some(false) {
+    if !config.list(BY_PRIORITY_FIELD).is_empty()
+        || config.feature_gate("GracefulNodeShutdown") == Some(false)
+    {
         return fields;
     }
 
-    let total = total_period(owners, default);
-    for (field, period) in [(TOTAL, total), (CRITICAL, LONGEST_CRITICAL.min(total / 3))] {
-        if owners.fields[field].is_null() {
+    let total = total_period(config, default);
+    for (field, period) in [(TOTAL_FIELD, total), (CRITICAL_FIELD, MAX_CRITICAL_PERIOD.min(total / 3))] {
+        if config.fields[field].is_null() {
             fields += &format!("{field}: {}s\n", period.as_secs());
         }
     }
@@ -98,7 +102,10 @@ mod tests {
 
             assert_eq!(put(&paths, GRACE).unwrap().as_secs(), limit, "{own}");
             let fields = effective(&paths);
-            assert_eq!([TOTAL, CRITICAL].map(|field| fields[field].as_str().unwrap_or_default()), periods);
+            assert_eq!(
+                [TOTAL_FIELD, CRITICAL_FIELD].map(|field| fields[field].as_str().unwrap_or_default()),
+                periods
+            );
         }
     }
 

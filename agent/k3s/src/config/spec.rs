@@ -23,7 +23,6 @@ use crate::secrets::key_file;
 /// The node's name and addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeNames {
-    /// Node name, as Kubernetes will know it.
     pub name: String,
     /// The node's IP address, which is pinned as `node-ip`.
     pub address: IpAddr,
@@ -36,11 +35,11 @@ pub struct NodeNames {
     pub api_names: Vec<String>,
 }
 
-/// The two passwords, without prefix, as derived from the token or kept from an older cluster.
+/// k3s's two passwords, without a token's `K10...` prefix, as derived from the token or kept from an older cluster.
 #[derive(Debug, Clone)]
 pub struct Passwords {
-    /// The password of user `server`. It is empty on a machine with a worker token, and no server
-    /// configuration is made with it.
+    /// The password of user `server`. A machine with a worker token has an empty one, so it cannot build a
+    /// server's configuration.
     pub server: Secret,
     /// The password of user `node`.
     pub agent: Secret,
@@ -49,7 +48,7 @@ pub struct Passwords {
 /// Why no configuration can be made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
-    /// An operator's key that the configuration should have refused.
+    /// An operator's key that Muster does not allow. The settings loader normally rejects it earlier.
     #[error("{table} cannot have {key:?}: {reason}")]
     Key {
         /// `k3s.server-config` or `k3s.agent-config`.
@@ -91,14 +90,14 @@ impl K3sSpec {
         paths: &Paths,
         passwords: &Passwords,
     ) -> Result<Self, SpecError> {
-        let mut spec = server(node, settings, paths, passwords, None)?;
+        let mut spec = build_server_spec(node, settings, paths, passwords, None)?;
         spec.keys.insert("cluster-init".into(), json!(true));
         Ok(spec)
     }
 
     /// A server that cannot create a cluster: it has no `cluster-init`, and it has `peer` as its `server`, so that
     /// it can only join after its disk is wiped. Without a peer it starts from the data on disk. If that is
-    /// missing too, the gate (Muster's check before every start) refuses.
+    /// missing too, the gate refuses the start.
     pub fn disarmed_server(
         node: &NodeNames,
         settings: &K3sSettings,
@@ -107,12 +106,12 @@ impl K3sSpec {
         ca: &CaHash,
         peer: Option<IpAddr>,
     ) -> Result<Self, SpecError> {
-        let mut spec = server(node, settings, paths, passwords, Some(ca))?;
+        let mut spec = build_server_spec(node, settings, paths, passwords, Some(ca))?;
         spec.keys.extend(peer.map(|peer| ("server".into(), json!(server_url(peer)))));
         Ok(spec)
     }
 
-    /// An agent that joins through the server at `through`. It gets no server keys, because `k3s agent` exits on
+    /// An agent that joins through the server at `server_address`. It gets no server keys, because `k3s agent` exits on
     /// those.
     pub fn agent(
         node: &NodeNames,
@@ -120,15 +119,15 @@ impl K3sSpec {
         paths: &Paths,
         password: &Secret,
         ca: &CaHash,
-        through: IpAddr,
+        server_address: IpAddr,
     ) -> Result<Self, SpecError> {
         check_node_name(&node.name)?;
         check_password(password).map_err(|source| SpecError::Password { whose: "agent", source })?;
-        let mut keys = common(node, settings, paths);
-        keys.insert("server".into(), json!(server_url(through)));
+        let mut keys = common_keys(node, settings, paths);
+        keys.insert("server".into(), json!(server_url(server_address)));
         let file = paths.token_file(K3sRole::Agent);
         keys.insert("token-file".into(), json!(file.display().to_string()));
-        add_extras(&mut keys, "k3s.agent-config", &settings.agent_config)?;
+        add_operator_keys(&mut keys, "k3s.agent-config", &settings.agent_config)?;
         let secrets = vec![(file_name(&file), full_agent_token(ca, password))];
         Ok(Self { role: K3sRole::Agent, keys, secrets })
     }
@@ -150,13 +149,13 @@ impl K3sSpec {
 
     /// The same server with an external database. Its configuration neither creates nor joins a cluster: the
     /// database's content decides.
-    pub fn with_database(mut self, place: &DatabaseAddress) -> Self {
+    pub fn with_database(mut self, database: &DatabaseAddress) -> Self {
         for key in ["cluster-init", "server"] {
             self.keys.remove(key);
         }
-        self.keys.insert("datastore-endpoint".into(), json!(place.endpoint().expose()));
-        let (certificate, key) = place.client.clone().unzip();
-        for (name, path) in [("cafile", place.ca_file()), ("certfile", certificate), ("keyfile", key)] {
+        self.keys.insert("datastore-endpoint".into(), json!(database.endpoint().expose()));
+        let (certificate, key) = database.client.clone().unzip();
+        for (name, path) in [("cafile", database.ca_file()), ("certfile", certificate), ("keyfile", key)] {
             self.keys
                 .extend(path.map(|path| (format!("datastore-{name}"), json!(path.display().to_string()))));
         }
@@ -172,20 +171,22 @@ impl NodeNames {
 }
 
 /// The keys that both servers and agents get.
-fn common(node: &NodeNames, settings: &K3sSettings, paths: &Paths) -> BTreeMap<String, Value> {
+fn common_keys(node: &NodeNames, settings: &K3sSettings, paths: &Paths) -> BTreeMap<String, Value> {
     let mut keys = BTreeMap::from([
         ("data-dir".to_owned(), json!(paths.data_dir.display().to_string())),
         ("node-ip".to_owned(), json!(node.addresses().join(","))),
         ("node-name".to_owned(), json!(node.name)),
     ]);
-    if let Some(interface) = node.interface.as_ref().filter(|_| settings.flannel_backend != "none") {
+    if settings.flannel_backend != "none"
+        && let Some(interface) = &node.interface
+    {
         // An operator's own value replaces this one.
         keys.insert("flannel-iface".to_owned(), json!(interface));
     }
     keys
 }
 
-fn server(
+fn build_server_spec(
     node: &NodeNames,
     settings: &K3sSettings,
     paths: &Paths,
@@ -196,13 +197,13 @@ fn server(
     for (whose, password) in [("server", &passwords.server), ("agent", &passwords.agent)] {
         check_password(password).map_err(|source| SpecError::Password { whose, source })?;
     }
-    let mut keys = common(node, settings, paths);
+    let mut keys = common_keys(node, settings, paths);
     let mut put = |key: &str, value: Value| keys.insert(key.to_owned(), value);
     put("advertise-address", json!(node.address.to_string()));
     put("tls-san", json!(tls_names(node, settings)));
     // `write-kubeconfig-group` is pointless unless the group may read the file.
-    let grouped = settings.server_config.keys().any(|key| plain_key(key) == "write-kubeconfig-group");
-    put("write-kubeconfig-mode", json!(if grouped { "0640" } else { "0600" }));
+    let has_group = settings.server_config.keys().any(|key| plain_key(key) == "write-kubeconfig-group");
+    put("write-kubeconfig-mode", json!(if has_group { "0640" } else { "0600" }));
     for (flag, value) in settings.shared_flags().into_iter().filter(|(_, value)| !value.is_empty()) {
         put(flag, json!(value));
     }
@@ -217,7 +218,7 @@ fn server(
     let agent_file = paths.agent_password_file();
     put("token-file", json!(token_file.display().to_string()));
     put("agent-token-file", json!(agent_file.display().to_string()));
-    add_extras(&mut keys, "k3s.server-config", &settings.server_config)?;
+    add_operator_keys(&mut keys, "k3s.server-config", &settings.server_config)?;
     let token = ca.map_or_else(|| passwords.server.clone(), |ca| full_server_token(ca, &passwords.server));
     // k3s uses `agent-token` literally and does not parse the full form there.
     let secrets = vec![(file_name(&token_file), token), (file_name(&agent_file), passwords.agent.clone())];
@@ -247,7 +248,7 @@ fn check_node_name(name: &str) -> Result<(), SpecError> {
 }
 
 /// Adds the operator's own keys from the settings table `table`. Fails on a key that Muster refuses.
-fn add_extras(
+fn add_operator_keys(
     keys: &mut BTreeMap<String, Value>,
     table: &'static str,
     extras: &BTreeMap<String, Value>,

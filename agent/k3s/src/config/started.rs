@@ -1,6 +1,6 @@
-//! Records the settings that k3s was started with. The gate (Muster's check before every k3s start) writes the
-//! record, and the Muster daemon compares it with the current files. So every changed setting shows until k3s
-//! restarts, no matter who changed it or who restarts k3s.
+//! Records the settings that k3s was started with. The gate writes the record, and the Muster daemon compares
+//! it with the current files. So every changed setting shows until k3s restarts, no matter who changed it or who
+//! restarts k3s. A second file remembers which release the running binary is.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -27,17 +27,17 @@ use crate::secrets::key_file;
 pub(super) const NOT_SETTINGS: [&str; 7] =
     ["advertise-address", "agent-token-file", "cluster-init", "node-ip", "node-name", "server", "token-file"];
 /// The record's entry that identifies the k3s binary, by inode, size and modification time.
-const BINARY: &str = "k3s";
+const BINARY_ENTRY: &str = "k3s";
 /// The record's entry for the state of the keys that encrypt Secrets.
-const KEYS: &str = "encryption-state.json";
+const KEYS_ENTRY: &str = "encryption-state.json";
 
-const RESTART: &str = "changed settings are not applied or tried until k3s starts again. To record them: systemctl restart k3s, or k3s-agent";
+const RESTART_ADVICE: &str = "changed settings are not applied or tried until k3s starts again. To record them: systemctl restart k3s, or k3s-agent";
 /// The record. It is padded to 4 KiB, so that a later record can overwrite it in place on a full disk.
 pub const FILE: StateFile<Started> = StateFile {
     encode: |started| Some(format!("{:4096}", serde_json::to_string(started).ok()?).into_bytes().into()),
-    ..StateFile::json("k3s-started.json", RESTART)
+    ..StateFile::json("k3s-started.json", RESTART_ADVICE)
 };
-/// The k3s versions of the running and the installed binary, keyed by the binary's identity (see `BINARY`).
+/// The k3s versions of the running and the installed binary, keyed by the binary's identity (see `BINARY_ENTRY`).
 pub const RELEASES: StateFile<BTreeMap<String, String>> = StateFile::json("k3s-releases.json", LEARNED_AGAIN);
 
 /// A digest of each setting by its name, and which file the binary is. No values: they may be secrets.
@@ -47,58 +47,58 @@ pub struct Started(BTreeMap<String, String>);
 impl Started {
     /// The settings that k3s would start with now. `None` if any of them cannot be read.
     pub fn now(paths: &Paths) -> Option<Self> {
-        let mut parts = BTreeMap::new();
+        let mut entries = BTreeMap::new();
         let mut config = read_mapping(text_for_k3s(&paths.config()).yes()?).ok()?;
         ignore_startup_taint(&mut config);
         let identity = ["node-ip", "node-name"].map(|key| config.get(key).and_then(Value::as_str));
-        let own: Vec<&str> = identity.into_iter().flatten().flat_map(|text| text.split(',')).collect();
+        let node_ids: Vec<&str> = identity.into_iter().flatten().flat_map(|text| text.split(',')).collect();
         for (key, value) in &config {
             if !NOT_SETTINGS.contains(&key.as_str()) {
                 // Ignore this machine's own name and addresses, which also appear in `tls-san`.
-                let foreign =
-                    items(value).filter(|item| item.as_str().is_none_or(|text| !own.contains(&text)));
-                let foreign: Vec<&Value> = foreign.collect();
-                parts.insert(key.clone(), short_hash(&serde_json::to_vec(&foreign).ok()?));
+                let is_identity = |item: &Value| item.as_str().is_some_and(|text| node_ids.contains(&text));
+                let values: Vec<&Value> = items(value).filter(|item| !is_identity(item)).collect();
+                entries.insert(key.clone(), short_hash(&serde_json::to_vec(&values).ok()?));
             }
         }
-        // Muster repeats a drop-in's value in config.yaml. That is no change.
+        // If a drop-in sets `secrets-encryption`, Muster copies it to config.yaml. The copy must not count as a change.
         if drop_ins(paths).iter().any(|file| file.keys.contains_key(key_file::FLAG)) {
-            parts.remove(key_file::FLAG);
+            entries.remove(key_file::FLAG);
         }
         let extra = extra_config_files(paths).into_result().ok()?.unwrap_or_default();
         let drop_ins = extra.into_iter().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
         let registries = paths.config_dir().join("registries.yaml");
-        let mut settings = serde_json::to_string(&config).ok()?;
+        let mut settings_text = serde_json::to_string(&config).ok()?;
         for path in drop_ins.map(|(_, path)| path).chain([registries]) {
             if let Some(text) = fs::read_text(&path).ok()? {
                 let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                parts.insert(name, short_hash(text.as_bytes()));
-                settings.push_str(&text);
+                entries.insert(name, short_hash(text.as_bytes()));
+                settings_text.push_str(&text);
             }
         }
         // Add the files that the cluster distributes. Machine-local files are left out, because older records lack
         // them and they would look like a change.
-        let placed = REPLACED.read(&paths.state_dir).assume_absent("the damage is reported");
-        for name in placed.unwrap_or_default().into_keys() {
-            let is_listed = matches!(FileKind::of(&name), Some(FileKind::Registries | FileKind::DropIn));
-            if !is_listed && is_read_at_start(paths, &name, &settings) {
+        let distributed_files =
+            REPLACED.read(&paths.state_dir).assume_absent("a damaged state file is reported elsewhere");
+        for name in distributed_files.unwrap_or_default().into_keys() {
+            let is_hashed = matches!(FileKind::of(&name), Some(FileKind::Registries | FileKind::DropIn));
+            if !is_hashed && is_read_at_start(paths, &name, &settings_text) {
                 let content = fs::read(&path_of(paths, &name).ok()?).ok()?;
-                // A pruned file counts as empty, so that its removal is a change.
-                parts.insert(name, short_hash(&content.unwrap_or_default()));
+                // A deleted file counts as empty, so that its removal is a change.
+                entries.insert(name, short_hash(&content.unwrap_or_default()));
             }
         }
         let reserve = super::memory_reserve::read_if_set(paths).ok()?;
-        parts.extend(reserve.map(|text| ("host.memory-reserve".to_owned(), short_hash(text.as_bytes()))));
+        entries.extend(reserve.map(|text| ("host.memory-reserve".to_owned(), short_hash(text.as_bytes()))));
         let binary = fs::known_metadata(&paths.binary).assume_absent("the whole answer is then unknown")?;
         let binary_identity = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());
-        parts.insert(BINARY.to_owned(), binary_identity);
-        parts.extend(key_file::state(paths).yes().map(|state| (KEYS.to_owned(), state.0.clone())));
-        Some(Self(parts))
+        entries.insert(BINARY_ENTRY.to_owned(), binary_identity);
+        entries.extend(key_file::state(paths).yes().map(|state| (KEYS_ENTRY.to_owned(), state.0.clone())));
+        Some(Self(entries))
     }
 
     /// The state of the keys that encrypt Secrets, as recorded.
     pub fn keys(&self) -> Option<KeyState> {
-        self.0.get(KEYS).cloned().map(KeyState)
+        self.0.get(KEYS_ENTRY).cloned().map(KeyState)
     }
 
     /// The settings that k3s was started with. `None` if they are unknown.
@@ -113,7 +113,7 @@ impl Started {
         Some(Why::new(
             Rule::StateFileUnreadable,
             format!("{} is missing, so the settings that k3s runs with are unknown", file.display()),
-            RESTART,
+            RESTART_ADVICE,
         ))
     }
 
@@ -147,13 +147,13 @@ impl Started {
     /// Saves the installed binary's version, because after the binary is replaced only a responding k3s could
     /// report which version still runs.
     pub fn remember(&self, paths: &Paths, release: &str) {
-        let Some(binary) = self.0.get(BINARY) else { return };
-        let mut releases = releases(paths);
+        let Some(binary) = self.0.get(BINARY_ENTRY) else { return };
+        let mut releases = read_releases(paths);
         if releases.get(binary).is_some_and(|known| known == release) {
             return;
         }
-        let started = Self::read(paths).and_then(|started| started.0.get(BINARY).cloned());
-        releases.retain(|binary, _| Some(binary) == started.as_ref());
+        let running_binary = Self::read(paths).and_then(|record| record.0.get(BINARY_ENTRY).cloned());
+        releases.retain(|binary, _| Some(binary) == running_binary.as_ref());
         releases.insert(binary.clone(), release.to_owned());
         if let Err(error) = RELEASES.replace(&paths.state_dir, &releases) {
             tracing::debug!(error = %chain(&error), "the release of k3s could not be saved");
@@ -162,21 +162,22 @@ impl Started {
 
     /// The release with which k3s was started.
     pub fn release(&self, paths: &Paths) -> Option<String> {
-        releases(paths).remove(self.0.get(BINARY)?)
+        read_releases(paths).remove(self.0.get(BINARY_ENTRY)?)
     }
 
     /// The names of the settings that differ between this record and `now`.
     pub fn changed(&self, now: &Self) -> Vec<String> {
-        let all = self.0.keys().chain(now.0.keys().filter(|key| !self.0.contains_key(*key)));
-        let changed = all.filter(|key| *key != BINARY && *key != KEYS && self.0.get(*key) != now.0.get(*key));
-        changed
+        let added = now.0.keys().filter(|key| !self.0.contains_key(*key));
+        let settings = self.0.keys().chain(added).filter(|key| *key != BINARY_ENTRY && *key != KEYS_ENTRY);
+        settings
+            .filter(|key| self.0.get(*key) != now.0.get(*key))
             .map(|key| if now.0.contains_key(key) { key.clone() } else { format!("{key} (removed)") })
             .collect()
     }
 
     /// Whether k3s was started from the binary that is there now.
     pub fn is_of(&self, now: &Self) -> bool {
-        self.0.get(BINARY) == now.0.get(BINARY)
+        self.0.get(BINARY_ENTRY) == now.0.get(BINARY_ENTRY)
     }
 }
 
@@ -192,7 +193,7 @@ pub fn is_read_at_start(paths: &Paths, name: &str, settings: &str) -> bool {
     }
 }
 
-fn releases(paths: &Paths) -> BTreeMap<String, String> {
+fn read_releases(paths: &Paths) -> BTreeMap<String, String> {
     RELEASES.read(&paths.state_dir).assume_absent("the Node reports the release, too").unwrap_or_default()
 }
 

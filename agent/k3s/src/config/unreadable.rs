@@ -16,10 +16,13 @@ use crate::Paths;
 /// The faults in the files that k3s reads itself: `config.yaml`, its drop-ins and `registries.yaml`.
 pub fn for_k3s(paths: &Paths) -> Vec<Unread> {
     let mut faults = Vec::new();
-    let extra = extra_config_files(paths).into_result().map_err(|unread| faults.push(unread));
-    let drop_ins =
-        extra.into_iter().flatten().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
-    // Muster rewrites `config.yaml`, so its encoding does not matter.
+    let extra_files = extra_config_files(paths).into_result().unwrap_or_else(|unread| {
+        faults.push(unread);
+        None
+    });
+    let drop_ins = extra_files.into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
+    // The operator's file counts only while it is `config.yaml`, because k3s does not read Muster's kept copy.
+    // Muster rewrites `config.yaml`, so it must only parse, and its encoding is not checked.
     faults.extend(of_users_file(paths).filter(|fault| fault.what == paths.config().display().to_string()));
     for (_, path) in drop_ins {
         let dangling = || fs::known_there(&path).and_then(|()| unknown(&path, "it is a link to nothing"));
@@ -40,10 +43,10 @@ pub fn of_users_file(paths: &Paths) -> Option<Unread> {
 /// One warning for each unreadable file.
 pub fn reasons(paths: &Paths) -> Vec<Why> {
     let faults = for_k3s(paths);
-    let kept = of_users_file(paths).filter(|fault| !faults.contains(fault));
-    let next = "correct that file. Until then k3s keeps the settings that it has";
-    let kept = kept.map(|unread| Why::new(Rule::K3sFileUnreadable, unread.to_string(), next));
-    faults.into_iter().map(|fault| K3sFault::Unreadable(fault).why()).chain(kept).collect()
+    let kept_copy_fault = of_users_file(paths).filter(|fault| !faults.contains(fault));
+    let advice = "correct that file. Until then k3s keeps the settings that it has";
+    let warning = kept_copy_fault.map(|unread| Why::new(Rule::K3sFileUnreadable, unread.to_string(), advice));
+    faults.into_iter().map(|fault| K3sFault::Unreadable(fault).why()).chain(warning).collect()
 }
 
 fn unknown(path: &Path, cause: impl ToString) -> Known<()> {
@@ -64,9 +67,9 @@ pub fn check(path: &Path) -> Known<()> {
             return unknown(path, format!("line {line}: it is not UTF-8"));
         }
     };
-    let read = yaml::check_characters(raw).and_then(|()| yaml::check_tabs(&text));
-    let read = read.and_then(|()| config_file::read_mapping(&text));
-    read.map_or_else(|fault| unknown(path, fault), |_| Known::Yes(()))
+    let checked = yaml::check_characters(raw).and_then(|()| yaml::check_tabs(&text));
+    let checked = checked.and_then(|()| config_file::read_mapping(&text));
+    checked.map_or_else(|fault| unknown(path, fault), |_| Known::Yes(()))
 }
 
 #[cfg(test)]

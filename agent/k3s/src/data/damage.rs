@@ -1,4 +1,5 @@
-//! Finds the damaged files of k3s by reading them, and moves aside those that can be made again.
+//! Finds the damaged files of k3s by reading them, and moves aside those that can be made again. Also keeps a
+//! copy of the node's password, and measures etcd's database, whose size determines how long a start may take.
 //!
 //! | files | check | who makes them again |
 //! |---|---|---|
@@ -63,7 +64,6 @@ const KUBELET_CHECKPOINTS: [&str; 6] = [
     "device-plugins/kubelet_internal_checkpoint",
 ];
 
-/// What a check reads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Scope {
     /// Check a server's files, too. Only for a server that has been a member, because a joining one lacks some.
@@ -83,7 +83,6 @@ type IsWhole = fn(&[u8]) -> bool;
 type Finding = (PathBuf, &'static str);
 type Checked = Result<Option<Finding>, Unread>;
 
-/// What etcd's files show.
 struct EtcdCheck {
     damage: Option<Finding>,
     /// Whether the write-ahead log has every entry that etcd has applied, as far as it was checked.
@@ -93,22 +92,23 @@ struct EtcdCheck {
 /// Checks the files in `scope`. The fields of `DamageSeen` about earlier repairs are left at their defaults.
 pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     let data = &paths.data_dir;
-    let (mut seen, mut checks) = (DamageSeen::default(), Vec::new());
+    let mut seen = DamageSeen::default();
+    let mut checks = Vec::new();
     if !scope.ready {
-        checks = small_files(paths, scope);
-        checks.push(password(paths));
-        checks.extend(each(&data.join(CONTAINERD), |part| [containerd(&part)]));
-        let is_cut = is_cut_program(&paths.binary);
+        checks = check_small_files(paths, scope);
+        checks.push(check_password(paths));
+        checks.extend(check_dir(&data.join(CONTAINERD), |part| [check_containerd(&part)]));
+        let is_cut = is_damaged_program(&paths.binary);
         checks.push(is_cut.map(|is_cut| is_cut.then(|| (paths.binary.clone(), "is not a whole program"))));
     }
     // Each unpacked release is in a directory named after its SHA-256, which has 64 hex digits.
-    checks.extend(each(&data.join("data"), |path| {
+    checks.extend(check_dir(&data.join("data"), |path| {
         (name(&path).len() == 64).then(|| check_release(path, scope))
     }));
     if scope.server && !scope.ready {
         // Other files are repaired from etcd, so check etcd fully if any of them is damaged.
-        let large = scope.large || checks.iter().any(|one| matches!(one, Ok(Some(_))));
-        let checked = etcd(data, Scope { large, ..scope });
+        let large = scope.large || checks.iter().any(|check| matches!(check, Ok(Some(_))));
+        let checked = check_etcd(data, Scope { large, ..scope });
         seen.is_log_in_doubt = !checked.as_ref().is_ok_and(|check| check.is_wal_verified);
         checks.insert(0, checked.map(|check| check.damage));
     }
@@ -137,8 +137,10 @@ fn entries(directory: &Path) -> Result<Vec<PathBuf>, Unread> {
     Ok(names.into_iter().flatten().map(|name| directory.join(name)).collect())
 }
 
-/// Runs a check on each entry of a directory.
-fn each<C: IntoIterator<Item = Checked>>(directory: &Path, check: impl Fn(PathBuf) -> C) -> Vec<Checked> {
+fn check_dir<C: IntoIterator<Item = Checked>>(
+    directory: &Path,
+    check: impl Fn(PathBuf) -> C,
+) -> Vec<Checked> {
     entries(directory)
         .map_or_else(|unread| vec![Err(unread)], |all| all.into_iter().flat_map(check).collect())
 }
@@ -147,55 +149,57 @@ fn name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-fn small_file(path: PathBuf, is_whole: IsWhole) -> Checked {
+fn check_small_file(path: PathBuf, is_whole: IsWhole) -> Checked {
     Ok(read(&path)?
         .filter(|content| !is_whole(content))
         .map(|content| (path, if content.is_empty() { "is empty" } else { "is cut short or overwritten" })))
 }
 
 /// Checks a file if it is one of k3s's keys or certificates. `None` for any other file.
-fn key(path: PathBuf) -> Option<Checked> {
+fn check_key_file(path: PathBuf) -> Option<Checked> {
     let is_key = path.extension().is_some_and(|end| end == "crt" || end == "key")
         && KEY_NAMES.iter().any(|begin| name(&path).starts_with(begin));
-    is_key.then(|| small_file(path, is_pem))
+    is_key.then(|| check_small_file(path, is_pem))
 }
 
-fn small_files(paths: &Paths, scope: Scope) -> Vec<Checked> {
+fn check_small_files(paths: &Paths, scope: Scope) -> Vec<Checked> {
     let data = &paths.data_dir;
     let kubelet = paths.root.join(KUBELET);
 
-    let mut checks = each(&data.join("agent"), key);
-    checks.extend(KUBELET_CHECKPOINTS.map(|name| small_file(kubelet.join(name), is_json)));
+    let mut checks = check_dir(&data.join("agent"), check_key_file);
+    checks.extend(KUBELET_CHECKPOINTS.map(|name| check_small_file(kubelet.join(name), is_json)));
     if scope.server {
-        checks.extend(each(&data.join("server/tls"), |path| match key(path.clone()) {
-            None if !name(&path).starts_with("discarded-") && !fs::known_directory(&path).is_absent() => {
-                each(&path, key)
-            }
+        let is_live_directory =
+            |path: &Path| !name(path).starts_with("discarded-") && !fs::known_directory(path).is_absent();
+        checks.extend(check_dir(&data.join("server/tls"), |path| match check_key_file(path.clone()) {
+            None if is_live_directory(&path) => check_dir(&path, check_key_file),
             checked => Vec::from_iter(checked),
         }));
-        let has_its_end: IsWhole = |text| is_lines(text) && text.windows(10).any(|key| key == b"client-key");
+        // `client-key` is the last field of a kubeconfig.
+        let has_its_end: IsWhole =
+            |text| is_complete_text(text) && text.windows(10).any(|key| key == b"client-key");
         checks.extend(
-            KUBECONFIGS.map(|(name, _)| small_file(data.join("server/cred").join(name), has_its_end)),
+            KUBECONFIGS.map(|(name, _)| check_small_file(data.join("server/cred").join(name), has_its_end)),
         );
         let others: [(&str, IsWhole); 6] = [
             ("server/tls/dynamic-cert.json", is_json),
             ("server/cred/encryption-config.json", is_json),
             ("server/cred/encryption-state.json", |text| ends_in_hex(text, 64)),
-            ("server/cred/passwd", is_lines),
-            ("server/cred/ipsec.psk", is_lines),
+            ("server/cred/passwd", is_complete_text),
+            ("server/cred/ipsec.psk", is_complete_text),
             (ETCD_NAME, |text| ends_in_hex(text, 8)),
         ];
-        checks.extend(others.map(|(path, is_whole)| small_file(data.join(path), is_whole)));
+        checks.extend(others.map(|(path, is_whole)| check_small_file(data.join(path), is_whole)));
     }
     checks
 }
 
-fn is_lines(bytes: &[u8]) -> bool {
+fn is_complete_text(bytes: &[u8]) -> bool {
     is_text(bytes) && bytes.ends_with(b"\n")
 }
 
 fn is_text(bytes: &[u8]) -> bool {
-    let is_plain = |text: &str| !text.chars().any(|one| one.is_control() && !one.is_ascii_whitespace());
+    let is_plain = |text: &str| !text.chars().any(|c| c.is_control() && !c.is_ascii_whitespace());
     !bytes.trim_ascii().is_empty() && std::str::from_utf8(bytes).is_ok_and(is_plain)
 }
 
@@ -233,14 +237,15 @@ pub fn forget_password(paths: &Paths) -> Result<(), FsError> {
 /// Keeps a copy of the password with which this node is Ready. With a new one, the cluster would accept the
 /// machine only after its Node was deleted.
 pub fn copy_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
-    let Some(own) = read(&paths.node_password())? else { return Ok(()) };
-    if password(paths)?.is_some() {
+    let Some(current) = read(&paths.node_password())? else { return Ok(()) };
+    let is_damaged = check_password(paths)?.is_some();
+    if is_damaged {
         return Ok(());
     }
 
     let copy = password_copy(paths);
-    if read(&copy)?.as_ref() != Some(&own) {
-        fs::write_atomic(&copy, &own, 0o600)?;
+    if read(&copy)?.as_ref() != Some(&current) {
+        fs::write_atomic(&copy, &current, 0o600)?;
     }
     match role {
         K3sRole::Agent => fs::write_atomic(&agent_mark(paths), b"", 0o600),
@@ -268,12 +273,13 @@ pub fn restore_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
 }
 
 /// Checks the node password. It is damaged if it is not text, or is a truncated form of Muster's copy.
-fn password(paths: &Paths) -> Checked {
+fn check_password(paths: &Paths) -> Checked {
     let path = paths.node_password();
     let Some(content) = read(&path)? else { return Ok(None) };
-    let (own, copy) = (content.trim_ascii(), read(&password_copy(paths))?);
-    let is_cut = copy.is_some_and(|copy| copy.starts_with(own) && copy.trim_ascii() != own);
-    Ok((is_cut || !is_text(own)).then_some((path, "is empty, cut short or overwritten")))
+    let current = content.trim_ascii();
+    let copy = read(&password_copy(paths))?;
+    let is_cut = copy.is_some_and(|copy| copy.starts_with(current) && copy.trim_ascii() != current);
+    Ok((is_cut || !is_text(current)).then_some((path, "is empty, cut short or overwritten")))
 }
 
 /// The node's password as it was when the node was last Ready.
@@ -298,11 +304,13 @@ fn query<T>(path: &Path, ask: impl FnOnce(&Bolt) -> Result<T, BoltError>) -> Res
 }
 
 /// The value of a key in a bucket. Empty if there is no such key.
-fn value(database: &Bolt, bucket: &str, key: &str) -> Result<Vec<u8>, BoltError> {
+fn read_value(database: &Bolt, bucket: &str, key: &str) -> Result<Vec<u8>, BoltError> {
     let mut found = Vec::new();
-    for bucket in database.buckets()?.iter().filter(|one| one.name == bucket.as_bytes()) {
-        database.each(bucket, &mut |other, value| {
-            found.extend(value.iter().filter(|_| other == key.as_bytes()));
+    for bucket in database.buckets()?.iter().filter(|candidate| candidate.name == bucket.as_bytes()) {
+        database.each(bucket, &mut |entry_key, value| {
+            if entry_key == key.as_bytes() {
+                found.extend(value.iter());
+            }
             Ok(())
         })?;
     }
@@ -312,12 +320,14 @@ fn value(database: &Bolt, bucket: &str, key: &str) -> Result<Vec<u8>, BoltError>
 /// Whether a database fails its check. A writer reuses old pages, so the answer counts only if nothing was
 /// committed meanwhile.
 fn is_broken_database(path: &Path) -> Result<bool, Unread> {
-    let commit = || query(path, |database| Ok(database.transaction()));
-    let (is_there, before) = (fs::known_metadata(path).into_result()?.is_some(), commit()?);
-    Ok(is_there && query(path, Bolt::check)?.is_none() && commit()? == before)
+    let last_commit = || query(path, |database| Ok(database.transaction()));
+    let exists = fs::known_metadata(path).into_result()?.is_some();
+    let commit_before = last_commit()?;
+    let fails_check = exists && query(path, Bolt::check)?.is_none();
+    Ok(fails_check && last_commit()? == commit_before)
 }
 
-fn containerd(part: &Path) -> Checked {
+fn check_containerd(part: &Path) -> Checked {
     let database = match name(part) {
         "io.containerd.metadata.v1.bolt" => part.join("meta.db"),
         other if other.starts_with("io.containerd.snapshotter.") => part.join("metadata.db"),
@@ -332,7 +342,7 @@ fn containerd(part: &Path) -> Checked {
 /// Whether layers are on disk but the database is empty. containerd turns an empty file into a new database, and
 /// then cannot start pods from the images that it already has.
 fn has_forgotten_layers(part: &Path, database: &Path) -> Result<bool, Unread> {
-    // The first layer has its directory before the database has a bucket.
+    // One layer proves nothing, because containerd creates its directory before the database's first bucket.
     if entries(&part.join("snapshots"))?.len() < 2 {
         return Ok(false);
     }
@@ -342,53 +352,57 @@ fn has_forgotten_layers(part: &Path, database: &Path) -> Result<bool, Unread> {
 /// Checks etcd's database, write-ahead log and snapshots. Without `scope.large`, the files are read in full only
 /// if their headers look wrong. The headers are always checked, because an empty file makes k3s hang rather than
 /// crash.
-fn etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
+fn check_etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     let (database, log) = (data.join(ETCD_DATABASE), data.join(ETCD_LOG));
     // Other rules handle a server without data.
     if fs::known_there(&log).into_result()?.is_none() {
         return Ok(EtcdCheck { damage: None, is_wal_verified: true });
     }
-    // The snapshots come first, then the database, then the log: each is at least as new as the one before.
+    // Read the snapshots, then the database, then the log: each must be at least as new as the one before.
     let files = entries(fs::directory_of(&database))?;
-    let (snapshot, broken_snapshot) = snapshots(&files)?;
-    let is_received = files.iter().any(|path| name(path) == format!("{snapshot:016x}.snap.db"));
+    let (snapshot_index, broken_snapshot) = find_newest_snapshot(&files)?;
+    let has_leaders_database =
+        files.iter().any(|path| name(path) == format!("{snapshot_index:016x}.snap.db"));
     // The raft index that the database must have reached, unless a database from the leader waits to replace it.
-    let needed = if is_received { 0 } else { snapshot };
+    let required_index = if has_leaders_database { 0 } else { snapshot_index };
     let applied = query(&database, |opened| {
-        Ok(value(opened, "meta", "consistent_index")?.try_into().map_or(0, u64::from_be_bytes))
+        Ok(read_value(opened, "meta", "consistent_index")?.try_into().map_or(0, u64::from_be_bytes))
     });
-    let begins_well = applied.as_ref().is_ok_and(|applied| *applied >= Some(needed))
+    let are_headers_sound = applied.as_ref().is_ok_and(|applied| *applied >= Some(required_index))
         && broken_snapshot.is_none()
         && wal::own_id(&log).map_err(unread(&log))?.is_some();
-    if begins_well && !scope.large {
+    if are_headers_sound && !scope.large {
         return Ok(EtcdCheck { damage: None, is_wal_verified: true });
     }
-    let required_log_end = if let Ok(Some(applied)) = applied { applied.max(needed) } else { needed };
+    let required_log_end =
+        if let Ok(Some(applied)) = applied { applied.max(required_index) } else { required_index };
     let log_end = wal::last_entry(&log).map_err(unread(&log))?.map(|log_end| log_end.index);
-    // Since 3.6, a follower applies entries before it has saved them. After a power cut the leader sends them again.
+    // Since 3.6, a follower applies entries before it has saved them. After a power cut the leader sends them again,
+    // so a log that is only behind the database counts as damage only if k3s has crashed.
     let is_behind = log_end < Some(required_log_end);
-    if log_end < Some(needed) || is_behind && scope.crashed {
+    let ends_before_snapshot = log_end < Some(required_index);
+    if ends_before_snapshot || (is_behind && scope.crashed) {
         let damage = Some((log, "lacks entries that etcd has applied"));
         return Ok(EtcdCheck { damage, is_wal_verified: false });
     }
     let applied = applied?;
     let damage = if is_broken_database(&database)? {
         Some((database, "fails its check"))
-    } else if applied.unwrap_or_default() < needed {
+    } else if applied.unwrap_or_default() < required_index {
         Some((database, "lacks data that etcd's log no longer has"))
     } else if let Some(path) = broken_snapshot
-        && wal::gapless_after(&log).map_err(unread(&log))? > snapshot
+        && wal::gapless_after(&log).map_err(unread(&log))? > snapshot_index
     {
         Some((path, "fails its check, and etcd's log cannot replace it"))
     } else {
         None
     };
-    let is_wal_verified = !is_behind && applied.is_some_and(|applied| applied >= needed);
+    let is_wal_verified = !is_behind && applied.is_some_and(|applied| applied >= required_index);
     Ok(EtcdCheck { damage, is_wal_verified })
 }
 
 /// The index of the newest intact `.snap` file, and a newer broken one, which etcd may have renamed to `*.broken`.
-fn snapshots(files: &[PathBuf]) -> Result<(u64, Option<PathBuf>), Unread> {
+fn find_newest_snapshot(files: &[PathBuf]) -> Result<(u64, Option<PathBuf>), Unread> {
     let (mut newest, mut broken) = (0, None);
     for path in files {
         let stem = name(path).trim_end_matches(".broken").strip_suffix(".snap");
@@ -407,16 +421,16 @@ fn snapshots(files: &[PathBuf]) -> Result<(u64, Option<PathBuf>), Unread> {
 fn check_release(path: PathBuf, scope: Scope) -> Checked {
     let list = path.join("bin/.sha256sums");
     let metadata = |path: &Path| fs::known_metadata(path).into_result();
-    let (Some(sums), Some(listed)) = (read(&list)?, metadata(&list)?) else { return Ok(None) };
-    let mut is_damaged = !is_lines(&sums);
+    let (Some(sums), Some(list_metadata)) = (read(&list)?, metadata(&list)?) else { return Ok(None) };
+    let mut is_damaged = !is_complete_text(&sums);
     for (wanted, file) in String::from_utf8_lossy(&sums).lines().filter_map(|line| line.split_once(' ')) {
         let program = list.with_file_name(file.trim_start());
         if !is_damaged
             && let Some(found) = metadata(&program)?.filter(|found| scope.large || found.len() == 0)
         {
-            // A newer mtime means that an operator replaced the file: k3s sets its build time, and disk damage
-            // changes none.
-            let is_replaced = found.mtime() > listed.mtime() && !is_cut_program(&program)?;
+            // A file that is newer than the list was replaced by an operator: k3s dates the unpacked files to
+            // its build, and disk damage changes no mtime.
+            let is_replaced = found.mtime() > list_metadata.mtime() && !is_damaged_program(&program)?;
             is_damaged = !is_replaced && checksum(&program).map_err(unread(&program))? != wanted;
         }
     }
@@ -424,7 +438,9 @@ fn check_release(path: PathBuf, scope: Scope) -> Checked {
 }
 
 fn checksum(path: &Path) -> std::io::Result<String> {
-    let (mut file, mut sum, mut buffer) = (File::open(path)?, Context::new(&SHA256), vec![0; 256 << 10]);
+    let mut file = File::open(path)?;
+    let mut sum = Context::new(&SHA256);
+    let mut buffer = vec![0; 256 << 10];
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok(hex::encode(sum.finish())),
@@ -434,24 +450,24 @@ fn checksum(path: &Path) -> std::io::Result<String> {
 }
 
 /// Whether a program is damaged: neither a script nor ELF, or a 64-bit ELF file that ends before its segments do.
-fn is_cut_program(path: &Path) -> Result<bool, Unread> {
+fn is_damaged_program(path: &Path) -> Result<bool, Unread> {
     let check = || -> std::io::Result<bool> {
         let file = File::open(path)?;
         let length = file.metadata()?.len();
-        let number = |at: u64| {
+        let read_u64 = |at: u64| {
             let mut bytes = [0; 8];
             file.read_exact_at(&mut bytes, at).map(|()| u64::from_le_bytes(bytes))
         };
-        match number(0)?.to_le_bytes() {
+        match read_u64(0)?.to_le_bytes() {
             [0x7f, b'E', b'L', b'F', 2, 1, ..] => {}
             [0x7f, b'E', b'L', b'F', ..] | [b'#', b'!', ..] => return Ok(false),
             _ => return Ok(true),
         }
         // ELF64: `e_phoff` is at 32 and `e_phnum` at 56. A 56-byte program header has `p_offset` at 8, `p_filesz`
         // at 32.
-        let (table, count) = (number(32)?.min(length), number(56)? & 0xffff);
+        let (table, count) = (read_u64(32)?.min(length), read_u64(56)? & 0xffff);
         for header in (0..count).map(|nth| table + 56 * nth) {
-            if number(header + 8)?.saturating_add(number(header + 32)?) > length {
+            if read_u64(header + 8)?.saturating_add(read_u64(header + 32)?) > length {
                 return Ok(true);
             }
         }
@@ -483,7 +499,7 @@ pub fn etcd_bytes(paths: &Paths) -> u64 {
 pub fn measure_copies(paths: &Paths) -> u64 {
     let database = paths.data_dir.join(ETCD_DATABASE);
     let names =
-        fs::known_names(fs::directory_of(&database)).assume_absent("a start then gets the usual time");
+        fs::known_names(fs::directory_of(&database)).assume_absent("k3s then gets no extra time to start");
     let temporary = names.iter().flatten().filter(|name| name.contains("tmp"));
 
     let of_etcd: u64 = temporary.map(|name| measure_database(&database.with_file_name(name))).sum();
@@ -492,7 +508,7 @@ pub fn measure_copies(paths: &Paths) -> u64 {
 
 fn measure_database(path: &Path) -> u64 {
     let database = fs::known_metadata(path);
-    database.assume_absent("a start then gets the usual time").map_or(0, |database| database.len())
+    database.assume_absent("k3s then gets no extra time to start").map_or(0, |database| database.len())
 }
 
 /// Deletes the layers in one of containerd's directories. They are useless without its databases, and the
@@ -514,12 +530,12 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
         anyhow::bail!("{} is not there", paths.data_dir.display());
     };
     let aside = discard::spare(&data, "discarded", &mounts)?;
-    let away = |from: &Path| -> anyhow::Result<()> {
+    let move_away = |from: &Path| -> anyhow::Result<()> {
         let part = from.strip_prefix(&paths.data_dir).or_else(|_| from.strip_prefix(&paths.root))?;
-        let to = |to: PathBuf| discard::perform(&[Rename { from: from.to_owned(), to }]);
-        match to(aside.join(part)) {
+        let move_to = |to: PathBuf| discard::perform(&[Rename { from: from.to_owned(), to }]);
+        match move_to(aside.join(part)) {
             Err(error) if error.io().kind() == ErrorKind::CrossesDevices => {
-                to(discard::within(fs::directory_of(from))?.join(name(from)))?
+                move_to(discard::within(fs::directory_of(from))?.join(name(from)))?
             }
             moved => moved?,
         };
@@ -532,7 +548,8 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
             if fs::known_there(&imported).into_result()?.is_some() {
                 fs::write_atomic(&imported, b"", 0o600)?;
             }
-            // The parts belong together. The damaged one moves last, so that a crash leaves the evidence.
+            // containerd's directories depend on each other, so all move. The damaged one moves last, so that
+            // after a crash the next check still finds it.
             let mut parts = entries(&paths.data_dir.join(CONTAINERD))?;
             parts.retain(|part| name(part).starts_with("io.containerd."));
             parts.sort_by_key(|part| file.path.starts_with(part));
@@ -541,7 +558,7 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
                     tracing::warn!("some image layers are kept with the damaged files: {error:#}");
                 }
             }
-            parts.iter().try_for_each(|part| away(part))?;
+            parts.iter().try_for_each(|part| move_away(part))?;
         } else if file.path == paths.node_password()
             && let Some(password) = copied_password(paths)?
         {
@@ -552,12 +569,12 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
             fs::copy_atomic(&file.path, &kept, 0o600)?;
             fs::write_atomic(&file.path, &password, 0o600)?;
         } else {
-            // The kubeconfig moves last, so that a crash leaves the evidence.
+            // A kubeconfig takes its certificate along (see `KUBECONFIGS`). The damaged file moves last here, too.
             let certificate = KUBECONFIGS.iter().find(|(kubeconfig, _)| name(&file.path) == *kubeconfig);
             let certificate = certificate.map(|(_, name)| paths.data_dir.join("server/tls").join(name));
             for path in certificate.iter().chain([&file.path]) {
                 if !fs::known_there(path).is_absent() {
-                    away(path)?;
+                    move_away(path)?;
                 }
             }
         }

@@ -20,61 +20,64 @@ pub const FILE: &str = "data-mounts.json";
 pub const RECORD: StateFile<BTreeSet<PathBuf>> =
     StateFile::json(FILE, "first mount every disk that holds k3s's data");
 /// The deepest directories below the data directory that hold a machine's identity.
-const PARTS: [&str; 3] = ["server/db/etcd", "server/tls", "agent"];
+const IDENTITY_DIRECTORIES: [&str; 3] = ["server/db/etcd", "server/tls", "agent"];
 
-/// The first file system that the data needs and that is not known to be mounted.
+/// The first file system that the data needs and that is not known to be mounted. It looks for a dangling link,
+/// then at the recorded mount points, then at the configured ones. A failed read counts as a missing mount.
 pub fn missing(paths: &Paths) -> Option<MissingMount> {
     let recorded = RECORD.read(&paths.state_dir).into_result().map(Option::unwrap_or_default);
     let file = RECORD.path(&paths.state_dir);
-    let found = |path, is_recorded: bool| MissingMount {
-        path,
-        recorded_in: is_recorded.then(|| file.clone()),
-        unread: None,
-    };
-    if let Some(path) = PARTS.iter().find_map(|part| discard::leads_nowhere(&paths.data_dir.join(part))) {
-        return Some(found(path, recorded.as_ref().is_ok_and(|points| !points.is_empty())));
+    let unrecorded = |path| MissingMount { path, recorded_in: None, unread: None };
+    let from_record = |path| MissingMount { path, recorded_in: Some(file.clone()), unread: None };
+    if let Some(path) =
+        IDENTITY_DIRECTORIES.iter().find_map(|part| discard::leads_nowhere(&paths.data_dir.join(part)))
+    {
+        let is_recorded = recorded.as_ref().is_ok_and(|points| !points.is_empty());
+        return Some(if is_recorded { from_record(path) } else { unrecorded(path) });
     }
-    let places = places(paths);
-    let first_missing = |points: BTreeSet<PathBuf>, is_recorded| {
-        let mut needed = points.into_iter().filter(|point| holds(point, &places)).peekable();
+    let directories = resolve_identity_directories(paths);
+    let first_missing = |points: BTreeSet<PathBuf>| -> Result<Option<PathBuf>, Unread> {
+        let mut needed = points.into_iter().filter(|point| holds_any(point, &directories)).peekable();
         if needed.peek().is_none() {
             return Ok(None);
         }
-        let mounted = mounted(paths)?;
-        Ok(needed.find(|point| !mounted.contains(point)).map(|point| found(point, is_recorded)))
+        let mounted = list_mounted(paths)?;
+        Ok(needed.find(|point| !mounted.contains(point)))
     };
-    let search = || match first_missing(recorded?, true)? {
-        None => first_missing(configured(paths)?, false),
-        missing => Ok(missing),
+    let search = || -> Result<Option<MissingMount>, Unread> {
+        match first_missing(recorded?)? {
+            Some(point) => Ok(Some(from_record(point))),
+            None => Ok(first_missing(list_configured(paths)?)?.map(unrecorded)),
+        }
     };
     search().unwrap_or_else(|unread: Unread| {
-        Some(MissingMount { unread: Some(unread), ..found(paths.data_dir.clone(), false) })
+        Some(MissingMount { unread: Some(unread), ..unrecorded(paths.data_dir.clone()) })
     })
 }
 
 /// Records the file systems that hold the data now. Call it only while k3s runs on that data.
 pub fn record(paths: &Paths) {
-    let (Ok(mut holding), Ok(recorded)) = (mounted(paths), RECORD.read(&paths.state_dir).into_result())
+    let (Ok(mut data_mounts), Ok(recorded)) =
+        (list_mounted(paths), RECORD.read(&paths.state_dir).into_result())
     else {
         return;
     };
-    let places = places(paths);
-    holding.retain(|point| holds(point, &places));
-    if holding != recorded.unwrap_or_default()
-        && missing(paths).is_none_or(|mount| mount.recorded_in.is_none())
-    {
-        RECORD.try_write(&paths.state_dir, &holding);
+    let directories = resolve_identity_directories(paths);
+    data_mounts.retain(|point| holds_any(point, &directories));
+    // A recorded file system that is missing now must stay in the record.
+    let lacks_recorded_mount = || missing(paths).is_some_and(|mount| mount.recorded_in.is_some());
+    if data_mounts != recorded.unwrap_or_default() && !lacks_recorded_mount() {
+        RECORD.try_write(&paths.state_dir, &data_mounts);
     }
 }
 
-/// Whether the mount `point`, other than `/`, contains one of the `places`.
-fn holds(point: &Path, places: &[PathBuf]) -> bool {
-    point != Path::new("/") && places.iter().any(|place| place.starts_with(point))
+/// Whether the mount `point`, other than `/`, contains one of the `directories`.
+fn holds_any(point: &Path, directories: &[PathBuf]) -> bool {
+    point != Path::new("/") && directories.iter().any(|directory| directory.starts_with(point))
 }
 
-/// The real paths of `PARTS`.
-fn places(paths: &Paths) -> Vec<PathBuf> {
-    PARTS.iter().map(|part| without_links(&paths.data_dir.join(part))).collect()
+fn resolve_identity_directories(paths: &Paths) -> Vec<PathBuf> {
+    IDENTITY_DIRECTORIES.iter().map(|part| without_links(&paths.data_dir.join(part))).collect()
 }
 
 /// Resolves the links in the part of a path that exists.
@@ -84,7 +87,7 @@ fn without_links(path: &Path) -> PathBuf {
 }
 
 /// The mount points that k3s sees. Muster's own sandbox has more.
-fn mounted(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
+fn list_mounted(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
     let path = paths.root.join("proc/1/mountinfo");
     let absent = || Unread { what: path.display().to_string().into(), cause: "it is not there".into() };
     let text = fs::known_bytes(&path).into_result()?.ok_or_else(absent)?;
@@ -92,7 +95,7 @@ fn mounted(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
 }
 
 /// The mount points of fstab, unless they are `noauto`, and of the operator's mount units.
-fn configured(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
+fn list_configured(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
     let text = |path: PathBuf| {
         fs::known_bytes(&path)
             .into_result()
@@ -100,8 +103,12 @@ fn configured(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
     };
     let in_fstab = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let automatic = fields.get(3).is_none_or(|options| options.split(',').all(|one| one != "noauto"));
-        let point = fields.get(1).filter(|_| automatic && !fields[0].starts_with('#'))?;
+        let point = fields.get(1)?;
+        let is_noauto =
+            fields.get(3).is_some_and(|options| options.split(',').any(|option| option == "noauto"));
+        if is_noauto || fields[0].starts_with('#') {
+            return None;
+        }
         Some(PathBuf::from(OsString::from_vec(unescaped(point.as_bytes()))))
     };
     let mut points: Vec<PathBuf> = text(paths.root.join("etc/fstab"))?.lines().filter_map(in_fstab).collect();

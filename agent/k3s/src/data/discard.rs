@@ -41,7 +41,8 @@ pub enum DiscardError {
     /// A link whose disk is not there, or was never mounted.
     #[error("{} is a link that leads nowhere; nothing was moved. Mount its disk, or remove the link", .0.display())]
     Nowhere(PathBuf),
-    /// etcd replaces this directory as a whole when it starts again, with whatever is in it.
+    /// etcd's log directory is on its own disk. Its content cannot be kept inside it, because etcd replaces the
+    /// whole directory at its next start.
     #[error("{} is a mount of its own, where etcd cannot begin a new log; nothing was moved. Unmount it", .0.display())]
     Log(PathBuf),
     #[error(transparent)]
@@ -49,7 +50,7 @@ pub enum DiscardError {
 }
 
 /// Paths that an image, an operator or the container runtime may own. k3s rewrites its own files in them.
-const STAYS: [&str; 7] = [
+const STAYING_PATHS: [&str; 7] = [
     "server/manifests",
     "server/static",
     "agent/images",
@@ -60,12 +61,12 @@ const STAYS: [&str; 7] = [
 ];
 /// The name prefixes of k3s's own entries in `server`. Other entries stay, because they are the operator's, such
 /// as the audit policy from k3s's hardening guide, without which the API server does not start.
-const K3S_MAKES: [&str; 8] = ["db", "tls", "cred", "etc", "token", "agent-token", "node-token", "kine"];
+const K3S_PREFIXES: [&str; 8] = ["db", "tls", "cred", "etc", "token", "agent-token", "node-token", "kine"];
 /// The directories that people put on another disk. A dangling link with one of these names means that a disk
 /// is missing.
-const DISKS: [&str; 5] = ["server", "agent", "server/db", "server/db/etcd", "server/db/etcd/member"];
+const DISK_PATHS: [&str; 5] = ["server", "agent", "server/db", "server/db/etcd", "server/db/etcd/member"];
 /// How deep to search for links to other disks: `server/db` has them down to `etcd/member`.
-const DEPTH: u32 = 2;
+const LINK_SEARCH_DEPTH: u32 = 2;
 
 /// The renames in order; empty if there is nothing to move.
 pub fn plan(paths: &Paths, mounts: &Mounts) -> Result<Vec<Rename>, DiscardError> {
@@ -86,9 +87,9 @@ fn plan_parts(paths: &Paths, mounts: &Mounts, parts: &[&str]) -> Result<Vec<Rena
     let mut moves = Vec::new();
     if let Some(data) = resolved(&paths.data_dir)? {
         let aside = spare(&data, "discarded", mounts)?;
-        let mut view = View { data: &data, mounts, moves: &mut moves };
+        let mut planner = Planner { data: &data, mounts, moves: &mut moves };
         for part in parts {
-            view.give_up(Path::new(part), &data.join(part), &aside.join(part))?;
+            planner.plan_move(Path::new(part), &data.join(part), &aside.join(part))?;
         }
     }
     Ok(moves)
@@ -113,7 +114,7 @@ pub fn clear_for_restore(paths: &Paths, is_retry: bool) -> Result<(), DiscardErr
 }
 
 /// Walks the data directory `data` and collects the renames.
-struct View<'a> {
+struct Planner<'a> {
     data: &'a Path,
     mounts: &'a Mounts,
     moves: &'a mut Vec<Rename>,
@@ -130,13 +131,13 @@ enum PathKind {
     Elsewhere(PathBuf),
 }
 
-impl View<'_> {
+impl Planner<'_> {
     /// Plans to move `from` to `to`. `part` is its name within k3s's data directory.
-    fn give_up(&mut self, part: &Path, from: &Path, to: &Path) -> Result<(), DiscardError> {
-        if STAYS.iter().any(|stays| part == Path::new(stays)) || is_operators_entry(part) {
+    fn plan_move(&mut self, part: &Path, from: &Path, to: &Path) -> Result<(), DiscardError> {
+        if STAYING_PATHS.iter().any(|stays| part == Path::new(stays)) || is_operators_entry(part) {
             return Ok(());
         }
-        let (directory, aside) = match self.place(part, from)? {
+        let (directory, aside) = match self.classify(part, from)? {
             PathKind::Absent => return Ok(()),
             PathKind::Whole => {
                 self.moves.push(Rename { from: from.to_owned(), to: to.to_owned() });
@@ -150,21 +151,22 @@ impl View<'_> {
             }
         };
         let mut names = names(&directory)?;
+        // The database first: see the header.
         names.sort_by_key(|name| name != "db");
         for name in names {
             if name != "lost+found" && !name.starts_with("discarded-") {
-                self.give_up(&part.join(&name), &directory.join(&name), &aside.join(&name))?;
+                self.plan_move(&part.join(&name), &directory.join(&name), &aside.join(&name))?;
             }
         }
         Ok(())
     }
 
-    fn place(&self, part: &Path, path: &Path) -> Result<PathKind, DiscardError> {
+    fn classify(&self, part: &Path, path: &Path) -> Result<PathKind, DiscardError> {
         let Some(kind) = fs::known_entry(path).into_result()? else { return Ok(PathKind::Absent) };
         if kind.is_symlink() {
             return match std::fs::canonicalize(path) {
                 Ok(target) if self.is_outside(&target)? => Ok(PathKind::Elsewhere(target)),
-                Err(error) if is_absence(&error) && is_disk(part) => {
+                Err(error) if is_absence(&error) && is_disk_path(part) => {
                     Err(DiscardError::Nowhere(path.to_owned()))
                 }
                 _ => Ok(PathKind::Whole),
@@ -176,9 +178,11 @@ impl View<'_> {
         if self.mounts.begins(path) {
             return Ok(PathKind::Elsewhere(path.to_owned()));
         }
-        let has_staying_entries = STAYS.iter().any(|stays| Path::new(stays).starts_with(part));
-        let split = has_staying_entries || self.mounts.beneath(path) || self.leads_out(part, path, DEPTH)?;
-        Ok(if split { PathKind::Split } else { PathKind::Whole })
+        let has_staying_entries = STAYING_PATHS.iter().any(|stays| Path::new(stays).starts_with(part));
+        let must_stay = has_staying_entries
+            || self.mounts.beneath(path)
+            || self.contains_other_disk(part, path, LINK_SEARCH_DEPTH)?;
+        Ok(if must_stay { PathKind::Split } else { PathKind::Whole })
     }
 
     /// Whether the target of a link is a directory outside the data directory.
@@ -188,20 +192,23 @@ impl View<'_> {
 
     /// Whether a link beneath a directory leads to another disk, present or missing, or the directory
     /// contains a subvolume.
-    fn leads_out(&self, part: &Path, directory: &Path, depth: u32) -> Result<bool, DiscardError> {
+    fn contains_other_disk(&self, part: &Path, directory: &Path, depth: u32) -> Result<bool, DiscardError> {
         for name in names(directory)? {
             let (part, path) = (part.join(&name), directory.join(&name));
             let Some(metadata) = fs::known_entry(&path).into_result()? else { continue };
-            let out = if metadata.is_symlink() {
+            let is_other_disk = if metadata.is_symlink() {
                 match std::fs::canonicalize(&path) {
                     Ok(to) => self.is_outside(&to)?,
-                    Err(_) => is_disk(&part),
+                    Err(_) => is_disk_path(&part),
                 }
+            } else if !metadata.is_dir() {
+                false
+            } else if self.mounts.begins(&path) {
+                true
             } else {
-                metadata.is_dir()
-                    && (self.mounts.begins(&path) || depth > 1 && self.leads_out(&part, &path, depth - 1)?)
+                depth > 1 && self.contains_other_disk(&part, &path, depth - 1)?
             };
-            if out {
+            if is_other_disk {
                 return Ok(true);
             }
         }
@@ -230,7 +237,7 @@ pub fn within(directory: &Path) -> Result<PathBuf, DiscardError> {
 /// Whether a directory is the root of a file system. A missing directory is not.
 pub fn is_mount(path: &Path) -> bool {
     Mounts::now()
-        .assume_absent("it only chooses the place for copies")
+        .assume_absent("the answer only decides where copies of snapshots go")
         .is_some_and(|mounts| mounts.begins(path))
 }
 
@@ -249,9 +256,10 @@ pub fn resolved(path: &Path) -> Result<Option<PathBuf>, DiscardError> {
 /// The dangling link that makes a path seem absent, if any. The link's disk is missing, so the data may still
 /// exist.
 pub fn leads_nowhere(path: &Path) -> Option<PathBuf> {
-    let there = path.ancestors().find(|at| !fs::known_there(at).is_absent())?;
-    let link = fs::known_link(there).assume_absent("the path is then unknown, not absent").is_some();
-    (link && std::fs::canonicalize(there).is_err_and(|error| is_absence(&error))).then(|| there.to_owned())
+    let ancestor = path.ancestors().find(|ancestor| !fs::known_there(ancestor).is_absent())?;
+    fs::known_link(ancestor).assume_absent("the caller's own read of the path then fails, too")?;
+    let is_dangling = std::fs::canonicalize(ancestor).is_err_and(|error| is_absence(&error));
+    is_dangling.then(|| ancestor.to_owned())
 }
 
 /// Whether `part` is an entry directly in `server` that an operator put there.
@@ -259,14 +267,15 @@ fn is_operators_entry(part: &Path) -> bool {
     let name = part.strip_prefix("server").ok().and_then(Path::to_str).unwrap_or_default();
     // k3s writes no YAML or JSON file there, so such a file is the operator's even if it has one of k3s's
     // prefixes.
-    let is_policy = [".yaml", ".yml", ".json"].iter().any(|ending| name.ends_with(ending));
-    let is_of_k3s = !is_policy && K3S_MAKES.iter().any(|begin| name.starts_with(begin));
+    let is_yaml_or_json = [".yaml", ".yml", ".json"].iter().any(|ending| name.ends_with(ending));
+    let is_of_k3s = !is_yaml_or_json && K3S_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
 
-    !name.is_empty() && !name.contains('/') && !is_of_k3s
+    let is_directly_in_server = !name.is_empty() && !name.contains('/');
+    is_directly_in_server && !is_of_k3s
 }
 
-fn is_disk(part: &Path) -> bool {
-    DISKS.iter().any(|disk| part == Path::new(disk))
+fn is_disk_path(part: &Path) -> bool {
+    DISK_PATHS.iter().any(|disk| part == Path::new(disk))
 }
 
 fn is_absence(error: &std::io::Error) -> bool {
@@ -299,12 +308,12 @@ pub fn perform(moves: &[Rename]) -> Result<usize, FsError> {
             continue;
         }
         let directory = fs::directory_of(&step.to);
-        let new = || directory.ancestors().take_while(|at| fs::known_there(at).is_absent());
-        let made: Vec<PathBuf> = new().map(Path::to_owned).collect();
+        let new_directories: Vec<&Path> =
+            directory.ancestors().take_while(|at| fs::known_there(at).is_absent()).collect();
         let done = fs::create_directory(directory, 0o700).and_then(|()| fs::rename(&step.from, &step.to));
         if let Err(error) = done {
             // A directory that is not empty stays.
-            let _ = made.iter().try_for_each(|directory| fs::remove_directory(directory));
+            let _ = new_directories.iter().try_for_each(|directory| fs::remove_directory(directory));
             return Err(error);
         }
         tracing::warn!(from = %step.from.display(), to = %step.to.display(), "moved aside");
@@ -313,8 +322,8 @@ pub fn perform(moves: &[Rename]) -> Result<usize, FsError> {
     Ok(moved)
 }
 
-/// The first and the longest backoff after a failure.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
+const FIRST_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(120);
 
 /// Moves data aside with a back-off. A failure is logged once.
 #[derive(Debug, Default)]
@@ -326,13 +335,13 @@ pub struct Discarder {
 struct Failed {
     cause: String,
     pause: Duration,
-    again: Instant,
+    retry_at: Instant,
 }
 
 impl Discarder {
     /// The cause of the last failure, while its backoff lasts. `None` if an attempt may be made now.
     pub fn waits(&self, now: Instant) -> Option<String> {
-        self.failed.as_ref().filter(|failed| now < failed.again).map(|failed| failed.cause.clone())
+        self.failed.as_ref().filter(|failed| now < failed.retry_at).map(|failed| failed.cause.clone())
     }
 
     /// Moves aside everything that ties this machine to a cluster, and returns the number of moves.
@@ -344,24 +353,24 @@ impl Discarder {
             Known::Absent => Ok(0),
             Known::Unknown(unread) => Err(DiscardError::Unread(unread)),
         };
-        self.note(result.map_err(|error| anyhow::anyhow!(cause(&error))), now)
+        self.update_backoff(result.map_err(|error| anyhow::anyhow!(describe_failure(&error))), now)
     }
 
     /// Updates the backoff from an attempt's result, and passes the result on.
-    fn note(&mut self, result: anyhow::Result<usize>, now: Instant) -> anyhow::Result<usize> {
+    fn update_backoff(&mut self, result: anyhow::Result<usize>, now: Instant) -> anyhow::Result<usize> {
         let last = self.failed.take();
         if let Some(cause) = result.as_ref().err().map(ToString::to_string) {
             if last.as_ref().is_none_or(|last| last.cause != cause) {
                 tracing::error!(%cause, "data could not be moved aside");
             }
-            let pause = last.map_or(BACKOFF.0, |last| last.pause.saturating_mul(2).min(BACKOFF.1));
-            self.failed = Some(Failed { cause, pause, again: now + pause });
+            let pause = last.map_or(FIRST_BACKOFF, |last| last.pause.saturating_mul(2).min(MAX_BACKOFF));
+            self.failed = Some(Failed { cause, pause, retry_at: now + pause });
         }
         result
     }
 }
 
-fn cause(error: &DiscardError) -> String {
+fn describe_failure(error: &DiscardError) -> String {
     let DiscardError::Move(moved) = error else { return error.to_string() };
     let hint = match moved.io().kind() {
         // Muster's own systemd sandbox causes this error, too.

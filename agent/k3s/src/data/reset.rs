@@ -23,7 +23,6 @@ pub const DONE: &str = "Managed etcd cluster membership has been reset";
 /// How long the reset may run before it is killed.
 const TIMEOUT_SECONDS: u32 = 900;
 
-/// Files of one reset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResetFiles {
     /// k3s's configuration for the reset. It has its own name, so that no drop-in of the usual one is read.
@@ -41,28 +40,28 @@ impl ResetFiles {
 }
 
 /// The files for the reset, in the order of writing: token files, configuration, service. `spec` must have no
-/// `server` key. `restores` is the snapshot to restore, if any.
+/// `server` key. `snapshot` is the snapshot to restore, if any.
 pub fn files(
     spec: &K3sSpec,
     paths: &Paths,
     files: &ResetFiles,
-    restores: Option<&Path>,
+    snapshot: Option<&Path>,
     kind: InitKind,
 ) -> Vec<WantedFile> {
-    let mut written = with_secrets(spec, paths, files.config.clone(), config_text(spec));
+    let mut wanted = with_secrets(spec, paths, files.config.clone(), config_text(spec));
     let (path, text, mode) = match kind {
         // The unit disappears at the next boot, so a reset never runs there by accident.
         InitKind::Systemd => (
             paths.root.join("run/systemd/system").join(format!("{SERVICE}.service")),
-            unit(paths, files, restores),
+            systemd_unit(paths, files, snapshot),
             0o644,
         ),
         InitKind::OpenRc => {
-            (paths.root.join("etc/init.d").join(SERVICE), script(paths, files, restores), 0o755)
+            (paths.root.join("etc/init.d").join(SERVICE), openrc_script(paths, files, snapshot), 0o755)
         }
     };
-    written.push(WantedFile { path, content: Secret::new(text), mode });
-    written
+    wanted.push(WantedFile { path, content: Secret::new(text), mode });
+    wanted
 }
 
 /// The path of a backup's snapshot until it is restored.
@@ -76,8 +75,8 @@ fn restore_option(path: Option<String>) -> String {
     path.map(|path| format!(" --etcd-s3=false --cluster-reset-restore-path {path}")).unwrap_or_default()
 }
 
-fn unit(paths: &Paths, files: &ResetFiles, restores: Option<&Path>) -> String {
-    let from = restore_option(restores.map(unit_path));
+fn systemd_unit(paths: &Paths, files: &ResetFiles, snapshot: Option<&Path>) -> String {
+    let restore_flags = restore_option(snapshot.map(unit_path));
     let (k3s, config) = (unit_path(&paths.binary), unit_path(&files.config));
     let log = files.log.display().to_string().replace('%', "%%");
     format!(
@@ -89,7 +88,7 @@ Description=k3s resets the members of etcd to this server
 Type=simple
 UnsetEnvironment={UNSET}
 UMask=0077
-ExecStart={k3s} server --cluster-reset --config {config}{from}
+ExecStart={k3s} server --cluster-reset --config {config}{restore_flags}
 StandardOutput=append:{log}
 StandardError=append:{log}
 Restart=no
@@ -99,8 +98,8 @@ TimeoutStopSec=20
     )
 }
 
-fn script(paths: &Paths, files: &ResetFiles, restores: Option<&Path>) -> String {
-    let from = restore_option(restores.map(shell_word));
+fn openrc_script(paths: &Paths, files: &ResetFiles, snapshot: Option<&Path>) -> String {
+    let restore_flags = restore_option(snapshot.map(shell_word));
     let (k3s, config, log) = (shell_word(&paths.binary), shell_word(&files.config), files.log.display());
     format!(
         r#"#!/sbin/openrc-run
@@ -108,7 +107,7 @@ fn script(paths: &Paths, files: &ResetFiles, restores: Option<&Path>) -> String 
 
 description="k3s resets the members of etcd to this server"
 command=/bin/sh
-command_args="-c 'umask 077; unset {UNSET}; exec timeout {TIMEOUT_SECONDS} {k3s} server --cluster-reset --config {config}{from}'"
+command_args="-c 'umask 077; unset {UNSET}; exec timeout {TIMEOUT_SECONDS} {k3s} server --cluster-reset --config {config}{restore_flags}'"
 command_background=yes
 output_log="{log}"
 error_log="{log}"
@@ -117,7 +116,6 @@ pidfile=/run/{SERVICE}.pid
     )
 }
 
-/// The outcome of a reset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResetOutcome {
     /// There is no log.
@@ -133,9 +131,8 @@ pub enum ResetOutcome {
 pub fn judge(log: Option<&str>, wal: &Known<()>) -> ResetOutcome {
     let Some(log) = log else { return ResetOutcome::NotRun };
     if !log.contains(DONE) {
-        let error = |line: &&str| line.contains("level=fatal") || line.contains("level=error");
-        let last =
-            log.lines().rev().find(error).or_else(|| log.lines().rev().find(|line| !line.trim().is_empty()));
+        let is_error = |line: &&str| line.contains("level=fatal") || line.contains("level=error");
+        let last = log.lines().rfind(is_error).or_else(|| log.lines().rfind(|line| !line.trim().is_empty()));
         return ResetOutcome::Failed(match last {
             Some(line) => format!("the reset ended without success: {}", line.trim()),
             None => "the reset ended without any output".to_owned(),
@@ -160,7 +157,7 @@ pub fn kept_snapshots(data: &Path, number: u64, data_is_mount: bool) -> PathBuf 
     fs::directory_of(data).join(format!("{name}-recovery-{number}")).join("snapshots")
 }
 
-/// Preserves the snapshots on their own disk, each atomically, and returns how many are new. Snapshots never
+/// Preserves k3s's etcd snapshots on the same disk, each atomically, and returns how many are new. Snapshots never
 /// change, so a hard link is enough; if that fails, they are copied.
 ///
 /// # Errors
@@ -168,7 +165,7 @@ pub fn kept_snapshots(data: &Path, number: u64, data_is_mount: bool) -> PathBuf 
 pub fn keep_snapshots(paths: &Paths, number: u64) -> Result<usize, FsError> {
     let from = paths.data_dir.join("server/db/snapshots");
     let Some(names) = fs::known_names(&from).into_result()? else { return Ok(0) };
-    // A link leads to another disk, which has the room.
+    // If the data directory is a link to another disk, keep the copies on that disk, which has the room.
     let data = std::fs::canonicalize(&paths.data_dir).unwrap_or_else(|_| paths.data_dir.clone());
     let to = kept_snapshots(&data, number, discard::is_mount(&data));
     let mut copied = 0;
@@ -244,11 +241,13 @@ mod tests {
         let paths = Paths::new(Path::new("/var/lib/rancher/k3s"), Path::new("/var/lib/muster"));
         let files = ResetFiles::new(&paths, 2, 1);
         let backup = restored(&paths, "20261219T210000Z-1a2b3c");
-        for text in [unit(&paths, &files, Some(&backup)), script(&paths, &files, Some(&backup))] {
+        for text in
+            [systemd_unit(&paths, &files, Some(&backup)), openrc_script(&paths, &files, Some(&backup))]
+        {
             let from = " --etcd-s3=false --cluster-reset-restore-path /var/lib/muster/restore/20261219T210000Z-1a2b3c.db";
             assert!(text.contains(from), "{text}");
         }
-        for text in [unit(&paths, &files, None), script(&paths, &files, None)] {
+        for text in [systemd_unit(&paths, &files, None), openrc_script(&paths, &files, None)] {
             assert!(!text.contains("restore"), "{text}");
             assert!(text.contains(
                 "/usr/local/bin/k3s server --cluster-reset --config /var/lib/muster/recovery-2-1.yaml"

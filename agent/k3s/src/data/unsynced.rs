@@ -13,7 +13,7 @@ use crate::Paths;
 const DIRECTORIES: [(&str, usize); 6] =
     [("agent", 1), ("server", 1), ("server/tls", 2), ("server/cred", 1), ("server/db/etcd", 1), ("data", 4)];
 
-/// A file's inode, size and time of modification.
+/// A file's inode, size, and time of modification in seconds and nanoseconds.
 type Version = (u64, u64, i64, i64);
 
 /// The versions of those files that are known to be on the disk.
@@ -24,24 +24,28 @@ impl Synced {
     /// Syncs the files that are new or have changed, and returns their number. One that fails is tried again
     /// by the next call.
     pub fn catch_up(&mut self, paths: &Paths) -> usize {
-        let before = std::mem::take(&mut self.0);
-        self.visit(fs::directory_of(&paths.node_password()), 1, &before);
+        let synced_before = std::mem::take(&mut self.0);
+        let top_level_only = 1;
+        self.visit(fs::directory_of(&paths.node_password()), top_level_only, &synced_before);
         for (directory, levels) in DIRECTORIES {
-            self.visit(&paths.data_dir.join(directory), levels, &before);
+            self.visit(&paths.data_dir.join(directory), levels, &synced_before);
         }
-        self.0.difference(&before).count()
+        self.0.difference(&synced_before).count()
     }
 
-    fn visit(&mut self, directory: &Path, levels: usize, before: &HashSet<Version>) {
+    fn visit(&mut self, directory: &Path, levels: usize, synced_before: &HashSet<Version>) {
         const RETRIED: &str = "the next call looks again";
         for name in fs::known_names(directory).assume_absent(RETRIED).unwrap_or_default() {
             let path = directory.join(name);
             let Some(entry) = fs::known_entry(&path).assume_absent(RETRIED) else { continue };
             let version = (entry.ino(), entry.len(), entry.mtime(), entry.mtime_nsec());
             if entry.is_dir() && levels > 1 {
-                self.visit(&path, levels - 1, before);
-            } else if entry.is_file() && (before.contains(&version) || fs::sync_file(&path).is_ok()) {
-                self.0.insert(version);
+                self.visit(&path, levels - 1, synced_before);
+            } else if entry.is_file() {
+                let is_on_disk = synced_before.contains(&version) || fs::sync_file(&path).is_ok();
+                if is_on_disk {
+                    self.0.insert(version);
+                }
             }
         }
     }

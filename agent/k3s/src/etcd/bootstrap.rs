@@ -26,7 +26,8 @@ const ROUNDS: NonZeroU32 = NonZeroU32::new(4_096).unwrap();
 /// Entries by the id of their password.
 pub type Entries = BTreeMap<String, Vec<u8>>;
 
-/// Builds the entry for the passwords `wanted`, by re-encrypting the entry of the newest password in `history`.
+/// Builds the entry for the passwords `wanted`, by re-encrypting an existing entry: that of the newest password
+/// in `history` that has one. The entry's `passwd` file gets the wanted passwords, too.
 pub fn entry_for(
     wanted: &Passwords,
     entries: &Entries,
@@ -34,17 +35,18 @@ pub fn entry_for(
 ) -> anyhow::Result<Vec<u8>> {
     let (old, sealed) = history
         .all()
-        .find_map(|one| Some((one, entries.get(&one.id())?)))
+        .find_map(|passwords| Some((passwords, entries.get(&passwords.id())?)))
         .context("k3s's keys are stored under a password that this token does not have")?;
     let damaged = "k3s's keys cannot be decrypted with the password that they are stored under";
     let mut files: Value =
-        open(&old.server, sealed).and_then(|text| serde_json::from_slice(&text).ok()).context(damaged)?;
+        decrypt(&old.server, sealed).and_then(|text| serde_json::from_slice(&text).ok()).context(damaged)?;
     let passwd = files
         .get_mut("PasswdFile")
         .filter(|file| file.is_object())
         .context("k3s's keys have no password file")?;
     let (server, agent) = (wanted.server.expose(), wanted.agent.expose());
-    let content = format!("{},node,node,k3s:agent\n{},server,server,k3s:server\n", csv(agent), csv(server));
+    let content =
+        format!("{},node,node,k3s:agent\n{},server,server,k3s:server\n", csv_field(agent), csv_field(server));
     passwd["Content"] = json!(STANDARD.encode(content));
     // k3s refuses to start if its file on disk is newer than the entry, so date it a day ahead to cover clock
     // skew.
@@ -52,7 +54,7 @@ pub fn entry_for(
     seal(&wanted.server, files.to_string().into_bytes())
 }
 
-fn csv(field: &str) -> String {
+fn csv_field(field: &str) -> String {
     if field.contains([',', '"']) { format!("\"{}\"", field.replace('"', "\"\"")) } else { field.to_owned() }
 }
 
@@ -62,7 +64,7 @@ fn cipher(password: &Secret, salt: &[u8]) -> Option<LessSafeKey> {
     UnboundKey::new(&AES_256_GCM, &*key).ok().map(LessSafeKey::new)
 }
 
-fn open(password: &Secret, value: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+fn decrypt(password: &Secret, value: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     let (salt, rest) = std::str::from_utf8(value).ok()?.split_once(':')?;
     let mut bytes = Zeroizing::new(STANDARD.decode(rest).ok()?);
     let (nonce, sealed) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
@@ -94,9 +96,12 @@ pub fn for_restore(
     if !history.has_changed() || entries.is_empty() {
         return Ok(entries);
     }
-    let entry = |one: &&Passwords| {
-        let value = entries.get(&one.id()).cloned().map_or_else(|| entry_for(one, &entries, history), Ok)?;
-        Ok((one.id(), value))
+    let entry = |passwords: &&Passwords| -> anyhow::Result<(String, Vec<u8>)> {
+        let value = match entries.get(&passwords.id()) {
+            Some(value) => value.clone(),
+            None => entry_for(passwords, &entries, history)?,
+        };
+        Ok((passwords.id(), value))
     };
     wanted.iter().map(entry).collect()
 }
@@ -124,8 +129,8 @@ mod tests {
         let (history, entries) = after_a_leak();
         let new = history.newest();
         let value = entry_for(new, &entries, &history).unwrap();
-        assert!(history.all().skip(1).all(|old| open(&old.server, &value).is_none()));
-        let files: Value = serde_json::from_slice(&open(&new.server, &value).unwrap()).unwrap();
+        assert!(history.all().skip(1).all(|old| decrypt(&old.server, &value).is_none()));
+        let files: Value = serde_json::from_slice(&decrypt(&new.server, &value).unwrap()).unwrap();
         assert_eq!(files["ServerCAKey"]["Content"], "a2V5");
         let passwd = STANDARD.decode(files["PasswdFile"]["Content"].as_str().unwrap()).unwrap();
         let wanted = format!(

@@ -1,8 +1,8 @@
 //! Finds this server's own etcd learner and promotes it to a voter, because k3s tries that only every 15 seconds.
 //!
 //! Both requests go to the local etcd's peer port, by which members forward promotions to their leader. A
-//! learner refuses them on its client port, and often opens that port only after 15 seconds. If they fail, k3s
-//! still promotes the member.
+//! learner refuses these requests on its client port, and often opens that port only after 15 seconds. If the
+//! requests fail, k3s still promotes the member.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -20,28 +20,29 @@ const LOOPBACKS: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V6(Ipv6Addr::LOCALHOST), PEER_PORT),
 ];
 
-fn peer<'a>(http: &'a Http, paths: &Paths, at: &[SocketAddr]) -> Known<EtcdApi<'a>> {
+fn peer_port_client<'a>(http: &'a Http, paths: &Paths, at: &[SocketAddr]) -> Known<EtcdApi<'a>> {
     EtcdReader::with_certificates(http, paths, at.to_vec(), "peer-ca", "peer-server-client").map(EtcdApi)
 }
 
 /// The id of the local member, if it lists itself as a learner.
 pub async fn own_id(http: &Http, paths: &Paths) -> Option<u64> {
-    let Known::Yes(peer) = peer(http, paths, &LOOPBACKS) else { return None };
-    for at in &peer.at {
-        let url = format!("https://{at}/members");
+    let Known::Yes(peer) = peer_port_client(http, paths, &LOOPBACKS) else { return None };
+    for address in &peer.at {
+        let url = format!("https://{address}/members");
         if let Ok(answer) = http.get(&peer.tls.request(&url, DEADLINE, 64 * 1024)).await {
-            return learner_at(&answer.body, |address| netif::interface_of(address).is_some());
+            return find_own_learner(&answer.body, |address| netif::interface_of(address).is_some());
         }
     }
     None
 }
 
 /// The id of the listed learner, if its address is this machine's. A new member has no name to match.
-fn learner_at(members: &[u8], is_own: impl Fn(IpAddr) -> bool) -> Option<u64> {
+fn find_own_learner(members: &[u8], is_own: impl Fn(IpAddr) -> bool) -> Option<u64> {
     let members: Vec<Value> = serde_json::from_slice(members).ok()?;
     let learner = members.iter().find(|member| member["isLearner"] == true)?;
     let address = url_host(learner["peerURLs"][0].as_str()?).parse().ok()?;
-    learner["id"].as_u64().filter(|_| is_own(address))
+    let id = learner["id"].as_u64()?;
+    is_own(address).then_some(id)
 }
 
 /// Asks etcd to promote a member.
@@ -53,7 +54,8 @@ pub async fn promote(http: &Http, paths: &Paths, member: u64) -> anyhow::Result<
 }
 
 async fn promote_at(http: &Http, paths: &Paths, at: &[SocketAddr], member: u64) -> anyhow::Result<()> {
-    let peer = peer(http, paths, at).into_result()?.context("this server has no certificates for etcd")?;
+    let peer = peer_port_client(http, paths, at).into_result()?;
+    let peer = peer.context("this server has no certificates for etcd")?;
     peer.send(&format!("members/promote/{member}"), &serde_json::json!({})).await.map(drop)
 }
 
@@ -68,7 +70,7 @@ mod tests {
     fn only_a_learner_at_an_own_address_is_this_machine() {
         let members = br#"[{"id":1,"peerURLs":["https://10.0.0.1:2380"],"name":"node1-afdf0303"},
             {"id":18446744073709551614,"peerURLs":["https://10.0.0.2:2380"],"isLearner":true}]"#;
-        let on = |last: u8| learner_at(members, |address| address == IpAddr::from([10, 0, 0, last]));
+        let on = |last: u8| find_own_learner(members, |address| address == IpAddr::from([10, 0, 0, last]));
         assert_eq!((on(1), on(2)), (None, Some(u64::MAX - 1)));
     }
 

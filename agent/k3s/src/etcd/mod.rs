@@ -1,4 +1,5 @@
-//! Calls to the local etcd: snapshots, k3s's bootstrap entries, and the removal of a member that has no Node.
+//! Clients for the local etcd's HTTP gateway: its status, keys, members and leader, snapshots, and k3s's bootstrap
+//! entries (the CAs and passwords that the servers share).
 
 pub mod bootstrap;
 pub mod learner;
@@ -52,10 +53,10 @@ impl<'a> EtcdReader<'a> {
         paths: &Paths,
         at: Vec<SocketAddr>,
         ca: &str,
-        own: &str,
+        client: &str,
     ) -> Known<Self> {
         let directory = paths.data_dir.join("server/tls/etcd");
-        let files = [(ca, "crt"), (own, "crt"), (own, "key")]
+        let files = [(ca, "crt"), (client, "crt"), (client, "key")]
             .map(|(name, kind)| directory.join(name).with_extension(kind));
         MutualTls::read(files).map(|tls| Self { http, at, tls })
     }
@@ -74,24 +75,25 @@ impl<'a> EtcdReader<'a> {
         self.status(EtcdState::parse).await
     }
 
-    async fn status<T>(&self, read: impl Fn(&[u8]) -> Option<T>) -> anyhow::Result<T> {
-        let mut failed = anyhow!("no address of etcd is known");
+    async fn status<T>(&self, parse: impl Fn(&[u8]) -> Option<T>) -> anyhow::Result<T> {
+        let mut last_error = anyhow!("no address of etcd is known");
         for at in &self.at {
             let url = format!("https://{at}/v3/maintenance/status");
-            let ask = self.tls.request(&url, DEADLINE, 64 * 1024);
-            let answer = self.http.write(WriteMode::Create, &ask, b"{}".to_vec()).await;
-            match answer.ok().and_then(|answer| read(&answer.body)) {
+            let request = self.tls.request(&url, DEADLINE, 64 * 1024);
+            let answer = self.http.write(WriteMode::Create, &request, b"{}".to_vec()).await;
+            match answer.ok().and_then(|answer| parse(&answer.body)) {
                 Some(found) => return Ok(found),
-                None => failed = anyhow!("etcd at {at} does not report its status"),
+                None => last_error = anyhow!("etcd at {at} does not report its status"),
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
     /// Writes a snapshot of the database, with its checksum at the end, to a file. The caller must verify it.
     pub async fn snapshot(&self, to: std::fs::File, copy_time: Duration) -> anyhow::Result<()> {
-        let mut parts = Parts::new(std::io::BufWriter::with_capacity(1 << 20, to));
-        let mut write = |bytes: &[u8]| parts.push(bytes).map(|()| Duration::ZERO);
+        let mut decoder = Parts::new(std::io::BufWriter::with_capacity(1 << 20, to));
+        let no_throttling = Duration::ZERO;
+        let mut write = |bytes: &[u8]| decoder.push(bytes).map(|()| no_throttling);
         self.send_within(
             SNAPSHOT_TIMEOUT + copy_time,
             "v3/maintenance/snapshot",
@@ -99,7 +101,7 @@ impl<'a> EtcdReader<'a> {
             Some(&mut write),
         )
         .await?;
-        Ok(parts.finish()?)
+        Ok(decoder.finish()?)
     }
 
     /// The keys from `from` up to, but excluding, `to` whose values match.
@@ -112,7 +114,8 @@ impl<'a> EtcdReader<'a> {
         to: &str,
         matches: fn(&[u8]) -> bool,
     ) -> anyhow::Result<Vec<String>> {
-        let (mut found, mut from) = (Vec::new(), from.as_bytes().to_vec());
+        let mut found = Vec::new();
+        let mut from = from.as_bytes().to_vec();
         loop {
             let range =
                 json!({ "key": STANDARD.encode(&from), "range_end": STANDARD.encode(to), "limit": 20 });
@@ -135,8 +138,8 @@ impl<'a> EtcdReader<'a> {
     async fn range(&self, range: &Value) -> anyhow::Result<Value> {
         for at in &self.at {
             let url = format!("https://{at}/v3/kv/range");
-            let ask = self.tls.request(&url, DEADLINE, 64 << 20);
-            let answer = self.http.write(WriteMode::Create, &ask, range.to_string().into_bytes()).await;
+            let request = self.tls.request(&url, DEADLINE, 64 << 20);
+            let answer = self.http.write(WriteMode::Create, &request, range.to_string().into_bytes()).await;
             let answer = answer.ok().filter(|answer| answer.status == 200);
             if let Some(page) = answer.and_then(|answer| serde_json::from_slice(&answer.body).ok()) {
                 return Ok(page);
@@ -175,7 +178,7 @@ impl<'a> EtcdReader<'a> {
         self.send_within(DEADLINE, path, body, None).await
     }
 
-    /// A `sink` gets a snapshot as it arrives.
+    /// Like `send`, with a timeout. With a `sink`, the response's body is streamed to it instead of returned.
     async fn send_within(
         &self,
         timeout: Duration,
@@ -183,13 +186,15 @@ impl<'a> EtcdReader<'a> {
         body: &Value,
         mut sink: Option<BodySink<'_>>,
     ) -> anyhow::Result<(SocketAddr, HttpResponse)> {
-        let mut failed = anyhow!("no address of etcd is known");
+        let mut last_error = anyhow!("no address of etcd is known");
         for at in &self.at {
-            let (url, body) = (format!("https://{at}/{path}"), body.to_string().into_bytes());
-            let ask = self.tls.request(&url, timeout, if sink.is_some() { 64 * 1024 } else { 1024 * 1024 });
+            let url = format!("https://{at}/{path}");
+            let body = body.to_string().into_bytes();
+            let request =
+                self.tls.request(&url, timeout, if sink.is_some() { 64 * 1024 } else { 1024 * 1024 });
             let answer = match &mut sink {
-                Some(sink) => self.http.stream(&ask, Some(body), &mut **sink).await,
-                None => self.http.write(WriteMode::Create, &ask, body).await,
+                Some(sink) => self.http.stream(&request, Some(body), &mut **sink).await,
+                None => self.http.write(WriteMode::Create, &request, body).await,
             };
             match answer {
                 Ok(answer) if answer.status == 200 => return Ok((*at, answer)),
@@ -197,14 +202,14 @@ impl<'a> EtcdReader<'a> {
                     let excerpt = brief(&String::from_utf8_lossy(&answer.body));
                     bail!("etcd at {at} answers {}: {excerpt}", answer.status);
                 }
-                // No request was sent. A machine without IPv6 has no such loopback address.
+                // Nothing was sent, so try the next address. `Other` is the error for `::1` without IPv6.
                 Err(error @ (HttpError::Refused { .. } | HttpError::Other { connected: false, .. })) => {
-                    failed = error.into();
+                    last_error = error.into();
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 }
 

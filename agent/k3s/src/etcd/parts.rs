@@ -20,7 +20,7 @@ impl<W: Write> Parts<W> {
     pub fn push(&mut self, mut bytes: &[u8]) -> std::io::Result<()> {
         while let Some(end) = memchr::memchr(b'\n', bytes) {
             self.line.extend_from_slice(&bytes[..end]);
-            self.part()?;
+            self.decode_line()?;
             bytes = &bytes[end + 1..];
         }
         self.line.extend_from_slice(bytes);
@@ -31,7 +31,7 @@ impl<W: Write> Parts<W> {
         }
     }
 
-    fn part(&mut self) -> std::io::Result<()> {
+    fn decode_line(&mut self) -> std::io::Result<()> {
         use base64::Engine;
         let line = std::mem::take(&mut self.line);
         if line.trim_ascii().is_empty() {
@@ -47,7 +47,7 @@ impl<W: Write> Parts<W> {
 
     /// Decodes the last line, which may lack a newline, and flushes the output.
     pub fn finish(mut self) -> std::io::Result<()> {
-        self.part()?;
+        self.decode_line()?;
         self.to.flush()
     }
 }

@@ -19,7 +19,7 @@ pub struct SpaceStatus {
 
 fn parse_status(status: &Value, quota: u64) -> Option<SpaceStatus> {
     let number = |value: &Value| value.as_str()?.parse::<u64>().ok();
-    // `memberID:10501334649042878790 alarm:NOSPACE `
+    // An alarm reads `memberID:10501334649042878790 alarm:NOSPACE `.
     let full_member = |error: &Value| {
         let member = error.as_str()?.trim().strip_suffix("alarm:NOSPACE")?;
         member.trim().strip_prefix("memberID:")?.parse::<u64>().ok()
@@ -50,7 +50,7 @@ impl EtcdReader<'_> {
         }
 
         let members = self.members().await?;
-        let name = |id: u64| members.iter().find(|one| one.id == id).map(|one| one.node_name().to_owned());
+        let name = |id: u64| Some(members.iter().find(|member| member.id == id)?.node_name().to_owned());
         Ok(full_members.iter().map(|&member| Alarm { member, node: name(member) }).collect())
     }
 }

@@ -427,7 +427,7 @@ fn the_journal_of_the_unit_that_runs_is_read_and_not_of_what_ran_before() {
         (&unread, &failed, false, &unknown),
     ] {
         assert_eq!(
-            &journal_of(server_unit, agent_unit, ready),
+            &choose_journal(server_unit, agent_unit, ready),
             wanted,
             "{server_unit:?} {agent_unit:?} {ready}"
         );
@@ -440,7 +440,7 @@ fn the_log_of_an_earlier_run_does_not_count_while_the_gate_decides_on_a_new_star
         [("condition", 0, false), ("starting", 0, false), ("condition", 1, true), ("start", 0, true)]
     {
         let unit = UnitState { active: "activating".into(), sub: sub.into(), restarts, ..Default::default() };
-        let journal = journal_of(&Known::Yes(unit), &Known::Absent, false);
+        let journal = choose_journal(&Known::Yes(unit), &Known::Absent, false);
         assert_eq!(journal.yes().is_some(), is_read, "{sub} {restarts}");
     }
 }
@@ -482,11 +482,11 @@ fn a_service_of_k3s_own_installer_is_a_strangers() {
     let root = tempfile::tempdir().unwrap();
     let paths = Paths::under(root.path());
     let unit = root.path().join("etc/systemd/system/k3s.service");
-    assert_eq!(strangers(&paths), []);
+    assert_eq!(list_foreign_services(&paths), []);
     put(&unit, "[Service]\nExecStart=/usr/local/bin/k3s \\\n    server\n");
-    assert_eq!(strangers(&paths), [K3sRole::Server]);
+    assert_eq!(list_foreign_services(&paths), [K3sRole::Server]);
     put(&unit, include_str!("../../../testdata/released/cc5b38d/k3s.service"));
-    assert_eq!(strangers(&paths), []);
+    assert_eq!(list_foreign_services(&paths), []);
 }
 
 #[test]

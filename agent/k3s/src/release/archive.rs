@@ -21,7 +21,7 @@ const STEM: &str = "k3s-airgap-images";
 /// The formats in which a release publishes its archive, the smallest first.
 const EXTENSIONS: [&str; 3] = ["tar.zst", "tar.gz", "tar"];
 /// The prefix of the archives that Muster has staged. It deletes no others.
-const OURS: &str = "muster-";
+const STAGED_PREFIX: &str = "muster-";
 
 fn directory(data_dir: &Path) -> PathBuf {
     data_dir.join("agent/images")
@@ -35,17 +35,17 @@ pub fn names(data_dir: &Path) -> Known<Vec<String>> {
 
 /// Whether an archive's name contains this release, with or without its build suffix such as `+k3s1`.
 pub fn is_of(name: &str, release: &str) -> bool {
-    let ends_there =
+    let is_whole_version =
         |(_, rest): (&str, &str)| !rest.starts_with(|next: char| next.is_ascii_digit() || next == '+');
     let version = release.split('+').next().unwrap_or(release);
-    [release, version].iter().any(|wanted| name.split_once(wanted).is_some_and(ends_there))
+    [release, version].iter().any(|wanted| name.split_once(wanted).is_some_and(is_whole_version))
 }
 
 pub(super) fn locate_staged(data_dir: &Path, release: &str, name: &str) -> PathBuf {
-    directory(data_dir).join(format!("{OURS}{release}-{name}"))
+    directory(data_dir).join(format!("{STAGED_PREFIX}{release}-{name}"))
 }
 
-fn list_forms(arch: Arch) -> [String; 3] {
+fn file_names(arch: Arch) -> [String; 3] {
     EXTENSIONS.map(|extension| format!("{STEM}-{arch}.{extension}"))
 }
 
@@ -57,34 +57,40 @@ struct Fetched {
 }
 
 /// Fetches the archive of `settings.version` from a source or a server whose binary has `binary_sum`. Then deletes
-/// Muster's other archives, except the one of the running release, `runs`.
+/// Muster's other archives, except that of `running_release`.
 pub async fn stage(
     settings: &K3sSettings,
     peers: Option<&Peers>,
     arch: Arch,
     binary_sum: &str,
     paths: &Paths,
-    runs: &str,
+    running_release: &str,
 ) -> anyhow::Result<()> {
     let data_dir = &paths.data_dir;
     let release = &settings.version;
-    let need = Need { release, names: &list_forms(arch), binary: arch.asset(), binary_sum: Some(binary_sum) };
+    let need = Need { release, names: &file_names(arch), binary: arch.asset(), binary_sum: Some(binary_sum) };
 
     let mut failures = Vec::new();
     for origin in list_origins(&settings.sources, peers) {
         let result = match origin {
-            Origin::Source(source) => attempt(source, settings, arch, binary_sum, data_dir).await.map(Some),
+            Origin::Source(source) => {
+                try_source(source, settings, arch, binary_sum, data_dir).await.map(Some)
+            }
             Origin::Servers(peers) => take_from_servers(peers, &need, data_dir).await,
         };
-        let Ok(Some(fetched)) = result.inspect_err(|error| failures.push(error.to_string())) else {
-            continue;
-        };
+        if let Err(error) = &result {
+            failures.push(error.to_string());
+        }
+        let Ok(Some(fetched)) = result else { continue };
 
         verified::remember_file(&paths.state_dir, release, &fetched.name, &fetched.sha256);
         fs::rename(&fetched.part, &locate_staged(data_dir, release, &fetched.name))?;
 
-        let is_old = |name: &&String| name.starts_with(OURS) && !is_of(name, runs) && !is_of(name, release);
-        for name in names(data_dir).assume_absent("they then stay").iter().flatten().filter(is_old) {
+        let is_needed = |name: &str| is_of(name, running_release) || is_of(name, release);
+        let archives = names(data_dir).assume_absent("old archives are then not deleted");
+        for name in
+            archives.iter().flatten().filter(|name| name.starts_with(STAGED_PREFIX) && !is_needed(name))
+        {
             let _ = fs::remove(&directory(data_dir).join(name));
         }
         return Ok(());
@@ -102,7 +108,7 @@ async fn take_from_servers(
     Ok(offer.map(|offer| Fetched { part, name: offer.name, sha256: offer.sha256 }))
 }
 
-async fn attempt(
+async fn try_source(
     source: &BinarySource,
     settings: &K3sSettings,
     arch: Arch,
@@ -112,10 +118,10 @@ async fn attempt(
     let binary =
         candidate(source, super::is_directory(source), settings, arch).map_err(AttemptError::Source)?;
     let refuse = |cause: &str| AttemptError::Read { place: binary.sums.to_string(), cause: cause.to_owned() };
-    // Images run as root, and a pinned binary means that the mirror is not trusted. So its checksum file is
-    // refused.
-    if matches!(&binary.sums, Location::Url(url) if binary.known_sum.is_some() && !is_trusted(url, settings))
-    {
+    // If the binary's checksum is known in advance, Muster does not rely on the mirror for it. Images run as root,
+    // so the mirror's checksum file must not vouch for them either.
+    let has_untrusted_sums = matches!(&binary.sums, Location::Url(url) if !is_trusted(url, settings));
+    if binary.known_sum.is_some() && has_untrusted_sums {
         return Err(refuse("a mirror's checksum file does not verify an archive; set k3s.checksums"));
     }
     let sums = checksum_file(&binary).await?;
@@ -124,7 +130,8 @@ async fn attempt(
         return Err(refuse("it is that of another release"));
     }
     let mut failure = None;
-    for name in list_forms(arch) {
+    for name in file_names(arch) {
+        // A checksum file with only a bare sum yields the binary's sum for any name.
         let Some(wanted) = sum_of(&sums, &[&name]).filter(|sum| sum.as_str() != binary_sum) else { continue };
         let from = binary.artefact.beside(&name);
         let part = data_dir.join(format!("agent/.muster-images-{}.part", &wanted.as_str()[..16]));
@@ -146,8 +153,8 @@ async fn attempt(
 }
 
 fn is_trusted(checksum_url: &str, settings: &K3sSettings) -> bool {
-    settings.checksums.is_some() && checksum_url.starts_with("https://")
-        || checksum_url.starts_with(super::RELEASE_SITE)
+    let is_operators_choice = settings.checksums.is_some() && checksum_url.starts_with("https://");
+    is_operators_choice || checksum_url.starts_with(super::RELEASE_SITE)
 }
 
 #[cfg(test)]

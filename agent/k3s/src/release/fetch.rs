@@ -28,12 +28,11 @@ use super::{Arch, Download, Location, Origin, candidate, check_elf, list_origins
 use crate::facts::parse_version;
 use crate::upgrade::kept;
 
-/// How long a binary may take to print its version.
-const VERSION: Duration = Duration::from_secs(20);
+/// The timeout of `k3s --version` and `restorecon`.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a source's checksum file when a verified binary is already in place.
 const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(5);
-/// The size limit of a checksum file.
-const SUMS_BYTES: usize = 1024 * 1024;
+const MAX_CHECKSUM_FILE_BYTES: usize = 1024 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Installed {
@@ -70,7 +69,7 @@ pub enum InstallError {
     /// A directory that is needed cannot be made, or the lock in it cannot be taken.
     #[error("cannot use {}: {cause}", directory.display())]
     Directory { directory: PathBuf, cause: String },
-    #[error("k3s {version} could not be installed: {}", list(attempts))]
+    #[error("k3s {version} could not be installed: {}", describe_attempts(attempts))]
     Sources {
         version: String,
         /// Each source as it was written, and its failure.
@@ -78,7 +77,7 @@ pub enum InstallError {
     },
 }
 
-fn list(attempts: &[(String, AttemptError)]) -> String {
+fn describe_attempts(attempts: &[(String, AttemptError)]) -> String {
     attempts.iter().map(|(source, error)| format!("[{source}] {error}")).collect::<Vec<_>>().join("; ")
 }
 
@@ -100,7 +99,7 @@ pub struct RunBinary;
 impl AskVersion for RunBinary {
     async fn version_line(&self, path: &Path) -> Result<String, ExecError> {
         let program = path.display().to_string();
-        let run = || async { exec::run(&program, &["--version"], VERSION).await };
+        let run = || async { exec::run(&program, &["--version"], COMMAND_TIMEOUT).await };
         // A child that this process is starting may still hold the file open for writing, between fork and
         // exec. The kernel then refuses to run it.
         let busy = |error: &ExecError| matches!(error, ExecError::Start { source, .. } if source.kind() == std::io::ErrorKind::ExecutableFileBusy);
@@ -113,7 +112,7 @@ impl AskVersion for RunBinary {
         if fs::known_there(Path::new("/sys/fs/selinux/enforce")).is_absent() {
             return;
         }
-        if let Err(error) = exec::run("restorecon", &[&path.display().to_string()], VERSION).await {
+        if let Err(error) = exec::run("restorecon", &[&path.display().to_string()], COMMAND_TIMEOUT).await {
             tracing::warn!(error = %chain(&error), "SELinux's label could not be set: run restorecon {}", path.display());
         }
     }
@@ -126,7 +125,7 @@ pub struct WantedBinary<'a> {
     /// Whether a local source may supply any release, because none is configured and no cluster has one yet.
     pub any_here: bool,
     pub target: &'a Path,
-    /// The lock file for an installation. Only root may open it, because anyone who can read a file can lock it.
+    /// The lock file, in the state directory. Only root may open it, because anyone who can read a file can lock it.
     pub lock: &'a Path,
     pub arch: Arch,
 }
@@ -134,29 +133,31 @@ pub struct WantedBinary<'a> {
 /// Installs the binary, and the links `kubectl`, `crictl` and `ctr` next to it if these names are free.
 pub async fn install(
     wanted: &WantedBinary<'_>,
-    ask: &dyn AskVersion,
+    runner: &dyn AskVersion,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, InstallError> {
-    install_with_peers(wanted, None, ask, progress).await
+    install_with_peers(wanted, None, runner, progress).await
 }
 
 /// Like [`install`], with the cluster's servers as a further source.
 pub async fn install_with_peers(
     wanted: &WantedBinary<'_>,
     peers: Option<&Peers>,
-    ask: &dyn AskVersion,
+    runner: &dyn AskVersion,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, InstallError> {
     let directory = fs::directory_of(wanted.target);
     // Hold the lock until the rename, so that no other process writes to a verified file.
     let _lock = lock(wanted.lock)?;
-    fs::create_directory(directory, 0o755).map_err(|error| unusable(directory, error.io()))?;
-    let in_place = find_verified(wanted, ask).await;
+    fs::create_directory(directory, 0o755).map_err(|error| directory_error(directory, error.io()))?;
+    let in_place = find_verified(wanted, runner).await;
 
+    // With a verified binary in place, the servers are not needed. The sources are still asked for their checksum,
+    // in case they have another build.
     let peers = if in_place.is_none() { peers } else { None };
     // If the installed binary reports the wanted release, ask the servers last, because they may run another
     // build.
-    let has_release = peers.is_some() && version_of(wanted.target, "", wanted, false, ask).await.is_ok();
+    let has_release = peers.is_some() && installed_version(wanted, runner).await.is_some();
     let mut origins = list_origins(&wanted.settings.sources, if has_release { None } else { peers });
     if has_release {
         origins.extend(peers.map(Origin::Servers));
@@ -173,9 +174,9 @@ pub async fn install_with_peers(
 
         let result = match origin {
             Origin::Source(source) => {
-                attempt(source, wanted, in_place.as_ref(), ask, progress).await.map(Some)
+                take_from_source(source, wanted, in_place.as_ref(), runner, progress).await.map(Some)
             }
-            Origin::Servers(peers) => take_from_servers(peers, wanted, ask, progress).await,
+            Origin::Servers(peers) => take_from_servers(peers, wanted, runner, progress).await,
         };
         match result {
             Ok(None) => {}
@@ -187,7 +188,7 @@ pub async fn install_with_peers(
                     wanted.arch.asset(),
                     installed.sha256(),
                 );
-                link(wanted.target);
+                link_tools(wanted.target);
                 return Ok(installed);
             }
             Err(error) => {
@@ -200,38 +201,44 @@ pub async fn install_with_peers(
 }
 
 /// The binary at the target, if it is the wanted release and was verified earlier.
-async fn find_verified(wanted: &WantedBinary<'_>, ask: &dyn AskVersion) -> Option<Installed> {
+async fn find_verified(wanted: &WantedBinary<'_>, runner: &dyn AskVersion) -> Option<Installed> {
     // With `k3s.sha256` set, only that checksum counts, and not the ones verified earlier.
     if wanted.settings.sha256.is_some() {
         return None;
     }
 
     let sha256 = Sha256::parse(&sum_of_file(wanted.target).await.ok()??)?;
-    if !verified::read_files(fs::directory_of(wanted.lock)).iter().any(|file| file.sha256 == sha256.as_str())
-    {
+    let state_dir = fs::directory_of(wanted.lock);
+    if !verified::read_files(state_dir).iter().any(|file| file.sha256 == sha256.as_str()) {
         return None;
     }
 
-    let version = version_of(wanted.target, "", wanted, false, ask).await.ok()?;
+    let version = installed_version(wanted, runner).await?;
     Some(Installed::AlreadySo { sha256, version })
 }
 
-fn unusable(path: &Path, error: &std::io::Error) -> InstallError {
+/// The release of the binary at the target, if it is the wanted one.
+async fn installed_version(wanted: &WantedBinary<'_>, runner: &dyn AskVersion) -> Option<String> {
+    let line = runner.version_line(wanted.target).await.ok()?;
+    parse_version(&line).filter(|found| *found == wanted.settings.version.as_str()).map(str::to_owned)
+}
+
+fn directory_error(path: &Path, error: &std::io::Error) -> InstallError {
     InstallError::Directory { directory: path.to_owned(), cause: error.to_string() }
 }
 
 fn lock(path: &Path) -> Result<fs::FileLock, InstallError> {
     let directory = fs::directory_of(path);
-    fs::create_directory(directory, 0o700).map_err(|error| unusable(directory, error.io()))?;
-    let lock = fs::try_lock_file(path).map_err(|error| unusable(path, error.io()))?;
+    fs::create_directory(directory, 0o700).map_err(|error| directory_error(directory, error.io()))?;
+    let lock = fs::try_lock_file(path).map_err(|error| directory_error(path, error.io()))?;
     lock.ok_or_else(|| InstallError::Busy { lock: path.to_owned() })
 }
 
-async fn attempt(
+async fn take_from_source(
     source: &BinarySource,
     wanted: &WantedBinary<'_>,
     in_place: Option<&Installed>,
-    ask: &dyn AskVersion,
+    runner: &dyn AskVersion,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, AttemptError> {
     let candidate = candidate(source, super::is_directory(source), wanted.settings, wanted.arch)
@@ -246,18 +253,18 @@ async fn attempt(
     let accepts_any_release = wanted.any_here && matches!(candidate.artefact, Location::File(_));
     if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {
         // The version check rejects a source that still holds an older release.
-        let version = version_of(wanted.target, &place, wanted, accepts_any_release, ask).await?;
+        let version = check_version(wanted.target, &place, wanted, accepts_any_release, runner).await?;
         return Ok(Installed::AlreadySo { sha256, version });
     }
     let path = part_path(wanted.target, &sha256);
     bring(&candidate.artefact, &path, progress).await?;
-    put_in_place(&path, place, sha256, wanted, accepts_any_release, ask).await
+    put_in_place(&path, place, sha256, wanted, accepts_any_release, runner).await
 }
 
 async fn take_from_servers(
     peers: &Peers,
     wanted: &WantedBinary<'_>,
-    ask: &dyn AskVersion,
+    runner: &dyn AskVersion,
     progress: &watch::Sender<Progress>,
 ) -> Result<Option<Installed>, AttemptError> {
     let pinned = read_pinned_sum(wanted).await?;
@@ -270,14 +277,15 @@ async fn take_from_servers(
         return Ok(None);
     };
 
+    let accepts_any_release = false;
     // Keep an identical binary, because a new file would cause a restart of k3s even with the same content.
     if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {
-        sweep(wanted.target);
-        let version = version_of(wanted.target, peers::NAME, wanted, false, ask).await?;
+        remove_part_files(wanted.target);
+        let version = check_version(wanted.target, peers::NAME, wanted, accepts_any_release, runner).await?;
         return Ok(Some(Installed::AlreadySo { sha256, version }));
     }
     let place = progress.borrow().source.clone();
-    put_in_place(&path, place, sha256, wanted, false, ask).await.map(Some)
+    put_in_place(&path, place, sha256, wanted, accepts_any_release, runner).await.map(Some)
 }
 
 /// The checksum from `k3s.sha256` or `k3s.checksums`. The servers cannot overrule it.
@@ -299,15 +307,15 @@ async fn put_in_place(
     sha256: Sha256,
     wanted: &WantedBinary<'_>,
     accepts_any_release: bool,
-    ask: &dyn AskVersion,
+    runner: &dyn AskVersion,
 ) -> Result<Installed, AttemptError> {
-    let verified = verify(path, &place, &sha256, wanted, accepts_any_release, ask).await;
+    let verified = verify(path, &place, &sha256, wanted, accepts_any_release, runner).await;
     // Do not resume from bytes that failed verification.
     let version = verified.inspect_err(|_| _ = fs::remove(path))?;
     let placed = fs::sync_file(path).and_then(|()| fs::rename(path, wanted.target));
     placed.map_err(|error| write_error(wanted.target, error.io()))?;
-    ask.relabel(wanted.target).await;
-    sweep(wanted.target);
+    runner.relabel(wanted.target).await;
+    remove_part_files(wanted.target);
     Ok(Installed::Done { sha256, version, source: place })
 }
 
@@ -319,14 +327,14 @@ pub async fn bring(
 ) -> Result<(), AttemptError> {
     let part = OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(0o600).open(path);
     let part = part.map_err(|error| write_error(path, error))?;
-    let brought = match from {
+    let transferred = match from {
         Location::File(from) => copy(from, &part, path, progress).await,
         Location::Url(url) => download(url, &part, path, progress).await,
     };
-    if let Err(error) = brought {
+    if let Err(error) = transferred {
         // Only a download that received data can resume. A copy always starts again.
-        let empty = part.metadata().is_ok_and(|metadata| metadata.len() == 0);
-        if empty || matches!(from, Location::File(_)) {
+        let is_empty = part.metadata().is_ok_and(|metadata| metadata.len() == 0);
+        if is_empty || matches!(from, Location::File(_)) {
             let _ = fs::remove(path);
         }
         return Err(error);
@@ -339,7 +347,8 @@ pub async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptError> {
     if let Some(known_sum) = &candidate.known_sum {
         return Ok(known_sum.clone());
     }
-    let (place, text) = (candidate.sums.to_string(), checksum_file(candidate).await?);
+    let place = candidate.sums.to_string();
+    let text = checksum_file(candidate).await?;
     let names: Vec<&str> = candidate.names.iter().map(String::as_str).collect();
     sum_of(&text, &names).ok_or_else(|| AttemptError::NoSum { place, name: names[0].to_owned() })
 }
@@ -349,7 +358,7 @@ pub async fn checksum_file(candidate: &Download) -> Result<String, AttemptError>
     Ok(match &candidate.sums {
         Location::File(path) => match fs::read_text(path) {
             Ok(Some(text)) => text,
-            Ok(None) => return Err(no_sums(path, candidate)),
+            Ok(None) => return Err(missing_checksum_error(path, candidate)),
             Err(error) => return Err(unreadable(&place, error.io())),
         },
         Location::Url(url) => {
@@ -357,7 +366,7 @@ pub async fn checksum_file(candidate: &Download) -> Result<String, AttemptError>
             let mut bytes = Vec::new();
             while let Some(chunk) = response.chunk().await.map_err(|error| read_error(url, &error))? {
                 bytes.extend_from_slice(&chunk);
-                if bytes.len() > SUMS_BYTES {
+                if bytes.len() > MAX_CHECKSUM_FILE_BYTES {
                     return Err(unreadable(&place, "it is too long for a checksum file"));
                 }
             }
@@ -367,7 +376,7 @@ pub async fn checksum_file(candidate: &Download) -> Result<String, AttemptError>
 }
 
 /// The error for a missing checksum file: `NoSums` if the binary lies next to it, else `Missing`.
-fn no_sums(path: &Path, candidate: &Download) -> AttemptError {
+fn missing_checksum_error(path: &Path, candidate: &Download) -> AttemptError {
     let place = path.display().to_string();
     let name =
         |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
@@ -394,7 +403,7 @@ async fn verify(
     sha256: &Sha256,
     wanted: &WantedBinary<'_>,
     accepts_any_release: bool,
-    ask: &dyn AskVersion,
+    runner: &dyn AskVersion,
 ) -> Result<String, AttemptError> {
     let found = sum_of_file(path).await.map_err(|error| write_error(path, error.io()))?.unwrap_or_default();
     let place = place.to_owned();
@@ -407,19 +416,19 @@ async fn verify(
     check_elf(&head, wanted.arch).map_err(|cause| AttemptError::Machine { place: place.clone(), cause })?;
     std::fs::set_permissions(path, Permissions::from_mode(0o755))
         .map_err(|error| write_error(path, error))?;
-    version_of(path, &place, wanted, accepts_any_release, ask).await
+    check_version(path, &place, wanted, accepts_any_release, runner).await
 }
 
 /// The release of a binary, if it is the wanted one or any is accepted. `place` is where the binary came from.
-async fn version_of(
+async fn check_version(
     path: &Path,
     place: &str,
     wanted: &WantedBinary<'_>,
     accepts_any_release: bool,
-    ask: &dyn AskVersion,
+    runner: &dyn AskVersion,
 ) -> Result<String, AttemptError> {
     let version = &wanted.settings.version;
-    let found = match ask.version_line(path).await {
+    let found = match runner.version_line(path).await {
         Ok(line) => match parse_version(&line) {
             Some(found) if accepts_any_release || found == version => return Ok(found.to_owned()),
             // Report only the version, because the line begins with the name of the temporary file.
@@ -450,8 +459,9 @@ pub async fn sum_of_file(path: &Path) -> Result<Option<String>, FsError> {
     .await
 }
 
-/// Links the other names of the k3s binary, without replacing existing files.
-fn link(target: &Path) {
+/// Links the other names of the k3s binary, without replacing existing files. A binary that is only staged for an
+/// upgrade gets no links.
+fn link_tools(target: &Path) {
     if kept::is_kept_release(target) {
         return;
     }
@@ -463,9 +473,9 @@ fn link(target: &Path) {
 }
 
 /// Removes the part files of other releases after an installation.
-fn sweep(target: &Path) {
+fn remove_part_files(target: &Path) {
     let Some(directory) = target.parent() else { return };
-    for name in fs::known_names(directory).assume_absent("they then stay").iter().flatten() {
+    for name in fs::known_names(directory).assume_absent("part files are then not deleted").iter().flatten() {
         if name.starts_with(".muster-k3s-") && name.ends_with(".part") {
             let _ = fs::remove(&directory.join(name));
         }

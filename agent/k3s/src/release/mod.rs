@@ -22,9 +22,7 @@ use muster_sys::edge::fs;
 /// A processor architecture that k3s is released for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arch {
-    /// x86-64.
     Amd64,
-    /// ARM, 64 bits.
     Arm64,
     /// ARM, 32 bits.
     Arm,
@@ -96,10 +94,12 @@ pub fn check_elf(head: &[u8], wanted: Arch) -> Result<(), ElfError> {
         let begins = String::from_utf8_lossy(&head[..head.len().min(16)]).into_owned();
         return Err(ElfError::NotElf { begins });
     }
-    // e_ident[EI_DATA]: 1 is little endian; e_machine is at offset 18.
+    // Byte 5 is the byte order, and `e_machine` is at offset 18.
+    let is_little_endian = head[5] == 1;
+    let is_big_endian = head[5] == 2;
     let pair = [head[18], head[19]];
-    let machine = if head[5] == 2 { u16::from_be_bytes(pair) } else { u16::from_le_bytes(pair) };
-    if machine == wanted.elf_machine() && head[5] == 1 {
+    let machine = if is_big_endian { u16::from_be_bytes(pair) } else { u16::from_le_bytes(pair) };
+    if machine == wanted.elf_machine() && is_little_endian {
         return Ok(());
     }
     let found = match machine {
@@ -131,15 +131,15 @@ pub fn sum_of(text: &str, names: &[&str]) -> Option<Sha256> {
             if name == wanted { Sha256::parse(sum.trim()) } else { None }
         })
     };
-    let alone = || lines().next().filter(|_| lines().count() == 1).and_then(Sha256::parse);
-    names.iter().find_map(|name| line_for(name)).or_else(alone)
+    let bare_sum = || if lines().count() == 1 { lines().next().and_then(Sha256::parse) } else { None };
+    names.iter().find_map(|name| line_for(name)).or_else(bare_sum)
 }
 
 /// Where k3s itself publishes its releases.
 pub const RELEASE_SITE: &str = "https://github.com/k3s-io/k3s/";
 
 /// The checksums of the default release and of the previous default, so that no mirror has to be trusted.
-const KNOWN: [(&str, Arch, &str); 4] = [
+const BUILT_IN_SUMS: [(&str, Arch, &str); 4] = [
     ("v1.36.6+k3s1", Arch::Amd64, "66ceb8e67edfa547195135d74783bfadc2ecc04a91059e90ae5f70a3dbc98c15"),
     ("v1.36.6+k3s1", Arch::Arm64, "49dcecdb4f64f5e92bdc52d204d407fb39729e492f09074488125ee58b6f2895"),
     ("v1.36.3+k3s1", Arch::Amd64, "2f98a9f8fe5782479ee2d54e70a1b10a7f6fd4cae8d38ed3098452dc6eed76b5"),
@@ -159,7 +159,8 @@ fn known_sum(settings: &K3sSettings, source: &BinarySource, arch: Arch) -> Optio
 }
 
 fn find_built_in_sum(release: &str, arch: Arch) -> Option<Sha256> {
-    let known = KNOWN.iter().find(|(version, of, _)| *version == release && *of == arch);
+    let known =
+        BUILT_IN_SUMS.iter().find(|(version, built_for, _)| *version == release && *built_for == arch);
     known.and_then(|(_, _, sum)| Sha256::parse(sum))
 }
 
@@ -169,7 +170,7 @@ enum Origin<'a> {
     Servers(&'a peers::Peers),
 }
 
-/// The sources in their order, with the servers before the first one that needs the uplink.
+/// The sources in their order, with the servers before the first URL.
 fn list_origins<'a>(sources: &'a [BinarySource], peers: Option<&'a peers::Peers>) -> Vec<Origin<'a>> {
     let mut origins: Vec<Origin> = sources.iter().map(Origin::Source).collect();
     if let Some(peers) = peers {
@@ -181,7 +182,7 @@ fn list_origins<'a>(sources: &'a [BinarySource], peers: Option<&'a peers::Peers>
 
 /// The mirrors that supply their own checksum. Whoever controls such a mirror has root on every machine.
 pub fn self_verified(settings: &K3sSettings) -> Vec<String> {
-    let vouched = |source: &BinarySource| {
+    let has_independent_sum = |source: &BinarySource| {
         settings.checksums.is_some()
             || Arch::here().is_some_and(|arch| known_sum(settings, source, arch).is_some())
     };
@@ -189,7 +190,7 @@ pub fn self_verified(settings: &K3sSettings) -> Vec<String> {
         BinarySource::Url(url) if !url.starts_with(RELEASE_SITE) => Some(url.clone()),
         _ => None,
     };
-    settings.sources.iter().filter(|source| !vouched(source)).filter_map(url).collect()
+    settings.sources.iter().filter(|source| !has_independent_sum(source)).filter_map(url).collect()
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -258,7 +259,7 @@ fn is_directory(source: &BinarySource) -> bool {
     fs::known_directory(path).assume_absent("opening it as a file reports the cause").is_some()
 }
 
-/// The download that a source refers to. `is_directory` distinguishes a baked directory from a file.
+/// The download that a source refers to. `is_directory` says whether a local source is a directory.
 pub fn candidate(
     source: &BinarySource,
     is_directory: bool,
@@ -297,7 +298,7 @@ pub fn candidate(
     Ok(Download { artefact, known_sum, sums, names })
 }
 
-/// `<base>/<version>`, with the version's `+` as the release site and its mirrors want it.
+/// `<base>/<version>`, with the version's `+` percent-encoded.
 pub fn release_url(base: &str, version: &str) -> String {
     format!("{}/{}", base.trim_end_matches('/'), version.replace('+', "%2B"))
 }
@@ -401,8 +402,8 @@ mod tests {
             candidate(source, true, settings, Arch::Amd64)
                 .map(|found| found.known_sum.map(|sum| sum.to_string()))
         };
-        let known = K3sSettings { version: KNOWN[0].0.into(), ..settings(None) };
-        assert_eq!(of(&known, &mirror), Ok(Some(KNOWN[0].2.into())));
+        let known = K3sSettings { version: BUILT_IN_SUMS[0].0.into(), ..settings(None) };
+        assert_eq!(of(&known, &mirror), Ok(Some(BUILT_IN_SUMS[0].2.into())));
         assert_eq!(
             of(&known, &BinarySource::Path("/opt/k3s".into())),
             Ok(None),
@@ -415,6 +416,6 @@ mod tests {
         let other = K3sSettings { sources: vec![mirror.clone()], ..settings(None) };
         assert_eq!(self_verified(&other), ["https://mirror"]);
         assert_eq!(self_verified(&K3sSettings { sha256: Some(sum), ..other }), Vec::<String>::new());
-        assert!(KNOWN.iter().all(|(_, _, sum)| Sha256::parse(sum).is_some()));
+        assert!(BUILT_IN_SUMS.iter().all(|(_, _, sum)| Sha256::parse(sum).is_some()));
     }
 }

@@ -1,5 +1,4 @@
-//! Fetches a k3s release file from the cluster's servers, and verifies it with the checksum in their claims (the
-//! signed state that each node gossips).
+//! Fetches a k3s release file from the cluster's servers, and verifies it with the checksum in their claims.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -33,25 +32,25 @@ enum Transfer {
     Busy,
 }
 
-/// Writes the verified file to `part`. Returns `None` if the servers do not supply it. A server that fails is not
-/// asked again.
+/// Writes the verified file to the temporary path `part`. Returns `None` if the servers do not supply it.
+/// A server that fails is not asked again.
 pub(super) async fn fetch_file(
     peers: &Peers,
     need: &Need<'_>,
     part: &Path,
     progress: &watch::Sender<Progress>,
 ) -> Result<Option<Offer>, AttemptError> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let http = Http::new();
-    let mut failed = Vec::new();
-    let mut failure = None;
+    let mut failed_servers = Vec::new();
+    let mut last_error = None;
     let wait = |reason: String, pause: Duration| {
         progress.send_replace(Progress { source: NAME.into(), waits: Some(reason), ..Progress::default() });
         sleep(pause)
     };
 
     loop {
-        let supply = peers.borrow().choose_supply(need, began.elapsed());
+        let supply = peers.borrow().choose_supply(need, started_at.elapsed());
         let mut offer = match supply {
             Supply::Fetch(offer) => offer,
             Supply::OwnSources => break,
@@ -64,7 +63,7 @@ pub(super) async fn fetch_file(
         // Start at a random server, to spread the load.
         let first = usize::from(clock::random::<1>().unwrap_or_default()[0]) % offer.from.len();
         offer.from.rotate_left(first);
-        offer.from.retain(|server| !failed.contains(server));
+        offer.from.retain(|server| !failed_servers.contains(server));
 
         let mut is_any_busy = false;
         for server in &offer.from {
@@ -72,8 +71,8 @@ pub(super) async fn fetch_file(
                 Ok(Transfer::Verified) => return Ok(Some(offer)),
                 Ok(Transfer::Busy) => is_any_busy = true,
                 Err(error) => {
-                    failed.push(*server);
-                    failure = Some(error);
+                    failed_servers.push(*server);
+                    last_error = Some(error);
                 }
             }
             let _ = fs::remove(part);
@@ -82,10 +81,10 @@ pub(super) async fn fetch_file(
             break;
         }
 
-        let pause = (began.elapsed() / 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
+        let pause = (started_at.elapsed() / 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
         wait("waits for its turn: the servers send k3s to other machines".into(), pause).await;
     }
-    failure.map_or(Ok(None), Err)
+    last_error.map_or(Ok(None), Err)
 }
 
 async fn download(
@@ -107,9 +106,11 @@ async fn download(
             return Err(std::io::Error::other("the download is too large"));
         }
         digest.update(chunk);
-        file.write_all(chunk).map(|()| Duration::ZERO)
+        let no_throttling = Duration::ZERO;
+        file.write_all(chunk).map(|()| no_throttling)
     };
     let mut received = progress.subscribe();
+    // Completes when no chunk has arrived for `STALL_TIMEOUT`.
     let stall = async { while timeout(STALL_TIMEOUT, received.changed()).await.is_ok() {} };
 
     let request = HttpRequest::anonymous(&place, CONNECTION_TIMEOUT, 4_096);

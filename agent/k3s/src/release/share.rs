@@ -1,6 +1,6 @@
 //! Serves this server's verified k3s files to other nodes at `GET /k3s/SHA256`. Plain HTTP is enough, because the
-//! checksum is in the server's claim (the signed state that it gossips). The limits on concurrency and rate
-//! protect etcd, which uses the same disk and network.
+//! checksum is in the server's signed claim. Limits on concurrency and rate protect etcd, which uses the same
+//! disk and network.
 
 use std::io;
 use std::path::PathBuf;
@@ -31,13 +31,13 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// 25 MiB/s for each transfer.
 const CHUNK_INTERVAL: Duration = Duration::from_millis(10);
 
-struct Stored {
+struct OfferedFile {
     file: ReleaseFile,
     path: PathBuf,
 }
 
 pub struct Share {
-    offered: Mutex<Vec<Stored>>,
+    offered: Mutex<Vec<OfferedFile>>,
     transfers: Arc<Semaphore>,
 }
 
@@ -49,40 +49,42 @@ impl Default for Share {
 
 impl Share {
     /// Serves the verified files that are still on the disk, and returns them for the claim.
-    pub fn offer_files(&self, paths: &Paths, installed: &str, arch: Arch) -> Vec<ReleaseFile> {
+    pub fn offer_files(&self, paths: &Paths, installed_release: &str, arch: Arch) -> Vec<ReleaseFile> {
         let mut files = verified::read_files(&paths.state_dir);
         // Muster before 0.4.0 recorded no checksum, so fall back to the built-in one.
-        if let Some(sum) = find_built_in_sum(installed, arch)
-            && !files.iter().any(|file| file.release == installed && file.name == arch.asset())
+        if let Some(sum) = find_built_in_sum(installed_release, arch)
+            && !files.iter().any(|file| file.release == installed_release && file.name == arch.asset())
         {
             files.push(ReleaseFile {
-                release: installed.into(),
+                release: installed_release.into(),
                 name: arch.asset().into(),
                 sha256: sum.to_string(),
             });
         }
 
         let locate = |file: ReleaseFile| {
-            let path = match () {
-                () if file.name != arch.asset() => {
-                    archive::locate_staged(&paths.data_dir, &file.release, &file.name)
-                }
-                () if file.release == installed => paths.binary.clone(),
-                () => kept::path(&paths.binary, &file.release),
+            let is_image_archive = file.name != arch.asset();
+            let path = if is_image_archive {
+                archive::locate_staged(&paths.data_dir, &file.release, &file.name)
+            } else if file.release == installed_release {
+                paths.binary.clone()
+            } else {
+                kept::path(&paths.binary, &file.release)
             };
-            fs::known_file(&path).assume_absent("it is then not offered")?;
-            Some(Stored { file, path })
+            fs::known_file(&path).assume_absent("the file is then not offered")?;
+            Some(OfferedFile { file, path })
         };
-        let stored: Vec<Stored> = files.into_iter().filter_map(locate).collect();
+        let stored: Vec<OfferedFile> = files.into_iter().filter_map(locate).collect();
 
-        let files = stored.iter().map(|one| one.file.clone()).collect();
+        let files = stored.iter().map(|offer| offer.file.clone()).collect();
         *lock(&self.offered) = stored;
         files
     }
 
+    /// `None` unless the request is for an offered file that can be opened.
     pub fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
         let sum = request.uri().path().strip_prefix(PATH)?;
-        let path = lock(&self.offered).iter().find(|one| one.file.sha256 == sum)?.path.clone();
+        let path = lock(&self.offered).iter().find(|offer| offer.file.sha256 == sum)?.path.clone();
         let Ok(permit) = Arc::clone(&self.transfers).try_acquire_owned() else {
             return Some(response(StatusCode::SERVICE_UNAVAILABLE, "busy\n"));
         };

@@ -1,4 +1,5 @@
-//! Copies or downloads into a part file, reports progress, and resumes after an interruption.
+//! Copies or downloads a file of a k3s release into a temporary *part file*, reports progress, and resumes after an
+//! interruption. Functions take that file both open, as `part`, and by its `path`, for error messages.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -21,7 +22,6 @@ pub(super) const BINARY_BYTES: u64 = 1024 * 1024 * 1024;
 /// How often one attempt resumes a transfer that makes progress.
 const MAX_RESUMES: usize = 5;
 
-/// The progress of an installation.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Progress {
     /// The source in use; empty before the first.
@@ -97,17 +97,18 @@ pub async fn copy(
     let mut part = part.try_clone().map_err(|error| write_error(&path, error))?;
     blocking(move || {
         let place = from.display().to_string();
-        let unread = |error: std::io::Error| match error.kind() {
+        let read_failed = |error: std::io::Error| match error.kind() {
             std::io::ErrorKind::NotFound => AttemptError::Missing { place: place.clone() },
             _ => unreadable(&place, error),
         };
-        let unwritten = |error: std::io::Error| write_error(&path, error);
-        let mut source = File::open(&from).map_err(unread)?;
-        let total = source.metadata().map_err(unread)?.len();
-        part.set_len(0).and_then(|()| part.rewind()).map_err(unwritten)?;
-        let (mut buffer, mut done) = (vec![0_u8; 256 * 1024], 0);
-        while let count @ 1.. = source.read(&mut buffer).map_err(unread)? {
-            part.write_all(&buffer[..count]).map_err(unwritten)?;
+        let write_failed = |error: std::io::Error| write_error(&path, error);
+        let mut source = File::open(&from).map_err(read_failed)?;
+        let total = source.metadata().map_err(read_failed)?.len();
+        part.set_len(0).and_then(|()| part.rewind()).map_err(write_failed)?;
+        let mut buffer = vec![0_u8; 256 * 1024];
+        let mut done = 0;
+        while let count @ 1.. = source.read(&mut buffer).map_err(read_failed)? {
+            part.write_all(&buffer[..count]).map_err(write_failed)?;
             done += count as u64;
             progress.send_modify(|progress| (progress.done, progress.total) = (done, Some(total)));
         }
@@ -126,37 +127,38 @@ pub async fn download(
 ) -> Result<(), AttemptError> {
     let mut resumes = 0;
     loop {
-        let have = part.metadata().map_err(|error| write_error(path, error))?.len();
-        match transfer(url, part, path, have, progress).await {
+        let size_before = part.metadata().map_err(|error| write_error(path, error))?.len();
+        match download_from_offset(url, part, path, size_before, progress).await {
             Ok(()) => return Ok(()),
             Err(error @ AttemptError::Read { .. }) => {
-                let now = part.metadata().map_err(|error| write_error(path, error))?.len();
+                let size_after = part.metadata().map_err(|error| write_error(path, error))?.len();
                 resumes += 1;
-                if now <= have || resumes > MAX_RESUMES {
+                if size_after <= size_before || resumes > MAX_RESUMES {
                     return Err(error);
                 }
-                tracing::info!(url, bytes = now, "download interrupted; resuming");
+                tracing::info!(url, bytes = size_after, "download interrupted; resuming");
             }
             Err(error) => return Err(error),
         }
     }
 }
 
-async fn transfer(
+async fn download_from_offset(
     url: &str,
     mut part: &File,
     path: &Path,
-    have: u64,
+    offset: u64,
     progress: &watch::Sender<Progress>,
 ) -> Result<(), AttemptError> {
-    let mut response = get(url, have).await?;
+    let mut response = get(url, offset).await?;
     let mut done = match response.status() {
         // The file was already complete. The checksum verifies that.
         StatusCode::RANGE_NOT_SATISFIABLE => return Ok(()),
-        StatusCode::PARTIAL_CONTENT if begins_at(&response, have) => have,
+        StatusCode::PARTIAL_CONTENT if begins_at(&response, offset) => offset,
         StatusCode::PARTIAL_CONTENT => {
-            return Err(unreadable(url, format!("it sent another range than the one from byte {have} on")));
+            return Err(unreadable(url, format!("it sent another range than the one from byte {offset} on")));
         }
+        // The server sends the whole file.
         _ => 0,
     };
     let total = response.content_length().map(|left| done + left);
@@ -179,9 +181,9 @@ async fn transfer(
     }
 }
 
-fn begins_at(response: &reqwest::Response, have: u64) -> bool {
+fn begins_at(response: &reqwest::Response, offset: u64) -> bool {
     let range = response.headers().get(header::CONTENT_RANGE).and_then(|value| value.to_str().ok());
-    range.and_then(|range| range.strip_prefix("bytes ")?.split('-').next()?.parse().ok()) == Some(have)
+    range.and_then(|range| range.strip_prefix("bytes ")?.split('-').next()?.parse().ok()) == Some(offset)
 }
 
 /// Requests a URL, starting at the byte offset `from`.

@@ -1,5 +1,6 @@
-//! Remembers the checksums of the files of k3s that were verified here. A program then starts without its source,
-//! and a server never offers the checksum of a file that was damaged later.
+//! Remembers the checksums of the files of k3s that were verified here. Muster can then trust the installed
+//! binary while its download source is unreachable. A server also offers its files to other nodes under these
+//! checksums, so they reject a file that was damaged later.
 
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use muster_sys::edge::fs;
 /// Lines of `CHECKSUM RELEASE NAME`, the newest first. A line may have only the checksum.
 const FILE: &str = "k3s-verified";
 /// Enough for the running release, the previous one, and some that were only staged.
-const MOST_FILES: usize = 32;
+const MAX_FILES: usize = 32;
 
 pub(super) fn read_files(directory: &Path) -> Vec<ReleaseFile> {
     let parse = |line: &str| {
@@ -19,11 +20,12 @@ pub(super) fn read_files(directory: &Path) -> Vec<ReleaseFile> {
         Some(ReleaseFile { sha256: Sha256::parse(&next())?.to_string(), release: next(), name: next() })
     };
 
-    let text = fs::known_text(&directory.join(FILE)).assume_absent("the source is then needed");
+    let text = fs::known_text(&directory.join(FILE))
+        .assume_absent("the checksum is then fetched from the source again");
     text.unwrap_or_default().lines().filter_map(parse).collect()
 }
 
-/// Replaces the checksum of any other build under this name.
+/// Records a file's checksum. It replaces an earlier one for the same release and name.
 pub(super) fn remember_file(directory: &Path, release: &str, name: &str, sum: &Sha256) {
     let file = ReleaseFile { release: release.to_owned(), name: name.to_owned(), sha256: sum.to_string() };
     let earlier = read_files(directory);
@@ -33,7 +35,7 @@ pub(super) fn remember_file(directory: &Path, release: &str, name: &str, sum: &S
 
     let others = earlier.iter().filter(|other| other.release != release || other.name != name);
     let render = |file: &ReleaseFile| format!("{} {} {}", file.sha256, file.release, file.name);
-    let lines: Vec<String> = std::iter::once(&file).chain(others).take(MOST_FILES).map(render).collect();
+    let lines: Vec<String> = std::iter::once(&file).chain(others).take(MAX_FILES).map(render).collect();
     if let Err(error) = fs::write_atomic(&directory.join(FILE), lines.join("\n").as_bytes(), 0o600) {
         tracing::warn!(error = %chain(&error), "the checksum of k3s was not saved, so a repair needs its source");
     }

@@ -30,45 +30,50 @@ use crate::{CaBundle, Paths};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The value of a server flag. A k3s drop-in wins over Muster's settings.
-fn flag(name: &str, settings: &K3sSettings, paths: &Paths) -> Option<Value> {
-    let later = drop_ins(paths).into_iter().rev().find_map(|mut file| file.keys.remove(name));
-    let own = settings.server_config.iter().find(|(key, _)| plain_key(key) == name);
-    later.or_else(|| own.map(|(_, value)| value.clone()))
+fn find_server_flag(name: &str, settings: &K3sSettings, paths: &Paths) -> Option<Value> {
+    let from_drop_in = drop_ins(paths).into_iter().rev().find_map(|mut file| file.keys.remove(name));
+    let from_settings = settings.server_config.iter().find(|(key, _)| plain_key(key) == name);
+    from_drop_in.or_else(|| from_settings.map(|(_, value)| value.clone()))
 }
 
 /// Whether the operator asks for encryption.
 pub fn is_wanted(settings: &K3sSettings, paths: &Paths) -> bool {
-    flag(FLAG, settings, paths).is_some_and(|value| !is_false(&value))
+    find_server_flag(FLAG, settings, paths).is_some_and(|value| !is_false(&value))
 }
 
 /// Whether a new cluster gets encryption. By default only with an external database, because others can read it
 /// and its dumps. With etcd it would protect little, because the key is on the same disk.
 pub fn is_wanted_when_new(settings: &K3sSettings, paths: &Paths) -> bool {
-    flag(FLAG, settings, paths).map_or(settings.datastore.is_some(), |value| !is_false(&value))
+    find_server_flag(FLAG, settings, paths).map_or(settings.datastore.is_some(), |value| !is_false(&value))
 }
 
 /// Why this k3s cannot rotate keys while Secrets stay readable. `None` if it can.
 pub fn obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<&'static str> {
-    if flag("secrets-encryption-provider", settings, paths).is_some_and(|provider| provider != "aescbc") {
+    if find_server_flag("secrets-encryption-provider", settings, paths)
+        .is_some_and(|provider| provider != "aescbc")
+    {
         return Some(
             "k3s can add only aescbc keys while Secrets stay readable. Remove secrets-encryption-provider",
         );
     }
-    (!Release::parse(release).is_some_and(Release::survives_key_rotation))
-        .then_some("this needs k3s v1.33.10, v1.34.6, v1.35.3 or later. Run: muster upgrade k3s RELEASE")
+    if Release::parse(release).is_some_and(Release::survives_key_rotation) {
+        return None;
+    }
+    Some("this needs k3s v1.33.10, v1.34.6, v1.35.3 or later. Run: muster upgrade k3s RELEASE")
 }
 
 /// Whether the server on this disk has keys. `None` until a server has started here.
 pub fn has_keys(paths: &Paths) -> Option<bool> {
     // k3s writes `passwd` before the keys and `token` after them, but a restore writes `token` first. So only both
     // files together prove that the server has no keys.
-    let has = |name: &&str| {
-        fs::known_there(&paths.data_dir.join(name)).assume_absent("there is then no answer").is_some()
+    let exists = |name: &&str| {
+        fs::known_there(&paths.data_dir.join(name)).assume_absent("the result is then `None`").is_some()
     };
     match key_file::count(paths) {
         Known::Yes(1..) => Some(true),
         Known::Yes(0) | Known::Absent => {
-            ["server/cred/passwd", "server/token"].iter().all(has).then_some(false)
+            let has_started = ["server/cred/passwd", "server/token"].iter().all(exists);
+            if has_started { Some(false) } else { None }
         }
         Known::Unknown(_) => None,
     }
@@ -82,6 +87,7 @@ pub fn as_configured(paths: &Paths) -> Option<bool> {
 /// The flags that a joining server takes from the server that it joins, because k3s refuses it otherwise.
 pub struct ServerFlags {
     pub encrypts: bool,
+    /// The flags whose change needs a manual procedure.
     pub held: FlagValues,
 }
 
@@ -92,7 +98,8 @@ pub async fn of_server(
     ca: &CaBundle,
     agent_password: &Secret,
 ) -> anyhow::Result<ServerFlags> {
-    let (url, trust) = (format!("{base}/v1-k3s/config"), Trust::Only(ca.pinned()));
+    let url = format!("{base}/v1-k3s/config");
+    let trust = Trust::Only(ca.pinned());
     let credentials = Credentials::Password { user: "node", password: agent_password };
     let timeout = crate::supervisor::TIMEOUT;
     let request = HttpRequest { url: &url, trust: &trust, credentials, timeout, most_bytes: 1 << 20 };
@@ -142,14 +149,14 @@ impl EncryptionApi<'_> {
 
     /// Runs one stage of a key rotation. k3s refuses it while the servers' keys differ, or if it was already done.
     ///
-    /// k3s encrypts with a cluster's first key as soon as it exists, before the other servers have it. So after
-    /// `Prepare`, encryption is disabled again. That changes the file whose hash k3s checks, so `Rotate` must be
-    /// forced. With a single key, repeating `Rotate` does no harm.
+    /// A cluster's first key is special: k3s encrypts with it as soon as `Prepare` adds it, before the other servers
+    /// have it. So Muster disables encryption again after that `Prepare`. Disabling changes the key file, whose hash
+    /// k3s checks, so the following `Rotate` must be forced. With a single key, repeating `Rotate` does no harm.
     pub async fn run_step(&self, step: KeyStep) -> anyhow::Result<()> {
-        let keys = key_file::count(self.paths).into_result()?;
-        let force = step == KeyStep::Rotate && keys == Some(1);
+        let key_count = key_file::count(self.paths).into_result()?;
+        let force = step == KeyStep::Rotate && key_count == Some(1);
         self.call("encrypt/config", Some(json!({ "stage": step, "force": force }))).await?;
-        if step == KeyStep::Prepare && keys == Some(0) {
+        if step == KeyStep::Prepare && key_count == Some(0) {
             self.call("encrypt/config", Some(json!({ "enable": false }))).await?;
         }
         Ok(())

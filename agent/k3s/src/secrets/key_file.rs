@@ -1,8 +1,8 @@
 //! Manages `encryption-config.json`, which holds a server's keys for encrypting Secrets.
 //!
 //! k3s generates a key only if this file is missing, and at every start replaces the file with the datastore's if
-//! that is newer. So a file without keys, dated 1970, makes `secrets-encryption` safe to set on every server. `k3s
-//! secrets-encrypt enable` writes the same content, but also overwrites the keys in the datastore.
+//! that is newer. So a file without keys, dated 1970, makes `secrets-encryption` safe to set on every server.
+//! Muster writes that file itself, because `k3s secrets-encrypt enable` also overwrites the keys in the datastore.
 
 use std::fs::File;
 use std::io::Read;
@@ -50,7 +50,7 @@ impl KeyFile {
 
     pub fn read(paths: &Paths) -> Known<Self> {
         let path = path(paths);
-        // The parser's message could quote a key.
+        // Use a fixed message, because the parser's own could quote a key.
         let invalid = || Known::unknown(path.display().to_string(), "it is not an EncryptionConfiguration");
         fs::known_text(&path).and_then(|text| Self::parse(text.as_bytes()).map_or_else(invalid, Known::Yes))
     }
@@ -91,7 +91,7 @@ pub fn prevent_own_key(paths: &Paths) -> Result<(), FsError> {
     }
 }
 
-/// Takes this server's keys out of use, and keeps a copy of them.
+/// Takes this server's keys out of use. Returns the path of a copy of them.
 pub fn set_keys_aside(paths: &Paths) -> Result<PathBuf, FsError> {
     let (path, state) = (path(paths), state_path(paths));
     let hash = hex::encode(digest(&SHA256, &fs::read(&path)?.unwrap_or_default()));
@@ -114,11 +114,13 @@ pub fn before_restore(paths: &Paths, snapshot: &Path) -> Result<(), FsError> {
 }
 
 fn has_encrypted_values(snapshot: &Path) -> std::io::Result<bool> {
-    let (mut file, mut window) = (File::open(snapshot)?, Vec::new());
+    let mut file = File::open(snapshot)?;
+    let mut window = Vec::new();
     while file.by_ref().take(1 << 20).read_to_end(&mut window)? > 0 {
         if memchr::memmem::find(&window, ENCRYPTED).is_some() {
             return Ok(true);
         }
+        // Keep the end, because the prefix may span two chunks.
         window.drain(..window.len().saturating_sub(ENCRYPTED.len()));
     }
     Ok(false)

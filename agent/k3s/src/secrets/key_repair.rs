@@ -27,11 +27,11 @@ pub const API_SERVER_PORT: u16 = 6444;
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(150);
 const RELOAD_POLL: Duration = Duration::from_secs(2);
 /// Where etcd has the Secrets, and the first key after them.
-const SECRETS: (&str, &str) = ("/registry/secrets/", "/registry/secrets0");
+const SECRETS_PREFIX: &str = "/registry/secrets/";
+const SECRETS_END: &str = "/registry/secrets0";
 /// A Secret holds up to 1 MiB, and JSON makes it longer.
-const SECRET_BYTES: usize = 4 << 20;
+const MAX_BYTES: usize = 4 << 20;
 
-/// The result of a repair on one server.
 pub enum Repaired {
     /// These Secrets, as `namespace/name`, are still encrypted. This server keeps its key.
     Partly(Vec<String>),
@@ -53,53 +53,58 @@ impl KeyRepair<'_> {
     /// # Errors
     /// When this server has no key of its own, or k3s does not answer. No key is lost then.
     pub async fn run(&self, say: impl Fn(&str)) -> anyhow::Result<Repaired> {
-        let own = self.own_key().await?;
-        fs::write_atomic(&key_file::path(self.paths), own.for_reading().as_bytes(), 0o600)?;
+        let local_keys = self.read_unshared_keys().await?;
+        fs::write_atomic(&key_file::path(self.paths), local_keys.for_reading().as_bytes(), 0o600)?;
         say("Waiting up to a minute until this server writes Secrets unencrypted.");
         self.await_reload().await?;
         say("Rewriting the Secrets that this server can read.");
-        for secret in self.encrypted().await? {
+        for secret in self.list_encrypted().await? {
             self.rewrite(&secret).await?;
         }
-        let left = self.encrypted().await?;
-        if !left.is_empty() {
-            return Ok(Repaired::Partly(left));
+        let still_encrypted = self.list_encrypted().await?;
+        if !still_encrypted.is_empty() {
+            return Ok(Repaired::Partly(still_encrypted));
         }
-        let shown = json!({ "metadata": { "annotations": { ANNOTATION: key_file::state_without_keys() } } });
-        self.api.merge_node(self.node, shown, None).await?;
+        // Publish on the Node that this server has no keys any more.
+        let patch = json!({ "metadata": { "annotations": { ANNOTATION: key_file::state_without_keys() } } });
+        self.api.merge_node(self.node, patch, None).await?;
         Ok(Repaired::Fully(key_file::set_keys_aside(self.paths)?))
     }
 
     /// This server's key file, if k3s made it here and the datastore does not have it.
-    async fn own_key(&self) -> anyhow::Result<KeyFile> {
-        let own = KeyFile::read(self.paths);
-        let is_first = key_file::state(self.paths).into_result()?.is_some_and(|state| state.is_start());
-        let own = match own {
-            Known::Yes(own) if is_first && own.keys().next().is_some() => own,
+    async fn read_unshared_keys(&self) -> anyhow::Result<KeyFile> {
+        let local_file = KeyFile::read(self.paths);
+        let was_never_rotated =
+            key_file::state(self.paths).into_result()?.is_some_and(|state| state.is_start());
+        let local_file = match local_file {
+            Known::Yes(local_file) if was_never_rotated && local_file.keys().next().is_some() => local_file,
             Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
             _ => bail!("this server has no key of its own, so it needs no repair. Nothing was changed"),
         };
         let stored = self.supervisor.stored_keys().await;
         let stored = stored.map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
+        let is_in_datastore = stored.is_some_and(|stored| {
+            stored.keys().any(|key| local_file.keys().any(|local_key| local_key == key))
+        });
         ensure!(
-            !stored.is_some_and(|stored| stored.keys().any(|key| own.keys().any(|own| own == key))),
+            !is_in_datastore,
             "this server has the cluster's key, so it needs no repair. Nothing was changed"
         );
-        Ok(own)
+        Ok(local_file)
     }
 
     /// Waits until the API server has reloaded its key file, by writing a test Secret until etcd has it
     /// unencrypted.
     async fn await_reload(&self) -> anyhow::Result<()> {
         let name = format!("{REPAIR_SECRET_PREFIX}{}", self.node);
-        let all = "/api/v1/namespaces/kube-system/secrets";
-        let key = format!("{}kube-system/{name}", SECRETS.0);
+        let collection = "/api/v1/namespaces/kube-system/secrets";
+        let key = format!("{SECRETS_PREFIX}kube-system/{name}");
         let secret =
             json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": name } }).to_string();
-        let until = clock::now() + RELOAD_TIMEOUT;
+        let deadline = clock::now() + RELOAD_TIMEOUT;
         loop {
             let answer =
-                self.api.write(WriteMode::Create, all, secret.clone().into_bytes(), SECRET_BYTES).await?;
+                self.api.write(WriteMode::Create, collection, secret.clone().into_bytes(), MAX_BYTES).await?;
             // 409: an interrupted repair left it behind.
             ensure!(matches!(answer.status, 201 | 409), refused("a test Secret", &answer));
             // Look for a plain value. Muster's cleanup may have deleted the Secret, so its absence proves nothing.
@@ -107,19 +112,20 @@ impl KeyRepair<'_> {
                 .etcd
                 .keys_where(&key, &format!("{key}\0"), |value| !value.starts_with(ENCRYPTED))
                 .await?;
-            self.api.send_delete(&format!("{all}/{name}"), &json!({}), SECRET_BYTES).await?;
+            self.api.send_delete(&format!("{collection}/{name}"), &json!({}), MAX_BYTES).await?;
             if !plain.is_empty() && answer.status == 201 {
                 return Ok(());
             }
-            ensure!(clock::now() < until, "k3s does not load its key file. See journalctl -u k3s");
+            ensure!(clock::now() < deadline, "k3s does not load its key file. See journalctl -u k3s");
             tokio::time::sleep(RELOAD_POLL).await;
         }
     }
 
     /// Lists the encrypted Secrets from etcd, because the API cannot list Secrets while one is unreadable.
-    async fn encrypted(&self) -> anyhow::Result<Vec<String>> {
-        let keys = self.etcd.keys_where(SECRETS.0, SECRETS.1, |value| value.starts_with(ENCRYPTED)).await?;
-        Ok(keys.iter().filter_map(|key| key.strip_prefix(SECRETS.0)).map(str::to_owned).collect())
+    async fn list_encrypted(&self) -> anyhow::Result<Vec<String>> {
+        let keys =
+            self.etcd.keys_where(SECRETS_PREFIX, SECRETS_END, |value| value.starts_with(ENCRYPTED)).await?;
+        Ok(keys.iter().filter_map(|key| key.strip_prefix(SECRETS_PREFIX)).map(str::to_owned).collect())
     }
 
     /// Writes a Secret back unchanged, which stores it unencrypted. If that is refused, the next listing still
@@ -127,9 +133,9 @@ impl KeyRepair<'_> {
     async fn rewrite(&self, secret: &str) -> anyhow::Result<()> {
         let (namespace, name) = secret.split_once('/').context("a Secret has no namespace")?;
         let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
-        let answer = self.api.get(&path, SECRET_BYTES).await?;
+        let answer = self.api.get(&path, MAX_BYTES).await?;
         if answer.status == 200 {
-            self.api.write(WriteMode::Replace, &path, answer.body, SECRET_BYTES).await?;
+            self.api.write(WriteMode::Replace, &path, answer.body, MAX_BYTES).await?;
         }
         Ok(())
     }

@@ -47,8 +47,8 @@ impl GracePeriods {
     }
 
     fn load(run_dir: &Path) -> Self {
-        let saved =
-            fs::known_json(&run_dir.join(GRACE_FILE)).assume_absent("pods get the time of a shutdown");
+        let saved = fs::known_json(&run_dir.join(GRACE_FILE))
+            .assume_absent("pods then get the grace period of a node shutdown");
         Self { seconds: saved.unwrap_or_default(), fallback: GRACE }
     }
 
@@ -69,18 +69,18 @@ impl GracePeriods {
 /// Sends SIGTERM to each container, and SIGKILL after its grace period. Shims and pause processes are killed last.
 pub async fn end_processes(pods: Pods, grace: &GracePeriods) -> Result<(), EndPodsError> {
     let mut tracker = Tracker::new(Path::new("/"), pods);
-    let began = clock::now();
+    let started_at = clock::now();
     let mut running = tracker.list_running()?;
-    let longest = running.iter().map(|process| grace.period_of(process)).max().unwrap_or_default();
+    let longest_grace = running.iter().map(|process| grace.period_of(process)).max().unwrap_or_default();
 
     for process in running.iter().filter(|process| process.part == Part::Main) {
         send_signal(process, Signal::SIGTERM);
     }
 
     while let Some(first) = running.first() {
-        let waited = clock::now() - began;
+        let waited = clock::now() - started_at;
         let workload = running.iter().find(|process| process.part != Part::Support);
-        if waited > longest + KILL_TIMEOUT {
+        if waited > longest_grace + KILL_TIMEOUT {
             return Err(EndPodsError::StillRuns(workload.unwrap_or(first).clone()));
         }
 
@@ -123,6 +123,7 @@ impl EndPods {
     /// Succeeds only if no process of any pod is left.
     pub async fn run_and_confirm(&self, init: &dyn Init) -> Result<(), EndPodsError> {
         let mut tracker = Tracker::new(Path::new("/"), Pods::All);
+        // Register the processes now, because one that is exiting can no longer be recognised by its cgroup.
         tracker.list_running()?;
 
         let attempt = match init.kind() {
@@ -133,8 +134,10 @@ impl EndPods {
             tracing::warn!("the pods were not ended or cleaned up completely: {error:#}");
         }
 
-        let left = tracker.list_running()?.into_iter().min_by_key(|process| process.part == Part::Support);
-        left.map_or(Ok(()), |process| Err(EndPodsError::StillRuns(process)))
+        // Report a container's process rather than a shim or pause process.
+        let survivor =
+            tracker.list_running()?.into_iter().min_by_key(|process| process.part == Part::Support);
+        survivor.map_or(Ok(()), |process| Err(EndPodsError::StillRuns(process)))
     }
 
     pub async fn run_here(&self) -> anyhow::Result<()> {
@@ -142,7 +145,7 @@ impl EndPods {
 
         if self.clean_up {
             let released = pod_network::release_all(Path::new("/"), &self.k3s_data_dir).await;
-            // The kubelet keeps its volumes mounted for the new containers.
+            // Unmount only containerd's mounts. The kubelet's volumes stay for the new containers.
             pod_mounts::unmount(&["/run/k3s/containerd/"])?;
             released?;
         }

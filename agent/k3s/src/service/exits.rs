@@ -6,18 +6,18 @@ use muster_core::types::Instant;
 
 /// A run that lasts this long ends the crash loop.
 const STEADY_AFTER: Duration = Duration::from_secs(90);
-const FEWEST_EXITS: u32 = 2;
+const MIN_EXITS: u32 = 2;
 /// How many lines before an exit are searched for its cause.
 const LAST_LINES: usize = 20;
 /// systemd's first line after the process has ended.
-const ENDED: [&str; 4] =
+const EXIT_MARKS: [&str; 4] =
     [" process exited, code=", ": Deactivated successfully", ": Succeeded.", ": Failed with result"];
 
 #[derive(Debug, Default)]
 pub struct Exits {
     restarts: Option<u32>,
-    in_series: u32,
-    last: Instant,
+    exits_in_a_row: u32,
+    last_exit_at: Instant,
 }
 
 impl Exits {
@@ -25,26 +25,27 @@ impl Exits {
     pub fn observe(&mut self, now: Instant, restarts: u32) -> bool {
         let before = self.restarts.replace(restarts).unwrap_or(restarts);
         // A start by hand resets the count.
-        if restarts < before || now - self.last >= STEADY_AFTER {
-            self.in_series = 0;
+        if restarts < before || now - self.last_exit_at >= STEADY_AFTER {
+            self.exits_in_a_row = 0;
         }
         if restarts > before {
-            self.in_series = self.in_series.saturating_add(1);
-            self.last = now;
+            self.exits_in_a_row = self.exits_in_a_row.saturating_add(1);
+            self.last_exit_at = now;
         }
-        self.in_series >= FEWEST_EXITS
+        self.exits_in_a_row >= MIN_EXITS
     }
 }
 
 /// The log line that best explains why this run exited.
 pub(super) fn find_last_error<'a>(run: &[&'a str]) -> Option<&'a str> {
-    let end = run.iter().position(|line| ENDED.iter().any(|mark| line.contains(mark)));
-    let (own, of_systemd) = run.split_at(end.unwrap_or(run.len()));
+    let end = run.iter().position(|line| EXIT_MARKS.iter().any(|mark| line.contains(mark)));
+    let (k3s_lines, systemd_lines) = run.split_at(end.unwrap_or(run.len()));
 
-    let from_outside =
-        of_systemd.first().filter(|line| line.contains("code=killed") || line.contains("Control process"));
-    let error = own.iter().rev().take(LAST_LINES).find(|line| is_error(line));
-    from_outside.or(error).or(own.last()).copied()
+    // If k3s was killed, or a helper command of its unit failed, only systemd knows the cause.
+    let external_cause =
+        systemd_lines.first().filter(|line| line.contains("code=killed") || line.contains("Control process"));
+    let error = k3s_lines.iter().rev().take(LAST_LINES).find(|line| is_error(line));
+    external_cause.or(error).or(k3s_lines.last()).copied()
 }
 
 /// Whether a line reports an error. Kubernetes begins such a line with its level and the date, such as `E0131`.

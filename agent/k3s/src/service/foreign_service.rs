@@ -13,12 +13,12 @@ use crate::config::render::{WantedFile, is_musters_service};
 
 /// The role of a foreign service that is in use next to Muster's own service of the other role.
 pub fn beside_ours(
-    strangers: &[K3sRole],
+    foreign_roles: &[K3sRole],
     server: &Known<UnitState>,
     agent: &Known<UnitState>,
 ) -> Option<K3sRole> {
     let in_use = |unit: &Known<UnitState>| unit.yes().is_some_and(|unit| unit.is_up() || unit.enabled);
-    match strangers {
+    match foreign_roles {
         [role] if in_use(server) && in_use(agent) => Some(*role),
         _ => None,
     }
@@ -29,21 +29,21 @@ pub fn copy_path(paths: &Paths) -> PathBuf {
 }
 
 /// Keeps a copy of a foreign service file that is about to be replaced, if it gives k3s flags.
-pub fn keep_copy(paths: &Paths, ours: &WantedFile) -> Result<(), FsError> {
-    let Some(bytes) = fs::read(&ours.path)? else { return Ok(()) };
+pub fn keep_copy(paths: &Paths, replacement: &WantedFile) -> Result<(), FsError> {
+    let Some(bytes) = fs::read(&replacement.path)? else { return Ok(()) };
     let text = String::from_utf8_lossy(&bytes);
-    if is_musters_service(&text) || flags(&text).is_empty() {
+    if is_musters_service(&text) || list_flag_names(&text).is_empty() {
         return Ok(());
     }
-    // The copy may hold a token.
+    // Only root may read the copy, because it may hold a token.
     fs::write_atomic(&copy_path(paths), &bytes, 0o600)
 }
 
 /// A warning that lists the flags of a replaced service. It is shown for as long as the service's copy exists.
 pub fn why_replaced(paths: &Paths) -> Option<Why> {
     let copy = copy_path(paths);
-    let bytes = fs::known_bytes(&copy).assume_absent("it only gives a warning")?;
-    let flags = flags(&String::from_utf8_lossy(&bytes));
+    let bytes = fs::known_bytes(&copy).assume_absent("only a warning is lost")?;
+    let flags = list_flag_names(&String::from_utf8_lossy(&bytes));
     Some(Why::new(
         Rule::K3sServiceForeign,
         format!(
@@ -55,7 +55,7 @@ pub fn why_replaced(paths: &Paths) -> Option<Why> {
 }
 
 /// The names of the flags on the command line of a unit or an OpenRC script, without their values.
-fn flags(service: &str) -> Vec<String> {
+fn list_flag_names(service: &str) -> Vec<String> {
     let joined = service.replace("\\\r\n", " ").replace("\\\n", " ");
     let is_command = |line: &&str| line.starts_with("ExecStart=") || line.starts_with("command_args=");
     let words = joined.lines().map(str::trim).filter(is_command).flat_map(str::split_whitespace);

@@ -55,7 +55,8 @@ impl Mapping {
         let added = self.call("ADD", plugins).await;
         // If the sandbox stopped meanwhile, containerd may already have deleted its rules. Delete the new ones,
         // too, or they would shadow those of the next pod.
-        if find_search_path(root, &self.attachment).is_none() {
+        let has_stopped = find_search_path(root, &self.attachment).is_none();
+        if has_stopped {
             return self.call("DEL", plugins).await;
         }
         added?;
@@ -67,13 +68,14 @@ impl Mapping {
 /// `None` unless the sandbox runs.
 fn find_search_path(root: &Path, attachment: &Attachment) -> Option<String> {
     let read = |path: String| {
-        let bytes = fs::known_bytes(&root.join(path)).assume_absent("rules are written only on proof")?;
+        let bytes = fs::known_bytes(&root.join(path))
+            .assume_absent("the pod then counts as stopped, and gets no rules")?;
         Some(String::from_utf8_lossy(&bytes).into_owned())
     };
-    let pause = read(format!("{BUNDLES}/{}/init.pid", attachment.container_id))?;
-    let status = read(format!("proc/{}/status", pause.trim()))?;
-    let shim = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
-    let environment = read(format!("proc/{}/environ", shim.trim()))?;
+    let pause_pid = read(format!("{BUNDLES}/{}/init.pid", attachment.container_id))?;
+    let status = read(format!("proc/{}/status", pause_pid.trim()))?;
+    let shim_pid = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
+    let environment = read(format!("proc/{}/environ", shim_pid.trim()))?;
 
     environment.split('\0').find_map(|variable| variable.strip_prefix("PATH=")).map(str::to_owned)
 }
@@ -118,8 +120,10 @@ pub fn list_host_ports(root: &Path) -> Vec<HostPort> {
 /// check runs iptables many times and a flush hits all pods.
 pub async fn is_flushed(root: &Path, data_dir: &Path, turn: usize) -> bool {
     let mappings = list_mappings(root);
-    let Some(index) = turn.checked_rem(mappings.len()) else { return false };
-    mappings[index].is_flushed(&mut Plugins::new(root, data_dir)).await
+    if mappings.is_empty() {
+        return false;
+    }
+    mappings[turn % mappings.len()].is_flushed(&mut Plugins::new(root, data_dir)).await
 }
 
 /// Restores the flushed rules of every pod. It continues after a failure, and returns the first error.

@@ -1,8 +1,9 @@
 //! Tells a k3s that an operator stopped from one that Muster stopped, or that has not run since the boot.
 //!
 //! The init system restarts a k3s that exits by itself. So a service was stopped by hand if it ran, is down, and
-//! neither Muster stopped it nor the gate (Muster's check before a start) refused it. The note about the last run
-//! is in the run directory, so it survives a restart of Muster but not a reboot.
+//! neither Muster stopped it nor the gate refused it. The note about the last run is in the run directory, so it
+//! survives a restart of Muster but not a reboot. The note also identifies etcd's log directory, to detect that
+//! somebody replaced or removed the data under a running k3s.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -48,6 +49,7 @@ struct Note {
 pub struct Reading<'a> {
     pub role: K3sRole,
     pub unit: &'a Known<UnitState>,
+    /// Whether this machine is an etcd voter.
     pub votes: bool,
     pub log: Known<LogIdentity>,
 }
@@ -66,7 +68,7 @@ impl LastRun {
     pub fn load(run_dir: &Path) -> Self {
         let path = run_dir.join("k3s-run.json");
         let note: Option<Note> =
-            fs::known_json(&path).assume_absent("it is of this boot, and is replaced whole");
+            fs::known_json(&path).assume_absent("k3s then counts as not having run since the boot");
         Self { path, saved: note.clone(), note, down_since: None, data_replaced: false }
     }
 
@@ -83,16 +85,19 @@ impl LastRun {
     pub fn update(&mut self, now: Instant, reading: Option<Reading<'_>>) {
         let Some(Reading { role, unit, votes, log }) = reading else { return self.clear() };
         let unit = match unit {
-            Known::Yes(unit) if !(unit.was_gated() && unit.is_down()) => unit,
-            Known::Yes(_) | Known::Absent => return self.clear(),
+            Known::Yes(unit) if unit.was_gated() && unit.is_down() => return self.clear(),
+            Known::Yes(unit) => unit,
+            Known::Absent => return self.clear(),
             Known::Unknown(_) => return,
         };
         self.note.take_if(|note| note.service != role.service());
         if unit.is_up() {
-            let opened =
+            let noted_log =
                 self.note.as_ref().filter(|note| note.pid == unit.main_pid).and_then(|note| note.log);
-            self.data_replaced = opened.is_some() && !log.is_unknown() && opened != log.yes().copied();
-            let log = opened.or(log.yes().copied().filter(|_| votes));
+            let current_log = log.yes().copied();
+            let can_compare = noted_log.is_some() && !log.is_unknown();
+            self.data_replaced = can_compare && noted_log != current_log;
+            let log = if votes { noted_log.or(current_log) } else { noted_log };
             let service = role.service().to_owned();
             self.note = Some(Note { service, pid: unit.main_pid, log, state: State::Running });
             self.down_since = None;

@@ -23,26 +23,27 @@ const DEVICES: &str = "cni0 kube-ipvs0 flannel.1 flannel-v6.1 flannel-wg flannel
 const RULE_MARKS: [&str; 9] =
     ["KUBE-", "CNI-", "FLANNEL", "flanneld", "CILIUM_", ":cali-", "-A cali-", "-j cali-", "\"cali:"];
 
-/// Removes all leftovers. k3s must be stopped. Returns those that remain, which a reboot removes.
+/// Removes all leftovers. k3s must be stopped. Returns a message for each that remains until a reboot.
 pub async fn end(data_dir: &Path) -> Vec<String> {
     let programs = programs(data_dir);
-    let (mut left, shown) = (Vec::new(), |error: anyhow::Error| format!("{error:#}"));
+    let mut remaining = Vec::new();
+    let describe = |error: anyhow::Error| format!("{error:#}");
     let ended = end_processes(Pods::OfContainerd, &GracePeriods::fixed(STOP_TIMEOUT)).await;
-    left.extend(ended.err().map(|cause| format!("pods may still run: {cause}")));
-    left.extend(
+    remaining.extend(ended.err().map(|cause| format!("pods may still run: {cause}")));
+    remaining.extend(
         unmount(&MOUNTS).unwrap_or_else(|cause| vec![format!("pods may still have mounts: {cause}")]),
     );
     // Use `if_nametoindex`, because `/sys` may show the devices of another network namespace.
     for device in DEVICES.split_whitespace().filter(|name| if_nametoindex(*name).is_ok()) {
-        left.extend(run(&programs, "ip", &["link", "delete", device]).await.err().map(shown));
+        remaining.extend(run(&programs, "ip", &["link", "delete", device]).await.err().map(describe));
     }
     for family in ["iptables", "ip6tables"] {
-        left.extend(remove_rules(&programs, family).await.err().map(shown));
+        remaining.extend(remove_rules(&programs, family).await.err().map(describe));
     }
-    left
+    remaining
 }
 
-/// The directory of k3s's unpacked programs, as their processes name it.
+/// The directory of k3s's unpacked programs, with links resolved as in `/proc/PID/exe`.
 pub fn programs(data_dir: &Path) -> PathBuf {
     std::fs::canonicalize(data_dir.join("data")).unwrap_or_else(|_| data_dir.join("data"))
 }
@@ -60,16 +61,18 @@ async fn run(programs: &Path, name: &str, args: &[&str]) -> anyhow::Result<Optio
 
 /// The output of `iptables-save` without Kubernetes's rules. `None` if there is nothing to remove.
 fn other_rules(saved: &str) -> Option<String> {
-    let is_ours = |line: &&str| RULE_MARKS.iter().any(|mark| line.contains(mark));
-    saved.lines().find(is_ours)?;
-    Some(saved.lines().filter(|line| !is_ours(line)).flat_map(|line| [line, "\n"]).collect())
+    let is_kubernetes_rule = |line: &&str| RULE_MARKS.iter().any(|mark| line.contains(mark));
+    if !saved.lines().any(|line| is_kubernetes_rule(&line)) {
+        return None;
+    }
+    Some(saved.lines().filter(|line| !is_kubernetes_rule(line)).flat_map(|line| [line, "\n"]).collect())
 }
 
 async fn remove_rules(programs: &Path, family: &str) -> anyhow::Result<()> {
     let saved = run(programs, &format!("{family}-save"), &[]).await?;
     let Some(rules) = saved.as_deref().and_then(other_rules) else { return Ok(()) };
-    let room = tempfile::tempdir()?;
-    let file = room.path().join("rules");
+    let temp_dir = tempfile::tempdir()?;
+    let file = temp_dir.path().join("rules");
     fs::write_volatile(&file, rules.as_bytes(), 0o600)?;
     run(programs, &format!("{family}-restore"), &[&file.to_string_lossy()]).await.map(drop)
 }

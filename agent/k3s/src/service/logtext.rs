@@ -1,19 +1,17 @@
 //! Recognises messages in k3s's journal by fragments that all releases share. Prefixes and exit codes change
 //! too often.
 //!
-//! Each row of `PATTERNS` has a number and a `Rule`, which supplies the explanation and advice for the operator.
+//! Each row of `PATTERNS` has an arbitrary id and a `Rule`, which supplies the explanation and advice for the operator.
 //! Specific rows come before general ones, because k3s wraps one message in another and the first match wins.
 
 use muster_core::k3s::fault::logged;
 use muster_core::types::{Rule, Why, shorten};
 use muster_kube::quotes::unquote;
 
-/// A row of the table.
 #[derive(Debug, PartialEq, Eq)]
 pub struct LogPattern {
-    /// Number in the table of patterns.
+    /// The row's id. It says nothing about the order.
     pub number: u8,
-    /// The rule that reports it.
     pub rule: Rule,
     /// The alternatives. A line matches if it contains all parts of any one alternative.
     pub fragments: &'static [&'static [&'static str]],
@@ -52,7 +50,7 @@ pub const PATTERNS: &[LogPattern] = patterns![
     23 K3sNodePassword ["Node password rejected"], ["unable to verify password for node"], ["NodePasswordValidationFailed"];
     14 K3sOtherToken ["bootstrap data already found and encrypted with different token"];
     17 K3sTwoBootstrapKeys ["found multiple bootstrap keys in storage"];
-    // k3s adds "check server token value". With another token it finds the data and logs row 14.
+    // k3s adds "check server token value", but the token is not the cause: a wrong token gives row 14.
     16 K3sNoBootstrapData ["no bootstrap data found in datastore"];
     42 K3sAgentFlag ["flag provided but not defined"];
     52 K3sUnknownFlag ["Unknown flag" & "found in config.yaml, skipping"];
@@ -97,7 +95,6 @@ pub const PATTERNS: &[LogPattern] = patterns![
     12 K3sJoinServerDown ["failed to get CA certs:"], ["CA cert validation failed"];
     60 K3sSnapshotter ["snapshotter cannot be enabled for"];
     40 K3sServerNotReady ["Waiting to retrieve agent configuration; server is not ready"];
-    // These are not rows of that table.
     58 K3sComponentArgument ["exited: unknown flag: "], ["exited: invalid argument "], ["failed to parse kubelet flag"], ["kube-proxy conntrack configuration: unknown flag: "], ["kube-proxy conntrack configuration: invalid argument "];
     59 K3sNoexec ["k3s-server" & "executable file not found in $PATH"], ["k3s-agent" & "executable file not found in $PATH"], ["k3s/data/" & "permission denied"];
     61 K3sBootstrapDataTaken ["no bootstrap data found"];
@@ -106,8 +103,8 @@ pub const PATTERNS: &[LogPattern] = patterns![
     67 K3sUnprivileged ["open /dev/kmsg: operation not permitted"], ["open /dev/kmsg: permission denied"], ["Failed to start ContainerManager" & "open /proc/sys/"];
     62 K3sKmsg ["open /dev/kmsg"];
     66 K3sIptables ["panic: " & "tables v1."];
-    // Any other exit of k3s must not look like a slow start. Since October 2025 most exits are errors with
-    // exit code 0.
+    // The catch-all, so that no exit of k3s looks like a slow start. Since October 2025 k3s logs most exits as a
+// shutdown request, and exits with code 0.
     90 K3sFatal ["level=fatal msg="], ["Shutdown request received: "];
 ];
 
@@ -119,34 +116,36 @@ const PERSISTENT: [u8; 4] = [18, 26, 42, 52];
 /// Other patterns must be recent, because most messages during a start are transient.
 const RECENT_LINES: usize = 50;
 /// The start of k3s's first log line, in both roles.
-const BEGIN: &str = "Starting k3s ";
-/// The line that the gate (Muster's check before a start) logs when it allows one. k3s may log much later.
+const K3S_STARTING: &str = "Starting k3s ";
+/// The line that the gate logs when it allows a start. k3s may log much later.
 pub const GATE_OPENED: &str = "muster gate: k3s may start";
 /// The start of the gate's line about a proxy.
 pub(super) const PROXIED: &str = "muster gate: HTTPS_PROXY is set, and NO_PROXY lacks";
 
 /// The index of the last run's first line: the gate's, or k3s's own if no gate line precedes it.
 fn last_start(lines: &[&str]) -> usize {
-    let is_mark = |line: &&str| line.contains(BEGIN) || line.contains(GATE_OPENED);
+    let is_mark = |line: &&str| line.contains(K3S_STARTING) || line.contains(GATE_OPENED);
     let Some(last) = lines.iter().rposition(is_mark) else { return 0 };
-    let gate = lines[..last].iter().rposition(is_mark).filter(|at| lines[*at].contains(GATE_OPENED));
-    gate.filter(|_| lines[last].contains(BEGIN)).unwrap_or(last)
+    match lines[..last].iter().rposition(is_mark) {
+        Some(gate) if lines[gate].contains(GATE_OPENED) && lines[last].contains(K3S_STARTING) => gate,
+        _ => last,
+    }
 }
 
 /// The patterns in a journal tail that holds at least one whole start of k3s, the newest last. `restarted`
-/// means that the init system has restarted k3s by itself. The cause of the last exit then counts until k3s
-/// gets further than it did then.
+/// means that the init system has restarted k3s by itself. The cause of the last exit then counts until the
+/// current run has logged more lines than the previous one.
 pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     let lines: Vec<&str> = tail.lines().collect();
     let (before, run) = lines.split_at(last_start(&lines));
     let previous_run = &before[last_start(before)..];
     let previous_exit_counts = restarted && run.len() <= previous_run.len();
-    let exit_lines = previous_run.iter().filter(|line| previous_exit_counts && ends(line));
-    let recent = run.len().saturating_sub(RECENT_LINES);
-    let persistent = run[..recent].iter().filter(|line| {
-        classify(line).is_some_and(|pattern| PERSISTENT.contains(&pattern.number)) || ends(line)
+    let exit_lines = previous_run.iter().filter(|line| previous_exit_counts && reports_exit(line));
+    let recent_start = run.len().saturating_sub(RECENT_LINES);
+    let persistent = run[..recent_start].iter().filter(|line| {
+        classify(line).is_some_and(|pattern| PERSISTENT.contains(&pattern.number)) || reports_exit(line)
     });
-    let mut found = findings(exit_lines.chain(persistent).chain(&run[recent..]).copied());
+    let mut found = findings(exit_lines.chain(persistent).chain(&run[recent_start..]).copied());
     // etcd's calls may work through a proxy, so the proxy is blamed only when they time out.
     if found.iter().any(|finding| finding.pattern.rule == Rule::K3sMemberAddTimeout)
         && let Some(line) = run.iter().find(|line| line.contains(PROXIED))
@@ -163,20 +162,19 @@ pub fn add_exits(tail: &str, found: &mut Vec<JournalFinding>) {
     const EXITS: &LogPattern = &LogPattern { number: 91, rule: Rule::K3sExits, fragments: &[] };
     let lines: Vec<&str> = tail.lines().collect();
     let before = &lines[..last_start(&lines)];
-    let last = &before[last_start(before)..];
-    if last.iter().any(|line| ends(line)) {
+    let previous_run = &before[last_start(before)..];
+    if previous_run.iter().any(|line| reports_exit(line)) {
         return;
     }
 
-    let error = super::exits::find_last_error(last).unwrap_or("nothing");
-    // Operators see the last finding first. If the error has a pattern, let that pattern's better advice come
-    // first.
-    let place = if classify(error).is_some() { 0 } else { found.len() };
-    found.insert(place, JournalFinding { pattern: EXITS, line: clean(error), times: 1 });
+    let error = super::exits::find_last_error(previous_run).unwrap_or("nothing");
+    // Operators see the list in reverse. If the error has its own pattern, that advice is better, so show this last.
+    let index = if classify(error).is_some() { 0 } else { found.len() };
+    found.insert(index, JournalFinding { pattern: EXITS, line: clean(error), times: 1 });
 }
 
 /// Whether this line reports that k3s exits.
-fn ends(line: &str) -> bool {
+fn reports_exit(line: &str) -> bool {
     ["level=fatal msg=", "Shutdown request received: ", "Failed to start ContainerManager"]
         .iter()
         .any(|part| line.contains(part))
@@ -201,15 +199,17 @@ fn findings<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<JournalFinding> {
     findings
 }
 
-/// The row that a line shows.
+/// The first row that a line matches.
 pub fn classify(line: &str) -> Option<&'static LogPattern> {
     // Since September 2025 a reason arrives quoted and escaped; none of the fragments needs its quotes.
     let row = PATTERNS
         .iter()
         .find(|row| row.fragments.iter().any(|parts| parts.iter().all(|part| line.contains(part))));
-    let row = row.or_else(|| PATTERNS.last().filter(|_| ends(line)));
+    let catch_all = || if reports_exit(line) { PATTERNS.last() } else { None };
+    let row = row.or_else(catch_all)?;
     // A server also logs the refusals that it sends to other machines.
-    row.filter(|row| row.rule != Rule::K3sPasswordRefused || !line.contains(" response to "))
+    let is_refusal_of_peer = row.rule == Rule::K3sPasswordRefused && line.contains(" response to ");
+    if is_refusal_of_peer { None } else { Some(row) }
 }
 
 /// The line for display: shortened, without tokens and without the logger's prefix.
@@ -221,12 +221,12 @@ pub fn clean(line: &str) -> String {
     let mut rest = message.trim();
     // Mask k3s tokens, which look like `K10<CA hash>::<user>:<password>`.
     while let Some(at) = rest.find("K10") {
-        let word = rest[at..]
+        let word_end = rest[at..]
             .find(|c: char| c.is_whitespace() || c == '"' || c == '\\')
             .map_or(rest.len(), |end| at + end);
         out.push_str(&rest[..at]);
-        out.push_str(if rest[at..word].contains("::") { "K10***" } else { &rest[at..word] });
-        rest = &rest[word..];
+        out.push_str(if rest[at..word_end].contains("::") { "K10***" } else { &rest[at..word_end] });
+        rest = &rest[word_end..];
     }
     out.push_str(rest);
     // A journal may hold whatever a program wrote, colours and cursor movements too.
@@ -346,14 +346,15 @@ mod tests {
 
     #[test]
     fn the_log_of_an_earlier_run_does_not_count_while_k3s_unpacks_itself() {
-        let removed = format!("{GATE_OPENED}\n{BEGIN}v1\nThis node has been removed from the cluster\n");
+        let removed =
+            format!("{GATE_OPENED}\n{K3S_STARTING}v1\nThis node has been removed from the cluster\n");
         assert_eq!(read_runs(&removed, false)[0].pattern.rule, Rule::K3sRemoved);
         assert_eq!(read_runs(&format!("{removed}{GATE_OPENED}\nPreparing data dir\n"), false), []);
     }
 
     #[test]
     fn the_gate_and_k3s_mark_one_run_together() {
-        let start = format!("{GATE_OPENED}\n{BEGIN}v1\n");
+        let start = format!("{GATE_OPENED}\n{K3S_STARTING}v1\n");
         let tail = format!("{start}level=fatal msg=\"out of luck\"\n{start}");
         assert_eq!(read_runs(&tail, true)[0].pattern.rule, Rule::K3sFatal);
     }
@@ -363,7 +364,7 @@ mod tests {
     fn a_wrong_clock_is_named_for_as_long_as_the_start_waits_for_it() {
         let refused = "level=info msg=\"tls: failed to verify certificate: x509: certificate has expired or is not yet valid\"\n";
         let tail = format!(
-            "msg=\"{BEGIN}v1\"\n{refused}{}",
+            "msg=\"{K3S_STARTING}v1\"\n{refused}{}",
             "level=info msg=\"Waiting\"\n".repeat(2 * RECENT_LINES)
         );
         assert_eq!(read_runs(&tail, false)[0].pattern.rule, Rule::K3sCertificateTime);

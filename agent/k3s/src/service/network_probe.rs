@@ -57,11 +57,11 @@ impl NetworkProbe {
                 _ => Ok(()),
             },
             Self::Resolve { server, name } => resolve(*server, name),
-            Self::ResolveRoot(server) => match ask(*server, ".", TYPE_NS)?.code {
+            Self::ResolveRoot(server) => match query_dns(*server, ".", TYPE_NS)?.code {
                 NO_ERROR | NO_SUCH_NAME => Ok(()),
                 code => Err(io::Error::other(format!("it answers with the error code {code}"))),
             },
-            Self::Search { server, domain } => search(*server, domain),
+            Self::Search { server, domain } => check_search_domain(*server, domain),
         }
     }
 
@@ -69,7 +69,8 @@ impl NetworkProbe {
     pub fn find_error(&self) -> Option<String> {
         let mut last_error = None;
         for _ in 0..ATTEMPTS {
-            last_error = Some(self.send_once().err()?);
+            let Err(error) = self.send_once() else { return None };
+            last_error = Some(error);
         }
 
         last_error.as_ref().map(describe_error)
@@ -95,18 +96,18 @@ pub fn list_search_domains(paths: &Paths) -> Option<Vec<String>> {
 
 /// Whether any of these name servers can resolve public names. In an air gap none can. Blocks for seconds.
 pub fn any_resolves_root(mut servers: impl Iterator<Item = SocketAddr>) -> bool {
-    servers.any(|server| matches!(ask(server, ".", TYPE_NS), Ok(Answer { code: NO_ERROR, .. })))
+    servers.any(|server| matches!(query_dns(server, ".", TYPE_NS), Ok(Answer { code: NO_ERROR, .. })))
 }
 
 fn resolve(server: SocketAddr, name: &str) -> io::Result<()> {
-    match ask(server, name, TYPE_A)?.code {
+    match query_dns(server, name, TYPE_A)?.code {
         NO_ERROR => Ok(()),
         code => Err(io::Error::other(format!("it answers the query for {name} with the error code {code}"))),
     }
 }
 
-fn search(server: SocketAddr, domain: &str) -> io::Result<()> {
-    let error = match ask(server, &format!("example.com.{domain}"), TYPE_A) {
+fn check_search_domain(server: SocketAddr, domain: &str) -> io::Result<()> {
+    let error = match query_dns(server, &format!("example.com.{domain}"), TYPE_A) {
         Ok(Answer { code: NO_ERROR, has_records: true }) => {
             return Err(io::Error::other("any name exists there, as with a wildcard record"));
         }
@@ -127,12 +128,13 @@ struct Answer {
 }
 
 /// Sends one DNS query over UDP, and reads the header of the answer.
-fn ask(server: SocketAddr, name: &str, record_type: u8) -> io::Result<Answer> {
+fn query_dns(server: SocketAddr, name: &str, record_type: u8) -> io::Result<Answer> {
     let mut query = QUERY_HEADER.to_vec();
     for label in name.split('.').filter(|label| !label.is_empty()) {
         query.push(u8::try_from(label.len()).map_err(io::Error::other)?);
         query.extend(label.as_bytes());
     }
+    // The zero that ends the name, then the type and the class in 16 bits each.
     query.extend([0, 0, record_type, 0, CLASS_IN]);
 
     let any: IpAddr =
@@ -144,6 +146,7 @@ fn ask(server: SocketAddr, name: &str, record_type: u8) -> io::Result<Answer> {
 
     let mut answer = [0; 512];
     socket.recv(&mut answer)?;
+    // RCODE is the low half of byte 3, and bytes 6 and 7 count the answer's records.
     Ok(Answer { code: answer[3] & 0x0f, has_records: answer[6..8] != [0, 0] })
 }
 
@@ -181,10 +184,10 @@ pub async fn send_from_pod(
     let program = muster.to_string_lossy();
     let probes = serde_json::to_string(probes)?;
 
-    let line = [&*program, "probe-network", "--namespace", namespace, "--probes", probes.as_str()];
+    let command = [&*program, "probe-network", "--namespace", namespace, "--probes", probes.as_str()];
     let output = match init {
-        InitKind::Systemd => transient::run(&CONFINED, &line, PROCESS_TIMEOUT).await?,
-        InitKind::OpenRc => exec::run(line[0], &line[1..], PROCESS_TIMEOUT).await?.stdout,
+        InitKind::Systemd => transient::run(&CONFINED, &command, PROCESS_TIMEOUT).await?,
+        InitKind::OpenRc => exec::run(command[0], &command[1..], PROCESS_TIMEOUT).await?.stdout,
     };
     serde_json::from_str(&output).context("the results of the probes cannot be read")
 }
@@ -258,7 +261,7 @@ mod tests {
             let address = server.local_addr().unwrap();
 
             std::thread::scope(|scope| {
-                let probe = scope.spawn(|| search(address, "lan"));
+                let probe = scope.spawn(|| check_search_domain(address, "lan"));
                 for (code, records) in &answers {
                     let mut packet = [0; 512];
                     let (length, client) = server.recv_from(&mut packet).unwrap();

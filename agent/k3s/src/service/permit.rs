@@ -1,6 +1,6 @@
-//! The agent's permit for k3s to start on an external database. The agent gives it once it has seen this
-//! cluster there. At any start k3s would create a new cluster in an empty database, so the gate refuses
-//! without a permit. It is valid until the next boot, or until the agent sees something else.
+//! The permit for k3s to start on an external database. k3s would create a new cluster in an empty database, so the
+//! gate refuses a start without the permit. The Muster daemon grants it once it has seen this cluster in the
+//! database. It is valid until the next boot, or until the daemon finds other content there.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use muster_sys::edge::fs::{self, FsError};
 
 use crate::Paths;
 
-/// Files here are gone after a boot. The kernel's boot id would also work, but a container may show the agent
+/// Files here are gone after a boot. The kernel's boot id would also work, but a container may show the daemon
 /// and the gate two different ones.
 const DIRECTORY: &str = "run/muster";
 
@@ -22,11 +22,11 @@ pub fn is_granted(paths: &Paths) -> bool {
 }
 
 /// Gives the permit, or takes it back. The file is written only when that changes.
-pub fn give(paths: &Paths, right: bool) -> Result<(), FsError> {
-    if right == is_granted(paths) {
+pub fn give(paths: &Paths, should_grant: bool) -> Result<(), FsError> {
+    if should_grant == is_granted(paths) {
         return Ok(());
     }
-    if !right {
+    if !should_grant {
         return fs::remove(&path(paths));
     }
     fs::create_directory(&paths.root.join(DIRECTORY), 0o755)?;

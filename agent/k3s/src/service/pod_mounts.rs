@@ -15,14 +15,14 @@ fn list_mounts(mounts: Known<Mounts>, prefixes: &[&str]) -> anyhow::Result<Vec<P
     Ok(mounts.points().rev().filter(is_of_pod).map(Path::to_owned).collect())
 }
 
-/// Unmounts the paths that begin with one of the prefixes. Returns those that remain.
+/// Unmounts the paths that begin with one of the prefixes. Returns a message for each mount that remains.
 pub(super) fn unmount(prefixes: &[&str]) -> anyhow::Result<Vec<String>> {
-    // One path may have several mounts on top of each other.
+    // One path may have several mounts on top of each other, and each pass removes one.
     for _ in 0..4 {
         for point in list_mounts(Mounts::now(), prefixes)? {
-            if umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok()
-                && point.starts_with("/run/netns")
-            {
+            let is_unmounted = umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok();
+            // A network namespace is mounted on an empty file, which would stay behind.
+            if is_unmounted && point.starts_with("/run/netns") {
                 let _ = fs::remove(&point);
             }
         }

@@ -1,5 +1,5 @@
-//! Finds a pod's network namespace. Frees the addresses, packet rules and namespaces of pods that have ended and
-//! that containerd has forgotten.
+//! Finds a pod's network namespace, and detects that the host has taken over a pod's interface. Frees the addresses,
+//! packet rules and namespaces of pods that have ended and that containerd has forgotten.
 //!
 //! The CNI library keeps each pod's network configuration in a file. With it, Muster gives the network plug-ins
 //! the same `DEL` command that containerd would have given.
@@ -16,7 +16,7 @@ use muster_sys::edge::fs;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-const RESULTS: &str = "var/lib/cni/results";
+const CNI_RESULT_CACHE: &str = "var/lib/cni/results";
 /// The addresses that k3s's own network has given out, one file for each.
 pub(super) const RESERVATIONS: &str = "var/lib/cni/networks/cbr0";
 const HOST_PROGRAMS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -78,15 +78,15 @@ pub(super) struct Plugins {
     directories: [PathBuf; 4],
     /// Where the plug-ins look for programs such as iptables.
     pub(super) search_path: String,
-    /// The plug-ins that have timed out, for example because they need their own pod. They are not called again.
-    silent: BTreeSet<String>,
+    /// These plug-ins are not called again. One may time out because it needs a pod of its own, which has ended.
+    timed_out: BTreeSet<String>,
 }
 
 impl Plugins {
     pub(super) fn new(root: &Path, data_dir: &Path) -> Self {
         let bundled = data_dir.join("data/current/bin");
         let directories = [data_dir.join("data/cni"), root.join("opt/cni/bin"), bundled.join("aux"), bundled];
-        Self { directories, search_path: HOST_PROGRAMS.to_owned(), silent: BTreeSet::new() }
+        Self { directories, search_path: HOST_PROGRAMS.to_owned(), timed_out: BTreeSet::new() }
     }
 
     async fn delete_attachment(&mut self, attachment: &Attachment) -> anyhow::Result<()> {
@@ -104,9 +104,9 @@ impl Plugins {
         request: &Value,
     ) -> anyhow::Result<()> {
         let name = request["type"].as_str().context("a network plug-in has no name")?;
-        ensure!(!self.silent.contains(name), "the network plug-in {name} does not answer");
-        let mut places = self.directories.iter().map(|directory| directory.join(name));
-        let program = places.find(|place| !fs::known_file(place).is_absent());
+        ensure!(!self.timed_out.contains(name), "the network plug-in {name} does not answer");
+        let mut candidates = self.directories.iter().map(|directory| directory.join(name));
+        let program = candidates.find(|candidate| !fs::known_file(candidate).is_absent());
         let program = program.with_context(|| format!("the network plug-in {name} is missing"))?;
 
         let mut input = tempfile::NamedTempFile::new()?;
@@ -133,7 +133,7 @@ impl Plugins {
 
         let answer = exec::bounded("sh", &arguments, &environment, PLUGIN_BOUNDS).await;
         if matches!(answer, Err(BoundedError::Timeout(_))) {
-            self.silent.insert(name.to_owned());
+            self.timed_out.insert(name.to_owned());
         }
         answer.map(drop).with_context(|| format!("the network plug-in {name} has failed"))
     }
@@ -142,7 +142,7 @@ impl Plugins {
 /// The readable attachments in CNI's result cache. They may include those of a pod's earlier sandboxes.
 pub(super) fn list_attachments(root: &Path) -> Vec<Attachment> {
     const REASON: &str = "that pod is then neither probed nor repaired";
-    let results = root.join(RESULTS);
+    let results = root.join(CNI_RESULT_CACHE);
     let names = fs::known_names(&results).assume_absent(REASON).unwrap_or_default();
 
     names.iter().filter_map(|name| fs::known_json(&results.join(name)).assume_absent(REASON)).collect()
@@ -159,8 +159,8 @@ pub fn find_namespace(root: &Path, pod_uid: &str) -> Option<String> {
     list_attachments(root).into_iter().find(is_wanted).map(|attachment| attachment.netns)
 }
 
-/// Whether the host's end of a pod's interface has left its bridge, or has got the host's default route. The CNI
-/// library writes its file only after the plug-in has attached that interface.
+/// Whether the host's end of a pod's interface has left its bridge, or has got the host's default route. A pod
+/// that is still starting does not count, because CNI caches its result only after attaching the interface.
 pub fn is_pod_interface_taken(root: &Path, default_interface: Option<&str>) -> bool {
     for attachment in list_attachments(root).iter().filter(|attachment| attachment.is_of_pod()) {
         // The plug-in lists the bridge, then the host's end. A pod's further networks may have no bridge.
@@ -188,7 +188,7 @@ pub async fn release_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
     let mut outcome = Ok(());
     let mut namespaces = Vec::new();
 
-    let results = root.join(RESULTS);
+    let results = root.join(CNI_RESULT_CACHE);
     for name in fs::known_names(&results).into_result()?.unwrap_or_default() {
         let file = results.join(name);
         let attachment = fs::known_json(&file).assume_absent("its address is freed below");
@@ -226,15 +226,15 @@ mod tests {
         };
         let network = json!({ "name": "cbr0", "cniVersion": "1.0.0", "plugins": [{ "type": "flannel" }] });
         let config = STANDARD.encode(network.to_string());
-        put(RESULTS, "pod", json!({ "config": config, "cniArgs": [["K8S_POD_NAME", "db-0"]] }));
-        put(RESULTS, "other", json!({ "config": config }));
+        put(CNI_RESULT_CACHE, "pod", json!({ "config": config, "cniArgs": [["K8S_POD_NAME", "db-0"]] }));
+        put(CNI_RESULT_CACHE, "other", json!({ "config": config }));
         put(RESERVATIONS, "10.42.0.7", json!(""));
         put(RESERVATIONS, "lock", json!(""));
 
         let error = release_all(root, root).await.unwrap_err();
 
         assert_eq!(error.to_string(), "the network plug-in flannel is missing");
-        assert_eq!(fs::known_names(&root.join(RESULTS)).required("").unwrap(), ["other"]);
+        assert_eq!(fs::known_names(&root.join(CNI_RESULT_CACHE)).required("").unwrap(), ["other"]);
         assert_eq!(fs::known_names(&root.join(RESERVATIONS)).required("").unwrap(), ["lock"]);
     }
 }

@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 use muster_sys::edge::fs::{self, FsError};
 use serde_json::Value;
 
-/// The directory in which k3s's containerd keeps each running container's configuration.
+/// The directory in which k3s's containerd keeps each running container's *bundle*: its configuration.
 pub(super) const BUNDLES: &str = "run/k3s/containerd/io.containerd.runtime.v2.task/k8s.io";
 pub(super) const CONTAINERD_SOCKET: &str = "/run/k3s/containerd/containerd.sock";
 
-/// Which pods are meant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pods {
     /// Only the pods that k3s's own containerd started, because the machine may run another Kubernetes.
@@ -69,18 +68,18 @@ impl Tracker {
     /// # Errors
     /// If any process cannot be read, since it may belong to a pod.
     pub fn list_running(&mut self) -> Result<Vec<PodProcess>, FsError> {
-        let all = read_processes(&self.root.join("proc"))?;
-        self.known.retain(|pid, known| all.get(pid).is_some_and(|now| now.started == known.started));
+        let processes = read_processes(&self.root.join("proc"))?;
+        self.known.retain(|pid, known| processes.get(pid).is_some_and(|now| now.started == known.started));
 
-        for (&pid, process) in &all {
-            if self.known.contains_key(&pid) || !self.belongs_to_pod(process, &all) {
+        for (&pid, process) in &processes {
+            if self.known.contains_key(&pid) || !self.belongs_to_pod(process, &processes) {
                 continue;
             }
             let found = PodProcess {
                 pid,
                 name: process.name.clone(),
                 pod_uid: process.container.as_ref().map(|container| container.pod_uid.clone()),
-                part: self.classify_process(process, all.get(&process.parent)),
+                part: self.classify_process(process, processes.get(&process.parent)),
                 started: process.started,
             };
             self.known.insert(pid, found);
@@ -93,16 +92,18 @@ impl Tracker {
         self.root.join(BUNDLES).join(&container.id)
     }
 
-    fn belongs_to_pod(&self, process: &Process, all: &BTreeMap<i32, Process>) -> bool {
+    fn belongs_to_pod(&self, process: &Process, processes: &BTreeMap<i32, Process>) -> bool {
         if let Some(container) = &process.container {
             let has_bundle = !fs::known_there(&self.bundle_of(container)).is_absent();
-            if has_bundle || self.pods == Pods::All && !container.is_nested {
+            let is_of_hosts_kubelet = !container.is_nested;
+            if has_bundle || (self.pods == Pods::All && is_of_hosts_kubelet) {
                 return true;
             }
         }
 
-        let lineage = std::iter::successors(Some(process), |process| all.get(&process.parent));
-        lineage.take(all.len()).any(|process| process.is_shim)
+        // Otherwise it must be a shim of k3s, or descend from one. `take` ends a cycle that reused PIDs could form.
+        let lineage = std::iter::successors(Some(process), |process| processes.get(&process.parent));
+        lineage.take(processes.len()).any(|process| process.is_shim)
     }
 
     fn classify_process(&self, process: &Process, parent: Option<&Process>) -> Part {
@@ -199,7 +200,8 @@ fn read_entry(directory: &Path, name: &str) -> Result<String, FsError> {
     }
 }
 
-/// Reads a line of `/proc/PID/cgroup`, as either of the kubelet's cgroup drivers names a container.
+/// Reads a line of `/proc/PID/cgroup`. The kubelet's two cgroup drivers write `0::/kubepods/.../pod<UID>/<ID>` and
+/// `0::/kubepods.slice/...-pod<UID>.slice/cri-containerd-<ID>.scope`. A nested kubelet has a path before `kubepods`.
 fn parse_container(line: &str) -> Option<Container> {
     const SHORTEST_UID: usize = 32;
 

@@ -9,7 +9,8 @@ use super::logtext::{GATE_OPENED, PROXIED};
 use crate::Paths;
 use crate::config::config_file::musters_keys;
 
-/// The gate's line for this process's environment. It never holds the proxy's URL, which may have a password.
+/// The warning that the gate logs if this process's environment proxies the node's address. It never holds the
+/// proxy's URL, which may have a password.
 #[expect(clippy::disallowed_methods, reason = "these are k3s's variables, and no setting of Muster")]
 pub fn line(paths: &Paths) -> Option<String> {
     let keys = musters_keys(paths)?;
@@ -17,7 +18,7 @@ pub fn line(paths: &Paths) -> Option<String> {
     is_proxied(address, |name| std::env::var(name).ok()).then(|| format!("{PROXIED} {address}"))
 }
 
-/// Whether the gate has logged its line at the last start in this log.
+/// Whether the gate has logged that warning at the last start in this log.
 pub fn is_logged(log: &str) -> bool {
     log.rsplit(GATE_OPENED).next().is_some_and(|this_run| this_run.contains(PROXIED))
 }
@@ -28,11 +29,11 @@ fn is_proxied(address: IpAddr, variable: impl Fn(&str) -> Option<String>) -> boo
         let upper = variable(name).filter(|text| !text.is_empty());
         upper.or_else(|| variable(&name.to_lowercase())).unwrap_or_default()
     };
-    let spared = value("NO_PROXY");
-    if spared.split(',').any(|entry| entry.trim() == "*") {
+    let no_proxy = value("NO_PROXY");
+    if no_proxy.split(',').any(|entry| entry.trim() == "*") {
         return false;
     }
-    let matcher = Matcher::builder().https(value("HTTPS_PROXY")).no(spared).build();
+    let matcher = Matcher::builder().https(value("HTTPS_PROXY")).no(no_proxy).build();
     let etcd = format!("https://{}", SocketAddr::new(address, 2379)).parse();
     etcd.is_ok_and(|uri| matcher.intercept(&uri).is_some())
 }

@@ -1,31 +1,34 @@
-//! Finds the error that k3s keeps logging, without knowing any by name.
+//! Finds the error that k3s keeps logging, without a list of known errors.
 
 use std::collections::BTreeMap;
 
 use super::logtext::{GATE_OPENED, clean};
 
-const FEWEST_REPEATS: usize = 3;
+const MIN_REPEATS: usize = 3;
 
 /// The most frequent error of k3s itself since its last start. The lines of the Kubernetes components are left
 /// out: they repeat the Events, or follow from pods that do not run.
 pub fn find_repeated_error(log: &str) -> Option<String> {
     let this_run = log.rsplit(GATE_OPENED).next()?;
 
-    let mut alike: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    let mut lines_by_pattern: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for line in this_run.lines().filter(|line| is_own_error(line)) {
-        // Times, addresses and IDs differ between repeats.
+        // Drop the hex digits, because times, addresses and IDs differ between repeats.
         let pattern = line.chars().filter(|letter| !letter.is_ascii_hexdigit()).collect();
-        alike.entry(pattern).or_default().push(line);
+        lines_by_pattern.entry(pattern).or_default().push(line);
     }
 
-    let repeats = alike.into_values().filter(|lines| lines.len() >= FEWEST_REPEATS).max_by_key(Vec::len)?;
+    let repeats =
+        lines_by_pattern.into_values().filter(|lines| lines.len() >= MIN_REPEATS).max_by_key(Vec::len)?;
     repeats.last().map(|line| clean(line))
 }
 
 fn is_own_error(line: &str) -> bool {
-    // k3s logs many failures that it retries as information. A server also logs its answers to other machines.
+    // k3s logs many failures at level info, so match "Failed" and "Unable to", too, without their first letter.
     let is_error = ["level=error", "ailed", "nable to"].iter().any(|mark| line.contains(mark));
-    is_error && line.contains(" msg=") && !line.contains(" response to ")
+    let is_from_k3s_itself = line.contains(" msg=");
+    let is_answer_to_peer = line.contains(" response to ");
+    is_error && is_from_k3s_itself && !is_answer_to_peer
 }
 
 #[cfg(test)]

@@ -20,25 +20,27 @@ const RANGES_FILE: &str = "run/flannel/subnet.env";
 /// The directory with one file for each sandbox that flannel's plug-in has connected.
 const FLANNEL_SANDBOXES: &str = "var/lib/cni/flannel";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-const WITHOUT_PROOF: &str = "a pod is restarted only on proof";
+const IF_UNREADABLE: &str = "a pod whose files cannot be read is not restarted";
 
 /// The IDs of the running sandboxes that are stranded, by their addresses.
 pub fn find_sandboxes(root: &Path) -> Result<BTreeMap<IpAddr, String>, Unread> {
     let ranges = parse_ranges(&fs::known_text(&root.join(RANGES_FILE)).into_result()?.unwrap_or_default());
     let is_outside = |address: IpAddr| {
-        ranges.iter().any(|range| range.is_ipv4() == address.is_ipv4())
-            && !ranges.iter().any(|range| range.contains(address))
+        let has_range_of_family = ranges.iter().any(|range| range.is_ipv4() == address.is_ipv4());
+        has_range_of_family && !ranges.iter().any(|range| range.contains(address))
     };
+    // Each address in use has a file of that name, which begins with the ID of its sandbox.
     let reservations = root.join(RESERVATIONS);
     let names = fs::known_names(&reservations).into_result()?.unwrap_or_default();
 
     let read_stranded = |name: &String| {
         let address = name.parse().ok().filter(|address| is_outside(*address))?;
-        let reservation = fs::known_text(&reservations.join(name)).assume_absent(WITHOUT_PROOF)?;
+        let reservation = fs::known_text(&reservations.join(name)).assume_absent(IF_UNREADABLE)?;
         let id = reservation.split_whitespace().next()?;
 
+        // The sandbox must still run in containerd, and flannel must have connected it.
         for directory in [BUNDLES, FLANNEL_SANDBOXES] {
-            fs::known_there(&root.join(directory).join(id)).assume_absent(WITHOUT_PROOF)?;
+            fs::known_there(&root.join(directory).join(id)).assume_absent(IF_UNREADABLE)?;
         }
         Some((address, id.to_owned()))
     };

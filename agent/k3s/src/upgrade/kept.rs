@@ -9,64 +9,69 @@ use std::path::{Path, PathBuf};
 
 use muster_sys::edge::fs::{self, FsError};
 
-/// The prefix of kept binaries.
-const KEPT: &str = ".muster-k3s-v";
+/// How the names of kept binaries begin. The `v` is the first letter of every release.
+const KEPT_PREFIX: &str = ".muster-k3s-v";
 
-/// The path of a kept release.
 pub fn path(target: &Path, release: &str) -> PathBuf {
     target.with_file_name(format!(".muster-k3s-{release}"))
 }
 
-/// Whether a path is that of a kept release.
 pub fn is_kept_release(path: &Path) -> bool {
-    path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(KEPT))
+    path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(KEPT_PREFIX))
 }
 
 /// The link to the files that a kept binary has unpacked.
-fn unpacked(kept: &Path) -> PathBuf {
+fn unpacked_link(kept: &Path) -> PathBuf {
     let name = kept.file_name().unwrap_or_default().to_string_lossy();
     kept.with_file_name(format!("{name}.data"))
 }
 
-/// Installs the next release and keeps the running one. Returns false if the next one is not staged.
+/// Installs the release `next` and keeps the release `running`. Returns false if `next` is not staged.
 ///
 /// # Errors
 /// When a step fails. The call may be repeated.
-pub fn exchange(target: &Path, data_dir: &Path, runs: Option<&str>, next: &str) -> Result<bool, FsError> {
+pub fn exchange(target: &Path, data_dir: &Path, running: Option<&str>, next: &str) -> Result<bool, FsError> {
     let staged = path(target, next);
-    if let (Some(runs), Some(())) = (runs, fs::known_there(&staged).into_result()?) {
-        keep_with(target, data_dir, runs, &staged)?;
+    let is_staged = fs::known_there(&staged).into_result()?.is_some();
+    if is_staged && let Some(running) = running {
+        keep_with(target, data_dir, running, Some(&staged))?;
     }
     put_back(target, data_dir, next)
 }
 
 /// Keeps the installed binary under this release's name, and deletes other kept ones.
 pub fn keep(target: &Path, data_dir: &Path, release: &str) -> Result<(), FsError> {
-    keep_with(target, data_dir, release, target)
+    let staged = None;
+    keep_with(target, data_dir, release, staged)
 }
 
-fn keep_with(target: &Path, data_dir: &Path, release: &str, next: &Path) -> Result<(), FsError> {
+/// Like [`keep`], but does not delete the `staged` binary.
+fn keep_with(target: &Path, data_dir: &Path, release: &str, staged: Option<&Path>) -> Result<(), FsError> {
     let kept = path(target, release);
     let directory = fs::directory_of(target);
-    for name in fs::known_names(directory).assume_absent("they then stay").iter().flatten() {
+    for name in fs::known_names(directory).assume_absent("old binaries are then not deleted").iter().flatten()
+    {
         let other = directory.join(name);
-        let stays = [&*kept, &unpacked(&kept), next, &unpacked(next)].contains(&&*other);
-        if name.starts_with(KEPT) && !stays {
+        let belongs_to = |binary: &Path| other.as_path() == binary || other == unpacked_link(binary);
+        let stays = belongs_to(&kept) || staged.is_some_and(belongs_to);
+        if name.starts_with(KEPT_PREFIX) && !stays {
             fs::remove(&other)?;
         }
     }
     let length = |path: &Path| fs::known_metadata(path).map(|file| file.len()).into_result();
-    if length(&kept)?.is_none() || length(&kept)? != length(target)? {
+    // A repeated call finds its copy. Copies are atomic and named after their release, so the length is proof enough.
+    let is_copied = length(&kept)?.is_some() && length(&kept)? == length(target)?;
+    if !is_copied {
         fs::copy_atomic(target, &kept, 0o755)?;
     }
     match fs::known_link(&data_dir.join("data/current")).into_result()? {
-        Some(current) => fs::link_atomic(&current, &unpacked(&kept)),
+        Some(current) => fs::link_atomic(&current, &unpacked_link(&kept)),
         // This k3s has never run here, or was unpacked elsewhere.
         None => Ok(()),
     }
 }
 
-/// Installs the kept binary of a release, and restores its links. Returns false if that release is not kept.
+/// Installs the kept binary of a release, and restores its links if it ran before. Returns false if it is not kept.
 ///
 /// # Errors
 /// When a step fails. The call may be repeated.
@@ -75,18 +80,17 @@ pub fn put_back(target: &Path, data_dir: &Path, release: &str) -> Result<bool, F
     if fs::known_there(&kept).into_result()?.is_none() {
         return Ok(false);
     }
-    if let Some(old) = fs::known_link(&unpacked(&kept)).into_result()? {
+    if let Some(unpacked_dir) = fs::known_link(&unpacked_link(&kept)).into_result()? {
         let data = data_dir.join("data");
-        fs::link_atomic(&old, &data.join("current"))?;
-        let plugin = old.join("bin/cni");
+        fs::link_atomic(&unpacked_dir, &data.join("current"))?;
+        let plugin = unpacked_dir.join("bin/cni");
         for name in fs::known_names(&data.join("cni")).into_result()?.into_iter().flatten() {
             let link = data.join("cni").join(name);
             // Repoint only the links to k3s's own `cni` binary. Other entries are the operator's plugins.
-            if fs::known_link(&link)
-                .into_result()?
-                .is_some_and(|to| to.starts_with(&data) && to.ends_with("bin/cni"))
-                && fs::known_metadata(&plugin).into_result()?.is_some()
-            {
+            let destination = fs::known_link(&link).into_result()?;
+            let is_k3s_plugin =
+                destination.is_some_and(|to| to.starts_with(&data) && to.ends_with("bin/cni"));
+            if is_k3s_plugin && fs::known_metadata(&plugin).into_result()?.is_some() {
                 fs::link_atomic(&plugin, &link)?;
             }
         }

@@ -17,7 +17,8 @@ pub(super) fn read(deployment: &Deployment) -> Pings {
     let Some(container) = deployment.first_container() else { return Pings::Users };
     let find = |name: &str| container.env.iter().find(|variable| variable.name == name);
 
-    if deployment.metadata.annotation(FAST_FAILOVER).is_some() {
+    let was_set_by_muster = deployment.metadata.annotation(FAST_FAILOVER).is_some();
+    if was_set_by_muster {
         let is_unchanged =
             |(name, value)| find(name).is_some_and(|found| found.value.as_deref() == Some(value));
         return if VARIABLES.into_iter().all(is_unchanged) { Pings::Short } else { Pings::Users };

@@ -96,8 +96,9 @@ impl TraefikValues {
             Author::K3s | Author::User => self.has_secret,
             // The user has added values, which may have turned the Deployment into a DaemonSet.
             Author::Both => !is_deployed,
-            // A missing Deployment proves nothing, because Helm may be reinstalling it, so only a foreign chart
-            // counts. A reference without the Secret is ignored, because a user's tool may keep putting it back.
+            // The values are stray once the user has replaced k3s's chart. A missing Deployment is not enough, because
+            // Helm may be reinstalling it. Without the Secret nothing is removed, because a user's tool may keep
+            // restoring the chart's reference to it.
             Author::Muster => self.has_secret && !self.is_from_k3s(),
             Author::OlderMuster => !self.is_from_k3s(),
         }
@@ -105,16 +106,18 @@ impl TraefikValues {
 
     /// Who has configured Traefik: a `HelmChartConfig` is the user's, and a reference to the Secret is Muster's.
     pub(super) fn find_author(&self) -> Author {
-        match (self.config.is_none(), self.names_secret()) {
-            _ if self.find_old_config().is_some() => Author::OlderMuster,
-            (true, true) => Author::Muster,
-            (true, false) => Author::K3s,
-            (false, true) => Author::Both,
-            (false, false) => Author::User,
+        if self.find_old_config().is_some() {
+            return Author::OlderMuster;
+        }
+        match &self.config {
+            None if self.refers_to_secret() => Author::Muster,
+            None => Author::K3s,
+            Some(_) if self.refers_to_secret() => Author::Both,
+            Some(_) => Author::User,
         }
     }
 
-    fn names_secret(&self) -> bool {
+    fn refers_to_secret(&self) -> bool {
         self.chart.spec.values_secrets.iter().flatten().any(ValuesSecret::is_musters)
     }
 
@@ -123,7 +126,7 @@ impl TraefikValues {
     }
 
     /// The `HelmChartConfig`, if Muster 0.5.0 wrote it and nobody has changed it. A user may have applied the same
-    /// text, so its only field manager must be `unknown`, as which that version appears.
+    /// text, so the only field manager must be `unknown`, which is that version's name there.
     fn find_old_config(&self) -> Option<&HelmObject> {
         self.config.as_ref().filter(|Object { metadata, spec, .. }| {
             spec.values_content == Some(OLD_TRAEFIK_VALUES.concat())
@@ -135,11 +138,11 @@ impl TraefikValues {
 
     /// Adds or removes the chart's reference to the Secret. The patch fails if the chart has changed since it was
     /// read.
-    fn build_patch(&self, names_secret: bool) -> Value {
+    fn build_patch(&self, refers_to_secret: bool) -> Value {
         // With `ignoreUpdates`, Helm also runs if somebody has deleted the Secret.
-        let own = json!({ "name": SECRET, "keys": [KEY], "ignoreUpdates": true });
+        let reference = json!({ "name": SECRET, "keys": [KEY], "ignoreUpdates": true });
         let others = self.list_other_secrets().map(|secret| json!(secret));
-        let secrets: Vec<Value> = names_secret.then_some(own).into_iter().chain(others).collect();
+        let secrets: Vec<Value> = refers_to_secret.then_some(reference).into_iter().chain(others).collect();
 
         json!({
             "metadata": { "resourceVersion": self.chart.metadata.resource_version },
@@ -184,13 +187,14 @@ impl KubeApi<'_> {
         }
 
         // Validate strictly, so that a k3s that does not know `valuesSecrets` fails instead of dropping the field.
-        let strictly = format!("{CHART}?fieldValidation=Strict");
-        self.put(WriteMode::Merge, &strictly, &found.build_patch(true), WHAT).await?;
+        let strict_url = format!("{CHART}?fieldValidation=Strict");
+        let refers_to_secret = true;
+        self.put(WriteMode::Merge, &strict_url, &found.build_patch(refers_to_secret), WHAT).await?;
         self.delete_old_config(found).await
     }
 
-    /// Removes Muster's values. The reference outlasts the Secret, so that after a crash it shows the unfinished
-    /// work.
+    /// Removes Muster's values. The chart's reference is removed after the Secret, so that after a crash the
+    /// reference shows that the removal is unfinished.
     pub(super) async fn remove_traefik_values(&self, found: &TraefikValues) -> Result<(), KubeError> {
         let secret: Option<Object<IgnoredAny, IgnoredAny, Managed>> =
             self.find_object(&format!("{SECRETS}/{SECRET}")).await?;
@@ -198,8 +202,9 @@ impl KubeApi<'_> {
             self.delete_unchanged(SECRETS, &secret.metadata).await?;
         }
 
-        if found.names_secret() {
-            self.put(WriteMode::Merge, CHART, &found.build_patch(false), WHAT).await?;
+        if found.refers_to_secret() {
+            let refers_to_secret = false;
+            self.put(WriteMode::Merge, CHART, &found.build_patch(refers_to_secret), WHAT).await?;
         }
         self.delete_old_config(found).await
     }
@@ -271,7 +276,11 @@ mod tests {
     fn values_are_stray_if_the_chart_does_not_name_them_or_is_the_users() {
         let of_k3s = |names: &[&str], config| {
             let mut values = with_secrets(names, config);
-            values.chart.metadata.annotations.insert(super::super::MANIFEST.into(), "traefik".into());
+            values
+                .chart
+                .metadata
+                .annotations
+                .insert(super::super::MANIFEST_ANNOTATION.into(), "traefik".into());
             values
         };
 

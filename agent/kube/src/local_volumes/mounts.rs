@@ -36,16 +36,17 @@ impl FailedMount {
 
 /// Whether a pod has mounted its volumes. A sandbox proves it, because the kubelet creates that only afterwards.
 pub(super) fn has_mounted(pod: &Pod) -> bool {
-    let has_sandbox =
-        pod.status.conditions.find("PodReadyToStartContainers").is_some_and(|one| one.status == "True");
+    let sandbox_condition = pod.status.conditions.find("PodReadyToStartContainers");
+    let has_sandbox = sandbox_condition.is_some_and(|condition| condition.status == "True");
     has_sandbox || pod.status.container_statuses.iter().any(|container| container.state.running.is_some())
 }
 
-/// Whether a pod waits for the volume's missing directory. An event is not enough: it outlives its cause by an
-/// hour.
+/// Whether a pod waits for the volume's missing directory. An event alone is no proof, because it
+/// outlives its cause by an hour.
 pub(super) fn waits_for_directory(pod: &Pod, volume: &str, failures: &[FailedMount]) -> bool {
-    let mut its_own = failures.iter().filter(|failure| failure.pod.uid.as_ref() == Some(&pod.metadata.uid));
-    !has_mounted(pod) && its_own.any(|failure| failure.misses_directory_of(volume))
+    let mut pod_failures =
+        failures.iter().filter(|failure| failure.pod.uid.as_ref() == Some(&pod.metadata.uid));
+    !has_mounted(pod) && pod_failures.any(|failure| failure.misses_directory_of(volume))
 }
 
 impl KubeReader<'_> {
@@ -67,8 +68,7 @@ impl KubeReader<'_> {
         if claims.is_empty() {
             return Ok(());
         }
-        // Go on without events if they cannot be read, because a terminating machine still needs the list of
-        // claims.
+        // If the events cannot be read, go on, because a terminating machine still needs the list of claims.
         let failures = self.list_failed_mounts().await.unwrap_or_else(|error| {
             tracing::warn!(error = %chain(&error), "volumes without their directory cannot be reported");
             Vec::new()
@@ -90,7 +90,8 @@ impl KubeReader<'_> {
 fn judge_directory(claim: &mut LocalClaim, users: &[Pod], failures: &[FailedMount]) {
     claim.lacks_directory = users.iter().any(|pod| waits_for_directory(pod, &claim.volume, failures));
 
-    // A pod has mounted the directory, so this is the same machine, which has only registered its Node again.
+    // A volume that is older than its Node suggests that the machine was replaced. But if a pod has mounted a
+    // directory that the kubelet would not create, it is the same machine, which has only registered again.
     if !claim.creates_directory && users.iter().any(has_mounted) {
         claim.predates_node = false;
     }

@@ -1,5 +1,5 @@
-//! Moves a PersistentVolumeClaim to another node, to which an operator has copied the directory of its local
-//! volume.
+//! Moves ("rebinds") a PersistentVolumeClaim to another node, to which an operator has copied the directory of its
+//! local volume. Before a Node is deleted, similar steps change the type of its `hostPath` volumes to `Directory`.
 //!
 //! The node affinity of a PersistentVolume cannot change, so the volume is replaced by one of the same name. The claim
 //! is never touched: Kubernetes calls it `Lost` for a moment, and then binds it again.
@@ -33,7 +33,7 @@ use crate::{KubeApi, KubeError, KubeReader, NodeInfo};
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 /// The key of the ConfigMap's label, and of its annotation that names the claim.
 const REBIND: &str = "muster.internal/rebind";
-const POLICY: &str = "persistentVolumeReclaimPolicy";
+const RECLAIM_POLICY: &str = "persistentVolumeReclaimPolicy";
 const SELECTED_NODE: &str = "local.path.provisioner/selected-node";
 /// Kubernetes looks at a lost claim every 15 seconds.
 const BINDING_TIMEOUT_SECONDS: u32 = 90;
@@ -48,18 +48,17 @@ pub struct Rebind {
     claim: String,
     claim_uid: String,
     volume_name: String,
-    /// The whole object, with fields that Muster does not know, and the reclaim policy from before any
-    /// interruption.
+    /// Raw JSON, so that no field is lost. It has the original reclaim policy, even after an interrupted attempt.
     volume: Value,
     /// `None` if an interrupted attempt has deleted the volume.
     volume_uid: Option<String>,
 }
 
-fn name_config_map(volume: &str) -> String {
+fn config_map_name(volume: &str) -> String {
     format!("muster-rebind-{volume}")
 }
 
-fn locate_claim(namespace: &str, claim: &str) -> String {
+fn claim_path(namespace: &str, claim: &str) -> String {
     format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}")
 }
 
@@ -82,21 +81,24 @@ impl KubeReader<'_> {
     }
 
     pub async fn plan_rebind(&self, namespace: &str, name: &str) -> anyhow::Result<Rebind> {
-        let claim: Option<VolumeClaim> = self.find_object(&locate_claim(namespace, name)).await?;
+        let claim: Option<VolumeClaim> = self.find_object(&claim_path(namespace, name)).await?;
         let claim = claim.filter(|claim| !claim.metadata.is_deleted()).with_context(|| {
             format!("there is no claim {namespace}/{name}, or it is being deleted. See: kubectl get pvc -A")
         })?;
         let volume_name = claim.spec.volume_name.clone().context("the claim has no volume yet")?;
 
-        let present: Option<Value> = self.find_object(&format!("{VOLUMES}/{volume_name}")).await?;
+        let stored_volume: Option<Value> = self.find_object(&format!("{VOLUMES}/{volume_name}")).await?;
         let saved = self.find_saved_volume(&volume_name).await?;
-        let mut whole =
-            present.clone().or(saved.clone()).with_context(|| format!("its volume {volume_name} is gone"))?;
+        let mut raw_volume = stored_volume
+            .clone()
+            .or(saved.clone())
+            .with_context(|| format!("its volume {volume_name} is gone"))?;
+        // An interrupted attempt may have changed the policy to `Retain`.
         if let Some(saved) = &saved {
-            whole["spec"][POLICY] = saved["spec"][POLICY].clone();
+            raw_volume["spec"][RECLAIM_POLICY] = saved["spec"][RECLAIM_POLICY].clone();
         }
 
-        let volume = Volume::deserialize(&whole).context("its volume cannot be read")?;
+        let volume = Volume::deserialize(&raw_volume).context("its volume cannot be read")?;
         ensure!(volume.is_bound_to(&claim), "the volume {volume_name} is not bound to this claim");
         ensure!(
             volume.metadata.annotation(REPLACEMENT).is_none(),
@@ -114,13 +116,13 @@ impl KubeReader<'_> {
             claim: name.to_owned(),
             claim_uid: claim.metadata.uid,
             volume_name,
-            volume: whole,
-            volume_uid: present.map(|_| volume.metadata.uid),
+            volume: raw_volume,
+            volume_uid: stored_volume.is_some().then_some(volume.metadata.uid),
         })
     }
 
     async fn find_saved_volume(&self, volume: &str) -> anyhow::Result<Option<Value>> {
-        let path = format!("{CONFIG_MAPS}/{}", name_config_map(volume));
+        let path = format!("{CONFIG_MAPS}/{}", config_map_name(volume));
         let Some(saved) = self.find_object::<DataObject>(&path).await? else { return Ok(None) };
 
         let text = saved.data.get("volume").map_or("", String::as_str);
@@ -168,10 +170,10 @@ impl KubeApi<'_> {
         // No pod can start without the volume, but one may have started since the first check.
         self.refuse_writers(plan, &target.name, live).await?;
         self.delete_pods_without_volume(plan).await?;
-        self.put(WriteMode::Create, VOLUMES, &build_volume(&plan.volume, target), "the new volume").await?;
+        self.put(WriteMode::Create, VOLUMES, &copy_for_node(&plan.volume, target), "the new volume").await?;
 
         self.await_binding(plan).await?;
-        let policy = json!({ "spec": { POLICY: plan.volume["spec"][POLICY] } });
+        let policy = json!({ "spec": { RECLAIM_POLICY: plan.volume["spec"][RECLAIM_POLICY] } });
         let volume_path = format!("{VOLUMES}/{}", plan.volume_name);
         self.put(WriteMode::Merge, &volume_path, &policy, "the volume's reclaim policy").await?;
         self.delete_saved_volume(plan).await
@@ -197,10 +199,12 @@ impl KubeApi<'_> {
     async fn require_directory(&self, volume: &Volume, node: &str) -> anyhow::Result<()> {
         // Only provisioned volumes are changed, because an operator who creates one by hand has chosen its type.
         let is_provisioned =
-            volume.metadata.annotation(PROVISIONER).is_some_and(|by| by.contains("local-path"));
+            volume.metadata.annotation(PROVISIONER).is_some_and(|name| name.contains("local-path"));
         let Some((namespace, claim)) = volume.claim() else { return Ok(()) };
         let is_here = list_pins(volume).any(|pin| pin.value == node);
-        if !is_provisioned || !is_here || !volume.creates_directory() || !volume.status.is_bound() {
+        let needs_change =
+            is_provisioned && is_here && volume.creates_directory() && volume.status.is_bound();
+        if !needs_change {
             return Ok(());
         }
 
@@ -212,17 +216,16 @@ impl KubeApi<'_> {
     }
 
     async fn delete_saved_volume(&self, plan: &Rebind) -> anyhow::Result<()> {
-        let saved_path = format!("{CONFIG_MAPS}/{}", name_config_map(&plan.volume_name));
+        let saved_path = format!("{CONFIG_MAPS}/{}", config_map_name(&plan.volume_name));
         if let Some(saved) = self.find_object::<Object>(&saved_path).await? {
             self.delete(&saved_path, &saved.metadata.uid, "the deletion of the ConfigMap").await?;
         }
         Ok(())
     }
 
-    /// Saves the volume in a ConfigMap. Saved on the claim, it would let the claim's owner choose the new
-    /// directory.
+    /// Saves the volume in a ConfigMap, and not on the claim, whose owner could edit it to mount any directory.
     async fn save_volume(&self, plan: &Rebind) -> Result<(), KubeError> {
-        let name = name_config_map(&plan.volume_name);
+        let name = config_map_name(&plan.volume_name);
         let claim = format!("{}/{}", plan.namespace, plan.claim);
         let saved = json!({
             "apiVersion": "v1", "kind": "ConfigMap",
@@ -243,7 +246,7 @@ impl KubeApi<'_> {
         let Some(uid) = &plan.volume_uid else { return Ok(()) };
         let path = &format!("{VOLUMES}/{}", plan.volume_name);
         let what = "the deletion of the old volume";
-        let retain = json!({ "metadata": { "uid": uid }, "spec": { POLICY: "Retain" } });
+        let retain = json!({ "metadata": { "uid": uid }, "spec": { RECLAIM_POLICY: "Retain" } });
         self.put(WriteMode::Merge, path, &retain, what).await?;
         self.delete(path, uid, what).await?;
 
@@ -270,7 +273,7 @@ impl KubeApi<'_> {
         for _ in 0..BINDING_TIMEOUT_SECONDS {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let claim: Option<VolumeClaim> =
-                self.find_object(&locate_claim(&plan.namespace, &plan.claim)).await?;
+                self.find_object(&claim_path(&plan.namespace, &plan.claim)).await?;
             let claim =
                 claim.filter(|claim| claim.metadata.uid == plan.claim_uid && !claim.metadata.is_deleted());
             if claim.context("the claim was deleted meanwhile, and its data is kept")?.status.is_bound() {
@@ -281,6 +284,7 @@ impl KubeApi<'_> {
     }
 }
 
+/// A copy of a volume that can be created anew. A `hostPath` in it requires its directory to exist.
 fn copy_volume(old: &Value) -> Value {
     let mut volume = json!({ "apiVersion": "v1", "kind": "PersistentVolume", "spec": old["spec"] });
     for field in ["name", "labels", "annotations", "ownerReferences"] {
@@ -293,7 +297,7 @@ fn copy_volume(old: &Value) -> Value {
     volume
 }
 
-fn build_volume(old: &Value, node: &NodeInfo) -> Value {
+fn copy_for_node(old: &Value, node: &NodeInfo) -> Value {
     let mut volume = copy_volume(old);
     if let Some(annotations) = volume["metadata"]["annotations"].as_object_mut() {
         // Drop the old machine's instance ID. The servers record the new one later.
@@ -307,6 +311,6 @@ fn build_volume(old: &Value, node: &NodeInfo) -> Value {
     let term = json!({ "matchExpressions": [{ "key": HOSTNAME, "operator": "In", "values": [hostname] }] });
     let spec = &mut volume["spec"];
     spec["nodeAffinity"] = json!({ "required": { "nodeSelectorTerms": [term] } });
-    spec[POLICY] = json!("Retain");
+    spec[RECLAIM_POLICY] = json!("Retain");
     volume
 }

@@ -54,11 +54,11 @@ impl Toleration {
 }
 
 impl Scheduling {
-    /// Whether the pod may stay on a Node with this taint. A toleration with a time limit only delays the
-    /// eviction.
+    /// Whether the pod may stay on a Node with this taint. A time-limited toleration only delays the eviction.
     pub fn tolerates(&self, taint: &Taint) -> bool {
-        taint.effect == PREFER_NO_SCHEDULE
-            || self.tolerations.iter().any(|one| one.matches(taint) && one.toleration_seconds.is_none())
+        let is_permanent_match =
+            |toleration: &Toleration| toleration.matches(taint) && toleration.toleration_seconds.is_none();
+        taint.effect == PREFER_NO_SCHEDULE || self.tolerations.iter().any(is_permanent_match)
     }
 
     /// Whether the scheduler may use this Node. Resources and the affinity to other pods are not checked.
@@ -73,7 +73,8 @@ impl Scheduling {
         let labels = &node.metadata.labels;
         // A term with `matchFields` pins the pod to one Node by name, and counts as not met.
         let is_met = |term: &NodeTerm| {
-            term.match_fields.is_empty() && term.match_expressions.iter().all(|one| one.holds(labels))
+            term.match_fields.is_empty()
+                && term.match_expressions.iter().all(|requirement| requirement.holds(labels))
         };
         let required = self.affinity.node_affinity.required.as_ref();
 

@@ -42,6 +42,6 @@ impl Requirement {
 
 impl LabelSelector {
     pub fn selects(&self, labels: &Labels) -> bool {
-        has_labels(labels, &self.match_labels) && self.match_expressions.iter().all(|one| one.holds(labels))
+        has_labels(labels, &self.match_labels) && self.match_expressions.iter().all(|rule| rule.holds(labels))
     }
 }

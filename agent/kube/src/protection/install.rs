@@ -1,6 +1,9 @@
 //! Installs the admission policy that keeps k3s agents from writing orders (labels and annotations that make
 //! Muster act) on Nodes. Several servers may do this at once, and any of them may stop halfway.
 //!
+//! The policy is first stored at the stage "pending". It is marked as "in force" only after the orders from the time
+//! without it, which may be forged, have been removed.
+//!
 //! ```text
 //! policy (pending) --> binding --> enforced --> earlier orders removed --> policy (in force)
 //! ```
@@ -22,19 +25,22 @@ pub const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmi
 const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
 const ENFORCEMENT_ATTEMPTS: usize = 30;
 
-struct Stored {
+struct StoredPolicy {
     policy: Option<Value>,
     binding: Option<Value>,
 }
 
-impl Stored {
+impl StoredPolicy {
     fn is_bound(&self) -> bool {
         self.binding.as_ref().is_some_and(|binding| contains(&binding["spec"], &build_binding()["spec"]))
     }
 
     /// The stage of the stored policy. `None` if the policy or its binding is missing, or somebody has changed it.
     fn stage(&self) -> Option<Stage> {
-        let policy = self.policy.as_ref().filter(|_| self.is_bound())?;
+        let policy = self.policy.as_ref()?;
+        if !self.is_bound() {
+            return None;
+        }
         Stage::ALL.into_iter().find(|stage| contains(&policy["spec"], &build_policy(*stage)["spec"]))
     }
 }
@@ -45,12 +51,12 @@ impl KubeReader<'_> {
         Ok(self.read_policy().await?.stage() == Some(Stage::InForce))
     }
 
-    /// Reads the policy before its binding, so that the policy's version also protects a write based on the
-    /// binding.
-    async fn read_policy(&self) -> Result<Stored, KubeError> {
+    /// Reads the policy before its binding. If another server writes both in between, the policy's version is then
+    /// outdated, so a write of the policy that is based on this reading fails.
+    async fn read_policy(&self) -> Result<StoredPolicy, KubeError> {
         let policy = self.find_object(&format!("{POLICIES}/{NAME}")).await?;
         let binding = self.find_object(&format!("{BINDINGS}/{NAME}")).await?;
-        Ok(Stored { policy, binding })
+        Ok(StoredPolicy { policy, binding })
     }
 }
 
@@ -61,6 +67,7 @@ impl KubeApi<'_> {
         if stored.stage().is_none() {
             match self.store(POLICIES, build_policy(Stage::Pending), stored.policy.as_ref()).await {
                 Ok(true) => {}
+                // Another server was faster, and continues the installation.
                 Ok(false) => return Ok(()),
                 Err(KubeError::Status { status: 404, .. }) => {
                     bail!("this Kubernetes has no ValidatingAdmissionPolicy. Upgrade k3s to v1.30 or later")
@@ -74,8 +81,7 @@ impl KubeApi<'_> {
         }
         self.await_enforcement(own_node).await?;
 
-        // Read the policy last: if it is still pending then, no order read here has ever been trusted, so all may
-        // go.
+        // Read the policy last. If it is still pending, no order read before was ever trusted, so all can be removed.
         let nodes = self.nodes_as_written("").await?;
         let removals = self.read_removals().await?;
         let stored = self.read_policy().await?;
@@ -99,10 +105,10 @@ impl KubeApi<'_> {
         &self,
         collection: &str,
         mut object: Value,
-        over: Option<&Value>,
+        previous: Option<&Value>,
     ) -> Result<bool, KubeError> {
         let what = format!("the admission policy {NAME}");
-        let written = match over {
+        let written = match previous {
             None => self.put(WriteMode::Create, collection, &object, &what).await,
             Some(stored) => {
                 object["metadata"]["resourceVersion"] = stored["metadata"]["resourceVersion"].clone();
@@ -130,8 +136,8 @@ impl KubeApi<'_> {
         )
     }
 
-    /// Empties the list of removed machines, which may be forged. The servers then restore the entries in their
-    /// files.
+    /// Empties the list of removed machines, which may be forged. The servers then add the real entries
+    /// again, from the copies on their disks.
     async fn clear_unprotected_removals(&self, listed: &ListedRemovals) -> Result<(), KubeError> {
         if listed.removals.0.is_empty() && listed.unreadable.is_empty() {
             return Ok(());
@@ -169,5 +175,6 @@ impl KubeApi<'_> {
 /// annotation is safe, because a server writes its own again.
 fn names_other_member(node: &NodeInfo) -> bool {
     let Some(member) = &node.etcd_name else { return false };
+    // k3s names a member `NODE-SUFFIX`.
     member.rsplit_once('-').is_none_or(|(host, _)| host != node.name)
 }

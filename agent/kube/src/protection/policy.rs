@@ -27,8 +27,8 @@ impl Stage {
     }
 }
 
-/// The requests that the policy checks. An administrator's real ones for Nodes are exempt, so no bug locks one
-/// out.
+/// The requests that the policy checks. An administrator's requests for Nodes are exempt unless they are dry runs,
+/// so that a bug in the policy cannot lock the administrator out.
 const SUBJECTS: &str = "request.dryRun
   || request.resource.resource == 'configmaps'
   || request.userInfo.username == 'system:k3s-controller'
@@ -173,7 +173,8 @@ pub(super) fn contains(stored: &Value, wanted: &Value) -> bool {
     match (stored, wanted) {
         (_, Value::Object(fields)) => fields.iter().all(|(key, field)| contains(&stored[key], field)),
         (Value::Array(stored), Value::Array(wanted)) => {
-            stored.len() == wanted.len() && stored.iter().zip(wanted).all(|(one, other)| contains(one, other))
+            stored.len() == wanted.len()
+                && stored.iter().zip(wanted).all(|(stored, wanted)| contains(stored, wanted))
         }
         _ => stored == wanted,
     }

@@ -8,15 +8,14 @@ use super::{Decision, Kind};
 /// The `previous` hash of the first line.
 pub const START: &str = "0000000000000000000000000000000000000000000000000000000000000000";
 
-/// The rule of the line with which a file continues an older one.
+/// The `rule` of the first line after a rotation of the file.
 pub const ROTATED: &str = "log-rotated";
 
-/// Length of a hash in characters.
-const HASH: usize = START.len();
+const HASH_LENGTH: usize = START.len();
 const BEFORE_HASH: &[u8] = b"{\"hash\":\"";
 const AFTER_HASH: &[u8] = b"\",";
 /// The offset at which a line's hashed content begins.
-const CONTENT: usize = BEFORE_HASH.len() + HASH + AFTER_HASH.len();
+const CONTENT_OFFSET: usize = BEFORE_HASH.len() + HASH_LENGTH + AFTER_HASH.len();
 
 /// One line, without its hash.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -43,7 +42,7 @@ struct ChainPosition {
 }
 
 impl ChainPosition {
-    fn entry(self) -> Entry {
+    fn into_placeholder(self) -> Entry {
         let detail = "a newer version wrote this line; muster log --output json shows it";
         let decision = Decision::new(Kind::Other, "", "", detail);
         Entry { previous: self.previous, n: self.n, unix_ms: 0, boot_seconds: 0.0, decision }
@@ -64,10 +63,11 @@ impl Default for Head {
     }
 }
 
-/// The line of an entry, with its line end, and its hash.
+/// Formats an entry as a line with a newline, and returns the chain's new head, too.
 pub fn line(entry: &Entry) -> Result<(String, Head), serde_json::Error> {
     let content = serde_json::to_string(entry)?;
     let hash = digest(content.as_bytes());
+    // Insert the hash as the first field, after the opening brace.
     let line = format!("{{\"hash\":\"{hash}\",{}\n", &content[1..]);
     Ok((line, Head { n: entry.n, hash }))
 }
@@ -80,29 +80,29 @@ pub enum LineError {
     Changed(Head),
 }
 
-/// Reads a line without its end.
+/// Parses a line, without its newline, and checks its hash.
 pub fn read(line: &[u8]) -> Result<(Entry, Head), LineError> {
-    let has_shape = line.len() > CONTENT
+    let has_shape = line.len() > CONTENT_OFFSET
         && line.starts_with(BEFORE_HASH)
-        && line[..CONTENT].ends_with(AFTER_HASH)
+        && line[..CONTENT_OFFSET].ends_with(AFTER_HASH)
         && line.ends_with(b"}");
     if !has_shape {
         return Err(LineError::NoLine);
     }
-    let hash = &line[BEFORE_HASH.len()..BEFORE_HASH.len() + HASH];
+    let hash = &line[BEFORE_HASH.len()..BEFORE_HASH.len() + HASH_LENGTH];
     let hash = std::str::from_utf8(hash).map_err(|_| LineError::NoLine)?.to_owned();
-    let content = [b"{", &line[CONTENT..]].concat();
-    let is_whole = digest(&content) == hash;
+    let content = [b"{", &line[CONTENT_OFFSET..]].concat();
+    let hash_matches = digest(&content) == hash;
     match serde_json::from_slice::<Entry>(&content) {
         Ok(entry) => {
             let head = Head { n: entry.n, hash };
-            if is_whole { Ok((entry, head)) } else { Err(LineError::Changed(head)) }
+            if hash_matches { Ok((entry, head)) } else { Err(LineError::Changed(head)) }
         }
         // The hash matches, so the line is not damaged: a newer version wrote it.
-        Err(_) if is_whole => {
-            let place: ChainPosition = serde_json::from_slice(&content).map_err(|_| LineError::NoLine)?;
-            let head = Head { n: place.n, hash };
-            Ok((place.entry(), head))
+        Err(_) if hash_matches => {
+            let position: ChainPosition = serde_json::from_slice(&content).map_err(|_| LineError::NoLine)?;
+            let head = Head { n: position.n, hash };
+            Ok((position.into_placeholder(), head))
         }
         Err(_) => Err(LineError::NoLine),
     }
@@ -120,12 +120,12 @@ pub struct Tail {
 /// Finds the last whole line in the last bytes of a file.
 pub fn tail(bytes: &[u8]) -> Tail {
     let mut end = bytes.len();
-    while let Some(at) = bytes[..end].iter().rposition(|&byte| byte == b'\n') {
-        let from = bytes[..at].iter().rposition(|&byte| byte == b'\n').map_or(0, |before| before + 1);
-        if let Ok((_, head)) = read(&bytes[from..at]) {
-            return Tail { head: Some(head), torn: bytes.len() - at - 1 };
+    while let Some(newline) = bytes[..end].iter().rposition(|&byte| byte == b'\n') {
+        let from = bytes[..newline].iter().rposition(|&byte| byte == b'\n').map_or(0, |before| before + 1);
+        if let Ok((_, head)) = read(&bytes[from..newline]) {
+            return Tail { head: Some(head), torn: bytes.len() - newline - 1 };
         }
-        end = at;
+        end = newline;
     }
     Tail { head: None, torn: bytes.len() }
 }
@@ -143,39 +143,41 @@ pub struct ChainFault {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CheckedLog {
     pub lines: u64,
+    /// The number of the first valid line.
     pub first: Option<u64>,
     pub head: Head,
     /// Bytes of a last line without a line end: it is being written, or a crash interrupted it. That is no
     /// fault, and the next start moves it to another file.
     pub torn: usize,
-    /// The faults, in order.
     pub faults: Vec<ChainFault>,
 }
 
-/// One file of a chain.
 #[derive(Debug, Clone, Copy)]
 pub struct ChainFile<'a> {
     pub name: &'a str,
     pub bytes: &'a [u8],
 }
 
-/// Checks a chain in one or two files, and passes every complete line and its entry to `each`.
+/// Checks a chain in one or two files, and passes every complete line and its entry to `visit`.
 pub fn walk(
     older: Option<ChainFile<'_>>,
     newer: ChainFile<'_>,
-    mut each: impl FnMut(&[u8], Entry),
+    mut visit: impl FnMut(&[u8], Entry),
 ) -> CheckedLog {
-    let mut walk = Walk { result: CheckedLog::default(), last: None, broken: false };
+    let mut walk =
+        Walk { result: CheckedLog::default(), last: None, follows_damage: false, is_first_file: true };
     if let Some(older) = older {
-        walk.part(older, true, &mut each);
+        walk.check_file(older, &mut visit);
+        walk.is_first_file = false;
+        // Only the newer file may end in an incomplete line.
         if walk.result.torn > 0 {
             let line = older.bytes.iter().filter(|&&byte| byte == b'\n').count() + 1;
-            walk.fault(older, line, "has no end".to_owned());
+            walk.add_fault(older, line, "has no end".to_owned());
             walk.result.torn = 0;
-            walk.broken = true;
+            walk.follows_damage = true;
         }
     }
-    walk.part(newer, older.is_none(), &mut each);
+    walk.check_file(newer, &mut visit);
     walk.result
 }
 
@@ -184,59 +186,68 @@ struct Walk {
     /// The previous line, if it could be read.
     last: Option<Head>,
     /// Whether the previous line was damaged, so that the next one cannot be checked against it.
-    broken: bool,
+    follows_damage: bool,
+    is_first_file: bool,
 }
 
 impl Walk {
-    fn fault(&mut self, part: ChainFile<'_>, line: usize, what: String) {
-        self.result.faults.push(ChainFault { file: part.name.to_owned(), line, what });
+    fn add_fault(&mut self, file: ChainFile<'_>, line: usize, what: String) {
+        self.result.faults.push(ChainFault { file: file.name.to_owned(), line, what });
     }
 
-    fn part(&mut self, part: ChainFile<'_>, first: bool, each: &mut impl FnMut(&[u8], Entry)) {
-        for (index, line) in part.bytes.split_inclusive(|&byte| byte == b'\n').enumerate() {
-            let number = index + 1;
+    fn check_file(&mut self, file: ChainFile<'_>, visit: &mut impl FnMut(&[u8], Entry)) {
+        for (index, line) in file.bytes.split_inclusive(|&byte| byte == b'\n').enumerate() {
+            let line_no = index + 1;
             let Some(whole) = line.strip_suffix(b"\n") else {
                 self.result.torn = line.len();
                 return;
             };
             match read(whole) {
                 Ok((entry, head)) => {
-                    // The older of two files may continue one that was deleted; a single file may not.
-                    let begins = first && index == 0;
-                    self.follows(part, number, begins, &entry);
-                    self.broken = false;
+                    self.check_link(file, line_no, &entry);
+                    self.follows_damage = false;
                     self.result.lines += 1;
                     self.result.first.get_or_insert(entry.n);
                     self.result.head = head.clone();
                     self.last = Some(head);
-                    each(whole, entry);
+                    visit(whole, entry);
                 }
                 Err(LineError::Changed(head)) => {
                     let n = head.n;
-                    self.fault(part, number, format!("(number {n}) was changed: it does not match its hash"));
+                    self.add_fault(
+                        file,
+                        line_no,
+                        format!("(number {n}) was changed: it does not match its hash"),
+                    );
                     self.last = Some(head);
-                    self.broken = false;
+                    self.follows_damage = false;
                 }
                 Err(LineError::NoLine) => {
-                    self.fault(part, number, "is damaged: it is not a valid log line".to_owned());
-                    self.broken = true;
+                    self.add_fault(file, line_no, "is damaged: it is not a valid log line".to_owned());
+                    self.follows_damage = true;
                 }
             }
         }
     }
 
-    /// Records a fault unless the entry continues the chain. `begins` is true for the very first line.
-    fn follows(&mut self, part: ChainFile<'_>, number: usize, begins: bool, entry: &Entry) {
+    /// Records a fault unless the entry continues the chain.
+    fn check_link(&mut self, file: ChainFile<'_>, line_no: usize, entry: &Entry) {
+        if self.follows_damage {
+            return;
+        }
         let Some(last) = &self.last else {
-            let from_start = entry.n == 1 && entry.previous == START;
-            let rotated = begins && part.name == super::files::OLDER && entry.decision.rule == ROTATED;
-            if !from_start && !rotated && !self.broken {
+            let starts_chain = entry.n == 1 && entry.previous == START;
+            let is_first_line = self.is_first_file && line_no == 1;
+            // The older of two files may continue a file that a rotation has deleted. A single file may not.
+            let continues_deleted_file =
+                is_first_line && file.name == super::files::OLDER && entry.decision.rule == ROTATED;
+            if !starts_chain && !continues_deleted_file {
                 let what = format!("has number {}: what came before it is missing", entry.n);
-                self.fault(part, number, what);
+                self.add_fault(file, line_no, what);
             }
             return;
         };
-        if self.broken || (entry.previous == last.hash && entry.n == last.n + 1) {
+        if entry.previous == last.hash && entry.n == last.n + 1 {
             return;
         }
         let missing = entry.n.saturating_sub(last.n + 1);
@@ -250,7 +261,7 @@ impl Walk {
                 entry.n - 1
             ),
         };
-        self.fault(part, number, what);
+        self.add_fault(file, line_no, what);
     }
 }
 

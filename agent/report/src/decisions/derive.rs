@@ -1,8 +1,8 @@
-//! Derives the lines of the decision log from changes of the ledger (this machine's state file), and from the
-//! report of each tick of the main loop. Pure.
+//! Derives the lines of the decision log from changes of the ledger, and from the report of each tick. Repeated
+//! lines are left out or rate-limited. Pure.
 //!
-//! A cluster is created by a Paxos-like vote. A ballot numbers one attempt, the certificate records the cluster
-//! that was agreed on, and an era counts how often the machines have started over.
+//! A cluster is created by a Paxos-like vote. A ballot numbers one attempt, and the ledger's `register` holds this
+//! machine's promise and vote.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,12 +17,12 @@ use muster_core::types::{Instant, NodeId, Phase, Rule};
 use super::{Decision, Kind};
 
 /// The decisions in a commit of the ledger: `new` is on the disk, `old` was there before.
-pub fn of_record(own: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
-    let mut made = Vec::new();
-    if let Some(annulment) = new.annulment.as_ref().filter(|_| old.annulment != new.annulment) {
-        let kind = if annulment.by == *own { Kind::Operator } else { Kind::Verdict };
+pub fn of_record(own_id: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
+    let mut decisions = Vec::new();
+    if let Some(annulment) = value_if_changed(&old.annulment, &new.annulment) {
+        let kind = if annulment.by == *own_id { Kind::Operator } else { Kind::Verdict };
         let cluster = annulment.cluster_id.as_ref().map_or("none known", |cluster| cluster.as_str());
-        made.push(
+        decisions.push(
             Decision::new(
                 kind,
                 format!("era {}", annulment.era),
@@ -34,20 +34,16 @@ pub fn of_record(own: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
             .on(format!("era now: {}", new.era)),
         );
     }
-    if let Some(promised) =
-        new.register.promised.as_ref().filter(|_| old.register.promised != new.register.promised)
-    {
+    if let Some(promised) = value_if_changed(&old.register.promised, &new.register.promised) {
         let detail = format!("this machine ignores earlier attempts in era {}", new.era);
-        made.push(Decision::new(Kind::Vote, ballot(promised), "promised", detail));
+        decisions.push(Decision::new(Kind::Vote, ballot(promised), "promised", detail));
     }
-    if let Some(vote) =
-        new.register.accepted.as_ref().filter(|_| old.register.accepted != new.register.accepted)
-    {
+    if let Some(vote) = value_if_changed(&old.register.accepted, &new.register.accepted) {
         let vote_for = certificate(Kind::Vote, "voted", &vote.certificate);
-        made.push(Decision { subject: ballot(&vote.ballot), ..vote_for });
+        decisions.push(Decision { subject: ballot(&vote.ballot), ..vote_for });
     }
-    if let Some(proposal) = new.proposal.as_ref().filter(|_| old.proposal != new.proposal) {
-        made.push(match &proposal.certificate {
+    if let Some(proposal) = value_if_changed(&old.proposal, &new.proposal) {
+        decisions.push(match &proposal.certificate {
             None => {
                 let detail = format!("this machine asks for a turn to create the cluster in era {}", new.era);
                 Decision::new(Kind::Vote, ballot(&proposal.ballot), "nominated", detail)
@@ -60,12 +56,12 @@ pub fn of_record(own: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
     }
     match (&old.certificate, &new.certificate) {
         (old, Some(new)) if old.as_ref() != Some(new) => {
-            made.push(certificate(Kind::Verdict, Rule::CertificateStored.name(), new));
+            decisions.push(certificate(Kind::Verdict, Rule::CertificateStored.name(), new));
         }
-        (Some(gone), None) => made.push(certificate(Kind::Verdict, "certificate-dropped", gone)),
+        (Some(gone), None) => decisions.push(certificate(Kind::Verdict, "certificate-dropped", gone)),
         _ => {}
     }
-    if let Some(pause) = new.pause.as_ref().filter(|_| old.pause != new.pause) {
+    if let Some(pause) = value_if_changed(&old.pause, &new.pause) {
         let (kind, rule, detail) = match pause.over {
             _ if pause.is_resume() => (Kind::Operator, "resumed", "muster resume".to_owned()),
             true => (Kind::Verdict, "pause-over", "the time of the pause is over here".to_owned()),
@@ -75,27 +71,32 @@ pub fn of_record(own: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
                 (Kind::Operator, Rule::Paused.name(), muster_core::types::brief(&detail))
             }
         };
-        made.push(Decision::new(kind, "cluster", rule, detail).on(format!("requested on {}", pause.by)));
+        decisions.push(Decision::new(kind, "cluster", rule, detail).on(format!("requested on {}", pause.by)));
     }
     if old.data != new.data {
-        made.push(
-            data(&old.data, &new.data).on(format!("directories moved aside so far: {}", new.discarded)),
+        decisions.push(
+            of_data_change(&old.data, &new.data)
+                .on(format!("directories moved aside so far: {}", new.discarded)),
         );
     }
     if new.served && !old.served {
         let detail = "it serves for the first time under this certificate: what is missing from now on is a degradation";
-        made.push(Decision::new(Kind::Verdict, "this node", "served", detail));
+        decisions.push(Decision::new(Kind::Verdict, "this node", "served", detail));
     }
-    made
+    decisions
+}
+
+fn value_if_changed<'a, T: PartialEq>(old: &Option<T>, new: &'a Option<T>) -> Option<&'a T> {
+    if old == new { None } else { new.as_ref() }
 }
 
 /// The first line after a start of Muster. It sums up the ledger, in case a crash kept earlier lines from the log.
-pub fn of_start(own: &NodeId, name: &str, record: &Record) -> Decision {
+pub fn of_start(own_id: &NodeId, name: &str, record: &Record) -> Decision {
     let version = env!("CARGO_PKG_VERSION");
-    let (_, data) = data_words(&record.data);
+    let (_, data) = describe_data(&record.data);
     let vote = record.register.accepted.as_ref();
     let mut line =
-        Decision::new(Kind::Phase, name, "agent-started", format!("version {version}, identity {own}"))
+        Decision::new(Kind::Phase, name, "agent-started", format!("version {version}, identity {own_id}"))
             .on(format!("era {}, generation {}", record.era, record.generation))
             .on(format!("k3s data: {data}"))
             .on(format!(
@@ -121,7 +122,7 @@ fn certificate(kind: Kind, rule: &str, about: &Certificate) -> Decision {
         .on(format!("CA {}", about.ca_hash))
 }
 
-fn role(role: Role) -> &'static str {
+fn role_name(role: Role) -> &'static str {
     match role {
         Role::Undecided => "undecided",
         Role::Unknown => "unknown",
@@ -130,20 +131,21 @@ fn role(role: Role) -> &'static str {
     }
 }
 
-fn data_words(data: &Data) -> (&'static str, String) {
+/// The rule and the text for the state of k3s's data.
+fn describe_data(data: &Data) -> (&'static str, String) {
     match data {
         Data::None => ("data-none", "none of ours".to_owned()),
-        Data::Provisional { ballot: under, restores: None } => {
-            ("data-provisional", format!("provisional, {}", ballot(under)))
+        Data::Provisional { ballot: attempt, restores: None } => {
+            ("data-provisional", format!("provisional, {}", ballot(attempt)))
         }
-        Data::Provisional { ballot: under, restores: Some(backup) } => {
-            ("data-provisional", format!("provisional, {}, from backup {backup}", ballot(under)))
+        Data::Provisional { ballot: attempt, restores: Some(backup) } => {
+            ("data-provisional", format!("provisional, {}, from backup {backup}", ballot(attempt)))
         }
-        Data::Joining { role: as_what, cluster } => {
-            ("data-joining", format!("{} on its way into cluster {cluster}", role(*as_what)))
+        Data::Joining { role, cluster } => {
+            ("data-joining", format!("{} on its way into cluster {cluster}", role_name(*role)))
         }
-        Data::Member { role: as_what, cluster } => {
-            ("data-member", format!("{} of cluster {cluster}", role(*as_what)))
+        Data::Member { role, cluster } => {
+            ("data-member", format!("{} of cluster {cluster}", role_name(*role)))
         }
         Data::Recovering { cluster, number, attempt, step } => (
             "data-recovering",
@@ -153,14 +155,14 @@ fn data_words(data: &Data) -> (&'static str, String) {
     }
 }
 
-fn data(old: &Data, new: &Data) -> Decision {
-    let (rule, detail) = data_words(new);
+fn of_data_change(old: &Data, new: &Data) -> Decision {
+    let (rule, detail) = describe_data(new);
     let kind = if matches!(new, Data::Discarding { .. } | Data::Recovering { .. }) {
         Kind::Remedy
     } else {
         Kind::Verdict
     };
-    Decision::new(kind, "k3s data", rule, detail).on(format!("before: {}", data_words(old).1))
+    Decision::new(kind, "k3s data", rule, detail).on(format!("before: {}", describe_data(old).1))
 }
 
 /// Remembers the logged decisions, so that a node that retries every second does not log every second.
@@ -168,28 +170,27 @@ fn data(old: &Data, new: &Data) -> Decision {
 pub struct DecisionFilter {
     phase: Option<Phase>,
     rule: Option<Cow<'static, str>>,
-    /// The last failed or refused steps, by their subject, with the logged text.
+    /// The logged outcome of each step that failed or was refused in the last tick, by the step's `key`.
     outcomes: BTreeMap<String, String>,
-    /// The `UNDONE` reasons of the last tick.
-    undone: BTreeSet<Cow<'static, str>>,
-    /// When each pair of phase and reason was last logged.
-    lately: BTreeMap<(Phase, Cow<'static, str>), Instant>,
-    /// How many repeated changes count against `MOST_CHANGES`, and when that count next drops by one.
-    logged: u32,
-    forgets_at: Instant,
+    /// The `BLOCKED_REPAIR_RULES` reasons of the last tick.
+    blocked_repairs: BTreeSet<Cow<'static, str>>,
+    state_logged_at: BTreeMap<(Phase, Cow<'static, str>), Instant>,
+    /// A leaky bucket: how many repeats count against `MAX_REPEATS`, and when that count next drops by one.
+    repeat_count: u32,
+    next_leak_at: Instant,
     /// Changes that were left out since the last logged one.
     left_out: u64,
 }
 
 /// The burst limit for logging a change of phase or reason that was already logged within a day. Beyond it, one is
 /// logged every [`REPEAT_INTERVAL`], so that a flapping node does not push important decisions out of the log.
-const MOST_CHANGES: u32 = 30;
+const MAX_REPEATS: u32 = 30;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1_200);
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Reasons why a repair of the cluster is held back. Each is logged when it appears, although it is never the
-/// node's first reason.
-const UNDONE: [Rule; 9] = [
+/// Reasons why a repair of the cluster is held back. Otherwise only a plan's first reason gets a line of its own,
+/// but each of these is logged when it appears further down.
+const BLOCKED_REPAIR_RULES: [Rule; 9] = [
     Rule::RemovalRefused,
     Rule::NoSpare,
     Rule::MemberWithoutNode,
@@ -204,7 +205,7 @@ const UNDONE: [Rule; 9] = [
 impl DecisionFilter {
     /// The line before an irreversible step; none for other steps, or for a repeated one.
     pub fn before(&self, act: &Act) -> Option<Decision> {
-        let (subject, rule, detail) = description(act)?;
+        let (subject, rule, detail) = describe_irreversible(act)?;
         if self.outcomes.contains_key(&key(act)) {
             return None;
         }
@@ -214,8 +215,15 @@ impl DecisionFilter {
     /// The lines to log after a tick: the results of irreversible steps, steps that were refused, and a change of
     /// the phase or of the first reason.
     pub fn after(&mut self, now: Instant, node: &str, report: &Report) -> Vec<Decision> {
-        let mut made = Vec::new();
-        let outcomes = std::mem::take(&mut self.outcomes);
+        let mut decisions = self.list_outcomes(node, report);
+        decisions.extend(self.list_blocked_repairs(now, node, report));
+        decisions.extend(self.find_state_change(now, node, report));
+        decisions
+    }
+
+    fn list_outcomes(&mut self, node: &str, report: &Report) -> Vec<Decision> {
+        let mut decisions = Vec::new();
+        let previous_outcomes = std::mem::take(&mut self.outcomes);
         for (act, outcome) in &report.done {
             let outcome_text = match outcome {
                 Outcome::Refused(cause) => format!("refused: {cause}"),
@@ -224,16 +232,16 @@ impl DecisionFilter {
                 Outcome::AlreadySo => "nothing was left to do".to_owned(),
                 Outcome::Begun => "goes on".to_owned(),
             };
-            let again = outcomes.get(&key(act)) == Some(&outcome_text);
+            let was_logged = previous_outcomes.get(&key(act)) == Some(&outcome_text);
             let refused = matches!(outcome, Outcome::Refused(_));
-            let (subject, rule, detail) = match description(act) {
+            let (subject, rule, detail) = match describe_irreversible(act) {
                 Some(description) => description,
-                None if refused => (node.to_owned(), "step-refused", words(act)),
+                None if refused => (node.to_owned(), "step-refused", format_as_json(act)),
                 None => continue,
             };
-            if !again {
+            if !was_logged {
                 let kind = if refused { Kind::Refusal } else { Kind::Remedy };
-                made.push(Decision::new(kind, subject, rule, outcome_text.clone()).on(detail));
+                decisions.push(Decision::new(kind, subject, rule, outcome_text.clone()).on(detail));
             }
             // Remember this outcome too, because a new machine keeps asking for the old Node's removal until it
             // has joined.
@@ -242,75 +250,85 @@ impl DecisionFilter {
                 self.outcomes.insert(key(act), outcome_text);
             }
         }
-        let plan = &report.plan;
-        let undone = std::mem::take(&mut self.undone);
-        for why in plan.why.iter().skip(1).filter(|why| why.is_any(&UNDONE)) {
-            let again = undone.contains(&why.rule);
-            if self.undone.insert(why.rule.clone()) && !again && self.may_repeat(now) {
-                made.push(Decision::new(Kind::Refusal, node, why.rule.clone(), why.detail.clone()));
+        decisions
+    }
+
+    fn list_blocked_repairs(&mut self, now: Instant, node: &str, report: &Report) -> Vec<Decision> {
+        let mut decisions = Vec::new();
+        let previous_rules = std::mem::take(&mut self.blocked_repairs);
+        for why in report.plan.why.iter().skip(1).filter(|why| why.is_any(&BLOCKED_REPAIR_RULES)) {
+            let is_new = self.blocked_repairs.insert(why.rule.clone()) && !previous_rules.contains(&why.rule);
+            if is_new && self.take_repeat_slot(now) {
+                decisions.push(Decision::new(Kind::Refusal, node, why.rule.clone(), why.detail.clone()));
             }
         }
-        let first = plan.why.first();
-        let rule = first.map(|why| why.rule.clone());
-        let phase = self.phase.replace(plan.phase);
+        decisions
+    }
+
+    fn find_state_change(&mut self, now: Instant, node: &str, report: &Report) -> Option<Decision> {
+        let plan = &report.plan;
+        let first_reason = plan.why.first();
+        let rule = first_reason.map(|why| why.rule.clone());
+        let previous_phase = self.phase.replace(plan.phase);
+        let has_new_phase = previous_phase != Some(plan.phase);
         let has_new_rule = self.rule != rule;
         self.rule.clone_from(&rule);
         // If changes were left out, log the current state as soon as the rate limit allows.
-        let missing = self.left_out > 0 && self.has_room(now);
-        if phase == Some(plan.phase) && !has_new_rule && !missing {
-            return made;
+        let can_catch_up = self.left_out > 0 && self.has_room(now);
+        let should_log = has_new_phase || has_new_rule || can_catch_up;
+        if !should_log {
+            return None;
         }
         let mut line = Decision::new(
-            if phase == Some(plan.phase) { Kind::Verdict } else { Kind::Phase },
+            if has_new_phase { Kind::Phase } else { Kind::Verdict },
             node,
             rule.unwrap_or_else(|| plan.phase.word().into()),
-            first.map_or(Cow::Borrowed(""), |why| why.detail.clone()),
+            first_reason.map_or(Cow::Borrowed(""), |why| why.detail.clone()),
         );
-        line.evidence.push(match phase {
+        line.evidence.push(match previous_phase {
             Some(before) if before != plan.phase => format!("phase: {}, before: {before}", plan.phase),
             _ => format!("phase: {}", plan.phase),
         });
         line.evidence.extend(plan.why.iter().skip(1).map(|why| format!("{}: {}", why.rule, why.detail)));
         let state = (plan.phase, Cow::Owned(line.rule.clone()));
-        self.lately.retain(|_, at| now - *at < DAY);
-        if self.lately.contains_key(&state) && !self.may_repeat(now) {
+        self.state_logged_at.retain(|_, at| now - *at < DAY);
+        if self.state_logged_at.contains_key(&state) && !self.take_repeat_slot(now) {
             self.left_out += 1;
-            return made;
+            return None;
         }
-        self.lately.insert(state, now);
+        self.state_logged_at.insert(state, now);
         let left_out = std::mem::take(&mut self.left_out);
         if left_out > 0 {
             line.evidence.insert(0, format!("changes left out before this one: {left_out}"));
         }
-        made.push(line);
-        made
+        Some(line)
     }
 
     fn has_room(&mut self, now: Instant) -> bool {
-        while self.logged > 0 && now >= self.forgets_at {
-            self.logged -= 1;
-            self.forgets_at += REPEAT_INTERVAL;
+        while self.repeat_count > 0 && now >= self.next_leak_at {
+            self.repeat_count -= 1;
+            self.next_leak_at += REPEAT_INTERVAL;
         }
-        self.logged < MOST_CHANGES
+        self.repeat_count < MAX_REPEATS
     }
 
-    fn may_repeat(&mut self, now: Instant) -> bool {
-        let may = self.has_room(now);
-        if may {
-            if self.logged == 0 {
-                self.forgets_at = now + REPEAT_INTERVAL;
-            }
-            self.logged += 1;
+    fn take_repeat_slot(&mut self, now: Instant) -> bool {
+        if !self.has_room(now) {
+            return false;
         }
-        may
+        if self.repeat_count == 0 {
+            self.next_leak_at = now + REPEAT_INTERVAL;
+        }
+        self.repeat_count += 1;
+        true
     }
 }
 
-fn words(act: &Act) -> String {
+fn format_as_json(act: &Act) -> String {
     serde_json::to_string(act).unwrap_or_default()
 }
 
-/// The subject of a step. A repeated step has the same key.
+/// Identifies a step, so that its repetition in a later tick is recognised.
 fn key(act: &Act) -> String {
     match act {
         // Leave the reason out of the key, because its text contains a running count of seconds.
@@ -318,15 +336,15 @@ fn key(act: &Act) -> String {
             let (name, rule) = remedy.subject();
             format!("{rule} {name}")
         }
-        _ => words(act),
+        _ => format_as_json(act),
     }
 }
 
 /// Subject, rule and text of an irreversible step; none for others.
-fn description(act: &Act) -> Option<(String, &'static str, String)> {
+fn describe_irreversible(act: &Act) -> Option<(String, &'static str, String)> {
     let step =
         |subject: &str, rule: &'static str, detail: &str| Some((subject.to_owned(), rule, detail.to_owned()));
-    let k3s = |of: &Role| format!("k3s {}", role(*of));
+    let k3s = |k3s_role: &Role| format!("k3s {}", role_name(*k3s_role));
     match act {
         Act::Discard { number } => {
             step("k3s data", "discard", &format!("stop k3s and move its data aside as number {number}"))

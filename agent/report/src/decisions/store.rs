@@ -16,14 +16,12 @@ const DAMAGED: &str = "log-damaged";
 
 /// The largest file, in bytes: some 20,000 lines. Two files are kept.
 const MAX_FILE_BYTES: u64 = 8 << 20;
-/// The file of torn ends starts again above this size, in bytes.
-const TORN_LIMIT: u64 = 1 << 20;
+/// The file of torn lines is deleted when it exceeds this size.
+const MAX_TORN_FILE_BYTES: u64 = 1 << 20;
 /// How many bytes from the end are searched for the last whole line: more than any two lines.
-const WINDOW: u64 = 128 << 10;
-/// How many bytes are read for [`DecisionLog::recent`].
-const RECENT_BYTES: u64 = 32 << 10;
-/// How many bytes are read for [`DecisionLog::last_events`].
-const EVENT_BYTES: u64 = 512 << 10;
+const TAIL_BYTES: u64 = 128 << 10;
+const RECENT_READ_BYTES: u64 = 32 << 10;
+const LAST_EVENTS_READ_BYTES: u64 = 512 << 10;
 const MODE: u32 = 0o600;
 
 /// A decision that is not in the log, or possibly not. The caller decides whether to continue.
@@ -57,36 +55,38 @@ impl DecisionLog {
         fs::create_directory(state_dir, 0o700)?;
         let path = state_dir.join(files::NEWER);
         let mut file = LineFile::open(&path, MODE)?;
-        let bytes = file.tail(WINDOW)?;
+        let bytes = file.tail(TAIL_BYTES)?;
         let tail = chain::tail(&bytes);
         if let Some(head) = tail.head {
             let mut log = Self { directory: state_dir.to_owned(), file, head, limit };
             if tail.torn > 0 {
-                log.put_apart(&bytes[bytes.len() - tail.torn..])?;
+                log.move_torn_line(&bytes[bytes.len() - tail.torn..])?;
             }
             return Ok(log);
         }
         // The file has no complete line. If it is short, a crash tore its first line. If it is long, it is
         // damaged, and is moved aside.
-        let mut note = None;
-        if file.length() > WINDOW {
+        let mut repair_notice = None;
+        if file.length() > TAIL_BYTES {
             fs::rename(&path, &state_dir.join(files::DAMAGED))?;
             file = LineFile::open(&path, MODE)?;
             let detail = format!("its end had no complete line: kept in {}", files::DAMAGED);
-            note = Some(Decision::new(Kind::Verdict, SUBJECT, DAMAGED, detail));
+            repair_notice = Some(Decision::new(Kind::Verdict, SUBJECT, DAMAGED, detail));
         } else if !bytes.is_empty() {
-            keep_torn(state_dir, &bytes)?;
-            note = Some(torn(bytes.len()));
+            save_torn_line(state_dir, &bytes)?;
+            repair_notice = Some(torn_notice(bytes.len()));
         }
+        // Continue the chain of the rotated file, if there is one.
         let older = state_dir.join(files::OLDER);
-        let mut before = None;
+        let mut older_head = None;
         if !fs::known_there(&older).is_absent() {
-            before = chain::tail(&LineFile::open(&older, MODE)?.tail(WINDOW)?).head;
+            older_head = chain::tail(&LineFile::open(&older, MODE)?.tail(TAIL_BYTES)?).head;
         }
-        let continues = before.as_ref().map(|head| rotated(head.n));
-        let mut log = Self { directory: state_dir.to_owned(), file, head: before.unwrap_or_default(), limit };
+        let rotation = older_head.as_ref().map(|head| rotation_notice(head.n));
+        let mut log =
+            Self { directory: state_dir.to_owned(), file, head: older_head.unwrap_or_default(), limit };
         let mut lines = String::new();
-        for decision in continues.iter().chain(&note) {
+        for decision in rotation.iter().chain(&repair_notice) {
             let (line, head) = log.line(decision)?;
             lines += &line;
             log.head = head;
@@ -97,26 +97,25 @@ impl DecisionLog {
         Ok(log)
     }
 
-    /// The end of the chain.
     pub fn head(&self) -> &Head {
         &self.head
     }
 
-    /// The last decisions of this file, as many as a page shows.
+    /// The last decisions of the current file, enough for the status page.
     pub fn recent(&self) -> Result<Vec<Entry>, DecisionError> {
-        let bytes = self.file.tail(RECENT_BYTES)?;
+        let bytes = self.file.tail(RECENT_READ_BYTES)?;
         let lines = bytes.split(|&byte| byte == b'\n');
         Ok(lines.filter_map(|line| chain::read(line).ok()).map(|(entry, _)| entry).collect())
     }
 
     /// The last events of the cluster in this file, the newest first.
-    pub fn last_events(&self, most: usize) -> Result<Vec<Entry>, DecisionError> {
-        let bytes = self.file.tail(EVENT_BYTES)?;
+    pub fn last_events(&self, limit: usize) -> Result<Vec<Entry>, DecisionError> {
+        let bytes = self.file.tail(LAST_EVENTS_READ_BYTES)?;
         let entries = bytes.rsplit(|&byte| byte == b'\n').filter_map(|line| chain::read(line).ok());
         Ok(entries
             .map(|(entry, _)| entry)
             .filter(|entry| entry.decision.kind == Kind::Cluster)
-            .take(most)
+            .take(limit)
             .collect())
     }
 
@@ -132,16 +131,16 @@ impl DecisionLog {
             self.rotate()?;
         }
         if self.file.length() == 0 && self.head.n > 0 {
-            self.put(&rotated(self.head.n))?;
+            self.write_line(&rotation_notice(self.head.n))?;
         }
-        self.put(decision)?;
+        self.write_line(decision)?;
         if sync {
             self.file.sync()?;
         }
         Ok(())
     }
 
-    fn put(&mut self, decision: &Decision) -> Result<(), DecisionError> {
+    fn write_line(&mut self, decision: &Decision) -> Result<(), DecisionError> {
         let (line, head) = self.line(decision)?;
         self.file.append(line.as_bytes())?;
         self.head = head;
@@ -160,8 +159,8 @@ impl DecisionLog {
         Ok(chain::line(&entry)?)
     }
 
-    /// Replaces the older file with this one, and starts a new one. It is synced first, so that only the
-    /// newer file can have an incomplete end.
+    /// Replaces the older file with the current file, and starts a new file. The current file is synced first, so
+    /// that the older file never ends in a torn line.
     fn rotate(&mut self) -> Result<(), DecisionError> {
         self.file.sync()?;
         let path = self.directory.join(files::NEWER);
@@ -173,11 +172,11 @@ impl DecisionLog {
         Ok(())
     }
 
-    /// Moves an incomplete end to another file, and logs that.
-    fn put_apart(&mut self, end: &[u8]) -> Result<(), DecisionError> {
-        keep_torn(&self.directory, end)?;
+    /// Moves a torn last line to the file of torn lines, and replaces it with a line that says so.
+    fn move_torn_line(&mut self, end: &[u8]) -> Result<(), DecisionError> {
+        save_torn_line(&self.directory, end)?;
         let from = self.file.length() - end.len() as u64;
-        let (line, head) = self.line(&torn(end.len()))?;
+        let (line, head) = self.line(&torn_notice(end.len()))?;
         self.head = head;
         self.file.replace_end(from, line.as_bytes())?;
         Ok(())
@@ -186,19 +185,19 @@ impl DecisionLog {
 
 const SUBJECT: &str = "decision log";
 
-fn rotated(last: u64) -> Decision {
+fn rotation_notice(last: u64) -> Decision {
     let detail = format!("continues after number {last}, the last one in {}", files::OLDER);
     Decision::new(Kind::Verdict, SUBJECT, chain::ROTATED, detail)
 }
 
-fn torn(bytes: usize) -> Decision {
+fn torn_notice(bytes: usize) -> Decision {
     let detail = format!("{bytes} bytes at the end were an incomplete line: kept in {}", files::TORN_ENDS);
     Decision::new(Kind::Verdict, SUBJECT, TORN, detail)
 }
 
-fn keep_torn(directory: &Path, end: &[u8]) -> Result<(), DecisionError> {
+fn save_torn_line(directory: &Path, end: &[u8]) -> Result<(), DecisionError> {
     let path = directory.join(files::TORN_ENDS);
-    if LineFile::open(&path, MODE)?.length() > TORN_LIMIT {
+    if LineFile::open(&path, MODE)?.length() > MAX_TORN_FILE_BYTES {
         fs::remove(&path)?;
     }
     fs::append_synced(&path, &[end, b"\n"].concat(), MODE)?;

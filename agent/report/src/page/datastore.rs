@@ -13,19 +13,20 @@ pub(super) fn section(datastore: &StatusDatastore, ago: impl Fn(i64) -> String) 
         Some(false) => ("Does not answer", Some("The API is down meanwhile, and pods keep running.")),
         None => ("Not known here", Some("Servers know whether it answers.")),
     };
-    let (kind, place) = datastore.address.split_once("://").unwrap_or(("", &datastore.address));
-    let (host, database) = place.rsplit_once('/').unwrap_or((place, ""));
+    let (kind, location) = datastore.address.split_once("://").unwrap_or(("", &datastore.address));
+    let (host, database) = location.rsplit_once('/').unwrap_or((location, ""));
     let kind = match (&datastore.release, kind) {
         (Some(release), _) => release,
         (None, "postgres") => "PostgreSQL",
         (None, "mysql") => "MySQL or MariaDB",
         (None, other) => other,
     };
-    let backup = match (datastore.backed_up_unix, datastore.answers, datastore.backup_within_seconds) {
-        (Some(at), ..) => format!("{} ago", ago(at)),
-        (None, Some(true), 0) => "by its provider".to_owned(),
-        (None, Some(true), _) => "nobody noted it".to_owned(),
-        _ => "not known".to_owned(),
+    let expects_backup_reports = datastore.backup_within_seconds > 0;
+    let backup = match datastore.backed_up_unix {
+        Some(at) => format!("{} ago", ago(at)),
+        None if datastore.answers != Some(true) => "not known".to_owned(),
+        None if expects_backup_reports => "nobody noted it".to_owned(),
+        None => "by its provider".to_owned(),
     };
     html! {
         section {

@@ -12,12 +12,9 @@ use muster_core::types::Phase;
 use super::text::{name, sentence};
 use super::{listed, time};
 
-/// The most machines that are shown as cards.
-const CARDS: usize = 30;
-/// Most exceptions that are listed by name.
-const EXCEPTIONS: usize = 30;
+const MAX_CARDS: usize = 30;
+const MAX_EXCEPTIONS: usize = 30;
 
-/// The state of a machine, as the page shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum MachineState {
     Silent,
@@ -31,7 +28,7 @@ impl MachineState {
     const ALL: [Self; 5] = [Self::Silent, Self::Unhealthy, Self::Unknown, Self::Starting, Self::Healthy];
 
     /// The state's class in the style sheet, its sign, and the sign's meaning.
-    fn shown(self) -> (&'static str, &'static str, &'static str) {
+    fn appearance(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Silent => ("silent", "×", "silent"),
             Self::Unhealthy => ("unwell", "!", "not healthy"),
@@ -45,8 +42,8 @@ impl MachineState {
 struct MachineRow<'a> {
     peer: &'a StatusPeer,
     votes: bool,
-    mark: MachineState,
-    state: String,
+    state: MachineState,
+    description: String,
 }
 
 impl MachineRow<'_> {
@@ -80,26 +77,28 @@ fn describe(phase: Phase, ready: Option<bool>, why: &str) -> (MachineState, Stri
 /// have left, so these are filtered out.
 fn machines<'a>(status: &'a Status, own: &'a StatusPeer) -> Vec<MachineRow<'a>> {
     let cluster = Cluster::of(status);
+    // The silent machines that still belong to the cluster.
     let away = cluster.servers_away.iter().chain(&cluster.agents_away);
     let away: BTreeSet<&str> = away.map(|(name, _)| *name).collect();
     let live = live_names(status);
     let is_shown = |peer: &StatusPeer| {
-        let served = matches!(peer.phase, Phase::Serving | Phase::Degraded);
-        let back = live.contains(&*peer.name);
-        peer.live || away.contains(&*peer.name) || !(served || peer.why == "leaving" || back)
+        let has_served = matches!(peer.phase, Phase::Serving | Phase::Degraded);
+        let is_name_reused = live.contains(&*peer.name);
+        let was_joining = !has_served && peer.why != "leaving" && !is_name_reused;
+        peer.live || away.contains(&*peer.name) || was_joining
     };
-    let etcd = status.vitals.datastore.is_none();
-    // A balancer runs no k3s and has no Node, so it counts as Ready.
+    let uses_etcd = status.vitals.datastore.is_none();
+    // A balancer, which only forwards connections to the API, has no Node, so it counts as Ready.
     let ready = |ready: Option<bool>, balances: bool| if balances { Some(true) } else { ready };
     let rows = std::iter::once(own).chain(status.peers.iter().filter(|peer| is_shown(peer))).map(|peer| {
-        let (mark, state) = match (peer.live, peer.silent_seconds) {
+        let (state, description) = match (peer.live, peer.silent_seconds) {
             (true, _) => describe(peer.phase, ready(peer.ready, peer.balances), &peer.why),
             (false, Some(seconds)) => (MachineState::Silent, format!("silent for {}", time(seconds))),
             (false, None) => (MachineState::Silent, "silent since Muster started here".to_owned()),
         };
         // A silent machine does not count as a voter, because its last report may be outdated.
-        let votes = etcd && peer.live && peer.voter == Some(true);
-        MachineRow { peer, votes, mark, state }
+        let votes = uses_etcd && peer.live && peer.voter == Some(true);
+        MachineRow { peer, votes, state, description }
     });
     let mut machines: Vec<_> = rows.collect();
     machines.sort_by_key(|row| (row.peer.role != Role::Server, &row.peer.name));
@@ -126,9 +125,10 @@ pub(super) fn section(status: &Status) -> Markup {
         ),
     ];
     let roles = roles.into_iter().filter(|(count, _)| *count > 0);
-    let roles: Vec<_> =
-        roles.map(|(count, words)| format!("{count} {}", words[usize::from(count > 1)])).collect();
-    let large = machines.len() > CARDS;
+    let roles: Vec<_> = roles
+        .map(|(count, [singular, plural])| format!("{count} {}", if count > 1 { plural } else { singular }))
+        .collect();
+    let large = machines.len() > MAX_CARDS;
     html! {
         section.wide {
             h2 { "Machines" }
@@ -152,10 +152,10 @@ fn cards(machines: &[&MachineRow<'_>]) -> Markup {
     html! {
         ul.cards {
             @for machine in machines {
-                @let (class, sign, _) = machine.mark.shown();
+                @let (class, sign, _) = machine.state.appearance();
                 li class=(class) {
                     i aria-hidden="true" { (sign) }
-                    div { b { (name(&machine.peer.name)) } " " span { (machine.role()) } p { (sentence(&machine.state)) } }
+                    div { b { (name(&machine.peer.name)) } " " span { (machine.role()) } p { (sentence(&machine.description)) } }
                 }
             }
         }
@@ -164,13 +164,13 @@ fn cards(machines: &[&MachineRow<'_>]) -> Markup {
 
 fn squares(machines: &[&MachineRow<'_>]) -> Markup {
     html! {
-        div.squares role="img" aria-label=(counted(machines)) {
+        div.squares role="img" aria-label=(count_by_state(machines)) {
             @for machine in machines {
-                @let (class, sign, _) = machine.mark.shown();
+                @let (class, sign, _) = machine.state.appearance();
                 @let is_server = machine.peer.role == Role::Server;
                 i class={ (class) @if is_server { " server" } }
-                    title={ (name(&machine.peer.name)) ": " (machine.role()) ", " (name(&machine.state)) } {
-                    @if machine.mark != MachineState::Healthy { (sign) } @else if is_server { "S" }
+                    title={ (name(&machine.peer.name)) ": " (machine.role()) ", " (name(&machine.description)) } {
+                    @if machine.state != MachineState::Healthy { (sign) } @else if is_server { "S" }
                 }
             }
         }
@@ -178,9 +178,9 @@ fn squares(machines: &[&MachineRow<'_>]) -> Markup {
 }
 
 /// How many machines are in each state: `97 healthy, 2 silent`.
-fn counted(machines: &[&MachineRow<'_>]) -> String {
-    let of = |mark: MachineState| machines.iter().filter(|machine| machine.mark == mark).count();
-    let counts = MachineState::ALL.into_iter().rev().map(|mark| (of(mark), mark.shown().2));
+fn count_by_state(machines: &[&MachineRow<'_>]) -> String {
+    let of = |state: MachineState| machines.iter().filter(|machine| machine.state == state).count();
+    let counts = MachineState::ALL.into_iter().rev().map(|state| (of(state), state.appearance().2));
     let counts = counts.filter(|(count, _)| *count > 0).map(|(count, word)| format!("{count} {word}"));
     counts.collect::<Vec<_>>().join(", ")
 }
@@ -189,12 +189,12 @@ fn legend(machines: &[MachineRow<'_>]) -> Markup {
     html! {
         ul.legend {
             li { i.well.server aria-hidden="true" { "S" } "server" }
-            @for mark in MachineState::ALL.into_iter().rev() {
-                @let count = machines.iter().filter(|machine| machine.mark == mark).count();
-                @let (class, sign, word) = mark.shown();
+            @for state in MachineState::ALL.into_iter().rev() {
+                @let count = machines.iter().filter(|machine| machine.state == state).count();
+                @let (class, sign, word) = state.appearance();
                 @if count > 0 {
                     li {
-                        i class=(class) aria-hidden="true" { @if mark != MachineState::Healthy { (sign) } }
+                        i class=(class) aria-hidden="true" { @if state != MachineState::Healthy { (sign) } }
                         (count) " " (word)
                     }
                 }
@@ -204,15 +204,15 @@ fn legend(machines: &[MachineRow<'_>]) -> Markup {
 }
 
 fn exceptions(machines: &[MachineRow<'_>]) -> Markup {
-    let mut others: Vec<_> =
-        machines.iter().filter(|machine| machine.mark != MachineState::Healthy).collect();
-    others.sort_by_key(|machine| machine.mark);
+    let mut not_healthy: Vec<_> =
+        machines.iter().filter(|machine| machine.state != MachineState::Healthy).collect();
+    not_healthy.sort_by_key(|machine| machine.state);
     html! {
-        @if !others.is_empty() { h3 { "Exceptions" } }
-        (listed("exceptions", &others, EXCEPTIONS, "muster status", |machine| html! {
+        @if !not_healthy.is_empty() { h3 { "Exceptions" } }
+        (listed("exceptions", &not_healthy, MAX_EXCEPTIONS, "muster status", |machine| html! {
             b { (name(&machine.peer.name)) } " "
             span { (machine.role()) @if !machine.peer.zone.is_empty() { " in zone " (name(&machine.peer.zone)) } } " "
-            (sentence(&machine.state))
+            (sentence(&machine.description))
         }))
     }
 }

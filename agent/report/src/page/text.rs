@@ -1,38 +1,37 @@
-//! Text for HTML. Any machine of the group can choose names, zones and reasons.
+//! Shortens and escapes text for HTML. Names, zones and reasons are untrusted, because any machine can choose them.
 
 use maud::{Markup, PreEscaped, Render};
 
-/// Most characters of a name, a zone or a rule.
-const NAME: usize = 64;
-/// Most characters of the headline.
-const TITLE: usize = 180;
-/// Most characters of a sentence.
-const SENTENCE: usize = 400;
+const MAX_NAME_CHARS: usize = 64;
+const MAX_TITLE_CHARS: usize = 180;
+const MAX_SENTENCE_CHARS: usize = 400;
 
 /// A name, a zone or a rule.
 pub(super) fn name(text: &str) -> Markup {
-    shortened(text, NAME)
+    shortened(text, MAX_NAME_CHARS)
 }
 
 /// The headline. If it is cut, the findings have the rest.
 pub(super) fn title(text: &str) -> Markup {
-    shortened(text, TITLE)
+    shortened(text, MAX_TITLE_CHARS)
 }
 
 pub(super) fn sentence(text: &str) -> Markup {
-    shortened(text, SENTENCE)
+    shortened(text, MAX_SENTENCE_CHARS)
 }
 
-/// A text from another machine: on one line, no longer than `most`, and escaped. maud leaves apostrophes alone.
-fn shortened(text: &str, most: usize) -> Markup {
-    let mut line: String =
-        text.chars().take(most).map(|c| if c.is_control() || turns(c) { ' ' } else { c }).collect();
-    line.extend(text.chars().nth(most).map(|_| '…'));
+/// The text on one line, cut after `max_chars`, and escaped. maud does not escape apostrophes, so that is done here.
+fn shortened(text: &str, max_chars: usize) -> Markup {
+    let blank_control = |c: char| if c.is_control() || is_bidi_control(c) { ' ' } else { c };
+    let mut line: String = text.chars().take(max_chars).map(blank_control).collect();
+    if text.chars().nth(max_chars).is_some() {
+        line.push('…');
+    }
     PreEscaped(line.render().into_string().replace('\'', "&#39;"))
 }
 
 /// Whether a character changes the direction of the following text, which could disguise a line.
-fn turns(c: char) -> bool {
+fn is_bidi_control(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 

@@ -32,32 +32,31 @@ use crate::engine::requests;
 const TOKEN_FILE: &str = "/etc/muster/token";
 
 /// A k3s that another tool runs on this machine.
-struct Installed {
+struct ForeignK3s {
     role: K3sRole,
     paths: Paths,
     name: String,
     ca: CaHash,
     flags: K3sFlags,
+    /// Whether the operator has set the node's address, instead of letting k3s choose it.
     pins_address: bool,
 }
 
-/// The k3s that another tool runs here under systemd. `None` if there is none.
-async fn installed(ctx: &Invocation, http: &Http) -> anyhow::Result<Option<Installed>> {
+async fn find_foreign_k3s(ctx: &Invocation, http: &Http) -> anyhow::Result<Option<ForeignK3s>> {
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
-    let usual = ctx.local_k3s().0;
-    if let Some(reason) = running::find(&usual).and_then(|found| found.refusal(&usual)) {
+    let default_paths = ctx.local_k3s().0;
+    if let Some(reason) = running::find(&default_paths).and_then(|found| found.refusal(&default_paths)) {
         bail!("Muster cannot adopt this k3s yet. Nothing was changed. This machine {reason}. Then try again");
     }
     for role in [K3sRole::Server, K3sRole::Agent] {
-        let unit = service::foreign_unit(&usual, role).into_result()?;
+        let unit = service::foreign_unit(&default_paths, role).into_result()?;
         let state = init.state(role.service()).await.into_result()?;
-        if unit.is_none()
-            || init.kind() != InitKind::Systemd
-            || !state.is_some_and(|one| one.is_up() || one.enabled)
-        {
+        let has_systemd_unit = unit.is_some() && init.kind() == InitKind::Systemd;
+        let is_in_use = state.is_some_and(|state| state.is_up() || state.enabled);
+        if !has_systemd_unit || !is_in_use {
             continue;
         }
-        let paths = with_its_data(usual, role);
+        let paths = with_its_data(default_paths, role);
         let name = service::node_name(&paths.data_dir)?;
         let node =
             local_api(http, &paths, role)?.node(&name).await.required(&format!("there is no Node {name}"));
@@ -66,13 +65,14 @@ async fn installed(ctx: &Invocation, http: &Http) -> anyhow::Result<Option<Insta
             K3sFlags::of(&node).with_context(|| format!("the Node {name} does not list k3s's flags"))?;
         let pem =
             fs::known_bytes(&paths.data_dir.join("agent/server-ca.crt")).required("k3s has no CA here")?;
-        let (ca, pins_address) = (CaBundle::from_pem(pem)?.hash().clone(), K3sFlags::pins_address(&node));
-        return Ok(Some(Installed { role, paths, name, ca, flags, pins_address }));
+        let ca = CaBundle::from_pem(pem)?.hash().clone();
+        let pins_address = K3sFlags::pins_address(&node);
+        return Ok(Some(ForeignK3s { role, paths, name, ca, flags, pins_address }));
     }
     Ok(None)
 }
 
-fn refuse(reasons: &[String]) -> anyhow::Result<()> {
+fn refuse_if_any(reasons: &[String]) -> anyhow::Result<()> {
     let list: String = reasons.iter().map(|reason| format!("\n- {reason}.")).collect();
     ensure!(
         reasons.is_empty(),
@@ -92,71 +92,78 @@ pub(super) fn first(ctx: &Invocation, accepts_outage: bool) -> anyhow::Result<u8
         return up::up(ctx, Detail::BRIEF);
     }
     let (http, runtime) = (Http::new(), runtime()?);
-    let here = runtime.block_on(installed(ctx, &http))?.filter(|here| here.role == K3sRole::Server).context(
-        "no k3s server runs here under systemd. Nothing was changed. Run this command on a server",
-    )?;
-    let found = runtime.block_on(look(&http, &here.paths))?;
-    refuse(&refusals(&found, &here.paths, &here.name)?)?;
+    let k3s =
+        runtime.block_on(find_foreign_k3s(ctx, &http))?.filter(|k3s| k3s.role == K3sRole::Server).context(
+            "no k3s server runs here under systemd. Nothing was changed. Run this command on a server",
+        )?;
+    let found = runtime.block_on(look(&http, &k3s.paths))?;
+    refuse_if_any(&refusals(&found, &k3s.paths, &k3s.name)?)?;
     let sqlite = matches!(found.storage, Storage::Sqlite);
     ensure!(
         !sqlite || accepts_outage,
         "this cluster is in sqlite, and Muster needs etcd. {}. Nothing was changed. To begin: muster adopt --yes \
          --accept-outage",
-        sqlite::outage(&here.paths)?
+        sqlite::outage(&k3s.paths)?
     );
 
-    let mut document = settings::of_group(&found, &here.flags);
-    let password = |name: &str| {
-        let path = here.paths.data_dir.join("server").join(name);
+    let mut document = settings::of_group(&found, &k3s.flags);
+    let read_password = |name: &str| {
+        let path = k3s.paths.data_dir.join("server").join(name);
         fs::known_text(&path).required(&format!("{} is missing", path.display())).map(Secret::new)
     };
-    let mut secrets =
-        vec![(settings::SERVER_TOKEN, password("token")?), (settings::AGENT_TOKEN, password("agent-token")?)];
+    let mut secrets = vec![
+        (settings::SERVER_TOKEN, read_password("token")?),
+        (settings::AGENT_TOKEN, read_password("agent-token")?),
+    ];
     let new_token =
         fs::read_text(Path::new(TOKEN_FILE))?.map_or(token::generate(clock::random()?), Secret::new);
     secrets.push((TOKEN_FILE, new_token));
-    let mut with_own_token = document.clone();
-    with_own_token["token-file"] = TOKEN_FILE.into();
-    check(&with_own_token, &secrets)?;
+    let mut with_token_file = document.clone();
+    with_token_file["token-file"] = TOKEN_FILE.into();
+    validate_settings(&with_token_file, &secrets)?;
+    // Fail here on any other error in the machine's settings, so that `load` below can only miss the token.
     load_without_token(Path::new("/"), &Env::of_command(), &ctx.flags)?;
-    // If the operator has configured a token elsewhere, keep that one and write no token file.
+    // If the operator has configured a token elsewhere, drop the new token, which is the last of `secrets`.
     match ctx.load() {
         Ok(loaded) if loaded.token_source != TokenSource::File(TOKEN_FILE.into()) => drop(secrets.pop()),
-        _ => document = with_own_token,
+        _ => document = with_token_file,
     }
 
-    runtime.block_on(become_first(&local_api(&http, &here.paths, here.role)?, &here.name))?;
-    prepare(&here, &document, &secrets, true, sqlite)?;
+    runtime.block_on(take_adoption_lease(&local_api(&http, &k3s.paths, k3s.role)?, &k3s.name))?;
+    let request = AdoptRequest::Watch { role: Role::Server, ca: k3s.ca.clone(), first: true, sqlite };
+    prepare(&k3s, &document, &secrets, &request)?;
     up::up(ctx, Detail::BRIEF)
 }
 
 /// `muster adopt --invited`: prepares a further machine of the cluster. Does nothing if it has no k3s.
 pub(super) fn invited(ctx: &Invocation, ca: &CaHash, is_worker: bool) -> anyhow::Result<u8> {
-    let Some(here) = runtime()?.block_on(installed(ctx, &Http::new()))? else { return Ok(DONE) };
-    let mut reasons = [service::refusals(&here.paths, here.role)?, here.flags.refusals()].concat();
-    if here.ca != *ca {
+    let Some(k3s) = runtime()?.block_on(find_foreign_k3s(ctx, &Http::new()))? else { return Ok(DONE) };
+    let mut reasons = [service::refusals(&k3s.paths, k3s.role)?, k3s.flags.refusals()].concat();
+    if k3s.ca != *ca {
         reasons = vec!["belongs to another cluster than this invitation".to_owned()];
-    } else if is_worker && here.role == K3sRole::Server {
+    } else if is_worker && k3s.role == K3sRole::Server {
         reasons.push("is a server. Invite it without --worker".to_owned());
     }
-    refuse(&reasons.iter().map(|reason| format!("{} {reason}", here.name)).collect::<Vec<_>>())?;
-    prepare(&here, &settings::of_machine(&here.flags, &here.paths.data_dir), &[], false, false)?;
+    refuse_if_any(&reasons.iter().map(|reason| format!("{} {reason}", k3s.name)).collect::<Vec<_>>())?;
+    let role = if k3s.role == K3sRole::Server { Role::Server } else { Role::Agent };
+    let request = AdoptRequest::Watch { role, ca: k3s.ca.clone(), first: false, sqlite: false };
+    prepare(&k3s, &settings::of_machine(&k3s.flags, &k3s.paths.data_dir), &[], &request)?;
     Ok(DONE)
 }
 
 /// Loads the settings from a temporary root, so that a value that Muster refuses changes nothing.
-fn check(document: &Value, secrets: &[(&str, Secret)]) -> anyhow::Result<()> {
+fn validate_settings(document: &Value, secrets: &[(&str, Secret)]) -> anyhow::Result<()> {
     let root = tempfile::tempdir_in("/run").context("cannot make a directory in /run")?;
-    write(root.path(), document, secrets)?;
+    write_settings(root.path(), document, secrets)?;
     let loaded = load(root.path(), &Env::default(), &Flags::default());
     loaded
         .map(drop)
         .map_err(|errors| anyhow!("k3s's flags do not fit Muster's settings. Nothing was changed. {errors}"))
 }
 
-fn write(root: &Path, document: &Value, secrets: &[(&str, Secret)]) -> anyhow::Result<()> {
+fn write_settings(root: &Path, document: &Value, secrets: &[(&str, Secret)]) -> anyhow::Result<()> {
     let beneath = |path: &str| -> PathBuf { root.join(path.trim_start_matches('/')) };
-    // The error could quote a secret.
+    // The error is dropped, because it could quote a secret.
     let text = toml::to_string(document).map_err(|_| anyhow!("the settings cannot be written as TOML"))?;
     fs::create_directory(fs::directory_of(&beneath(settings::DROP_IN)), 0o755)?;
     for (path, secret) in secrets {
@@ -168,32 +175,32 @@ fn write(root: &Path, document: &Value, secrets: &[(&str, Secret)]) -> anyhow::R
 
 /// Writes Muster's settings and secrets, and leaves the request that Muster watch this k3s.
 fn prepare(
-    here: &Installed,
+    k3s: &ForeignK3s,
     document: &Value,
     secrets: &[(&str, Secret)],
-    first: bool,
-    sqlite: bool,
+    request: &AdoptRequest,
 ) -> anyhow::Result<()> {
-    undo::note_existing(&here.paths)?;
-    let (mut document, addresses) = (document.clone(), here.flags.values("node-ip"));
-    if here.pins_address {
+    undo::note_existing(&k3s.paths)?;
+    let mut document = document.clone();
+    let addresses = k3s.flags.values("node-ip");
+    if k3s.pins_address {
         document["node-ip"] = addresses.join(",").into();
     } else {
         let addresses = addresses.iter().filter_map(|address| address.parse().ok()).collect();
-        settings::ADDRESSES.write(&here.paths.state_dir, &addresses)?;
+        settings::ADDRESSES.write(&k3s.paths.state_dir, &addresses)?;
     }
-    write(Path::new("/"), &document, secrets)?;
-    let role = if here.role == K3sRole::Server { Role::Server } else { Role::Agent };
-    requests::submit(&here.paths.state_dir, &AdoptRequest::Watch { role, ca: here.ca.clone(), first, sqlite })
+    write_settings(Path::new("/"), &document, secrets)?;
+    requests::submit(&k3s.paths.state_dir, request)
 }
 
 /// Takes the adoption Lease for this server. Only one server can, so two operators cannot begin two adoptions.
-async fn become_first(api: &KubeApi<'_>, name: &str) -> anyhow::Result<()> {
+async fn take_adoption_lease(api: &KubeApi<'_>, name: &str) -> anyhow::Result<()> {
     let mut lease = api.lease(FIRST_SERVER_LEASE).await.into_result()?;
     if lease.as_ref().is_none_or(|lease| lease.holder.is_none()) {
         let now = clock::wall_text();
         let written =
             api.write_lease(FIRST_SERVER_LEASE, lease.as_ref(), name, &now, Duration::from_secs(1)).await;
+        // Another server may have been faster, so the Lease is read again. Without a holder, the write's result counts.
         lease = match (written, api.lease(FIRST_SERVER_LEASE).await) {
             (_, Known::Yes(lease)) if lease.holder.is_some() => Some(lease),
             (written, _) => return Ok(written?),

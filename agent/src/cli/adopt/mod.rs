@@ -1,4 +1,5 @@
-//! `muster adopt`: checks a k3s cluster that another tool has installed, joins it, takes it over, and leaves it.
+//! `muster adopt`: reports on a k3s cluster that another tool has installed, starts Muster next to that k3s, takes
+//! the cluster over, or undoes the adoption.
 
 mod begin;
 mod report;

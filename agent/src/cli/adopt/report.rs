@@ -20,8 +20,8 @@ use crate::cli::local_k3s::LocalK3s;
 
 pub(super) fn report(ctx: &Invocation) -> anyhow::Result<u8> {
     let paths = with_its_data(ctx.local_k3s().0, K3sRole::Server);
-    let is_ours = text_for_k3s(&paths.config()).into_result()?.is_some_and(|text| is_musters(&text));
-    ensure!(!is_ours, "Muster runs this k3s already. To check it: muster health --all");
+    let is_run_by_muster = text_for_k3s(&paths.config()).into_result()?.is_some_and(|text| is_musters(&text));
+    ensure!(!is_run_by_muster, "Muster runs this k3s already. To check it: muster health --all");
     let found = runtime()?.block_on(async { look(&Http::new(), &paths).await })?;
     let refusals = service::node_name(&paths.data_dir).and_then(|name| refusals(&found, &paths, &name));
     let refusals = refusals.unwrap_or_else(|cause| vec![format!("{cause:#}")]);
@@ -32,24 +32,26 @@ pub(super) fn report(ctx: &Invocation) -> anyhow::Result<u8> {
         "only_on_servers": only_on_servers(&found, &paths),
     });
     ctx.print(&value, || {
-        text(&found, &assessment, screen::width()) + &outlook(ctx, &paths, &found, &refusals)
+        describe_cluster(&found, &assessment, screen::width())
+            + &describe_next_step(ctx, &paths, &found, &refusals)
     })?;
-    // The exit code: 4 if there is a risk, 3 if a check could not be made, else 0.
-    Ok(match (assessment.risks.is_empty(), assessment.unchecked.is_empty()) {
-        (false, _) => PARKED,
-        (true, false) => WAITING,
-        (true, true) => DONE,
-    })
+    // `PARKED` is the exit code for "an operator must act".
+    if !assessment.risks.is_empty() {
+        return Ok(PARKED);
+    }
+    Ok(if assessment.unchecked.is_empty() { DONE } else { WAITING })
 }
 
-fn text(found: &Found, assessment: &Assessment, width: usize) -> String {
-    let servers = found.machines.iter().filter(|one| one.server).count();
-    let (servers, agents) = (counted(servers, "server"), counted(found.machines.len() - servers, "agent"));
+fn describe_cluster(found: &Found, assessment: &Assessment, width: usize) -> String {
+    let server_count = found.machines.iter().filter(|machine| machine.server).count();
+    let servers = counted(server_count, "server");
+    let agents = counted(found.machines.len() - server_count, "agent");
     let mut rows = vec![["NODE", "ADDRESS", "ROLE", "READY", "K3S"].map(str::to_owned)];
-    rows.extend(found.machines.iter().map(|one| {
-        let address = one.address.map_or_else(|| "-".to_owned(), |address| address.to_string());
-        let role = if one.server { "server" } else { "agent" };
-        [&*one.name, &address, role, yes_or_no(Some(one.ready), ""), &one.k3s_version].map(str::to_owned)
+    rows.extend(found.machines.iter().map(|machine| {
+        let address = machine.address.map_or_else(|| "-".to_owned(), |address| address.to_string());
+        let role = if machine.server { "server" } else { "agent" };
+        [&*machine.name, &address, role, yes_or_no(Some(machine.ready), ""), &machine.k3s_version]
+            .map(str::to_owned)
     }));
     let mut text =
         format!("{servers}, {agents}, datastore: {}\n\n{}\n", found.storage.name(), columns(&rows));
@@ -65,7 +67,7 @@ fn text(found: &Found, assessment: &Assessment, width: usize) -> String {
 }
 
 /// Whether Muster can adopt the cluster, and how.
-fn outlook(ctx: &Invocation, paths: &Paths, found: &Found, refusals: &[String]) -> String {
+fn describe_next_step(ctx: &Invocation, paths: &Paths, found: &Found, refusals: &[String]) -> String {
     if !refusals.is_empty() {
         let list = refusals.iter().map(|reason| wrap(&format!("{reason}."), "- ", "  ", screen::width()));
         return format!("\nMuster cannot adopt this cluster as it is:\n{}", list.collect::<String>());

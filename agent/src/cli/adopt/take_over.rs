@@ -25,18 +25,22 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
         "Muster has not adopted this machine. Run this on a server that it has, or begin with: muster adopt --yes"
     );
     reserve_stdout(ctx);
-    let here = ServingServer::here(ctx, "muster adopt --take-over")?;
+    let server = ServingServer::here(ctx, "muster adopt --take-over")?;
     let (http, runtime) = (Http::new(), runtime()?);
     let api = runtime.block_on(ready_api(ctx, &http)).context("the API of this server takes no requests")?;
-    let (nodes, machines) = (runtime.block_on(api.nodes(""))?, here.status.machines());
-    let names = |is: &dyn Fn(&NodeInfo) -> bool| {
-        listed(&nodes.iter().filter(|node| is(node)).map(|node| &*node.name).collect::<Vec<_>>())
+    let nodes = runtime.block_on(api.nodes(""))?;
+    let machines = server.status.machines();
+    let list_nodes = |is_listed: &dyn Fn(&NodeInfo) -> bool| {
+        listed(&nodes.iter().filter(|node| is_listed(node)).map(|node| &*node.name).collect::<Vec<_>>())
     };
-    let lacks_muster = |node: &NodeInfo| !machines.iter().any(|one| one.live && one.name == node.name);
+    let lacks_muster =
+        |node: &NodeInfo| !machines.iter().any(|machine| machine.live && machine.name == node.name);
 
     // The adoption state that each live machine gossips.
-    let claims = || machines.iter().filter(|one| one.live).filter_map(|one| one.adoption.as_deref());
+    let claims =
+        || machines.iter().filter(|machine| machine.live).filter_map(|machine| machine.adoption.as_deref());
     let facts = TakeOverFacts {
+        // A machine whose earlier take-over has failed does not block this order.
         obstacle: claims().filter(|claim| !claim.failed).find_map(|claim| claim.obstacle.as_deref()),
         without_muster: nodes
             .iter()
@@ -47,7 +51,7 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     };
     facts.admit().map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
     ensure!(
-        args.accept_outage || !here.restart_stops_api(),
+        args.accept_outage || !server.restart_stops_api(),
         "with fewer than three running servers, the API is down for some seconds while k3s restarts. Nothing was changed. To \
          begin: muster adopt --take-over --accept-outage"
     );
@@ -57,24 +61,24 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     );
     paragraph!(
         "From then on Muster prepares each host, keeps the number of servers at {}, and replaces a dead one with an agent. The servers now: {}.",
-        here.settings.servers,
-        names(&NodeInfo::is_server)
+        server.settings.servers,
+        list_nodes(&NodeInfo::is_server)
     );
-    if !here.settings.host.skip.contains(muster_core::profile::METADATA_ROW) {
+    if !server.settings.host.skip.contains(muster_core::profile::METADATA_ROW) {
         paragraph!(
             "Pods outside the host network lose access to a cloud's metadata service. If they use the machine's role, first set host.skip = [\"metadata\"] on each machine."
         );
     }
     paragraph!("Do not run the old installer, playbook or Terraform module on these machines again.");
     let is_private = |mode: &String| mode.trim_start_matches('0') == "600";
-    let is_open = |flags: K3sFlags| !flags.values("write-kubeconfig-mode").iter().all(is_private);
+    let shares_kubeconfig = |flags: K3sFlags| !flags.values("write-kubeconfig-mode").iter().all(is_private);
     for (text, names) in [
         (
             "/etc/rancher/k3s/k3s.yaml becomes private to root. For other users, run muster kubeconfig --user NAME, or \
              set write-kubeconfig-group. This concerns",
-            names(&|node| K3sFlags::of(node).is_some_and(is_open)),
+            list_nodes(&|node| K3sFlags::of(node).is_some_and(shares_kubeconfig)),
         ),
-        ("These agents follow when you invite them", names(&lacks_muster)),
+        ("These agents follow when you invite them", list_nodes(&lacks_muster)),
     ] {
         if !names.is_empty() {
             paragraph!("{text}: {names}.");
@@ -83,10 +87,10 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
-    here.back_up()?;
+    server.back_up()?;
     // Orders are numbered, so this one must be higher than any that a machine has seen.
     let order = claims().map(|claim| claim.order).max().unwrap_or(0).saturating_add(1);
-    let submit = || requests::submit(&here.settings.state_dir, &AdoptRequest::TakeOver { order });
+    let submit = || requests::submit(&server.settings.state_dir, &AdoptRequest::TakeOver { order });
     let answer = submit_and_follow(ctx, Follow::default(), submit, |status| read_take_over(status, order))?;
     if answer.is_done() {
         paragraph!("Done: Muster runs k3s on every machine that answers.");

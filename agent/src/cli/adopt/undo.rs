@@ -1,6 +1,8 @@
 //! `muster adopt --undo`: restores k3s's original files, and removes Muster's. k3s keeps running, and the same
 //! command continues after an interruption. If this server holds the adoption Lease, which prevents a second
 //! adoption, the Lease passes to another server that has Muster, or is freed.
+//!
+//! The state file `BEFORE` lists Muster's paths that existed before the adoption, and marks an undo as begun.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -35,12 +37,12 @@ use crate::cli::uninstall::delete;
 use crate::cli::uninstall::installed::of_muster;
 use crate::cli::uninstall::kept::{self, Kept};
 
-/// The suffix under which an invitation keeps a file that it replaces.
-const KEPT_BY_INVITATION: &str = ".before-invite";
+/// The suffix under which the script of `muster invite` saves a file that it replaces.
+const INVITE_BACKUP_SUFFIX: &str = ".before-invite";
 const UNFINISHED: &str = "the undo is not finished. Run this command again";
 
 /// Muster's files and directories, each directory after its content.
-fn musters_files(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
+fn list_muster_files(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
     fn add(path: PathBuf, all: &mut Vec<PathBuf>) -> anyhow::Result<()> {
         let Some(found) = fs::known_entry(&path).into_result()? else { return Ok(()) };
         if found.is_dir() {
@@ -60,7 +62,7 @@ fn musters_files(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
 /// Notes Muster's files before an adoption adds any, unless an interrupted attempt has done so.
 pub(super) fn note_existing(paths: &Paths) -> anyhow::Result<()> {
     if BEFORE.read(&paths.state_dir).into_result()?.is_none() {
-        let existing = musters_files(paths)?.into_iter().collect();
+        let existing = list_muster_files(paths)?.into_iter().collect();
         fs::create_directory(&paths.state_dir, 0o700)?;
         BEFORE.write(&paths.state_dir, &Before { existing, undoing: false })?;
     }
@@ -71,7 +73,7 @@ pub(super) fn undo(ctx: &Invocation, purges: bool) -> anyhow::Result<u8> {
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     let paths = ctx.local_k3s().0.with_muster_run_from(std::env::current_exe().ok().as_deref());
     let before: Before = required(BEFORE.read(&paths.state_dir), "Muster has not adopted this machine")?;
-    // A machine without backups is left exactly as it was before the adoption.
+    // Backups and their token survive the undo, unless the operator gave `--purge`.
     let to_keep = if !purges && kept::has_backups(&paths)? { Some(Kept::find(ctx, &paths)?) } else { None };
     runtime()?.block_on(async {
         let was_running = init.state("muster").await.into_result()?.is_some_and(|unit| unit.is_up());
@@ -82,19 +84,20 @@ pub(super) fn undo(ctx: &Invocation, purges: bool) -> anyhow::Result<u8> {
         let checks = async {
             let record = match muster_sys::ledger::peek(&ctx.state_dir()) {
                 Ok(record) => Ok(record.unwrap_or_default()),
-                // A damaged ledger (Muster's membership record) is tolerated if an undo is already under way, or
-                // if no k3s file has to be restored.
+                // A damaged ledger is tolerated if the undo has begun, or if no k3s file has to be restored.
                 Err(damage) if before.undoing || Originals::read(&paths).is_absent() => Err(damage),
                 Err(damage) => return Err(damage.into()),
             };
             let admitted = match &record {
-                Ok(record) if !before.undoing => admit_undo(record, &old_files(record, &paths).await)?,
-                // The ledger no longer counts, so this machine is judged as one that has never joined.
+                Ok(record) if !before.undoing => {
+                    admit_undo(record, &compare_old_files(record, &paths).await)?
+                }
+                // The undo has passed this check before, or has nothing to restore. Admit it as for a new machine.
                 _ => admit_undo(&Record::default(), &Known::Absent)?,
             };
             let handover = match record {
                 Ok(record) => plan_handover(&http, &paths, &record, status.as_ref()).await?,
-                Err(damage) => keep_lease(&damage.into()),
+                Err(damage) => skip_handover(&damage.into()),
             };
             anyhow::Ok(CheckedUndo { admitted, handover })
         };
@@ -112,7 +115,7 @@ pub(super) fn undo(ctx: &Invocation, purges: bool) -> anyhow::Result<u8> {
         if let Some(handover) = handover {
             handover.write().await.context(UNFINISHED)?;
         }
-        remove(&*init, &paths, &before.existing, to_keep, admitted).await.context(UNFINISHED)
+        remove_muster(&*init, &paths, &before.existing, to_keep, admitted).await.context(UNFINISHED)
     })?;
     println!("Muster is gone from this machine, and k3s has its own files again. It was not restarted.");
     Ok(DONE)
@@ -131,19 +134,19 @@ async fn plan_handover<'a>(
 ) -> anyhow::Result<Option<Handover<'a>>> {
     let others = other_servers(Some(record), status);
     match Handover::plan(http, paths, &others).await {
-        Err(cause) if others.is_empty() => Ok(keep_lease(&cause)),
+        Err(cause) if others.is_empty() => Ok(skip_handover(&cause)),
         planned => planned.context("other servers may still run Muster, so k3s must work here first"),
     }
 }
 
 /// Warns that the Lease cannot be handed over, and plans no handover.
-fn keep_lease<'a>(cause: &anyhow::Error) -> Option<Handover<'a>> {
+fn skip_handover<'a>(cause: &anyhow::Error) -> Option<Handover<'a>> {
     eprintln!("The Lease kube-system/{FIRST_SERVER_LEASE} may still name this machine: {cause:#}");
     None
 }
 
-/// Whether the saved files still fit this k3s: whether they are of its role, and which flags have changed since.
-async fn old_files(record: &Record, paths: &Paths) -> Known<OldFiles> {
+/// Compares k3s's saved original files with the running k3s: are they for its role, and which flags have changed?
+async fn compare_old_files(record: &Record, paths: &Paths) -> Known<OldFiles> {
     let saved = try_yes!(Originals::read(paths));
     let Some(role) = record.role().and_then(K3sRole::of).filter(|role| saved.are_of(paths, *role)) else {
         return Known::Yes(OldFiles::OfOtherRole);
@@ -161,39 +164,41 @@ async fn old_files(record: &Record, paths: &Paths) -> Known<OldFiles> {
 
 /// Whether Muster runs on another server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Peer {
+enum MusterState {
     Live,
     Unknown,
     Silent,
 }
 
 /// The other servers that have had Muster: those in the status, and those that the ledger remembers.
-fn other_servers(record: Option<&Record>, status: Option<&Status>) -> BTreeMap<String, Peer> {
+fn other_servers(record: Option<&Record>, status: Option<&Status>) -> BTreeMap<String, MusterState> {
     let remembered = record.into_iter().flat_map(|record| {
         record.peers.values().filter(|peer| peer.voter || record.voters.contains_key(&peer.name))
     });
-    let unheard = if status.is_some() { Peer::Silent } else { Peer::Unknown };
-    let mut servers: BTreeMap<String, Peer> = remembered.map(|peer| (peer.name.clone(), unheard)).collect();
+    let default_state = if status.is_some() { MusterState::Silent } else { MusterState::Unknown };
+    let mut servers: BTreeMap<String, MusterState> =
+        remembered.map(|peer| (peer.name.clone(), default_state)).collect();
     for peer in status.iter().flat_map(|status| &status.peers).filter(|peer| peer.role == Role::Server) {
-        let known = servers.entry(peer.name.clone()).or_insert(Peer::Silent);
+        let known = servers.entry(peer.name.clone()).or_insert(MusterState::Silent);
         if peer.live {
-            *known = Peer::Live;
+            *known = MusterState::Live;
         }
     }
     servers
 }
 
-/// The server that should get the Lease: one that may still have Muster, preferably a live one. Muster counts as
-/// removed only where it is silent and the Node is Ready or gone, because a machine that is off may return with
-/// it.
+/// The server that should get the Lease: one that may still have Muster, preferably a live one. A server whose Node
+/// is not Ready may only be powered off, and return with Muster.
 async fn next_holder(
-    others: &BTreeMap<String, Peer>,
+    others: &BTreeMap<String, MusterState>,
     is_node_ready: impl AsyncFn(&str) -> Known<bool>,
 ) -> Option<&str> {
     let mut others: Vec<_> = others.iter().collect();
     others.sort_by_key(|(_, peer)| **peer);
     for (name, peer) in others {
-        if *peer != Peer::Silent || !matches!(is_node_ready(name).await, Known::Yes(true) | Known::Absent) {
+        let is_muster_gone = *peer == MusterState::Silent
+            && matches!(is_node_ready(name).await, Known::Yes(true) | Known::Absent);
+        if !is_muster_gone {
             return Some(name);
         }
     }
@@ -204,8 +209,8 @@ async fn next_holder(
 struct Handover<'a> {
     api: KubeApi<'a>,
     lease: LeaseSeen,
-    /// The next holder. Empty to free the Lease.
-    to: String,
+    /// Empty to free the Lease.
+    new_holder: String,
 }
 
 impl<'a> Handover<'a> {
@@ -213,9 +218,10 @@ impl<'a> Handover<'a> {
     async fn plan(
         http: &'a Http,
         paths: &Paths,
-        others: &BTreeMap<String, Peer>,
+        others: &BTreeMap<String, MusterState>,
     ) -> anyhow::Result<Option<Self>> {
         let paths = &with_its_data(paths.clone(), K3sRole::Server);
+        // Only a server has this directory, and an agent never holds the Lease.
         if fs::known_there(&paths.data_dir.join("server/cred")).into_result()?.is_none() {
             return Ok(None);
         }
@@ -226,20 +232,22 @@ impl<'a> Handover<'a> {
             async |name: &str| api.node(name).await.map(|node| node.ready == Known::Yes(NodeReady::Ready));
         let mut others = others.clone();
         others.remove(&name);
-        let to = next_holder(&others, is_ready).await.unwrap_or_default().to_owned();
-        Ok(Some(Self { api, lease, to }))
+        let new_holder = next_holder(&others, is_ready).await.unwrap_or_default().to_owned();
+        Ok(Some(Self { api, lease, new_holder }))
     }
 
     async fn write(&self) -> anyhow::Result<()> {
-        let (now, lasts) = (clock::wall_text(), Duration::from_secs(1));
-        Ok(self.api.write_lease(FIRST_SERVER_LEASE, Some(&self.lease), &self.to, &now, lasts).await?)
+        let now = clock::wall_text();
+        let Self { api, lease, new_holder } = self;
+        Ok(api.write_lease(FIRST_SERVER_LEASE, Some(lease), new_holder, &now, Duration::from_secs(1)).await?)
     }
 }
 
-async fn remove(
+/// Restores k3s's files and the host, and deletes Muster's files, except `preexisting` and `to_keep`.
+async fn remove_muster(
     init: &dyn Init,
     paths: &Paths,
-    existing: &BTreeSet<PathBuf>,
+    preexisting: &BTreeSet<PathBuf>,
     to_keep: Option<Kept>,
     _: Admitted<to::UndoAdoption>,
 ) -> anyhow::Result<()> {
@@ -257,11 +265,13 @@ async fn remove(
     if !reports.is_empty() {
         eprintln!("These changes to the host were not undone:\n{}", muster_host::render_reports(&reports));
     }
-    for path in musters_files(paths)? {
-        if existing.contains(&path) || path == paths.muster || kept.iter().any(|one| path.starts_with(one)) {
+    for path in list_muster_files(paths)? {
+        let is_kept = preexisting.contains(&path) || kept.iter().any(|kept_path| path.starts_with(kept_path));
+        // The binary is deleted last, so that an interrupted undo can be repeated.
+        if is_kept || path == paths.muster {
             continue;
         }
-        let replaced = path.to_str().and_then(|name| name.strip_suffix(KEPT_BY_INVITATION)).map(Path::new);
+        let replaced = path.to_str().and_then(|name| name.strip_suffix(INVITE_BACKUP_SUFFIX)).map(Path::new);
         match replaced {
             Some(original) => fs::rename(&path, original)?,
             None if fs::known_entry(&path).into_result()?.is_some_and(|found| found.is_dir()) => {
@@ -271,8 +281,7 @@ async fn remove(
         }
     }
     init.reload().await?;
-    // Delete the whole state directory only if it is one of Muster's own. Another may be shared with other
-    // programs.
+    // A state directory outside Muster's usual paths may be shared with other programs, so it is not deleted whole.
     match of_muster(paths).contains(&paths.state_dir) {
         true => delete(std::slice::from_ref(&paths.state_dir), &kept)?,
         false => ["ledger.json", "adopt.json"]
@@ -280,7 +289,7 @@ async fn remove(
             .try_for_each(|name| fs::remove(&paths.state_dir.join(name)))?,
     }
     fs::remove(&BEFORE.path(&paths.state_dir))?;
-    if !existing.contains(&paths.muster) && paths.muster != Path::new(muster_k3s::PACKAGED) {
+    if !preexisting.contains(&paths.muster) && paths.muster != Path::new(muster_k3s::PACKAGED) {
         fs::remove(&paths.muster)?;
     }
     kept::report(&kept);
@@ -319,8 +328,8 @@ mod tests {
     fn a_path_that_cannot_be_examined_is_not_absent() {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths::under(root.path());
-        assert_eq!(musters_files(&paths).unwrap(), Vec::<PathBuf>::new());
+        assert_eq!(list_muster_files(&paths).unwrap(), Vec::<PathBuf>::new());
         std::os::unix::fs::symlink("etc", root.path().join("etc")).unwrap();
-        assert!(musters_files(&paths).is_err());
+        assert!(list_muster_files(&paths).is_err());
     }
 }

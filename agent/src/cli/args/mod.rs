@@ -552,8 +552,8 @@ pub(super) enum GateRole {
 }
 
 impl Command {
-    /// Whether a service runs this command. An invalid environment variable must not stop such a command, because
-    /// nobody would read the error.
+    /// Whether a service runs this command. An invalid `MUSTER_OUTPUT` must not stop such a command, because nobody
+    /// would read the error.
     pub(super) fn is_of_a_service(&self) -> bool {
         matches!(
             self,

@@ -9,16 +9,17 @@ use clap::{Arg, Command};
 use muster_sys::edge::fs;
 
 /// The Markdown table of commands for `docs/commands.md`.
-fn generated() -> String {
+fn render_command_table() -> String {
     let root = crate::cli::command();
     let mut text = String::from("| command | what it does |\n|---|---|\n");
     for command in root.get_subcommands().filter(|command| !command.is_hide_set()) {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         let first = about.split_once(". ").map_or(about.as_str(), |(first, _)| first);
-        let parts = command.get_subcommands().filter(|inner| !inner.is_hide_set());
-        let parts: Vec<&str> = parts.map(Command::get_name).collect();
-        let name = [&[command.get_name()][..], parts.get(..1).unwrap_or_default()].concat().join(" ");
-        let more: String = parts.iter().skip(1).map(|part| format!(", `{part}`")).collect();
+        let subcommands = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+        let subcommands: Vec<&str> = subcommands.map(Command::get_name).collect();
+        // A row reads: `muster backup now`, `save`, `list`
+        let name = [&[command.get_name()][..], subcommands.get(..1).unwrap_or_default()].concat().join(" ");
+        let more: String = subcommands.iter().skip(1).map(|part| format!(", `{part}`")).collect();
         let _ = writeln!(text, "| `muster {name}`{more} | {} |", first.trim_end_matches('.'));
     }
     text
@@ -26,17 +27,17 @@ fn generated() -> String {
 
 /// The arguments of each command, one line each: flags, `=` after those with a value, and `VALUE` for a
 /// positional argument. The first line has the global flags.
-fn grammar() -> String {
+fn render_grammar() -> String {
     let root = crate::cli::command();
     let mut commands = vec![("muster".to_owned(), &root)];
     collect(&root, "muster", &mut commands);
-    let settings: Vec<_> = root.get_arguments().filter_map(Arg::get_long).collect();
+    let global_flags: Vec<_> = root.get_arguments().filter_map(Arg::get_long).collect();
     let mut text = String::new();
     for (path, command) in &commands {
         text.push_str(path);
-        let own =
-            |arg: &&Arg| path == "muster" || arg.get_long().is_none_or(|long| !settings.contains(&long));
-        for arg in command.get_arguments().filter(own) {
+        let is_listed =
+            |arg: &&Arg| path == "muster" || arg.get_long().is_none_or(|long| !global_flags.contains(&long));
+        for arg in command.get_arguments().filter(is_listed) {
             let value = if arg.get_action().takes_values() { "=" } else { "" };
             let long = arg.get_long().map(|long| format!("--{long}{value}"));
             let short = arg.get_short().map(|short| format!("-{short}{value}"));
@@ -53,15 +54,15 @@ fn grammar() -> String {
 
 /// Collects the runnable commands, each with its full name.
 fn collect<'a>(command: &'a Command, path: &str, into: &mut Vec<(String, &'a Command)>) {
-    for inner in command.get_subcommands() {
-        let path = format!("{path} {}", inner.get_name());
-        if inner.has_subcommands() {
-            if !inner.is_subcommand_required_set() {
-                into.push((path.clone(), inner));
+    for subcommand in command.get_subcommands() {
+        let path = format!("{path} {}", subcommand.get_name());
+        if subcommand.has_subcommands() {
+            if !subcommand.is_subcommand_required_set() {
+                into.push((path.clone(), subcommand));
             }
-            collect(inner, &path, into);
+            collect(subcommand, &path, into);
         } else {
-            into.push((path, inner));
+            into.push((path, subcommand));
         }
     }
 }
@@ -69,13 +70,13 @@ fn collect<'a>(command: &'a Command, path: &str, into: &mut Vec<(String, &'a Com
 #[test]
 fn the_page_of_commands_is_what_the_program_takes() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    muster_sys::manual::assert_section("commands.md", "commands", &generated());
+    muster_sys::manual::assert_section("commands.md", "commands", &render_command_table());
     let path = root.join("tests/commands.txt");
     if std::env::var_os("MUSTER_BLESS").is_some() {
-        fs::write_volatile(&path, grammar().as_bytes(), 0o644).unwrap();
+        fs::write_volatile(&path, render_grammar().as_bytes(), 0o644).unwrap();
     }
     assert!(
-        fs::read_text(&path).unwrap() == Some(grammar()),
+        fs::read_text(&path).unwrap() == Some(render_grammar()),
         "tests/commands.txt is not generated; run with MUSTER_BLESS=1"
     );
 }

@@ -4,7 +4,8 @@
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 use muster_config::key_of_flag;
 
-const KNOWN: [(&[&str], &str); 17] = [
+/// Commands that an operator may try, each group with the advice to print.
+const ADVICE: [(&[&str], &str); 17] = [
     (
         &["init", "create", "install", "bootstrap"],
         "To form a cluster on this machine, or join one: muster up",
@@ -59,23 +60,24 @@ const KNOWN: [(&[&str], &str); 17] = [
 
 /// The advice for the unknown command or flag in this error. `None` leaves clap's own message.
 pub(crate) fn instead(error: &Error) -> Option<String> {
-    let named = |kind| match error.get(kind) {
+    let read_context = |kind| match error.get(kind) {
         Some(ContextValue::String(name)) => Some(name.as_str()),
         _ => None,
     };
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
-            let name = named(ContextKind::InvalidSubcommand)?;
-            let known = |(names, _): &&(&[&str], &str)| names.contains(&name.to_ascii_lowercase().as_str());
-            let instead = match KNOWN.iter().find(known) {
-                Some((_, instead)) => (*instead).to_owned(),
+            let name = read_context(ContextKind::InvalidSubcommand)?;
+            let has_name =
+                |(names, _): &&(&[&str], &str)| names.contains(&name.to_ascii_lowercase().as_str());
+            let advice = match ADVICE.iter().find(has_name) {
+                Some((_, advice)) => (*advice).to_owned(),
                 None if error.get(ContextKind::SuggestedSubcommand).is_some() => return None,
-                None => format!("Did you mean muster {}?", nearly(name)?),
+                None => format!("Did you mean muster {}?", find_similar_command(name)?),
             };
-            Some(format!("there is no command {name}. {instead}"))
+            Some(format!("there is no command {name}. {advice}"))
         }
         ErrorKind::UnknownArgument => {
-            let flag = named(ContextKind::InvalidArg)?;
+            let flag = read_context(ContextKind::InvalidArg)?;
             if flag == "--kubeconfig" {
                 return Some(
                     "this command does not take --kubeconfig. From a workstation, use --ssh USER@MACHINE"
@@ -97,7 +99,7 @@ pub(crate) fn instead(error: &Error) -> Option<String> {
 }
 
 /// The command that differs from this word by one typo.
-fn nearly(name: &str) -> Option<String> {
+fn find_similar_command(name: &str) -> Option<String> {
     let is_one_typo_away =
         |command: &&clap::Command| strsim::damerau_levenshtein(command.get_name(), name) == 1;
     crate::cli::command()
@@ -135,7 +137,7 @@ mod tests {
         let known: Vec<String> =
             crate::cli::command().get_subcommands().map(|c| c.get_name().to_owned()).collect();
         assert!(
-            KNOWN.iter().flat_map(|(names, _)| *names).all(|name| !known.iter().any(|known| known == name))
+            ADVICE.iter().flat_map(|(names, _)| *names).all(|name| !known.iter().any(|known| known == name))
         );
     }
 }

@@ -1,4 +1,4 @@
-//! `muster backup check`: tests the store (the bucket for backups) with this machine's credentials.
+//! `muster backup check`: tests the store with this machine's credentials.
 
 use anyhow::Context;
 use muster_client::cli::context::Invocation;
@@ -10,21 +10,22 @@ use muster_core::types::columns;
 use super::{WORKS_ONLY, store};
 
 pub(super) fn check(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
-    let wanted = settings.backups.store.as_ref();
-    let wanted = wanted.context("no bucket is configured. Set backup.bucket: see docs/backups.md")?;
+    let store_settings = settings.backups.store.as_ref();
+    let store_settings =
+        store_settings.context("no bucket is configured. Set backup.bucket: see docs/backups.md")?;
     let store = store(settings)?.context(WORKS_ONLY)?;
 
     let check = runtime()?.block_on(store.check());
-    let is_sufficient = check.warning(wanted).is_none();
+    let is_sufficient = check.warning(store_settings).is_none();
     if ctx.json {
         print_json(&serde_json::json!({ "sufficient": is_sufficient, "checks": check }))?;
     } else {
-        print_check(&check, wanted);
+        print_check(&check, store_settings);
     }
     Ok(if is_sufficient { DONE } else { FAILED })
 }
 
-fn print_check(check: &StoreCheck, wanted: &StoreSettings) {
+fn print_check(check: &StoreCheck, store_settings: &StoreSettings) {
     let rows = check.outcomes().map(|(ability, outcome)| {
         let word = match outcome {
             Outcome::Works => "works",
@@ -35,8 +36,8 @@ fn print_check(check: &StoreCheck, wanted: &StoreSettings) {
     });
     println!("{}", columns(&rows.collect::<Vec<_>>()));
 
-    let lacks = check.lacks(wanted);
-    for MissingAbility { ability, cause, advice, .. } in &lacks {
+    let missing = check.lacks(store_settings);
+    for MissingAbility { ability, cause, advice, .. } in &missing {
         paragraph!(
             "Muster cannot {}, so {}. The cause: {cause}. To fix it, {advice}.",
             ability.words(),
@@ -45,11 +46,12 @@ fn print_check(check: &StoreCheck, wanted: &StoreSettings) {
         println!();
     }
 
-    if lacks.is_empty() {
+    let is_write_only = check.remark(store_settings).is_some();
+    if missing.is_empty() {
         println!("The bucket supports everything that Muster needs.");
-    } else if check.remark(wanted).is_some() {
+    } else if is_write_only {
         println!("Backups reach the bucket, but a restore with these credentials would fail.");
-    } else if lacks.iter().all(|lack| !lack.is_needed) {
+    } else if missing.iter().all(|ability| !ability.is_needed) {
         println!("Backups reach the bucket, with these limits.");
     } else if check.can_write() {
         println!("Backups reach the bucket, but do not rely on a restore from it.");

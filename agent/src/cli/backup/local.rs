@@ -1,5 +1,4 @@
-//! Finds the backup that an operator names: in a file, on this machine, on another one, or in the store (the
-//! bucket).
+//! Finds the backup that an operator names: in a file, on this machine, on another one, or in the store.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,8 +16,8 @@ use muster_sys::edge::fs;
 use super::{WORKS_ONLY, finder, read_contents, store};
 
 /// Whether the argument is a file path, rather than `latest` or the name of a backup that Muster keeps.
-pub(in crate::cli) fn names_file(typed: &str) -> bool {
-    typed != "latest" && made_at(typed).is_none()
+pub(in crate::cli) fn names_file(argument: &str) -> bool {
+    argument != "latest" && made_at(argument).is_none()
 }
 
 /// Reads the description in a backup file that the operator has named.
@@ -54,17 +53,17 @@ pub(in crate::cli) struct LocalBackup {
 }
 
 impl LocalBackup {
-    pub(in crate::cli) fn get(ctx: &Invocation, settings: &Settings, typed: &str) -> anyhow::Result<Self> {
+    pub(in crate::cli) fn get(ctx: &Invocation, settings: &Settings, argument: &str) -> anyhow::Result<Self> {
         let backup_dir = BackupDir::new(&settings.state_dir);
-        if names_file(typed) {
-            let about = read_description(Path::new(typed))?;
+        if names_file(argument) {
+            let about = read_description(Path::new(argument))?;
             let key =
                 Settings { cluster: about.cluster, ..settings.clone() }.backup_key().context(WORKS_ONLY)?;
-            return Ok(Self { backup_dir, path: typed.into(), id: about.id, key, _scratch: None });
+            return Ok(Self { backup_dir, path: argument.into(), id: about.id, key, _scratch: None });
         }
 
         let finder = finder(settings)?;
-        let (id, peers) = place(ctx, settings, typed)?;
+        let (id, peers) = place(ctx, settings, argument)?;
         let scratch = backup_dir.scratch_dir()?;
         let path = runtime()?.block_on(finder.find(&id, &peers, scratch.path())).map_err(|cause| {
             anyhow!("backup {id} is not on this machine, and could not be fetched: {cause:#}; see muster backup list")
@@ -72,7 +71,7 @@ impl LocalBackup {
         Ok(Self { backup_dir, path, id, key: finder.key, _scratch: Some(scratch) })
     }
 
-    /// See [`open_file`].
+    /// Decrypts the backup, and unpacks it if a directory is given.
     pub(in crate::cli) fn open(&self, into: Option<&Path>) -> anyhow::Result<(About, Manifest)> {
         let (about, manifest) = open_file(&self.path, &self.key, into)?;
         ensure!(about.id == self.id, "the file of backup {} holds {}", self.id, about.id);
@@ -84,11 +83,11 @@ impl LocalBackup {
 pub(super) fn place(
     ctx: &Invocation,
     settings: &Settings,
-    typed: &str,
+    argument: &str,
 ) -> anyhow::Result<(String, Vec<SocketAddr>)> {
     let status = ctx.status().ok();
     let newest = status.as_ref().and_then(|status| status.backup.as_ref());
-    let id = if typed == "latest" { find_latest(settings, newest)? } else { typed.to_owned() };
+    let id = if argument == "latest" { find_latest(settings, newest)? } else { argument.to_owned() };
 
     // The machines with the newest backup usually have the older ones, too.
     let holders = newest.map_or(&[][..], |newest| &newest.on);
@@ -98,10 +97,11 @@ pub(super) fn place(
 }
 
 fn find_latest(settings: &Settings, in_status: Option<&StatusBackup>) -> anyhow::Result<String> {
-    let here = BackupDir::new(&settings.state_dir).list().into_result();
-    let here = here.map_err(|unread| anyhow!("the latest backup is unknown: {unread}. Name one instead"))?;
-    let here: Vec<About> = here.into_iter().flatten().map(|(about, _)| about).collect();
-    if let Some(id) = choose_latest(in_status, &here) {
+    let local_backups = BackupDir::new(&settings.state_dir).list().into_result();
+    let local_backups = local_backups
+        .map_err(|unread| anyhow!("the latest backup is unknown: {unread}. Name one instead"))?;
+    let local_backups: Vec<About> = local_backups.into_iter().flatten().map(|(about, _)| about).collect();
+    if let Some(id) = choose_latest(in_status, &local_backups) {
         return Ok(id.to_owned());
     }
 
@@ -113,12 +113,12 @@ fn find_latest(settings: &Settings, in_status: Option<&StatusBackup>) -> anyhow:
     Ok(contents.find_latest()?.context("there is no backup yet, and none in the bucket")?.id.clone())
 }
 
-/// The newer of the status's backup and the last of `here`. Both are needed, because the status learns of a local
+/// The newer of the status's backup and the last local one. Both are needed, because the status learns of a local
 /// backup only some seconds after it was made.
-fn choose_latest<'a>(in_status: Option<&'a StatusBackup>, here: &'a [About]) -> Option<&'a str> {
-    let elsewhere = in_status.filter(|newest| here.iter().all(|about| about.id != newest.id));
+fn choose_latest<'a>(in_status: Option<&'a StatusBackup>, local_backups: &'a [About]) -> Option<&'a str> {
+    let elsewhere = in_status.filter(|newest| local_backups.iter().all(|about| about.id != newest.id));
     let elsewhere = elsewhere.map(|newest| (newest.sequence.unwrap_or(newest.taken_unix), &*newest.id));
-    let on_disk = here.last().map(|about| (about.rank().sequence, &*about.id));
+    let on_disk = local_backups.last().map(|about| (about.rank().sequence, &*about.id));
     elsewhere.max(on_disk).map(|(_, id)| id)
 }
 

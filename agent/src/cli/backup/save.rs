@@ -19,7 +19,7 @@ pub(super) fn save(
 ) -> anyhow::Result<u8> {
     let id = match id {
         Some(id) => id,
-        // Manual backups stay for two weeks, so a cron job would fill the disk with them.
+        // The backup counts as scheduled. Manual ones are kept for two weeks, so a cron job would fill the disk.
         None => {
             make_backup(ctx, settings, Reason::Schedule)
                 .map_err(|cause| {

@@ -25,7 +25,7 @@ pub(super) fn find_health_blocker(cluster: &ClusterHealth) -> Option<String> {
 impl Drill<'_> {
     /// Describes the drill and its effect on the cluster's users.
     pub(super) fn notice(&self, command: &DrillCommand, status: &Status) -> Vec<String> {
-        let (name, pods) = (&status.node.name, "Pods keep running.");
+        let name = &status.node.name;
         match command {
             DrillCommand::Server { seconds, .. } => {
                 let clients = match self.settings.api_addresses.first() {
@@ -41,7 +41,9 @@ impl Drill<'_> {
                         "k3s on {name} stops for {seconds} s, as if it had died, and starts again by itself."
                     ),
                     clients,
-                    format!("{pods} After a minute Services leave out those on {name} until it is back."),
+                    format!(
+                        "Pods keep running. After a minute Services leave out those on {name} until it is back."
+                    ),
                 ]
             }
             DrillCommand::Balancer { .. } => match self.settings.floating_address {
@@ -57,7 +59,7 @@ impl Drill<'_> {
                     shortfall(status.k3s.voters.len()),
                     status.k3s.voters.len()
                 ),
-                format!("Nobody can read or change anything through the API meanwhile. {pods}"),
+                "Nobody can read or change anything through the API meanwhile. Pods keep running.".to_owned(),
             ],
             DrillCommand::Last => Vec::new(),
         }
@@ -72,12 +74,13 @@ impl Drill<'_> {
         if let DrillCommand::Balancer { .. } = command {
             return address_drill(status, self.settings.api_addresses.first());
         }
-        let (off, seconds) = match *command {
+        let (target, seconds) = match *command {
             DrillCommand::Server { seconds, .. } => (DrillTarget::K3s, seconds),
             DrillCommand::Quorum { seconds, .. } => (DrillTarget::Quorum, seconds),
             _ => return None,
         };
-        let (wanted_servers, grace) = (status.wanted.servers, self.settings.healing.grace);
-        DrillOutage { off, seconds, voters, wanted_servers, grace }.check().err()
+        let wanted_servers = status.wanted.servers;
+        let grace = self.settings.healing.grace;
+        DrillOutage { off: target, seconds, voters, wanted_servers, grace }.check().err()
     }
 }

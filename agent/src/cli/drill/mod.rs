@@ -32,21 +32,17 @@ use super::backup;
 use crate::drill::{ClientReport, DrillClient, DrillOutcome, DrillParticipants, DrillRecord, shortfall};
 use crate::engine::requests;
 
-/// How long the agent may take to stop k3s.
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const K3S_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long another server may need to take over the floating address.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the cluster may take to become healthy again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the machines in a drill of several servers wait for each other.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(600);
 /// The delay between the last machine's confirmation and the start, so that every machine has read it.
-const READ_BY_ALL: Duration = Duration::from_secs(4);
-/// How many seconds after the end of a drill systemd starts k3s if the agent has not.
+const START_DELAY: Duration = Duration::from_secs(4);
+/// How many seconds after the end of a drill systemd starts k3s if Muster's service has not.
 const FALLBACK_START_DELAY: u64 = 10;
-/// How long systemd may take to answer.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the command looks for the other machines of its drill.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the client measures before and after an outage.
 const BASELINE_PERIOD: Duration = Duration::from_secs(2);
@@ -99,8 +95,7 @@ impl DrillCommand {
         }
     }
 
-    /// Whether the operator gave `--yes`, or the command needs no confirmation.
-    fn is_meant(&self) -> bool {
+    fn is_confirmed(&self) -> bool {
         match self {
             Self::Server { yes, .. } | Self::Balancer { yes } | Self::Quorum { yes, .. } => *yes,
             Self::Last => true,
@@ -120,34 +115,34 @@ pub(super) fn drill(ctx: &Invocation, command: DrillCommand) -> anyhow::Result<u
         bail!(cause);
     }
     let runtime = runtime()?;
-    let looked = runtime.block_on(check_cluster(ctx))?;
+    let health = runtime.block_on(check_cluster(ctx))?;
     let record = DrillRecord {
         drill: command.name().to_owned(),
-        node: looked.status.node.name.clone(),
+        node: health.status.node.name.clone(),
         began_unix: clock::wall_seconds(),
         outcome: DrillOutcome::Refused,
         events: Vec::new(),
         client: None,
         well_after_seconds: None,
     };
-    let mut drill = Drill { ctx, settings, record, cut_short: false };
-    for line in drill.notice(&command, &looked.status) {
+    let mut drill = Drill { ctx, settings, record, was_interrupted: false };
+    for line in drill.notice(&command, &health.status) {
         drill.say(line);
     }
-    let refused = find_health_blocker(&looked).or_else(|| drill.unfit(&command, &looked.status));
+    let refused = find_health_blocker(&health).or_else(|| drill.unfit(&command, &health.status));
     if let Some(cause) = refused {
         return drill.refuse(Blocker::new(Cause::Machine, cause));
     }
     if let DrillCommand::Server { .. } | DrillCommand::Quorum { .. } = command
-        && let Err(why) = admit_by_status(Operation::Drill, &looked.status)
+        && let Err(why) = admit_by_status(Operation::Drill, &health.status)
     {
         let blocker = Blocker::from_reason(Cause::Hazard, &why);
         return drill.refuse(blocker.with_advice("run the drill when that is over"));
     }
-    if !command.is_meant() {
+    if !command.is_confirmed() {
         return drill.refuse(Blocker::new(Cause::Cancelled, "Nothing was done. To do it, add --yes."));
     }
-    runtime.block_on(drill.run(&command, &looked.status))
+    runtime.block_on(drill.run(&command, &health.status))
 }
 
 fn last(ctx: &Invocation) -> anyhow::Result<u8> {
@@ -164,8 +159,7 @@ struct Drill<'a> {
     ctx: &'a Invocation,
     settings: Settings,
     record: DrillRecord,
-    /// Whether an operator ended the drill early.
-    cut_short: bool,
+    was_interrupted: bool,
 }
 
 impl Drill<'_> {
@@ -181,7 +175,6 @@ impl Drill<'_> {
         OrderId::new(OrderKind::Drill, self.record.began_unix)
     }
 
-    /// Prints the report and the receipt as one object.
     fn print_receipt(&self, state: State) -> anyhow::Result<()> {
         #[derive(serde::Serialize)]
         struct Output<'a> {
@@ -232,7 +225,7 @@ impl Drill<'_> {
         Ok(if passed { DONE } else { FAILED })
     }
 
-    fn begins(&mut self) -> anyhow::Result<()> {
+    fn mark_running(&mut self) -> anyhow::Result<()> {
         self.record.outcome = DrillOutcome::Running;
         Ok(self.record.keep(&self.settings.state_dir)?)
     }
@@ -240,36 +233,36 @@ impl Drill<'_> {
     /// Takes the drill Lease (one drill at a time), causes the outage while a client uses the API, and reports.
     async fn run(&mut self, command: &DrillCommand, status: &Status) -> anyhow::Result<u8> {
         let paths = Paths::of(&self.settings);
-        let stamp = hex::encode(clock::random::<4>()?);
-        let holder = format!("{} {} {stamp}", command.name(), status.node.name);
+        let random_id = hex::encode(clock::random::<4>()?);
+        let holder = format!("{} {} {random_id}", command.name(), status.node.name);
         let mut client = DrillClient::new(&paths, self.endpoints(status), holder);
-        let mut stop = Stop::new()?;
-        let taken = match command {
-            DrillCommand::Quorum { .. } => self.gather(&mut client, status, &mut stop).await,
+        let mut signals = Signals::new()?;
+        let lease_result = match command {
+            DrillCommand::Quorum { .. } => self.await_participants(&mut client, status, &mut signals).await,
             _ => client.begin().await,
         };
-        if let Err(cause) = taken {
+        if let Err(cause) = lease_result {
             return self.refuse(Blocker::new(Cause::Failed, format!("Nothing was done: {cause:#}.")));
         }
         // With the Lease no other drill can start, but one may just have ended, so check the health again.
-        let looked = check_cluster(self.ctx).await?;
-        if let Some(cause) = find_health_blocker(&looked) {
+        let health = check_cluster(self.ctx).await?;
+        if let Some(cause) = find_health_blocker(&health) {
             client.end().await;
             return self.refuse(Blocker::new(Cause::Machine, cause));
         }
-        self.begins()?;
-        let mut seen = ClientReport::default();
+        self.mark_running()?;
+        let mut report = ClientReport::default();
         let outcome = tokio::select! {
-            never = client.use_api(&mut seen) => match never {},
-            outcome = self.fail(command, status, &mut stop) => outcome,
+            never = client.use_api(&mut report) => match never {},
+            outcome = self.cause_outage(command, status, &mut signals) => outcome,
         };
         let outcome = match (command, outcome) {
-            (DrillCommand::Quorum { seconds, .. }, Ok(true)) => Ok(self.had_no_quorum(&seen, *seconds)),
+            (DrillCommand::Quorum { seconds, .. }, Ok(true)) => Ok(self.had_no_quorum(&report, *seconds)),
             (_, outcome) => outcome,
         };
-        self.record.client = Some(seen);
+        self.record.client = Some(report);
         client.end().await;
-        // Undo the failure, whatever went wrong before.
+        // End the outage, whatever went wrong before.
         let hold_removed = fs::remove(&requests::path::<Hold>(&self.settings.run_dir));
         self.report(outcome.and_then(|passed| Ok(hold_removed.map(|()| passed)?)))
     }
@@ -281,81 +274,94 @@ impl Drill<'_> {
         }
         let servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
         let endpoints: Vec<String> = servers.map(|peer| server_url(peer.address)).collect();
-        let own = status.node.address.map(server_url);
-        if endpoints.is_empty() { own.into_iter().collect() } else { endpoints }
+        let own_url = status.node.address.map(server_url);
+        if endpoints.is_empty() { own_url.into_iter().collect() } else { endpoints }
     }
 
-    /// Asks Muster's service to keep `off` switched off for the duration `lasts`.
-    fn hold(&self, off: DrillTarget, lasts: Duration) -> anyhow::Result<Hold> {
-        let hold = Hold::begin(off, clock::now(), lasts);
+    /// Asks Muster's service to keep `target` switched off for `duration`.
+    fn submit_hold(&self, target: DrillTarget, duration: Duration) -> anyhow::Result<Hold> {
+        let hold = Hold::begin(target, clock::now(), duration);
         requests::submit_for_this_boot(&self.settings.run_dir, &hold)?;
         Ok(hold)
     }
 
     /// Causes the outage, and waits until the same servers are healthy again. Returns whether the drill passed.
-    async fn fail(
+    async fn cause_outage(
         &mut self,
         command: &DrillCommand,
         before: &Status,
-        stop: &mut Stop,
+        signals: &mut Signals,
     ) -> anyhow::Result<bool> {
-        ensure!(!stop.within(BASELINE_PERIOD).await, "it was ended before anything stopped");
+        ensure!(!signals.arrive_within(BASELINE_PERIOD).await, "it was ended before anything stopped");
         let passed = match command {
-            DrillCommand::Server { seconds, .. } => self.pause(DrillTarget::K3s, *seconds, stop).await?,
-            DrillCommand::Quorum { seconds, .. } => {
-                tokio::time::sleep(READ_BY_ALL).await;
-                self.pause(DrillTarget::Quorum, *seconds, stop).await?
+            DrillCommand::Server { seconds, .. } => {
+                self.stop_k3s(DrillTarget::K3s, *seconds, signals).await?
             }
-            DrillCommand::Balancer { .. } => self.let_go(before, stop).await?,
+            DrillCommand::Quorum { seconds, .. } => {
+                tokio::time::sleep(START_DELAY).await;
+                self.stop_k3s(DrillTarget::Quorum, *seconds, signals).await?
+            }
+            DrillCommand::Balancer { .. } => self.release_address(before, signals).await?,
             DrillCommand::Last => true,
         };
-        let after = self.await_health(stop).await?;
-        let names = |status: &Status| status.k3s.voters.keys().cloned().collect::<BTreeSet<_>>();
-        let cluster = |status: &Status| status.certificate.as_ref().map(|one| one.cluster_id.clone());
+        let after = self.await_health(signals).await?;
+        let voter_names = |status: &Status| status.k3s.voters.keys().cloned().collect::<BTreeSet<_>>();
+        let cluster =
+            |status: &Status| status.certificate.as_ref().map(|certificate| certificate.cluster_id.clone());
         ensure!(
-            names(before) == names(&after) && cluster(before) == cluster(&after),
+            voter_names(before) == voter_names(&after) && cluster(before) == cluster(&after),
             "the servers are not the same as before: {}",
-            names(&after).into_iter().collect::<Vec<_>>().join(", ")
+            voter_names(&after).into_iter().collect::<Vec<_>>().join(", ")
         );
         tokio::time::sleep(BASELINE_PERIOD).await;
         Ok(passed)
     }
 
     /// Stops k3s for the given time, with a systemd timer as a fallback that starts k3s again.
-    async fn pause(&mut self, off: DrillTarget, seconds: u64, stop: &mut Stop) -> anyhow::Result<bool> {
-        let alarm = Alarm::set(seconds).await;
-        let outcome = self.paused(off, seconds, stop).await;
-        alarm.end().await;
+    async fn stop_k3s(
+        &mut self,
+        target: DrillTarget,
+        seconds: u64,
+        signals: &mut Signals,
+    ) -> anyhow::Result<bool> {
+        let timer = FallbackTimer::set(seconds).await;
+        let outcome = self.hold_k3s(target, seconds, signals).await;
+        timer.end().await;
         outcome
     }
 
     /// Submits the hold, waits until k3s has stopped, and then until the time is up or the operator interrupts.
-    async fn paused(&mut self, off: DrillTarget, seconds: u64, stop: &mut Stop) -> anyhow::Result<bool> {
-        let hold = self.hold(off, Duration::from_secs(seconds))?;
+    async fn hold_k3s(
+        &mut self,
+        target: DrillTarget,
+        seconds: u64,
+        signals: &mut Signals,
+    ) -> anyhow::Result<bool> {
+        let hold = self.submit_hold(target, Duration::from_secs(seconds))?;
         let path = requests::path::<Hold>(&self.settings.run_dir);
-        let read_state =
-            async || Ok(read_stop(&self.ctx.status()?, is_off().await, !fs::known_there(&path).is_absent()));
-        if let Some(blocker) = self.follow_step(STOP_TIMEOUT, read_state).await?.blocker() {
+        let has_hold = || !fs::known_there(&path).is_absent();
+        let read_state = async || Ok(read_stop(&self.ctx.status()?, is_k3s_stopped().await, has_hold()));
+        if let Some(blocker) = self.follow_step(K3S_STOP_TIMEOUT, read_state).await?.blocker() {
             fs::remove(&path)?;
             bail!("{}", blocker.detail);
         }
 
         let left = hold.left(clock::now());
         self.say(format!("k3s is stopped for {} s. To end it sooner: Ctrl-C", left.as_secs()));
-        if stop.within(left).await {
+        if signals.arrive_within(left).await {
             fs::remove(&path)?;
-            self.cut_short = true;
+            self.was_interrupted = true;
             self.say("The drill was ended early.");
         }
         Ok(true)
     }
 
     /// Whether the quorum was lost: writes stalled for at least half of the outage. An interrupted drill passes.
-    fn had_no_quorum(&mut self, seen: &ClientReport, seconds: u64) -> bool {
-        let lost = seen.writes.longest_wait_ms / 1_000;
-        if self.cut_short || lost * 2 >= seconds {
+    fn had_no_quorum(&mut self, report: &ClientReport, seconds: u64) -> bool {
+        let stalled_seconds = report.writes.longest_wait_ms / 1_000;
+        if self.was_interrupted || stalled_seconds * 2 >= seconds {
             self.say(format!(
-                "The API took no writes for {lost} s. No machine was replaced, and no second \
+                "The API took no writes for {stalled_seconds} s. No machine was replaced, and no second \
                               cluster was created."
             ));
             return true;
@@ -365,15 +371,15 @@ impl Drill<'_> {
     }
 
     /// Releases the floating address, so that another server takes it.
-    async fn let_go(&mut self, before: &Status, stop: &mut Stop) -> anyhow::Result<bool> {
-        self.hold(DrillTarget::Address, FAILOVER_TIMEOUT)?;
+    async fn release_address(&mut self, before: &Status, signals: &mut Signals) -> anyhow::Result<bool> {
+        self.submit_hold(DrillTarget::Address, FAILOVER_TIMEOUT)?;
         let mut successor = None;
         let read_state = async || {
             let holder = self.ctx.status()?.floating_address.and_then(|floating| floating.holder);
             successor = holder.filter(|holder| *holder != before.node.name);
             Ok(if successor.is_some() { State::Done } else { State::Running })
         };
-        stop.run_until_signal(self.follow_step(FAILOVER_TIMEOUT, read_state)).await.transpose()?;
+        signals.run_until_signal(self.follow_step(FAILOVER_TIMEOUT, read_state)).await.transpose()?;
 
         if let Some(name) = &successor {
             self.say(format!("{name} has the address now, and keeps it."));
@@ -385,19 +391,18 @@ impl Drill<'_> {
         Ok(successor.is_some())
     }
 
-    /// Waits until the cluster is healthy again.
-    async fn await_health(&mut self, stop: &mut Stop) -> anyhow::Result<Status> {
+    async fn await_health(&mut self, signals: &mut Signals) -> anyhow::Result<Status> {
         let began = clock::now();
         self.say("Waiting until the cluster is healthy again.");
 
         let read_state = async || {
-            let looked = check_cluster(self.ctx).await?;
-            Ok(match find_health_blocker(&looked) {
-                None if looked.status.phase == Phase::Serving => State::Done,
+            let health = check_cluster(self.ctx).await?;
+            Ok(match find_health_blocker(&health) {
+                None if health.status.phase == Phase::Serving => State::Done,
                 cause => State::Waiting(Blocker::new(Cause::Machine, cause.unwrap_or_default())),
             })
         };
-        let state = stop.run_until_signal(self.follow_step(RECOVERY_TIMEOUT, read_state)).await;
+        let state = signals.run_until_signal(self.follow_step(RECOVERY_TIMEOUT, read_state)).await;
         let state =
             state.context("nobody waited until the cluster was healthy. See muster health --all")??;
 
@@ -409,68 +414,66 @@ impl Drill<'_> {
         self.ctx.status()
     }
 
-    /// Waits for the other machines of a drill that breaks the quorum. Nothing is stopped before all have
-    /// confirmed.
-    async fn gather(
+    /// Waits until enough servers run the quorum drill. Each one adds its name to the holder field of the drill Lease.
+    async fn await_participants(
         &mut self,
         client: &mut DrillClient,
         status: &Status,
-        stop: &mut Stop,
+        signals: &mut Signals,
     ) -> anyhow::Result<()> {
-        let (name, needed) = (&status.node.name, shortfall(status.k3s.voters.len()));
+        let name = &status.node.name;
+        let needed = shortfall(status.k3s.voters.len());
         let began = clock::now();
-        let mut printed = 0;
+        let mut printed_missing = 0;
         client.join(name, needed).await?;
         loop {
-            let seen = client.read_lease().await?;
-            let found = seen.as_ref().and_then(|seen| DrillParticipants::read(seen.holder.as_deref()?));
-            let found = found.filter(|found| found.nodes.contains(name));
-            let mut joined = found.context("another drill has taken the place of this one")?;
-            // Enough servers have joined the Lease, so the drill begins.
+            let lease = client.read_lease().await?;
+            let joined = lease.as_ref().and_then(|lease| DrillParticipants::read(lease.holder.as_deref()?));
+            let joined = joined.filter(|joined| joined.nodes.contains(name));
+            let mut joined = joined.context("another drill has taken the place of this one")?;
             if joined.begins {
                 client.holder = joined.text();
                 return Ok(());
             }
             let missing = needed.saturating_sub(joined.nodes.len());
-            if printed != missing {
-                printed = missing;
+            if printed_missing != missing {
+                printed_missing = missing;
                 let servers = counted(missing, "more server");
                 self.say(format!(
                     "Run the same command on {servers} within {} minutes. Nothing stops before that.",
                     GATHER_TIMEOUT.as_secs() / 60
                 ));
             }
-            let late = clock::now() - began >= GATHER_TIMEOUT;
-            if late || stop.within(POLL_INTERVAL).await {
+            let has_timed_out = clock::now() - began >= GATHER_TIMEOUT;
+            if has_timed_out || signals.arrive_within(POLL_INTERVAL).await {
                 joined.nodes.remove(name);
-                let left = if joined.nodes.is_empty() { String::new() } else { joined.text() };
-                let _ = client.write(seen.as_ref(), &left).await;
+                let holder = if joined.nodes.is_empty() { String::new() } else { joined.text() };
+                let _ = client.write(lease.as_ref(), &holder).await;
                 bail!("too few servers took part");
             }
             // Renewing the Lease shows the next server that this one is still waiting.
-            let _ = client.write(seen.as_ref(), &joined.text()).await;
+            let _ = client.write(lease.as_ref(), &joined.text()).await;
         }
     }
 }
 
-/// Whether k3s is known to be stopped here.
-async fn is_off() -> bool {
+/// False if the state of k3s is unknown.
+async fn is_k3s_stopped() -> bool {
     let Known::Yes(init) = systemd::detect() else { return false };
     init.state(K3sRole::Server.service()).await.yes().is_some_and(systemd::UnitState::is_down)
 }
 
-/// A systemd timer that starts k3s shortly after the end of a drill, in case the agent was stopped in the
-/// meantime.
-struct Alarm(String);
+/// A systemd timer that starts k3s shortly after the end of a drill, in case Muster's service has stopped.
+struct FallbackTimer(String);
 
-impl Alarm {
+impl FallbackTimer {
     /// Sets the timer for a drill of `seconds`. Without systemd, only Muster's service starts k3s.
     async fn set(seconds: u64) -> Self {
         let unit = format!("muster-drill-end-{}", clock::since_boot().as_millis());
         let after = format!("--on-active={}", seconds + FALLBACK_START_DELAY);
         let service = K3sRole::Server.service();
-        let set = ["--quiet", "--unit", &unit, &after, "systemctl", "--no-block", "start", service];
-        if let Err(error) = exec::run("systemd-run", &set, SYSTEMD_TIMEOUT).await {
+        let arguments = ["--quiet", "--unit", &unit, &after, "systemctl", "--no-block", "start", service];
+        if let Err(error) = exec::run("systemd-run", &arguments, SYSTEMD_TIMEOUT).await {
             tracing::debug!(%error, "Muster's service starts k3s after the drill");
         }
         Self(format!("{unit}.timer"))
@@ -478,21 +481,21 @@ impl Alarm {
 
     /// Cancels the timer once k3s runs again.
     async fn end(self) {
-        if !is_off().await {
+        if !is_k3s_stopped().await {
             let _ = exec::run("systemctl", &["stop", &self.0], SYSTEMD_TIMEOUT).await;
         }
     }
 }
 
-/// Signals that end the drill early.
-struct Stop {
+/// The signals with which an operator ends the drill early.
+struct Signals {
     interrupt: Signal,
     terminate: Signal,
     /// Catches SIGHUP, so that closing the terminal does not end the drill before its report is saved.
     _hangup: Signal,
 }
 
-impl Stop {
+impl Signals {
     fn new() -> anyhow::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -502,7 +505,7 @@ impl Stop {
     }
 
     /// Sleeps for `wait`. Returns true if a signal ended the drill in the meantime.
-    async fn within(&mut self, wait: Duration) -> bool {
+    async fn arrive_within(&mut self, wait: Duration) -> bool {
         self.run_until_signal(tokio::time::sleep(wait)).await.is_none()
     }
 

@@ -1,7 +1,5 @@
 //! `muster founding show`, `annul` and `open`. Founding is the vote by which machines agree to create one cluster.
-//!
-//! Its result is the certificate, a record (not X.509) that names the founder and the cluster's CA. To annul a
-//! cluster is to abandon it. That ends its era, the number that increases whenever the machines start over.
+//! Here, "certificate" means the birth certificate, and a "ballot" identifies an attempt.
 
 pub(super) mod open;
 
@@ -18,7 +16,7 @@ use muster_core::order::recover::read_annulment;
 
 use crate::engine::requests;
 
-/// Prints what this machine's ledger (its durable record of identity and membership) says about the founding.
+/// Prints what this machine's ledger says about the founding.
 pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     let record = ctx.record()?;
     if ctx.json {
@@ -40,23 +38,24 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
         }
         None => println!("certificate: none known"),
     }
-    let ballot =
+    let describe_attempt =
         |ballot: &muster_core::founding::Ballot| format!("{} of {}", ballot.counter, ballot.node.short());
     println!(
         "agreed to attempt: {}",
-        record.register.promised.as_ref().map_or_else(|| "none".to_owned(), ballot)
+        record.register.promised.as_ref().map_or_else(|| "none".to_owned(), describe_attempt)
     );
     match &record.register.accepted {
         Some(vote) => {
-            println!("approved: {}, in attempt {}", vote.certificate.founder_name, ballot(&vote.ballot))
+            let attempt = describe_attempt(&vote.ballot);
+            println!("approved: {}, in attempt {attempt}", vote.certificate.founder_name)
         }
         None => println!("approved: nothing"),
     }
     let heard: Vec<&str> = record.heard.iter().map(|id| id.short()).collect();
     match ctx.load() {
         Ok(loaded) => {
-            let most = muster_core::founding::quorum::most_voters(loaded.settings.founders);
-            println!("founders heard: {} ({}), safe for at most {most}", heard.len(), heard.join(", "));
+            let max_voters = muster_core::founding::quorum::most_voters(loaded.settings.founders);
+            println!("founders heard: {} ({}), safe for at most {max_voters}", heard.len(), heard.join(", "));
         }
         Err(_) => println!("founders heard: {} ({})", heard.len(), heard.join(", ")),
     }
@@ -82,27 +81,32 @@ pub(super) fn annul(
         bail!("an annulment needs a reason: it is kept in the ledger of every node");
     }
     match &record.certificate {
-        Some(c) => println!(
+        Some(certificate) => println!(
             "Era {}: cluster {}, created by {} at {}.",
             record.era,
-            c.cluster_id.short(),
-            c.founder_name,
-            c.founder_address
+            certificate.cluster_id.short(),
+            certificate.founder_name,
+            certificate.founder_address
         ),
         None => println!("Era {}: no certificate is known here.", record.era),
     }
     let destroyed: BTreeSet<String> = destroyed.into_iter().collect();
     let status = ctx.status();
-    let against = match own::annulment(&record, status.as_ref().ok().and_then(status::current), &destroyed) {
-        Ok(against) => against,
-        Err(refusal) => return status.context(refusal).and_then(|_| bail!(refusal)),
+    let objectors = match own::annulment(&record, status.as_ref().ok().and_then(status::current), &destroyed)
+    {
+        Ok(objectors) => objectors,
+        Err(refusal) => {
+            // If the status could not be read, that error is shown as the cause.
+            status.context(refusal)?;
+            bail!(refusal)
+        }
     };
-    if let Some(against) = against.as_ref().filter(|against| !against.is_nobody()) {
-        println!("Refused: {against}.");
+    if let Some(objectors) = objectors.as_ref().filter(|objectors| !objectors.is_nobody()) {
+        println!("Refused: {objectors}.");
         println!(
             "Nothing was changed. This would create a second cluster next to this one, or an empty one in its place."
         );
-        for line in next_steps(against, &destroyed) {
+        for line in next_steps(objectors, &destroyed) {
             println!("{line}");
         }
         return Ok(FAILED);
@@ -130,23 +134,22 @@ pub(super) fn annul(
     ))
 }
 
-/// Advice for the operator after a refused annulment. `against` lists the machines that stand in its way.
-fn next_steps(against: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String> {
-    let Some(command) = against.command(destroyed) else {
-        let place = match against.live.iter().map(String::as_str).collect::<Vec<_>>().join(" and on ") {
-            _ if against.own => "here".to_owned(),
-            names => format!("on {names}"),
-        };
+/// Advice for the operator after a refused annulment. `objectors` are the machines that may have the old cluster.
+fn next_steps(objectors: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String> {
+    let Some(command) = objectors.command(destroyed) else {
+        // No command can override this refusal, because a live machine has the cluster's data.
+        let names = objectors.live.iter().map(String::as_str).collect::<Vec<_>>().join(" and on ");
+        let place = if objectors.own { "here".to_owned() } else { format!("on {names}") };
         return vec![format!(
             "Keep that data. If the cluster does not serve, run muster why {place}: it names the next step."
         )];
     };
     let mut steps = Vec::new();
-    if !against.silent.is_empty() {
+    if !objectors.silent.is_empty() {
         steps.push("Start the silent machines: the cluster then continues.".to_owned());
     }
-    if !against.agents.is_empty() {
-        let agents = against.agents.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+    if !objectors.agents.is_empty() {
+        let agents = objectors.agents.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         steps.push(format!(
             "Only if no server of the cluster is left, take its agents out first, which ends their pods. On {agents}: muster leave --yes, and \
              when muster why says left-cluster: muster leave --cancel"

@@ -27,7 +27,9 @@ fn find_obstacle(settings: &Settings) -> anyhow::Result<Option<Why>> {
         Some(store) => Known::of_result("the bucket", read_contents(&store, None).map(Arc::new)),
         None => Known::Absent,
     };
-    let permission = match Permission::of(settings.founds, &today(), false, &contents) {
+    let has_operator_request = false;
+    let permission = match Permission::of(settings.founds, &today(), has_operator_request, &contents) {
+        // A running cluster writes heartbeats to the store, so even an old heartbeat needs an operator's decision.
         Permission::Open if contents.yes().is_some_and(|contents| contents.heartbeat.is_some()) => {
             Permission::ClusterInStore { cause: "that cluster may still run".to_owned() }
         }
@@ -43,14 +45,15 @@ fn find_other_cluster(reasons: Vec<Why>) -> Option<Why> {
 }
 
 /// Another machine that began to create the cluster in the external database, and has not saved its keys there.
-fn founder_in_database(settings: &Settings) -> anyhow::Result<Option<String>> {
+fn find_founder_in_database(settings: &Settings) -> anyhow::Result<Option<String>> {
     let Some(datastore) = &settings.k3s.datastore else { return Ok(None) };
-    let place = muster_database::database_address(datastore)?;
+    let database = muster_database::database_address(datastore)?;
     let token = Passwords::of(settings).server;
-    let own = node_name(settings).ok();
-    let seen = runtime()?.block_on(muster_database::inspect(&place, token.expose())).into_result()?;
-    let founder = seen.filter(|seen| seen.keys != Keys::Saved).and_then(|seen| seen.founder);
-    Ok(founder.map(|founder| founder.name).filter(|name| Some(name) != own.as_ref()))
+    let own_name = node_name(settings).ok();
+    let contents = runtime()?.block_on(muster_database::inspect(&database, token.expose())).into_result()?;
+    let founder =
+        contents.filter(|contents| contents.keys != Keys::Saved).and_then(|contents| contents.founder);
+    Ok(founder.map(|founder| founder.name).filter(|name| Some(name) != own_name.as_ref()))
 }
 
 pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> anyhow::Result<u8> {
@@ -59,11 +62,11 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
     if reason.trim().is_empty() {
         bail!("--reason is empty. Say why, such as --reason \"all old servers were deleted\"");
     }
-    let loaded = ctx.settings()?;
-    own::opening(&record, &loaded).map_err(anyhow::Error::msg)?;
+    let settings = ctx.settings()?;
+    own::opening(&record, &settings).map_err(anyhow::Error::msg)?;
     let minutes = REQUEST_LIFETIME.as_secs() / 60;
-    let obstacle = find_obstacle(&loaded)?.or_else(|| find_other_cluster(ctx.status().ok()?.why));
-    let founder = founder_in_database(&loaded)?;
+    let obstacle = find_obstacle(&settings)?.or_else(|| find_other_cluster(ctx.status().ok()?.why));
+    let founder = find_founder_in_database(&settings)?;
     if obstacle.is_none() && founder.is_none() {
         println!("This machine can already create a cluster. Nothing was changed; see muster why.");
         return Ok(DONE);
@@ -95,7 +98,7 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
         println!("Nothing was changed. To allow it, add --yes.");
         return Ok(FAILED);
     }
-    request_opening(&loaded.run_dir, record.era, reason.trim(), None)?;
+    request_opening(&settings.run_dir, record.era, reason.trim(), None)?;
     println!(
         "These machines can create one cluster in the next {minutes} minutes. Run this command on one machine only."
     );

@@ -1,5 +1,5 @@
 //! Restores a lost cluster on this machine alone, from the file of a backup. The machine may have nothing but the
-//! binary, the file and the token. The machine's ledger (`Record`) says which cluster it has belonged to so far.
+//! binary, the file and the token. If it belongs to another cluster, that cluster's data is moved aside.
 //!
 //! ```text
 //! open and check the file --> look for the cluster's servers --> show the plan
@@ -76,30 +76,32 @@ struct Preparation {
 
 pub(super) fn restore(ctx: &Invocation, args: &RecoverArgs, file: &Path) -> anyhow::Result<u8> {
     require_root("a restore changes this machine")?;
-    // `--token-file` is the backup's token, so `here` omits it to load the machine's present configuration.
-    let here = &ctx.local(Flags { token_file: None, ..ctx.flags.clone() }, ctx.json);
-    let preparation = check(ctx, here, args, file).map_err(unchanged)?;
+    // `--token-file` is the backup's token, so `machine_ctx` omits it to load the machine's present configuration.
+    let machine_ctx = &ctx.local(Flags { token_file: None, ..ctx.flags.clone() }, ctx.json);
+    let preparation = check(ctx, machine_ctx, args, file).map_err(unchanged)?;
     show(&preparation);
     if !args.yes {
         return Ok(unconfirmed());
     }
 
     if preparation.replaces_cluster {
-        runtime()?.block_on(give_up_cluster(here, &here.local_k3s().0))?;
+        runtime()?.block_on(give_up_cluster(machine_ctx, &machine_ctx.local_k3s().0))?;
     }
     if let Some(setup) = &preparation.setup {
-        setup.install(here)?;
+        setup.install(machine_ctx)?;
         println!("Muster runs, and looks for machines of the cluster.");
-        let runs = wait_until(START_TIMEOUT, || read_current_status(here).is_ok() && here.record().is_ok())?;
-        ensure!(runs, "Muster has not started, so nothing was restored. See: muster why");
-        wait_until(LISTEN_PERIOD, || here.record().is_ok_and(|record| record.certificate.is_some()))?;
+        let has_started = wait_until(START_TIMEOUT, || {
+            read_current_status(machine_ctx).is_ok() && machine_ctx.record().is_ok()
+        })?;
+        ensure!(has_started, "Muster has not started, so nothing was restored. See: muster why");
+        wait_until(LISTEN_PERIOD, || machine_ctx.record().is_ok_and(|record| record.certificate.is_some()))?;
     }
-    let status =
-        read_current_status(here).context("nothing was restored, because a server may still answer")?;
+    let status = read_current_status(machine_ctx)
+        .context("nothing was restored, because a server may still answer")?;
     refuse_live_server(&status)?;
-    let era = order(here, &preparation.about, file, &status)?;
+    let era = order_restore(machine_ctx, &preparation.about, file, &status)?;
     println!("This machine restores the cluster. To follow it: muster why");
-    let code = follow_founding(here, OrderKind::Recover, era, args.wait)?;
+    let code = follow_founding(machine_ctx, OrderKind::Recover, era, args.wait)?;
     if let Some(why) = find_retired_token(&status) {
         println!();
         paragraph!(
@@ -118,13 +120,13 @@ fn find_retired_token(status: &Status) -> Option<&Why> {
 /// Decrypts and verifies the backup, makes sure that no server of its cluster still runs, and plans the changes.
 fn check(
     ctx: &Invocation,
-    here: &Invocation,
+    machine_ctx: &Invocation,
     args: &RecoverArgs,
     file: &Path,
 ) -> anyhow::Result<Preparation> {
     let cluster = read_description(file)?.cluster;
     let token = read_token(ctx)?;
-    let scratch = make_room(&here.state_dir())?;
+    let scratch = make_scratch_dir(&machine_ctx.state_dir())?;
     let opened = open_file(file, &BackupKey::derive(&cluster, &token), Some(scratch.path()));
     let (about, manifest) = opened.context("the backup cannot be used")?;
     ensure!(
@@ -146,40 +148,40 @@ fn check(
         );
     }
 
-    let record = ledger::peek(&here.state_dir())?;
-    let is_own = record.as_ref().is_some_and(|record| knows_cluster_of(record, &about));
-    let other = record
-        .as_ref()
-        .filter(|record| !is_own && (record.certificate.is_some() || record.cluster != cluster));
-    match other {
+    let record = ledger::peek(&machine_ctx.state_dir())?;
+    let is_same_cluster = record.as_ref().is_some_and(|record| knows_cluster_of(record, &about));
+    // Even without a birth certificate, a ledger is tied to its cluster's name.
+    let is_committed = |record: &&Record| record.certificate.is_some() || record.cluster != cluster;
+    let other_record = if is_same_cluster { None } else { record.as_ref().filter(is_committed) };
+    match other_record {
         Some(record) if record.data != Data::None => {
-            let status = read_current_status(here)
+            let status = read_current_status(machine_ctx)
                 .context("this machine has another cluster, whose other servers are unknown")?;
-            other_cluster::check(here, record, &status, args.give_up_cluster)?;
+            other_cluster::check(machine_ctx, record, &status, args.give_up_cluster)?;
         }
         // Muster may not have started here yet, so a missing status is accepted. `restore` checks again later.
         _ => {
-            if let Ok(status) = read_current_status(here) {
+            if let Ok(status) = read_current_status(machine_ctx) {
                 refuse_live_server(&status)?;
             }
         }
     }
 
-    let setup = Setup::plan(here, &backup, token)?;
-    let is_set_up = is_own && record.as_ref().is_some_and(Record::is_member);
-    Ok(Preparation { replaces_cluster: other.is_some(), setup: (!is_set_up).then_some(setup), about })
+    let setup = Setup::plan(machine_ctx, &backup, token)?;
+    let is_set_up = is_same_cluster && record.as_ref().is_some_and(Record::is_member);
+    Ok(Preparation { replaces_cluster: other_record.is_some(), setup: (!is_set_up).then_some(setup), about })
 }
 
 /// Makes a private temporary directory on the state directory's disk. It uses the nearest existing ancestor,
 /// because a preview must not create the state directory.
-fn make_room(state_dir: &Path) -> anyhow::Result<tempfile::TempDir> {
-    let place = state_dir.ancestors().find(|place| !fs::known_directory(place).is_absent());
+fn make_scratch_dir(state_dir: &Path) -> anyhow::Result<tempfile::TempDir> {
+    let parent = state_dir.ancestors().find(|parent| !fs::known_directory(parent).is_absent());
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-    let room = tempfile::Builder::new()
+    let scratch = tempfile::Builder::new()
         .prefix("muster-restore-")
         .permissions(private)
-        .tempdir_in(place.unwrap_or(state_dir));
-    room.context("cannot make a directory to unpack the backup")
+        .tempdir_in(parent.unwrap_or(state_dir));
+    scratch.context("cannot make a directory to unpack the backup")
 }
 
 /// Returns a URL at which k3s answers with this CA. Asking k3s finds a server even if Muster is down there.
@@ -205,11 +207,8 @@ fn read_current_status(ctx: &Invocation) -> anyhow::Result<Status> {
 }
 
 fn refuse_live_server(status: &Status) -> anyhow::Result<()> {
-    match status
-        .peers
-        .iter()
-        .find(|peer| peer.live && peer.role == Role::Server && peer.phase != Phase::Joining)
-    {
+    let mut live_servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
+    match live_servers.find(|server| server.phase != Phase::Joining) {
         Some(server) => bail!(
             "the server {} still answers, so nothing is restored here. Run this command there",
             server.name
@@ -234,13 +233,13 @@ fn show(preparation: &Preparation) {
     );
 }
 
-/// Hands the backup to Muster's service, and waits until the restore begins. Returns the restored cluster's era: a
-/// number higher than that of any earlier cluster, by which old servers see that they were replaced.
-fn order(ctx: &Invocation, about: &About, file: &Path, status: &Status) -> anyhow::Result<u64> {
+/// Hands the backup to Muster's service, and waits until the restore begins. Returns the restored cluster's era,
+/// which is higher than every known one, so that old servers see that they were replaced.
+fn order_restore(ctx: &Invocation, about: &About, file: &Path, status: &Status) -> anyhow::Result<u64> {
     let settings = ctx.settings()?;
     let (restore, next_era) = consult_store(&settings, about)?;
-    let last_heard = status.node.last_heard_era.unwrap_or_default();
-    let era = ctx.record()?.era.max(about.era).max(last_heard).saturating_add(1).max(next_era);
+    let last_heard_era = status.node.last_heard_era.unwrap_or_default();
+    let era = ctx.record()?.era.max(about.era).max(last_heard_era).saturating_add(1).max(next_era);
 
     let backup_dir = BackupDir::new(&settings.state_dir);
     let scratch = backup_dir.scratch_dir()?;
@@ -260,8 +259,11 @@ fn order(ctx: &Invocation, about: &About, file: &Path, status: &Status) -> anyho
     Ok(era)
 }
 
-/// Returns the restore order, and the first era that the backup store knows to be unused (0 without a store). If
-/// the store belongs to this cluster, a marker there prevents two machines from restoring at once.
+/// Returns the restore order, and the first era that the store knows to be unused (0 without a store).
+///
+/// The restored cluster is a "copy", which never writes to the store, unless the store is this cluster's and no
+/// longer in use. A machine that restores leaves a marker there, so that no second one restores at the same time.
+/// `replaces` names the machine whose earlier marker may be overridden.
 fn consult_store(settings: &Settings, about: &About) -> anyhow::Result<(OrderedRestore, u64)> {
     let mut restore =
         OrderedRestore { backup: about.id.clone(), replaces: None, is_copy: true, is_alone: true };
@@ -275,9 +277,9 @@ fn consult_store(settings: &Settings, about: &About) -> anyhow::Result<(OrderedR
     };
 
     if contents.ca() == Some(&about.ca) {
-        restore.is_copy =
-            is_copy(&store, contents.heartbeat.as_ref().filter(|last| last.age < HEARTBEAT_SILENCE))?;
-        restore.replaces = contents.restorer.as_ref().map(|before| before.node.clone());
+        let recent_heartbeat = contents.heartbeat.as_ref().filter(|last| last.age < HEARTBEAT_SILENCE);
+        restore.is_copy = is_copy(&store, recent_heartbeat)?;
+        restore.replaces = contents.restorer.as_ref().map(|restorer| restorer.node.clone());
     }
     Ok((restore, contents.next_era()))
 }

@@ -1,5 +1,5 @@
-//! Decides whether a restore creates only a copy of a cluster. A copy writes nothing to the backup store (the
-//! bucket), which stays with the original. A running cluster shows itself by writing heartbeats to the store.
+//! Decides whether a restore creates only a copy of a cluster. A copy writes nothing to the store, which
+//! stays with the original. A running cluster shows itself by writing heartbeats to the store.
 
 use std::time::Duration;
 
@@ -8,10 +8,12 @@ use muster_core::backup::{HEARTBEAT_SILENCE, Heartbeat};
 use muster_k3s::backup::store::Store;
 use muster_sys::edge::clock;
 
-/// Whether the restored cluster is a copy, because the original still runs or the store is read-only here. `fresh`
+/// Whether the restored cluster is a copy, because the original still runs or the store is read-only here. `recent`
 /// is the last heartbeat, if it is so recent that its cluster may still run.
-pub(super) fn is_copy(store: &Store, fresh: Option<&Heartbeat>) -> anyhow::Result<bool> {
-    let cause = if fresh.map(|last| is_written_again(store, last)).transpose()? == Some(true) {
+pub(super) fn is_copy(store: &Store, recent: Option<&Heartbeat>) -> anyhow::Result<bool> {
+    let cause = if let Some(last) = recent
+        && await_new_heartbeat(store, last)?
+    {
         "The cluster still runs"
     } else if runtime()?.block_on(store.check()).denies_marker() {
         "These credentials cannot write to the bucket"
@@ -27,7 +29,7 @@ pub(super) fn is_copy(store: &Store, fresh: Option<&Heartbeat>) -> anyhow::Resul
 }
 
 /// Waits for a heartbeat newer than `last`, and returns true if one appears before it is overdue.
-fn is_written_again(store: &Store, last: &Heartbeat) -> anyhow::Result<bool> {
+fn await_new_heartbeat(store: &Store, last: &Heartbeat) -> anyhow::Result<bool> {
     const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
     let left = HEARTBEAT_SILENCE.saturating_sub(last.age);

@@ -22,16 +22,17 @@ use crate::cli::local_k3s::LocalK3s;
 pub(super) fn free_pods(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
     let (http, runtime) = (Http::new(), runtime()?);
     let Some(api) = runtime.block_on(ready_api(ctx, &http)) else { return Ok(None) };
-    if !runtime.block_on(declare(ctx, args, &api))? {
+    if !runtime.block_on(label_as_destroyed(ctx, args, &api))? {
         return Ok(Some(FAILED));
     }
-    let is_free = |name: &str| match runtime.block_on(api.node(name)) {
+    let are_pods_freed = |name: &str| match runtime.block_on(api.node(name)) {
         Known::Yes(node) => node.is_out_of_service(),
         Known::Absent => true,
         Known::Unknown(_) => false,
     };
     let follow = Follow { wait: args.wait, ..Follow::default() };
-    let answer = follow_order(ctx, follow, &mut |status| read_destroyed(status, &args.destroyed, is_free))?;
+    let answer =
+        follow_order(ctx, follow, &mut |status| read_destroyed(status, &args.destroyed, are_pods_freed))?;
     Ok(Some(answer.conclude(
         "Done. Kubernetes starts the pods on other machines.",
         "\nA server carries it out within a minute, unless a machine still answers at that address.\n\
@@ -42,13 +43,13 @@ pub(super) fn free_pods(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<
 /// The API of this server, if it takes requests.
 pub(crate) async fn ready_api<'a>(ctx: &Invocation, http: &'a Http) -> Option<KubeApi<'a>> {
     let (paths, loopback) = ctx.local_k3s();
-    let at = SocketAddr::new(loopback, 6443);
-    let Known::Yes(api) = KubeApi::local(http, K3sRole::Server, &paths, at) else { return None };
+    let address = SocketAddr::new(loopback, 6443);
+    let Known::Yes(api) = KubeApi::local(http, K3sRole::Server, &paths, address) else { return None };
     (api.ready().await == Known::Yes(true)).then_some(api)
 }
 
 /// Labels the Nodes as destroyed, unless one shows a sign of life. Returns false if `--yes` is missing.
-async fn declare(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> anyhow::Result<bool> {
+async fn label_as_destroyed(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> anyhow::Result<bool> {
     let peers = ctx.status().context("it is unknown which machines answer. Nothing was changed")?.peers;
     let mut nodes = Vec::new();
     for name in &args.destroyed {

@@ -2,7 +2,7 @@
 //! Muster's service carries out.
 //!
 //! A recovery rebuilds etcd from one server, the survivor, after the quorum is lost. A fold ends a split into two
-//! clusters: this machine gives up its side and joins the other. The "certificate" is the record of the founding.
+//! clusters: this machine gives up its side and joins the other.
 
 mod alone;
 mod args;
@@ -48,19 +48,17 @@ use crate::cli::local_k3s::LocalK3s;
 use crate::engine::requests;
 
 /// How long `muster fold` waits to see the target machine in gossip.
-const HEARD_WITHIN: Duration = Duration::from_secs(30);
+const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const ONLY_SHOWN: &str = "the file's details are only printed, and no decision depends on them";
 
 pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8> {
     if args.yes {
         reserve_stdout(ctx);
     }
     // If the cluster has a quorum, `--destroyed` only needs to free the pods of the destroyed machines.
-    if !args.destroyed.is_empty()
-        && args.survivor.is_none()
-        && !args.may_return
-        && let Some(code) = destroyed::free_pods(ctx, &args)?
-    {
+    let only_names_destroyed = !args.destroyed.is_empty() && args.survivor.is_none() && !args.may_return;
+    if only_names_destroyed && let Some(code) = destroyed::free_pods(ctx, &args)? {
         return Ok(code);
     }
     // Refuse if the cluster is in an external database. Invalid settings are ignored, so they block no recovery.
@@ -106,42 +104,44 @@ fn recover_here(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<u8> {
         );
     }
     print_evidence(&status, &ctx.local_k3s().0);
-    survive(ctx, args, &record, status)
+    rebuild_etcd(ctx, args, &record, status)
 }
 
 /// Prints how Muster's service judges the recovery. If confirmed, asks it to make this server the survivor.
-fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status) -> anyhow::Result<u8> {
-    let own = &status.node.name;
+fn rebuild_etcd(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status) -> anyhow::Result<u8> {
+    let own_name = &status.node.name;
     let voters = &status.k3s.voters;
     let destroyed: BTreeSet<String> = args.destroyed.iter().cloned().collect();
-    if let Some(stranger) = destroyed.iter().find(|name| !voters.contains_key(*name)) {
-        bail!("--destroyed {stranger}: the voters are {}", names(voters));
+    if let Some(non_voter) = destroyed.iter().find(|name| !voters.contains_key(*name)) {
+        bail!("--destroyed {non_voter}: the voters are {}", join_names(voters));
     }
-    let outlook = status.against.as_ref().and_then(|against| against.recovery.clone());
+    let preview = status.against.as_ref().and_then(|against| against.recovery.clone());
     if keeps_cluster(&status) {
         paragraph!(
             "\nAnother cluster claims to be this one: see muster why. The cluster that serves here stays as \
              it is, and earlier recoveries are void. No data is moved, here or elsewhere."
         );
-    } else if let Some(outlook) = &outlook {
+    } else if let Some(preview) = &preview {
         ask_agent(&status, Operation::Recover)?;
-        if let Some(reason) = outlook.against(&destroyed, args.may_return) {
+        if let Some(reason) = preview.against(&destroyed, args.may_return) {
             println!("\nNothing was changed: {reason}.");
             return Ok(FAILED);
         }
-        explain(outlook, voters.len(), &destroyed);
+        print_plan(preview, voters.len(), &destroyed);
     }
     match &args.survivor {
-        Some(name) if name != own => bail!("--survivor {name}: this machine is {own}; run it there"),
+        Some(name) if name != own_name => {
+            bail!("--survivor {name}: this machine is {own_name}; run it there")
+        }
         Some(_) if args.yes => {}
         _ => {
-            println!("\nNothing was done. To do it: {}", command(own, args));
+            println!("\nNothing was done. To do it: {}", confirming_command(own_name, args));
             return Ok(FAILED);
         }
     }
     let request = RecoverRequest {
         after: number(record.recovery.as_ref()),
-        survivor: own.clone(),
+        survivor: own_name.clone(),
         reason: args.reason.trim().to_owned(),
         destroyed,
         may_return: args.may_return,
@@ -158,7 +158,7 @@ fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) -> anyhow::
     let state_dir = ctx.state_dir();
     let follow = Follow { wait: args.wait, ..Follow::default() };
     let answer = follow_order(ctx, follow, &mut |status| {
-        // The agent deletes the request after it has written the ledger, so the request is read first.
+        // The service writes the ledger, then deletes the request. Reading in the opposite order cannot miss both.
         let is_requested = !requests::read::<RecoverRequest>(&state_dir).is_absent();
         read_recovery(status, record(&state_dir).ok().as_ref(), after, is_requested)
     })?;
@@ -166,25 +166,23 @@ fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) -> anyhow::
         .conclude("Done: the cluster is available. To check it: muster status", "To follow it: muster why"))
 }
 
-/// The full command that carries out the plan shown.
-fn command(own: &str, args: &RecoverArgs) -> String {
+fn confirming_command(survivor: &str, args: &RecoverArgs) -> String {
     let destroyed = args.destroyed.join(",");
     let destroyed = if args.destroyed.is_empty() { destroyed } else { format!(" --destroyed {destroyed}") };
     let may_return = if args.may_return { " --although-they-may-return" } else { "" };
-    format!("muster recover --survivor {own}{destroyed}{may_return} --yes")
+    format!("muster recover --survivor {survivor}{destroyed}{may_return} --yes")
 }
 
-/// Describes the data that would be lost and the steps that would be taken.
-fn explain(outlook: &RecoveryPreview, voters: usize, destroyed: &BTreeSet<String>) {
-    let RecoveryPreview { silent, living, .. } = outlook;
-    for (name, (was, now)) in &outlook.moved {
+fn print_plan(preview: &RecoveryPreview, voters: usize, destroyed: &BTreeSet<String>) {
+    let RecoveryPreview { silent, living, .. } = preview;
+    for (name, (was, now)) in &preview.moved {
         paragraph!("{name} has a new address: it was {was} and is {now}. etcd looks for it at the old one.");
     }
     // Every acknowledged write is on a majority, so the newest log among a majority has all of those writes.
-    let compared = voters.saturating_sub(silent.len());
-    if outlook.newest && compared >= majority(voters) {
+    let live_voters = voters.saturating_sub(silent.len());
+    if preview.newest && live_voters >= majority(voters) {
         paragraph!(
-            "\nWhat is lost: nothing that the cluster acknowledged. Of the {compared} voters that are alive, none has newer data than this one."
+            "\nWhat is lost: nothing that the cluster acknowledged. Of the {live_voters} voters that are alive, none has newer data than this one."
         );
     } else {
         let names: Vec<&str> = silent.iter().chain(living).map(String::as_str).collect();
@@ -206,7 +204,7 @@ fn explain(outlook: &RecoveryPreview, voters: usize, destroyed: &BTreeSet<String
     }
 }
 
-fn names(voters: &BTreeMap<String, IpAddr>) -> String {
+fn join_names(voters: &BTreeMap<String, IpAddr>) -> String {
     voters.keys().map(String::as_str).collect::<Vec<_>>().join(", ")
 }
 
@@ -218,8 +216,9 @@ fn print_evidence(status: &Status, paths: &Paths) {
         majority(status.k3s.voters.len())
     );
     for (name, address) in &status.k3s.voters {
-        let named = status.peers.iter().filter(|peer| peer.name == *name);
-        let peer = named.max_by_key(|peer| (peer.live, peer.silent_seconds.is_some()));
+        // Several gossip identities may share a name. Prefer a live one, then one that was heard at all.
+        let namesakes = status.peers.iter().filter(|peer| peer.name == *name);
+        let peer = namesakes.max_by_key(|peer| (peer.live, peer.silent_seconds.is_some()));
         let description = match peer {
             _ if *name == status.node.name => {
                 format!("this machine; its member votes: {}", yes_or_no(status.k3s.voter, "unknown"))
@@ -242,9 +241,8 @@ fn print_evidence(status: &Status, paths: &Paths) {
     }
     let db = paths.data_dir.join("server/db");
     let wal = newest_file(&db.join("etcd/member/wal"));
-    let size = fs::known_metadata(&db.join("etcd/member/snap/db"))
-        .map(|data| data.len())
-        .assume_absent("it is only shown");
+    let size =
+        fs::known_metadata(&db.join("etcd/member/snap/db")).map(|data| data.len()).assume_absent(ONLY_SHOWN);
     match (&wal, size) {
         (Some((_, age)), Some(size)) => {
             let end = match wal::end(&db.join("etcd/member/wal")) {
@@ -275,14 +273,12 @@ fn print_evidence(status: &Status, paths: &Paths) {
 /// The newest file of a directory with its age in seconds.
 fn newest_file(directory: &Path) -> Option<(String, i64)> {
     let names = fs::known_names(directory);
-    let written = |name: &String| {
-        Some((
-            fs::known_metadata(&directory.join(name)).assume_absent("it is only shown")?.mtime(),
-            name.clone(),
-        ))
+    let with_mtime = |name: &String| {
+        let metadata = fs::known_metadata(&directory.join(name)).assume_absent(ONLY_SHOWN)?;
+        Some((metadata.mtime(), name.clone()))
     };
-    let (at, name) = names.assume_absent("it is only shown")?.iter().filter_map(written).max()?;
-    Some((name, clock::wall_seconds().saturating_sub(at).max(0)))
+    let (mtime, name) = names.assume_absent(ONLY_SHOWN)?.iter().filter_map(with_mtime).max()?;
+    Some((name, clock::wall_seconds().saturating_sub(mtime).max(0)))
 }
 
 /// `muster fold`: moves this machine's data aside, and joins the cluster of the server `into` as a new node.
@@ -295,10 +291,10 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
     let Some(certificate) = &record.certificate else {
         bail!("no certificate is known here: this machine is in no cluster; see muster why")
     };
-    let Some(peer) = heard(ctx, status, into)? else {
+    let Some(peer) = await_live_peer(ctx, status, into)? else {
         bail!(
             "{into} has not answered for {} s. To see which machines answer: muster status",
-            HEARD_WITHIN.as_secs()
+            PEER_TIMEOUT.as_secs()
         )
     };
     println!(
@@ -306,13 +302,12 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
         certificate.cluster_id.short(),
         certificate.ca_hash.short()
     );
-    let server = record.is_member_server();
-    if server {
-        println!("Members of its side, as last listed here: {}.", names(&record.voters));
+    if record.is_member_server() {
+        println!("Members of its side, as last listed here: {}.", join_names(&record.voters));
         let (paths, loopback) = ctx.local_k3s();
         println!(
             "What its side has, and the other may not have: {}.",
-            runtime()?.block_on(holdings(&paths, loopback))
+            runtime()?.block_on(count_objects(&paths, loopback))
         );
     }
     paragraph!(
@@ -334,6 +329,7 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
         return Ok(unconfirmed());
     }
     let request = FoldRequest { into: peer.address.to_string(), asked_unix: clock::wall_seconds() };
+    // The ledger counts how often data was moved aside. A machine without data has nothing to move.
     let has_moved =
         || record.data == Data::None || ctx.record().is_ok_and(|now| now.discarded > record.discarded);
     let submit = || requests::submit(&state_dir, &request);
@@ -348,21 +344,21 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
 
 /// Waits until the machine `into` is live in gossip, and returns `None` on a timeout. The wait is needed because,
 /// after a partition heals, the advice to fold can appear before that machine is heard directly.
-fn heard(ctx: &Invocation, mut status: Status, into: &str) -> anyhow::Result<Option<StatusPeer>> {
+fn await_live_peer(ctx: &Invocation, mut status: Status, into: &str) -> anyhow::Result<Option<StatusPeer>> {
     let (runtime, began) = (runtime()?, clock::now());
     loop {
         let waited = clock::now() - began;
-        let named = |peer: &StatusPeer| peer.name == into || peer.address.to_string() == into;
-        if let Some(peer) = status.peers.into_iter().find(|peer| peer.live && named(peer)) {
+        let is_target = |peer: &StatusPeer| peer.name == into || peer.address.to_string() == into;
+        if let Some(peer) = status.peers.into_iter().find(|peer| peer.live && is_target(peer)) {
             return Ok(Some(peer));
         }
-        if waited >= HEARD_WITHIN {
+        if waited >= PEER_TIMEOUT {
             return Ok(None);
         }
         if waited < POLL_INTERVAL {
             paragraph!(
                 "{into} is not live in gossip yet. Waiting for it, {} s at most.",
-                HEARD_WITHIN.as_secs()
+                PEER_TIMEOUT.as_secs()
             );
         }
         // The sleep is created inside the async block, because creating it outside a runtime panics.
@@ -372,7 +368,7 @@ fn heard(ctx: &Invocation, mut status: Status, into: &str) -> anyhow::Result<Opt
 }
 
 /// Counts the namespaces, Nodes and pods on this side of the split, as far as the local API responds.
-async fn holdings(paths: &Paths, loopback: IpAddr) -> String {
+async fn count_objects(paths: &Paths, loopback: IpAddr) -> String {
     let http = Http::new();
     let at = SocketAddr::new(loopback, 6443);
     let api = match KubeApi::local(&http, K3sRole::Server, paths, at) {
@@ -410,7 +406,7 @@ mod tests {
         });
         later.peers.push(serde_json::from_value(node2).unwrap());
         write_status(&status_path(run_dir.path()), &later);
-        let found = heard(
+        let found = await_live_peer(
             &Invocation { flags, json: false, remote: None, k3s_files: &muster_k3s::settings::K3sOnDisk },
             alone,
             "node2",

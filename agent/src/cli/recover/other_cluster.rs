@@ -16,7 +16,7 @@ use muster_sys::edge::http::Http;
 use crate::cli::local_k3s::LocalK3s;
 
 /// The usual places for users' objects: the kind, the API path, and how many objects a new cluster has there.
-const IN_NEW_CLUSTER: [(&str, &str, usize); 6] = [
+const INITIAL_OBJECT_COUNTS: [(&str, &str, usize); 6] = [
     ("namespaces", "/api/v1/namespaces", 4),
     ("volumes", "/api/v1/persistentvolumes", 0),
     ("pods", "/api/v1/namespaces/default/pods", 0),
@@ -42,6 +42,7 @@ pub(super) fn check(
         servers.join(", ")
     );
 
+    // A cluster that has never been ready cannot be in use.
     if record.served
         && !is_given_up
         && let Err(cause) = runtime()?.block_on(check_emptiness(ctx))
@@ -60,9 +61,9 @@ async fn check_emptiness(ctx: &Invocation) -> anyhow::Result<()> {
     let api = KubeApi::local(&http, K3sRole::Server, &paths, SocketAddr::new(loopback, SUPERVISOR_PORT));
     let api = api.required("this machine is not its server")?;
 
-    for (kind, path, usual) in IN_NEW_CLUSTER {
+    for (kind, path, initial_count) in INITIAL_OBJECT_COUNTS {
         ensure!(
-            api.count(path).await.required("its API does not answer")? <= usual,
+            api.count(path).await.required("its API does not answer")? <= initial_count,
             "somebody has added {kind}"
         );
     }

@@ -1,7 +1,6 @@
 //! `muster recover --from`: restores a cluster from a backup, on its servers or after the loss of all of them.
 //!
-//! The store is the bucket with the backups. An era is a number that increases whenever the machines start over
-//! with a new cluster, as after a total loss. The store's lineage is the backups of the cluster that ran last.
+//! The store's `lineage` is the backups that lead up to the cluster that ran last. All others are `foreign`.
 
 use std::collections::BTreeSet;
 
@@ -41,9 +40,9 @@ pub(super) fn living(
     status: &Status,
 ) -> anyhow::Result<u8> {
     let settings = ctx.settings()?;
-    let own = &status.node.name;
-    if let Some(name) = args.survivor.as_ref().filter(|name| *name != own) {
-        bail!("--survivor {name}: this machine is {own}; run it there");
+    let own_name = &status.node.name;
+    if let Some(name) = args.survivor.as_ref().filter(|name| *name != own_name) {
+        bail!("--survivor {name}: this machine is {own_name}; run it there");
     }
     let found = LocalBackup::get(ctx, &settings, id)?;
     let scratch = found.backup_dir.scratch_dir()?;
@@ -87,16 +86,19 @@ pub(super) fn living(
         bootstrap::for_restore(entries, &[passwords.in_use(&paths), passwords.newest()], &passwords)
     };
     let source = scratch.path().join(SNAPSHOT);
-    // Machines normally keep their Nodes. But the servers in a backup from an earlier era were given up at a
-    // restore, so their objects are left out, unless a live machine has the same name.
-    let is_earlier = about.cluster_id != certificate.cluster_id;
-    let mut gone = if is_earlier { snapshot::list_members(&source)? } else { BTreeSet::new() };
-    gone.retain(|name| status.peers.iter().all(|peer| !peer.live || peer.name != *name) && name != own);
-    let is_left_out = |key: &[u8]| is_earlier && snapshot::is_of_a_machine(key, |name| gone.contains(name));
+    // A backup with another cluster ID was made before a total loss, so its servers no longer exist. Their objects,
+    // such as their Nodes, are left out of the restore, unless a live machine has the same name.
+    let predates_loss = about.cluster_id != certificate.cluster_id;
+    let mut lost_servers = if predates_loss { snapshot::list_members(&source)? } else { BTreeSet::new() };
+    let is_live =
+        |name: &String| name == own_name || status.peers.iter().any(|peer| peer.live && peer.name == *name);
+    lost_servers.retain(|name| !is_live(name));
+    let is_left_out =
+        |key: &[u8]| predates_loss && snapshot::is_of_a_machine(key, |name| lost_servers.contains(name));
     snapshot::prepare(&source, &restored(&paths, &about.id), &is_left_out, &rekey)?;
     let request = RecoverRequest {
         after: number(record.recovery.as_ref()),
-        survivor: own.clone(),
+        survivor: own_name.clone(),
         reason: format!("back to the backup of {age} ago"),
         destroyed: BTreeSet::new(),
         may_return: true,
@@ -109,7 +111,7 @@ pub(super) fn living(
 }
 
 /// The newest backup that a machine holds, if it is missing from the store and has the CA of the store's cluster.
-fn find_unstored_copy(ctx: &Invocation, settings: &Settings, contents: &StoreContents) -> Option<BackupInfo> {
+fn find_unstored(ctx: &Invocation, settings: &Settings, contents: &StoreContents) -> Option<BackupInfo> {
     let id = ctx.status().ok()?.backup?.id;
     if contents.list_all().any(|backup| backup.id == id) {
         return None;
@@ -137,33 +139,38 @@ pub(super) fn all_lost(
     let restore_alone = |id: &str| alone::restore(ctx, args, &LocalBackup::get(ctx, &settings, id)?.path);
     let Some(store) = store(&settings)? else { return restore_alone(id) };
 
-    let named = Some(id).filter(|id| *id != "latest");
-    let contents = match read_contents(&store, named) {
+    let requested_id = (id != "latest").then_some(id);
+    let contents = match read_contents(&store, requested_id) {
+        // The store is empty.
         Ok(contents) if contents.name_any_backup().is_none() && contents.heartbeat.is_none() => {
             return restore_alone(id);
         }
         Ok(contents) => contents,
-        Err(_) if named.is_some() => return restore_alone(id),
+        Err(_) if requested_id.is_some() => return restore_alone(id),
         Err(cause) => bail!(
             "{cause:#}. To restore without the bucket, pass a saved file, or a name from muster backup list"
         ),
     };
     let latest = contents.find_latest();
-    if let (Err(ambiguity), None) = (&latest, named) {
+    if requested_id.is_none()
+        && let Err(ambiguity) = &latest
+    {
         bail!("{ambiguity}. Nothing was done");
     }
 
-    // Choose the backup: the named one, or else the newest, which may be a copy that never reached the store.
-    let copy = find_unstored_copy(ctx, &settings, &contents);
-    let continued =
-        copy.iter().filter(|copy| !contents.is_given_up(copy.rank(), &copy.cluster, copy.version));
-    let newest = contents.lineage.iter().chain(continued).max_by_key(|backup| backup.rank());
-    let found = if named.is_some() {
-        contents.list_all().chain(&copy).find(|backup| backup.id == id)
+    // Choose the backup: the named one, or else the newest, which may be one that never reached the store.
+    let unstored = find_unstored(ctx, &settings, &contents);
+    // An earlier restore may have abandoned the history that the unstored backup belongs to.
+    let unstored_in_lineage = unstored
+        .iter()
+        .filter(|backup| !contents.is_given_up(backup.rank(), &backup.cluster, backup.version));
+    let newest = contents.lineage.iter().chain(unstored_in_lineage).max_by_key(|backup| backup.rank());
+    let found = if requested_id.is_some() {
+        contents.list_all().chain(&unstored).find(|backup| backup.id == id)
     } else {
         newest
     };
-    if found.is_none() && named.is_some() {
+    if found.is_none() && requested_id.is_some() {
         return restore_alone(id);
     }
     let about = found.with_context(|| match contents.foreign.last() {
@@ -193,11 +200,11 @@ pub(super) fn all_lost(
     if let Some(damaged) = contents.unreadable.last().filter(|damaged| **damaged > about.id) {
         println!("A later one is damaged: {damaged}.");
     }
-    let before = contents.restorer.clone();
-    if let Some(before) = &before {
+    let restorer = contents.restorer.clone();
+    if let Some(restorer) = &restorer {
         paragraph!(
             "{} restored this cluster before. Continue only if that machine is destroyed, too.",
-            before.name
+            restorer.name
         );
     }
     volumes::fetch_and_print(ctx, &settings, &about.id);
@@ -207,8 +214,8 @@ pub(super) fn all_lost(
         "First try to power on a server of the old cluster: this machine then joins it, and nothing is \
          lost. If one returns later, there are two clusters."
     );
-    let fresh = contents.heartbeat.as_ref().filter(|last| last.age < HEARTBEAT_SILENCE);
-    if let Some(last) = fresh {
+    let recent_heartbeat = contents.heartbeat.as_ref().filter(|last| last.age < HEARTBEAT_SILENCE);
+    if let Some(last) = recent_heartbeat {
         paragraph!(
             "A server wrote to the bucket {} s ago. If its cluster is still running, this restores a copy, which \
              never writes to the bucket.",
@@ -219,17 +226,17 @@ pub(super) fn all_lost(
         println!("\nNothing was done. To do it: muster recover --from {} --yes", about.id);
         return Ok(FAILED);
     }
-    let is_copy = is_copy(&store, fresh)?;
+    let is_copy = is_copy(&store, recent_heartbeat)?;
     let restore = OrderedRestore {
         backup: about.id.clone(),
-        replaces: before.map(|before| before.node),
+        replaces: restorer.map(|restorer| restorer.node),
         is_copy,
         is_alone: false,
     };
     let reason = format!("back to backup {}", about.id);
     // The restored cluster has a later era, so an old server can see that its own cluster has ended.
-    let last = about.version.era.max(ctx.status()?.node.last_heard_era.unwrap_or_default());
-    let era = record.era.max(contents.next_era()).max(last.saturating_add(1));
+    let last_era = about.version.era.max(ctx.status()?.node.last_heard_era.unwrap_or_default());
+    let era = record.era.max(contents.next_era()).max(last_era.saturating_add(1));
     request_opening(&settings.run_dir, era, &reason, Some(restore))?;
     paragraph!(
         "\nAll machines that reach this one take part, for the next {} minutes. To follow it: muster why",

@@ -34,7 +34,7 @@ use crate::cli::invite::without_own_flags;
 use crate::cli::up::install_and_start;
 
 const DROP_IN: &str = "/etc/muster/conf.d/40-restored.toml";
-/// Not copied, because these settings concern only the lost cluster's creation, or become `muster up` flags.
+/// Settings that concern only the lost cluster's creation, or that are passed to `muster up` as flags.
 const NOT_COPIED: [&str; 5] = ["founders", "machines", "founding-until", "cluster", "seeds"];
 /// How many of the old machines become seeds. The other machines learn of the restore from those through gossip.
 const MAX_SEEDS: usize = 32;
@@ -69,7 +69,8 @@ impl Unpacked<'_> {
         Ok(urls)
     }
 
-    /// The settings for the new machine: those from the old machine's files, but the discovery settings in force.
+    /// The settings for the new machine: those in the old machine's files. Only the discovery settings also include
+    /// the changes made with `muster config`.
     fn read_settings(&self) -> anyhow::Result<Vec<ExplicitSetting>> {
         let mut settings = self.read_files();
         settings.retain(|setting| !is_discovery(setting));
@@ -134,44 +135,50 @@ impl Setup {
             "the cluster keeps its name, {cluster}. Leave out --cluster"
         );
 
-        let own = explicit_settings(Path::new("/"), &env, &ctx.flags);
-        let theirs = backup.read_settings()?;
+        let local_settings = explicit_settings(Path::new("/"), &env, &ctx.flags);
+        let backup_settings = backup.read_settings()?;
         let flags = Flags {
             cluster: Some(cluster.clone()),
             // Otherwise Muster would create an empty cluster before it receives the order to restore.
             founding: Some("never".to_owned()),
-            seeds: list_seeds(own.iter().chain(&theirs), &backup.machines),
+            seeds: list_seeds(local_settings.iter().chain(&backup_settings), &backup.machines),
             ..ctx.flags.clone()
         };
         let mut setup =
             Self { flags, token, values: BTreeMap::new(), files: BTreeMap::new(), warnings: Vec::new() };
         setup.add_files(backup)?;
 
-        let is_set = |key: &str| own.iter().any(|setting| setting.key == key);
-        for setting in theirs {
-            if !setting.is_of_one_machine() && !NOT_COPIED.contains(&setting.key) && !is_set(setting.key) {
+        let is_set_here = |key: &str| local_settings.iter().any(|setting| setting.key == key);
+        for setting in backup_settings {
+            let is_excluded = setting.is_of_one_machine() || NOT_COPIED.contains(&setting.key);
+            if !is_excluded && !is_set_here(setting.key) {
                 setup.add_setting(setting)?;
             }
         }
 
-        // Seeds switch the default scan off, but only the scan finds a cluster that was restored at a new address.
-        let would_scan = present.discovery.sweep.is_some() && !is_set(SCANNED_NETWORKS);
+        // The seeds above switch the default network scan off, but only the scan finds a cluster that was restored
+        // at a new address. So the scan is configured explicitly, except where it would cover a public network.
+        let would_scan = present.discovery.sweep.is_some() && !is_set_here(SCANNED_NETWORKS);
         if backup.has_scanned() && would_scan && !has_public_ipv4()? {
             setup.values.entry(SCANNED_NETWORKS.to_owned()).or_insert(json!(["local"]));
         }
 
-        // The networks must not change. k3s's own file has them, no matter where they were set.
+        // The cluster's networks must not change. If the backup has no record of them, `keep` reads them from k3s's
+        // configuration in the backup, which has them no matter where they were set.
         let mut permanent = Permanent::read(backup.root, &backup.about.ca);
         permanent.keep(&Paths::under(backup.root), &[]);
-        let needed = permanent.into_keys().unwrap_or_default();
-        for (flag, has) in present.k3s.shared_flags() {
+        let backup_values = permanent.into_keys().unwrap_or_default();
+        for (flag, local_value) in present.k3s.shared_flags() {
             let key = format!("k3s.{flag}");
-            let needs = needed.get(flag).map_or("", String::as_str);
+            let backup_value = backup_values.get(flag).map_or("", String::as_str);
             // Empty means unknown, except for `cluster-dns`, where it can mean that k3s chose the address.
-            let is_known = !needs.is_empty() || flag == "cluster-dns" && !needed.is_empty();
-            if needs != has && is_known {
-                ensure!(!is_set(&key), "{key} is {has:?} here, and {needs:?} in the backup. Remove it here");
-                setup.values.insert(key, needs.into());
+            let is_known = !backup_value.is_empty() || (flag == "cluster-dns" && !backup_values.is_empty());
+            if backup_value != local_value && is_known {
+                ensure!(
+                    !is_set_here(&key),
+                    "{key} is {local_value:?} here, and {backup_value:?} in the backup. Remove it here"
+                );
+                setup.values.insert(key, backup_value.into());
             }
         }
         Ok(setup)
@@ -183,11 +190,11 @@ impl Setup {
             && !self.files.contains_key(file)
             && fs::known_there(file).is_absent()
         {
-            let lack = format!("{key} names {}, which is not in the backup", file.display());
+            let problem = format!("{key} names {}, which is not in the backup", file.display());
             if matches!(key, "k3s.token-file" | "k3s.agent-token-file" | "backup.ca-file") {
-                bail!("{lack}. Put that file on this machine first");
+                bail!("{problem}. Put that file on this machine first");
             }
-            self.warnings.push(format!("{lack}. Put that file on this machine."));
+            self.warnings.push(format!("{problem}. Put that file on this machine."));
         }
         without_own_flags(&mut setting.value);
         self.values.insert(key.to_owned(), setting.value);
@@ -198,15 +205,17 @@ impl Setup {
     fn add_files(&mut self, backup: &Unpacked<'_>) -> anyhow::Result<()> {
         let paths = Paths::under(backup.root);
         let revisions = revision::FILE.read(backup.root).into_result()?;
-        let of_cluster = revisions.iter().flat_map(|all| all.in_force().files.keys());
-        let of_cluster: Vec<PathBuf> = of_cluster.filter_map(|name| path_of(&paths, name).ok()).collect();
+        let revision_files = revisions.iter().flat_map(|all| all.in_force().files.keys());
+        let revision_files: Vec<PathBuf> =
+            revision_files.filter_map(|name| path_of(&paths, name).ok()).collect();
         let k3s_files = operators_files(&paths);
 
         for name in backup.manifest.files.keys().filter_map(|name| name.strip_prefix("files/")) {
             let from = backup.root.join(name);
             let to = Path::new("/").join(name);
-            let follows_later = of_cluster.contains(&from) && from.starts_with(paths.config_dir());
-            if !is_persons_file(name) || follows_later || !fs::known_there(&to).is_absent() {
+            // The restored revision delivers this file.
+            let follows_later = revision_files.contains(&from) && from.starts_with(paths.config_dir());
+            if !is_operators_file(name) || follows_later || !fs::known_there(&to).is_absent() {
                 continue;
             }
 
@@ -238,7 +247,7 @@ impl Setup {
         }
     }
 
-    /// Writes everything, and starts Muster with it.
+    /// Writes the token, the files and the settings, and starts Muster.
     pub(super) fn install(&self, ctx: &Invocation) -> anyhow::Result<()> {
         let mut flags = self.flags.clone();
         let has_token = ctx.settings().is_ok_and(|present| present.token.cluster() == Some(&self.token));
@@ -253,6 +262,7 @@ impl Setup {
         let earlier = fs::read_text(Path::new(DROP_IN))?.unwrap_or_default();
         let mut document: Json = toml::from_str(&earlier).map_err(|_| anyhow!("{DROP_IN} is not TOML"))?;
         for (key, value) in &self.values {
+            // Turn the dotted key into nested tables.
             *key.split('.').fold(&mut document, |table, name| &mut table[name]) = value.clone();
         }
         if document != json!({}) {
@@ -284,7 +294,7 @@ fn is_discovery(setting: &ExplicitSetting) -> bool {
 
 /// Whether this machine is on a public IPv4 network, which a configured scan covers and the default scan skips.
 fn has_public_ipv4() -> anyhow::Result<bool> {
-    Ok(netif::addresses()?.iter().any(|one| one.ip.is_ipv4() && is_public(one.ip)))
+    Ok(netif::addresses()?.iter().any(|address| address.ip.is_ipv4() && is_public(address.ip)))
 }
 
 fn write_private(file: &Path, content: &[u8]) -> anyhow::Result<()> {
@@ -305,7 +315,7 @@ fn list_seeds<'a>(
 }
 
 /// Whether an operator wrote this file. Muster's TOML settings do not count, because they are copied key by key.
-fn is_persons_file(name: &str) -> bool {
+fn is_operators_file(name: &str) -> bool {
     if let Some(name) = name.strip_prefix("etc/rancher/k3s/") {
         return !matches!(name, "config.yaml" | "config.edited.yaml" | "k3s.yaml")
             && !name.starts_with("muster-");

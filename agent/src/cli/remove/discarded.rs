@@ -29,23 +29,24 @@ pub(crate) struct DiscardedArgs {
 
 pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result<u8> {
     let data = ctx.settings_here()?.k3s.data_dir;
-    let found = list(&data)?;
+    let directories = list(&data)?;
     if ctx.json && !args.remove {
-        print_json(&found)?;
+        print_json(&directories)?;
         return Ok(DONE);
     }
-    if found.is_empty() {
+    if directories.is_empty() {
         println!("No data was moved aside next to {}.", data.display());
         return Ok(DONE);
     }
     if !args.remove {
-        show(&found);
+        show(&directories);
         println!("To remove all but the newest: muster discarded --remove --yes");
         return Ok(DONE);
     }
-    let to_delete: Vec<&DiscardedDir> = found.iter().filter(|aside| args.all || !aside.newest).collect();
+    let to_delete: Vec<&DiscardedDir> =
+        directories.iter().filter(|directory| args.all || !directory.newest).collect();
     if to_delete.is_empty() {
-        show(&found);
+        show(&directories);
         println!("Only the newest is left. To remove it, too: muster discarded --remove --all --yes");
         return Ok(DONE);
     }
@@ -57,10 +58,10 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
         }
     };
     if !args.yes {
-        for aside in &to_delete {
-            println!("{}", aside.path.display());
+        for directory in &to_delete {
+            println!("{}", directory.path.display());
         }
-        let bytes = to_delete.iter().map(|aside| aside.bytes).sum();
+        let bytes = to_delete.iter().map(|directory| directory.bytes).sum();
         println!(
             "This would delete {} for good. Nothing was removed. To do it, add --yes.",
             words(to_delete.len(), bytes)
@@ -74,26 +75,26 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
 /// Deletes the directories. The unused `Admitted` argument proves that the safety check has passed.
 fn delete_directories(to_delete: &[&DiscardedDir], _: Admitted<to::DeleteDiscarded>) -> anyhow::Result<()> {
     let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
-    for aside in to_delete {
-        if let Some(mount) = mounted(&mounts, &aside.path) {
+    for directory in to_delete {
+        if let Some(mount) = find_mount_in(&mounts, &directory.path) {
             bail!(
                 "{} is mounted: unmount it first. {} was not removed",
                 mount.display(),
-                aside.path.display()
+                directory.path.display()
             );
         }
-        fs::remove_tree(&aside.path)?;
-        println!("removed {}", aside.path.display());
+        fs::remove_tree(&directory.path)?;
+        println!("removed {}", directory.path.display());
     }
     Ok(())
 }
 
-fn show(found: &[DiscardedDir]) {
-    for aside in found {
-        let newest = if aside.newest { "  (the newest)" } else { "" };
-        println!("{:>8} MiB  {}{newest}", aside.bytes.div_ceil(1 << 20), aside.path.display());
+fn show(directories: &[DiscardedDir]) {
+    for directory in directories {
+        let newest = if directory.newest { "  (the newest)" } else { "" };
+        println!("{:>8} MiB  {}{newest}", directory.bytes.div_ceil(1 << 20), directory.path.display());
     }
-    println!("{}", words(found.len(), found.iter().map(|aside| aside.bytes).sum()));
+    println!("{}", words(directories.len(), directories.iter().map(|directory| directory.bytes).sum()));
 }
 
 /// Whether this machine is a ready member of its cluster. Unknown if the status is stale.
@@ -104,8 +105,7 @@ fn serves(status: &Status) -> Known<bool> {
     Known::Yes(status.own().serves())
 }
 
-/// The first file system that is mounted at or below a path, by the list of the kernel.
-fn mounted<'a>(mounts: &'a Mounts, path: &Path) -> Option<&'a Path> {
+fn find_mount_in<'a>(mounts: &'a Mounts, path: &Path) -> Option<&'a Path> {
     mounts.points().find(|point| point.starts_with(path))
 }
 
@@ -126,7 +126,10 @@ mod tests {
     #[test]
     fn a_mount_below_is_seen_and_one_beside_is_not() {
         let mounts = &Mounts::parse(b"1 1 0:1 / /run rw\n2 1 0:2 / /a/k3s-discarded-1/x rw\n");
-        assert_eq!(mounted(mounts, Path::new("/a/k3s-discarded-1")), Some(Path::new("/a/k3s-discarded-1/x")));
-        assert_eq!(mounted(mounts, Path::new("/a/k3s-discarded-10")), None);
+        assert_eq!(
+            find_mount_in(mounts, Path::new("/a/k3s-discarded-1")),
+            Some(Path::new("/a/k3s-discarded-1/x"))
+        );
+        assert_eq!(find_mount_in(mounts, Path::new("/a/k3s-discarded-10")), None);
     }
 }

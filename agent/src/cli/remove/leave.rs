@@ -18,7 +18,6 @@ use crate::cli::local_k3s::LocalK3s;
 use crate::cli::uninstall::installed::VOLUMES;
 use crate::engine::requests;
 
-/// The timeout of systemd's answer.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a machine that shuts down may take to leave. It is less than the unit's own timeout.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(220);
@@ -30,7 +29,7 @@ pub(crate) fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
     let jobs = runtime()?
         .block_on(exec::run("systemctl", &["list-jobs", "--no-legend", "--plain"], SYSTEMD_TIMEOUT))
         .context("ask systemd what it is about to do")?;
-    if !goes_down(&jobs.stdout) {
+    if !is_powering_off(&jobs.stdout) {
         println!("this machine is not being powered off: it stays a member");
         return Ok(DONE);
     }
@@ -59,7 +58,7 @@ pub(crate) fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 /// Whether the output of `systemctl list-jobs` (ID, unit, type) shows a poweroff or a halt, rather than a reboot.
-fn goes_down(jobs: &str) -> bool {
+fn is_powering_off(jobs: &str) -> bool {
     let starts = |unit: &str| {
         jobs.lines().any(|line| {
             let mut words = line.split_whitespace().skip(1);
@@ -190,11 +189,11 @@ mod tests {
                 "  1 {target} start waiting\n 12 muster-leave.service stop running\n 13 k3s.service stop waiting\n"
             )
         };
-        assert!(goes_down(&jobs("poweroff.target")) && goes_down(&jobs("halt.target")));
+        assert!(is_powering_off(&jobs("poweroff.target")) && is_powering_off(&jobs("halt.target")));
         for target in ["reboot.target", "kexec.target", "soft-reboot.target", "rescue.target"] {
-            assert!(!goes_down(&jobs(target)), "{target}");
+            assert!(!is_powering_off(&jobs(target)), "{target}");
         }
-        assert!(!goes_down("7 poweroff.target stop waiting"));
-        assert!(!goes_down("No jobs running.\n"));
+        assert!(!is_powering_off("7 poweroff.target stop waiting"));
+        assert!(!is_powering_off("No jobs running.\n"));
     }
 }

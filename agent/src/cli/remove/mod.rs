@@ -22,28 +22,30 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
 
     let http = Http::new();
     let cluster = ServingServer::here(ctx, "muster remove")?.reach_cluster(&http)?;
-    let own = cluster.status.own();
-    if args.cancel || args.find_machine(&cluster.status)?.is_none_or(|machine| machine.id != own.id) {
+    let own_node = cluster.status.own();
+    let removes_itself =
+        !args.cancel && args.find_machine(&cluster.status)?.is_some_and(|machine| machine.id == own_node.id);
+    if !removes_itself {
         return remove::remove(ctx, cluster, args);
     }
 
-    // The machine to remove is this server itself, so it revokes its own membership and then leaves.
     reserve_stdout(ctx);
-    paragraph!("{} is this machine. It leaves the cluster, and its data is moved aside.", own.name);
-    paragraph!("{}", consequence(&cluster.status, &own.name));
+    paragraph!("{} is this machine. It leaves the cluster, and its data is moved aside.", own_node.name);
+    paragraph!("{}", consequence(&cluster.status, &own_node.name));
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
 
-    // The revocation comes first, because this server cannot use the cluster's API once it has left.
-    let revocation = Revocation::find(&cluster, &own.name, Some(&own));
+    // Revoke this machine's identity before it leaves, because it cannot use the cluster's API afterwards.
+    let revocation = Revocation::find(&cluster, &own_node.name, Some(&own_node));
     revocation.record(&cluster)?;
     revocation.confirm(ctx, &cluster);
-    let code = leave::leave(ctx, "muster remove", args.ignore_budgets, true, Wait::ALWAYS)?;
+    let is_confirmed = true;
+    let code = leave::leave(ctx, "muster remove", args.ignore_budgets, is_confirmed, Wait::ALWAYS)?;
     if code == DONE {
         revocation.describe_next_steps();
     } else {
-        paragraph!("This machine stays revoked. To take that back: muster remove {} --cancel", own.name);
+        paragraph!("This machine stays revoked. To take that back: muster remove {} --cancel", own_node.name);
     }
     Ok(code)
 }

@@ -36,7 +36,7 @@ use crate::engine::requests;
 /// How long a service may take to stop; k3s's own unit allows 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(95);
 /// The file that holds the node's identity. The token, the backups, the log and the host journal stay.
-const IDENTITY: &str = "ledger.json";
+const LEDGER_FILE: &str = "ledger.json";
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct ResetArgs {
@@ -52,15 +52,17 @@ pub(crate) struct ResetArgs {
 /// `Some` if this machine would create its own cluster right after a reset, instead of joining one. The text has
 /// the extra flags that `muster up` then needs in order to join.
 fn founds_alone(settings: &Settings) -> Option<String> {
+    let lists_other_founder = settings.listed_founders.iter().any(|address| netif::lacks(*address));
     let is_alone = settings.founders == 1
         && settings.founding == FoundingMode::Auto
         && settings.role != WantedRole::Agent
         && settings.k3s.datastore.is_none()
-        && settings.listed_founders.iter().all(|address| !netif::lacks(*address));
-    // A self-made token is valid only while the machine is alone, so the advice must pass it explicitly.
-    let own = settings.state_dir.join("token");
-    let has_own = fs::known_there(&own).assume_absent("it is only advice").is_some();
-    is_alone.then(|| if has_own { format!(" --token-file {}", own.display()) } else { String::new() })
+        && !lists_other_founder;
+    // Muster loads a token that it has generated only while the machine is alone, so a join must name that file.
+    let token_file = settings.state_dir.join("token");
+    let has_token = fs::known_there(&token_file).assume_absent("the advice then omits the flag").is_some();
+    is_alone
+        .then(|| if has_token { format!(" --token-file {}", token_file.display()) } else { String::new() })
 }
 
 /// The renames that a reset performs: k3s's database first, and Muster's state files into `before-reset-N` last.
@@ -69,10 +71,10 @@ fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Rename>> {
     let names = fs::known_names(&paths.state_dir).into_result()?.unwrap_or_default();
     let number = (1..).find(|number| !names.contains(&format!("before-reset-{number}"))).unwrap_or(1);
     let aside = paths.state_dir.join(format!("before-reset-{number}"));
-    for name in [IDENTITY, data_mounts::FILE, revision::FILE.name, crate::revisions::REQUEST.name]
+    for name in [LEDGER_FILE, data_mounts::FILE, revision::FILE.name, crate::revisions::REQUEST.name]
         .into_iter()
         .chain(requests::FILES.iter().copied())
-        .filter(|name| names.iter().any(|one| one == name))
+        .filter(|name| names.iter().any(|existing| existing == name))
     {
         moves.push(Rename { from: paths.state_dir.join(name), to: aside.join(name) });
     }
@@ -106,11 +108,12 @@ pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u
     }
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     init.stop("muster", STOP_TIMEOUT).await?;
-    let done = gives_up(&*init, &paths, &mounts, async || check.run(Wipe::Reset).await).await;
+    let outcome =
+        stop_k3s_and_move_data(&*init, &paths, &mounts, async || check.run(Wipe::Reset).await).await;
     // Start Muster again, whether or not the data was moved.
     init.enable("muster").await?;
     init.start("muster").await?;
-    match done {
+    match outcome {
         Ok(Ok(moved)) => show(&moved),
         Ok(Err(reason)) => {
             println!("Muster and k3s run again, and nothing was moved: {reason}");
@@ -126,11 +129,12 @@ pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u
 pub(crate) async fn give_up_cluster(ctx: &Invocation, paths: &Paths) -> anyhow::Result<()> {
     let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
-    let check = WipeCheck::new(ctx, paths, None, true);
+    let gives_up_cluster = true;
+    let check = WipeCheck::new(ctx, paths, None, gives_up_cluster);
     check.run(Wipe::Reset).await?;
 
     init.stop("muster", STOP_TIMEOUT).await?;
-    match gives_up(&*init, paths, &mounts, async || check.run(Wipe::Reset).await).await {
+    match stop_k3s_and_move_data(&*init, paths, &mounts, async || check.run(Wipe::Reset).await).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(cause)) | Err(cause) => {
             init.start("muster").await?;
@@ -141,15 +145,15 @@ pub(crate) async fn give_up_cluster(ctx: &Invocation, paths: &Paths) -> anyhow::
 
 /// Stops k3s, checks once more, and moves everything aside. The inner error is a refusal by that check, after
 /// which k3s runs again. The outer error is a failure along the way.
-async fn gives_up(
+async fn stop_k3s_and_move_data(
     init: &dyn Init,
     paths: &Paths,
     mounts: &Mounts,
-    allowed: impl AsyncFn() -> anyhow::Result<Admitted<to::WipeMachine>>,
+    check_again: impl AsyncFn() -> anyhow::Result<Admitted<to::WipeMachine>>,
 ) -> anyhow::Result<anyhow::Result<Vec<Rename>>> {
     let stopped = stop_installed(init, &[K3sRole::Server.service(), K3sRole::Agent.service()]).await?;
     // The other servers must be able to do without this machine now, not only a moment ago.
-    let admitted = match allowed().await {
+    let admitted = match check_again().await {
         Ok(admitted) => admitted,
         Err(reason) => {
             for service in stopped {
@@ -165,6 +169,7 @@ async fn gives_up(
 }
 
 fn move_aside(paths: &Paths, mounts: &Mounts, _: Admitted<to::WipeMachine>) -> anyhow::Result<Vec<Rename>> {
+    // Remove k3s's configuration, so that an accidental start neither creates nor joins a cluster.
     own::disarm(paths)?;
     let moves = moves(paths, mounts)?;
     // Without the node password, a clone of a machine cannot take over the original's Node.

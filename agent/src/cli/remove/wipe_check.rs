@@ -26,15 +26,15 @@ use muster_sys::ledger;
 
 use crate::cli::watched;
 
-/// How many times a slow server is asked before the wipe is refused. `PAUSE` is the delay between the attempts.
+/// How many times a slow server is asked before the wipe is refused.
 const ATTEMPTS: usize = 4;
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) struct WipeCheck {
     paths: Paths,
     /// The servers to ask: those in the last status, however old, and those that answered an earlier `run`. They
     /// are remembered because a machine that has left no longer has the k3s files that list them.
-    heard: RefCell<BTreeSet<IpAddr>>,
+    known_servers: RefCell<BTreeSet<IpAddr>>,
     /// k3s's server password, as a fallback for when k3s's token file is gone.
     password: Option<Secret>,
     /// Whether the operator gave `--give-up-cluster`, and so accepts the loss of the cluster.
@@ -43,8 +43,7 @@ pub(crate) struct WipeCheck {
     pub(crate) founds_alone: Option<String>,
 }
 
-/// What a server answered.
-struct Answer {
+struct ServerAnswer {
     members: Known<Vec<ListedMember>>,
     nodes: Known<Vec<NodeInfo>>,
 }
@@ -57,10 +56,10 @@ impl WipeCheck {
         gives_up_cluster: bool,
     ) -> Self {
         let peers = ctx.status().into_iter().flat_map(|status| status.peers);
-        let heard = peers.filter(|peer| peer.role == Role::Server).map(|peer| peer.address).collect();
+        let known_servers = peers.filter(|peer| peer.role == Role::Server).map(|peer| peer.address).collect();
         Self {
             paths: paths.clone(),
-            heard: RefCell::new(heard),
+            known_servers: RefCell::new(known_servers),
             password,
             gives_up_cluster,
             founds_alone: None,
@@ -70,22 +69,23 @@ impl WipeCheck {
     /// Gathers the facts, and returns the permission to wipe, or the refusal as an error.
     pub(crate) async fn run(&self, wipe: Wipe) -> anyhow::Result<Admitted<to::WipeMachine>> {
         let paths = &self.paths;
-        let (disk, config) = (probe::disk(paths), probe::config(paths));
+        let disk = probe::disk(paths);
+        let config = probe::config(paths);
         // An unreadable ledger is ignored: it is a good reason to wipe, and k3s's files also identify the cluster.
         let record = ledger::peek(&paths.state_dir).ok().flatten();
         let token = config.yes().and_then(|config| {
             fs::known_text(config.token_file.as_ref()?)
-                .assume_absent("the disk and the ledger name the cluster, too")
+                .assume_absent("without the token, the CA is taken from k3s's data or from the ledger")
         });
-        let pinned = token.as_deref().and_then(|token| match TokenFile::parse(token).form {
+        let ca_in_token = token.as_deref().and_then(|token| match TokenFile::parse(token).form {
             TokenForm::Full { ca, .. } => Some(ca),
             _ => None,
         });
-        let certified = || Some(record.as_ref()?.certificate.as_ref()?.ca_hash.clone());
-        let ca = disk.ca.yes().cloned().or(pinned).or_else(certified);
+        let ca_in_ledger = || Some(record.as_ref()?.certificate.as_ref()?.ca_hash.clone());
+        let ca = disk.ca.yes().cloned().or(ca_in_token).or_else(ca_in_ledger);
         let password = token.map(|token| TokenFile::password(&token)).or_else(|| self.password.clone());
 
-        let mut servers = self.heard.borrow().clone();
+        let mut servers = self.known_servers.borrow().clone();
         servers.extend(
             config.yes().and_then(|config| url_host(config.server.as_deref()?).parse::<IpAddr>().ok()),
         );
@@ -108,15 +108,18 @@ impl WipeCheck {
         };
         if let Some(ca) = &ca {
             // Only a server with etcd data sends the password, because an agent need not list etcd's members.
-            let password = password.filter(|_| facts.has_data && !is_external);
-            let (http, wants_nodes) = (Http::new(), password.is_some() || !facts.keys.is_absent());
+            let password = if facts.has_data && !is_external { password } else { None };
+            let http = Http::new();
+            // The Nodes show which servers are leaving, and which keys for Secrets the others have.
+            let wants_nodes = password.is_some() || !facts.keys.is_absent();
             let ask = async |address| self.ask(&http, address, ca, password.as_ref(), wants_nodes).await;
             poll(&mut facts, servers, ask, |facts| facts.admit(wipe, self.gives_up_cluster).is_ok()).await;
         }
-        self.heard.borrow_mut().extend(&facts.servers);
+        self.known_servers.borrow_mut().extend(&facts.servers);
         let command = if wipe == Wipe::Reset { "reset" } else { "uninstall" };
         match facts.admit(wipe, self.gives_up_cluster) {
             Ok(admitted) => Ok(admitted),
+            // Recommend `--give-up-cluster` only if that flag would override the refusal.
             Err(refusal) if Operation::GiveUp.under(refusal.hazard) != Verdict::Allow => bail!(refusal),
             Err(refusal) => bail!(
                 "{refusal}.\nOnly if nobody needs that cluster any more: muster {command} --give-up-cluster"
@@ -132,25 +135,26 @@ impl WipeCheck {
         ca: &CaHash,
         password: Option<&Secret>,
         wants_nodes: bool,
-    ) -> Known<Answer> {
-        let (api, base) = (SupervisorApi::new(http), server_url(address));
+    ) -> Known<ServerAnswer> {
+        let api = SupervisorApi::new(http);
+        let url = server_url(address);
         if !netif::lacks(address) {
             return Known::Absent;
         }
-        let bundle = try_yes!(api.cacerts(&base).await);
+        let bundle = try_yes!(api.cacerts(&url).await);
         if bundle.hash() != ca {
             return Known::Absent;
         }
         let members =
-            if password.is_some() { api.members(&base, &bundle, password).await } else { Known::Absent };
-        let nodes = match KubeApi::through(http, K3sRole::Server, &self.paths, &base) {
+            if password.is_some() { api.members(&url, &bundle, password).await } else { Known::Absent };
+        let nodes = match KubeApi::through(http, K3sRole::Server, &self.paths, &url) {
             Known::Yes(api) if wants_nodes => Known::of_result(
                 "the servers' Nodes",
                 api.nodes("node-role.kubernetes.io/control-plane").await,
             ),
             Known::Yes(_) | Known::Absent | Known::Unknown(_) => Known::Absent,
         };
-        Known::Yes(Answer { members, nodes })
+        Known::Yes(ServerAnswer { members, nodes })
     }
 }
 
@@ -167,14 +171,15 @@ fn own_keys(paths: &Paths) -> Known<KeyState> {
 async fn poll(
     facts: &mut WipeFacts,
     mut pending: BTreeSet<IpAddr>,
-    ask: impl AsyncFn(IpAddr) -> Known<Answer>,
+    ask: impl AsyncFn(IpAddr) -> Known<ServerAnswer>,
     is_enough: impl Fn(&WipeFacts) -> bool,
 ) {
-    let (mut seen, mut nodes) = (pending.clone(), None);
+    let mut queued = pending.clone();
+    let mut nodes = None;
     for attempt in 1..=ATTEMPTS {
         while let Some(address) = pending.pop_first() {
             let answer = ask(address).await;
-            let is_partial = |answer: &Answer| answer.members.is_unknown() || answer.nodes.is_unknown();
+            let is_partial = |answer: &ServerAnswer| answer.members.is_unknown() || answer.nodes.is_unknown();
             if answer.is_unknown() || answer.yes().is_some_and(is_partial) {
                 facts.slow.insert(address);
             }
@@ -182,23 +187,26 @@ async fn poll(
             facts.servers.insert(address);
             nodes = answer.nodes.yes().cloned().or(nodes);
             let Known::Yes(members) = answer.members else { continue };
-            let at = |member: &ListedMember| {
+            let address_of = |member: &ListedMember| {
                 member.peer_urls.iter().find_map(|url| url_host(url).parse::<IpAddr>().ok())
             };
             let voters = || members.iter().filter(|member| !member.is_learner);
             // A server counts as voting only if it lists itself as a voter.
-            facts.voting.extend(voters().filter_map(at).filter(|at| *at == address));
+            facts.voting.extend(voters().filter_map(address_of).filter(|voter| *voter == address));
             facts.voters.insert(voters().map(|member| member.name.clone()).collect());
-            pending.extend(members.iter().filter_map(at).filter(|at| seen.insert(*at)));
+            pending.extend(members.iter().filter_map(address_of).filter(|member| queued.insert(*member)));
         }
         if let Some(nodes) = &nodes {
-            let answers =
-                |node: &&NodeInfo| facts.servers.iter().any(|at| node.addresses.contains(&at.to_string()));
-            let shown =
-                nodes.iter().filter(answers).filter_map(|node| node.annotations.get(key_file::ANNOTATION));
+            let has_answered = |node: &&NodeInfo| {
+                facts.servers.iter().any(|server| node.addresses.contains(&server.to_string()))
+            };
+            let key_states = nodes
+                .iter()
+                .filter(has_answered)
+                .filter_map(|node| node.annotations.get(key_file::ANNOTATION));
             let leaving = nodes.iter().filter(|node| node.deleting).flat_map(|node| &node.addresses);
             facts.leaving = leaving.flat_map(|address| address.parse()).collect();
-            facts.their_keys = Known::Yes(shown.cloned().map(KeyState).collect());
+            facts.their_keys = Known::Yes(key_states.cloned().map(KeyState).collect());
         } else {
             facts.their_keys =
                 Known::unknown("the keys of the other servers", "no server lists its Nodes for this one");
@@ -207,7 +215,7 @@ async fn poll(
             return;
         }
         pending = std::mem::take(&mut facts.slow);
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -230,7 +238,7 @@ mod tests {
         let ask = async |address: IpAddr| match &*address.to_string() {
             "10.0.0.1" => Known::Absent,
             "10.0.0.3" if left.replace(left.get().saturating_sub(1)) > 0 => Known::unknown("it", "timed out"),
-            _ => Known::Yes(Answer {
+            _ => Known::Yes(ServerAnswer {
                 members: Known::Yes((1..=3).map(member).collect()),
                 nodes: Known::Absent,
             }),

@@ -1,5 +1,5 @@
 //! Makes one change to the cluster's settings: shows a preview, lets the machines check the change, takes a backup
-//! and rolls the change out. Each change creates a revision, a numbered version of the settings and files.
+//! and rolls the change out as a new revision.
 
 use anyhow::{Context, anyhow, ensure};
 use muster_client::cli::context::{Invocation, require_root};
@@ -71,7 +71,7 @@ impl Proposal {
             ));
         }
         if lines.is_empty() {
-            // The value is the same, but it now comes from the revision, or no longer does.
+            // No effective value changes. A value only moves between a machine's files and the revision.
             return describe_differences(&self.before.revision, &self.after.revision);
         }
         lines
@@ -135,17 +135,17 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
     }
 
     let (status, overview) = read_state(ctx)?;
-    let known = read_stored(ctx)?;
+    let stored = read_stored(ctx)?;
     let proposal = make_proposal(ctx, &status, &overview, edit).map_err(add_unchanged)?;
-    // Settings on trial (being rolled out) may still be rolled back, so they do not count as applied.
-    if proposal.is_some() || known.as_ref().is_some_and(Revisions::is_on_trial) {
+    // A rollout may still be rolled back, so during one even an edit that changes nothing must be admitted.
+    if proposal.is_some() || stored.as_ref().is_some_and(Revisions::is_on_trial) {
         admit_by_status(Operation::ChangeSettings, &status).map_err(|why| describe_refusal(&why))?;
     }
-    let Some(proposal) = proposal else { return report_no_change(ctx, known.as_ref()) };
+    let Some(proposal) = proposal else { return report_no_change(ctx, stored.as_ref()) };
 
-    let highest = find_highest_number(known.as_ref(), &overview).map_err(add_unchanged)?;
+    let highest_number = find_highest_number(stored.as_ref(), &overview).map_err(add_unchanged)?;
     let next = proposal.after.revision.clone();
-    let proposed = Revisions::propose(known.as_ref(), &proposal.ca, &status.node.name, next, highest)
+    let proposed = Revisions::propose(stored.as_ref(), &proposal.ca, &status.node.name, next, highest_number)
         .context("another change is being rolled out. See muster config diff, or stop it: muster config undo")
         .map_err(add_unchanged)?;
 
@@ -179,11 +179,11 @@ fn describe_refusal(why: &Why) -> anyhow::Error {
     anyhow!("{}. Nothing was changed. Next: {}", why.detail, why.next)
 }
 
-fn report_no_change(ctx: &Invocation, known: Option<&Revisions>) -> anyhow::Result<u8> {
+fn report_no_change(ctx: &Invocation, stored: Option<&Revisions>) -> anyhow::Result<u8> {
     println!("{NO_CHANGE}");
     if ctx.json {
-        let id = OrderId::new(OrderKind::Revision, known.map_or(0, |known| known.in_force().number));
-        let is_running = known.is_some_and(Revisions::is_on_trial);
+        let id = OrderId::new(OrderKind::Revision, stored.map_or(0, |stored| stored.in_force().number));
+        let is_running = stored.is_some_and(Revisions::is_on_trial);
         print_json(&Receipt::new(id, if is_running { State::Running } else { State::Done }))?;
     }
     Ok(DONE)

@@ -1,5 +1,5 @@
 //! `muster config apply`, `diff FILE` and `export`: the commands that work on a description, which is a TOML file
-//! that declares the cluster's settings and files. Applying one creates a revision, their next version.
+//! that declares the cluster's settings and files. Applying a description creates a revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -24,7 +24,7 @@ use crate::revisions::local_files::read_cluster;
 use crate::revisions::named_files::list_named;
 
 /// The exit code of a diff that has found drift. 1 and 2 are errors, as with every command.
-const DIFFERS: u8 = 3;
+const DRIFT_EXIT_CODE: u8 = 3;
 
 pub(super) fn apply(ctx: &Invocation, file: &Path, mode: Mode, args: ChangeArgs) -> anyhow::Result<u8> {
     let description = Description::read(file).map_err(add_unchanged)?;
@@ -34,7 +34,7 @@ pub(super) fn apply(ctx: &Invocation, file: &Path, mode: Mode, args: ChangeArgs)
 pub(super) fn diff(ctx: &Invocation, file: &Path) -> anyhow::Result<u8> {
     let description = Description::read(file)?;
     let differs = preview(ctx, &|draft| edit(ctx, draft, &description, Mode::Prune))?;
-    Ok(if differs { DIFFERS } else { DONE })
+    Ok(if differs { DRIFT_EXIT_CODE } else { DONE })
 }
 
 /// Applies the description to the draft revision, unless every machine already runs as described.
@@ -44,16 +44,19 @@ fn edit(
     description: &Description,
     mode: Mode,
 ) -> anyhow::Result<()> {
-    if let Some(named) = description.k3s_version() {
-        let (named, runs) = (k3s_version(named)?, ctx.status()?.k3s.version);
+    if let Some(described) = description.k3s_version() {
+        let described = k3s_version(described)?;
+        let running = ctx.status()?.k3s.version;
         ensure!(
-            runs.is_empty() || named == runs,
-            "k3s.version is {named}, and the cluster runs {runs}. Correct the description, or first run: muster \
-             upgrade k3s {named}"
+            running.is_empty() || described == running,
+            "k3s.version is {described}, and the cluster runs {running}. Correct the description, or first run: muster \
+             upgrade k3s {described}"
         );
     }
 
-    let (paths, current, overview) = (draft.checker.paths, &draft.before.revision, read_overview(ctx)?);
+    let paths = draft.checker.paths;
+    let current = &draft.before.revision;
+    let overview = read_overview(ctx)?;
     let names = description.files.iter().filter_map(|file| file.name.clone()).collect();
     let mut cluster = read_cluster(paths, draft.before, &names);
     cluster.lacked = overview.machines.iter().flat_map(|machine| &machine.lacks).map(PathBuf::from).collect();
@@ -64,7 +67,8 @@ fn edit(
     }
 
     let changes_this_server = !cluster.state(current).differences(&cluster.state(&revision)).is_empty();
-    if changes_this_server || !list_aligned(paths, current, &revision, &overview).is_empty() {
+    let changes_other_machines = || !list_aligned(paths, current, &revision, &overview).is_empty();
+    if changes_this_server || changes_other_machines() {
         draft.revision = revision;
     }
     Ok(())
@@ -75,12 +79,13 @@ pub(super) fn export(ctx: &Invocation, to: Option<&Path>) -> anyhow::Result<u8> 
     let loaded = ctx.load()?;
     let paths = Paths::of(&loaded.settings);
 
-    let (mut named, mut secret) = (BTreeSet::new(), BTreeSet::new());
+    // Sort the files that settings refer to into those that are exported and those that are not.
+    let (mut exported, mut secret) = (BTreeSet::new(), BTreeSet::new());
     for file in list_named(&paths, &loaded) {
-        let names = if may_be_secret(&file) { &mut secret } else { &mut named };
+        let names = if may_be_secret(&file) { &mut secret } else { &mut exported };
         names.extend(file.name_in_revision(&paths));
     }
-    let cluster = read_cluster(&paths, &loaded, &named);
+    let cluster = read_cluster(&paths, &loaded, &exported);
     let values = cluster.list_described_values(&loaded.revision);
     let mut files = cluster.state(&loaded.revision).files;
     files.retain(|name, _| !secret.contains(name));
@@ -117,8 +122,11 @@ pub(super) fn export(ctx: &Invocation, to: Option<&Path>) -> anyhow::Result<u8> 
 /// Whether a file may hold a secret, and so is not exported. The description does not need it, because the cluster
 /// keeps such a file for as long as a setting refers to it.
 fn may_be_secret(file: &NamedFile) -> bool {
-    let is_musters = check_key(&file.setting).is_ok();
-    is_musters || file.is_personal() || ["token", "encryption"].iter().any(|word| file.setting.contains(word))
+    // Muster's own settings, unlike k3s's flags, mostly refer to files with tokens and credentials.
+    let is_muster_setting = check_key(&file.setting).is_ok();
+    is_muster_setting
+        || file.is_personal()
+        || ["token", "encryption"].iter().any(|word| file.setting.contains(word))
 }
 
 fn render(values: &BTreeMap<String, Value>, files: &BTreeMap<String, String>) -> anyhow::Result<String> {

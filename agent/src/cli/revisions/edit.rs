@@ -1,5 +1,5 @@
-//! Turns the arguments of `muster config set`, `unset` and `put` into the next revision. A revision is a numbered
-//! version of the cluster's settings and files. It "carries" a file if it delivers that file to the machines.
+//! Turns the arguments of `muster config set`, `unset` and `put` into the next revision. A revision "carries"
+//! a file if it delivers that file to the machines.
 
 use std::path::{Path, PathBuf};
 
@@ -55,10 +55,12 @@ impl Draft<'_> {
             value = items(&value).chain(items(&typed(key, text)?)).cloned().collect();
         }
 
-        if key != given {
+        let appends = key != given;
+        if appends {
+            // A new item replaces an old one of the same name, as `max-pods=200` replaces `max-pods=110`.
             let name_of = |item: &Value| item.as_str().map(argument_name);
-            let is_kept =
-                |old: &&Value| !old.is_null() && !items(&value).any(|new| name_of(new) == name_of(old));
+            let is_replaced = |old: &Value| items(&value).any(|new| name_of(new) == name_of(old));
+            let is_kept = |old: &&Value| !old.is_null() && !is_replaced(old);
             let in_force = self.before.sources.resolve_for_cluster(&self.before.revision);
             let old = find_setting(&in_force, key).map_or(&Value::Null, |setting| &setting.value);
             value = items(old).filter(is_kept).chain(items(&value)).cloned().collect();
@@ -73,17 +75,18 @@ impl Draft<'_> {
             return Ok(());
         }
 
-        let is_meant = |name: &&String| Path::new(name).file_name() == Path::new(given).file_name();
-        let meant: Vec<String> = files.keys().filter(is_meant).cloned().collect();
-        let name = match &meant[..] {
+        let has_given_name = |name: &&String| Path::new(name).file_name() == Path::new(given).file_name();
+        let candidates: Vec<String> = files.keys().filter(has_given_name).cloned().collect();
+        let name = match &candidates[..] {
             _ if files.contains_key(given) => given,
             [] => bail!("the cluster's settings have no {given}. To list them: muster config diff"),
             [name] => name.as_str(),
-            _ => bail!("several files have that name. Choose one: {}", meant.join(", ")),
+            _ => bail!("several files have that name. Choose one: {}", candidates.join(", ")),
         };
         files.remove(name);
 
-        // Machines must also remove their own copy, because that copy would otherwise take the file's place.
+        // A "complete" revision is the only authority for the cluster's files. It lists the file as pruned, so that
+        // machines also remove their own copy, which k3s would otherwise use instead.
         if self.revision.is_complete() && FileKind::of(name).is_some_and(|kind| !kind.needs_setting()) {
             let mut pruned = self.revision.pruned_files();
             pruned.insert(name.to_owned());
@@ -107,7 +110,7 @@ impl Draft<'_> {
         }
 
         if put.name.is_none()
-            && let Some(warning) = self.doubt_replacement(&name, &text)
+            && let Some(warning) = self.warn_of_replaced_manifest(&name, &text)
         {
             paragraph!("{warning}");
         }
@@ -117,8 +120,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Warns if a manifest replaces one with which it shares no object: two unrelated files may have one name.
-    fn doubt_replacement(&self, name: &str, text: &str) -> Option<String> {
+    /// Warns if a manifest replaces another and keeps none of its objects, because the names may clash by accident.
+    fn warn_of_replaced_manifest(&self, name: &str, text: &str) -> Option<String> {
         if FileKind::of(name) != Some(FileKind::Manifest) {
             return None;
         }
@@ -168,16 +171,22 @@ impl Draft<'_> {
             return FileKind::of(name);
         }
 
-        let mut fixed = FileKind::all().filter(|kind| !matches!(kind, FileKind::ServerFile | FileKind::File));
-        fixed.find(|kind| kind.name_of(paths, file).is_some()).or_else(|| {
-            let is_for_agents = file.ends_with(CREDENTIAL_PROVIDERS)
-                || list_named(paths, self.before).iter().find(|named| named.path == file)?.is_for_agents;
-            Some(if is_for_agents { FileKind::File } else { FileKind::ServerFile })
-        })
+        // `ServerFile` and `File` may be anywhere. Every other kind has a fixed place.
+        let mut fixed_kinds =
+            FileKind::all().filter(|kind| !matches!(kind, FileKind::ServerFile | FileKind::File));
+        if let Some(kind) = fixed_kinds.find(|kind| kind.name_of(paths, file).is_some()) {
+            return Some(kind);
+        }
+        if file.ends_with(CREDENTIAL_PROVIDERS) {
+            return Some(FileKind::File);
+        }
+        let named_files = list_named(paths, self.before);
+        let named_file = named_files.iter().find(|named| named.path == file)?;
+        Some(if named_file.is_for_agents { FileKind::File } else { FileKind::ServerFile })
     }
 
-    /// Adds this server's copies of the files that the changed settings newly refer to. Any other file that a
-    /// setting refers to is left to the machines, which reject the change if they lack it.
+    /// Adds this server's copies of the files that the changed settings newly refer to, except "personal" ones,
+    /// such as keys, which differ between machines. A machine rejects the change if it lacks a file that is not added.
     pub(super) fn attach_named_files(&mut self) -> anyhow::Result<()> {
         let paths = self.checker.paths;
         let named_before = list_named(paths, self.before);
@@ -280,10 +289,10 @@ mod tests {
         };
 
         let revision = edit(&server, |draft| {
-            assert_eq!(draft.doubt_replacement("manifests/job.yaml", &secret("first")), None);
+            assert_eq!(draft.warn_of_replaced_manifest("manifests/job.yaml", &secret("first")), None);
             draft.put_file(&put("monday/job.yaml", "first")).unwrap();
-            assert_eq!(draft.doubt_replacement("manifests/job.yaml", &secret("first")), None);
-            assert!(draft.doubt_replacement("manifests/job.yaml", &secret("second")).is_some());
+            assert_eq!(draft.warn_of_replaced_manifest("manifests/job.yaml", &secret("first")), None);
+            assert!(draft.warn_of_replaced_manifest("manifests/job.yaml", &secret("second")).is_some());
 
             draft.put_file(&put("monday/job.yaml", "second")).unwrap();
             draft.put_file(&put("tuesday/job.yaml", "third")).unwrap();

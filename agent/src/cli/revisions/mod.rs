@@ -1,5 +1,5 @@
-//! The commands of `muster config` that change or compare the settings of the whole cluster. Each change creates a
-//! revision: a numbered version of the settings and files, which is rolled out to all machines.
+//! The commands of `muster config` that change or compare the settings of the whole cluster. Also the effect
+//! of `muster up --servers` on a running cluster.
 
 mod change;
 mod describe;
@@ -135,14 +135,17 @@ pub(super) fn run(ctx: &Invocation, command: RevisionCommand) -> anyhow::Result<
 pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
     let Some(servers) = ctx.flags.servers else { return Ok(()) };
     let ctx = &ctx.local(Flags { servers: None, ..ctx.flags.clone() }, false);
-    let Ok(now) = ctx.load() else { return Ok(()) };
+    let Ok(loaded) = ctx.load() else { return Ok(()) };
 
-    // A change is needed if the number differs here or on another machine. Without an overview of the machines, it
-    // is needed only if the revision sets another number.
-    let is_set = now.revision.values.contains_key("servers");
-    let differs = |one: &Machine| one.differs.iter().any(|key| key == "servers");
-    let is_new = u64::try_from(now.settings.servers) != Ok(servers);
-    if !read_overview(ctx).map_or(is_set && is_new, |all| is_new || all.machines.iter().any(differs)) {
+    let is_in_revision = loaded.revision.values.contains_key("servers");
+    let has_other_number = |machine: &Machine| machine.differs.iter().any(|key| key == "servers");
+    let differs_here = u64::try_from(loaded.settings.servers) != Ok(servers);
+    let needs_change = match read_overview(ctx) {
+        Ok(overview) => differs_here || overview.machines.iter().any(has_other_number),
+        // The other machines' settings are unknown, so only a revision that sets another number is corrected.
+        Err(_) => is_in_revision && differs_here,
+    };
+    if !needs_change {
         return Ok(());
     }
 
@@ -150,20 +153,21 @@ pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
     let changed = change(ctx, args, &|draft| draft.set_key("servers", &servers.to_string(), &[]));
     match changed {
         // The revision sets `servers` and overrides this machine's flag, so the failure is fatal.
-        Err(cause) if is_set => return Err(cause),
+        Err(cause) if is_in_revision => return Err(cause),
         Err(cause) => paragraph!("The cluster was not changed: {cause:#}. Only this machine gets the flag."),
-        Ok(code) => ensure!(code == DONE || !is_set, "the number of servers was not changed"),
+        Ok(code) => ensure!(code == DONE || !is_in_revision, "the number of servers was not changed"),
     }
     Ok(())
 }
 
 /// Asks for confirmation if `muster up --servers` lowers the number of servers, so that a script that repeats the
-/// cluster's first `muster up --servers 1` does not demote them.
+/// cluster's first `muster up --servers 1` demotes no server.
 pub(super) fn confirm_fewer_servers(ctx: &Invocation, yes: bool) -> anyhow::Result<()> {
     let Some(wanted) = ctx.flags.servers else { return Ok(()) };
     let ctx = &ctx.local(Flags { servers: None, ..ctx.flags.clone() }, false);
-    let Ok(now) = ctx.load() else { return Ok(()) };
-    let (configured, wanted) = (now.settings.servers, usize::try_from(wanted)?);
+    let Ok(loaded) = ctx.load() else { return Ok(()) };
+    let configured = loaded.settings.servers;
+    let wanted = usize::try_from(wanted)?;
     if !ctx.record().is_ok_and(|record| record.is_member_server()) {
         return Ok(());
     }

@@ -1,5 +1,5 @@
-//! Prints what a change of the cluster's settings would do. A revision is one version of those settings and their
-//! files, and the overview says how each machine differs from this server.
+//! Prints what a change of the cluster's settings would do. The `Overview` says how each machine's settings and
+//! files differ from this server's.
 
 use std::collections::BTreeSet;
 
@@ -28,12 +28,13 @@ pub(super) fn count_live_servers(status: &Status) -> usize {
 
 /// Prints what would restart, which machines would change their role, and which objects would be deleted.
 pub(super) fn print_effects(effects: &Effects, status: &Status) {
-    let servers = count_live_servers(status);
+    let live_servers = count_live_servers(status);
 
     match (effects.restarts_servers, effects.restarts_agents) {
         (true, true) => println!("k3s restarts on the servers, one at a time, then on the agents."),
         (true, false) => println!("k3s restarts on the servers, one at a time."),
         (false, true) => println!("k3s restarts on the agents."),
+        // The lines below describe these restarts.
         (false, false) if effects.servers.is_some() || !effects.restarts_pools.is_empty() => {}
         (false, false) => println!("k3s does not restart."),
     }
@@ -51,7 +52,7 @@ pub(super) fn print_effects(effects: &Effects, status: &Status) {
     }
     if effects.restarts_servers && !is_healthy(status) {
         println!("Servers that are not healthy do not wait for their turn.");
-    } else if effects.restarts_servers && restart_stops_api(servers) {
+    } else if effects.restarts_servers && restart_stops_api(live_servers) {
         println!("With fewer than three running servers, the API is down for some seconds.");
     }
     if effects.closes_api_connections {
@@ -59,13 +60,16 @@ pub(super) fn print_effects(effects: &Effects, status: &Status) {
     }
 
     match effects.servers {
-        Some(wanted) if wanted < servers => paragraph!(
+        Some(wanted) if wanted < live_servers => paragraph!(
             "Muster demotes {}.{}",
-            counted(servers - wanted, "server"),
+            counted(live_servers - wanted, "server"),
             if wanted == 1 { " The cluster then stops when its only server fails." } else { "" }
         ),
-        Some(wanted) if wanted > servers => {
-            paragraph!("Muster promotes up to {}. k3s restarts there.", counted(wanted - servers, "agent"));
+        Some(wanted) if wanted > live_servers => {
+            paragraph!(
+                "Muster promotes up to {}. k3s restarts there.",
+                counted(wanted - live_servers, "agent")
+            );
         }
         _ => {}
     }
@@ -125,15 +129,17 @@ pub(super) fn list_aligned(
     overview: &Overview,
 ) -> Vec<String> {
     let changed = before.differences(after);
+    // A complete revision replaces all cluster-wide settings of each machine, instead of overriding only some.
     let becomes_complete = after.is_complete() && !before.is_complete();
-    let is_set = |part: &String| becomes_complete || changed.iter().any(|name| name.starts_with(&**part));
-    let is_placed = |path: &String| {
+    let changes_key =
+        |key: &String| becomes_complete || changed.iter().any(|name| name.starts_with(key.as_str()));
+    let changes_file = |path: &String| {
         changed.iter().any(|name| path_of(paths, name).is_ok_and(|place| *place.as_os_str() == **path))
     };
 
     let mut names = Vec::new();
     for machine in &overview.machines {
-        if machine.differs.iter().any(is_set) || machine.lacks.iter().any(is_placed) {
+        if machine.differs.iter().any(changes_key) || machine.lacks.iter().any(changes_file) {
             names.push(machine.name.clone());
         }
     }

@@ -17,7 +17,7 @@ use muster_sys::edge::{clock, fs};
 use super::state::{read_overview, read_stored};
 use crate::revisions::REQUEST;
 
-/// How long the machines may take to check a proposal. One that only polls may need a minute to hear of it.
+/// How long the machines may take to check a proposal. A machine that only polls may need a minute to hear of it.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(150);
 /// How often a change that must wait is submitted again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,35 +32,34 @@ fn submit_copy(
     let follow = Follow { timeout, prints_receipt: false, ..Follow::default() };
     let state_dir = ctx.state_dir();
     let submit = || anyhow::Ok(REQUEST.replace(&state_dir, copy)?);
-    let mut repeats_at = clock::now();
+    let mut resubmit_at = clock::now();
 
     submit_and_follow(ctx, follow, submit, |status| {
         // Read errors are ignored: the change then counts as not yet delivered, and the next poll reads again.
         let saved = read_stored(ctx).unwrap_or_default();
         let overview = read_overview(ctx).unwrap_or_default();
-        let now = Snapshot { submitted: copy, saved, overview, status };
+        let snapshot = Snapshot { submitted: copy, saved, overview, status };
 
         // If the service has consumed the request but holds the change back, submit it again at intervals.
-        let is_due = now.is_held()
-            && clock::now() >= repeats_at
+        let should_resubmit = snapshot.is_held()
+            && clock::now() >= resubmit_at
             && fs::known_there(&REQUEST.path(&state_dir)).is_absent();
-        if is_due {
-            repeats_at = clock::now() + REPEAT_INTERVAL;
-        }
-        match if is_due { submit() } else { Ok(()) } {
-            Ok(()) => derive(&now),
-            Err(cause) => {
+        if should_resubmit {
+            resubmit_at = clock::now() + REPEAT_INTERVAL;
+            if let Err(cause) = submit() {
                 let blocker = Blocker::new(Cause::Failed, format!("{cause:#}"));
-                Receipt { state: State::Refused(blocker), ..derive(&now) }
+                return Receipt { state: State::Refused(blocker), ..derive(&snapshot) };
             }
         }
+        derive(&snapshot)
     })
 }
 
 /// Returns whether every live machine has accepted a proposal. Otherwise the reason is printed.
 pub(super) fn collect_votes(ctx: &Invocation, proposal: &Revisions) -> anyhow::Result<bool> {
     println!("Every live machine checks the change.");
-    let mut answer = submit_copy(ctx, proposal, Some(CHECK_TIMEOUT), &|now| now.derive_vote_receipt())?;
+    let mut answer =
+        submit_copy(ctx, proposal, Some(CHECK_TIMEOUT), &|snapshot| snapshot.derive_vote_receipt())?;
     if answer.is_done() {
         return Ok(true);
     }
@@ -81,8 +80,9 @@ pub(super) fn collect_votes(ctx: &Invocation, proposal: &Revisions) -> anyhow::R
 
 /// Submits a copy that changes the settings in force, and follows the rollout until every live machine has it.
 pub(super) fn roll_out(ctx: &Invocation, copy: &Revisions, no_wait: bool) -> anyhow::Result<u8> {
-    let mut answer = submit_copy(ctx, copy, None, &|now| now.derive_receipt(no_wait))?;
+    let mut answer = submit_copy(ctx, copy, None, &|snapshot| snapshot.derive_receipt(no_wait))?;
 
+    // With `--no-wait`, "done" only means that the rollout has begun.
     if no_wait && answer.is_done() {
         answer.receipt.state = State::Running;
     }

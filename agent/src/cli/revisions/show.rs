@@ -1,5 +1,4 @@
-//! `muster config get`, `diff` and `history`: show the cluster's settings. A revision is one numbered version of
-//! them, and a machine's claim is the state that it gossips about itself.
+//! `muster config get`, `diff` and `history`: show the cluster's settings.
 
 use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
@@ -45,8 +44,8 @@ struct Drift {
 }
 
 /// How a machine differs: it lags behind the revision, overrides values, has other values, or lacks files.
-fn list_differences(machine: &Machine, known: Option<&Revisions>) -> Vec<String> {
-    let mut found = Vec::from_iter(known.and_then(|known| describe_progress(machine, &known.stamp)));
+fn list_differences(machine: &Machine, stored: Option<&Revisions>) -> Vec<String> {
+    let mut found = Vec::from_iter(stored.and_then(|stored| describe_progress(machine, &stored.stamp)));
 
     if let Some(claim) = machine.revision.as_ref().filter(|claim| !claim.overrides.is_empty()) {
         found.push(format!("overrides {}", claim.overrides));
@@ -60,18 +59,19 @@ fn list_differences(machine: &Machine, known: Option<&Revisions>) -> Vec<String>
 
 /// `muster config diff` without a file: prints the revision in force, and the machines that differ from it.
 pub(super) fn print_differences(ctx: &Invocation) -> anyhow::Result<u8> {
-    let known = read_stored(ctx)?;
+    let stored = read_stored(ctx)?;
     let overview = read_overview(ctx)?;
-    let in_force = known.as_ref().map(Revisions::in_force).cloned().unwrap_or_default();
+    let in_force = stored.as_ref().map(Revisions::in_force).cloned().unwrap_or_default();
     let settings = describe_differences(&Revision::default(), &in_force);
 
     let mut found = Vec::new();
     for machine in &overview.machines {
-        let differences = list_differences(machine, known.as_ref()).into_iter();
+        let differences = list_differences(machine, stored.as_ref()).into_iter();
         found.extend(differences.map(|difference| Drift { name: machine.name.clone(), difference }));
     }
 
-    let silent = ctx.status()?.machines().into_iter().filter(|one| !one.live).map(|one| one.name);
+    let silent =
+        ctx.status()?.machines().into_iter().filter(|machine| !machine.live).map(|machine| machine.name);
     let silent = std::collections::BTreeSet::from_iter(silent.chain(overview.awaited));
     found.extend(silent.into_iter().map(|name| Drift { name, difference: "does not answer".to_owned() }));
 
@@ -81,7 +81,7 @@ pub(super) fn print_differences(ctx: &Invocation) -> anyhow::Result<u8> {
         } else {
             format!("Revision {}:\n  {}\n", in_force.number, settings.join("\n  "))
         };
-        text.extend(found.iter().map(|one| format!("{} {}\n", one.name, one.difference)));
+        text.extend(found.iter().map(|drift| format!("{} {}\n", drift.name, drift.difference)));
         text + if found.is_empty() { "No machine differs.\n" } else { "" }
     })?;
     Ok(DONE)
@@ -98,7 +98,7 @@ fn describe_change(change: &Change) -> String {
 }
 
 pub(super) fn print_history(ctx: &Invocation) -> anyhow::Result<u8> {
-    let history = read_stored(ctx)?.map(|known| known.history).unwrap_or_default();
+    let history = read_stored(ctx)?.map(|stored| stored.history).unwrap_or_default();
 
     ctx.print(&history, || {
         if history.is_empty() {

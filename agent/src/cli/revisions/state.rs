@@ -1,4 +1,4 @@
-//! What the commands read from this machine's agent.
+//! Reads what Muster's service has saved for `muster config`: the revisions, and an overview of the machines' settings.
 
 use anyhow::{bail, ensure};
 use muster_client::cli::context::{Invocation, require_root, required};
@@ -18,17 +18,23 @@ pub(super) fn read_overview(ctx: &Invocation) -> anyhow::Result<Overview> {
     required(OVERVIEW.read(&ctx.run_dir()), "this machine is not a server, or Muster has just started here")
 }
 
-/// The highest number that any machine has begun. It fails if a change from here would drop another server's.
-pub(super) fn find_highest_number(known: Option<&Revisions>, overview: &Overview) -> anyhow::Result<u64> {
-    let own = overview.machines.first().and_then(|own| own.revision.as_ref()?.stamp.as_ref());
-    ensure!(known.is_some() || own.is_none(), "{} is missing. Muster writes it again within 30 s", FILE.name);
+/// The highest revision number whose rollout any machine has begun. Fails if this server's revisions are missing or
+/// out of date, because a change from here would then discard the newer settings.
+pub(super) fn find_highest_number(stored: Option<&Revisions>, overview: &Overview) -> anyhow::Result<u64> {
+    // This server is the first machine in the overview.
+    let own_stamp = overview.machines.first().and_then(|server| server.revision.as_ref()?.stamp.as_ref());
+    ensure!(
+        stored.is_some() || own_stamp.is_none(),
+        "{} is missing. Muster writes it again within 30 s",
+        FILE.name
+    );
 
     let mut highest = 0;
     for machine in &overview.machines {
         let Some(stamp) = machine.revision.as_ref().and_then(|claim| claim.stamp.as_ref()) else { continue };
-        // The success of a change that this server has alters no setting.
-        let begun = if stamp.stage == Stage::Done { &stamp.at(Stage::Rolling) } else { stamp };
-        if machine.role == Role::Server && Some(begun) > known.map(|known| &known.stamp) {
+        // `Done` has the same settings as `Rolling`, so a server that is ahead only by that stage is not newer.
+        let comparable_stamp = if stamp.stage == Stage::Done { &stamp.at(Stage::Rolling) } else { stamp };
+        if machine.role == Role::Server && Some(comparable_stamp) > stored.map(|stored| &stored.stamp) {
             bail!("{} has newer settings than this server. Run the command there", machine.name);
         }
         if stamp.stage != Stage::Proposed {

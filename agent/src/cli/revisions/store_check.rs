@@ -1,4 +1,4 @@
-//! Tests the backup store (the bucket) with the settings and credentials of a change, before the change begins.
+//! Tests the store with the settings and credentials of a change, before the change begins.
 
 use std::path::Path;
 use std::time::Duration;
@@ -31,11 +31,11 @@ fn changes_store(paths: &Paths, before: &Loaded, after: &Loaded) -> bool {
     let mut files = store.credentials.iter().chain(&store.authority);
 
     before.settings.backups.store.as_ref() != Some(store)
-        || files.any(|file| find_carried(paths, before, file) != find_carried(paths, after, file))
+        || files.any(|file| find_in_revision(paths, before, file) != find_in_revision(paths, after, file))
 }
 
-/// The content of `file` in the revision (the cluster's settings and files), if the revision has that file.
-fn find_carried<'a>(paths: &Paths, loaded: &'a Loaded, file: &Path) -> Option<&'a String> {
+/// The content of `file` in the revision, if the revision has that file.
+fn find_in_revision<'a>(paths: &Paths, loaded: &'a Loaded, file: &Path) -> Option<&'a String> {
     let is_file = |name: &str| path_of(paths, name).is_ok_and(|place| place == file);
     loaded.revision.files.iter().find(|(name, _)| is_file(name)).map(|(_, text)| text)
 }
@@ -49,10 +49,11 @@ fn find_fault(after: &Loaded) -> anyhow::Result<Option<String>> {
     let mut staged = wanted.clone();
     for (name, file) in [("key", &mut staged.credentials), ("authority", &mut staged.authority)] {
         let Some(file) = file else { continue };
-        let Some(text) = find_carried(&paths, after, file) else { continue };
+        let Some(text) = find_in_revision(&paths, after, file) else { continue };
 
         let copy = staging.path().join(name);
         fs::write_volatile(&copy, text.as_bytes(), 0o600)?;
+        // Messages show the file's real path instead of the copy's.
         output::rename_file(&copy, file.display().to_string());
         *file = copy;
     }

@@ -1,4 +1,4 @@
-//! `muster config undo`: goes back to the previous revision (version) of the cluster's settings. The last change
+//! `muster config undo`: goes back to the previous revision of the cluster's settings. The last change
 //! may be what broke the cluster, so this needs no API, no other machine, no valid settings and no running Muster.
 
 use anyhow::Context;
@@ -26,31 +26,31 @@ const NOTHING_TO_UNDO: &str =
 pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
     require_server(ctx)?;
-    let known = read_stored(ctx)?.context(NOTHING_TO_UNDO)?;
-    let previous = known.previous().context(NOTHING_TO_UNDO)?;
+    let stored = read_stored(ctx)?.context(NOTHING_TO_UNDO)?;
+    let previous = stored.previous().context(NOTHING_TO_UNDO)?;
 
     // The overview may be missing: if Muster could not start since the boot, it knows no other machine.
     let overview = read_overview(ctx).unwrap_or_default();
-    let highest = find_highest_number(Some(&known), &overview).map_err(add_unchanged)?;
+    let highest_number = find_highest_number(Some(&stored), &overview).map_err(add_unchanged)?;
     let status = ctx.status().ok();
     let name = status.as_ref().map_or("a server", |status| &status.node.name);
 
     let paths = ctx.local_k3s().0;
     let checker = Checker { paths: &paths, env: Env::of_command(), flags: &ctx.flags, address: None };
-    let effects = find_effects(&checker, &known, previous).ok();
+    let effects = find_effects(&checker, &stored, previous).ok();
     let changes = match &effects {
         Some(effects) if !effects.changes.is_empty() => effects.changes.clone(),
-        _ => list_differences(known.in_force(), previous),
+        _ => list_differences(stored.in_force(), previous),
     };
 
     let lines: Vec<String> = changes.iter().map(ToString::to_string).collect();
     let reverted =
-        known.undo(name, highest, lines.clone(), clock::wall_seconds()).context(NOTHING_TO_UNDO)?;
-    if known.stamp.stage == Stage::Undone {
-        println!("Revision {} was taken back already.", known.stamp.number);
+        stored.undo(name, highest_number, lines.clone(), clock::wall_seconds()).context(NOTHING_TO_UNDO)?;
+    if stored.stamp.stage == Stage::Undone {
+        println!("Revision {} was taken back already.", stored.stamp.number);
     }
-    if known.is_on_trial() {
-        println!("Revision {} is being rolled out. This takes it back:", known.stamp.number);
+    if stored.is_on_trial() {
+        println!("Revision {} is being rolled out. This takes it back:", stored.stamp.number);
     } else {
         println!("Revision {} goes back to {}:", reverted.stamp.number, describe_target(previous.number));
     }
@@ -93,11 +93,11 @@ pub(super) fn describe_target(number: u64) -> String {
     }
 }
 
-fn find_effects(checker: &Checker<'_>, known: &Revisions, previous: &Revision) -> anyhow::Result<Effects> {
+fn find_effects(checker: &Checker<'_>, stored: &Revisions, previous: &Revision) -> anyhow::Result<Effects> {
     Effects::of(
         checker.paths,
-        &known.ca,
-        &checker.load_with(known.in_force())?,
+        &stored.ca,
+        &checker.load_with(stored.in_force())?,
         &checker.load_with(previous)?,
     )
 }

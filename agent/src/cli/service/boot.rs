@@ -1,7 +1,7 @@
 //! Fetches the configuration and the token from the URLs on the Linux kernel's command line into `/run/muster`,
 //! once per boot, before the configuration is read.
 //!
-//! A file that was fetched in this boot is not fetched again, so a restart of the agent needs no boot server.
+//! A file that was fetched in this boot is not fetched again, so a restart of Muster needs no boot server.
 //! Until the file arrives, the node reports the wait and retries: nothing else can be decided without it.
 
 use std::path::Path;
@@ -15,10 +15,9 @@ use muster_sys::edge::{fs, http};
 use super::parked::{Parking, ready_and_alive};
 use crate::engine::report::metrics::Metrics;
 
-/// The timeout of one exchange.
-const DEADLINE: Duration = Duration::from_secs(20);
-/// The initial and the maximum backoff after a failed fetch.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// How often systemd's watchdog is pinged during the backoff.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -26,9 +25,9 @@ const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) async fn fetched(flags: &Flags) {
     let mut parking = Parking::of_flags(flags);
     for wanted in to_fetch(Path::new("/")) {
-        let mut pause = BACKOFF.0;
+        let mut backoff = INITIAL_BACKOFF;
         loop {
-            match once(&wanted).await {
+            match fetch_if_missing(&wanted).await {
                 Ok(false) => break,
                 Ok(true) => {
                     if wanted.url.is_plain() {
@@ -39,14 +38,14 @@ pub(crate) async fn fetched(flags: &Flags) {
                 }
                 Err(cause) => parking.report(why(&wanted, &cause), &Metrics::begin(None)),
             }
-            let mut left = pause;
+            let mut left = backoff;
             while !left.is_zero() {
                 ready_and_alive();
                 let part = left.min(WATCHDOG_INTERVAL);
                 tokio::time::sleep(part).await;
                 left -= part;
             }
-            pause = (pause * 2).min(BACKOFF.1);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 }
@@ -60,8 +59,8 @@ fn why(wanted: &ToFetch, cause: &anyhow::Error) -> Why {
     )
 }
 
-/// Tries once, and returns whether anything was fetched. The error never quotes the content.
-async fn once(wanted: &ToFetch) -> anyhow::Result<bool> {
+/// Tries once. Returns false if the file was there already. The error never quotes the content.
+async fn fetch_if_missing(wanted: &ToFetch) -> anyhow::Result<bool> {
     if fs::known_there(&wanted.file).into_result()?.is_some() {
         return Ok(false);
     }
@@ -76,11 +75,11 @@ async fn get(wanted: &ToFetch) -> anyhow::Result<zeroize::Zeroizing<Vec<u8>>> {
     let url = wanted.url.as_str();
     // Redirects are not followed, so that the content comes from the configured URL. No proxy is used, because the
     // boot server is on the local network.
-    let response = http::web::get_direct(url, DEADLINE).await;
-    let response = response.map_err(|error| http::why_failed(url, DEADLINE, &error))?;
+    let response = http::web::get_direct(url, REQUEST_TIMEOUT).await;
+    let response = response.map_err(|error| http::why_failed(url, REQUEST_TIMEOUT, &error))?;
     ensure!(response.status() == reqwest::StatusCode::OK, "it answered {}", response.status());
     let mut bytes = zeroize::Zeroizing::new(Vec::new());
-    match http::read_body(response, url, DEADLINE, wanted.most_bytes(), &mut bytes).await {
+    match http::read_body(response, url, REQUEST_TIMEOUT, wanted.most_bytes(), &mut bytes).await {
         Ok(_) => Ok(bytes),
         Err(http::HttpError::TooLong { most_bytes, .. }) => {
             bail!("the content is longer than {most_bytes} bytes")
@@ -127,14 +126,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (port, thread) = server(answer);
         let wanted = wanted(port, directory.path(), secret);
-        let outcome = once(&wanted).await;
+        let outcome = fetch_if_missing(&wanted).await;
         thread.join().unwrap();
         let kept = fs::read_text(&wanted.file).unwrap();
         let mode =
             std::fs::metadata(&wanted.file).map(|at| at.permissions().mode() & 0o777).unwrap_or_default();
         if kept.is_some() {
             // The server is gone, but a file that exists is not fetched again.
-            assert!(!once(&wanted).await.unwrap());
+            assert!(!fetch_if_missing(&wanted).await.unwrap());
         }
         (outcome, kept, mode)
     }
@@ -173,7 +172,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let wanted = wanted(listener.local_addr().unwrap().port(), directory.path(), false);
         drop(listener);
-        let cause = once(&wanted).await.unwrap_err();
+        let cause = fetch_if_missing(&wanted).await.unwrap_err();
         let why = why(&wanted, &cause);
         assert_eq!(why.rule, "boot-url-unfetched");
         assert!(why.detail.contains("muster.config-url=http://127.0.0.1:"), "{}", why.detail);

@@ -1,5 +1,5 @@
 //! `muster gate`: the check that k3s's unit runs before every start, so that k3s never creates a second cluster.
-//! It is quick and uses only local facts: k3s's files, and the ledger (this machine's record of its membership).
+//! It is quick and uses only local facts: k3s's files, and the ledger.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -50,37 +50,38 @@ pub(crate) fn gate(
         GateRole::Server => K3sRole::Server,
         GateRole::Agent => K3sRole::Agent,
     };
-    match if watched { may_start_watched(role, &facts) } else { may_start(role, &facts, &paths.data_dir) } {
-        Ok(()) => {
-            // At a terminal an operator is only asking, and k3s does not start, so nothing is prepared.
-            if !std::io::stdin().is_terminal() {
-                if !watched && let Err(error) = block_metadata(ctx) {
-                    eprintln!(
-                        "muster gate: {}: cannot block the metadata service for pods: {error}; if it does not \
-                         lead to the token, set host.skip = [\"{METADATA_ROW}\"]",
-                        Rule::HostMetadata
-                    );
-                    return Ok(FAILED);
-                }
-                Started::note(&paths);
-                if !watched && let Err(error) = containerd::write_drop_in(&paths) {
-                    eprintln!("muster: images may not survive a power cut: {}", chain(&error));
-                }
-                if !watched {
-                    remove_stale_copies(&paths);
-                }
-                eprintln!("{GATE_OPENED}");
-                if let Some(line) = proxy::line(&paths).filter(|_| role == K3sRole::Server) {
-                    eprintln!("{line}");
-                }
-            }
-            Ok(DONE)
-        }
-        Err(why) => {
-            eprintln!("muster gate: {}: {}; {}", why.rule, why.detail, why.next);
-            Ok(FAILED)
-        }
+    let verdict =
+        if watched { may_start_watched(role, &facts) } else { may_start(role, &facts, &paths.data_dir) };
+    if let Err(why) = verdict {
+        eprintln!("muster gate: {}: {}; {}", why.rule, why.detail, why.next);
+        return Ok(FAILED);
     }
+    // At a terminal an operator is only asking, and k3s does not start, so nothing is prepared.
+    if std::io::stdin().is_terminal() {
+        return Ok(DONE);
+    }
+    if !watched && let Err(error) = block_metadata(ctx) {
+        eprintln!(
+            "muster gate: {}: cannot block the metadata service for pods: {error}; if it does not \
+             lead to the token, set host.skip = [\"{METADATA_ROW}\"]",
+            Rule::HostMetadata
+        );
+        return Ok(FAILED);
+    }
+    Started::note(&paths);
+    if !watched {
+        if let Err(error) = containerd::write_drop_in(&paths) {
+            eprintln!("muster: images may not survive a power cut: {}", chain(&error));
+        }
+        remove_stale_copies(&paths);
+    }
+    eprintln!("{GATE_OPENED}");
+    if let Some(line) = proxy::line(&paths)
+        && role == K3sRole::Server
+    {
+        eprintln!("{line}");
+    }
+    Ok(DONE)
 }
 
 /// Blocks pods from the cloud's metadata service, unless `host.skip` says otherwise. The gate does this because

@@ -15,8 +15,7 @@ pub(crate) struct Parking<'a> {
     run_dir: &'a Path,
     cluster: &'a str,
     name: Option<&'a str>,
-    /// When the failure began, as time since boot.
-    since: Option<Instant>,
+    parked_since: Option<Instant>,
     /// The reason that was logged last, so that it is not logged on every retry.
     logged: Option<Why>,
     console: Option<Console>,
@@ -24,7 +23,14 @@ pub(crate) struct Parking<'a> {
 
 impl<'a> Parking<'a> {
     pub(crate) fn new(run_dir: &'a Path, cluster: &'a str, name: Option<&'a str>) -> Self {
-        Self { run_dir, cluster, name, since: None, logged: None, console: Console::of_service(run_dir) }
+        Self {
+            run_dir,
+            cluster,
+            name,
+            parked_since: None,
+            logged: None,
+            console: Console::of_service(run_dir),
+        }
     }
 
     /// For a node whose settings cannot be read yet.
@@ -40,11 +46,12 @@ impl<'a> Parking<'a> {
         }
         self.logged = Some(why.clone());
         let line = format!("parked: {}", why.detail);
-        let host =
+        let hostname =
             nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        let mut status = stuck(self.cluster, self.name.unwrap_or(&host), vec![why], clock::wall_seconds());
+        let mut status =
+            stuck(self.cluster, self.name.unwrap_or(&hostname), vec![why], clock::wall_seconds());
         status.commit = crate::COMMIT.map(str::to_owned);
-        status.since_seconds = (now - *self.since.get_or_insert(now)).as_secs_f64();
+        status.since_seconds = (now - *self.parked_since.get_or_insert(now)).as_secs_f64();
         status.notes.extend(metrics.why());
         muster_report::file::write_status(&muster_report::file::status_path(self.run_dir), &status);
         if let Some(console) = &mut self.console {
@@ -74,8 +81,8 @@ mod tests {
     fn a_node_that_cannot_tick_says_for_how_long() {
         let run_dir = tempfile::tempdir().unwrap();
         let minute = Duration::from_secs(60);
-        let since = |since: Option<Instant>| {
-            let mut parking = Parking { since, ..Parking::new(run_dir.path(), "lab", Some("node1")) };
+        let since = |parked_since: Option<Instant>| {
+            let mut parking = Parking { parked_since, ..Parking::new(run_dir.path(), "lab", Some("node1")) };
             parking.report(Why::new(Rule::ConfigurationRefused, "a slip", ""), &Metrics::begin(None));
             let text = fs::read_text(&muster_report::file::status_path(run_dir.path())).unwrap().unwrap();
             let status: serde_json::Value = serde_json::from_str(&text).unwrap();

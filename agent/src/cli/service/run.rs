@@ -23,7 +23,7 @@ use crate::{engine, features};
 /// How soon a failed start is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long the exit waits for blocking file work. A copy of gigabytes would outlast systemd's stop timeout.
-const LAST_WORK: Duration = Duration::from_secs(4);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(PartialEq, Eq)]
 enum Ending {
@@ -40,9 +40,10 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<u8> {
 
     let runtime = muster_client::cli::runtime()?;
     let ending = runtime.block_on(serve_until_stopped(flags));
-    runtime.shut_down(LAST_WORK);
+    runtime.shut_down(SHUTDOWN_TIMEOUT);
 
     if ending? == Ending::RestartInPlace {
+        // `replace_program` returns only if it fails.
         tracing::warn!("Muster cannot restart in place, so it exits: {}", restart::replace_program());
     }
     Ok(DONE)
@@ -66,6 +67,7 @@ async fn serve_until_stopped(flags: &Flags) -> anyhow::Result<Ending> {
     if let Some(world) = world {
         world.shut_down().await;
     }
+    // A SIGTERM that has arrived in the meantime cancels the restart.
     if ending == Ending::Exit || restart::stop_catching(terminate).await? {
         return Ok(Ending::Exit);
     }
@@ -77,10 +79,10 @@ async fn serve_until_stopped(flags: &Flags) -> anyhow::Result<Ending> {
     }
 }
 
-/// Runs the control loop. The world is stored in `made`, so that the caller can shut it down after a signal.
-async fn serve(flags: &Flags, made: &mut Option<engine::RealWorld>) -> anyhow::Result<Ending> {
+/// Runs the control loop. The world is stored in `world_slot`, so that the caller can shut it down after a signal.
+async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> anyhow::Result<Ending> {
     super::boot::fetched(flags).await;
-    let loaded = configured(flags).await;
+    let loaded = await_valid_settings(flags).await;
     let watch = ConfigWatcher::of(&K3sOnDisk, Path::new("/"), Env::of_process(), flags, &loaded);
     for why in loaded.why() {
         tracing::warn!(rule = %why.rule, next = %why.next, "{}", why.detail);
@@ -114,23 +116,25 @@ async fn serve(flags: &Flags, made: &mut Option<engine::RealWorld>) -> anyhow::R
             Err(mut why) => {
                 if why.rule == Rule::NoNodeAddress {
                     // The operator is advised to change a setting, so exit and reload once the files have changed.
-                    if !loaded.fingerprint.holds() {
+                    let have_files_changed = !loaded.fingerprint.holds();
+                    if have_files_changed {
                         return Ok(Ending::Exit);
                     }
                     why.detail = engine::start::with_origins(&why.detail, &loaded.shown).into();
                 }
-                // The cluster's settings may be the cause, so update them, unless another Muster owns the state.
+                // The cluster's settings may be the cause. If `rescue` obtains newer ones, exit to load them. It
+                // must not write to a state directory that belongs to another Muster.
                 let is_foreign_state = why.is_any(&[Rule::AlreadyRunning, Rule::LedgerNewer]);
                 if !is_foreign_state && rescue.update_settings(&Env::of_process(), flags) {
                     return Ok(Ending::Exit);
                 }
-                let unwritable = why.rule == Rule::LedgerUnwritable;
+                let is_ledger_unwritable = why.rule == Rule::LedgerUnwritable;
                 let is_port_free = why.rule != Rule::AlreadyRunning;
                 parking.report(why, &metrics);
                 // Serve the status only during this delay, because the next attempt needs the port.
                 let _listener = if is_port_free { serve_while_parked(&settings) } else { None };
                 tokio::time::sleep(RETRY_DELAY).await;
-                if unwritable {
+                if is_ledger_unwritable {
                     // A service manager's sandbox may show a disk as read-only after it was fixed. Only a
                     // restart clears that.
                     anyhow::bail!("the ledger cannot be written; the next start checks again");
@@ -138,7 +142,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::RealWorld>) -> anyhow::R
             }
         }
     };
-    let world = made.insert(world);
+    let world = world_slot.insert(world);
     world.show_in(metrics);
     world.watch(watch);
     tracing::info!(address = %world.gossip_address(), "gossip listens");
@@ -147,14 +151,14 @@ async fn serve(flags: &Flags, made: &mut Option<engine::RealWorld>) -> anyhow::R
         "the service restarts to take up a new token, a new Muster, or other settings or addresses"
     );
 
-    // The installed Muster restarts the one on trial.
-    let stays = world.restarts_in_place() && !crate::cli::upgrade::trial::is_candidate();
-    Ok(if stays { Ending::RestartInPlace } else { Ending::Exit })
+    // A candidate, which is a new binary on trial, always exits, because the installed binary restarts it.
+    let restarts_in_place = world.restarts_in_place() && !crate::cli::upgrade::trial::is_candidate();
+    Ok(if restarts_in_place { Ending::RestartInPlace } else { Ending::Exit })
 }
 
 /// Reads the configuration until it is valid. A half-written file causes one clear message and a retry, never
 /// an exit.
-async fn configured(flags: &Flags) -> Loaded {
+async fn await_valid_settings(flags: &Flags) -> Loaded {
     let env = Env::of_process();
     let mut parking = Parking::of_flags(flags);
     let mut rescue = Rescue::default();

@@ -58,7 +58,7 @@ pub(super) fn support(ctx: &Invocation, args: SupportArgs) -> anyhow::Result<u8>
     let mut files = runtime.block_on(collect(ctx))?;
     if !args.no_journals {
         let services: &[&str] = if args.k3s_journal { &["muster", "k3s", "k3s-agent"] } else { &["muster"] };
-        files.extend(runtime.block_on(journals(services)));
+        files.extend(runtime.block_on(read_journals(services)));
     }
     fs::write_atomic(&to, &pack(&name, &files, &redactor)?, 0o600)?;
     if ctx.json {
@@ -116,7 +116,7 @@ async fn collect(ctx: &Invocation) -> anyhow::Result<Vec<(String, String)>> {
     Ok(files)
 }
 
-async fn journals(services: &[&str]) -> Vec<(String, String)> {
+async fn read_journals(services: &[&str]) -> Vec<(String, String)> {
     let mut files = Vec::new();
     let Known::Yes(init) = systemd::detect() else { return files };
     for &service in services {
@@ -140,7 +140,8 @@ async fn journals(services: &[&str]) -> Vec<(String, String)> {
 fn pack(directory: &str, files: &[(String, String)], redactor: &Redactor) -> std::io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for (name, text) in files {
-        let (text, mut header) = (redactor.redact(text), tar::Header::new_gnu());
+        let text = redactor.redact(text);
+        let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
         header.set_mtime(clock::wall_seconds().max(0).unsigned_abs());

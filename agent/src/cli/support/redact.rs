@@ -41,53 +41,55 @@ impl Redactor {
         };
         let (state_dir, data_dir) =
             (directory("state-dir", "/var/lib/muster"), directory("k3s.data-dir", "/var/lib/rancher/k3s"));
-        // `files` are the paths of files that consist of a secret.
-        let mut files: Vec<PathBuf> =
+        // First, the files that contain nothing but a secret.
+        let mut secret_files: Vec<PathBuf> =
             settings.iter().filter_map(ExplicitSetting::secret_file).map(beneath).collect();
-        files.extend([
+        secret_files.extend([
             state_dir.join("token"),
             data_dir.join("server/token"),
             data_dir.join("server/agent-token"),
             data_dir.join("server/cred/ipsec.psk"),
         ]);
-        let fixed = [
+        let files_in_etc = [
             "muster/token",
             "credstore/muster.token",
             "rancher/node/password",
             "rancher/k3s/muster-server-token",
             "rancher/k3s/muster-agent-token",
         ];
-        files.extend(fixed.map(|path| root.join("etc").join(path)));
+        secret_files.extend(files_in_etc.map(|path| root.join("etc").join(path)));
 
-        // `mixed` are texts with secrets among other settings. They may refer to further files.
-        let mut mixed: Vec<String> =
+        // Then the texts that have secrets among other settings. They may refer to further files.
+        let mut config_texts: Vec<String> =
             files_of_k3s(root, &state_dir, &data_dir).iter().filter_map(|path| read(path)).collect();
         for (key, value) in
-            mixed.iter().filter_map(|text| read_mapping(text).ok()).flatten().collect::<Vec<_>>()
+            config_texts.iter().filter_map(|text| read_mapping(text).ok()).flatten().collect::<Vec<_>>()
         {
             let Some(path) = value.as_str().map(|path| beneath(Path::new(path))) else { continue };
             if key == "private-registry" {
-                mixed.extend(read(&path));
+                config_texts.extend(read(&path));
             } else if key.strip_suffix("-file").is_some_and(shapes::is_secret_name) {
-                files.push(path);
+                secret_files.push(path);
             }
         }
-        // Include all stored versions of the cluster's settings, as an undone one left secrets in the journals.
-        if let Some(all) = revision::FILE.read(&state_dir).assume_absent("their shape is still masked") {
+        // Include every stored revision, because the journals may still show the secrets of an old one.
+        if let Some(all) =
+            revision::FILE.read(&state_dir).assume_absent("their secrets are still masked by their shape")
+        {
             let imported = all.imported.iter().flat_map(|imported| &imported.values);
-            mixed.extend(imported.map(|(name, value)| format!("{name}: {value}")));
-            for one in all.older.into_iter().chain(all.earlier).chain([all.before, all.after]) {
-                mixed.extend(one.values.iter().map(|(name, value)| format!("{name}: {value}")));
-                mixed.extend(
-                    one.files.into_iter().filter(|(name, _)| agents_need(name)).map(|(_, text)| text),
+            config_texts.extend(imported.map(|(name, value)| format!("{name}: {value}")));
+            for stored in all.older.into_iter().chain(all.earlier).chain([all.before, all.after]) {
+                config_texts.extend(stored.values.iter().map(|(name, value)| format!("{name}: {value}")));
+                config_texts.extend(
+                    stored.files.into_iter().filter(|(name, _)| agents_need(name)).map(|(_, text)| text),
                 );
             }
         }
         // Extract the values, then add the tokens and the passwords that are derived from them.
-        let secret: Vec<String> = files.iter().filter_map(|path| read(path)).collect();
-        let mut found: Vec<String> = secret.iter().flat_map(|text| in_file(text)).collect();
-        found.extend(mixed.iter().chain(&secret).flat_map(|text| among_settings(text)));
-        found.extend(settings.iter().flat_map(in_setting));
+        let secret_texts: Vec<String> = secret_files.iter().filter_map(|path| read(path)).collect();
+        let mut found: Vec<String> = secret_texts.iter().flat_map(|text| split_secret_file(text)).collect();
+        found.extend(config_texts.iter().chain(&secret_texts).flat_map(|text| find_secrets_in_config(text)));
+        found.extend(settings.iter().flat_map(find_secrets_in_setting));
         let mut secrets: Vec<Secret> = found.into_iter().map(Secret::new).collect();
         secrets.extend(
             next_token_file::FILE
@@ -96,11 +98,12 @@ impl Redactor {
                 .map(|next| next.token),
         );
         if let Ok(loaded) = load(root, env, flags) {
-            let (own, passwords) = (&loaded.settings, Passwords::of(&loaded.settings));
+            let settings = &loaded.settings;
+            let passwords = Passwords::of(settings);
             secrets.extend([passwords.server, passwords.agent]);
-            secrets.extend(own.token.cluster().cloned());
-            let worker_token = match &own.token {
-                GroupToken::Cluster(token) => ClusterKeys::derive(&own.cluster, token).worker_token,
+            secrets.extend(settings.token.cluster().cloned());
+            let worker_token = match &settings.token {
+                GroupToken::Cluster(token) => ClusterKeys::derive(&settings.cluster, token).worker_token,
                 GroupToken::Worker(token) => token.clone(),
             };
             secrets.push(Secret::new(worker_token.expose().to_owned()));
@@ -115,18 +118,19 @@ impl Redactor {
     /// Replaces each secret with `MASK`. Secrets that overlap or touch get a single mask.
     pub(crate) fn redact(&self, text: &str) -> String {
         let known = self.0.iter().flat_map(|secret| text.match_indices(secret.expose()));
-        let mut places: Vec<_> =
+        let mut ranges: Vec<_> =
             known.map(|(at, secret)| at..at + secret.len()).chain(shapes::find(text)).collect();
-        places.sort_by_key(|place| place.start);
-        let (mut masked, mut end) = (String::with_capacity(text.len()), None);
-        for place in places {
-            if end.is_none_or(|end| place.start > end) {
-                masked.push_str(&text[end.unwrap_or(0)..place.start]);
+        ranges.sort_by_key(|range| range.start);
+        let mut masked = String::with_capacity(text.len());
+        let mut last_secret_end = None;
+        for range in ranges {
+            if last_secret_end.is_none_or(|last_secret_end| range.start > last_secret_end) {
+                masked.push_str(&text[last_secret_end.unwrap_or(0)..range.start]);
                 masked.push_str(MASK);
             }
-            end = end.max(Some(place.end));
+            last_secret_end = last_secret_end.max(Some(range.end));
         }
-        masked + &text[end.unwrap_or(0)..]
+        masked + &text[last_secret_end.unwrap_or(0)..]
     }
 }
 
@@ -163,20 +167,23 @@ fn spellings(secret: &str) -> [String; 3] {
 
 /// The secrets in a file that has other values, too. It is searched twice: by shape, which works even if the file
 /// is malformed, and with a parser, which understands YAML's escapes and blocks.
-fn among_settings(text: &str) -> Vec<String> {
-    fn named(name: &str, value: &Json) -> Vec<String> {
+fn find_secrets_in_config(text: &str) -> Vec<String> {
+    fn find_by_name(name: &str, value: &Json) -> Vec<String> {
         match value {
             Json::String(text) if shapes::is_secret_name(name) => vec![text.trim().to_owned()],
-            Json::Array(items) => items.iter().flat_map(|item| named(name, item)).collect(),
-            Json::Object(table) => table.iter().flat_map(|(name, value)| named(name, value)).collect(),
+            Json::Array(items) => items.iter().flat_map(|item| find_by_name(name, item)).collect(),
+            Json::Object(table) => table.iter().flat_map(|(name, value)| find_by_name(name, value)).collect(),
             _ => Vec::new(),
         }
     }
     let mut found: Vec<String> = shapes::values(text).into_iter().map(|at| text[at].to_owned()).collect();
     // A match may run on into a comment or the next value, so its first word counts as a secret, too.
-    let starts = found.iter().filter_map(|value| Some(value.split_once([',', ' ', '}', '\\'])?.0.to_owned()));
-    found.extend(starts.collect::<Vec<_>>());
-    found.extend(read_mapping(text).into_iter().flatten().flat_map(|(name, value)| named(&name, &value)));
+    let first_words =
+        found.iter().filter_map(|value| Some(value.split_once([',', ' ', '}', '\\'])?.0.to_owned()));
+    found.extend(first_words.collect::<Vec<_>>());
+    found.extend(
+        read_mapping(text).into_iter().flatten().flat_map(|(name, value)| find_by_name(&name, &value)),
+    );
     // Also extract the password from `USER:PASSWORD`, whether plain or in base64, as in a registry's `auth`.
     let decoded = found.iter().filter_map(|value| String::from_utf8(STANDARD.decode(value).ok()?).ok());
     let logins = decoded.chain(found.iter().cloned());
@@ -187,7 +194,7 @@ fn among_settings(text: &str) -> Vec<String> {
 
 /// Each line of a secret file, and its last part: the value of `name = value`, or the password of a k3s
 /// token.
-fn in_file(text: &str) -> Vec<String> {
+fn split_secret_file(text: &str) -> Vec<String> {
     let lines = text
         .lines()
         .map(str::trim)
@@ -201,7 +208,7 @@ fn in_file(text: &str) -> Vec<String> {
 }
 
 /// The secrets in one setting: the parts of its value that `muster config show` hides.
-fn in_setting(setting: &ExplicitSetting) -> Vec<String> {
+fn find_secrets_in_setting(setting: &ExplicitSetting) -> Vec<String> {
     fn texts(value: &Json) -> Vec<&str> {
         match value {
             Json::String(text) => vec![text],

@@ -5,8 +5,7 @@ use std::ops::Range;
 use muster_core::types::Rule;
 use muster_host::image::secrets::token_in;
 
-/// How the names of secret values end.
-const SECRET_NAMES: [&str; 15] = [
+const SECRET_SUFFIXES: [&str; 15] = [
     "token",
     "password",
     "passwd",
@@ -26,7 +25,7 @@ const SECRET_NAMES: [&str; 15] = [
 /// Literals and YAML block markers, which are not masked even after a secret's name.
 const KEYWORDS: [&str; 7] = ["true", "false", "null", "nil", "<nil>", "|", ">"];
 /// How Go's dump of a container spec begins. It is masked whole, because any variable or argument may be secret.
-const CONTAINERS: [&str; 3] = ["&Container{", "&EphemeralContainer{", "v1.Container{"];
+const CONTAINER_PREFIXES: [&str; 3] = ["&Container{", "&EphemeralContainer{", "v1.Container{"];
 /// What follows the container that a kubelet before 1.34 logs when it cannot start it.
 const AFTER_CONTAINER: &str = "} start failed in pod";
 
@@ -37,7 +36,9 @@ pub(super) fn find(text: &str) -> Vec<Range<usize>> {
 
 /// The places of single secrets: the values of secret names, passwords in URLs, and tokens.
 pub(super) fn values(text: &str) -> Vec<Range<usize>> {
-    let (mut found, mut start, mut pair) = (Vec::new(), 0, NameAndValue::default());
+    let mut found = Vec::new();
+    let mut start = 0;
+    let mut pair = NameAndValue::default();
     for line in text.split_inclusive('\n') {
         let in_line = named_values(line.trim_end(), &mut pair).into_iter().chain(secret_words(line));
         found.extend(in_line.filter(|at| !at.is_empty()).map(|at| start + at.start..start + at.end));
@@ -49,38 +50,44 @@ pub(super) fn values(text: &str) -> Vec<Range<usize>> {
 pub(super) fn is_secret_name(name: &str) -> bool {
     let plain = name.to_ascii_lowercase().replace('_', "-");
     // A bare `key` is how Kubernetes logs an object's name. The names of Muster's own rules are no secrets either.
-    plain != "key" && SECRET_NAMES.iter().any(|end| plain.ends_with(end)) && Rule::named(name).is_none()
+    plain != "key" && SECRET_SUFFIXES.iter().any(|end| plain.ends_with(end)) && Rule::named(name).is_none()
 }
 
 /// The bodies of PEM private keys. A journal excerpt may cut a key off, so either marker may be missing.
 fn private_keys(text: &str) -> Vec<Range<usize>> {
     const LABEL: &str = "PRIVATE KEY-----";
-    let (mut found, mut begin, mut last) = (Vec::new(), None, 0);
+    let mut found = Vec::new();
+    // Where the body of a key begins whose END marker is still to come.
+    let mut body_start = None;
+    let mut scanned_to = 0;
     for (at, _) in text.match_indices(LABEL) {
-        let Some(dashes) = text[last..at].rfind("-----").map(|dashes| last + dashes) else { continue };
+        let Some(dashes) = text[scanned_to..at].rfind("-----").map(|dashes| scanned_to + dashes) else {
+            continue;
+        };
         if text[dashes..].starts_with("-----END ") {
-            found.push(begin.take().unwrap_or(last)..dashes);
+            found.push(body_start.take().unwrap_or(scanned_to)..dashes);
         } else if text[dashes..].starts_with("-----BEGIN ") {
-            begin = begin.or(Some(at + LABEL.len()));
+            body_start = body_start.or(Some(at + LABEL.len()));
         }
-        last = at + LABEL.len();
+        scanned_to = at + LABEL.len();
     }
-    found.extend(begin.map(|begin| begin..text.len()));
+    found.extend(body_start.map(|body_start| body_start..text.len()));
     found
 }
 
 /// The dumps of container specs. A dump may span several lines, so a journal excerpt may begin inside one.
 fn containers(text: &str) -> Vec<Range<usize>> {
     let ends_of = |start: &'static str| text.match_indices(start).map(|(at, start)| at + start.len());
-    let mut starts: Vec<usize> = CONTAINERS.into_iter().flat_map(ends_of).collect();
+    let mut starts: Vec<usize> = CONTAINER_PREFIXES.into_iter().flat_map(ends_of).collect();
     starts.sort_unstable();
-    let head = &text[..starts.first().copied().unwrap_or(text.len())];
-    let nexts = starts.iter().skip(1).copied().chain([text.len()]);
-    let whole = starts.iter().zip(nexts).map(|(&start, next)| {
+    let before_first_dump = &text[..starts.first().copied().unwrap_or(text.len())];
+    let next_starts = starts.iter().skip(1).copied().chain([text.len()]);
+    // A dump ends at `AFTER_CONTAINER` if that comes before the next dump, and otherwise with its line.
+    let dumps = starts.iter().zip(next_starts).map(|(&start, next)| {
         let end = text[start..next].find(AFTER_CONTAINER).or_else(|| text[start..].find('\n'));
         start..end.map_or(text.len(), |end| start + end)
     });
-    head.find(AFTER_CONTAINER).map(|end| 0..end).into_iter().chain(whole).collect()
+    before_first_dump.find(AFTER_CONTAINER).map(|end| 0..end).into_iter().chain(dumps).collect()
 }
 
 /// Splits a line into runs of characters that satisfy `is_part`, each with its offset.
@@ -123,20 +130,28 @@ fn named_values(line: &str, pair: &mut NameAndValue) -> Vec<Range<usize>> {
 
 /// The range of the value that follows `name`, which begins at offset `at` of the line.
 fn value_of(line: &str, at: usize, name: &str) -> Option<Range<usize>> {
-    let (before, after) = (&line[..at], &line[at + name.len()..]);
-    let bare = after.trim_start_matches(['\\', '"', '\'']);
-    // The separator decides how far an unquoted value reaches. The arms are: a field of a Go struct, a YAML line
-    // or HTTP header, `name=value`, a flag in a list of arguments, and `--flag value` or `Bearer value`.
-    let (rest, unquoted_length): (&str, fn(&str) -> usize) = match bare.trim_start().split_at_checked(1)? {
-        (":", rest) if bare == after && before.contains('{') => (rest, go_field_length),
-        (":", rest) if begins_message(before) || name.eq_ignore_ascii_case("authorization") => {
-            (rest, str::len)
-        }
-        (":" | "=", rest) => (rest, word_length),
-        (",", rest) if name.starts_with("--") => (rest, word_length),
-        _ if bare.starts_with(' ') && (name.starts_with('-') || !is_secret_name(name)) => (bare, word_length),
-        _ => return None,
-    };
+    let before = &line[..at];
+    let after = &line[at + name.len()..];
+    // Skip the closing quote of a quoted name.
+    let unquoted = after.trim_start_matches(['\\', '"', '\'']);
+    // The separator decides how far an unquoted value reaches.
+    let (rest, unquoted_length): (&str, fn(&str) -> usize) =
+        match unquoted.trim_start().split_at_checked(1)? {
+            // A field of a Go struct: `{Token:value`.
+            (":", rest) if unquoted == after && before.contains('{') => (rest, go_field_length),
+            // A line of YAML, or an HTTP header.
+            (":", rest) if begins_message(before) || name.eq_ignore_ascii_case("authorization") => {
+                (rest, str::len)
+            }
+            (":" | "=", rest) => (rest, word_length),
+            // A list of arguments: `"--token", "value"`.
+            (",", rest) if name.starts_with("--") => (rest, word_length),
+            // `--token value` or `Bearer value`, but not prose such as `token expired`.
+            _ if unquoted.starts_with(' ') && (name.starts_with('-') || !is_secret_name(name)) => {
+                (unquoted, word_length)
+            }
+            _ => return None,
+        };
     // In `Token: Name:x` and in `token= name=x`, the secret is empty.
     let is_empty = rest.starts_with(' ') && (after.starts_with('=') || starts_go_field(&rest[1..]));
     let value = rest.trim_start();
@@ -185,7 +200,7 @@ fn go_field_length(value: &str) -> usize {
     value.match_indices([' ', ',', '}']).find(is_end).map_or(value.len(), |(at, _)| at)
 }
 
-/// The length up to the closing quote. In a text that was quoted again, `quote` begins with backslashes. Escaped
+/// The length up to the closing `quote`, which is `\"` instead of `"` if a log has escaped the whole text. Escaped
 /// quotes are skipped: `''` in single quotes, and those after a backslash in double quotes.
 fn quoted_length(inside: &str, quote: &str) -> usize {
     let mut from = 0;
@@ -204,6 +219,7 @@ fn quoted_length(inside: &str, quote: &str) -> usize {
 /// Tokens with a known prefix (k3s, JWT, Tailscale, Muster), and the credentials in a URL or a MySQL address.
 fn secret_words(line: &str) -> impl Iterator<Item = Range<usize>> {
     words(line, |c| !c.is_whitespace() && !"\"\\".contains(c)).flat_map(|(start, word)| {
+        // k3s's tokens look like `K10…::…`, and a JWT like `eyJ….….…`.
         let tokens = [
             word.find("K10").filter(|at| word[*at..].contains("::")),
             word.find("eyJ").filter(|at| word[*at..].matches('.').count() >= 2),

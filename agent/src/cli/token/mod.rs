@@ -1,5 +1,6 @@
 //! `muster token rotate` and `muster token show`. A new cluster token passes through three stages on each machine:
-//! `Known`, `Used` and `Done`. The command only saves the token, and Muster's service distributes it.
+//! `Known` (received, not used yet), `Used` and `Done`. The command only saves the token, and Muster's service
+//! distributes it. A new token contains its predecessors, so that it also decrypts older backups.
 
 pub(super) mod passwords;
 
@@ -30,13 +31,12 @@ use super::backup;
 use super::recover::destroyed::ready_api;
 use super::rollout::{ServingServer, ask_agent};
 
-/// How long the command waits for all machines.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
-const WORKS_ONLY: &str =
+const NO_CLUSTER_TOKEN: &str =
     "this machine has a worker token, and no cluster token. Run this on a server. Nothing was changed";
-const WORKERS: &str =
+const WORKER_ADVICE: &str =
     "Workers fetch the new worker token by themselves. For new workers: muster token worker";
-const WORKERS_AFTER_A_LEAK: &str =
+const WORKER_ADVICE_AFTER_LEAK: &str =
     "Write the output of muster token worker into each worker's token file, and restart Muster there.";
 
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -57,11 +57,10 @@ pub(super) struct RotateArgs {
     wait: bool,
 }
 
-/// Prints the cluster token.
 pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     let settings = ctx.settings()?;
-    let token = settings.token.cluster().context(WORKS_ONLY)?;
-    if unfinished(&settings.state_dir, token).is_some_and(|next| next.stage == Stage::Known) {
+    let token = settings.token.cluster().context(NO_CLUSTER_TOKEN)?;
+    if find_unfinished_rotation(&settings.state_dir, token).is_some_and(|next| next.stage == Stage::Known) {
         eprintln!(
             "A change of the token has begun, and this is the old one. For the new one: muster token rotate"
         );
@@ -69,24 +68,25 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     print_token(ctx, token.expose())
 }
 
-/// The rotation away from `token` that is still in progress, if there is one.
-fn unfinished(state_dir: &Path, token: &Secret) -> Option<NextToken> {
-    let next = next_token_file::FILE.read(state_dir).assume_absent("the settings do not load then");
+fn find_unfinished_rotation(state_dir: &Path, token: &Secret) -> Option<NextToken> {
+    let next = next_token_file::FILE
+        .read(state_dir)
+        .assume_absent("if this file is unreadable, loading the settings fails first");
     next.filter(|next| next.stage != Stage::Done && next.follows(token))
 }
 
 /// Begins the change, or finds the one in progress. Returns the new token.
 fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow::Result<Secret> {
     let leaked = args.leaked;
-    let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
-    if let Some(next) = unfinished(state_dir, token) {
+    let state_dir = &server.settings.state_dir;
+    if let Some(next) = find_unfinished_rotation(state_dir, token) {
         if leaked && !next.leaked {
             next_token_file::FILE.write(state_dir, &NextToken { leaked, ..next.clone() })?;
         }
         eprintln!("A change of the token has begun already. It continues.");
         return Ok(next.token);
     }
-    token_rotation(settings.previous_token.is_some())
+    token_rotation(server.settings.previous_token.is_some())
         .map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
     // After a leak the rotation is admitted as a repair, so that an attacker's machine cannot block it.
     ask_agent(&server.status, if leaked { Operation::Repair } else { Operation::RotateToken })?;
@@ -104,8 +104,8 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
     let mut next = NextToken::new(token, clock::wall_seconds(), leaked);
     // Carry over which machines an earlier rotation left out after a leak.
     if let Some(earlier) = next_token_file::FILE.read(state_dir).into_result()? {
-        let heard = server.status.peers.iter().filter_map(|peer| peer.id.parse().ok());
-        let known: BTreeSet<_> = server.record.peers.keys().cloned().chain(heard).collect();
+        let gossiped_ids = server.status.peers.iter().filter_map(|peer| peer.id.parse().ok());
+        let known: BTreeSet<_> = server.record.peers.keys().cloned().chain(gossiped_ids).collect();
         next.inherit(&earlier, &known);
     }
     next_token_file::FILE.write(state_dir, &next)?;
@@ -129,7 +129,8 @@ fn changes_passwords(server: &ServingServer<'_>, args: RotateArgs) -> anyhow::Re
         eprintln!("k3s's passwords cannot be changed: {obstacle}.");
         return Ok(false);
     }
-    if let Some(cause) = server.status.awaited_upgrade.as_ref().filter(|_| !args.passwords && !args.leaked) {
+    let is_forced = args.passwords || args.leaked;
+    if !is_forced && let Some(cause) = &server.status.awaited_upgrade {
         bail!(
             "{cause}, so workers may not get their new token. Nothing was changed. Run this again when \
              every server is up and upgraded, or add --passwords and give workers their token by hand"
@@ -168,14 +169,16 @@ fn await_new_binding(ctx: &Invocation, group: &str) -> anyhow::Result<bool> {
 pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     let server = ServingServer::here(ctx, "muster token rotate")?;
     let state_dir = &server.settings.state_dir;
-    let old = server.settings.token.cluster().context(WORKS_ONLY)?;
+    let old = server.settings.token.cluster().context(NO_CLUSTER_TOKEN)?;
     let new = begin(&server, old, args)?;
     // The change continues without this command, so the token is printed before anything can interrupt it.
     print_token(ctx, new.expose())?;
     if let Some(cause) = output::lost() {
         eprintln!("The new token could not be printed: {cause}. When the change is over: muster token show");
     }
-    if !server.follow(Rotation::Token, ROTATION_TIMEOUT, || unfinished(state_dir, old).is_none())? {
+    if !server
+        .follow(Rotation::Token, ROTATION_TIMEOUT, || find_unfinished_rotation(state_dir, old).is_none())?
+    {
         bail!(
             "the token is not changed everywhere yet. This continues by itself, so keep the new token that was printed. To see what it \
              waits for: muster why"
@@ -191,7 +194,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     let is_revoked = await_new_binding(ctx, &find_admin_group(&settings.cluster, &new))?;
     if backup::outside(&settings).is_none() {
         match backup::taken(ctx, &settings) {
-            Ok(about) => eprintln!("Backup {} was made. Only the new token decrypts it.", about.id),
+            Ok(backup) => eprintln!("Backup {} was made. Only the new token decrypts it.", backup.id),
             Err(error) => eprintln!("No backup was made: {error:#}. Run: muster backup now"),
         }
     }
@@ -211,12 +214,12 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
             successor::token_history(&new).len().saturating_sub(3)
         );
     }
-    // The passwords change if they are derived from the token's newest part, as the other keys are.
-    let has_passwords = successor::password_sources(&new).first() == Some(&successor::key_source(&new));
-    if args.passwords && !has_passwords {
+    // Each rotation adds a part to the token. The passwords are new if they are derived from that newest part.
+    let has_new_passwords = successor::password_sources(&new).first() == Some(&successor::key_source(&new));
+    if args.passwords && !has_new_passwords {
         bail!("the change that had begun keeps k3s's passwords. To change them, run this command again");
     }
-    let outcome = if !has_passwords {
+    let outcome = if !has_new_passwords {
         Passwords::Kept
     } else if passwords::follow(&server, &settings, args.wait || Terminal::current().stderr)? {
         Passwords::Changed
@@ -224,16 +227,16 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
         Passwords::Changing
     };
 
-    let done = next_token_file::FILE.read(state_dir).required("the new token is not saved")?;
-    if done.leaked {
-        let given = |id: &str| id.parse().is_ok_and(|id| done.members.contains(&id));
+    let rotation = next_token_file::FILE.read(state_dir).required("the new token is not saved")?;
+    if rotation.leaked {
+        let gets_token = |id: &str| id.parse().is_ok_and(|id| rotation.members.contains(&id));
         eprintln!("\nThese other machines get it. If one is not yours, power it off, and run this again:");
-        for peer in server.status.peers.iter().filter(|peer| given(&peer.id)) {
+        for peer in server.status.peers.iter().filter(|peer| gets_token(&peer.id)) {
             eprintln!("  {}  {}", peer.name, peer.address);
         }
     }
-    if has_passwords {
-        eprintln!("\n{}", if done.leaked { WORKERS_AFTER_A_LEAK } else { WORKERS });
+    if has_new_passwords {
+        eprintln!("\n{}", if rotation.leaked { WORKER_ADVICE_AFTER_LEAK } else { WORKER_ADVICE });
     }
     eprintln!("{}", passwords::describe_old_token(outcome));
     Ok(if args.wait && outcome == Passwords::Changing { FAILED } else { DONE })

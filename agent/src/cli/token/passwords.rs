@@ -17,7 +17,6 @@ use crate::cli::rollout::ServingServer;
 /// How long the command waits for the new passwords. It is enough for the restarts of seven slow servers.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(1_200);
 
-/// Why k3s's passwords cannot be changed in this cluster.
 pub(crate) fn obstacle(settings: &Settings) -> Option<String> {
     let k3s = &settings.k3s;
     let change = PasswordChange {
@@ -33,28 +32,28 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
     if server.restart_stops_api() {
         eprintln!("With fewer than three running servers, the API is down for some seconds meanwhile.");
     }
-    let changed = waits && {
+    let is_changed = waits && {
         let (runtime, http) = (runtime()?, Http::new());
         let paths = Paths::of(settings);
-        let wanted = PasswordHistory::of(settings).newest().id();
+        let new_password_id = PasswordHistory::of(settings).newest().id();
         // etcd has one entry of k3s's bootstrap data per password. The old entry is deleted once every server runs
         // with the new password, so the change is over when only the new entry is left.
-        let entries = || {
+        let read_entries = || {
             runtime
                 .block_on(
                     EtcdReader::local(&http, &paths)
-                        .assume_absent("the command keeps waiting")?
+                        .assume_absent("while etcd cannot be read, the command keeps waiting")?
                         .bootstrap_entries(),
                 )
                 .ok()
         };
-        let is_over = || entries().is_some_and(|all| all.keys().eq([&wanted]));
+        let is_over = || read_entries().is_some_and(|all| all.keys().eq([&new_password_id]));
         server.follow(Rotation::Passwords, CHANGE_TIMEOUT, is_over)?
     };
-    if !changed {
+    if !is_changed {
         eprintln!("This takes some minutes. Until it is over, muster why reports k3s-passwords-changing.");
     }
-    Ok(changed)
+    Ok(is_changed)
 }
 
 /// What has become of k3s's passwords when the command ends.

@@ -14,8 +14,8 @@ use muster_sys::edge::fs::mounts::Mounts;
 pub(crate) const VOLUMES: &str = "storage";
 /// The entries that k3s creates in its data directory. Anything else there does not belong to k3s.
 const IN_DATA_DIR: [&str; 3] = ["server", "agent", "data"];
-/// Paths that belong to k3s, relative to the root. `OF_MUSTER` has those of Muster.
-const OF_K3S: [&str; 9] = [
+/// This list and the next two are relative to the root directory.
+const K3S_PATHS: [&str; 9] = [
     "etc/rancher/k3s",
     "etc/rancher/node",
     "var/lib/kubelet",
@@ -32,7 +32,7 @@ const K3S_UNITS: [&str; 4] = [
     "etc/init.d/k3s",
     "etc/init.d/k3s-agent",
 ];
-const OF_MUSTER: [&str; 8] = [
+const MUSTER_PATHS: [&str; 8] = [
     "etc/systemd/system/muster.service",
     "etc/systemd/system/muster.service.d",
     "etc/systemd/system/muster-leave.service",
@@ -48,7 +48,7 @@ pub(crate) fn has_musters_unit(root: &Path) -> Result<Option<bool>, Unread> {
     let units =
         K3S_UNITS.iter().filter_map(|unit| fs::known_text(&root.join(unit)).into_result().transpose());
     let units: Vec<String> = units.collect::<Result<_, _>>()?;
-    Ok(units.iter().map(|text| is_musters_service(text)).reduce(|all, one| all && one))
+    Ok(units.iter().map(|text| is_musters_service(text)).reduce(|all, is_musters| all && is_musters))
 }
 
 /// The files of k3s. Its units come last, because a second attempt needs them to see that this k3s is
@@ -59,35 +59,38 @@ pub(crate) fn of_k3s(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<Pa
     files.extend(
         IN_DATA_DIR.iter().chain(with_volumes.then_some(&VOLUMES)).map(|name| paths.data_dir.join(name)),
     );
-    files.extend(OF_K3S.map(|path| paths.root.join(path)));
+    files.extend(K3S_PATHS.map(|path| paths.root.join(path)));
     let links = ["kubectl", "crictl", "ctr"].map(|name| paths.binary.with_file_name(name));
     for link in links {
-        files.extend(fs::known_link(&link).into_result()?.filter(|to| to.ends_with("k3s")).map(|_| link));
+        if fs::known_link(&link).into_result()?.is_some_and(|target| target.ends_with("k3s")) {
+            files.push(link);
+        }
     }
     files.push(paths.binary.clone());
     for unit in K3S_UNITS.map(|unit| paths.root.join(unit)) {
         files.extend([unit.with_extension("service.d"), unit.with_extension("service.env"), unit]);
     }
-    Ok(existing(files))
+    Ok(drop_missing(files))
 }
 
 /// The files of Muster. The program comes last, so that the command can be run again.
 pub(crate) fn of_muster(paths: &Paths) -> Vec<PathBuf> {
     // A state directory without "muster" in its name stays, because other programs may share it.
-    let is_own = paths.state_dir.file_name().is_some_and(|name| name.to_string_lossy().contains("muster"));
-    let mut files: Vec<PathBuf> = is_own.then(|| paths.state_dir.clone()).into_iter().collect();
-    files.extend(OF_MUSTER.map(|path| paths.root.join(path)));
-    let programs = paths.muster.parent().unwrap_or(&paths.root);
-    let names = fs::known_names(programs).assume_absent("only temporary files would stay");
-    // These are the temporary binaries of Muster's own upgrades.
-    let candidates = names.into_iter().flatten().filter(|name| name.starts_with(".muster-"));
-    files.extend(candidates.map(|name| programs.join(name)));
+    let is_exclusive =
+        paths.state_dir.file_name().is_some_and(|name| name.to_string_lossy().contains("muster"));
+    let mut files: Vec<PathBuf> = is_exclusive.then(|| paths.state_dir.clone()).into_iter().collect();
+    files.extend(MUSTER_PATHS.map(|path| paths.root.join(path)));
+    let binary_dir = paths.muster.parent().unwrap_or(&paths.root);
+    let names =
+        fs::known_names(binary_dir).assume_absent("if they cannot be listed, only temporary files stay");
+    let upgrade_leftovers = names.into_iter().flatten().filter(|name| name.starts_with(".muster-"));
+    files.extend(upgrade_leftovers.map(|name| binary_dir.join(name)));
     files.push(paths.muster.clone());
-    existing(files)
+    drop_missing(files)
 }
 
-/// Drops the paths that do not exist. One that cannot be examined stays, so that its deletion reports the error.
-fn existing(files: Vec<PathBuf>) -> Vec<PathBuf> {
+/// Drops the paths that do not exist. An unreadable path stays listed, so that its deletion reports the error.
+fn drop_missing(files: Vec<PathBuf>) -> Vec<PathBuf> {
     files.into_iter().filter(|path| !fs::known_there(path).is_absent()).collect()
 }
 
@@ -108,7 +111,7 @@ pub(super) fn delete_except(path: &Path, kept: &[PathBuf], mounts: &Mounts) -> a
 /// # Errors
 /// If something is mounted inside the directory, which may be a volume with data. Nothing is deleted then.
 fn delete(path: &Path, mounts: &Mounts) -> anyhow::Result<()> {
-    if !fs::known_entry(path).into_result()?.is_some_and(|about| about.is_dir()) {
+    if !fs::known_entry(path).into_result()?.is_some_and(|metadata| metadata.is_dir()) {
         return Ok(fs::remove(path)?);
     }
     let path = &std::fs::canonicalize(path)?;

@@ -1,8 +1,8 @@
 //! What an uninstall keeps, because it may be the only copy: the backups, the token that decrypts them, and old
 //! k3s data that Muster moved aside ("discarded") earlier.
 //!
-//! The backups and the token move to a directory of their own, so that a later installation does not take them for
-//! its own. `muster adopt --undo` and the Debian package's purge do the same.
+//! The backups and the token move to a directory of their own, so that a later installation does not reuse
+//! them. `muster adopt --undo` and the Debian package's purge do the same.
 
 use std::path::{Path, PathBuf};
 
@@ -72,6 +72,7 @@ impl Kept {
         }
 
         let mut kept = self.discarded.clone();
+        // The token could not be read, so keep every file that may contain it.
         if self.token.is_unknown() {
             kept.push(paths.root.join("etc/muster"));
             kept.extend(["token", "next-token.json"].map(|name| paths.state_dir.join(name)));
@@ -87,8 +88,8 @@ impl Kept {
 
 /// Whether this machine has backups, including those that an interrupted uninstall has already put aside.
 pub(crate) fn has_backups(paths: &Paths) -> anyhow::Result<bool> {
-    let has_earlier = list_names(&paths.state_dir)?.iter().any(|name| name.starts_with(PREFIX));
-    Ok(has_earlier || !list_names(&paths.state_dir.join(BACKUPS))?.is_empty())
+    let has_earlier_uninstall = list_names(&paths.state_dir)?.iter().any(|name| name.starts_with(PREFIX));
+    Ok(has_earlier_uninstall || !list_names(&paths.state_dir.join(BACKUPS))?.is_empty())
 }
 
 pub(crate) fn report(kept: &[PathBuf]) {

@@ -86,8 +86,8 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
     let record = ledger::peek(&paths.state_dir);
     let role = record.as_ref().ok().and_then(|record| record.as_ref()?.role());
     let is_enabled = runtime.block_on(init.state("muster")).into_result()?.is_some_and(|unit| unit.enabled);
-    let exit =
-        Exit::of(role.is_some() || record.is_err(), status.as_ref().and_then(status::current), is_enabled);
+    let may_be_member = role.is_some() || record.is_err();
+    let exit = Exit::of(may_be_member, status.as_ref().and_then(status::current), is_enabled);
     let has_data = matches!(record, Ok(Some(record)) if record.data != Data::None);
     let plan = Uninstall {
         args,
@@ -127,7 +127,8 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
     if plan.exit != Exit::None && role == Some(Role::Agent) {
         println!("To delete this machine's Node, on a server: muster remove {name}");
     }
-    if fs::known_there(Path::new(PACKAGED)).assume_absent("it is only a hint").is_some() {
+    if fs::known_there(Path::new(PACKAGED)).assume_absent("at worst, the hint below is not printed").is_some()
+    {
         println!("Its package is still installed: apt purge muster, or rpm -e muster");
     }
     Ok(DONE)
@@ -136,9 +137,9 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
 /// k3s's data directory, even if the rest of the configuration is invalid.
 fn data_dir(ctx: &Invocation) -> PathBuf {
     let settings = explicit_settings(Path::new("/"), &Env::of_process(), &ctx.flags);
-    let set =
-        settings.iter().find(|setting| setting.key == "k3s.data-dir").and_then(|one| one.value.as_str());
-    set.filter(|path| path.starts_with('/')).unwrap_or("/var/lib/rancher/k3s").into()
+    let setting = settings.iter().find(|setting| setting.key == "k3s.data-dir");
+    let configured = setting.and_then(|setting| setting.value.as_str());
+    configured.filter(|path| path.starts_with('/')).unwrap_or("/var/lib/rancher/k3s").into()
 }
 
 /// Whether k3s may be deleted: Muster wrote its unit, or there is no unit and k3s is either unused or recorded in
@@ -153,13 +154,13 @@ fn owns_k3s(paths: &Paths, has_data: bool) -> anyhow::Result<bool> {
     Ok(installed::has_musters_unit(&paths.root)?.unwrap_or_else(|| has_data || is_unused()))
 }
 
-/// Leaves the cluster. Returns false if the machine remains a member, and then withdraws its own request.
+/// Leaves the cluster. If that fails, returns false and withdraws the request to leave, unless it was there before.
 fn leave(ctx: &Invocation, state_dir: &Path, ignores_budgets: bool) -> anyhow::Result<bool> {
-    let was_asked = !requests::read::<LeaveRequest>(state_dir).is_absent();
+    let had_earlier_request = !requests::read::<LeaveRequest>(state_dir).is_absent();
     let request = LeaveRequest::by_person("muster uninstall", ignores_budgets, clock::wall_seconds());
     let follow = Follow { settle: FAREWELL_PERIOD, prints_receipt: false, ..Follow::default() };
     let code = leave::order_to_leave(ctx, &request, follow)?.code;
-    if code != DONE && !was_asked {
+    if code != DONE && !had_earlier_request {
         requests::withdraw::<LeaveRequest>(state_dir)?;
     }
     Ok(code == DONE)
@@ -237,17 +238,17 @@ impl Uninstall {
         admitted
     }
 
-    /// Deletes Muster. With the permission `wipes_k3s`, first kills the pods, deletes k3s and reverts the host.
+    /// Deletes Muster. With a `wipe_permission`, first kills the pods, deletes k3s and reverts the host.
     async fn remove(
         &self,
         init: &dyn Init,
-        wipes_k3s: Option<Admitted<to::WipeMachine>>,
+        wipe_permission: Option<Admitted<to::WipeMachine>>,
     ) -> anyhow::Result<()> {
         let paths = &self.paths;
         let kept = self.kept.as_ref().map(|kept| kept.put_aside(paths)).transpose()?.unwrap_or_default();
-        if wipes_k3s.is_some() {
-            for left in leftovers::end(&paths.data_dir).await {
-                eprintln!("This is left until the next reboot: {left}");
+        if wipe_permission.is_some() {
+            for leftover in leftovers::end(&paths.data_dir).await {
+                eprintln!("This is left until the next reboot: {leftover}");
             }
             println!("[x] End the pods");
             delete(&installed::of_k3s(paths, self.args.delete_volumes)?, &kept)?;
@@ -258,7 +259,7 @@ impl Uninstall {
             println!("[x] Delete k3s");
             let reports = muster_host::revert(&mut LocalMachine::at(&paths.root, &paths.state_dir)).await?;
             let (modules, unfinished): (Vec<StepReport>, Vec<StepReport>) =
-                reports.into_iter().filter(|report| !report.succeeded()).partition(is_of_module);
+                reports.into_iter().filter(|report| !report.succeeded()).partition(is_kernel_module_step);
             if !modules.is_empty() {
                 println!("Kernel modules that are in use stay loaded until the next boot.");
             }
@@ -272,9 +273,8 @@ impl Uninstall {
         }
         delete(&installed::of_muster(paths), &kept)?;
         kept::report(&kept);
-        if !fs::known_there(&paths.state_dir).is_absent()
-            && !paths.state_dir.to_string_lossy().contains("muster")
-        {
+        let may_be_shared = !paths.state_dir.to_string_lossy().contains("muster");
+        if may_be_shared && !fs::known_there(&paths.state_dir).is_absent() {
             println!(
                 "{} stays, because other programs may use it. It holds secrets.",
                 paths.state_dir.display()
@@ -284,7 +284,7 @@ impl Uninstall {
     }
 }
 
-fn is_of_module(report: &StepReport) -> bool {
+fn is_kernel_module_step(report: &StepReport) -> bool {
     profile::row(&report.row).is_some_and(|row| matches!(row.kind, RowKind::Module(..)))
 }
 

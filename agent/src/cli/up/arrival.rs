@@ -54,8 +54,7 @@ pub(crate) fn follow_until_ready(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(code)
 }
 
-/// Follows an order that allows the machines to create a cluster, until this machine is ready in it. `era` is the
-/// new cluster's number, which increases whenever the machines start over.
+/// Follows an order that allows the machines to create a cluster, until this machine is ready in it.
 pub(crate) fn follow_founding(ctx: &Invocation, kind: OrderKind, era: u64, wait: Wait) -> anyhow::Result<u8> {
     let id = OrderId::new(kind, era);
     let run_dir = ctx.run_dir();
@@ -66,7 +65,8 @@ pub(crate) fn follow_founding(ctx: &Invocation, kind: OrderKind, era: u64, wait:
     };
 
     let answer = follow_order(ctx, Follow { wait, ..Follow::default() }, &mut |status| {
-        // The agent deletes the request after it has written the ledger, so the request is read first.
+        // Muster records the founding in the ledger, and then deletes the request. Reading in the opposite order
+        // keeps a founding that begins right now from looking like an expired request.
         if requests::read::<OpenRequest>(&run_dir).is_absent() && ctx.record().is_ok_and(has_not_begun) {
             let blocker = Blocker::new(Cause::Cancelled, "the request has expired, and there is no cluster");
             return Receipt::new(id.clone(), State::Refused(blocker.with_advice("see muster why")));
@@ -91,7 +91,7 @@ pub(super) fn find_pod_test(status: &Status) -> Option<&Why> {
     status.why.iter().find(|why| why.is_any(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
 }
 
-/// The obstacle that ends the command: the machine is parked (it needs an operator), or its test pod failed.
+/// The obstacle that ends the command: the machine is parked, or its test pod failed.
 pub(super) fn find_final_blocker(status: &Status) -> Option<Blocker> {
     let failure = find_pod_test(status).filter(|why| why.rule == Rule::PodsDoNotStart);
     find_parked_blocker(status)
@@ -108,15 +108,12 @@ struct Arrival {
 impl Arrival {
     fn progress(&mut self, status: &Status, now: Instant) -> Receipt {
         let pod_test = find_pod_test(status);
+        let is_before_k3s_start = status.certificate.is_none() || status.k3s.unit == "inactive";
         let step = match status.phase {
             Phase::Preparing | Phase::Parked | Phase::Unknown => 1,
             Phase::Seeking => 2,
             Phase::Electing => 3,
-            Phase::Founding | Phase::Joining
-                if status.certificate.is_none() || status.k3s.unit == "inactive" =>
-            {
-                3
-            }
+            Phase::Founding | Phase::Joining if is_before_k3s_start => 3,
             Phase::Founding | Phase::Joining | Phase::Degraded => 4,
             Phase::Serving if pod_test.is_some() => 4,
             Phase::Serving => STEPS.len(),
@@ -127,18 +124,21 @@ impl Arrival {
         if step == STEPS.len() {
             return Receipt::from_steps(id(status), Step::sequence(&STEPS, step, ""), None);
         }
-        // The top reason is shown only if the step is late, an operator must act, or k3s cannot be downloaded.
-        let first = pod_test.or(status.why.first());
-        let fetching = first.filter(|why| why.rule == Rule::FetchingK3s).map(|why| why.detail.to_string());
+        let top_reason = pod_test.or(status.why.first());
+        let fetching =
+            top_reason.filter(|why| why.rule == Rule::FetchingK3s).map(|why| why.detail.to_string());
         let note = awaited_founders(status).or(fetching);
         let is_late = USUAL_SECONDS.get(self.step).is_none_or(|usual| (now - self.since).as_secs() >= *usual);
-        let found = findings(status, &FindingContext::default());
-        let needs_person = found.iter().any(|one| Some(&one.why) == first && one.fixed_by == FixedBy::You);
-        let shown = first
-            .filter(|why| note.is_none() && (is_late || needs_person || why.rule == Rule::K3sUnavailable));
+        let needs_operator = findings(status, &FindingContext::default())
+            .iter()
+            .any(|finding| Some(&finding.why) == top_reason && finding.fixed_by == FixedBy::You);
+        let cannot_download = top_reason.is_some_and(|why| why.rule == Rule::K3sUnavailable);
+        let is_worth_showing = is_late || needs_operator || cannot_download;
+        // A note beside the step already explains the wait.
+        let shown_reason = if is_worth_showing && note.is_none() { top_reason } else { None };
         let steps = Step::sequence(&STEPS, self.step, &note.unwrap_or_default());
         let blocker =
-            find_final_blocker(status).or(shown.map(|why| Blocker::from_reason(Cause::Machine, why)));
+            find_final_blocker(status).or(shown_reason.map(|why| Blocker::from_reason(Cause::Machine, why)));
         Receipt { id: id(status), state: blocker.map_or(State::Running, State::Waiting), steps }
     }
 }

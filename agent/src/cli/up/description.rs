@@ -8,8 +8,8 @@ use muster_config::description::Description;
 use muster_config::files::file_kinds::FileKind;
 use muster_sys::edge::fs;
 
-/// The drop-in for the settings. It sorts before the one with the flags of `muster up`, so those flags win.
-const SETTINGS: &str = "/etc/muster/conf.d/40-description.toml";
+/// It sorts before the drop-in with the flags of `muster up`, so those flags win.
+const SETTINGS_DROP_IN: &str = "/etc/muster/conf.d/40-description.toml";
 
 pub(in crate::cli) fn install(ctx: &Invocation, file: Option<&Path>) -> anyhow::Result<()> {
     let Some(file) = file else { return Ok(()) };
@@ -38,7 +38,11 @@ pub(in crate::cli) fn install(ctx: &Invocation, file: Option<&Path>) -> anyhow::
         }
         write(&file.path, &file.text, 0o600)?;
     }
-    write(Path::new(SETTINGS), &description.settings, if description.has_secrets() { 0o600 } else { 0o644 })
+    write(
+        Path::new(SETTINGS_DROP_IN),
+        &description.settings,
+        if description.has_secrets() { 0o600 } else { 0o644 },
+    )
 }
 
 fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {

@@ -17,7 +17,7 @@ pub(crate) fn over(old: &str, settings: &[(&str, Json)]) -> anyhow::Result<Strin
                 (section.as_table_mut().with_context(|| format!("{name} has no section there"))?, key)
             }
         };
-        let mut new = toml(value);
+        let mut new = to_toml(value);
         // Replace the value in place to keep its comments.
         match table.get_mut(key) {
             Some(old) => {
@@ -37,17 +37,17 @@ pub(crate) fn over(old: &str, settings: &[(&str, Json)]) -> anyhow::Result<Strin
 /// The dotted names of the settings in the drop-in `old` that `settings` does not set again.
 pub(crate) fn others(old: &str, settings: &[(&str, Json)]) -> Vec<String> {
     let Ok(document) = old.parse::<DocumentMut>() else { return Vec::new() };
-    let named = document.iter().flat_map(|(name, item)| match item.as_table_like() {
+    let old_names = document.iter().flat_map(|(name, item)| match item.as_table_like() {
         Some(table) => table.iter().map(|(key, _)| format!("{name}.{key}")).collect(),
         None => vec![name.to_owned()],
     });
-    named.filter(|name| !settings.iter().any(|(set, _)| set == name)).collect()
+    old_names.filter(|name| !settings.iter().any(|(set, _)| set == name)).collect()
 }
 
-fn toml(value: &Json) -> Value {
+fn to_toml(value: &Json) -> Value {
     match value {
         Json::Number(number) => number.as_i64().unwrap_or(i64::MAX).into(),
-        Json::Array(items) => Value::Array(items.iter().map(toml).collect::<Array>()),
+        Json::Array(items) => Value::Array(items.iter().map(to_toml).collect::<Array>()),
         Json::String(text) => text.as_str().into(),
         other => other.to_string().into(),
     }

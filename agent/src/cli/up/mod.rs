@@ -33,8 +33,7 @@ const LEAVE_UNIT: &str = include_str!("../../../../images/systemd/muster-leave.s
 const OPENRC_SCRIPT: &str = include_str!("../../../../images/openrc/muster");
 /// Where the units look for the binary, as they are shipped.
 const BINARY: &str = "/usr/local/bin/muster";
-/// Where the settings of the command line are kept for the service.
-const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
+const SAVED_FLAGS_FILE: &str = "/etc/muster/conf.d/50-up.toml";
 const SAVE_TOKEN: &str = "Save the token outside the cluster, because you need it to restore a backup.\n\
                           To print it: muster token show";
 
@@ -50,7 +49,7 @@ pub(super) fn complete_token_path(flags: &mut muster_config::Flags) {
 /// Saves the flags, installs the binary and the service, and restarts it. Returns the path of its status file.
 pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Result<PathBuf> {
     require_root("muster up installs a service")?;
-    // A machine that makes its own token cannot belong to a cluster that exists.
+    // If only the token is missing, one is generated below. Such a machine cannot belong to an existing cluster.
     let is_new_cluster = load(Path::new("/"), &Env::of_command(), &ctx.flags)
         .is_err_and(|errors| errors.lone_token().is_some());
     let loaded = load_making_token(Path::new("/"), &Env::of_command(), &ctx.flags, clock::random)?;
@@ -61,12 +60,12 @@ pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Res
     }
     let verbose = detail.is_verbose();
     super::revisions::set_servers(ctx)?;
-    let mut set = ctx.flags.settings();
+    let mut flags = ctx.flags.settings();
     if is_new_cluster && needs_wireguard(&loaded.settings) {
         eprintln!("This machine has a public address, so pod traffic uses WireGuard on UDP 51820-51821.");
-        set.push(("k3s.flannel-backend", "wireguard-native".into()));
+        flags.push(("k3s.flannel-backend", "wireguard-native".into()));
     }
-    keep(&set, verbose)?;
+    save_flags(&flags, verbose)?;
     install_binary(verbose)?;
     let status_file = muster_report::file::status_path(&loaded.settings.run_dir);
     runtime()?.block_on(start_service(&status_file, verbose))?;
@@ -111,21 +110,23 @@ fn needs_wireguard(settings: &Settings) -> bool {
 }
 
 /// Saves the flags for later boots, and keeps those saved earlier.
-fn keep(set: &[(&str, serde_json::Value)], verbose: bool) -> anyhow::Result<()> {
+fn save_flags(flags: &[(&str, serde_json::Value)], verbose: bool) -> anyhow::Result<()> {
     fs::create_directory(Path::new("/etc/muster/conf.d"), 0o755)?;
-    if set.is_empty() {
+    if flags.is_empty() {
         return Ok(());
     }
-    let old = text::read(Path::new(KEPT), text::MOST).with_context(|| format!("cannot read {KEPT}"))?;
+    let old = text::read(Path::new(SAVED_FLAGS_FILE), text::MOST)
+        .with_context(|| format!("cannot read {SAVED_FLAGS_FILE}"))?;
     let old = old.unwrap_or_default();
-    let new = kept::over(&old, set).with_context(|| format!("cannot change {KEPT}; nothing was changed"))?;
+    let new = kept::over(&old, flags)
+        .with_context(|| format!("cannot change {SAVED_FLAGS_FILE}; nothing was changed"))?;
     if new != old {
-        fs::write_atomic(Path::new(KEPT), new.as_bytes(), 0o644)?;
+        fs::write_atomic(Path::new(SAVED_FLAGS_FILE), new.as_bytes(), 0o644)?;
     }
     if verbose {
-        println!("saved these flags in {KEPT}");
+        println!("saved these flags in {SAVED_FLAGS_FILE}");
     }
-    let others = kept::others(&old, set);
+    let others = kept::others(&old, flags);
     if !others.is_empty() {
         println!("still in force from earlier calls: {}", others.join(", "));
     }
@@ -137,13 +138,12 @@ fn install_binary(verbose: bool) -> anyhow::Result<()> {
     if std::env::current_exe().is_ok_and(|program| program == Path::new(PACKAGED)) {
         return Ok(());
     }
-    let own = PathBuf::from("/proc/self/exe");
-    let bytes = fs::read(&own)?.context("this binary cannot be read")?;
-    if let Some(theirs) = packaged_program()? {
-        if fs::read(&theirs)?.as_deref() != Some(bytes.as_slice()) {
+    let bytes = fs::read(Path::new("/proc/self/exe"))?.context("this binary cannot be read")?;
+    if let Some(packaged) = packaged_program()? {
+        if fs::read(&packaged)?.as_deref() != Some(bytes.as_slice()) {
             println!(
                 "the service runs {}, which its package installed, and not this binary. To upgrade Muster here, install the new package",
-                theirs.display()
+                packaged.display()
             );
         }
         return Ok(());
@@ -183,15 +183,14 @@ fn packaged_program() -> anyhow::Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// The program that a unit runs.
 fn program_of(unit: &str) -> Option<&str> {
     let line = unit.lines().find_map(|line| line.trim().strip_prefix("ExecStart="))?;
     line.split_whitespace().next()
 }
 
 async fn start_service(status_file: &Path, verbose: bool) -> anyhow::Result<()> {
-    let absent = "neither systemd nor OpenRC runs here: start `muster run` under your own supervisor";
-    let init = systemd::detect().into_result()?.context(absent)?;
+    let no_init_advice = "neither systemd nor OpenRC runs here: start `muster run` under your own supervisor";
+    let init = systemd::detect().into_result()?.context(no_init_advice)?;
     let files: &[(&str, &str, u32)] = match init.kind() {
         // The second unit is only installed here, not enabled.
         InitKind::Systemd => &[

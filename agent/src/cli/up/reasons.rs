@@ -15,7 +15,6 @@ use muster_sys::edge::clock;
 
 use super::arrival::{find_final_blocker, find_pod_test};
 
-/// How long a reason must persist before its advice is printed.
 const ADVICE_DELAY: Duration = Duration::from_secs(10);
 
 /// Follows this machine until it serves and runs pods, or needs an operator.
@@ -26,7 +25,7 @@ pub(super) fn follow_reasons(status_file: &Path) -> anyhow::Result<u8> {
 
     let answer = Watcher::new(Follow::default(), id.clone(), Display::Hidden).watch(&mut || {
         let status = read_at(status_file).map_err(|_| anyhow!("see systemctl status muster"))?;
-        log.print_news(&status, clock::now() - began);
+        log.print_changes(&status, clock::now() - began);
 
         let has_arrived = status.phase == Phase::Serving && find_pod_test(&status).is_none();
         let step = Step::new(has_arrived, "Join the cluster", "");
@@ -46,23 +45,23 @@ pub(super) fn follow_reasons(status_file: &Path) -> anyhow::Result<u8> {
 struct ReasonLog {
     last_line: String,
     /// The elapsed time at which the advice is due. `None` once it is printed.
-    advises_at: Option<Duration>,
+    advice_due_at: Option<Duration>,
 }
 
 impl ReasonLog {
-    fn print_news(&mut self, status: &Status, elapsed: Duration) {
-        let [rule, detail, next] = find_pod_test(status)
+    fn print_changes(&mut self, status: &Status, elapsed: Duration) {
+        let [rule, detail, advice] = find_pod_test(status)
             .or(status.why.first())
             .map_or([""; 3], |why| [&*why.rule, &*why.detail, &*why.next]);
 
         let line = format!("{:10} {rule}: {detail}", status.phase);
         if line != self.last_line {
             println!("{:7.1} s  {line}", elapsed.as_secs_f64());
-            *self = Self { last_line: line, advises_at: Some(elapsed + ADVICE_DELAY) };
+            *self = Self { last_line: line, advice_due_at: Some(elapsed + ADVICE_DELAY) };
         }
 
-        if !next.is_empty() && self.advises_at.take_if(|at| elapsed >= *at).is_some() {
-            println!("{:9}  {:10} next: {}", "", "", explain::on_this_machine(next));
+        if !advice.is_empty() && self.advice_due_at.take_if(|at| elapsed >= *at).is_some() {
+            println!("{:9}  {:10} next: {}", "", "", explain::on_this_machine(advice));
         }
     }
 }

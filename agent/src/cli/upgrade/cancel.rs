@@ -17,9 +17,11 @@ use crate::features::muster_upgrade::progress;
 pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     let ServingServer { settings, record, status, .. } =
         &ServingServer::here(ctx, "muster upgrade --cancel")?;
-    let named = settings.k3s.version_named.then_some(&*settings.k3s.version);
-    let (wanted, own) = (request(ctx, status), progress(&settings.state_dir, record));
-    let (k3s, muster) = (of_k3s(status, wanted.as_ref(), named), of_muster(status, own.as_ref()));
+    let configured = settings.k3s.version_named.then_some(&*settings.k3s.version);
+    let wanted = request(ctx, status);
+    let muster_progress = progress(&settings.state_dir, record);
+    let k3s = k3s_cancellation(status, wanted.as_ref(), configured);
+    let muster = muster_cancellation(status, muster_progress.as_ref());
     if let (Ok(Some(cancellation)), Some(wanted)) = (&k3s, &wanted) {
         requests::submit(&settings.state_dir, cancellation)?;
         paragraph!(
@@ -28,29 +30,37 @@ pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
             cancellation.release
         );
     }
-    if let (Ok(Some(cancellation)), Some(own)) = (&muster, &own) {
+    if let (Ok(Some(cancellation)), Some(muster_progress)) = (&muster, &muster_progress) {
         requests::submit(&settings.state_dir, cancellation)?;
         paragraph!(
             "The upgrade to Muster {} is cancelled. Machines that have the new binary, or are trying it, keep it.",
-            own.release.version
+            muster_progress.release.version
         );
     }
     let not_cancelled = |cause| anyhow!("{cause}. That upgrade was not cancelled");
-    // `&` instead of `&&`, so that an error from either cancellation is reported.
-    if k3s.map_err(not_cancelled)?.is_none() & muster.map_err(not_cancelled)?.is_none() {
+    let k3s = k3s.map_err(not_cancelled)?;
+    let muster = muster.map_err(not_cancelled)?;
+    if k3s.is_none() && muster.is_none() {
         println!("No upgrade is under way.");
     }
     Ok(DONE)
 }
 
-/// The request that cancels the upgrade of k3s, or `None` if none is under way. `named` is the configured version.
-fn of_k3s(status: &Status, wanted: Option<&Upgrade>, named: Option<&str>) -> Result<Option<Upgrade>, String> {
-    cancel_k3s(&awaited_machines(status), wanted, named)
+/// The request that cancels the upgrade of k3s, or `None` if none is under way.
+fn k3s_cancellation(
+    status: &Status,
+    wanted: Option<&Upgrade>,
+    configured: Option<&str>,
+) -> Result<Option<Upgrade>, String> {
+    cancel_k3s(&awaited_machines(status), wanted, configured)
 }
 
 /// The request that cancels the upgrade of Muster, or `None` if none is under way.
-fn of_muster(status: &Status, own: Option<&MusterProgress>) -> Result<Option<MusterProgress>, String> {
-    cancel_muster(&awaited_machines(status), own)
+fn muster_cancellation(
+    status: &Status,
+    muster_progress: Option<&MusterProgress>,
+) -> Result<Option<MusterProgress>, String> {
+    cancel_muster(&awaited_machines(status), muster_progress)
 }
 
 #[cfg(test)]
@@ -69,30 +79,32 @@ mod tests {
 
     #[test]
     fn a_release_is_withdrawn_by_a_newer_request_for_the_running_one() {
-        let instead = of_k3s(&cluster(), Some(&wanted(NEW)), None).unwrap().unwrap();
+        let instead = k3s_cancellation(&cluster(), Some(&wanted(NEW)), None).unwrap().unwrap();
         assert!(instead > wanted(NEW) && instead.release == K3S);
-        assert_eq!(of_k3s(&cluster(), Some(&instead), None).unwrap(), None);
-        assert_eq!(of_k3s(&cluster(), None, Some(K3S)).unwrap(), None);
+        assert_eq!(k3s_cancellation(&cluster(), Some(&instead), None).unwrap(), None);
+        assert_eq!(k3s_cancellation(&cluster(), None, Some(K3S)).unwrap(), None);
     }
 
     #[test]
     fn a_release_that_a_server_runs_or_the_settings_name_is_not_withdrawn() {
         let mut status = cluster();
-        assert!(of_k3s(&status, None, Some(NEW)).unwrap_err().contains("k3s.version"));
+        assert!(k3s_cancellation(&status, None, Some(NEW)).unwrap_err().contains("k3s.version"));
         status.peers[1].k3s_version = Some(NEW.to_owned());
-        assert!(of_k3s(&status, Some(&wanted(NEW)), None).unwrap_err().starts_with("node3 already"));
+        assert!(
+            k3s_cancellation(&status, Some(&wanted(NEW)), None).unwrap_err().starts_with("node3 already")
+        );
     }
 
     #[test]
     fn a_withdrawn_muster_is_replaced_by_a_release_that_nobody_installs() {
         let (cluster_id, sums) = (ClusterId::from_digest(&[1; 32]), Default::default());
         let release = MusterRelease { number: 4, version: "9.0.0".to_owned(), cluster: cluster_id, sums };
-        let of = |status: &Status, stage| of_muster(status, Some(&release.clone().at(stage, "")));
+        let of = |status: &Status, stage| muster_cancellation(status, Some(&release.clone().at(stage, "")));
         let mut status = cluster();
         let instead = of(&status, MusterStage::Done).unwrap().unwrap();
         assert!(instead.release > release && of(&status, MusterStage::Trial).is_err());
         assert_eq!(after_fetching(instead.release.clone(), Installed::OtherProcessor, None), instead);
-        assert_eq!(of_muster(&status, Some(&instead)).unwrap(), None);
+        assert_eq!(muster_cancellation(&status, Some(&instead)).unwrap(), None);
         let done = release.clone().at(MusterStage::Done, "");
         status.peers.iter_mut().for_each(|peer| peer.muster = Some(Box::new(done.clone())));
         status.wanted.muster = Some(done);

@@ -99,8 +99,8 @@ pub(super) fn upgrade(ctx: &Invocation, command: Option<UpgradeCommand>) -> anyh
     }
 }
 
-/// The rules (named reasons in the status) that concern upgrades and restarts. `muster upgrade` shows only these.
-const ABOUT: &[Rule] = &[
+/// The rules that concern upgrades and restarts. `muster upgrade` shows only these.
+const UPGRADE_RULES: &[Rule] = &[
     Rule::MusterUpgrade,
     Rule::MusterUpgradeHalted,
     Rule::MusterUpgradeSkipped,
@@ -149,8 +149,8 @@ fn machines(status: &Status) -> Vec<UpgradeRow<'_>> {
         version: peer.version.as_deref(),
     });
     let mut all: Vec<UpgradeRow> = std::iter::once(own).chain(others).collect();
-    all.retain(|one| matches!(one.role, Role::Server | Role::Agent));
-    all.sort_by_key(|one| (one.role != Role::Server, one.name));
+    all.retain(|machine| matches!(machine.role, Role::Server | Role::Agent));
+    all.sort_by_key(|machine| (machine.role != Role::Server, machine.name));
     all
 }
 
@@ -161,54 +161,59 @@ const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 
 /// The newest request to upgrade k3s: the one in the status, or a pending one on disk, which only root can read.
 fn request(ctx: &Invocation, status: &Status) -> Option<Upgrade> {
-    let is_ours = |request: &Upgrade| {
-        status.certificate.as_ref().is_some_and(|ours| ours.cluster_id == request.cluster)
+    let is_for_this_cluster = |request: &Upgrade| {
+        status.certificate.as_ref().is_some_and(|certificate| certificate.cluster_id == request.cluster)
     };
-    let new = requests::read::<Upgrade>(&ctx.state_dir())
-        .assume_absent("the agent does not follow it either")
-        .filter(is_ours);
-    new.max(status.wanted.k3s.clone())
+    let pending = requests::read::<Upgrade>(&ctx.state_dir())
+        .assume_absent("Muster's service ignores an unreadable request, too")
+        .filter(is_for_this_cluster);
+    pending.max(status.wanted.k3s.clone())
 }
 
 /// The k3s release that the cluster is moving to: one that a server has downloaded, or else the newest of those
 /// requested or running. The servers are consulted because an agent does not know the request.
 fn target(machines: &[StatusPeer], request: Option<&Upgrade>) -> Option<String> {
-    let servers = || machines.iter().filter(|one| one.role == Role::Server);
-    let staged = servers().find_map(|one| one.k3s_next.clone());
-    let newest =
-        servers().filter_map(|one| one.k3s_version.clone()).max_by_key(|release| Release::parse(release));
+    let servers = || machines.iter().filter(|machine| machine.role == Role::Server);
+    let staged = servers().find_map(|machine| machine.k3s_next.clone());
+    let newest = servers()
+        .filter_map(|machine| machine.k3s_version.clone())
+        .max_by_key(|release| Release::parse(release));
     // Taking the maximum ignores an old request if the servers already run a newer release.
-    let asked = request.map(|request| request.release.clone());
-    staged.or(asked.into_iter().chain(newest).max_by_key(|release| Release::parse(release)))
+    let requested = request.map(|request| request.release.clone());
+    staged.or(requested.into_iter().chain(newest).max_by_key(|release| Release::parse(release)))
 }
 
 fn table(status: &Status, request: Option<&Upgrade>) -> String {
     let machines = awaited_machines(status);
     let target = target(&machines, request);
-    let step = |one: &StatusPeer| target.as_deref().map(|release| describe_k3s_step(one, release));
-    let unfinished = |one: &StatusPeer| step(one).filter(|step| step.stage != Stage::Done);
-    let text = |text: Option<&str>| brief(text.unwrap_or("-"));
+    let step = |machine: &StatusPeer| target.as_deref().map(|release| describe_k3s_step(machine, release));
+    let unfinished = |machine: &StatusPeer| step(machine).filter(|step| step.stage != Stage::Done);
+    let cell = |text: Option<&str>| brief(text.unwrap_or("-"));
     let head = ["MACHINE", "ROLE", "K3S", "DOWNLOADED", "MUSTER", "UPGRADE"].map(str::to_owned);
-    let rows = machines.iter().map(|one| {
-        let notes = unfinished(one).map(|step| step.note).into_iter();
-        let notes = notes.chain(one.muster.iter().map(ToString::to_string)).collect::<Vec<_>>().join("; ");
+    let rows = machines.iter().map(|machine| {
+        let notes = unfinished(machine).map(|step| step.note).into_iter();
+        let notes =
+            notes.chain(machine.muster.iter().map(ToString::to_string)).collect::<Vec<_>>().join("; ");
         [
-            one.name.clone(),
-            one.role_word().to_owned(),
-            text(one.k3s_version.as_deref()),
-            text(one.k3s_next.as_deref()),
-            text(one.version.as_deref()),
-            text(Some(&*notes).filter(|notes| !notes.is_empty())),
+            machine.name.clone(),
+            machine.role_word().to_owned(),
+            cell(machine.k3s_version.as_deref()),
+            cell(machine.k3s_next.as_deref()),
+            cell(machine.version.as_deref()),
+            cell(Some(&*notes).filter(|notes| !notes.is_empty())),
         ]
     });
     let mut table = columns(&std::iter::once(head).chain(rows).collect::<Vec<_>>());
-    let left = machines.iter().filter_map(unfinished).count();
+    let unfinished_count = machines.iter().filter_map(unfinished).count();
     let muster = describe_muster_upgrade(&machines);
     match &target {
-        Some(_) if left == 0 && muster.is_some() => {}
-        Some(release) if left == 0 => table.push_str(&format!("\nDone: every machine runs k3s {release}.\n")),
+        // "Done" would mislead while Muster's own upgrade is under way.
+        Some(_) if unfinished_count == 0 && muster.is_some() => {}
+        Some(release) if unfinished_count == 0 => {
+            table.push_str(&format!("\nDone: every machine runs k3s {release}.\n"))
+        }
         Some(release) => {
-            let (done, all) = (machines.len() - left, machines.len());
+            let (done, all) = (machines.len() - unfinished_count, machines.len());
             table.push_str(&format!("\nReady with k3s {release}: {done} of {all} machines.\n"));
         }
         None => {}
@@ -218,7 +223,7 @@ fn table(status: &Status, request: Option<&Upgrade>) -> String {
 
 /// `None` unless an upgrade of Muster is under way.
 fn describe_muster_upgrade(machines: &[StatusPeer]) -> Option<String> {
-    let newest = machines.iter().filter_map(|one| Some(&one.muster.as_ref()?.release)).max()?;
+    let newest = machines.iter().filter_map(|machine| Some(&machine.muster.as_ref()?.release)).max()?;
     let count = |stage| list_at_stage(machines, newest, stage).len();
     let (done, all) = (count(MusterStage::Done), machines.len());
 
@@ -228,21 +233,22 @@ fn describe_muster_upgrade(machines: &[StatusPeer]) -> Option<String> {
 
 fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     let status = &ctx.status()?;
-    let about: Vec<&Why> = status.why.iter().chain(&status.host).filter(|why| why.is_any(ABOUT)).collect();
+    let reasons: Vec<&Why> =
+        status.why.iter().chain(&status.host).filter(|why| why.is_any(UPGRADE_RULES)).collect();
     let wanted = request(ctx, status);
     if ctx.json {
-        print_json(&serde_json::json!({ "wanted": wanted, "machines": machines(status), "why": about }))?;
+        print_json(&serde_json::json!({ "wanted": wanted, "machines": machines(status), "why": reasons }))?;
         return Ok(DONE);
     }
     print!("{}", terminal::screen::fitted(&table(status, wanted.as_ref())));
-    for why in about {
+    for why in reasons {
         paragraph!("{}: {}\n  next: {}", why.rule, why.detail, why.next);
     }
     Ok(DONE)
 }
 
 /// `muster upgrade k3s`: checks the release, rehearses it in a sandbox, takes a backup, and submits the request.
-/// `sums` has the binary's SHA-256 for each processor.
+/// `sums` has the binary's SHA-256 for each CPU architecture.
 fn k3s(
     ctx: &Invocation,
     release: &str,
@@ -255,32 +261,33 @@ fn k3s(
     let here = ServingServer::here(ctx, "muster upgrade k3s")?;
     let ServingServer { settings, record, status, .. } = &here;
     ask_agent(status, Operation::UpgradeK3s)?;
-    let named = &*settings.k3s.version;
-    let servers = machines(status).into_iter().filter(|one| one.role == Role::Server);
+    let configured = &*settings.k3s.version;
+    let servers = machines(status).into_iter().filter(|machine| machine.role == Role::Server);
     let unpinned = K3sSettings { version: release.to_owned(), sha256: None, ..settings.k3s.clone() };
     let upgrade = K3sUpgrade {
         release,
-        named: settings.k3s.version_named.then_some(named),
-        running: servers.filter_map(|one| one.runs).collect(),
-        pinned: (settings.k3s.sha256.is_some() && sums.is_empty()).then_some(named),
+        named: settings.k3s.version_named.then_some(configured),
+        running: servers.filter_map(|machine| machine.runs).collect(),
+        pinned: (settings.k3s.sha256.is_some() && sums.is_empty()).then_some(configured),
         mirror: self_verified(&unpinned).first().map(ToString::to_string),
     };
     let is_new = !upgrade.running.contains(&release);
     upgrade.check().map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
     gateway_api::check(ctx, &settings.k3s, &upgrade)?;
-    let given: Vec<String> = sums.iter().map(|(arch, sum)| format!(" --sha256 {arch}={sum}")).collect();
-    if !here.may_restart(yes, &format!("muster upgrade k3s {release}{}", given.concat())) {
+    let sum_flags: Vec<String> = sums.iter().map(|(arch, sum)| format!(" --sha256 {arch}={sum}")).collect();
+    if !here.may_restart(yes, &format!("muster upgrade k3s {release}{}", sum_flags.concat())) {
         return Ok(FAILED);
     }
     if is_new && rehearses {
-        let given = muster_k3s::release::Arch::here().and_then(|arch| sums.get(&arch.to_string()));
-        let sha256 = settings.k3s.sha256.as_ref().filter(|_| named == release).or(given).cloned();
+        let given_sum = Arch::here().and_then(|arch| sums.get(&arch.to_string()));
+        let configured_sum = if configured == release { settings.k3s.sha256.as_ref() } else { None };
+        let sha256 = configured_sum.or(given_sum).cloned();
         super::backup::rehearse_release(ctx, settings, &K3sSettings { sha256, ..unpinned })?;
     }
     here.back_up()?;
     let number = record.wanted().map_or(0, |wanted| wanted.number) + 1;
-    let (cluster, outage) = (here.cluster.clone(), here.restart_stops_api());
-    let upgrade = Upgrade { outage, sums, ..Upgrade::new(number, release, cluster) };
+    let outage = here.restart_stops_api();
+    let upgrade = Upgrade { outage, sums, ..Upgrade::new(number, release, here.cluster.clone()) };
 
     let submit = || {
         requests::submit(&settings.state_dir, &upgrade)?;

@@ -30,7 +30,7 @@ pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::
         release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
 
     if release.compared_to_own().is_lt() {
-        bail!(prepare_going_back(
+        bail!(prepare_downgrade(
             &server.settings.state_dir,
             progress(&server.settings.state_dir, &server.record),
             &release.version
@@ -60,7 +60,7 @@ pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::
 
 /// Prepares a downgrade: withdraws the cluster's release, which new machines would otherwise fetch again. Returns
 /// the instructions for the operator.
-fn prepare_going_back(state_dir: &Path, last: Option<MusterProgress>, older: &str) -> anyhow::Result<String> {
+fn prepare_downgrade(state_dir: &Path, last: Option<MusterProgress>, older: &str) -> anyhow::Result<String> {
     let mut text =
         format!("Muster {older} is older than this one. To go back, run its muster up on each machine");
 
@@ -77,7 +77,7 @@ fn prepare_going_back(state_dir: &Path, last: Option<MusterProgress>, older: &st
 /// Checks the binaries and builds the next release from them. They are stored unless they are a downgrade.
 fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<MusterRelease> {
     let state_dir = &server.settings.state_dir;
-    let before = progress(state_dir, &server.record);
+    let last_upgrade = progress(state_dir, &server.record);
     let (mut programs, mut version) = (BTreeMap::new(), None);
     for file in files {
         let (arch, bytes) = read(file).with_context(|| file.display().to_string())?;
@@ -85,19 +85,20 @@ fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<Must
         if Some(arch) == Arch::here() {
             let program = std::path::absolute(file)?.display().to_string();
             let found = version_of(&program)?;
-            can_run(&program, &found).with_context(|| {
+            check_compatibility(&program, &found).with_context(|| {
                 format!("{} (Muster {found}) cannot run this cluster. Do not install it", file.display())
             })?;
             version = Some(found);
         }
     }
     let mut release = MusterRelease {
-        number: before.as_ref().map_or(0, |before| before.release.number).saturating_add(1),
+        number: last_upgrade.as_ref().map_or(0, |last_upgrade| last_upgrade.release.number).saturating_add(1),
         version: version.context("one of the files must be for this machine's CPU architecture")?,
         cluster: server.cluster.clone(),
         sums: BTreeMap::new(),
     };
-    muster_upgrade(before.map(|before| before.stage)).map_err(anyhow::Error::msg)?;
+    // This fails while the last upgrade is still on trial here.
+    muster_upgrade(last_upgrade.map(|last_upgrade| last_upgrade.stage)).map_err(anyhow::Error::msg)?;
     if release.compared_to_own().is_lt() {
         return Ok(release);
     }
@@ -109,25 +110,25 @@ fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<Must
 }
 
 fn read(file: &Path) -> anyhow::Result<(Arch, Vec<u8>)> {
-    let about = fs::known_metadata(file).required("there is no such file")?;
+    let metadata = fs::known_metadata(file).required("there is no such file")?;
     ensure!(
-        about.is_file() && about.len() <= MAX_PROGRAM_BYTES as u64,
+        metadata.is_file() && metadata.len() <= MAX_PROGRAM_BYTES as u64,
         "this is not a file of at most {} MiB",
         MAX_PROGRAM_BYTES >> 20
     );
     let bytes = fs::read(file)?.unwrap_or_default();
     let arch = [Arch::Amd64, Arch::Arm64].into_iter().find(|arch| check_elf(&bytes, *arch).is_ok());
-    let other =
+    let wrong_format =
         "this is not a binary for x86-64 or arm64. Pass the binary itself, not an archive or a package";
-    Ok((arch.context(other)?, bytes))
+    Ok((arch.context(wrong_format)?, bytes))
 }
 
-fn ask(program: &str, args: &[&str]) -> anyhow::Result<exec::Output> {
+fn run_binary(program: &str, args: &[&str]) -> anyhow::Result<exec::Output> {
     Ok(runtime()?.block_on(exec::run(program, args, Duration::from_secs(10)))?)
 }
 
 fn version_of(program: &str) -> anyhow::Result<String> {
-    let output = ask(program, &["--version"]).with_context(|| {
+    let output = run_binary(program, &["--version"]).with_context(|| {
         format!("{program} does not run here. If it is not executable: chmod +x {program}")
     })?;
     let version = output.stdout.lines().next().and_then(|line| line.trim().strip_prefix("muster "));
@@ -135,11 +136,11 @@ fn version_of(program: &str) -> anyhow::Result<String> {
     version.map(str::to_owned).with_context(|| format!("{program} is not Muster"))
 }
 
-fn can_run(program: &str, version: &str) -> anyhow::Result<()> {
+fn check_compatibility(program: &str, version: &str) -> anyhow::Result<()> {
     if !is_supported(Some(version)) {
         bail!("{}", too_old("it").detail);
     }
-    let shown = ask(program, &["config", "show"]);
+    let shown = run_binary(program, &["config", "show"]);
     shown.map(drop).context("it refuses the configuration of this machine, or the cluster's settings")
 }
 
@@ -149,27 +150,27 @@ mod tests {
 
     #[test]
     fn a_binary_from_before_the_previous_release_is_refused() {
-        let refusal = can_run("/bin/true", "0.6.0").unwrap_err().to_string();
+        let refusal = check_compatibility("/bin/true", "0.6.0").unwrap_err().to_string();
         assert!(refusal.starts_with("it is older than 0.7.0"), "{refusal}");
-        can_run("/bin/true", "0.7.0").unwrap();
+        check_compatibility("/bin/true", "0.7.0").unwrap();
     }
 
     #[test]
     fn going_back_withdraws_the_release_that_new_machines_fetch() {
         let state = tempfile::tempdir().unwrap();
         let saved = || requests::read::<MusterProgress>(state.path()).yes().cloned();
-        assert!(!prepare_going_back(state.path(), None, "0.7.0").unwrap().contains("New machines"));
+        assert!(!prepare_downgrade(state.path(), None, "0.7.0").unwrap().contains("New machines"));
         assert_eq!(saved(), None);
 
         let cluster = muster_core::types::ClusterId::from_digest(&[1; 32]);
         let release =
             MusterRelease { number: 4, version: "9.0.0".to_owned(), cluster, sums: BTreeMap::new() };
-        let said = prepare_going_back(state.path(), Some(release.clone().at(MusterStage::Done, "")), "0.7.0");
+        let said = prepare_downgrade(state.path(), Some(release.clone().at(MusterStage::Done, "")), "0.7.0");
         assert!(said.unwrap().contains("no longer fetch Muster 9.0.0"));
 
         let withdrawn = saved().unwrap();
         assert!(withdrawn.release > release && withdrawn.release.is_cancellation());
-        prepare_going_back(state.path(), saved(), "0.7.0").unwrap();
+        prepare_downgrade(state.path(), saved(), "0.7.0").unwrap();
         assert_eq!(saved(), Some(withdrawn));
     }
 }

@@ -24,26 +24,26 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CANDIDATE: &str = ".muster-next";
 
-/// Whether this process is a new Muster on trial.
 pub(crate) fn is_candidate() -> bool {
     std::env::current_exe().is_ok_and(|running| running.ends_with(CANDIDATE))
 }
 
 /// Runs the trial if one is due. True when the new program is installed, and the service must restart.
-/// `alive` feeds the watchdog.
-pub(crate) async fn run(settings: &Settings, alive: fn()) -> bool {
-    let own = requests::read::<MusterProgress>(&settings.state_dir)
-        .assume_absent("no trial begins, and the agent reports the file");
-    let Some(own) = own.filter(|own| own.stage == MusterStage::Trial) else { return false };
+pub(crate) async fn run(settings: &Settings, feed_watchdog: fn()) -> bool {
+    let progress = requests::read::<MusterProgress>(&settings.state_dir)
+        .assume_absent("an unreadable file starts no trial, and is reported in the status");
+    let Some(progress) = progress.filter(|progress| progress.stage == MusterStage::Trial) else {
+        return false;
+    };
     let installed = program("muster");
     let candidate = installed.with_file_name(CANDIDATE);
     if is_candidate() {
         return false;
     }
-    let tried = attempt(settings, &own.release, &candidate, alive).await;
-    let result = match tried.and_then(|()| Ok(fs::rename(&candidate, &installed)?)) {
-        Ok(()) => own.release.at(MusterStage::Done, ""),
-        Err(error) => own.release.at(MusterStage::Failed, &format!("{error:#}")),
+    let verdict = try_candidate(settings, &progress.release, &candidate, feed_watchdog).await;
+    let result = match verdict.and_then(|()| Ok(fs::rename(&candidate, &installed)?)) {
+        Ok(()) => progress.release.at(MusterStage::Done, ""),
+        Err(error) => progress.release.at(MusterStage::Failed, &format!("{error:#}")),
     };
     tracing::warn!("Muster {result}");
     let saved = fs::remove(&candidate).map_err(Into::into).and(requests::save(&settings.state_dir, &result));
@@ -54,24 +54,24 @@ pub(crate) async fn run(settings: &Settings, alive: fn()) -> bool {
 }
 
 /// Runs the candidate and watches its status file until the trial has a verdict. An error means that it failed.
-async fn attempt(
+async fn try_candidate(
     settings: &Settings,
     release: &MusterRelease,
     candidate: &Path,
-    alive: fn(),
+    feed_watchdog: fn(),
 ) -> anyhow::Result<()> {
     let bytes = stored(&settings.state_dir, release).context("its file is missing or damaged")?;
     fs::write_atomic(candidate, &bytes, 0o755)?;
     drop(bytes);
     let status = status_path(&settings.run_dir);
-    let status_before = read(&status);
+    let status_before = read_status(&status);
     fs::remove(&status)?;
     let mut child = start(candidate)?;
     let mut trial = MusterTrial::new(clock::now(), trial_status(&status_before));
     let result = loop {
-        alive();
+        feed_watchdog();
         tokio::time::sleep(POLL_INTERVAL).await;
-        let mut status = read(&status);
+        let mut status = read_status(&status);
         match child.try_wait()? {
             // A clean exit is no failure: Muster exits when its token or its settings change, so start it again.
             Some(exit) if exit.success() => (child, status) = (start(candidate)?, Value::Null),
@@ -87,8 +87,8 @@ async fn attempt(
 }
 
 /// Reads the status file as untyped JSON, because a newer binary may have written it.
-fn read(status: &Path) -> Value {
-    fs::known_json(status).assume_absent("the program then counts as not serving").unwrap_or_default()
+fn read_status(status: &Path) -> Value {
+    fs::known_json(status).assume_absent("without a status, Muster counts as not serving").unwrap_or_default()
 }
 
 fn trial_status(status: &Value) -> TrialStatus<'_> {

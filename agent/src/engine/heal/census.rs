@@ -12,7 +12,8 @@ use muster_k3s::secrets::key_file;
 use muster_kube::{KubeReader, NodeInfo};
 use muster_sys::edge::clock;
 
-/// The time limit for reading the pods of silent Nodes. It is short, because the Lease is not renewed meanwhile.
+/// The time limit for reading the pods of silent Nodes. It is short, because the calling task also renews the
+/// Lease that lets this server heal the cluster.
 const POD_CHECK_BUDGET: Duration = Duration::from_secs(2);
 /// How often the pods of a silent server are read. They are read once more before its Node is deleted.
 const POD_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -20,14 +21,14 @@ const POD_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) async fn take_census(
     api: &KubeReader<'_>,
     nodes: &[NodeInfo],
-    forgets_agents: bool,
+    deletes_dead_agents: bool,
     pod_networks: &str,
     taken: Instant,
 ) -> Census {
     let deadline = clock::now() + POD_CHECK_BUDGET;
     let mut silent = Vec::new();
     for node in nodes.iter().filter(|node| node_seen(node).is_left_behind() && !node.deleting) {
-        let reads_pods = forgets_agents && clock::now() < deadline;
+        let reads_pods = deletes_dead_agents && clock::now() < deadline;
         silent.push(if reads_pods { inspect_node(api, node).await } else { node_seen(node) });
     }
 
@@ -35,7 +36,7 @@ pub(super) async fn take_census(
         taken,
         names: nodes.iter().map(|node| node.name.clone()).collect(),
         silent,
-        pod_ranges: nodes.iter().find_map(|node| count_ranges(pod_networks, &node.pods)),
+        pod_ranges: nodes.iter().find_map(|node| count_node_capacity(pod_networks, &node.pods)),
     }
 }
 
@@ -55,7 +56,7 @@ pub(super) struct SilentServers(BTreeMap<String, (Instant, bool)>);
 impl SilentServers {
     pub(super) async fn inspect(&mut self, api: &KubeReader<'_>, node: &NodeInfo) -> NodeSeen {
         let now = clock::now();
-        self.0.retain(|_, (read, _)| now < *read + POD_CHECK_INTERVAL);
+        self.0.retain(|_, (read_at, _)| now < *read_at + POD_CHECK_INTERVAL);
 
         let mut seen = node_seen(node);
         if node.is_server() && seen.is_left_behind() && !seen.held.freed {
@@ -70,7 +71,7 @@ impl SilentServers {
 }
 
 /// How many Nodes fit into the pod `networks`, if each gets pod CIDRs as large as `ranges`.
-fn count_ranges(networks: &str, ranges: &[String]) -> Option<u64> {
+fn count_node_capacity(networks: &str, ranges: &[String]) -> Option<u64> {
     let count = |range: &String| {
         let range = Cidr::containing(range)?;
         let network =
@@ -131,8 +132,8 @@ mod tests {
     #[test]
     fn the_smaller_of_two_pod_networks_limits_the_nodes() {
         let ranges = ["10.42.3.0/24".to_owned(), "fd42:0:0:3::/64".to_owned()];
-        assert_eq!(count_ranges("10.42.0.0/16,fd42::/48", &ranges), Some(256));
-        assert_eq!(count_ranges("10.42.0.0/16,fd42::/60", &ranges), Some(16));
-        assert_eq!(count_ranges("10.42.0.0/16", &[]), None);
+        assert_eq!(count_node_capacity("10.42.0.0/16,fd42::/48", &ranges), Some(256));
+        assert_eq!(count_node_capacity("10.42.0.0/16,fd42::/60", &ranges), Some(16));
+        assert_eq!(count_node_capacity("10.42.0.0/16", &[]), None);
     }
 }

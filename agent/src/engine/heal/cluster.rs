@@ -1,5 +1,5 @@
-//! Changes Nodes and etcd members for healing. Also reads the fresh facts for a guard: the check that is repeated
-//! just before a step that cannot be undone.
+//! Changes Nodes and etcd members for healing. Also reads the fresh facts for a guard. The healer is the server
+//! that holds the Lease for healing, and its survey is its periodic reading of the Nodes and members.
 
 use std::collections::BTreeSet;
 
@@ -56,32 +56,32 @@ impl RealWorld {
             return Known::unknown("the members of etcd", "this server's own etcd has no quorum now");
         }
         let members: Vec<MemberSeen> = try_yes!(live.members.as_ref()).iter().map(member).collect();
-        let own = (facts.voter() == Known::Yes(true)).then(|| self.node.name.clone());
+        let own_vote = (facts.voter() == Known::Yes(true)).then(|| self.node.name.clone());
         let view = self.peers.view.borrow().clone();
-        let named: BTreeSet<&str> =
+        let gossiped_voters: BTreeSet<&str> =
             view.live().filter(|claim| claim.votes()).map(|claim| claim.name.as_str()).collect();
-        let ask = members
+        let voter_addresses = members
             .iter()
-            .filter(|member| named.contains(member.node.as_str()))
+            .filter(|member| gossiped_voters.contains(member.node.as_str()))
             .filter_map(|member| member.address)
             .collect();
-        let reach = self.surveyor().reach_all(&ask).await;
+        let reach = self.surveyor().reach_all(&voter_addresses).await;
         let is_own_api_ready = live.api_ready == Known::Yes(true);
         let votes = |member: &&MemberSeen| {
             let reach = member.address.and_then(|at| reach.get(&at));
             reach.is_some_and(|reach| reach.proves_vote(is_own_api_ready))
         };
-        let alive = members.iter().filter(votes).map(|member| member.node.clone()).chain(own).collect();
+        let alive = members.iter().filter(votes).map(|member| member.node.clone()).chain(own_vote).collect();
         Known::Yes(Quorum { members, alive })
     }
 
     async fn node_now(&self, name: &str) -> Known<NodeSeen> {
         let surveyor = self.surveyor();
         // Without a certificate no request was sent, so the Node may exist.
-        let api = try_yes!(surveyor.kube().or_else(|| Known::unknown("the Node", NO_ADMIN)));
+        let api = try_yes!(surveyor.kube().or_else(|| Known::unknown("the Node", NO_ADMIN_CERT)));
         let node = try_yes!(api.node(name).await);
         Known::Yes(NodeSeen {
-            // Its own etcd member makes it a server, too, where k3s has not labelled it yet.
+            // A Node with an etcd member is a server, even before k3s has labelled it.
             server: node.etcd_name.is_some() || node.is_server(),
             ..inspect_node(&api, &node).await
         })
@@ -97,18 +97,15 @@ impl RealWorld {
 
     pub(crate) async fn heal(&mut self, remedy: Remedy, why: &Why) -> Outcome {
         let outcome = carry_out(self, &remedy).await;
-        // A recorded remedy makes the healer wait for a new survey. Cleaning up after dead machines is not
-        // recorded, because hundreds of deletions must not hold up a change of the members.
-        if matches!(outcome, Outcome::Done)
-            && !matches!(remedy, Remedy::MarkSilent { .. } | Remedy::Free { .. } | Remedy::Forget { .. })
-        {
-            self.survey.record_remedy();
-        }
+        // A recorded remedy makes the healer wait for a new survey. Cleaning up after a dead machine only amends the
+        // last survey, because hundreds of deletions must not hold up a change of the members.
         if let Remedy::MarkSilent { name, .. } | Remedy::Free { name, .. } | Remedy::Forget { name, .. } =
             &remedy
         {
             let is_deleted = matches!((&remedy, &outcome), (Remedy::Forget { .. }, Outcome::Done));
             self.survey.amend_census(name, is_deleted);
+        } else if matches!(outcome, Outcome::Done) {
+            self.survey.record_remedy();
         }
         tracing::warn!(rule = %why.rule, ?outcome, "{}", why.detail);
         outcome
@@ -120,7 +117,7 @@ impl RealWorld {
         if !lock(&self.ledger).record().is_member_server() {
             return Ok(Outcome::Refused("this node is not a server".to_owned()));
         }
-        let fields = |node: &Node| {
+        let build_patch = |node: &Node| {
             let mut patch = json!({ "metadata": { "annotations": { IDENTITY: self.node.id.as_str() } } });
             if self.database.is_used() {
                 patch["metadata"]["labels"] = json!({ CONTROL_PLANE: "true" });
@@ -131,16 +128,17 @@ impl RealWorld {
             patch
         };
         let surveyor = self.surveyor();
-        let api = surveyor.kube().required(NO_ADMIN)?;
+        let api = surveyor.kube().required(NO_ADMIN_CERT)?;
         let edit = async {
             let node = api.node(&self.node.name).await.required("this server has no Node yet")?;
+            // At the first marking, remove an agent's taints that a promotion by an older Muster left behind.
             if !node.annotations.contains_key(IDENTITY)
                 && let Some(update) =
                     NodeUpdate::for_promoted(&node, &self.settings.pools, &self.settings.k3s)
             {
                 api.update_node(&update).await?;
             }
-            api.edit_node(&node.name, &node.uid, fields).await?;
+            api.edit_node(&node.name, &node.uid, build_patch).await?;
             anyhow::Ok(Outcome::Done)
         };
         let outcome = edit.await;
@@ -152,7 +150,7 @@ impl RealWorld {
         self.k3s.forget();
         let client = self.kube_client();
         let patch = json!({ "metadata": { "annotations": { INSTANCE: instance } } });
-        client.kube().required(UNCERTIFIED)?.merge_node(&self.node.name, patch, None).await?;
+        client.kube().required(NO_CLIENT_CERT)?.merge_node(&self.node.name, patch, None).await?;
         Ok(Outcome::Done)
     }
 
@@ -164,7 +162,7 @@ impl RealWorld {
         is_agent: bool,
     ) -> anyhow::Result<Outcome> {
         let surveyor = self.surveyor();
-        let api = surveyor.kube().required(NO_ADMIN)?;
+        let api = surveyor.kube().required(NO_ADMIN_CERT)?;
         let outcome = NameRequest { name, by, seen_dead, is_agent }.grant(&api).await?;
         if outcome == Outcome::Done {
             self.k3s.forget();
@@ -176,15 +174,15 @@ impl RealWorld {
 impl ClusterOps for RealWorld {
     async fn node(&mut self, name: &str) -> Known<NodeSeen> {
         let client = self.kube_client();
-        let api = try_yes!(client.kube().or_else(|| Known::unknown(format!("node {name}"), UNCERTIFIED)));
+        let api = try_yes!(client.kube().or_else(|| Known::unknown(format!("node {name}"), NO_CLIENT_CERT)));
         let node = try_yes!(api.node(name).await);
         Known::Yes(inspect_node(&api, &node).await)
     }
 
     async fn members(&mut self) -> Known<Vec<EtcdMember>> {
-        let one = |listed: &ListedMember| EtcdMember { id: listed.id, seen: member(listed) };
+        let to_etcd_member = |listed: &ListedMember| EtcdMember { id: listed.id, seen: member(listed) };
         let members = self.k3s.probe_now().await.live.and_then(|live| live.members);
-        members.map(|members| members.iter().map(one).collect())
+        members.map(|members| members.iter().map(to_etcd_member).collect())
     }
 
     async fn remove(&mut self, member: &EtcdMember, node: Option<&NodeSeen>) -> Outcome {
@@ -204,19 +202,19 @@ impl ClusterOps for RealWorld {
             let patch = json!({ "metadata": { "labels": { CONTROL_PLANE: null } } });
             let client = self.surveyor();
             let unlabel = async {
-                client.kube().required(NO_ADMIN)?.merge_node(&node.name, patch, Some(&node.uid)).await?;
+                client.kube().required(NO_ADMIN_CERT)?.merge_node(&node.name, patch, Some(&node.uid)).await?;
                 Ok(true)
             };
             let removed = unlabel.await;
             self.k3s.forget();
-            return done(removed);
+            return to_outcome(removed);
         }
 
         let etcd =
             EtcdApi::local(&self.http, &self.k3s.paths).required("this server has no certificates for etcd");
         let removed = async { etcd?.remove_member(member.id).await }.await;
         self.k3s.forget();
-        done(removed)
+        to_outcome(removed)
     }
 
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome {
@@ -229,12 +227,12 @@ impl ClusterOps for RealWorld {
             leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
             self.drivers.prepare_for_k3s_stop().await;
         }
-        let result = match self.kube_client().kube().required(UNCERTIFIED) {
+        let result = match self.kube_client().kube().required(NO_CLIENT_CERT) {
             Ok(api) => api.delete_node(&node.name, &node.uid).await.map_err(Into::into),
             Err(missing) => Err(missing.into()),
         };
         self.k3s.forget();
-        done(result)
+        to_outcome(result)
     }
 
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
@@ -246,7 +244,7 @@ impl ClusterOps for RealWorld {
             | NodeChange::Gone(_) => {}
         }
         let kube_client = self.kube_client();
-        let api = match kube_client.kube().required(UNCERTIFIED) {
+        let api = match kube_client.kube().required(NO_CLIENT_CERT) {
             Ok(api) => api,
             Err(missing) => return Outcome::failed(missing),
         };
@@ -276,8 +274,8 @@ impl ClusterOps for RealWorld {
     }
 }
 
-const NO_ADMIN: &str = "this server has no admin certificate yet";
-const UNCERTIFIED: &str = "this machine has no certificate for Kubernetes yet";
+const NO_ADMIN_CERT: &str = "this server has no admin certificate yet";
+const NO_CLIENT_CERT: &str = "this machine has no certificate for Kubernetes yet";
 
 /// The labels that give a Node an order, such as to reboot or to become a server.
 fn order_labels(node: &NodeSeen, order: Order) -> Value {
@@ -288,7 +286,7 @@ fn order_labels(node: &NodeSeen, order: Order) -> Value {
     json!({ ORDER: order.word(), CORDONED: "operator" })
 }
 
-fn done(result: anyhow::Result<bool>) -> Outcome {
+fn to_outcome(result: anyhow::Result<bool>) -> Outcome {
     match result {
         Ok(true) => Outcome::Done,
         Ok(false) => Outcome::AlreadySo,

@@ -57,6 +57,7 @@ impl Sensor for Lookups {
 
         match pause {
             Some(pause) => pause,
+            // Nothing is left to ask until the wanted instances change.
             None => self.wanted.changed().await.map_or(Duration::MAX, |()| Duration::ZERO),
         }
     }

@@ -11,17 +11,17 @@ use tokio::sync::watch;
 
 use crate::engine::k3s::{K3s, member};
 
-/// Moves the leadership if the server named `own` has it. A failure costs one election, so it is only logged.
+/// Moves the leadership if this server has it. A failure costs one election, so it is only logged.
 pub(in crate::engine) async fn pass_on(
     http: &Http,
     k3s: &K3s,
-    own: &str,
+    own_name: &str,
     peers: &watch::Receiver<Arc<PeerView>>,
 ) {
     let Known::Yes(etcd) = EtcdApi::local(http, &k3s.paths) else { return };
 
     if k3s.settings.datastore.is_none()
-        && let Err(error) = transfer(&etcd, own, peers).await
+        && let Err(error) = transfer(&etcd, own_name, peers).await
     {
         tracing::warn!(%error, "etcd's leadership was not moved before this server stops");
     }
@@ -29,12 +29,13 @@ pub(in crate::engine) async fn pass_on(
 
 async fn transfer(
     etcd: &EtcdApi<'_>,
-    own: &str,
+    own_name: &str,
     peers: &watch::Receiver<Arc<PeerView>>,
 ) -> anyhow::Result<()> {
     let members = etcd.members().await?;
-    let find_id = |name: &str| members.iter().find(|one| member(one).node == name).map(|one| one.id);
-    if etcd.state().await?.leader != find_id(own) {
+    let find_id =
+        |name: &str| members.iter().find(|listed| member(listed).node == name).map(|listed| listed.id);
+    if etcd.state().await?.leader != find_id(own_name) {
         return Ok(());
     }
 

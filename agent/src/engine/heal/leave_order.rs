@@ -23,8 +23,8 @@ pub(crate) const LAST_ORDER: StateFile<String> = StateFile {
 };
 
 /// Turns a new order on this machine's Node into a request to leave.
-pub(crate) fn accept(node: &NodeInfo, own: &NodeId, state_dir: &Path) -> anyhow::Result<()> {
-    node.annotations.get(LEAVE).map_or(Ok(()), |order| accept_order(order, own.as_str(), state_dir))
+pub(crate) fn accept(node: &NodeInfo, own_id: &NodeId, state_dir: &Path) -> anyhow::Result<()> {
+    node.annotations.get(LEAVE).map_or(Ok(()), |order| accept_order(order, own_id.as_str(), state_dir))
 }
 
 /// Makes a removed machine leave although it has received no order, for example because it was off.
@@ -35,9 +35,10 @@ pub(crate) fn obey_removal(state_dir: &Path) -> anyhow::Result<()> {
     requests::submit(state_dir, &LeaveRequest::new("muster remove"))
 }
 
-fn accept_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> {
+/// An order reads "NODE-ID SENDER UNIX-TIME". The time may have the suffix `IGNORE_BUDGETS`.
+fn accept_order(order: &str, own_id: &str, state_dir: &Path) -> anyhow::Result<()> {
     let [identity, by, time] = order.split(' ').collect::<Vec<_>>()[..] else { return Ok(()) };
-    if identity != own || LAST_ORDER.read(state_dir).into_result()?.as_deref() == Some(order) {
+    if identity != own_id || LAST_ORDER.read(state_dir).into_result()?.as_deref() == Some(order) {
         return Ok(());
     }
     let reason = format!("muster remove on {}", muster_core::types::brief(by));

@@ -53,7 +53,8 @@ impl RealWorld {
         let facts = self.k3s.facts();
         HealReadings {
             node: self.k3s.node().map(|node| OwnNode {
-                // An older Muster wrote only the identity. Such a Node counts as unmarked, so it is marked again.
+                // Muster writes both annotations together, but an older Muster wrote only the identity. Reporting
+                // no identity for such a Node makes this server write both.
                 identity: node
                     .annotations
                     .get(SCALE_DOWN_DISABLED)
@@ -88,11 +89,12 @@ impl RealWorld {
         if let Some(etcd) = &mut vitals.etcd {
             etcd.write_limit_seconds = Some(self.settings.host.limits.max_fsync_ms as f64 / 1_000.0);
         }
-        let file = |path: &str| {
+        let relative_path = |path: &str| {
             let inner = Path::new(path).strip_prefix(&self.k3s.paths.data_dir);
             inner.map_or_else(|_| path.to_owned(), |inner| inner.display().to_string())
         };
-        vitals.certificates = self.k3s.certificates().iter().map(|one| (file(&one.path), one.ends)).collect();
+        vitals.certificates =
+            self.k3s.certificates().iter().map(|cert| (relative_path(&cert.path), cert.ends)).collect();
         vitals.out_of_memory = self.health.k3s_deaths.status(now, &self.health.shortage.get(now));
         vitals.datastore = self.database.status(now);
         vitals

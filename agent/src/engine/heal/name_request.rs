@@ -8,7 +8,6 @@ use super::census::node_seen;
 
 pub(super) struct NameRequest<'a> {
     pub(super) name: &'a str,
-    /// The identity of the machine that asks.
     pub(super) by: &'a NodeId,
     /// Whether gossip has seen the name's last owner die.
     pub(super) seen_dead: bool,
@@ -16,15 +15,17 @@ pub(super) struct NameRequest<'a> {
 }
 
 impl NameRequest<'_> {
-    /// Does the next deletion. A former server that returns as an agent keeps its own Node.
+    /// Deletes the old Node or, once that is gone, its password. A former server that returns as an agent keeps its
+    /// own Node, and loses only the password.
     pub(super) async fn grant(&self, api: &KubeApi<'_>) -> anyhow::Result<Outcome> {
         let Self { name, by, seen_dead, is_agent } = *self;
         if let Some(node) = api.node(name).await.into_result()? {
             let keeps_node = is_agent && former_server::belongs_to(&node, by);
-            if !keeps_node && !seen_dead && !node_seen(&node).is_left_behind() {
-                return Ok(Outcome::Refused(format!("the kubelet of node {name} answers")));
-            }
             if !keeps_node {
+                let is_owner_gone = seen_dead || node_seen(&node).is_left_behind();
+                if !is_owner_gone {
+                    return Ok(Outcome::Refused(format!("the kubelet of node {name} answers")));
+                }
                 return Ok(self.report("node", api.delete_node(name, &node.uid).await?));
             }
             api.merge_node(name, former_server::for_an_agent(by), Some(&node.uid)).await?;

@@ -1,6 +1,7 @@
 //! A working server's survey of the cluster: it reads the servers' Nodes, probes every etcd member, and competes
 //! for the healer's Lease, whose holder repairs the cluster. The survey runs in the background, because probing a
-//! dead machine takes seconds. Drains run here, too. A census is a summary of all Nodes.
+//! dead machine takes seconds. The healer also takes the census, a summary of all Nodes. The Lease of the turn is
+//! renewed here, and drains run here, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -35,17 +36,15 @@ const ALERT_INTERVAL: Duration = Duration::from_secs(1);
 const CENSUS_INTERVAL: Duration = Duration::from_secs(60);
 /// How often all Nodes are listed only to be counted.
 const IDLE_CENSUS_INTERVAL: Duration = Duration::from_secs(600);
-/// How many Nodes of terminated machines are read in one round.
-const MAX_ENDED_PER_ROUND: usize = 16;
+const MAX_TERMINATED_PER_ROUND: usize = 16;
 const DRAIN_RETRY_DELAY: Duration = Duration::from_secs(3);
-/// The timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The survey, and the drains that follow from it.
 pub(crate) struct Survey {
-    probe: Probe<Round>,
+    probe: Probe<SurveyTask>,
     questions: watch::Sender<Questions>,
-    drain: Job<Drained>,
+    drain: Job<DrainEnd>,
     drains: Drains,
     /// This machine's request to leave.
     leave: Option<LeaveRequest>,
@@ -53,13 +52,12 @@ pub(crate) struct Survey {
     can_wait: bool,
     /// The PersistentVolumeClaims whose pods are not evicted during that wait, because they could start nowhere
     /// else.
-    kept: Vec<String>,
+    unmovable_claims: Vec<String>,
     /// When this server last changed a Node or a member.
-    remedied: Option<Instant>,
+    remedied_at: Option<Instant>,
 }
 
-/// How a drain ended.
-enum Drained {
+enum DrainEnd {
     /// The machine may leave or reboot.
     Yes,
     /// The API did not answer.
@@ -79,12 +77,9 @@ struct Findings {
     found: SurveyReading,
 }
 
-/// The loop's input to the survey.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Questions {
-    /// The addresses of the etcd members to probe.
     pub(crate) ask: BTreeSet<IpAddr>,
-    /// The Nodes to fetch by name.
     pub(crate) names: BTreeSet<String>,
     /// Names of machines that their cloud has terminated.
     pub(crate) ended: BTreeSet<String>,
@@ -94,7 +89,6 @@ pub(crate) struct Questions {
     /// Whether a cloud can confirm that a machine is terminated.
     pub(crate) has_cloud: bool,
     pub(crate) pod_networks: String,
-    /// Whether this server wants the Lease that lets one machine at a time restart k3s (the turn).
     pub(crate) turn_wanted: bool,
 }
 
@@ -107,14 +101,14 @@ impl Survey {
             drains: Drains::default(),
             leave: None,
             can_wait: false,
-            kept: Vec::new(),
-            remedied: None,
+            unmovable_claims: Vec::new(),
+            remedied_at: None,
         }
     }
 
     pub(crate) fn run_if(&mut self, wanted: bool, surveyor: Surveyor, questions: Questions) {
         self.questions.send_replace(questions);
-        self.probe.run_if(wanted, || Round {
+        self.probe.run_if(wanted, || SurveyTask {
             surveyor,
             questions: self.questions.subscribe(),
             lease: LeaseTracker::default(),
@@ -127,7 +121,10 @@ impl Survey {
     pub(crate) fn read(&self, now: Instant) -> SurveyReading {
         let Findings { began, found, .. } = self.probe.get(now);
         let has_result = began != Instant::ZERO;
-        SurveyReading { predates_remedy: has_result && self.remedied.is_some_and(|at| began <= at), ..found }
+        SurveyReading {
+            predates_remedy: has_result && self.remedied_at.is_some_and(|at| began <= at),
+            ..found
+        }
     }
 
     pub(crate) fn read_drains(&mut self, now: Instant) -> Drains {
@@ -136,20 +133,20 @@ impl Survey {
         let drains = &mut self.drains;
         // Remaining pods do not delay a leave that cannot wait, or that overrides disruption budgets.
         let ended = self.drain.poll().map(|ended| match ended {
-            Drained::Refused(_) if !respects_budgets => Drained::Yes,
-            Drained::Unfinished(_) if !self.can_wait => Drained::Yes,
+            DrainEnd::Refused(_) if !respects_budgets => DrainEnd::Yes,
+            DrainEnd::Unfinished(_) if !self.can_wait => DrainEnd::Yes,
             other => other,
         });
         match ended.zip(drains.draining.clone()) {
-            Some((Drained::Yes, name)) => {
+            Some((DrainEnd::Yes, name)) => {
                 drains.held.remove(&name);
                 drains.drained = Some(name);
             }
-            Some((Drained::Held(cause) | Drained::Refused(cause) | Drained::Unfinished(cause), name)) => {
+            Some((DrainEnd::Held(cause) | DrainEnd::Refused(cause) | DrainEnd::Unfinished(cause), name)) => {
                 let earlier = drains.held.get(&name).map_or(0, |held| held.earlier.saturating_add(1));
                 drains.held.insert(name, HeldDrain { cause, at: now, earlier });
             }
-            Some((Drained::Failed, _)) | None => {}
+            Some((DrainEnd::Failed, _)) | None => {}
         }
         drains.draining.take_if(|_| !self.drain.runs());
         drains.clone()
@@ -159,7 +156,7 @@ impl Survey {
     /// one.
     pub(crate) fn follow_leave(&mut self, seen: &Observed, local_claims: &[String]) {
         self.can_wait = pods::can_wait(seen);
-        self.kept = if self.can_wait { local_claims.to_vec() } else { Vec::new() };
+        self.unmovable_claims = if self.can_wait { local_claims.to_vec() } else { Vec::new() };
 
         let leave = seen.heal.requests.leave.as_ref();
         if self.leave.as_ref() != leave {
@@ -168,13 +165,12 @@ impl Survey {
         }
     }
 
-    /// The healer's Lease as it is now.
     pub(crate) fn lease(&self) -> Known<Holder> {
         self.probe.output.peek(|last| last.found.lease.clone())
     }
 
     pub(crate) fn record_remedy(&mut self) {
-        self.remedied = Some(clock::now());
+        self.remedied_at = Some(clock::now());
     }
 
     /// Updates the last findings after a repair of this Node, so that stale findings do not repeat the repair.
@@ -201,10 +197,12 @@ impl Survey {
         purpose: DrainFor,
         timeout: Duration,
     ) -> bool {
-        let (wake, one) = (Arc::clone(&surveyor.wake), node.clone());
-        let kept = if purpose == DrainFor::Leave { self.kept.clone() } else { Vec::new() };
-        let begun =
-            self.drain.begin(&wake, async move { surveyor.drain(&one, purpose, &kept, timeout).await });
+        let (wake, target) = (Arc::clone(&surveyor.wake), node.clone());
+        let unmovable_claims =
+            if purpose == DrainFor::Leave { self.unmovable_claims.clone() } else { Vec::new() };
+        let begun = self
+            .drain
+            .begin(&wake, async move { surveyor.drain(&target, purpose, &unmovable_claims, timeout).await });
         if begun {
             (self.drains.draining, self.drains.drained) = (Some(node.name.clone()), None);
         }
@@ -227,8 +225,7 @@ impl Survey {
     }
 }
 
-/// The state of the survey's task.
-struct Round {
+struct SurveyTask {
     surveyor: Surveyor,
     questions: watch::Receiver<Questions>,
     lease: LeaseTracker,
@@ -237,7 +234,7 @@ struct Round {
     silent_servers: SilentServers,
 }
 
-impl Sensor for Round {
+impl Sensor for SurveyTask {
     type Reading = Findings;
     const MAX_AGE: Duration = Duration::from_secs(12);
 
@@ -247,14 +244,14 @@ impl Sensor for Round {
         let mut names = questions.names.clone();
         // Fetch only terminated machines that still have a Node, because the others stay in `ended` for a day.
         if let Some(census) = output.peek(|last| last.found.census.clone()) {
-            names.extend(questions.ended.intersection(&census.names).take(MAX_ENDED_PER_ROUND).cloned());
+            names.extend(questions.ended.intersection(&census.names).take(MAX_TERMINATED_PER_ROUND).cloned());
         }
         let watches_kubelets = questions.has_cloud && output.peek(|last| is_held(&last.found.lease));
         let mut overdue = BTreeSet::new();
         let read_nodes = async {
             if watches_kubelets && let Known::Yes(api) = surveyor.reader() {
                 self.kubelets.refresh(&api).await;
-                overdue = self.kubelets.list_overdue(MAX_ENDED_PER_ROUND);
+                overdue = self.kubelets.list_overdue(MAX_TERMINATED_PER_ROUND);
             } else {
                 self.kubelets = KubeletLeases::default();
             }
@@ -279,7 +276,8 @@ impl Sensor for Round {
         }
         output.update(|last| {
             // A Lease's deadline moves with every renewal, which must not wake the loop.
-            let holder = |lease: &Known<Holder>| lease.yes().map(|one| (one.id.clone(), one.until.is_some()));
+            let holder =
+                |lease: &Known<Holder>| lease.yes().map(|holder| (holder.id.clone(), holder.until.is_some()));
             let found = &mut last.found;
             let changed = holder(&found.lease) != holder(&lease)
                 || holder(&found.turn) != holder(&turn)
@@ -300,12 +298,12 @@ impl Sensor for Round {
     }
 }
 
-/// Whether this server holds the Lease.
+/// Whether this server holds the Lease. `until` is set only for this server's own Lease.
 fn is_held(lease: &Known<Holder>) -> bool {
     lease.yes().is_some_and(|holder| holder.until.is_some())
 }
 
-/// The survey's own copy of everything it needs.
+/// Sends the survey's requests. It owns its inputs, so that it can move into a background task.
 #[derive(Clone)]
 pub(crate) struct Surveyor {
     pub(crate) http: Arc<Http>,
@@ -316,7 +314,6 @@ pub(crate) struct Surveyor {
     pub(crate) loopback: IpAddr,
     /// Selects the certificate for Kubernetes. Only a leaving agent uses its kubelet's.
     pub(crate) role: K3sRole,
-    /// The wanted number of servers.
     pub(crate) target: usize,
     pub(crate) wake: Arc<Notify>,
 }
@@ -337,8 +334,14 @@ impl Surveyor {
         KubeApi::local(&self.http, self.role, &self.paths, at)
     }
 
-    /// Evicts a machine's pods, except for those that use the PersistentVolumeClaims in `kept`.
-    async fn drain(&self, node: &NodeSeen, purpose: DrainFor, kept: &[String], timeout: Duration) -> Drained {
+    /// Evicts a machine's pods, except for those that use the PersistentVolumeClaims in `unmovable_claims`.
+    async fn drain(
+        &self,
+        node: &NodeSeen,
+        purpose: DrainFor,
+        unmovable_claims: &[String],
+        timeout: Duration,
+    ) -> DrainEnd {
         let leaves = purpose == DrainFor::Leave;
         let may_postpone = purpose == DrainFor::Reboot { forced: false };
         let drained = async {
@@ -346,7 +349,7 @@ impl Surveyor {
             anyhow::Ok(if may_postpone {
                 api.drain_unless_lost(&node.name, &node.uid, timeout).await?
             } else {
-                api.drain(&node.name, &node.uid, leaves, kept, timeout).await?
+                api.drain(&node.name, &node.uid, leaves, unmovable_claims, timeout).await?
             })
         };
         let drained = drained.await.map_err(|error| format!("{error:#}"));
@@ -356,35 +359,38 @@ impl Surveyor {
         }
 
         match drained {
-            Ok(left) => {
-                if let Some(cause) = holds_reboot(&left).filter(|_| may_postpone) {
+            Ok(remaining) => {
+                if may_postpone && let Some(cause) = holds_reboot(&remaining) {
                     tracing::warn!(node = %node.name, "the reboot is put off: {cause}");
-                    return Drained::Held(cause);
+                    return DrainEnd::Held(cause);
                 }
                 let names = |controlled: bool| {
-                    let pods = left.iter().filter(|pod| pod.controlled == controlled);
+                    let pods = remaining.iter().filter(|pod| pod.controlled == controlled);
                     pods.map(|pod| format!("{}/{}", pod.namespace, pod.name)).collect::<Vec<_>>()
                 };
-                let (late, bare) = (names(true), names(false));
-                if !late.is_empty() {
-                    tracing::warn!(node = %node.name, pods = ?late, "pods were not moved in time");
+                let (controlled_pods, bare_pods) = (names(true), names(false));
+                if !controlled_pods.is_empty() {
+                    tracing::warn!(node = %node.name, pods = ?controlled_pods, "pods were not moved in time");
                 }
-                if !bare.is_empty() {
-                    tracing::warn!(node = %node.name, pods = ?bare, "no controller starts these pods again");
+                if !bare_pods.is_empty() {
+                    tracing::warn!(node = %node.name, pods = ?bare_pods, "no controller starts these pods again");
                 }
                 if !leaves {
-                    return Drained::Yes;
+                    return DrainEnd::Yes;
                 }
-                let stopping = || stopping_pods(&left, clock::wall_seconds()).map(Drained::Unfinished);
-                refused_evictions(&left).map(Drained::Refused).or_else(stopping).unwrap_or(Drained::Yes)
+                let stopping = || stopping_pods(&remaining, clock::wall_seconds()).map(DrainEnd::Unfinished);
+                refused_evictions(&remaining)
+                    .map(DrainEnd::Refused)
+                    .or_else(stopping)
+                    .unwrap_or(DrainEnd::Yes)
             }
             Err(error) if self.role == K3sRole::Agent => {
                 tracing::warn!(node = %node.name, %error, "the pods of this agent were not moved");
-                Drained::Unfinished(format!("its pods could not be moved: {}", brief(&error)))
+                DrainEnd::Unfinished(format!("its pods could not be moved: {}", brief(&error)))
             }
             Err(error) => {
                 tracing::warn!(node = %node.name, %error, "the machine was not drained; tried again");
-                Drained::Failed
+                DrainEnd::Failed
             }
         }
     }
@@ -413,52 +419,55 @@ impl Surveyor {
             node.server && node.is_left_behind() && !node.addresses.iter().any(|at| reach.contains_key(at))
         };
         let nodes = || nodes.iter().filter(|node| !is_replaced(node));
-        let well = |node: &NodeSeen| {
-            let is_left = !node.server && node.held.freed;
-            is_left || node.is_ready() && node.order.is_none() && !node.cordoned && !node.deleting
+        let is_settled = |node: &NodeSeen| {
+            let is_freed_agent = !node.server && node.held.freed;
+            let is_changing = node.order.is_some() || node.cordoned || node.deleting;
+            is_freed_agent || (node.is_ready() && !is_changing)
         };
         lease.yes().is_some()
             && nodes().filter(|node| node.server).count() == self.target
-            && nodes().all(well)
+            && nodes().all(is_settled)
             && reach.values().all(|reach| *reach == Reach::Serves)
     }
 
     /// Reads a Lease. Renews it if this server holds it, or takes it if it is free.
-    pub(crate) async fn lease(&self, name: &str, memory: &mut LeaseTracker) -> Known<Holder> {
+    pub(crate) async fn lease(&self, name: &str, tracker: &mut LeaseTracker) -> Known<Holder> {
         let api = try_yes!(self.kube());
         let seen = match api.lease(name).await {
             Known::Yes(seen) => Some(seen),
             Known::Absent => None,
             Known::Unknown(unread) => {
-                memory.lost();
+                tracker.lost();
                 return Known::Unknown(unread);
             }
         };
-        // `Some` if the Lease is to be written, with the version to overwrite, or with `None` to create it.
-        let over = match memory.next_action(clock::now(), &self.id, seen) {
-            LeaseAction::Wait => None,
-            LeaseAction::Renew(seen) | LeaseAction::Take(seen) => Some(Some(seen)),
-            LeaseAction::Create => Some(None),
-        };
-        if let Some(over) = over {
+        let action = tracker.next_action(clock::now(), &self.id, seen);
+        if !matches!(action, LeaseAction::Wait) {
+            let previous = match action {
+                LeaseAction::Renew(seen) | LeaseAction::Take(seen) => Some(seen),
+                LeaseAction::Create | LeaseAction::Wait => None,
+            };
             // Count from before the write, so that this machine never overestimates its Lease.
             let sent = clock::now();
-            match api.write_lease(name, over.as_ref(), &self.id, &clock::wall_text(), lease::DURATION).await {
+            match api
+                .write_lease(name, previous.as_ref(), &self.id, &clock::wall_text(), lease::DURATION)
+                .await
+            {
                 Ok(()) => {
-                    if over.as_ref().is_none_or(|seen| !seen.is_held_by(&self.id)) {
+                    if previous.as_ref().is_none_or(|seen| !seen.is_held_by(&self.id)) {
                         tracing::info!(lease = name, "this server holds the Lease now");
                     }
-                    memory.written(sent);
-                    return Known::Yes(Holder { id: self.id.clone(), until: memory.until() });
+                    tracker.written(sent);
+                    return Known::Yes(Holder { id: self.id.clone(), until: tracker.until() });
                 }
                 Err(error) => {
-                    memory.lost();
+                    tracker.lost();
                     tracing::debug!(error = %chain(&error), "the Lease was not written");
                 }
             }
         }
-        match memory.holder() {
-            Some(holder) => Known::Yes(Holder { id: holder.to_owned(), until: memory.until() }),
+        match tracker.holder() {
+            Some(holder) => Known::Yes(Holder { id: holder.to_owned(), until: tracker.until() }),
             None => Known::Absent,
         }
     }
@@ -518,8 +527,8 @@ impl Surveyor {
     pub(crate) async fn reach_all(&self, ask: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, Reach> {
         let mut questions = tokio::task::JoinSet::new();
         for address in ask.iter().copied().filter(|address| *address != self.own) {
-            let one = self.clone();
-            questions.spawn(async move { (address, one.reach(address).await) });
+            let surveyor = self.clone();
+            questions.spawn(async move { (address, surveyor.reach(address).await) });
         }
         questions.join_all().await.into_iter().collect()
     }
@@ -528,17 +537,17 @@ impl Surveyor {
     /// HTTP is a sign of life. The cluster's CA is verified, so that no other program passes for etcd.
     pub(crate) async fn reach(&self, address: IpAddr) -> Reach {
         let supervisor = format!("{}/ping", server_url(address));
-        let first = self.probe(&supervisor, &Trust::Anyone, Credentials::Nothing).await;
-        if first == Reach::Answers {
-            return if self.is_api_ready(address).await { Reach::Serves } else { first };
+        let supervisor_reach = self.probe(&supervisor, &Trust::Anyone, Credentials::Nothing).await;
+        if supervisor_reach == Reach::Answers {
+            return if self.is_api_ready(address).await { Reach::Serves } else { supervisor_reach };
         }
         let etcd = self.paths.data_dir.join("server/tls/etcd");
         let files = ["server-ca.crt", "client.crt", "client.key"].map(|name| etcd.join(name));
-        let Known::Yes(tls) = MutualTls::read(files) else { return first };
+        let Known::Yes(tls) = MutualTls::read(files) else { return supervisor_reach };
         let url = format!("https://{}/health", SocketAddr::new(address, 2379));
         match self.probe(&url, &tls.trust, Credentials::Certificate(&tls.certificate)).await {
             Reach::Answers => Reach::Answers,
-            _ => first,
+            _ => supervisor_reach,
         }
     }
 

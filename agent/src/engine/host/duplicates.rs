@@ -103,14 +103,14 @@ pub(crate) fn same_address(
             return peer.claim.name == name;
         }
 
-        let equal = |one: Option<u64>, other: Option<u64>| one.is_some() && one == other;
+        let is_known_and_equal = |one: Option<u64>, other: Option<u64>| one.is_some() && one == other;
         match (own.uuid, hashes.uuid) {
             (Some(_), Some(_)) => own.uuid == hashes.uuid,
-            _ => equal(own.mac, hashes.mac),
+            _ => is_known_and_equal(own.mac, hashes.mac),
         }
     };
-    let claims = |peer: &&Peer| peer.live && peer.claim.address == address && !is_former_self(peer);
-    view.peers.values().filter(claims).map(|peer| peer.claim.name.clone()).collect()
+    let is_rival = |peer: &&Peer| peer.live && peer.claim.address == address && !is_former_self(peer);
+    view.peers.values().filter(is_rival).map(|peer| peer.claim.name.clone()).collect()
 }
 
 #[cfg(test)]

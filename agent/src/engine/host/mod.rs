@@ -8,6 +8,7 @@ pub(super) mod peer_ports;
 pub(super) mod pods;
 mod probes;
 
+use std::borrow::Cow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,21 +28,20 @@ use self::probes::{ClockSensor, DiskSensor, HazardSensor, PortSensor};
 use super::tasks::{Job, Probe};
 
 /// How soon a host with a blocking fault is checked again. A fix must show within seconds.
-const HOST_INTERVAL: Duration = Duration::from_secs(2);
+const BLOCKED_HOST_INTERVAL: Duration = Duration::from_secs(2);
 /// How soon a host is checked again if its faults block nothing.
 const HOST_SLOW_INTERVAL: Duration = Duration::from_secs(60);
 /// How soon a host is checked again if Muster manages its firewall, which must admit new nodes.
 const FIREWALL_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(super) struct Host {
-    job: Job<(Pass, Option<Examined>)>,
-    last: Pass,
-    examined: Option<Examined>,
+    job: Job<JobResult>,
+    last_pass: Pass,
+    measurements: Option<Examined>,
     limits: Limits,
     /// The delay of a shutdown that logind must allow.
     shutdown_period: Duration,
-    /// Whether `shutdown_period` has changed since the last pass began.
-    is_outdated: bool,
+    has_new_shutdown_period: bool,
     ports: Probe<PortSensor>,
     hazards: Probe<HazardSensor>,
     clock: Probe<ClockSensor>,
@@ -51,9 +51,16 @@ pub(super) struct Host {
     wake: Arc<Notify>,
 }
 
+struct JobResult {
+    pass: Pass,
+    /// `None` if the machine had been measured before, or if measuring failed.
+    measurements: Option<Examined>,
+}
+
 /// The result of preparing the host once.
 #[derive(Default)]
 struct Pass {
+    /// What decisions read: whether the host is prepared, and which faults block k3s.
     seen: HostSeen,
     /// The faults that block nothing here.
     tolerated: Vec<Why>,
@@ -62,11 +69,10 @@ struct Pass {
     wanted: HostWanted,
     /// The k3s release for which the host was checked, if it was known.
     release: Option<String>,
-    ended: Instant,
+    ended_at: Instant,
 }
 
 impl Pass {
-    /// Whether the host was checked for this release, if one is known.
     fn is_for(&self, release: Option<&str>) -> bool {
         release.is_none() || self.release.as_deref() == release
     }
@@ -76,11 +82,11 @@ impl Host {
     pub(super) fn new(view: watch::Receiver<Arc<PeerView>>, wake: &Arc<Notify>) -> Self {
         Self {
             job: Job::default(),
-            last: Pass::default(),
-            examined: None,
+            last_pass: Pass::default(),
+            measurements: None,
             limits: Limits::default(),
             shutdown_period: GRACE,
-            is_outdated: false,
+            has_new_shutdown_period: false,
             ports: Probe::new(wake),
             hazards: Probe::new(wake),
             clock: Probe::new(wake),
@@ -93,54 +99,58 @@ impl Host {
 
     /// Collects a finished pass and the latest measurements. Logs the warnings when they change.
     pub(super) fn refresh(&mut self, now: Instant) {
-        if let Some((pass, examined)) = self.job.poll() {
-            self.last = pass;
-            self.examined = examined.or(self.examined.take());
+        if let Some(JobResult { pass, measurements }) = self.job.poll() {
+            self.last_pass = pass;
+            self.measurements = measurements.or(self.measurements.take());
         }
-        let verdict =
-            |host: &Self| (host.class(), host.warnings().into_iter().map(|why| why.rule).collect::<Vec<_>>());
-        let Some(mut examined) = self.examined.clone() else { return };
+        let Some(mut measurements) = self.measurements.clone() else { return };
         if let Some(clock) = self.clock.get(now) {
-            examined.clock = clock;
+            measurements.clock = clock;
         }
         if let Some(disk) = self.disk.get(now) {
-            (examined.disk_free_mib, examined.largest) = (disk.disk_free_mib, disk.largest);
-            examined.measured = disk.measured;
+            // Only these fields of the sensor's copy are fresh: free space, the largest directories, and latency.
+            measurements.disk_free_mib = disk.disk_free_mib;
+            measurements.largest = disk.largest;
+            measurements.measured = disk.measured;
         }
-        let before = verdict(self);
-        self.examined = Some(examined);
-        if verdict(self) != before {
+        let before = self.class_and_warning_rules();
+        self.measurements = Some(measurements);
+        if self.class_and_warning_rules() != before {
             warn(&self.warnings());
         }
     }
 
+    fn class_and_warning_rules(&self) -> (u8, Vec<Cow<'static, str>>) {
+        (self.class(), self.warnings().into_iter().map(|why| why.rule).collect())
+    }
+
     pub(super) fn run_probes(&mut self, settings: &Settings) {
-        let (prepared, wanted) = (self.last.seen.prepared, &self.last.wanted);
+        let (prepared, wanted) = (self.last_pass.seen.prepared, &self.last_pass.wanted);
         self.ports.run_if(prepared, || PortSensor::new(settings, wanted, self.view.clone()));
         self.hazards.run_if(prepared, || HazardSensor::new(settings, wanted));
-        let Some(examined) = &self.examined else { return };
+        let Some(measurements) = &self.measurements else { return };
         self.clock.run_if(true, || ClockSensor::new(settings.host.limits));
-        self.disk.run_if(true, || DiskSensor::new(settings, examined));
+        self.disk.run_if(true, || DiskSensor::new(settings, measurements));
         self.paths.run_if(true, || PathSensor::new(self.view.clone()));
     }
 
     /// The result of the last pass. The host counts as prepared only for the release of that pass.
     pub(super) fn seen(&self, release: Option<&str>) -> HostSeen {
-        let mut seen = self.last.seen.clone();
-        seen.prepared &= self.last.is_for(release);
+        let mut seen = self.last_pass.seen.clone();
+        seen.prepared &= self.last_pass.is_for(release);
         seen.closed_ports = self.ports.output.peek(Clone::clone);
         seen
     }
 
     /// What a running k3s needs of this host. `None` until the host is prepared.
     pub(super) fn profile(&self) -> Option<HostWanted> {
-        self.last.seen.prepared.then(|| HostWanted { k3s_runs: true, ..self.last.wanted.clone() })
+        self.last_pass.seen.prepared.then(|| HostWanted { k3s_runs: true, ..self.last_pass.wanted.clone() })
     }
 
     #[cfg(test)]
     pub(super) fn assume_prepared(&mut self, release: Option<&str>) {
-        self.last.seen.prepared = true;
-        self.last.release = release.map(str::to_owned);
+        self.last_pass.seen.prepared = true;
+        self.last_pass.release = release.map(str::to_owned);
     }
 
     /// Why a running k3s must not be restarted into this release yet.
@@ -149,7 +159,7 @@ impl Host {
             return Some(format!("waits until this host has been checked for {release}"));
         }
         let rule = Rule::HostCgroupVersion;
-        self.last
+        self.last_pass
             .has_old_cgroups
             .then(|| format!("waits, because {release} would not start on this host: see {rule}"))
     }
@@ -160,15 +170,17 @@ impl Host {
     }
 
     fn measured_class(&self) -> Option<u8> {
-        self.examined.as_ref().and_then(|seen| muster_host::fitness(seen, &self.limits))
+        self.measurements.as_ref().and_then(|seen| muster_host::fitness(seen, &self.limits))
     }
 
     /// The host's current warnings. A small path MTU is among them but does not lower the class, because it is the
     /// fault of neither machine.
     pub(super) fn warnings(&self) -> Vec<Why> {
-        let own = self.examined.as_ref().map(|seen| muster_host::shortcomings(seen, &self.limits));
-        let mut warnings =
-            Vec::from_iter(self.last.tolerated.iter().cloned().chain(own.into_iter().flatten()));
+        let shortcomings =
+            self.measurements.as_ref().map(|seen| muster_host::shortcomings(seen, &self.limits));
+        let mut warnings = Vec::from_iter(
+            self.last_pass.tolerated.iter().cloned().chain(shortcomings.into_iter().flatten()),
+        );
         self.paths.output.peek(|narrow| warnings.extend(narrow.warnings()));
         for hazard in self.hazards.output.peek(Clone::clone) {
             if warnings.iter().all(|known| known.rule != hazard.rule) {
@@ -180,67 +192,70 @@ impl Host {
 
     pub(super) fn follow_shutdown_period(&mut self, period: Duration) {
         let needed = period.max(GRACE);
-        self.is_outdated |= needed != self.shutdown_period;
+        self.has_new_shutdown_period |= needed != self.shutdown_period;
         self.shutdown_period = needed;
     }
 
     /// Whether a pass is due: something is wrong or outdated, or k3s starts with another release next.
     pub(super) fn is_due(&self, now: Instant, release: Option<&str>) -> bool {
-        let Pass { seen, tolerated, ended, wanted, .. } = &self.last;
+        let Pass { seen, tolerated, ended_at, wanted, .. } = &self.last_pass;
         let is_blocked = !seen.blocks_all.is_empty() || !seen.blocks_server.is_empty();
-        let age = now - *ended;
-        let due = is_blocked && age >= HOST_INTERVAL
-            || wanted.open_firewall && age >= FIREWALL_INTERVAL
-            || !tolerated.is_empty() && age >= HOST_SLOW_INTERVAL
-            || !self.last.is_for(release);
-        seen.prepared && (due || self.is_outdated) && !self.job.runs()
+        let age = now - *ended_at;
+        let needs_recheck = (is_blocked && age >= BLOCKED_HOST_INTERVAL)
+            || (wanted.open_firewall && age >= FIREWALL_INTERVAL)
+            || (!tolerated.is_empty() && age >= HOST_SLOW_INTERVAL);
+        let is_outdated = !self.last_pass.is_for(release) || self.has_new_shutdown_period;
+        seen.prepared && (needs_recheck || is_outdated) && !self.job.runs()
     }
 
     /// Starts a pass, unless one runs.
     pub(super) fn begin(&mut self, settings: &Settings, k3s_runs: bool, release: Option<&str>) -> bool {
         let release = release.map(ToOwned::to_owned);
         let k3s_version = release.clone().unwrap_or_default();
-        let wanted = HostWanted { k3s_version, ..HostWanted::of(settings, k3s_runs, true) };
+        let muster_runs = true;
+        let wanted = HostWanted { k3s_version, ..HostWanted::of(settings, k3s_runs, muster_runs) };
         self.limits = settings.host.limits;
-        self.is_outdated &= self.job.runs();
-        let (limits, unmeasured) = (self.limits, self.measured_class().is_none());
+        // A new pass applies the new period. A pass that already runs began too early for that.
+        self.has_new_shutdown_period &= self.job.runs();
+        let (limits, needs_measuring) = (self.limits, self.measured_class().is_none());
         let (state_dir, data_dir) = (settings.state_dir.clone(), settings.k3s.data_dir.clone());
         self.job.begin(&self.wake, async move {
             let pass = prepare(&state_dir, &wanted).await;
-            let examined = if unmeasured { measure(data_dir, limits).await } else { None };
-            (Pass { wanted, release, ended: clock::now(), ..pass }, examined)
+            let measurements = if needs_measuring { measure(data_dir, limits).await } else { None };
+            JobResult { pass: Pass { wanted, release, ended_at: clock::now(), ..pass }, measurements }
         })
     }
 }
 
 /// Builds a pass's result, with the plan's findings sorted by what they block.
-fn judged(plan: &HostPlan, tolerated: Vec<Why>) -> Pass {
-    let of = |blocks| {
+fn build_pass(plan: &HostPlan, tolerated: Vec<Why>) -> Pass {
+    let faults_that_block = |blocks| {
         let findings = plan.findings.iter().filter(move |finding| finding.blocks == blocks);
         findings.map(|finding| finding.why.clone()).collect()
     };
-    let finding = |row: &str| plan.findings.iter().find(|one| one.row == row);
+    let finding = |row: &str| plan.findings.iter().find(|finding| finding.row == row);
     let seen = HostSeen {
         prepared: true,
-        blocks_all: of(Blocks::Everything),
-        blocks_server: of(Blocks::Server),
+        blocks_all: faults_that_block(Blocks::Everything),
+        blocks_server: faults_that_block(Blocks::Server),
         firewall: finding("firewall")
             .map(|finding| finding.why.clone())
-            .filter(|one| !tolerated.contains(one)),
+            .filter(|why| !tolerated.contains(why)),
         ..HostSeen::default()
     };
     let has_old_cgroups =
-        finding("cgroup.version").is_some_and(|one| one.verdict == muster_host::HostVerdict::Missing);
+        finding("cgroup.version").is_some_and(|finding| finding.verdict == muster_host::HostVerdict::Missing);
     Pass { seen, tolerated, has_old_cgroups, ..Pass::default() }
 }
 
-/// The findings that `muster why` shows although they block nothing: on a machine with data, faults that keep
-/// a new machine out; a firewall that the settings ask to open and that Muster cannot open; files without
-/// which an agent is no spare; a missing policy for SELinux; and reboots out of turn.
+/// The findings that `muster why` shows although they block nothing. A finding's `row` names its check.
+/// - Faults that would block a new machine, on a machine where k3s already runs.
+/// - A firewall that the settings ask to open, and that Muster cannot open.
+/// - Missing files that a spare needs to become a server, a missing SELinux policy, and automatic reboots.
 fn tolerated(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
-    let keeps_out = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
+    let blocks_new_machine = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
     let is_reported = |finding: &&muster_host::HostFinding| {
-        let shown = wanted.k3s_runs && keeps_out(&finding.row)
+        let shown = wanted.k3s_runs && blocks_new_machine(&finding.row)
             || wanted.open_firewall && finding.row == "firewall"
             || ["server-files", "selinux", "automatic-reboot"].contains(&&*finding.row);
         shown && finding.verdict == muster_host::HostVerdict::Missing
@@ -255,13 +270,13 @@ async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {
             for report in prepared.reports.iter().filter(|report| !report.succeeded()) {
                 tracing::warn!(row = %report.row, what = %report.what, outcome = ?report.outcome, "host step did not succeed");
             }
-            judged(&prepared.plan, tolerated(&prepared.plan, wanted))
+            build_pass(&prepared.plan, tolerated(&prepared.plan, wanted))
         }
         // If the journal of host changes cannot be read, a member stops changing the host but keeps running.
         Err(error) if wanted.k3s_runs => {
             let plan = muster_host::plan(&muster_host::probe_as(machine.tree(), machine.scope()), wanted);
             let next = "nothing is changed on this host until it can be read; k3s keeps running";
-            judged(&plan, vec![Why::new(Rule::HostPreparationFailed, chain(&error), next)])
+            build_pass(&plan, vec![Why::new(Rule::HostPreparationFailed, chain(&error), next)])
         }
         Err(error) => {
             let next = "nothing runs here until the host has been checked; tried again";
@@ -310,7 +325,7 @@ mod tests {
     #[test]
     fn a_clock_that_is_off_takes_the_class_away_until_it_is_set() {
         let measured = Measured::GOOD;
-        let examined = Examined {
+        let measurements = Examined {
             measured: Known::Yes(measured),
             disk_free_mib: Known::Yes(20_000),
             largest: vec![],
@@ -321,7 +336,7 @@ mod tests {
         };
         let clock = |offset_micros| Known::Yes(ClockSync { synchronised: true, offset_micros });
         let mut host = Host::new(watch::channel(Arc::default()).1, &Arc::default());
-        host.examined = Some(examined);
+        host.measurements = Some(measurements);
         let mut with_clock = |reading| {
             host.clock.output.publish(Some(reading));
             host.refresh(Instant::ZERO);
@@ -346,7 +361,7 @@ mod tests {
         let mut host = Host::new(watch::channel(Arc::default()).1, &Arc::default());
         let (old, new) = ("v1.33.1+k3s1", "v1.36.3+k3s1");
         assert!(!host.seen(Some(old)).prepared);
-        (host.last.seen.prepared, host.last.release) = (true, Some(old.to_owned()));
+        (host.last_pass.seen.prepared, host.last_pass.release) = (true, Some(old.to_owned()));
         let prepared = |release| host.seen(release).prepared;
         assert_eq!((prepared(Some(old)), prepared(None), prepared(Some(new))), (true, true, false));
         let due = |release| host.is_due(Instant::ZERO, release);
@@ -361,8 +376,8 @@ mod tests {
         for (k3s_runs, blocked, told) in [(false, true, false), (true, false, true)] {
             let wanted = HostWanted { k3s_runs, ..HostWanted::default() };
             let plan = muster_host::plan(&facts, &wanted);
-            let Pass { seen, tolerated, .. } = judged(&plan, tolerated(&plan, &wanted));
-            let is = |one: &Why| one.rule == "host.cgroup.controllers";
+            let Pass { seen, tolerated, .. } = build_pass(&plan, tolerated(&plan, &wanted));
+            let is = |why: &Why| why.rule == "host.cgroup.controllers";
             assert_eq!((seen.blocks_all.iter().any(is), tolerated.iter().any(is)), (blocked, told));
         }
     }
@@ -379,7 +394,7 @@ mod tests {
         for open_firewall in [false, true] {
             let wanted = HostWanted { open_firewall, ..HostWanted::default() };
             let shown = tolerated(&muster_host::plan(&facts, &wanted), &wanted);
-            assert_eq!(shown.iter().any(|one| one.rule == "host.firewall"), open_firewall);
+            assert_eq!(shown.iter().any(|finding| finding.rule == "host.firewall"), open_firewall);
         }
     }
 
@@ -419,7 +434,7 @@ mod tests {
             [0, 1, 0, 1]
         );
 
-        host.last.tolerated = host.hazards.output.peek(Clone::clone);
+        host.last_pass.tolerated = host.hazards.output.peek(Clone::clone);
         assert_eq!(count(&host, lacking), 1);
     }
 }

@@ -25,7 +25,6 @@ const NARROW_INTERVAL: Duration = Duration::from_secs(300);
 /// How many peers one round measures, with a few datagrams each. The following rounds measure the others.
 const PEERS_PER_ROUND: usize = 8;
 
-/// The paths that are too narrow, by peer.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NarrowPaths {
     narrow: BTreeMap<IpAddr, PathSeen>,
@@ -57,7 +56,6 @@ impl NarrowPaths {
     }
 }
 
-/// The peers to measure in this round.
 fn peers_of_round(live: &BTreeSet<IpAddr>, round: usize) -> Vec<String> {
     let begin =
         if live.len() > PEERS_PER_ROUND { round.wrapping_mul(PEERS_PER_ROUND) % live.len() } else { 0 };
@@ -89,14 +87,16 @@ impl Sensor for PathSensor {
     async fn read(&mut self, output: &Output<NarrowPaths>) -> Duration {
         let narrow = || output.peek(|paths| paths.narrow.keys().copied().collect::<BTreeSet<_>>());
         let suspects = &narrow() & &self.live();
-        let peers = peers_of_round(&if suspects.is_empty() { self.live() } else { suspects }, self.round);
+        // While there are narrow paths, only they are measured.
+        let candidates = if suspects.is_empty() { self.live() } else { suspects };
+        let peers = peers_of_round(&candidates, self.round);
         self.round = if peers.is_empty() { 0 } else { self.round + 1 };
         let seen = if peers.is_empty() { Vec::new() } else { (self.measure)(peers).await };
         // Peers that fell silent meanwhile are no longer listed.
         let live = self.live();
         output.update(|paths| paths.update(&live, &seen));
         match self.round {
-            0 => RETRY_DELAY,
+            0 => RETRY_DELAY, // There were no peers.
             _ if narrow().is_empty() => INTERVAL,
             _ => NARROW_INTERVAL,
         }

@@ -15,7 +15,6 @@ use muster_host::PortAnswer;
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a port must stay unreachable before it is reported. A k3s that restarts is back sooner.
 const REPORT_DELAY: Duration = Duration::from_secs(20);
-/// The most servers that are tested.
 const SERVER_LIMIT: usize = 8;
 const API_PORT: u16 = 6443;
 const ETCD_PORTS: [u16; 2] = [2379, 2380];
@@ -28,11 +27,12 @@ pub(crate) struct ServerPort {
     pub(crate) address: IpAddr,
 }
 
-/// The ports to test: those of live servers that are serving, or whose proposed new cluster already runs.
+/// The ports to test: those of live servers that are serving, or that run a provisional cluster.
 pub(crate) fn server_ports(peers: &PeerView, with_etcd: bool) -> Vec<ServerPort> {
     let listening = peers.live().filter(|claim| {
-        let proposes = claim.proposal.as_ref().is_some_and(|proposal| proposal.certificate.is_some());
-        claim.role == Role::Server && (claim.phase == Phase::Serving || proposes)
+        let runs_provisional_cluster =
+            claim.proposal.as_ref().is_some_and(|proposal| proposal.certificate.is_some());
+        claim.role == Role::Server && (claim.phase == Phase::Serving || runs_provisional_cluster)
     });
     let ports = || std::iter::once(API_PORT).chain(ETCD_PORTS.into_iter().filter(move |_| with_etcd));
     listening
@@ -53,7 +53,6 @@ enum PortState {
     },
 }
 
-/// The results of the tests so far.
 #[derive(Debug, Default)]
 pub(crate) struct PeerPorts(BTreeMap<ServerPort, PortState>);
 

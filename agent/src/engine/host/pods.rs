@@ -12,16 +12,19 @@ use muster_core::gossip::{Claim, Role};
 use muster_core::types::{Rule, Why};
 use muster_kube::FLANNEL_ADDRESSES;
 
-/// The interface to configure in k3s, if any. `own` is the interface of the node's address. `before` says whether
-/// the existing configuration names one. Without a configuration, this machine follows what its peers gossip.
+/// The interface to configure in k3s, if any. `is_configured` is `None` while k3s has no configuration.
+/// This machine then follows what its peers gossip.
 pub(crate) fn interface_for_k3s<'a>(
-    own: Option<String>,
-    before: Option<bool>,
+    node_interface: Option<String>,
+    is_configured: Option<bool>,
     mut cluster: impl Iterator<Item = &'a Claim>,
 ) -> Option<String> {
     let in_cluster = |claim: &Claim| matches!(claim.role, Role::Server | Role::Agent);
-    let named = before.unwrap_or_else(|| !cluster.any(|claim| in_cluster(claim) && claim.pods_by_route));
-    own.filter(|_| named)
+    let uses_default_route = match is_configured {
+        Some(names_interface) => !names_interface,
+        None => cluster.any(|claim| in_cluster(claim) && claim.pods_by_route),
+    };
+    if uses_default_route { None } else { node_interface }
 }
 
 /// The warning for pod traffic that bypasses the interface of the node's address. `interface` finds the
@@ -40,13 +43,13 @@ pub(crate) fn elsewhere(
     let mut annotated =
         FLANNEL_ADDRESSES.iter().filter_map(|key| annotations.get(*key)?.parse::<IpAddr>().ok());
     let used = annotated.find(|used| used.is_ipv4() == address.is_ipv4() && *used != address)?;
-    let (by, wanted) = (interface(used)?, interface(address)?);
-    if by == wanted {
+    let (used_interface, node_interface) = (interface(used)?, interface(address)?);
+    if used_interface == node_interface {
         return None;
     }
     let detail = format!(
-        "pods' packets to other machines leave by {by} ({used}), and this node's address is \
-         on {wanted} ({address}). The cluster was created that way by version 0.1.0 or \
+        "pods' packets to other machines leave by {used_interface} ({used}), and this node's address is \
+         on {node_interface} ({address}). The cluster was created that way by version 0.1.0 or \
          another installer, and its new machines do the same"
     );
     let next = "to change it, name the interface as flannel-iface in k3s.server-config and \
@@ -72,7 +75,9 @@ mod tests {
         };
         let upgraded = Claim { pods_by_route: true, ..today.clone() };
         let undecided = Claim { role: Role::Undecided, ..upgraded.clone() };
-        let chosen = |before, cluster: &[&Claim]| interface_for_k3s(eth1(), before, cluster.iter().copied());
+        let chosen = |is_configured, cluster: &[&Claim]| {
+            interface_for_k3s(eth1(), is_configured, cluster.iter().copied())
+        };
         assert_eq!(chosen(None, &[]), eth1(), "a founder");
         assert_eq!(chosen(None, &[&today, &undecided]), eth1(), "a newcomer to a cluster of today");
         assert_eq!(chosen(None, &[&today, &upgraded]), None, "a newcomer to an older cluster");
@@ -98,8 +103,8 @@ mod tests {
         for fine in [None, Some("10.77.0.1"), Some("10.77.0.9"), Some("203.0.113.1"), Some("nonsense")] {
             assert_eq!(warning_for(fine, &settings()), None, "{fine:?}");
         }
-        let mut own = settings();
-        own.server_config.insert("flannel-iface".into(), "eth0".into());
-        assert_eq!(warning_for(Some("198.51.100.7"), &own), None, "an operator's choice");
+        let mut wanted = settings();
+        wanted.server_config.insert("flannel-iface".into(), "eth0".into());
+        assert_eq!(warning_for(Some("198.51.100.7"), &wanted), None, "an operator's choice");
     }
 }

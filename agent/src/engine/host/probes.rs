@@ -1,5 +1,4 @@
-//! Background tasks (sensors) that watch a prepared host: its settings, the servers' ports, its clock and its
-//! disk.
+//! The sensors that watch a prepared host: its settings, the servers' ports, its clock and its disk.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,9 +23,9 @@ const HAZARD_INTERVAL: Duration = Duration::from_secs(600);
 const DISK_INTERVAL: Duration = Duration::from_secs(600);
 /// How often the free space alone is read while it is short, so that its warning ends with its cause.
 const SPACE_INTERVAL: Duration = Duration::from_secs(20);
-/// The first and the longest interval between clock checks. A clock settles within minutes of a boot, and
-/// drifts over days.
-const CLOCK_INTERVAL: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
+/// The interval between clock checks doubles, because a clock settles within minutes of a boot, and drifts over days.
+const MIN_CLOCK_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_CLOCK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Finds the faults that a member's host has developed since it was last prepared. It only reports them, so that
 /// it never undoes an operator's change.
@@ -53,15 +52,16 @@ impl Sensor for HazardSensor {
     const DELAY: Duration = HAZARD_INTERVAL;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let record = ledger::known(&self.state_dir).assume_absent("the agent parks for an unreadable ledger");
+        let record =
+            ledger::known(&self.state_dir).assume_absent("an unreadable ledger parks this machine anyway");
         if !record.is_some_and(|record| record.is_member()) {
             output.publish(Vec::new());
             return HAZARD_INTERVAL;
         }
 
         let wanted = self.wanted.clone();
-        let look = move || list_hazards(&muster_host::Tree::new(Path::new("/")), &wanted);
-        if let Ok(hazards) = tokio::task::spawn_blocking(look).await {
+        let find_hazards = move || list_hazards(&muster_host::Tree::new(Path::new("/")), &wanted);
+        if let Ok(hazards) = tokio::task::spawn_blocking(find_hazards).await {
             output.publish(hazards);
         }
         if output.peek(Vec::is_empty) { HAZARD_INTERVAL } else { HOST_SLOW_INTERVAL }
@@ -98,7 +98,8 @@ impl Sensor for PortSensor {
     type Reading = Vec<ClosedPort>;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let record = ledger::known(&self.state_dir).assume_absent("it only chooses the ports to probe");
+        let record =
+            ledger::known(&self.state_dir).assume_absent("the ledger only selects the ports to probe");
         let data = record.map_or(Data::None, |record| record.data);
         let is_member = matches!(data, Data::Member { .. });
         let with_etcd = self.has_etcd && matches!(data, Data::Joining { role: Role::Server, .. });
@@ -106,7 +107,7 @@ impl Sensor for PortSensor {
         let pending = self.ports.pending(wanted);
         let targets: Vec<ProbeTarget> = pending
             .iter()
-            .map(|one| ProbeTarget { host: one.address.to_string(), port: Some(one.port) })
+            .map(|server| ProbeTarget { host: server.address.to_string(), port: Some(server.port) })
             .collect();
         for (port, result) in pending.into_iter().zip(muster_host::check_ports(&targets).await) {
             self.ports.record(port, &result.answer, clock::now());
@@ -144,52 +145,51 @@ impl Sensor for ClockSensor {
             .yes()
             .is_some_and(|clock| offset(clock.synchronised, clock.offset_micros, &self.limits).is_err());
         output.publish(Some(seen));
-        let longest = if is_wrong { CLOCK_INTERVAL.0 } else { CLOCK_INTERVAL.1 };
-        self.interval = (2 * self.interval).clamp(CLOCK_INTERVAL.0, longest);
+        let longest = if is_wrong { MIN_CLOCK_INTERVAL } else { MAX_CLOCK_INTERVAL };
+        self.interval = (2 * self.interval).clamp(MIN_CLOCK_INTERVAL, longest);
         self.interval
     }
 }
 
-/// Checks the disk's space and speed.
 #[derive(Clone)]
 pub(super) struct DiskSensor {
     data_dir: PathBuf,
     limits: Limits,
-    examined: Examined,
-    checked: Instant,
+    measurements: Examined,
+    checked_at: Instant,
 }
 
 impl DiskSensor {
-    pub(super) fn new(settings: &Settings, examined: &Examined) -> Self {
+    pub(super) fn new(settings: &Settings, measurements: &Examined) -> Self {
         Self {
             data_dir: settings.k3s.data_dir.clone(),
             limits: settings.host.limits,
-            examined: examined.clone(),
-            checked: clock::now(),
+            measurements: measurements.clone(),
+            checked_at: clock::now(),
         }
     }
 
-    fn is_short(&self, free_mib: &Known<u64>) -> bool {
+    fn is_low_on_space(&self, free_mib: &Known<u64>) -> bool {
         free_mib.yes().is_some_and(|free| *free < self.limits.min_disk_free_mib)
     }
 
     /// Whether a check is due: the interval has passed, or a shortage of space has just ended.
     fn is_due(&self, now: Instant) -> bool {
-        let is_fixed = self.is_short(&self.examined.disk_free_mib)
-            && !self.is_short(&muster_host::disk_free(&self.data_dir));
-        is_fixed || now - self.checked >= DISK_INTERVAL
+        let is_fixed = self.is_low_on_space(&self.measurements.disk_free_mib)
+            && !self.is_low_on_space(&muster_host::disk_free(&self.data_dir));
+        is_fixed || now - self.checked_at >= DISK_INTERVAL
     }
 
     fn check(mut self) -> Examined {
         // Measure a slow disk again, because the first measurement may have fallen into a busy boot.
-        if let Known::Yes(disk) = &self.examined.measured
+        if let Known::Yes(disk) = &self.measurements.measured
             && latency(disk.fdatasync_p99_micros, disk.writes, &self.limits).is_err()
             && let measured @ Known::Yes(_) = muster_host::measure(&self.data_dir)
         {
-            self.examined.measured = measured;
+            self.measurements.measured = measured;
         }
-        muster_host::measure_space(&mut self.examined, &self.data_dir, &self.limits);
-        self.examined
+        muster_host::measure_space(&mut self.measurements, &self.data_dir, &self.limits);
+        self.measurements
     }
 }
 
@@ -200,11 +200,11 @@ impl Sensor for DiskSensor {
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let (sensor, now) = (self.clone(), clock::now());
         let check = move || sensor.is_due(now).then(|| sensor.check());
-        if let Ok(Some(examined)) = tokio::task::spawn_blocking(check).await {
-            (self.examined, self.checked) = (examined.clone(), now);
-            output.publish(Some(examined));
+        if let Ok(Some(measurements)) = tokio::task::spawn_blocking(check).await {
+            (self.measurements, self.checked_at) = (measurements.clone(), now);
+            output.publish(Some(measurements));
         }
-        if self.is_short(&self.examined.disk_free_mib) { SPACE_INTERVAL } else { DISK_INTERVAL }
+        if self.is_low_on_space(&self.measurements.disk_free_mib) { SPACE_INTERVAL } else { DISK_INTERVAL }
     }
 }
 
@@ -215,15 +215,15 @@ mod tests {
     #[test]
     fn a_disk_is_checked_early_only_when_its_space_is_back() {
         let data = tempfile::tempdir().unwrap();
-        let mut examined = muster_host::examine(data.path());
-        examined.disk_free_mib = Known::Yes(0);
+        let mut measurements = muster_host::examine(data.path());
+        measurements.disk_free_mib = Known::Yes(0);
         let is_due = |min_disk_free_mib, elapsed| {
             let limits = Limits { min_disk_free_mib, ..Limits::default() };
             DiskSensor {
                 data_dir: data.path().into(),
                 limits,
-                examined: examined.clone(),
-                checked: Instant::ZERO,
+                measurements: measurements.clone(),
+                checked_at: Instant::ZERO,
             }
             .is_due(Instant::ZERO + elapsed)
         };

@@ -1,5 +1,8 @@
 //! Fetches the k3s binary in the background. The binary either replaces the installed one, or is "staged": stored
 //! next to it until this machine may restart k3s for an upgrade.
+//!
+//! The `BinaryGoal` is to install a release (`Have`), to stage one (`Prepare`), to leave the binary alone (`Keep`),
+//! or to install a first binary, for which a local file of any release will do (`First`).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,9 +25,9 @@ use tokio::sync::{Notify, watch};
 
 use crate::engine::tasks::Job;
 
-/// The first and the longest back-off after a failed fetch. Local sources are cheap to retry; mirrors are
-/// not.
-const BACK_OFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// The backoff after a failed fetch starts short, for local sources, and doubles to spare the mirrors.
+const MIN_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// The file in the state directory that is locked during an installation.
 pub(crate) const INSTALL_LOCK: &str = "k3s-install.lock";
 const MIRROR_SKIPPED: &str = "no mirror is used, because k3s.sha256 is the checksum of another release. Set \
@@ -36,20 +39,18 @@ pub(crate) struct Fetch {
     progress: watch::Sender<Progress>,
     peers: Peers,
     /// Tells the running attempt that another release is wanted.
-    withdrawn: Arc<Notify>,
+    cancel_signal: Arc<Notify>,
     wake: Arc<Notify>,
     binary: Binary,
     /// The release that is in place, or was tried.
     version: String,
     /// The release that this machine should have; `None` before the first observation.
-    aim: Option<BinaryGoal>,
+    goal: Option<BinaryGoal>,
     /// The operator's latest request, which may have the release's checksum.
     requested: Option<Upgrade>,
     failures: u32,
-    /// Why the last attempt failed.
     cause: String,
-    /// When the backoff ends.
-    again: Instant,
+    retry_at: Instant,
     /// Whether a k3s that could not run has been replaced, until that is recorded as a repair.
     pub(crate) has_replaced_broken: Arc<AtomicBool>,
 }
@@ -60,52 +61,52 @@ impl Fetch {
             job: Job::default(),
             progress: watch::Sender::new(Progress::default()),
             peers,
-            withdrawn: Arc::default(),
+            cancel_signal: Arc::default(),
             wake,
             binary: Binary::Wanted,
             version: String::new(),
-            aim: None,
+            goal: None,
             requested: None,
             failures: 0,
             cause: String::new(),
-            again: Instant::ZERO,
+            retry_at: Instant::ZERO,
             has_replaced_broken: Arc::default(),
         }
     }
 
     /// Sets the wanted release. A change takes effect without a back-off.
-    pub(crate) fn aim(&mut self, aim: BinaryGoal) {
+    pub(crate) fn set_goal(&mut self, goal: BinaryGoal) {
         self.collect_result();
-        if self.aim.as_ref() == Some(&aim) {
+        if self.goal.as_ref() == Some(&goal) {
             return;
         }
-        if let BinaryGoal::Keep(Some(why)) = &aim {
+        if let BinaryGoal::Keep(Some(why)) = &goal {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
         }
-        let needs_other = match &aim {
+        let needs_other_release = match &goal {
             BinaryGoal::Have(version) | BinaryGoal::Prepare(version) => *version != self.version,
             BinaryGoal::First(_) => self.binary != Binary::Ready,
             BinaryGoal::Keep(_) => false,
         };
-        if needs_other && !matches!(self.binary, Binary::Fetching { .. }) {
+        if needs_other_release && !matches!(self.binary, Binary::Fetching { .. }) {
             (self.binary, self.failures) = (Binary::Wanted, 0);
         }
-        if needs_other && !matches!(aim, BinaryGoal::First(_)) {
-            self.withdrawn.notify_one();
+        if needs_other_release && !matches!(goal, BinaryGoal::First(_)) {
+            self.cancel_signal.notify_one();
         }
-        self.aim = Some(aim);
+        self.goal = Some(goal);
     }
 
     /// Ends the backoff if `condition` is true for the release that was last tried.
     pub(crate) fn retry_if(&mut self, condition: impl Fn(&str) -> bool) {
         if condition(&self.version) {
-            self.again = Instant::ZERO;
+            self.retry_at = Instant::ZERO;
         }
     }
 
     /// The release that this server stages, until the first attempt ends.
     pub(crate) fn staging(&self) -> Option<&str> {
-        let Some(BinaryGoal::Prepare(release)) = &self.aim else { return None };
+        let Some(BinaryGoal::Prepare(release)) = &self.goal else { return None };
         (self.failures == 0 && self.prepared().is_none()).then_some(release)
     }
 
@@ -119,7 +120,8 @@ impl Fetch {
         let requested = self.requested.as_ref().filter(|requested| requested.release == release);
         let sum =
             requested.zip(Arch::here()).and_then(|(requested, arch)| requested.sums.get(&arch.to_string()));
-        let sha256 = settings.sha256.as_ref().filter(|_| settings.version == release).or(sum).cloned();
+        let configured_sum = if settings.version == release { settings.sha256.as_ref() } else { None };
+        let sha256 = configured_sum.or(sum).cloned();
         let mut k3s = K3sSettings { version: release.to_owned(), sha256, ..settings.clone() };
 
         // An operator who pins one release does not trust a mirror's own checksum for another.
@@ -141,20 +143,19 @@ impl Fetch {
             BinarySource::Path(path) => !fs::known_there(path).is_absent(),
             BinarySource::Url(_) => false,
         };
-        match &self.aim {
+        match &self.goal {
             Some(BinaryGoal::Have(version) | BinaryGoal::Prepare(version)) => Some(version),
             // `installed` is not used here, because it may have been read before the file was in place.
             Some(BinaryGoal::First(_)) if self.binary == Binary::Ready => Some(&self.version),
-            Some(BinaryGoal::First(version)) => {
-                Some(&**version).filter(|_| !sources.iter().any(is_local_file))
-            }
+            Some(BinaryGoal::First(_)) if sources.iter().any(is_local_file) => None,
+            Some(BinaryGoal::First(version)) => Some(version),
             Some(BinaryGoal::Keep(_)) | None => installed,
         }
     }
 
     /// Why k3s stays at the release it has although the configuration names another one.
     pub(crate) fn kept(&self) -> Option<Why> {
-        match &self.aim {
+        match &self.goal {
             Some(BinaryGoal::Keep(why)) => why.clone(),
             _ => None,
         }
@@ -163,7 +164,7 @@ impl Fetch {
     /// The state of the binary. A failed fetch is retried after its back-off.
     pub(crate) fn binary(&mut self, now: Instant) -> Binary {
         self.collect_result();
-        match &self.aim {
+        match &self.goal {
             Some(BinaryGoal::Keep(_)) => return Binary::Ready,
             Some(BinaryGoal::Have(version) | BinaryGoal::Prepare(version))
                 if self.binary == Binary::Ready && *version != self.version =>
@@ -175,28 +176,30 @@ impl Fetch {
         let progress = self.progress.borrow();
         let failed = |is_due| Binary::Failed { cause: self.cause.clone(), is_due };
         match self.binary {
-            Binary::Wanted if self.failures > 0 => failed(now >= self.again),
+            Binary::Wanted if self.failures > 0 => failed(now >= self.retry_at),
             // Keep reporting the last failure until bytes arrive, because waiting for a dead source takes most of
             // a retry.
             Binary::Fetching { .. } if self.failures > 0 && progress.done == 0 => failed(false),
-            Binary::Fetching { .. } => Binary::Fetching { progress: text(&progress) },
+            Binary::Fetching { .. } => Binary::Fetching { progress: describe_progress(&progress) },
             _ => self.binary.clone(),
         }
     }
 
-    /// Collects the result of a finished attempt.
     fn collect_result(&mut self) {
         let result = self.job.poll();
-        let lost = || !self.job.runs() && matches!(self.binary, Binary::Fetching { .. });
-        match result.or_else(|| lost().then(|| Err(anyhow!("the attempt ended without a result")))) {
+        let has_panicked =
+            result.is_none() && !self.job.runs() && matches!(self.binary, Binary::Fetching { .. });
+        let result =
+            if has_panicked { Some(Err(anyhow!("the attempt ended without a result"))) } else { result };
+        match result {
             Some(Ok(None)) => (self.binary, self.failures) = (Binary::Wanted, 0),
             Some(Ok(Some(version))) => {
                 (self.binary, self.version, self.failures) = (Binary::Ready, version, 0)
             }
             Some(Err(cause)) => {
-                let pause = BACK_OFF.0.saturating_mul(1 << self.failures.min(8)).min(BACK_OFF.1);
+                let pause = MIN_BACKOFF.saturating_mul(1 << self.failures.min(8)).min(MAX_BACKOFF);
                 self.failures += 1;
-                self.again = clock::now() + pause;
+                self.retry_at = clock::now() + pause;
                 (self.binary, self.cause) = (Binary::Wanted, format!("{cause:#}"));
             }
             None => {}
@@ -209,7 +212,7 @@ impl Fetch {
 
     /// The release that is staged, and waits for this server's restart.
     pub(crate) fn prepared(&self) -> Option<&str> {
-        match &self.aim {
+        match &self.goal {
             Some(BinaryGoal::Prepare(version))
                 if self.binary == Binary::Ready && *version == self.version =>
             {
@@ -225,8 +228,8 @@ impl Fetch {
         if matches!(self.binary, Binary::Fetching { .. } | Binary::Ready) {
             return;
         }
-        let any_here = matches!(self.aim, Some(BinaryGoal::First(_)));
-        let k3s = match &self.aim {
+        let any_here = matches!(self.goal, Some(BinaryGoal::First(_)));
+        let k3s = match &self.goal {
             Some(BinaryGoal::Have(version) | BinaryGoal::Prepare(version) | BinaryGoal::First(version)) => {
                 self.settings_for(settings, version)
             }
@@ -236,9 +239,9 @@ impl Fetch {
         let skips_mirror = k3s.sources != settings.sources;
         self.version.clone_from(&k3s.version);
         self.binary = Binary::Fetching { progress: "looking at the sources".to_owned() };
-        let staged = matches!(self.aim, Some(BinaryGoal::Prepare(_)));
-        let place = if staged { kept::path(&paths.binary, &k3s.version) } else { paths.binary.clone() };
-        let (target, held) = (place, paths.state_dir.join(INSTALL_LOCK));
+        let staged = matches!(self.goal, Some(BinaryGoal::Prepare(_)));
+        let target = if staged { kept::path(&paths.binary, &k3s.version) } else { paths.binary.clone() };
+        let lock_file = paths.state_dir.join(INSTALL_LOCK);
         self.progress.send_replace(Progress::default());
         let progress = self.progress.clone();
         let (wanted, binary, data_dir) = (k3s.version.clone(), target.clone(), paths.data_dir.clone());
@@ -247,6 +250,7 @@ impl Fetch {
             if staged {
                 return Ok(fs::known_there(&binary).into_result()?.is_some());
             }
+            // Swap in the wanted release if a copy is on disk. Otherwise save the running one before the download.
             let runs = runs.filter(|runs| *runs != wanted);
             if kept::exchange(&binary, &data_dir, runs.as_deref(), &wanted)? {
                 return Ok(true);
@@ -256,8 +260,8 @@ impl Fetch {
         };
         let (paths, has_replaced_broken) = (paths.clone(), Arc::clone(&self.has_replaced_broken));
         let peers = self.peers.clone();
-        self.withdrawn = Arc::default();
-        let withdrawal = await_withdrawal(Arc::clone(&self.withdrawn), progress.subscribe());
+        self.cancel_signal = Arc::default();
+        let cancellation = await_cancellation(Arc::clone(&self.cancel_signal), progress.subscribe());
         self.job.begin(&self.wake, async move {
             if tokio::task::spawn_blocking(reuse_local_binary).await?? {
                 RunBinary.relabel(&target).await;
@@ -265,13 +269,13 @@ impl Fetch {
                 return Ok(Some(k3s.version));
             }
             let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
-            let wanted = WantedBinary { settings: &k3s, any_here, target: &target, lock: &held, arch };
+            let wanted = WantedBinary { settings: &k3s, any_here, target: &target, lock: &lock_file, arch };
             let is_broken = !staged
-                && fs::known_there(&target).assume_absent("it then counts as no repair").is_some()
+                && fs::known_there(&target).assume_absent("at worst, the replacement is not counted as a repair").is_some()
                 && RunBinary.version_line(&target).await.is_err();
             let installed = tokio::select! {
                 biased;
-                () = withdrawal => return Ok(None),
+                () = cancellation => return Ok(None),
                 installed = fetch::install_with_peers(&wanted, Some(&peers), &RunBinary, &progress) => installed,
             };
             let installed = if skips_mirror { installed.context(MIRROR_SKIPPED)? } else { installed? };
@@ -286,7 +290,6 @@ impl Fetch {
         });
     }
 
-    /// The binary is gone from the disk: it is wanted again.
     pub(crate) fn gone(&mut self) {
         if self.binary == Binary::Ready {
             self.binary = Binary::Wanted;
@@ -320,12 +323,12 @@ pub(crate) async fn stage_rehearsed(
 
 /// Completes when the fetch should be cancelled. A copy from the local disk is never interrupted, because its
 /// thread would keep writing.
-async fn await_withdrawal(withdrawn: Arc<Notify>, mut progress: watch::Receiver<Progress>) {
-    withdrawn.notified().await;
+async fn await_cancellation(cancel_signal: Arc<Notify>, mut progress: watch::Receiver<Progress>) {
+    cancel_signal.notified().await;
     let _ = progress.wait_for(Progress::is_remote).await;
 }
 
-fn text(progress: &Progress) -> String {
+fn describe_progress(progress: &Progress) -> String {
     const MIB: u64 = 1 << 20;
     if let Some(reason) = &progress.waits {
         return reason.clone();
@@ -355,7 +358,7 @@ mod tests {
     #[test]
     fn a_new_clusters_release_is_known_unless_a_file_brings_another_one() {
         let mut fetch = Fetch::new(Arc::default(), no_peers());
-        fetch.aim(BinaryGoal::First("v1.36.3+k3s1".into()));
+        fetch.set_goal(BinaryGoal::First("v1.36.3+k3s1".into()));
         let here = tempfile::tempdir().unwrap();
         let file = here.path().join("k3s");
         let sources = [BinarySource::Path(file.clone()), BinarySource::Url("https://example.org".into())];
@@ -388,20 +391,20 @@ mod tests {
     fn another_release_is_wanted_at_once_and_what_is_kept_is_ready() {
         let mut fetch = Fetch::new(Arc::default(), no_peers());
         let have = |version: &str| BinaryGoal::Have(version.to_owned());
-        fetch.aim(have("v1.36.3+k3s1"));
+        fetch.set_goal(have("v1.36.3+k3s1"));
         assert_eq!(fetch.binary(Instant::ZERO), Binary::Wanted);
         (fetch.binary, fetch.version) = (Binary::Ready, "v1.36.3+k3s1".into());
-        fetch.aim(have("v1.36.3+k3s1"));
+        fetch.set_goal(have("v1.36.3+k3s1"));
         assert_eq!(fetch.binary(Instant::ZERO), Binary::Ready);
         // Before there is a cluster, whatever this machine brings is good.
-        fetch.aim(BinaryGoal::First("v1.37.0+k3s1".into()));
+        fetch.set_goal(BinaryGoal::First("v1.37.0+k3s1".into()));
         assert_eq!(fetch.binary(Instant::ZERO), Binary::Ready);
         assert_eq!(fetch.release(Some("v1.36.3+k3s1"), &[]), Some("v1.36.3+k3s1"));
         // The machine finds a cluster whose servers have another release.
-        fetch.aim(have("v1.35.6+k3s1"));
+        fetch.set_goal(have("v1.35.6+k3s1"));
         assert_eq!(fetch.binary(Instant::ZERO), Binary::Wanted);
         let why = || Why::new(Rule::K3sUpgradeRefused, "it skips a minor release", "");
-        fetch.aim(BinaryGoal::Keep(Some(why())));
+        fetch.set_goal(BinaryGoal::Keep(Some(why())));
         assert_eq!((fetch.binary(Instant::ZERO), fetch.kept()), (Binary::Ready, Some(why())));
     }
 

@@ -13,25 +13,31 @@ impl RealWorld {
         let choice = match self.settings.host.reserves_memory {
             Some(is_on) => Choice::Set(is_on),
             None => {
-                let has_it = memory_reserve::is_on_without_setting(&self.k3s.paths)?;
+                let has_reserve = memory_reserve::is_on_without_setting(&self.k3s.paths)?;
                 let (record, view) = (lock(&self.ledger).record().clone(), self.peers.view.borrow().clone());
-                let is_settled = record.is_member() || record.adopting().is_some();
+                let is_member = record.is_member() || record.adopting().is_some();
                 let founds = matches!(wanted, K3sWanted::Provisional);
-                Choice::Inherited(inherit(has_it, is_settled, founds, view.live()))
+                Choice::Inherited(inherit(has_reserve, is_member, founds, view.live()))
             }
         };
         memory_reserve::put(&self.k3s.paths, role, choice)
     }
 }
 
-/// A member keeps what it has, a founder begins with a reserve, and every other machine follows the servers.
-fn inherit<'a>(has_it: bool, is_settled: bool, founds: bool, peers: impl Iterator<Item = &'a Claim>) -> bool {
-    if is_settled {
-        return has_it;
+/// A member keeps what it has, and a new cluster begins with a reserve. A joining machine gets one if any server
+/// has one, and keeps what it has while it knows no server.
+fn inherit<'a>(
+    has_reserve: bool,
+    is_member: bool,
+    founds: bool,
+    peers: impl Iterator<Item = &'a Claim>,
+) -> bool {
+    if is_member {
+        return has_reserve;
     }
 
     let servers = peers.filter(|claim| claim.role == Role::Server && claim.certificate.is_some());
-    founds || servers.map(|server| server.reserves_memory).max().unwrap_or(has_it)
+    founds || servers.map(|server| server.reserves_memory).max().unwrap_or(has_reserve)
 }
 
 #[cfg(test)]
@@ -47,7 +53,7 @@ mod tests {
         let serving = |reserves_memory| Claim { reserves_memory, ..server(2, &certificate(2), &ours) };
         let newcomer = Claim { role: Role::Server, reserves_memory: true, ..claim(3, &ours) };
 
-        for (has_it, is_settled, founds, peer, reserves) in [
+        for (has_reserve, is_member, founds, peer, reserves) in [
             (false, true, false, serving(true), false),
             (true, true, false, serving(false), true),
             (false, false, false, serving(true), true),
@@ -55,7 +61,7 @@ mod tests {
             (false, false, false, newcomer.clone(), false),
             (false, false, true, newcomer, true),
         ] {
-            assert_eq!(inherit(has_it, is_settled, founds, [&peer].into_iter()), reserves, "{peer:?}");
+            assert_eq!(inherit(has_reserve, is_member, founds, [&peer].into_iter()), reserves, "{peer:?}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The engine's handle on the local k3s: its last observed state, its wanted release, and its services.
+//! The engine's handle on the local k3s: its last probed state, its wanted release, its services, the warnings about
+//! it, and the expiry of its certificates.
 
 pub(crate) mod fetch;
 mod memory_reserve;
@@ -59,7 +60,6 @@ pub(super) use self::seen::member;
 use super::host::pods;
 use super::tasks;
 
-/// How often k3s's certificates are read.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The interval while a certificate is about to expire. After a restart, k3s takes a while to write all the
 /// new ones.
@@ -81,7 +81,7 @@ pub(crate) struct K3s {
     file_sync: tasks::Probe<sync::FileSync>,
     file_check: tasks::Probe<repair::FileCheck>,
     /// Since when `file_check` has run, and which files it reads.
-    checked: Option<(Instant, Scope)>,
+    file_check_scope: Option<(Instant, Scope)>,
     runtime_repair: repair::RuntimeRepair,
     /// Whether `healing.mode` is off, so that damage is reported but not repaired.
     only_reports: bool,
@@ -93,9 +93,7 @@ pub(crate) struct K3s {
     certificates: Option<(Instant, Known<Vec<CertificateSeen>>)>,
     /// Whether pods' packets leave by the interface of the default route.
     pub(super) pods_by_route: bool,
-    /// When the start of k3s was last ordered.
-    ordered: Option<Instant>,
-    /// When Muster last restarted k3s.
+    start_ordered_at: Option<Instant>,
     pub(super) restarted: Option<Instant>,
     /// The running release and the staged one.
     pub(crate) running: ReleaseSeen,
@@ -111,10 +109,10 @@ pub(crate) struct K3s {
     /// Whether k3s was Ready at the last probe, and its mounts were not recorded since.
     mounts_unrecorded: bool,
     /// Moves an abandoned cluster's data aside.
-    aside: Discarder,
+    discarder: Discarder,
+    /// The cluster's CAs, and the flags that a restart alone cannot change.
     permanent: Option<Permanent>,
-    /// Whether `permanent` is newer than its file.
-    unsaved: bool,
+    is_permanent_unsaved: bool,
 }
 
 impl K3s {
@@ -146,7 +144,7 @@ impl K3s {
             share: Arc::default(),
             file_sync: tasks::Probe::new(wake),
             file_check: tasks::Probe::new(wake),
-            checked: None,
+            file_check_scope: None,
             runtime_repair: repair::RuntimeRepair::new(&settings.run_dir, wake),
             only_reports: settings.healing.mode == muster_core::config::HealingMode::Off,
             shutdown_grace: muster_k3s::config::render::shutdown_grace(&settings.discovery.clouds),
@@ -154,7 +152,7 @@ impl K3s {
             tick: Duration::ZERO,
             certificates: None,
             pods_by_route: false,
-            ordered: None,
+            start_ordered_at: None,
             restarted: None,
             running: ReleaseSeen::default(),
             changed: Vec::new(),
@@ -163,9 +161,9 @@ impl K3s {
             last_run: LastRun::load(&settings.run_dir),
             missing_mount: None,
             mounts_unrecorded: false,
-            aside: Discarder::default(),
+            discarder: Discarder::default(),
             permanent: None,
-            unsaved: false,
+            is_permanent_unsaved: false,
         }
     }
 
@@ -174,7 +172,6 @@ impl K3s {
         self.facts.as_ref().map(|(_, facts)| facts)
     }
 
-    /// When the last probe finished.
     pub(crate) fn probed_at(&self) -> Option<Instant> {
         self.facts.as_ref().map(|(at, _)| *at)
     }
@@ -186,7 +183,7 @@ impl K3s {
 
     /// Whether k3s is Ready, Muster runs it, and no repair is under way.
     pub(crate) fn is_in_service(&self) -> bool {
-        self.checked.is_some_and(|(_, scope)| scope.ready)
+        self.file_check_scope.is_some_and(|(_, scope)| scope.ready)
     }
 
     /// The servers from which k3s and its images can be fetched.
@@ -204,17 +201,18 @@ impl K3s {
         self.forget();
     }
 
-    /// Probes when due: several times a second while k3s comes up, and then at each tick that the plan asks for.
+    /// Probes when due: several times a second while k3s comes up, and then once per planned tick. The
+    /// interval is a little shorter than a tick, so that no tick just misses it.
     pub(super) async fn refresh(&mut self, now: Instant, record: &Record) {
         let is_healthy = || self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
-        let pace = match &record.data {
+        let interval = match &record.data {
             Data::None => Duration::from_secs(2),
             Data::Member { .. } if record.served && is_healthy() => {
                 self.tick.max(Duration::from_secs(1)) * 4 / 5
             }
             _ => Duration::from_millis(400),
         };
-        if self.facts.as_ref().is_some_and(|(at, _)| now - *at < pace) {
+        if self.facts.as_ref().is_some_and(|(at, _)| now - *at < interval) {
             return;
         }
         let before = Started::now(&self.paths);
@@ -222,7 +220,7 @@ impl K3s {
         // empty.
         let missing_mount = data_mounts::missing(&self.paths);
         let facts = self.probe_now().await;
-        self.missing_mount = missing_mount.filter(|_| facts.running().yes().is_none());
+        self.missing_mount = if facts.running().yes().is_some() { None } else { missing_mount };
         self.file_sync.run_if(!facts.running().is_absent(), || sync::FileSync::new(&self.paths));
         self.mounts_unrecorded = facts.node_ready() == Known::Yes(true);
         if facts.binary.is_absent() {
@@ -238,15 +236,14 @@ impl K3s {
         self.facts = Some((clock::now(), facts));
         let on_disk = Started::now(&self.paths);
         // The probed release is dropped if the binary was replaced during the probe.
-        self.probed_binary =
-            on_disk.clone().filter(|_| before == on_disk).zip(self.installed().map(str::to_owned));
+        let release = self.installed().map(str::to_owned);
+        self.probed_binary = if before == on_disk { on_disk.clone().zip(release) } else { None };
         if on_disk != self.on_disk.0 {
             self.on_disk = (on_disk, clock::now());
         }
-        (self.running, self.changed) = self.compared();
+        (self.running, self.changed) = self.compare_with_start();
     }
 
-    /// Chooses the passwords for the next configuration.
     pub(super) fn use_passwords(&mut self, id: Option<&str>) {
         if let Some(passwords) = id.and_then(|id| self.history.by_id(id)) {
             self.passwords = passwords.clone();
@@ -270,7 +267,6 @@ impl K3s {
         self.probe.read().await
     }
 
-    /// Decides which release this machine should have.
     pub(super) fn aim(
         &mut self,
         record: &Record,
@@ -289,16 +285,15 @@ impl K3s {
             of_backup,
             servers,
         };
-        let aim = choose(&here, record, peers);
-        self.fetch.aim(aim);
+        let goal = choose(&here, record, peers);
+        self.fetch.set_goal(goal);
         self.fetch.note_request(requested(record, peers));
     }
 
     /// The servers that k3s on this agent knows.
     fn listed_servers(&self) -> Vec<IpAddr> {
-        let kept = self.paths.data_dir.join("agent/etc/k3s-agent-load-balancer.json");
-        fs::known_text(&kept)
-            .assume_absent("the servers in gossip then count")
+        fs::known_text(&self.paths.data_dir.join("agent/etc/k3s-agent-load-balancer.json"))
+            .assume_absent("without this list, the servers in gossip are used")
             .map(|text| listed(&text))
             .unwrap_or_default()
     }
@@ -315,7 +310,8 @@ impl K3s {
     /// The release that k3s starts with next, if an operator's upgrade has chosen it, or if it is newer than the
     /// one in this machine's configuration.
     pub(crate) fn upgraded_to(&self, record: &Record, peers: &PeerView) -> Option<String> {
-        // After an upgrade of Muster, its default release says nothing about this machine's image.
+        // `settings.version` is the release of this machine's OS image if the operator has set it, or if Muster has
+        // not been upgraded: a newer Muster has another default. The image's own release is no upgrade.
         let is_of_image =
             self.settings.version_named || peers.live().all(|claim| claim.restart.muster.is_none());
         let release = self.release().filter(|release| !is_of_image || *release != self.settings.version)?;
@@ -325,10 +321,9 @@ impl K3s {
         (was_requested || is_newer).then(|| release.to_owned())
     }
 
-    /// Begins to fetch the wanted release.
     pub(super) fn fetch(&mut self) {
-        // Keep the running release when another one replaces it.
-        let runs = self.running.runs.clone().filter(|_| self.running.next.is_none());
+        // The fetch saves the binary of the running release, unless a next release is already waiting.
+        let runs = if self.running.next.is_none() { self.running.runs.clone() } else { None };
         self.fetch.begin(&self.settings, &self.paths, runs);
     }
 
@@ -339,23 +334,24 @@ impl K3s {
     }
 
     /// The running and the staged release, and the settings that changed since k3s started, where known.
-    fn compared(&self) -> (ReleaseSeen, Vec<String>) {
+    fn compare_with_start(&self) -> (ReleaseSeen, Vec<String>) {
         let node = self.facts().and_then(|facts| facts.live.yes()?.node.yes());
-        let both = Started::read(&self.paths).zip(self.on_disk.0.as_ref());
-        let same = both.as_ref().map(|(started, now)| started.is_of(now));
+        let at_start_and_now = Started::read(&self.paths).zip(self.on_disk.0.as_ref());
+        let is_same_binary = at_start_and_now.as_ref().map(|(started, now)| started.is_of(now));
         let installed = self.installed().map(str::to_owned);
-        // The Node may report the previous release for a while.
-        let started = || both.as_ref().and_then(|(started, _)| started.release(&self.paths));
-        let runs = match same {
+        // The Node is the last resort, because it may report the previous release for a while.
+        let release_at_start =
+            || at_start_and_now.as_ref().and_then(|(started, _)| started.release(&self.paths));
+        let runs = match is_same_binary {
             Some(true) => installed.clone(),
-            _ => started().or_else(|| Some(Release::spelled(node?.version.as_deref()?).to_owned())),
+            _ => release_at_start().or_else(|| Some(Release::spelled(node?.version.as_deref()?).to_owned())),
         };
-        let other = |next: &String| runs.as_deref().and_then(Release::parse) != Release::parse(next);
-        let placed = installed.filter(|next| runs.is_some() && other(next));
-        let replaced = same.map_or(placed.is_some(), |same| !same);
-        let prepared = self.fetch.prepared().filter(|next| runs.as_deref() != Some(next));
-        let next = prepared.map(str::to_owned).or(placed);
-        let changed = both.map(|(started, now)| started.changed(now)).unwrap_or_default();
+        let differs = |next: &String| runs.as_deref().and_then(Release::parse) != Release::parse(next);
+        let installed_next = installed.filter(|next| runs.is_some() && differs(next));
+        let replaced = is_same_binary.map_or(installed_next.is_some(), |is_same| !is_same);
+        let staged_next = self.fetch.prepared().filter(|next| runs.as_deref() != Some(next));
+        let next = staged_next.map(str::to_owned).or(installed_next);
+        let changed = at_start_and_now.map(|(started, now)| started.changed(now)).unwrap_or_default();
         (ReleaseSeen { runs, next, replaced }, changed)
     }
 
@@ -384,14 +380,14 @@ impl K3s {
             warnings.extend(elsewhere);
         }
         warnings.extend(seen::without_effect(facts));
-        warnings.extend(self.overruled());
+        warnings.extend(self.warn_of_ignored_version());
         warnings
     }
 
     /// Warnings about changes that other tools made to k3s's services.
     pub(super) fn foreign_services(&self) -> impl Iterator<Item = Why> + use<> {
-        let beside = self.facts().and_then(|facts| facts.intruder);
-        let beside = beside.map(|role| {
+        let foreign = self.facts().and_then(|facts| facts.intruder);
+        let foreign = foreign.map(|role| {
             Why::new(
                 Rule::K3sServiceForeign,
                 format!(
@@ -404,12 +400,12 @@ impl K3s {
                 ),
             )
         });
-        beside.into_iter().chain(foreign_service::why_replaced(&self.paths))
+        foreign.into_iter().chain(foreign_service::why_replaced(&self.paths))
     }
 
     /// Warns that the configured release is ignored. An older one is normal after `muster upgrade k3s`.
-    fn overruled(&self) -> Option<Why> {
-        let named = Some(&*self.settings.version).filter(|_| self.settings.version_named)?;
+    fn warn_of_ignored_version(&self) -> Option<Why> {
+        let named = self.settings.version_named.then_some(&*self.settings.version)?;
         let has = self
             .release()
             .filter(|has| Release::parse(has) < Release::parse(named) && self.fetch.kept().is_none())?;
@@ -422,18 +418,21 @@ impl K3s {
 
     /// Reads the certificates now and then: they change only when k3s restarts.
     pub(super) fn check_certificates(&mut self, now: Instant) {
-        let ending = self.leaf_ends().yes().is_none_or(|left| *left < RENEW_BEFORE);
+        let is_leaf_expiring = self.leaf_ends().yes().is_none_or(|left| *left < RENEW_BEFORE);
         let is_ready = self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
-        let ca_ends = self.certificates().iter().any(|one| one.is_ca_ending(clock::wall_seconds()));
-        let often =
-            if ending || ca_ends || !is_ready { EXPIRING_CERTIFICATE_INTERVAL } else { CERTIFICATE_INTERVAL };
-        if self.certificates.as_ref().is_some_and(|(at, _)| now - *at < often) {
+        let is_ca_expiring =
+            self.certificates().iter().any(|certificate| certificate.is_ca_ending(clock::wall_seconds()));
+        let interval = if is_leaf_expiring || is_ca_expiring || !is_ready {
+            EXPIRING_CERTIFICATE_INTERVAL
+        } else {
+            CERTIFICATE_INTERVAL
+        };
+        if self.certificates.as_ref().is_some_and(|(at, _)| now - *at < interval) {
             return;
         }
         self.certificates = Some((now, muster_host::certificates(&self.paths.data_dir)));
     }
 
-    /// The certificates of k3s that could be read.
     pub(super) fn certificates(&self) -> &[CertificateSeen] {
         self.certificates.as_ref().and_then(|(_, seen)| seen.yes()).map_or(&[], Vec::as_slice)
     }
@@ -445,8 +444,8 @@ impl K3s {
         match &self.certificates {
             _ if wall < EARLIEST_VALID_TIME => Known::unknown("k3s's certificates", "the clock is not set"),
             Some((_, seen)) => seen.as_ref().map(|seen| {
-                let leaves = seen.iter().filter(|one| !one.is_ca());
-                leaves.map(|one| one.ends - wall).min().unwrap_or(i64::MAX)
+                let leaves = seen.iter().filter(|certificate| !certificate.is_ca());
+                leaves.map(|certificate| certificate.ends - wall).min().unwrap_or(i64::MAX)
             }),
             None => Known::unknown("k3s's certificates", "not looked at yet"),
         }

@@ -1,4 +1,4 @@
-//! Starts, stops and configures k3s's services. An "order" here is a command to the init system.
+//! Starts, stops and configures k3s's services.
 
 use std::time::Duration;
 
@@ -24,7 +24,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(95);
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl K3s {
-    /// Writes k3s's configuration and unit.
     pub(crate) async fn configure(&mut self, spec: &K3sSpec) -> anyhow::Result<Outcome> {
         let runs = self.facts().is_some_and(|facts| facts.running() == Known::Yes(spec.role));
         let spec = &match self.last_good.choose(spec) {
@@ -61,13 +60,12 @@ impl K3s {
         shutdown::put(&self.paths, self.shutdown_grace)
     }
 
-    /// Makes k3s start at boot.
     pub(crate) async fn enable(&mut self, role: K3sRole) -> Outcome {
         if self.facts().is_some_and(|facts| facts.unit(role).yes().is_some_and(|unit| unit.enabled)) {
             return Outcome::AlreadySo;
         }
         self.forget();
-        done([self.init.enable(role.service()).await])
+        to_outcome([self.init.enable(role.service()).await])
     }
 
     pub(crate) async fn start(&mut self, role: K3sRole) -> Outcome {
@@ -76,35 +74,35 @@ impl K3s {
         }
         // Do not repeat a recent start, because its effect shows only after a moment.
         let now = clock::now();
-        if self.ordered.is_some_and(|at| now - at < START_RETRY_DELAY) {
+        if self.start_ordered_at.is_some_and(|at| now - at < START_RETRY_DELAY) {
             return Outcome::AlreadySo;
         }
-        self.ordered = Some(now);
+        self.start_ordered_at = Some(now);
         self.forget();
         self.last_run.forget();
-        done([self.init.start(role.service()).await])
+        to_outcome([self.init.start(role.service()).await])
     }
 
     pub(crate) async fn stop(&mut self, role: K3sRole) -> Outcome {
         self.forget_run();
-        done([self.init.stop(role.service(), STOP_TIMEOUT).await])
+        to_outcome([self.init.stop(role.service(), STOP_TIMEOUT).await])
     }
 
-    /// Stops the server at once, although systemd would first wait for `muster-leave.service`, which waits for
-    /// this stop.
+    /// Stops the server without regard to the order of units. An ordinary stop would deadlock: systemd first waits
+    /// for `muster-leave.service`, which waits for this stop.
     pub(crate) async fn stop_out_of_turn(&mut self) -> Outcome {
         self.forget_run();
-        done([self.init.stop_out_of_turn(K3sRole::Server.service(), STOP_TIMEOUT).await])
+        to_outcome([self.init.stop_out_of_turn(K3sRole::Server.service(), STOP_TIMEOUT).await])
     }
 
     /// Aborts a k3s whose data is being abandoned, because a clean stop takes 10 s without a quorum.
     pub(crate) async fn abort(&mut self, role: K3sRole) -> Outcome {
         self.forget_run();
-        done([self.init.abort(role.service(), STOP_TIMEOUT).await])
+        to_outcome([self.init.abort(role.service(), STOP_TIMEOUT).await])
     }
 
     fn forget_run(&mut self) {
-        self.ordered = None;
+        self.start_ordered_at = None;
         self.forget();
         self.last_run.forget();
     }
@@ -112,20 +110,22 @@ impl K3s {
     /// Stops and disables the service of a former role. The data stays for the new role.
     pub(crate) async fn retire(&mut self, role: K3sRole) -> Outcome {
         self.forget_run();
-        done([self.init.disable(role.service()).await, self.init.stop(role.service(), STOP_TIMEOUT).await])
+        to_outcome([
+            self.init.disable(role.service()).await,
+            self.init.stop(role.service(), STOP_TIMEOUT).await,
+        ])
     }
 
-    /// Restarts k3s, with the staged release if `next` is true. The gate (`muster gate`) checks this start like
-    /// any other.
-    pub(crate) async fn restart(&mut self, role: K3sRole, next: bool) -> anyhow::Result<Outcome> {
+    /// Restarts k3s, with the staged release if `upgrades`. The gate checks this start like any other.
+    pub(crate) async fn restart(&mut self, role: K3sRole, upgrades: bool) -> anyhow::Result<Outcome> {
         self.restarted = Some(clock::now());
         self.certificates = None;
         // Always reload, because Muster may have crashed between writing the unit and reloading it.
         self.init.reload().await?;
-        if let Some(next) = self.fetch.prepared().filter(|_| next) {
-            // If the binary was replaced earlier, the running release is already kept.
-            let runs = self.running.runs.as_deref().filter(|_| !self.running.replaced);
-            if !kept::exchange(&self.paths.binary, &self.paths.data_dir, runs, next)? {
+        if upgrades && let Some(next) = self.fetch.prepared() {
+            // The running release is saved for a rollback, unless an earlier replacement has already saved it.
+            let to_save = if self.running.replaced { None } else { self.running.runs.as_deref() };
+            if !kept::exchange(&self.paths.binary, &self.paths.data_dir, to_save, next)? {
                 let cause = format!("k3s {next} is gone from the disk, and is fetched again");
                 self.fetch.gone();
                 anyhow::bail!(cause);
@@ -135,13 +135,16 @@ impl K3s {
         }
         self.forget();
         self.last_run.forget();
-        Ok(done([self.init.stop(role.service(), STOP_TIMEOUT).await, self.init.start(role.service()).await]))
+        Ok(to_outcome([
+            self.init.stop(role.service(), STOP_TIMEOUT).await,
+            self.init.start(role.service()).await,
+        ]))
     }
 
     /// Removes k3s's configuration before anything else is discarded, so that an accidental start creates no
     /// cluster.
     pub(in crate::engine) fn disarm(&self) -> anyhow::Result<()> {
-        match self.aside.waits(clock::now()) {
+        match self.discarder.waits(clock::now()) {
             Some(cause) => anyhow::bail!(cause),
             None => Ok(own::disarm(&self.paths)?),
         }
@@ -156,13 +159,13 @@ impl K3s {
                 continue;
             }
             let stopped =
-                done([self.init.abort(service, STOP_TIMEOUT).await, self.init.disable(service).await]);
+                to_outcome([self.init.abort(service, STOP_TIMEOUT).await, self.init.disable(service).await]);
             if stopped != Outcome::Done {
                 return stopped;
             }
         }
         self.forget();
-        match self.aside.run(&self.paths, clock::now()) {
+        match self.discarder.run(&self.paths, clock::now()) {
             Ok(moved) => {
                 tracing::info!(number, moved, "data and settings of the old cluster were moved aside");
                 Outcome::Done
@@ -171,7 +174,7 @@ impl K3s {
         }
     }
 
-    /// Whether the service of a server is down.
+    /// A service that is not installed counts as down.
     pub(crate) async fn server_is_down(&self) -> Known<bool> {
         let state = self.init.state(K3sRole::Server.service()).await;
         state.map(|state| state.is_down()).or_else(|| Known::Yes(true))
@@ -179,8 +182,8 @@ impl K3s {
 }
 
 /// Combines the results of several commands to the init system: the first error, or `Done`.
-fn done<const N: usize>(orders: [Result<(), InitError>; N]) -> Outcome {
-    let failed = orders.into_iter().find_map(Result::err);
+fn to_outcome<const N: usize>(results: [Result<(), InitError>; N]) -> Outcome {
+    let failed = results.into_iter().find_map(Result::err);
     failed.map_or(Outcome::Done, |error| Outcome::Failed(chain(&error)))
 }
 

@@ -27,7 +27,7 @@ const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 const LONGEST_INTERVAL: Duration = Duration::from_secs(120);
 const READY_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// How long k3s may take to start before its large files are checked, too. A crash ends that wait.
-const START_TIME: Duration = Duration::from_secs(60);
+const START_ALLOWANCE: Duration = Duration::from_secs(60);
 const HOUR: i64 = 3_600;
 const WEEK: i64 = 7 * 24 * HOUR;
 
@@ -46,23 +46,23 @@ fn boot() -> String {
     clock::boot_id().assume_absent("all repairs then count as those of one boot").unwrap_or_default()
 }
 
-/// The repairs of the last week. A clock that jumps forgets them. An unreadable file counts as one repair of
+/// The repairs of the last week. A jump of the clock by a week drops them. An unreadable file counts as one repair of
 /// damage, because only a repair creates the file.
-fn past(state_dir: &Path, now_unix: i64) -> Vec<Repair> {
-    let one = |_| Some(vec![Repair { unix: now_unix, boot: String::new(), of_damage: true }]);
-    let all = REPAIRS.read(state_dir).into_result().unwrap_or_else(one).unwrap_or_default();
-    all.into_iter().filter(|one| (now_unix - one.unix).abs() < WEEK).collect()
+fn read_history(state_dir: &Path, now_unix: i64) -> Vec<Repair> {
+    let presume_one_repair = |_| Some(vec![Repair { unix: now_unix, boot: String::new(), of_damage: true }]);
+    let all = REPAIRS.read(state_dir).into_result().unwrap_or_else(presume_one_repair).unwrap_or_default();
+    all.into_iter().filter(|repair| (now_unix - repair.unix).abs() < WEEK).collect()
 }
 
 /// Counts incidents. Repairs within one hour and one boot are presumed to have one cause, and count once.
-fn occasions<'a>(repairs: impl IntoIterator<Item = &'a Repair>) -> usize {
+fn count_incidents<'a>(repairs: impl IntoIterator<Item = &'a Repair>) -> usize {
     let mut repairs = Vec::from_iter(repairs);
     repairs.dedup_by(|later, first| later.boot == first.boot && (later.unix - first.unix).abs() < HOUR);
     repairs.len()
 }
 
 fn times_damaged(repairs: &[Repair]) -> usize {
-    occasions(repairs.iter().filter(|one| one.of_damage))
+    count_incidents(repairs.iter().filter(|repair| repair.of_damage))
 }
 
 pub(super) struct FileCheck {
@@ -147,39 +147,43 @@ impl K3s {
     pub(crate) fn check_files(&mut self, now: Instant, record: &Record) {
         let Some(facts) = self.facts() else { return };
         let is_ready = facts.node_ready() == Known::Yes(true);
-        let role = record.role().and_then(K3sRole::of).filter(|_| record.adopting().is_none());
+        let role = if record.adopting().is_some() { None } else { record.role().and_then(K3sRole::of) };
         let unit = role.and_then(|role| facts.unit(role).yes());
         let has_crashed = unit.is_some_and(|unit| unit.restarts > 0 || unit.sub == "auto-restart");
         let cannot_run = facts.binary.yes().is_some_and(|binary| binary.version.is_unknown());
         let is_left_alone = self.last_run.is_stopped_by_hand() || self.missing_mount.is_some();
-        let checks = role.is_some() && !is_left_alone && !self.runtime_repair.is_running();
-        self.fetch.has_replaced_broken.fetch_and(checks && !is_ready, Ordering::Relaxed);
-        let same_state = self.checked.filter(|(_, scope)| scope.ready == is_ready);
-        let (since, before) = same_state.unwrap_or((now, Scope::default()));
-        let crashed = before.crashed || has_crashed && !is_ready;
-        // Fetch a binary that cannot run again, because its checksum is otherwise compared only when Muster
-        // starts.
-        if checks && cannot_run && crashed && !before.crashed {
+        let should_check = role.is_some() && !is_left_alone && !self.runtime_repair.is_running();
+        if is_ready || !should_check {
+            self.fetch.has_replaced_broken.store(false, Ordering::Relaxed);
+        }
+        // The scope only widens until k3s's readiness changes, and then starts over.
+        let same_readiness = self.file_check_scope.filter(|(_, scope)| scope.ready == is_ready);
+        let (since, before) = same_readiness.unwrap_or((now, Scope::default()));
+        let crashed = before.crashed || (has_crashed && !is_ready);
+        let is_first_crash = crashed && !before.crashed;
+        // Refetch a binary that cannot run, because its checksum is otherwise compared only when Muster starts.
+        if should_check && cannot_run && is_first_crash {
             self.fetch.gone();
         }
-        let start_time = START_TIME + muster_core::k3s::damage::time_to_load(damage::etcd_bytes(&self.paths));
-        let large = before.large || crashed || now - since >= start_time;
+        let start_allowance =
+            START_ALLOWANCE + muster_core::k3s::damage::time_to_load(damage::etcd_bytes(&self.paths));
+        let large = before.large || crashed || now - since >= start_allowance;
         let scope = Scope { server: record.is_member_server(), large, ready: is_ready, crashed };
-        let last = std::mem::replace(&mut self.checked, checks.then_some((since, scope)));
-        let is_new = last != self.checked;
-        if is_new {
+        let last = std::mem::replace(&mut self.file_check_scope, should_check.then_some((since, scope)));
+        let has_scope_changed = last != self.file_check_scope;
+        if has_scope_changed {
             self.file_check.stop();
         }
         let paths = &self.paths;
-        self.file_check.run_if(checks, || FileCheck {
+        self.file_check.run_if(should_check, || FileCheck {
             paths: paths.clone(),
             scope,
             last: DamageSeen::default(),
             interval: CONFIRM_DELAY,
         });
-        if is_ready
-            && checks
-            && is_new
+        // Copy the node's password while it is known to work, so that a damaged one can be restored.
+        let has_become_ready = is_ready && should_check && has_scope_changed;
+        if has_become_ready
             && let Some(role) = role
             && let Err(error) = damage::copy_password(paths, role)
         {
@@ -191,23 +195,22 @@ impl K3s {
         // A removed server has no role while its next one is chosen.
         let has_had_data = record.role().is_some() || record.discarded > 0;
         let now_unix = clock::wall_seconds();
-        let repairs = past(&self.paths.state_dir, now_unix);
-        let is_recent = |one: &&Repair| (now_unix - one.unix).abs() < HOUR && one.boot == boot();
+        let repairs = read_history(&self.paths.state_dir, now_unix);
+        let is_recent = |repair: &&Repair| (now_unix - repair.unix).abs() < HOUR && repair.boot == boot();
         // Look through PID 1's root, because the sandbox of Muster's unit makes writable directories look
         // read-only.
         let data = self.paths.data_dir.strip_prefix("/").map(|data| Path::new("/proc/1/root").join(data));
         let mut found = self.file_check.get(now);
-        // Include a binary that the fetch has replaced, because the fetch may be quicker than the check, and
-        // compares the checksum.
+        // The fetch may replace a broken binary before the check finds it. That still counts as damage.
         if self.fetch.has_replaced_broken.load(Ordering::Relaxed) {
             let fault = "could not run, and was fetched again";
             found.files.push(DamagedFile { path: self.paths.binary.clone(), fault, is_etcd: false });
         }
-        let is_starting = self.checked.is_some_and(|(_, scope)| scope.server && !scope.ready);
+        let is_starting = self.file_check_scope.is_some_and(|(_, scope)| scope.server && !scope.ready);
         DamageSeen {
             recent_repairs: repairs.iter().filter(is_recent).count(),
             times_damaged: times_damaged(&repairs),
-            times_repaired: occasions(&repairs),
+            times_repaired: count_incidents(&repairs),
             is_ending_pods: self.runtime_repair.is_running(),
             repair_failure: self.runtime_repair.failure.clone(),
             etcd_bytes: damage::etcd_bytes(&self.paths),
@@ -223,13 +226,13 @@ impl K3s {
     /// Records the repair and stops k3s. For damaged files, it moves aside those that are still damaged then.
     pub(crate) async fn repair(&mut self, role: K3sRole, cause: RepairCause) -> anyhow::Result<Outcome> {
         let unix = clock::wall_seconds();
-        let mut repairs = past(&self.paths.state_dir, unix);
+        let mut repairs = read_history(&self.paths.state_dir, unix);
         let of_damage = cause != RepairCause::NotWorking;
         repairs.push(Repair { unix, boot: boot(), of_damage });
         // Record the repair first, so that one that fails is not repeated without end.
         REPAIRS.replace(&self.paths.state_dir, &repairs)?;
         self.fetch.has_replaced_broken.store(false, Ordering::Relaxed);
-        let scope = self.checked.take().map(|(_, scope)| scope).unwrap_or_default();
+        let scope = self.file_check_scope.take().map(|(_, scope)| scope).unwrap_or_default();
         self.file_check.stop();
         let votes = self.facts().is_some_and(|facts| facts.voter() == Known::Yes(true));
         let stopped = if votes { self.stop(role).await } else { self.abort(role).await };
@@ -276,14 +279,18 @@ mod tests {
     fn repairs_count_as_one_damage_within_an_hour_of_one_boot() {
         let repair = |unix, boot: &str, of_damage| Repair { unix, boot: boot.to_owned(), of_damage };
         let mut repairs = vec![repair(0, "a", true), repair(60, "a", true), repair(90, "b", false)];
-        assert_eq!((times_damaged(&repairs), occasions(&repairs)), (1, 2));
+        assert_eq!((times_damaged(&repairs), count_incidents(&repairs)), (1, 2));
         repairs.extend([repair(120, "b", true), repair(120 + HOUR, "b", true)]);
         assert_eq!(times_damaged(&repairs), 3);
         let state = tempfile::tempdir().unwrap();
         REPAIRS.write(state.path(), &repairs).unwrap();
-        assert_eq!(past(state.path(), WEEK + 100), repairs[3..]);
+        assert_eq!(read_history(state.path(), WEEK + 100), repairs[3..]);
         muster_sys::edge::fs::write_atomic(&REPAIRS.path(state.path()), b"", 0o600).unwrap();
-        assert_eq!(times_damaged(&past(state.path(), WEEK)), 1, "an unreadable record is not an empty one");
+        assert_eq!(
+            times_damaged(&read_history(state.path(), WEEK)),
+            1,
+            "an unreadable record is not an empty one"
+        );
     }
 
     #[test]

@@ -1,5 +1,4 @@
-//! Converts the probed facts about the local k3s into `K3sSeen`, the input of the decisions. The gate is Muster's
-//! check before every start of k3s.
+//! Converts the probed facts about the local k3s into `K3sSeen`, the input of the decisions.
 
 use muster_core::decide::gate::{last_refusal, may_start};
 use muster_core::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
@@ -30,9 +29,10 @@ impl K3s {
         seen.damage = self.damage(now, record);
         seen.missing_mount = self.missing_mount.clone();
         seen.data_replaced = self.last_run.is_data_replaced();
-        if let Some(kept) = self.permanent() {
-            seen.disk_ca = seen.disk_ca.map(|ca| kept.certified(ca));
-            seen.served_ca = seen.served_ca.map(|ca| kept.certified(ca));
+        // Decisions compare CAs with the birth certificate, so a rotated CA is mapped to the cluster's first CA.
+        if let Some(permanent) = self.permanent() {
+            seen.disk_ca = seen.disk_ca.map(|ca| permanent.certified(ca));
+            seen.served_ca = seen.served_ca.map(|ca| permanent.certified(ca));
         }
         // No server has run here yet, so a CA alone is not server data: an operator may have placed it.
         if matches!(record.data, Data::None | Data::Joining { .. }) {
@@ -41,7 +41,7 @@ impl K3s {
         let node = facts.live.yes().and_then(|live| live.node.yes());
         seen.not_ready = node.and_then(|node| node.not_ready.clone());
         seen.faults.splice(0..0, node.and_then(|node| plugin_missing(&self.settings.flannel_backend, node)));
-        let refused = gated(facts, record, &self.paths).map(K3sFault::Gated);
+        let refused = find_gate_refusal(facts, record, &self.paths).map(K3sFault::Gated);
         seen.faults.splice(0..0, refused);
         if seen.ready != Known::Yes(true) {
             seen.faults.splice(0..0, unreadable::for_k3s(&self.paths).into_iter().map(K3sFault::Unreadable));
@@ -51,8 +51,10 @@ impl K3s {
 
     /// Adds a k3s that Muster does not manage to the host's blocking faults.
     pub(crate) fn report_foreign_k3s(&self, record: &Record, host: &mut HostSeen) {
-        let unknown = record.data == Data::None && host.blocks_all.is_empty();
-        let found = self.facts().filter(|_| unknown).and_then(K3sFacts::stranger);
+        if record.data != Data::None || !host.blocks_all.is_empty() {
+            return;
+        }
+        let found = self.facts().and_then(K3sFacts::stranger);
         let next = "do not stop it and do not move its data: a cluster may depend on it. To adopt that \
             cluster: muster adopt. Or do not run Muster on this machine (systemctl disable --now \
             muster), or move its workloads away first and then remove it with k3s-uninstall.sh";
@@ -137,12 +139,12 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
 
 /// Why the gate refused the last start. The gate's rule is evaluated again here, so that the status shows the
 /// reason.
-fn gated(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option<Why> {
+fn find_gate_refusal(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option<Why> {
     let ledger = GateLedger::of(record);
     let role = ledger.role?;
     facts.unit(role).yes().filter(|unit| unit.was_gated() && unit.is_down())?;
-    let asked = may_start(role, &gate_facts(paths, Known::Yes(ledger)), &paths.data_dir);
-    Some(last_refusal(asked))
+    let verdict = may_start(role, &gate_facts(paths, Known::Yes(ledger)), &paths.data_dir);
+    Some(last_refusal(verdict))
 }
 
 /// The warning for a k3s that runs without a record of its start. The gate writes that record.
@@ -171,7 +173,7 @@ fn list_faults(facts: &K3sFacts) -> Vec<K3sFault> {
         Datastore::Database => finding.pattern.rule != Rule::K3sNotEtcd,
     };
     // The configuration is moved aside with the data, so without one the log is about a k3s that is gone.
-    let findings = facts.findings.yes().filter(|_| !facts.config.is_absent());
+    let findings = if facts.config.is_absent() { None } else { facts.findings.yes() };
     let logged = findings.into_iter().flatten().filter(is_fault).rev();
     let logged = logged.map(|finding| K3sFault::Logged(finding.pattern.rule, finding.line.clone()));
     let foreign = facts.foreign.yes().into_iter().flatten();

@@ -1,4 +1,5 @@
-//! Connects the downloads of k3s with gossip: what this server offers, and what the others do.
+//! Machines download k3s and its images from the servers (the suppliers). This file gossips which files this
+//! server offers or is fetching, and tracks the offers of the other servers.
 
 use muster_core::config::Settings;
 use muster_core::decide::Observed;
@@ -9,7 +10,7 @@ use muster_k3s::release::Arch;
 use super::K3s;
 
 impl K3s {
-    pub(crate) fn share_files(&self, role: Role, archive: Option<&str>) -> Option<Box<SharedFiles>> {
+    pub(crate) fn share_files(&self, role: Role, images_release: Option<&str>) -> Option<Box<SharedFiles>> {
         if role != Role::Server {
             return None;
         }
@@ -19,7 +20,7 @@ impl K3s {
 
         Some(Box::new(SharedFiles {
             files: self.share.offer_files(&self.paths, installed, arch),
-            fetches: self.fetch.staging().or(archive).map(str::to_owned),
+            fetches: self.fetch.staging().or(images_release).map(str::to_owned),
         }))
     }
 
@@ -28,7 +29,7 @@ impl K3s {
         let suppliers = Suppliers::find(&seen.node.id, &seen.record, &seen.peers, has_discovery);
         let before = self.suppliers.send_replace(suppliers);
 
-        let is_news = |release: &str| self.suppliers.borrow().has_new_offer(&before, release);
-        self.fetch.retry_if(is_news);
+        let is_newly_offered = |release: &str| self.suppliers.borrow().has_new_offer(&before, release);
+        self.fetch.retry_if(is_newly_offered);
     }
 }

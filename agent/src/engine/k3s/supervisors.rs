@@ -1,6 +1,5 @@
 //! Caches the answers of k3s's supervisors on other machines: their CA and their etcd members. An answer expires
-//! within seconds. "The certificate" is the cluster's birth certificate, the record of its creation, which names
-//! its CA.
+//! within seconds. "The certificate" is the birth certificate.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -42,12 +41,11 @@ impl Pause {
         Self { server, until: now + ((now - began) * 9).min(LONGEST_PAUSE) }
     }
 
-    fn holds_request(self, server: IpAddr, now: Instant) -> bool {
+    fn blocks_request(self, server: IpAddr, now: Instant) -> bool {
         server == self.server && now < self.until
     }
 }
 
-/// The latest answers, and when they came.
 #[derive(Default)]
 pub(crate) struct Supervisors {
     http: Arc<Http>,
@@ -63,9 +61,10 @@ impl Supervisors {
         Self { http: Arc::clone(http), ..Self::default() }
     }
 
-    /// Asks a machine, possibly this one, for its CA. Another local address never counts as another machine.
-    pub(crate) async fn check(&mut self, address: IpAddr, own: IpAddr) {
-        let served = if address != own && netif::interface_of(address).is_some() {
+    /// Asks a machine, possibly this one, for its CA. A second address of this machine is not asked, because
+    /// the local k3s would then pass for another machine's.
+    pub(crate) async fn check(&mut self, address: IpAddr, own_ip: IpAddr) {
+        let served = if address != own_ip && netif::interface_of(address).is_some() {
             Known::Absent
         } else {
             SupervisorApi::new(&self.http).cacerts(&server_url(address)).await
@@ -74,13 +73,12 @@ impl Supervisors {
     }
 
     /// Asks an address for its CA, unless it was asked recently.
-    pub(crate) async fn check_again(&mut self, address: IpAddr, own: IpAddr, now: Instant) {
+    pub(crate) async fn check_again(&mut self, address: IpAddr, own_ip: IpAddr, now: Instant) {
         if self.checks.get(&address).is_none_or(|(at, _)| now - *at >= ANSWER_LIFETIME) {
-            self.check(address, own).await;
+            self.check(address, own_ip).await;
         }
     }
 
-    /// The CAs that the checked machines serve.
     pub(crate) fn shown(&self) -> impl Iterator<Item = &CaBundle> {
         self.checks.values().filter_map(|(_, served)| served.yes())
     }
@@ -94,7 +92,7 @@ impl Supervisors {
         password: &Secret,
     ) -> Known<Vec<MemberSeen>> {
         let began = clock::now();
-        if self.pause.is_some_and(|pause| pause.holds_request(address, began)) {
+        if self.pause.is_some_and(|pause| pause.blocks_request(address, began)) {
             return self.members(began);
         }
 
@@ -120,7 +118,13 @@ impl Supervisors {
     }
 
     /// Probes the configured API addresses. No cluster may be created while one answers there.
-    pub(crate) async fn ask_api(&mut self, settings: &Settings, own: IpAddr, now: Instant, record: &Record) {
+    pub(crate) async fn ask_api(
+        &mut self,
+        settings: &Settings,
+        own_ip: IpAddr,
+        now: Instant,
+        record: &Record,
+    ) {
         if record.certificate.is_some() {
             self.api.clear();
             return;
@@ -130,9 +134,11 @@ impl Supervisors {
                 continue;
             }
             // Where nobody else on the LAN has the floating address, no cluster answers there.
-            let floating = settings.floating_address.filter(|one| server_url(*one) == *address);
+            let floating = settings.floating_address.filter(|floating| server_url(*floating) == *address);
             let answer = match floating {
-                Some(floating) if matches!(holder(floating, own).await, Ok(None)) => Known::Absent,
+                Some(floating) if matches!(find_holder_on_lan(floating, own_ip).await, Ok(None)) => {
+                    Known::Absent
+                }
                 _ => SupervisorApi::new(&self.http).cacerts_hash(address).await,
             };
             self.api.insert(address.clone(), (now, answer));
@@ -144,12 +150,12 @@ impl Supervisors {
     pub(crate) fn checks(
         &mut self,
         now: Instant,
-        kept: Option<&Permanent>,
+        permanent: Option<&Permanent>,
     ) -> BTreeMap<IpAddr, Known<CaHash>> {
         self.checks.retain(|_, (at, _)| now - *at < ANSWER_LIFETIME);
         let hash = |bundle: &CaBundle| {
             let hash = bundle.hash().clone();
-            kept.map_or_else(|| hash.clone(), |kept| kept.certified(hash.clone()))
+            permanent.map_or_else(|| hash.clone(), |permanent| permanent.certified(hash.clone()))
         };
         self.checks.iter().map(|(address, (_, served))| (*address, served.as_ref().map(hash))).collect()
     }
@@ -174,7 +180,7 @@ impl Supervisors {
 }
 
 /// The hardware address of the machine that has this address on the LAN; an error if the probe failed.
-async fn holder(address: IpAddr, node: IpAddr) -> anyhow::Result<Option<MacAddress>> {
+async fn find_holder_on_lan(address: IpAddr, node: IpAddr) -> anyhow::Result<Option<MacAddress>> {
     let mut lan = Lan::open(Interface::of(address, node)?, address)?;
     Ok(lan.find_mac().await?.map(|found| found.mac))
 }
@@ -249,12 +255,12 @@ mod tests {
         let at = Instant::from_millis;
 
         let usual = Pause::after_request(server, at(0), at(100));
-        assert!(usual.holds_request(server, at(999)));
-        assert!(!usual.holds_request(server, at(1_000)));
-        assert!(!usual.holds_request([10, 0, 0, 2].into(), at(100)));
+        assert!(usual.blocks_request(server, at(999)));
+        assert!(!usual.blocks_request(server, at(1_000)));
+        assert!(!usual.blocks_request([10, 0, 0, 2].into(), at(100)));
 
         let overloaded = Pause::after_request(server, at(0), at(3_000));
-        assert!(overloaded.holds_request(server, at(6_000)));
-        assert!(!overloaded.holds_request(server, at(2_999) + ANSWER_LIFETIME));
+        assert!(overloaded.blocks_request(server, at(6_000)));
+        assert!(!overloaded.blocks_request(server, at(2_999) + ANSWER_LIFETIME));
     }
 }

@@ -27,7 +27,7 @@ impl K3s {
 
         let ready = readings.k3s.ready == Known::Yes(true);
         self.facts = Some((readings.now, facts));
-        self.checked = Some((readings.now, Scope { ready, ..Scope::default() }));
+        self.file_check_scope = Some((readings.now, Scope { ready, ..Scope::default() }));
         self.running = readings.heal.restart.release.clone();
         self.on_disk.0 = Started::now(&self.paths);
     }

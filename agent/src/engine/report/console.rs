@@ -22,7 +22,7 @@ fn has_variable(name: &str, value: &str) -> bool {
     std::env::var(name).is_ok_and(|found| found == value)
 }
 
-/// The consoles of the Linux command line, given sysfs's `active` list. `/dev/console` is only the last of them,
+/// The kernel's consoles, given sysfs's `active` list. `/dev/console` is only the last of them,
 /// and a cloud may show another.
 fn list_devices(active: &str) -> Vec<PathBuf> {
     let others = active.split_whitespace().rev().skip(1);
@@ -64,7 +64,7 @@ impl Device {
 
 pub(crate) struct Console {
     devices: Vec<Device>,
-    /// Keeps the history across restarts of the service.
+    /// The history of what was shown is saved here, so that a restart of the service does not repeat it.
     history_path: PathBuf,
     history: ConsoleHistory,
     saved_history: Vec<u8>,
@@ -85,7 +85,7 @@ impl Console {
         let devices = devices.into_iter().map(|path| Device { path, unwritten: Vec::new() }).collect();
         let history_path = run_dir.join("console.json");
         let saved_history =
-            fs::known_bytes(&history_path).assume_absent("a line is repeated").unwrap_or_default();
+            fs::known_bytes(&history_path).assume_absent("at worst, a line is repeated").unwrap_or_default();
         let history = serde_json::from_slice(&saved_history).unwrap_or_default();
         Self { devices, history_path, history, saved_history }
     }

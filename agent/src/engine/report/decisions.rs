@@ -26,14 +26,14 @@ pub(crate) struct Decisions {
     directory: PathBuf,
     log: Option<DecisionLog>,
     filter: DecisionFilter,
-    failing: Option<String>,
+    /// Why the last write failed, until a write succeeds.
+    write_error: Option<String>,
     retry_at: Instant,
-    /// Decisions that were not written since the last one that was.
-    missed: u64,
-    /// All decisions of this process that were not written.
+    /// The number of decisions that were lost since the last successful write.
+    unwritten_in_gap: u64,
+    /// The number of decisions that were lost since this process started.
     lost: u64,
     by_kind: BTreeMap<String, u64>,
-    /// The last verdict on each server, such as healthy or dead.
     verdicts: BTreeMap<String, Verdict>,
     history: History,
     /// The last events of the cluster, the newest last. `None` until they are read from the log.
@@ -41,7 +41,7 @@ pub(crate) struct Decisions {
 }
 
 impl Decisions {
-    /// Opens the log; one that cannot be opened is tried again with each decision.
+    /// The log is opened at the first decision, and again at each later decision until that succeeds.
     pub(crate) fn new(state_dir: &Path) -> Self {
         Self { directory: state_dir.to_owned(), ..Self::default() }
     }
@@ -58,51 +58,51 @@ impl Decisions {
     /// Writes a decision, and syncs it where its kind requires that. Returns false if it may not be on the disk.
     pub(crate) fn note(&mut self, decision: &Decision) -> bool {
         *self.by_kind.entry(decision.kind.word().to_owned()).or_default() += 1;
-        match self.try_note(decision) {
+        match self.try_append(decision) {
             Ok(()) => {
-                if self.failing.take().is_some() {
+                if self.write_error.take().is_some() {
                     tracing::info!("the decision log is written again");
                 }
                 true
             }
             Err(error) => {
-                self.missed += 1;
+                self.unwritten_in_gap += 1;
                 self.lost += 1;
-                if self.failing.is_none() {
+                if self.write_error.is_none() {
                     tracing::warn!(error = %chain(&error), "a decision was not written to the decision log; \
                                                             Muster continues");
                 }
-                self.failing = Some(chain(&error));
+                self.write_error = Some(chain(&error));
                 false
             }
         }
     }
 
-    fn try_note(&mut self, decision: &Decision) -> Result<(), DecisionError> {
-        self.open_and_note_gap()?.append(decision, decision.kind.is_synced())
+    fn try_append(&mut self, decision: &Decision) -> Result<(), DecisionError> {
+        self.open_and_log_gap()?.append(decision, decision.kind.is_synced())
     }
 
     /// Tries a failing log again, because a quiet machine may decide nothing for weeks.
     fn retry(&mut self, now: Instant) {
-        if self.failing.is_some() && now >= self.retry_at {
+        if self.write_error.is_some() && now >= self.retry_at {
             self.retry_at = now + RETRY_DELAY;
-            if self.open_and_note_gap().is_ok() {
-                self.failing = None;
+            if self.open_and_log_gap().is_ok() {
+                self.write_error = None;
             }
         }
     }
 
-    fn open_and_note_gap(&mut self) -> Result<&mut DecisionLog, DecisionError> {
+    fn open_and_log_gap(&mut self) -> Result<&mut DecisionLog, DecisionError> {
         let log = match &mut self.log {
             Some(log) => log,
-            none => none.insert(DecisionLog::open(&self.directory)?),
+            unopened => unopened.insert(DecisionLog::open(&self.directory)?),
         };
-        if self.missed > 0 {
-            let detail = format!("{} decisions may not have been written", self.missed);
+        if self.unwritten_in_gap > 0 {
+            let detail = format!("{} decisions may not have been written", self.unwritten_in_gap);
             let mut gap = Decision::new(Kind::Verdict, "decision log", "log-gap", detail);
-            gap.evidence.extend(self.failing.clone());
-            log.append(&gap, false)?;
-            self.missed = 0;
+            gap.evidence.extend(self.write_error.clone());
+            log.append(&gap, /* sync */ false)?;
+            self.unwritten_in_gap = 0;
         }
         Ok(log)
     }
@@ -114,7 +114,6 @@ impl Decisions {
         }
     }
 
-    /// Logs the decisions of a tick.
     pub(crate) fn after(&mut self, now: Instant, node: &str, report: &Report) {
         self.retry(now);
         for decision in self.filter.after(now, node, report) {
@@ -124,19 +123,19 @@ impl Decisions {
 
     /// Logs every change of a verdict, except a first verdict of "healthy".
     pub(crate) fn note_verdicts(&mut self, judged: &[Judged]) {
-        let last = std::mem::take(&mut self.verdicts);
-        for one in judged {
-            let before = last.get(&one.name).copied();
-            if before != Some(one.verdict) && (before.is_some() || one.verdict != Verdict::Healthy) {
+        let last_verdicts = std::mem::take(&mut self.verdicts);
+        for server in judged {
+            let before = last_verdicts.get(&server.name).copied();
+            if server.verdict != before.unwrap_or(Verdict::Healthy) {
                 // A member that has not started yet has no name.
-                let name = if one.name.is_empty() { "a new member of etcd" } else { &one.name };
+                let name = if server.name.is_empty() { "a new member of etcd" } else { &server.name };
                 let was = before.map(|verdict| format!(" (before: {verdict})")).unwrap_or_default();
-                let detail = format!("{name} counts as {}{was}", one.verdict);
-                let mut decision = Decision::new(Kind::Verdict, &one.name, "verdict", detail);
-                decision.evidence = one.evidence.lines();
+                let detail = format!("{name} counts as {}{was}", server.verdict);
+                let mut decision = Decision::new(Kind::Verdict, &server.name, "verdict", detail);
+                decision.evidence = server.evidence.lines();
                 self.note(&decision);
             }
-            self.verdicts.insert(one.name.clone(), one.verdict);
+            self.verdicts.insert(server.name.clone(), server.verdict);
         }
     }
 
@@ -170,9 +169,8 @@ impl Decisions {
         self.log.as_ref().and_then(|log| log.recent().ok()).unwrap_or_default()
     }
 
-    /// Why the log cannot be written, if it cannot.
     pub(crate) fn why(&self) -> Option<Why> {
-        let (cause, path) = (self.failing.as_ref()?, self.directory.join(files::NEWER));
+        let (cause, path) = (self.write_error.as_ref()?, self.directory.join(files::NEWER));
         Some(Why::new(
             Rule::DecisionLogUnwritable,
             format!("{} decisions may not have been written: {cause}", self.lost),

@@ -23,25 +23,23 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 
 enum Write {
     Event(Event),
-    /// The reason for which a person is needed, if any.
+    /// The reason for which an operator is needed, if any.
     Condition(Option<Why>),
 }
 
 #[derive(Default)]
 pub(crate) struct EventWriter {
     queue: EventQueue,
-    /// The rule that the condition was last written with; empty for "no person is needed".
-    condition: Option<String>,
-    /// The write, and whether it is finished (false means that it must be retried).
-    job: Job<(Write, bool)>,
+    /// The rule that the condition was last written with; empty for "no operator is needed".
+    written_rule: Option<String>,
+    /// Returns the finished write, or `None` if the write must be retried.
+    job: Job<Option<Write>>,
     retry_at: Instant,
-    /// The earliest time for the next write of the condition.
-    condition_at: Instant,
+    next_condition_at: Instant,
 }
 
 impl EventWriter {
-    /// Queues the Events of a tick, and starts the next write. `kube_client` is `None` while this machine is not a
-    /// member.
+    /// Queues the Events of a tick, and starts the next write. Only a member has a `kube_client`.
     pub(crate) fn update(
         &mut self,
         now: Instant,
@@ -50,34 +48,35 @@ impl EventWriter {
         kube_client: Option<Surveyor>,
     ) {
         self.queue.note(now, report, status);
-        match self.job.poll() {
-            Some((_, false)) => self.retry_at = now + RETRY_DELAY,
-            Some((Write::Event(event), true)) => self.queue.mark_delivered(&event),
-            Some((Write::Condition(why), true)) => {
-                (self.condition, self.condition_at) = (Some(rule_of(why.as_ref())), now + RETRY_DELAY);
+        if let Some(finished_write) = self.job.poll() {
+            match finished_write {
+                Some(Write::Event(event)) => self.queue.mark_delivered(&event),
+                Some(Write::Condition(why)) => {
+                    self.written_rule = Some(rule_of(why.as_ref()));
+                    self.next_condition_at = now + RETRY_DELAY;
+                }
+                None => self.retry_at = now + RETRY_DELAY,
             }
-            None => {}
         }
         let Some(kube_client) = kube_client else {
             // Forget the written condition, because the machine gets a new Node when it joins again.
-            self.condition = None;
+            self.written_rule = None;
             return;
         };
         if self.job.runs() || now < self.retry_at {
             return;
         }
         let why = person_needed(status);
+        let is_condition_outdated = self.written_rule != Some(rule_of(why.as_ref()));
         let write = match self.queue.pending(now) {
             Some(event) => Write::Event(event.clone()),
-            None if now >= self.condition_at && self.condition != Some(rule_of(why.as_ref())) => {
-                Write::Condition(why)
-            }
+            None if is_condition_outdated && now >= self.next_condition_at => Write::Condition(why),
             None => return,
         };
-        let (own, wake) = (status.node.name.clone(), Arc::clone(&kube_client.wake));
+        let (own_node, wake) = (status.node.name.clone(), Arc::clone(&kube_client.wake));
         self.job.begin(&wake, async move {
-            let finished = send(&kube_client, &write, &own).await;
-            (write, finished)
+            let is_finished = send(&kube_client, &write, &own_node).await;
+            is_finished.then_some(write)
         });
     }
 }
@@ -87,15 +86,15 @@ fn rule_of(why: Option<&Why>) -> String {
 }
 
 /// Sends one write. Returns false if it should be tried again.
-async fn send(kube_client: &Surveyor, write: &Write, own: &str) -> bool {
+async fn send(kube_client: &Surveyor, write: &Write, own_node: &str) -> bool {
     let Known::Yes(api) = kube_client.kube() else { return false };
     let (mode, path, body) = match write {
         Write::Event(event) => {
-            (WriteMode::Create, "/api/v1/namespaces/default/events".to_owned(), event_object(event, own))
+            (WriteMode::Create, "/api/v1/namespaces/default/events".to_owned(), event_object(event, own_node))
         }
         Write::Condition(why) => (
             WriteMode::StrategicMerge,
-            format!("/api/v1/nodes/{own}/status"),
+            format!("/api/v1/nodes/{own_node}/status"),
             condition_patch(why.as_ref(), clock::wall_seconds()),
         ),
     };
@@ -109,9 +108,8 @@ fn timestamp(unix: i64) -> String {
     format!("{}Z", clock::utc(unix))
 }
 
-/// Builds an Event. As in the kubelet's Events, the uid is the Node's name, so that `kubectl describe node` finds
-/// it.
-fn event_object(event: &Event, own: &str) -> Value {
+/// As in the kubelet's Events, the uid is the Node's name, so that `kubectl describe node` finds the Event.
+fn event_object(event: &Event, own_node: &str) -> Value {
     let Event { node, reason, message, unix } = event;
     json!({
         "apiVersion": "v1", "kind": "Event",
@@ -120,7 +118,7 @@ fn event_object(event: &Event, own: &str) -> Value {
         "involvedObject": { "kind": "Node", "name": node, "uid": node },
         "reason": reason, "message": message, "type": "Normal", "count": 1,
         "firstTimestamp": timestamp(*unix), "lastTimestamp": timestamp(*unix),
-        "source": { "component": "muster", "host": own },
+        "source": { "component": "muster", "host": own_node },
     })
 }
 

@@ -19,7 +19,6 @@ use super::page;
 
 const PATH: &str = "/metrics";
 
-/// The text format of Prometheus.
 const PROMETHEUS_TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 #[derive(Debug)]
@@ -41,7 +40,7 @@ impl ShownStatus {
 pub(crate) struct Metrics {
     served: Option<(watch::Sender<Option<ShownStatus>>, HttpServer)>,
     /// A second listener on loopback, if the configured address excludes it. The page answers only local clients.
-    _page: Option<HttpServer>,
+    _loopback_server: Option<HttpServer>,
 }
 
 impl Metrics {
@@ -50,27 +49,27 @@ impl Metrics {
         let Some(listen) = listen else { return Self::default() };
         tracing::info!(%listen, path = PATH, "metrics");
         let (sender, receiver) = watch::channel(None);
-        let answers = answers(receiver, listen.port());
-        let elsewhere = !listen.ip().is_loopback() && !listen.ip().is_unspecified();
-        let own = SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port()));
+        let handler = build_handler(receiver, listen.port());
+        let excludes_loopback = !listen.ip().is_loopback() && !listen.ip().is_unspecified();
+        let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port()));
         Self {
-            _page: elsewhere.then(|| HttpServer::start(own, Arc::clone(&answers), CONNECTION_TIMEOUT)),
-            served: Some((sender, HttpServer::start(listen, answers, CONNECTION_TIMEOUT))),
+            _loopback_server: excludes_loopback
+                .then(|| HttpServer::start(loopback, Arc::clone(&handler), CONNECTION_TIMEOUT)),
+            served: Some((sender, HttpServer::start(listen, handler, CONNECTION_TIMEOUT))),
         }
     }
 
-    /// Replaces the served status. `recent` reads the latest decisions, and is called only if there are new ones.
-    pub(crate) fn show(&self, status: Status, recent: impl FnOnce() -> Vec<Entry>) {
+    /// Replaces the served status. `read_decisions` is called only if there are new decisions.
+    pub(crate) fn show(&self, status: Status, read_decisions: impl FnOnce() -> Vec<Entry>) {
         let Some((sender, _)) = &self.served else { return };
-        let before = sender.borrow().as_ref().and_then(|shown| {
-            let same = shown.status.decisions.last == status.decisions.last;
-            same.then(|| Arc::clone(&shown.decisions))
+        let cached = sender.borrow().as_ref().and_then(|shown| {
+            let is_current = shown.status.decisions.last == status.decisions.last;
+            is_current.then(|| Arc::clone(&shown.decisions))
         });
-        let decisions = before.unwrap_or_else(|| recent().into());
+        let decisions = cached.unwrap_or_else(|| read_decisions().into());
         sender.send_replace(Some(ShownStatus { status, decisions }));
     }
 
-    /// Why the metrics are not served, if they should be.
     pub(crate) fn why(&self) -> Option<Why> {
         let (_, served) = self.served.as_ref()?;
         let next = "free the port, or set metrics-listen; tried again by itself";
@@ -78,8 +77,7 @@ impl Metrics {
     }
 }
 
-/// Answers with the page at its path, and with the metrics at theirs.
-fn answers(shown: watch::Receiver<Option<ShownStatus>>, port: u16) -> Handler {
+fn build_handler(shown: watch::Receiver<Option<ShownStatus>>, port: u16) -> Handler {
     Arc::new(move |request: &Request<Incoming>| match request.uri().path() {
         page::PATH => {
             respond_now(page::answer(request, port, || shown.borrow().as_ref().map(ShownStatus::page)))
@@ -90,7 +88,7 @@ fn answers(shown: watch::Receiver<Option<ShownStatus>>, port: u16) -> Handler {
     })
 }
 
-fn answer(method: &Method, path: &str, page: impl FnOnce() -> String) -> Response<Body> {
+fn answer(method: &Method, path: &str, render: impl FnOnce() -> String) -> Response<Body> {
     if path != PATH {
         return response(
             StatusCode::NOT_FOUND,
@@ -98,7 +96,7 @@ fn answer(method: &Method, path: &str, page: impl FnOnce() -> String) -> Respons
         );
     }
     let (mut answer, header, value) = match *method {
-        Method::GET | Method::HEAD => (response(StatusCode::OK, page()), CONTENT_TYPE, PROMETHEUS_TEXT),
+        Method::GET | Method::HEAD => (response(StatusCode::OK, render()), CONTENT_TYPE, PROMETHEUS_TEXT),
         _ => (response(StatusCode::METHOD_NOT_ALLOWED, ""), ALLOW, HeaderValue::from_static("GET, HEAD")),
     };
     answer.headers_mut().insert(header, value);

@@ -21,18 +21,19 @@ use crate::engine::tasks::Job;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the findings are computed. That takes long with thousands of machines.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const FINDINGS_INTERVAL: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_ANSWER_BYTES: usize = 64 << 10;
-/// After a successful report, only this many failures in a row cause a warning.
+/// How many failures in a row cause a warning. Before the first successful report, one failure is enough.
 const MAX_FAILURES: u32 = 3;
 
 #[derive(Default)]
 pub(super) struct Monitor {
     ages: FindingAges,
-    look_at: Instant,
-    report_at: Instant,
+    next_findings_at: Instant,
+    next_report_at: Instant,
     job: Job<anyhow::Result<()>>,
+    /// How many more failures cause a warning.
     failures_left: u32,
     pub(super) fault: Option<Why>,
 }
@@ -43,30 +44,35 @@ impl Monitor {
         if let Some(result) = self.job.poll() {
             self.note_result(result);
         }
-        let Some(url_file) = settings.monitor_url_file.clone().filter(|_| status.node.role == Role::Server)
-        else {
-            *self = Self::default();
-            return;
+        let url_file = match &settings.monitor_url_file {
+            Some(url_file) if status.node.role == Role::Server => url_file.clone(),
+            _ => {
+                *self = Self::default();
+                return;
+            }
         };
-        if now < self.look_at {
+        if now < self.next_findings_at {
             return;
         }
 
-        self.look_at = now + LOOK_INTERVAL;
+        self.next_findings_at = now + FINDINGS_INTERVAL;
         let report = self.ages.update(now, status);
+        // Every server tracks the findings, but only one server sends the reports.
         if !is_sender(status) {
             self.fault = None;
-        } else if let Some(report) = report.filter(|_| now >= self.report_at) {
-            // Subtract `LOOK_INTERVAL`, because a due report may wait that long for the next check.
-            self.report_at = now + REPORT_INTERVAL - LOOK_INTERVAL;
+        } else if let Some(report) = report
+            && now >= self.next_report_at
+        {
+            // Subtract `FINDINGS_INTERVAL`, because a due report may wait that long for the next check.
+            self.next_report_at = now + REPORT_INTERVAL - FINDINGS_INTERVAL;
             self.job.begin(wake, async move { send(read_url(&url_file)?, &report).await });
         }
     }
 
     fn note_result(&mut self, result: anyhow::Result<()>) {
         self.failures_left = if result.is_ok() { MAX_FAILURES } else { self.failures_left.saturating_sub(1) };
-        let lasting = result.err().filter(|_| self.failures_left == 0);
-        self.fault = lasting.map(|cause| {
+        let lasting_error = if self.failures_left == 0 { result.err() } else { None };
+        self.fault = lasting_error.map(|cause| {
             Why::new(
                 Rule::MonitorNotReached,
                 format!("the monitor gets no reports: {cause:#}"),
@@ -86,18 +92,20 @@ fn read_url(path: &Path) -> anyhow::Result<Url> {
         TokenText::Unreadable(error) => bail!("{shown} cannot be read: {error}"),
     };
 
-    let url = Url::parse(text.trim()).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
-    url.filter(|_| !text.trim().contains(char::is_whitespace))
+    let is_one_word = !text.trim().contains(char::is_whitespace);
+    Url::parse(text.trim())
+        .ok()
+        .filter(|url| is_one_word && ["http", "https"].contains(&url.scheme()))
         .with_context(|| format!("{shown} must have only a URL that begins with https:// or http://"))
 }
 
-/// The method, URL and body of a report.
 fn build_request(mut url: Url, report: &MonitorReport) -> (Method, Url, Option<Vec<u8>>) {
-    // Uptime Kuma reads the query, and its older versions take only GET. The URL that it shows has these keys.
+    // Uptime Kuma reads the query, and its older versions take only GET. The URL that an operator copies
+    // from it already has `status`, `msg` and `ping`, so those parameters are dropped.
     if url.path().contains("/api/push/") {
         let is_replaced =
             |pair: &&str| ["", "status", "msg", "ping"].contains(&pair.split('=').next().unwrap_or(""));
-        let kept: String = url
+        let other_params: String = url
             .query()
             .unwrap_or("")
             .split('&')
@@ -106,10 +114,11 @@ fn build_request(mut url: Url, report: &MonitorReport) -> (Method, Url, Option<V
             .collect();
 
         let status = if report.needs_person { "down" } else { "up" };
-        url.set_query(Some(&format!("{kept}status={status}&msg={}", url_encoded(&report.message))));
+        url.set_query(Some(&format!("{other_params}status={status}&msg={}", url_encoded(&report.message))));
         return (Method::GET, url, None);
     }
 
+    // Any other monitor is treated like Healthchecks.io.
     if report.needs_person {
         url.set_path(&format!("{}/fail", url.path().trim_end_matches('/')));
     }

@@ -26,24 +26,23 @@ const STALL_PERCENT: f64 = 25.0;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Shortage {
     /// The time of the last OOM kill, and the name of the killed process.
-    kill: Option<(Instant, String)>,
+    last_kill: Option<(Instant, String)>,
     /// The last weaker sign: the machine stalled, or an OOM kill was counted that the kernel's log does not show.
-    hint: Option<Instant>,
+    last_hint_at: Option<Instant>,
 }
 
 pub(crate) struct ShortageCheck {
     init: InitKind,
     /// The kernel's count of OOM kills at the last check.
-    kills: Option<u64>,
+    kill_count: Option<u64>,
 }
 
 impl ShortageCheck {
     pub(crate) fn new(init: InitKind) -> Self {
-        Self { init, kills: None }
+        Self { init, kill_count: None }
     }
 
-    /// Uses the journal under systemd, because the unit's sandbox forbids `dmesg`. In most containers the log is
-    /// empty.
+    /// Uses the journal under systemd, because the unit's sandbox forbids `dmesg`. Most containers have no log.
     async fn read_kernel_log(&self) -> String {
         let boot = clock::boot_id().yes().map_or_else(|| "0".to_owned(), |id| id.replace('-', ""));
         let (program, args): (_, &[_]) = match self.init {
@@ -58,27 +57,29 @@ impl Sensor for ShortageCheck {
     type Reading = Shortage;
 
     async fn read(&mut self, output: &Output<Shortage>) -> Duration {
-        let read =
-            |path| fs::known_text(Path::new(path)).assume_absent("it only gives a note").unwrap_or_default();
+        let read = |path| {
+            fs::known_text(Path::new(path)).assume_absent("it only affects a warning").unwrap_or_default()
+        };
         let mut shortage = output.peek(Clone::clone);
         if is_stalled(&read("/proc/pressure/memory")) {
-            shortage.hint = Some(clock::now());
+            shortage.last_hint_at = Some(clock::now());
         }
 
-        let kills =
+        let kill_count =
             read("/proc/vmstat").lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok());
-        let before = std::mem::replace(&mut self.kills, kills);
-        if kills.unwrap_or(0) > before.unwrap_or(0) {
+        let before = std::mem::replace(&mut self.kill_count, kill_count);
+        if kill_count.unwrap_or(0) > before.unwrap_or(0) {
             // The journal gets the kernel's report a moment later.
             tokio::time::sleep(Duration::from_secs(1)).await;
             let log = self.read_kernel_log().await;
             // Ignore kills from before PID 1 started, because a container's kernel is older than the container.
             let uptime = clock::process_seconds(1).map(|seconds| Duration::from_secs(seconds.unsigned_abs()));
             let booted = clock::now() - uptime.unwrap_or(Duration::MAX);
-            let kill = log.lines().rev().find_map(parse_kill).filter(|(at, _)| *at >= booted);
-            shortage.kill = kill.or(shortage.kill);
+            let logged_kill = log.lines().rev().find_map(parse_kill).filter(|(at, _)| *at >= booted);
+            shortage.last_kill = logged_kill.or(shortage.last_kill);
+            // The first check counts all kills since the boot, so it cannot tell whether an unlogged kill is recent.
             if before.is_some() && !log.contains("oom-kill:") {
-                shortage.hint = Some(clock::now());
+                shortage.last_hint_at = Some(clock::now());
             }
         }
 
@@ -96,8 +97,10 @@ fn is_stalled(pressure: &str) -> bool {
 fn parse_kill(line: &str) -> Option<(Instant, String)> {
     let (head, fields) = line.split_once("oom-kill:")?;
     let field = |name: &str| fields.split(',').find_map(|field| field.strip_prefix(name));
-    let is_shared = |cgroup: &str| matches!(cgroup.rsplit('/').next(), Some("kubepods" | "kubepods.slice"));
-    if !field("oom_memcg=").is_none_or(is_shared) {
+    let holds_all_pods =
+        |cgroup: &str| matches!(cgroup.rsplit('/').next(), Some("kubepods" | "kubepods.slice"));
+    // The field is missing if the whole machine ran out of memory.
+    if field("oom_memcg=").is_some_and(|cgroup| !holds_all_pods(cgroup)) {
         return None;
     }
 
@@ -112,30 +115,31 @@ fn parse_kill(line: &str) -> Option<(Instant, String)> {
 #[derive(Debug, Default)]
 pub(crate) struct K3sDeaths {
     restarts: Option<u32>,
-    last: Option<Instant>,
-    last_of_shortage: Option<Instant>,
+    last_crash_at: Option<Instant>,
+    last_oom_crash_at: Option<Instant>,
 }
 
 impl K3sDeaths {
     pub(crate) fn record(&mut self, now: Instant, unit: Option<&UnitState>, shortage: &Shortage) {
         if let Some(unit) = unit {
-            if self.restarts.replace(unit.restarts).is_some_and(|before| unit.restarts > before) {
-                self.last = Some(now);
+            let restarts_before = self.restarts.replace(unit.restarts);
+            if restarts_before.is_some_and(|before| unit.restarts > before) {
+                self.last_crash_at = Some(now);
             }
             if unit.result == "oom-kill" && unit.main_pid == 0 {
-                self.last_of_shortage = Some(now);
+                self.last_oom_crash_at = Some(now);
             }
         }
 
-        let signs = [shortage.kill.as_ref().map(|(at, _)| *at), shortage.hint];
-        let is_result = |died: &Instant| signs.iter().flatten().any(|at| at.abs_diff(*died) <= CAUSE_WINDOW);
-        self.last_of_shortage = self.last_of_shortage.max(self.last.filter(is_result));
+        let signs = [shortage.last_kill.as_ref().map(|(at, _)| *at), shortage.last_hint_at];
+        let near_sign = |died: &Instant| signs.iter().flatten().any(|at| at.abs_diff(*died) <= CAUSE_WINDOW);
+        self.last_oom_crash_at = self.last_oom_crash_at.max(self.last_crash_at.filter(near_sign));
     }
 
     pub(crate) fn status(&self, now: Instant, shortage: &Shortage) -> Option<StatusOutOfMemory> {
         let is_recent = |at: &Instant| now - *at < REPORT_PERIOD;
-        let (killed_at, victim) = shortage.kill.clone().filter(|(at, _)| is_recent(at)).unzip();
-        let died_at = self.last_of_shortage.filter(is_recent);
+        let (killed_at, victim) = shortage.last_kill.clone().filter(|(at, _)| is_recent(at)).unzip();
+        let died_at = self.last_oom_crash_at.filter(is_recent);
 
         let seconds = (now - killed_at.max(died_at)?).as_secs();
         Some(StatusOutOfMemory { seconds, victim, has_k3s_died: died_at.is_some() })
@@ -163,7 +167,7 @@ mod tests {
 
     #[test]
     fn only_a_shortage_of_the_machine_or_of_all_pods_counts() {
-        let kill = |scope: &str| {
+        let last_kill = |scope: &str| {
             parse_kill(&format!(
                 "[ 1234.567890] node1 kernel: oom-kill:constraint=X,nodemask=(null),cpuset=a,mems_allowed=0,{scope},\
                  task_memcg=/kubepods.slice/a.slice/b.scope,task=java,pid=7,uid=0"
@@ -171,9 +175,9 @@ mod tests {
         };
 
         for scope in ["global_oom", "oom_memcg=/kubepods.slice", "oom_memcg=/kubepods"] {
-            assert_eq!(kill(scope), Some((at(1_234), "java".to_owned())), "{scope}");
+            assert_eq!(last_kill(scope), Some((at(1_234), "java".to_owned())), "{scope}");
         }
-        assert_eq!(kill("oom_memcg=/kubepods.slice/a.slice"), None);
+        assert_eq!(last_kill("oom_memcg=/kubepods.slice/a.slice"), None);
         assert_eq!(parse_kill("[ 1.0] eth0: link is up"), None);
 
         let pressure = |full: &str| format!("some avg10=90.00 avg60=1.00\nfull avg10={full} avg60=1.00\n");
@@ -182,8 +186,9 @@ mod tests {
 
     #[test]
     fn a_death_of_k3s_is_told_for_a_day_if_memory_was_short_at_that_time() {
-        for (hint, is_told) in [(None, false), (Some(100), false), (Some(990), true)] {
-            let (mut deaths, shortage) = (K3sDeaths::default(), Shortage { kill: None, hint: hint.map(at) });
+        for (last_hint_at, is_told) in [(None, false), (Some(100), false), (Some(990), true)] {
+            let (mut deaths, shortage) =
+                (K3sDeaths::default(), Shortage { last_kill: None, last_hint_at: last_hint_at.map(at) });
             for (second, restarts) in [(900, 2), (1_000, 3), (2_000, 3)] {
                 deaths.record(at(second), Some(&UnitState { restarts, ..UnitState::default() }), &shortage);
             }

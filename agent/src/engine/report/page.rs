@@ -16,11 +16,11 @@ pub(crate) fn answer<T>(
     port: u16,
     page: impl FnOnce() -> Option<String>,
 ) -> Response<Body> {
-    if !asker(request).is_some_and(is_own) {
-        let next = format!(
+    if !client_address(request).is_some_and(is_local_address) {
+        let advice = format!(
             "ssh -L {port}:127.0.0.1:{port} MACHINE, then open http://127.0.0.1:{port}/ in your browser"
         );
-        let line = format!("This page is for this machine alone. To read it from yours: {next}\n");
+        let line = format!("This page is for this machine alone. To read it from yours: {advice}\n");
         return plain_response(StatusCode::FORBIDDEN, line);
     }
     // Prevent DNS rebinding: a site could point its name here and read the page through a visitor's browser.
@@ -53,12 +53,12 @@ fn plain_response(status: StatusCode, line: String) -> Response<Body> {
     answer
 }
 
-fn asker<T>(request: &Request<T>) -> Option<IpAddr> {
-    request.extensions().get::<CallerAddress>().map(|asker| asker.0.ip())
+fn client_address<T>(request: &Request<T>) -> Option<IpAddr> {
+    request.extensions().get::<CallerAddress>().map(|caller| caller.0.ip())
 }
 
 /// Whether this is a loopback address, including an IPv4-mapped one.
-fn is_own(address: IpAddr) -> bool {
+fn is_local_address(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
 }
 
@@ -67,7 +67,7 @@ fn names_this_machine(host: &HeaderValue) -> bool {
     authority.is_ok_and(|authority| {
         let host = authority.host();
         let address = host.trim_start_matches('[').trim_end_matches(']').parse();
-        host.eq_ignore_ascii_case("localhost") || address.is_ok_and(is_own)
+        host.eq_ignore_ascii_case("localhost") || address.is_ok_and(is_local_address)
     })
 }
 

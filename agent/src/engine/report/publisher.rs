@@ -19,7 +19,7 @@ use crate::engine::heal::survey::Surveyor;
 use crate::engine::tasks::Job;
 
 /// An unchanged status is published this often, so that its age tells whether it is stale.
-const HEARTBEAT: Duration = Duration::from_secs(10);
+const STATUS_REFRESH: Duration = Duration::from_secs(10);
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 /// The settings and an unchanged log are published this often, because somebody may have deleted or restored them.
 const LOG_REFRESH: Duration = Duration::from_secs(300);
@@ -29,7 +29,7 @@ const LOG_BYTES: u64 = 128 * 1024;
 pub(super) struct Publisher {
     status: Option<Published>,
     log: Option<Published>,
-    settings_at: Option<Instant>,
+    settings_published_at: Option<Instant>,
     job: Job<anyhow::Result<()>>,
 }
 
@@ -48,13 +48,12 @@ impl Published {
 }
 
 impl Publisher {
-    /// Starts a write if one is due. `shape` is a hash of the parts of the status whose change is published at
-    /// once.
+    /// Starts a write if one is due. `status_hash` covers the parts of the status whose change is urgent.
     pub(super) fn update(
         &mut self,
         now: Instant,
         status: &Status,
-        shape: u64,
+        status_hash: u64,
         state_dir: &Path,
         kube_client: Surveyor,
         settings: impl FnOnce() -> Option<PublishedSettings>,
@@ -62,16 +61,17 @@ impl Publisher {
         if let Some(Err(error)) = self.job.poll() {
             tracing::debug!("the status was not published: {error:#}");
             self.log = None;
-            self.settings_at = None;
+            self.settings_published_at = None;
         }
-        if self.job.runs() || self.status.is_some_and(|last| !last.is_outdated(now, shape, HEARTBEAT)) {
+        let is_due = self.status.is_none_or(|last| last.is_outdated(now, status_hash, STATUS_REFRESH));
+        if self.job.runs() || !is_due {
             return;
         }
 
-        self.status = Some(Published { at: now, version: shape });
+        self.status = Some(Published { at: now, version: status_hash });
         if !is_publisher(status) {
             self.log = None;
-            self.settings_at = None;
+            self.settings_published_at = None;
             return;
         }
 
@@ -81,10 +81,10 @@ impl Publisher {
             self.log = Some(Published { at: now, version: last_entry });
         }
 
-        let are_settings_due = self.settings_at.is_none_or(|at| now >= at + LOG_REFRESH);
+        let are_settings_due = self.settings_published_at.is_none_or(|at| now >= at + LOG_REFRESH);
         let settings = are_settings_due.then(settings).flatten();
         if are_settings_due {
-            self.settings_at = Some(now);
+            self.settings_published_at = Some(now);
         }
 
         let content = serde_json::to_vec(status);
@@ -104,16 +104,16 @@ impl Publisher {
     }
 }
 
-/// Whether this server publishes: the live one with the lowest ID does, preferring those that serve. Two
-/// publishers do no harm.
+/// Whether this server is the publisher: the live server with the lowest ID, preferring servers that are serving.
+/// Two publishers do no harm.
 fn is_publisher(status: &Status) -> bool {
     if status.awaits_servers() {
         return false;
     }
 
     let own = status.own();
-    let is_ahead = |peer: &StatusPeer| (!peer.serves(), &peer.id) < (!own.serves(), &own.id);
-    !status.peers.iter().any(|peer| can_publish(peer) && is_ahead(peer))
+    let is_preferred = |peer: &StatusPeer| (!peer.serves(), &peer.id) < (!own.serves(), &own.id);
+    !status.peers.iter().any(|peer| can_publish(peer) && is_preferred(peer))
 }
 
 fn can_publish(peer: &StatusPeer) -> bool {

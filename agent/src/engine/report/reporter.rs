@@ -36,23 +36,28 @@ use crate::engine::RealWorld;
 /// The status is written again at least this often, so that its age tells whether the agent lives.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Writes the status, and remembers the last one.
+struct WrittenStatus {
+    at: Instant,
+    phase: Phase,
+    reasons: Vec<Why>,
+    /// See [`hash_urgent_parts`].
+    hash: u64,
+}
+/// Writes the status file, and owns everything else that reports the status.
 #[derive(Default)]
 pub(crate) struct Reporter {
     path: PathBuf,
-    /// When the status was last written, with its phase, its reasons and its `shape` hash.
-    last: Option<(Instant, Phase, Vec<Why>, u64)>,
-    /// Whether systemd has been told that Muster is ready.
-    ready: bool,
-    /// The warning about a unit of another version. It lasts as long as this process, which runs in that unit's
-    /// sandbox.
-    unit: Option<Why>,
-    settings: Option<ConfigWatcher>,
-    aside: DiscardedSize,
+    last_written: Option<WrittenStatus>,
+    has_told_systemd_ready: bool,
+    /// Set if Muster's systemd unit is from another version. It lasts, because this process stays in that sandbox.
+    unit_warning: Option<Why>,
+    config_watcher: Option<ConfigWatcher>,
+    discarded_size: DiscardedSize,
     metrics: Metrics,
     timeline: Timeline,
     events: EventWriter,
     publisher: Publisher,
+    /// What this server offers to commands that authenticate with `--token-file`.
     offer: Option<Offer>,
     status_endpoint: Option<Arc<StatusEndpoint>>,
     console: Option<Console>,
@@ -62,7 +67,6 @@ pub(crate) struct Reporter {
     pub(crate) warnings: Vec<Why>,
     /// The ages of the notes and warnings.
     waits: Waits,
-    /// The receipts (answers to operators' commands) of the last tick.
     pub(crate) receipts: Vec<Receipt>,
 }
 
@@ -73,8 +77,8 @@ impl Reporter {
         status_endpoint: Arc<StatusEndpoint>,
         decisions: Decisions,
     ) -> Self {
-        let packaged = fs::known_there(Path::new(PACKAGED_UNIT)).assume_absent("it only chooses the advice");
-        let found = fs::known_text(Path::new(UNIT.0)).assume_absent("it only gives a warning");
+        let packaged = fs::known_there(Path::new(PACKAGED_UNIT)).assume_absent("it only selects the advice");
+        let found = fs::known_text(Path::new(UNIT.0)).assume_absent("at worst, a warning is missed");
         let unit = unit_warning(found.as_deref(), packaged.is_some());
         if let Some(why) = &unit {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
@@ -82,7 +86,7 @@ impl Reporter {
         Self {
             path: status_path(run_dir),
             decisions,
-            unit,
+            unit_warning: unit,
             timeline: Timeline::new(started),
             status_endpoint: Some(status_endpoint),
             console: Console::of_service(run_dir),
@@ -93,31 +97,31 @@ impl Reporter {
     /// Whether Muster must restart for changed configuration files. That applies only while the machine is in no
     /// cluster.
     pub(crate) fn is_outdated(&self, record: &Record) -> bool {
-        let parked = self.last.as_ref().is_some_and(|(_, phase, ..)| *phase == Phase::Parked);
-        let is_new = record.is_new();
-        is_new && self.settings.as_ref().is_some_and(|watch| watch.is_outdated(parked))
+        let parked = self.last_written.as_ref().is_some_and(|last| last.phase == Phase::Parked);
+        record.is_new() && self.config_watcher.as_ref().is_some_and(|watch| watch.is_outdated(parked))
     }
 
-    /// Writes the status if it has changed or is old. `entered` is true on the first tick of a phase.
-    fn show(&mut self, now: Instant, status: Status, report: &Report, entered: bool) {
+    /// Logs the tick, writes the status if it has changed or is old, and notifies systemd.
+    fn show(&mut self, now: Instant, status: Status, report: &Report, is_new_phase: bool) {
         let plan = &report.plan;
-        let key = shape(&status);
-        let due = self.last.as_ref().is_none_or(|(at, _, why, shape)| {
-            *shape != key || *why != plan.why || now - *at >= STATUS_INTERVAL
+        let hash = hash_urgent_parts(&status);
+        let is_write_due = self.last_written.as_ref().is_none_or(|last| {
+            let has_changed = last.hash != hash || last.reasons != plan.why;
+            has_changed || now - last.at >= STATUS_INTERVAL
         });
-        let first_rule = |why: &[Why]| {
+        let reason_key = |why: &[Why]| {
             pick_logged_reason(why).map(|why| (why.rule.clone(), without_durations(&why.detail)))
         };
-        let other_reason =
-            self.last.as_ref().is_none_or(|(_, _, why, _)| first_rule(why) != first_rule(&plan.why));
-        if (entered || other_reason)
+        let has_reason_changed =
+            self.last_written.as_ref().is_none_or(|last| reason_key(&last.reasons) != reason_key(&plan.why));
+        if (is_new_phase || has_reason_changed)
             && let Some(why) = pick_logged_reason(&plan.why)
         {
             tracing::info!(phase = %plan.phase, rule = %why.rule, "{}", why.detail);
         }
         for (act, outcome) in &report.done {
             match outcome {
-                Outcome::Failed(cause) | Outcome::Refused(cause) if other_reason => {
+                Outcome::Failed(cause) | Outcome::Refused(cause) if has_reason_changed => {
                     tracing::warn!(step = ?act, %cause, "step not done");
                 }
                 Outcome::Done => tracing::debug!(step = ?act, "step done"),
@@ -127,21 +131,22 @@ impl Reporter {
         if let Some(console) = &mut self.console {
             console.show(now, &status);
         }
-        if due {
+        if is_write_due {
             write_status(&self.path, &status);
             self.metrics.show(status, || self.decisions.recent());
-            self.last = Some((now, plan.phase, plan.why.clone(), key));
+            self.last_written =
+                Some(WrittenStatus { at: now, phase: plan.phase, reasons: plan.why.clone(), hash });
         }
         let mut states = vec![sd_notify::NotifyState::Watchdog];
         let line = plan
             .why
             .first()
             .map_or_else(|| plan.phase.to_string(), |why| format!("{}: {}", plan.phase, why.detail));
-        if due {
+        if is_write_due {
             states.push(sd_notify::NotifyState::Status(&line));
         }
-        if !self.ready {
-            self.ready = true;
+        if !self.has_told_systemd_ready {
+            self.has_told_systemd_ready = true;
             states.push(sd_notify::NotifyState::Ready);
         }
         // This fails without systemd, which is harmless.
@@ -149,13 +154,15 @@ impl Reporter {
     }
 }
 
-/// The unit of a package or an image, which one in /etc hides.
+/// The unit that comes with a package or an image. A unit in /etc overrides it.
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/muster.service";
 
-/// Warns of a unit from another version. Its sandbox blocks system calls that were added since.
+/// Warns of a unit from another version. Its sandbox may block system calls that this version needs.
 fn unit_warning(found: Option<&str>, packaged: bool) -> Option<Why> {
-    let (path, own) = UNIT;
-    found.filter(|found| list_needed_lines(found) != list_needed_lines(own))?;
+    let (path, expected) = UNIT;
+    if list_non_comment_lines(found?) == list_non_comment_lines(expected) {
+        return None;
+    }
     let detail = format!("{path} is not the unit of version {}", env!("CARGO_PKG_VERSION"));
     let next = if packaged {
         "it hides the one that came with Muster: delete it, then systemctl daemon-reload and \
@@ -166,38 +173,38 @@ fn unit_warning(found: Option<&str>, packaged: bool) -> Option<Why> {
     Some(Why::new(Rule::UnitOfAnotherVersion, detail, next))
 }
 
-fn list_needed_lines(unit: &str) -> Vec<&str> {
+fn list_non_comment_lines(unit: &str) -> Vec<&str> {
     unit.lines().filter(|line| !line.starts_with('#')).collect()
 }
 
-/// How often the size of discarded data is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1_800);
 
-/// The size of discarded data, measured in the background because a disk may be slow.
+/// The size of the discarded data (k3s's old data, moved aside). It is measured in the background, as that is slow.
 #[derive(Default)]
 struct DiscardedSize {
-    counted: Arc<Mutex<Discarded>>,
+    measurement: Arc<Mutex<Discarded>>,
     /// When the last measurement began, the ledger's count of discards then, and the directories.
     last: Option<(Instant, u64, Vec<DiscardedDir>)>,
 }
 
 impl DiscardedSize {
     /// The last measurement of the directories that are there now. Starts another one if it is old.
-    fn seen(&mut self, now: Instant, data: &Path, number: u64) -> Discarded {
+    fn seen(&mut self, now: Instant, data: &Path, discard_count: u64) -> Discarded {
         let Ok(found) = discarded::find(data) else { return Discarded::default() };
-        let same = self.last.as_ref().filter(|(_, before, listed)| *before == number && *listed == found);
-        if same.is_none() {
-            self.counted = Arc::new(Mutex::new(Discarded { count: found.len(), ..Discarded::default() }));
+        let still_valid =
+            self.last.as_ref().filter(|(_, count, dirs)| *count == discard_count && *dirs == found);
+        if still_valid.is_none() {
+            self.measurement = Arc::new(Mutex::new(Discarded { count: found.len(), ..Discarded::default() }));
         }
-        if same.is_none_or(|(at, ..)| now - *at >= MEASURE_INTERVAL) {
-            self.last = Some((now, number, found));
-            let (counted, data) = (Arc::clone(&self.counted), data.to_owned());
+        if still_valid.is_none_or(|(at, ..)| now - *at >= MEASURE_INTERVAL) {
+            self.last = Some((now, discard_count, found));
+            let (measurement, data) = (Arc::clone(&self.measurement), data.to_owned());
             tokio::task::spawn_blocking(move || match discarded::sum(&data) {
-                Ok(sum) => *lock(&counted) = sum,
+                Ok(sum) => *lock(&measurement) = sum,
                 Err(unread) => tracing::warn!(%unread, "what was moved aside cannot be counted"),
             });
         }
-        *lock(&self.counted)
+        *lock(&self.measurement)
     }
 }
 
@@ -213,18 +220,16 @@ fn discarded_warning(seen: &Discarded) -> Option<Why> {
 impl RealWorld {
     /// Starts reporting changes to the settings that the agent started with.
     pub(crate) fn watch(&mut self, settings: ConfigWatcher) {
-        self.reporter.settings = Some(settings);
+        self.reporter.config_watcher = Some(settings);
     }
 
-    /// Shows every status in these metrics, too.
     pub(crate) fn show_in(&mut self, metrics: Metrics) {
         self.reporter.metrics = metrics;
     }
 
-    /// Reports the result of a tick.
     pub(crate) fn show(&mut self, seen: &Observed, report: &Report) {
         let now = clock::now();
-        let entered = self.reporter.timeline.note(now, report.plan.phase);
+        let is_new_phase = self.reporter.timeline.note(now, report.plan.phase);
         self.reporter.decisions.after(now, &self.node.name, report);
         self.reporter.receipts = issue_receipts(seen, &self.settings, report, &self.reporter.warnings);
         let record = lock(&self.ledger).record().clone();
@@ -234,7 +239,7 @@ impl RealWorld {
         self.reporter.events.update(now, report, &status, kube_client);
         self.serve_workstations(now, &status, &record);
         self.reporter.monitor.update(now, &status, &self.settings, &self.wake);
-        self.reporter.show(now, status, report, entered);
+        self.reporter.show(now, status, report, is_new_phase);
     }
 
     /// Updates the data that the commands with `--token-file` or `--kubeconfig` read from a workstation.
@@ -248,12 +253,12 @@ impl RealWorld {
             endpoint.use_token(token.clone());
         }
 
-        let token = token.filter(|_| is_server);
+        let offered_token = if is_server { token } else { None };
         let new_offer = || Offer::new(&settings.cluster, &settings.k3s.data_dir, &settings.run_dir);
         let offer = self.reporter.offer.get_or_insert_with(new_offer);
         offer.note_store_failure(status::headline::find_store_failure(status).map(|why| &*why.detail));
         offer.note_bound_admins(self.drivers.supplies.bound_admins.as_deref());
-        offer.update(now, token);
+        offer.update(now, offered_token);
 
         if is_server {
             let kube_client = self.kube_client();
@@ -261,7 +266,7 @@ impl RealWorld {
             self.reporter.publisher.update(
                 now,
                 status,
-                shape(status),
+                hash_urgent_parts(status),
                 &settings.state_dir,
                 kube_client,
                 published,
@@ -272,16 +277,16 @@ impl RealWorld {
     /// The status of a tick, with the parts that come from neither the observation nor the plan.
     fn status(&mut self, now: Instant, seen: &Observed, report: &Report, record: &Record) -> Status {
         let reporter = &mut self.reporter;
-        let discarded = reporter.aside.seen(now, &self.settings.k3s.data_dir, record.discarded);
+        let discarded = reporter.discarded_size.seen(now, &self.settings.k3s.data_dir, record.discarded);
         let notes = [
             reporter.decisions.why(),
             reporter.metrics.why(),
-            reporter.unit.clone(),
+            reporter.unit_warning.clone(),
             discarded_warning(&discarded),
             reporter.monitor.fault.clone(),
             crate::engine::tasks::last_panic(now),
         ];
-        let settings = reporter.settings.as_mut().map_or_else(Vec::new, |watch| watch.why(now));
+        let config_notes = reporter.config_watcher.as_mut().map_or_else(Vec::new, |watch| watch.why(now));
         let (timeline, k3s) = (&self.reporter.timeline, self.k3s.version());
         let mut status = Status {
             commit: crate::COMMIT.map(str::to_owned),
@@ -292,10 +297,11 @@ impl RealWorld {
             discarded,
             ..status::status(seen, &report.plan, record, timeline, &self.settings, k3s)
         };
-        let derived = std::mem::replace(&mut status.notes, notes.into_iter().flatten().collect());
+        // The order of the notes is: the reporter's, the drivers', the core's, and those on the configuration.
+        let core_notes = std::mem::replace(&mut status.notes, notes.into_iter().flatten().collect());
         let (drivers, context) = self.split_off_drivers();
         drivers.show(seen, &context, &mut status);
-        status.notes.extend(derived.into_iter().chain(settings).chain(self.k3s.foreign_services()));
+        status.notes.extend(core_notes.into_iter().chain(config_notes).chain(self.k3s.foreign_services()));
         status.vitals.repairs = Some(seen.k3s.damage.times_repaired).filter(|times| *times > 0);
         status.host.splice(0..0, self.reporter.warnings.iter().cloned());
         status::limit_warnings(&mut status, &mut self.reporter.waits, seen, &self.settings);
@@ -303,11 +309,10 @@ impl RealWorld {
     }
 }
 
-/// Hashes formatted text.
 #[derive(Default)]
-struct Digest(DefaultHasher);
+struct TextHasher(DefaultHasher);
 
-impl std::fmt::Write for Digest {
+impl std::fmt::Write for TextHasher {
     fn write_str(&mut self, text: &str) -> std::fmt::Result {
         self.0.write(text.as_bytes());
         Ok(())
@@ -315,8 +320,8 @@ impl std::fmt::Write for Digest {
 }
 
 /// Hashes the parts of the status whose change is shown at once: everything but times and counters.
-fn shape(status: &Status) -> u64 {
-    let mut digest = Digest::default();
+fn hash_urgent_parts(status: &Status) -> u64 {
+    let mut digest = TextHasher::default();
     for peer in &status.peers {
         let state = (&peer.id, peer.role, peer.phase, peer.voter, peer.ready, peer.live, &peer.why);
         let _ = write!(digest, "{state:?}");
@@ -357,8 +362,8 @@ fn without_durations(detail: &str) -> String {
     left.map(|(_, word)| *word).collect::<Vec<_>>().join(" ")
 }
 
-/// The reason to log: the first one, unless that is only "serving" and the server is trying to leave. Its log may
-/// be all that is left of it afterwards.
+/// The reason to log: normally the first. If that is only "serving" while the server tries to leave, the obstacle to
+/// leaving is logged instead, because the log may be all that remains of a terminated machine.
 fn pick_logged_reason(reasons: &[Why]) -> Option<&Why> {
     let first = reasons.first()?;
     if first.rule != Rule::Serving {
@@ -394,7 +399,7 @@ mod tests {
         let (data, aside) = (root.path().join("k3s"), root.path().join("k3s-discarded-1"));
         fs::create_directory(&aside, 0o700).unwrap();
         let mut size = DiscardedSize {
-            counted: Arc::new(Mutex::new(Discarded { count: 1, bytes: 2 << 30, in_use: 0 })),
+            measurement: Arc::new(Mutex::new(Discarded { count: 1, bytes: 2 << 30, in_use: 0 })),
             last: Some((Instant::ZERO, 1, discarded::find(&data).unwrap())),
         };
         let mut warns = || discarded_warning(&size.seen(Instant::from_secs(1), &data, 1)).is_some();

@@ -44,14 +44,16 @@ impl StatusEndpoint {
             return None;
         }
 
-        let (key, hint) = match &*lock(&self.token) {
+        // A worker's key also depends on the cluster's name, so a worker sends that name with its refusal.
+        let (key, refusal_body) = match &*lock(&self.token) {
             GroupToken::Cluster(token) => (StatusKey::of_members(token), String::new()),
             worker => (StatusKey::of_workers(&worker.worker_keys(&self.cluster)), self.cluster.clone()),
         };
+        // The "question" proves that the client has the key, and the encrypted answer is bound to it.
         let question =
             request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix(SCHEME));
         let Some(question) = question.filter(|question| key.verifies(question)) else {
-            return Some(response(StatusCode::UNAUTHORIZED, hint));
+            return Some(response(StatusCode::UNAUTHORIZED, refusal_body));
         };
 
         Some(match self.seal_status(&key, question) {
@@ -65,7 +67,7 @@ impl StatusEndpoint {
         Some(key.seal(question, pack(clock::wall_seconds(), status.as_bytes()), clock::random().ok()?))
     }
 
-    fn serve_alone(self: Arc<Self>, listen: SocketAddr) -> HttpServer {
+    fn serve_without_loop(self: Arc<Self>, listen: SocketAddr) -> HttpServer {
         let ready = Ready::default();
         let loopback = if listen.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
         let handler: Handler = Arc::new(move |request| {
@@ -83,8 +85,11 @@ pub(crate) fn serve_while_parked(settings: &Settings) -> Option<HttpServer> {
     let is_ipv6 = settings.k3s.cluster_cidr.split(',').next().is_some_and(|pods| pods.contains(':'));
     let any: IpAddr = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
 
-    let port = Some(settings.gossip_port).filter(|port| !HELD_BY_K3S.contains(port))?;
-    Some(StatusEndpoint::new(settings).serve_alone(SocketAddr::new(any, port)))
+    let port = settings.gossip_port;
+    if HELD_BY_K3S.contains(&port) {
+        return None;
+    }
+    Some(StatusEndpoint::new(settings).serve_without_loop(SocketAddr::new(any, port)))
 }
 
 #[cfg(test)]
@@ -119,7 +124,7 @@ mod tests {
 
             let endpoint =
                 Arc::new(StatusEndpoint { path, cluster: "shop".to_owned(), token: Mutex::new(token) });
-            let server = Arc::clone(&endpoint).serve_alone((Ipv4Addr::LOCALHOST, 0).into());
+            let server = Arc::clone(&endpoint).serve_without_loop((Ipv4Addr::LOCALHOST, 0).into());
             Self { endpoint, server, _run_dir: run_dir }
         }
 

@@ -13,7 +13,6 @@ use muster_sys::edge::{clock, fs};
 use crate::engine::client::Reader;
 use crate::engine::tasks::{Output, Sensor};
 
-/// The interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The number of checks over which the disk is judged.
 const DISK_SAMPLES: usize = 10;
@@ -30,10 +29,9 @@ pub(crate) struct VitalsSeen {
     not_ready: Vec<String>,
     api_certificate_bytes: Option<u64>,
     upgrade_plans: Option<UpgradePlans>,
-    /// When the Nodes are listed again.
-    nodes_due: Instant,
+    next_node_list_at: Instant,
     /// The latest renewal of each component's Lease, and when it was first seen.
-    beats: BTreeMap<&'static str, (String, Instant)>,
+    renewals: BTreeMap<&'static str, (String, Instant)>,
 }
 
 impl VitalsSeen {
@@ -49,23 +47,23 @@ impl VitalsSeen {
         }
     }
 
-    /// Records the essential workloads that lack pods. Each keeps its start time, even if the number of pods
-    /// changes.
-    fn record_system(&mut self, now: Instant, found: Known<Vec<Lacking>>) {
+    /// Each workload keeps the time since which it lacks pods, even if the number of its pods changes.
+    fn record_lacking(&mut self, now: Instant, found: Known<Vec<Lacking>>) {
         let before = std::mem::take(&mut self.lacking);
         let Known::Yes(found) = found else { return };
-        let since = |name: &str| before.iter().find(|(one, _)| one.name == name).map_or(now, |(_, at)| *at);
-        self.lacking =
-            found.into_iter().map(|one| (since(&one.name), one)).map(|(at, one)| (one, at)).collect();
+        for workload in found {
+            let earlier = before.iter().find(|(earlier, _)| earlier.name == workload.name);
+            self.lacking.insert(workload, earlier.map_or(now, |(_, since)| *since));
+        }
     }
 
-    fn record_beat(&mut self, now: Instant, part: &'static str, renewed: Option<String>) {
+    fn record_lease_renewal(&mut self, now: Instant, component: &'static str, renewed: Option<String>) {
         let Some(renewed) = renewed else {
-            self.beats.remove(part);
+            self.renewals.remove(component);
             return;
         };
-        if self.beats.get(part).is_none_or(|(last, _)| *last != renewed) {
-            self.beats.insert(part, (renewed, now));
+        if self.renewals.get(component).is_none_or(|(last, _)| *last != renewed) {
+            self.renewals.insert(component, (renewed, now));
         }
     }
 
@@ -78,16 +76,16 @@ impl VitalsSeen {
         let last = self.metrics.back();
         let slowest = self.metrics.front().zip(last).and_then(|(first, last)| last.slowest_since(first));
         let state = self.state.as_ref();
-        let named = |id: u64| {
+        let name_of_member = |id: u64| {
             let member = members.iter().find(|member| member.id == id)?;
             Some(member.node_name().to_owned())
         };
         let damaged = state.map_or(&[][..], |state| &state.damaged[..]);
         let etcd = (state.is_some() || last.is_some()).then(|| StatusEtcd {
-            leader: state.and_then(|state| named(state.leader?)),
+            leader: state.and_then(|state| name_of_member(state.leader?)),
             damaged: damaged
                 .iter()
-                .map(|id| named(*id).unwrap_or_else(|| format!("member {id:x}")))
+                .map(|id| name_of_member(*id).unwrap_or_else(|| format!("member {id:x}")))
                 .collect(),
             alarms: state.map(|state| state.alarms.clone()).unwrap_or_default(),
             bytes: last.and_then(|last| last.bytes),
@@ -96,16 +94,18 @@ impl VitalsSeen {
             write_p99_seconds: slowest.map(|took| took.as_secs_f64()),
             ..StatusEtcd::default()
         });
-        let for_seconds = |since: &Instant| (now - *since).as_secs();
-        let lacking = self.lacking.iter().map(|(one, since)| StatusLacking {
-            name: one.name.clone(),
-            pods: one.pods,
-            cause: one.cause.clone(),
-            seconds: for_seconds(since),
+        let seconds_since = |since: &Instant| (now - *since).as_secs();
+        let lacking = self.lacking.iter().map(|(workload, since)| StatusLacking {
+            name: workload.name.clone(),
+            pods: workload.pods,
+            cause: workload.cause.clone(),
+            seconds: seconds_since(since),
         });
-        // A component counts as idle only after two intervals, because nothing is known about the time since the
-        // last check.
-        let idle = self.beats.iter().map(|(part, (_, since))| ((*part).to_owned(), for_seconds(since)));
+        // A component counts as idle only after two intervals, because it may have renewed since the last check.
+        let idle = self
+            .renewals
+            .iter()
+            .map(|(component, (_, since))| ((*component).to_owned(), seconds_since(since)));
         let idle = idle.filter(|(_, seconds)| *seconds >= 2 * CHECK_INTERVAL.as_secs());
         StatusVitals {
             etcd,
@@ -133,13 +133,13 @@ impl Sensor for Vitals {
         let kube = reader.kube();
         let cluster = async {
             let Known::Yes(api) = &kube else { return (Known::Absent, [None, None]) };
-            let [scheduler, controllers] = COMPONENTS.map(|part| async move {
-                api.lease(part).await.yes().and_then(|lease| lease.renewed.clone())
+            let [scheduler, controllers] = COMPONENTS.map(|component| async move {
+                api.lease(component).await.yes().and_then(|lease| lease.renewed.clone())
             });
-            let (system, scheduler, controllers) = tokio::join!(system(api), scheduler, controllers);
-            (system, [scheduler, controllers])
+            let (lacking, scheduler, controllers) = tokio::join!(system(api), scheduler, controllers);
+            (lacking, [scheduler, controllers])
         };
-        let (state, metrics, (system, beats)) =
+        let (state, metrics, (lacking, renewals)) =
             tokio::join!(state, etcd_metrics(&reader.http, reader.loopback), cluster);
         let now = clock::now();
         let certificate = fs::known_metadata(&reader.paths.data_dir.join("server/tls/dynamic-cert.json"));
@@ -148,16 +148,18 @@ impl Sensor for Vitals {
             seen.state = state;
             seen.api_certificate_bytes = certificate.yes().map(|file| file.len());
             seen.record_metrics(metrics);
-            seen.record_system(now, system);
-            for (part, renewed) in COMPONENTS.into_iter().zip(beats) {
-                seen.record_beat(now, part, renewed);
+            seen.record_lacking(now, lacking);
+            for (component, renewed) in COMPONENTS.into_iter().zip(renewals) {
+                seen.record_lease_renewal(now, component, renewed);
             }
         });
-        if let Some(api) = kube.yes().filter(|_| now >= output.peek(|seen| seen.nodes_due)) {
+        if let Some(api) = kube.yes()
+            && now >= output.peek(|seen| seen.next_node_list_at)
+        {
             let nodes = api.nodes("").await.unwrap_or_default();
             output.amend(|seen| {
-                // One Node a second on average, so that a large cluster's API is not kept busy.
-                seen.nodes_due = now + Duration::from_secs(nodes.len() as u64);
+                // Wait one second for each Node, so that a large cluster's API is not kept busy.
+                seen.next_node_list_at = now + Duration::from_secs(nodes.len() as u64);
                 let not_ready = nodes.iter().filter(|node| node.ready != Known::Yes(NodeReady::Ready));
                 seen.not_ready = not_ready.map(|node| node.name.clone()).collect();
             });
@@ -183,11 +185,11 @@ mod tests {
     fn each_fault_has_the_time_at_which_it_began() {
         let mut seen = VitalsSeen::default();
         let lacks = |name: &str, pods| Lacking { name: name.to_owned(), pods, cause: None };
-        seen.record_system(at(10), Known::Yes(vec![lacks("deployment/a", 1)]));
-        seen.record_system(at(40), Known::Yes(vec![lacks("deployment/a", 2), lacks("deployment/b", 1)]));
+        seen.record_lacking(at(10), Known::Yes(vec![lacks("deployment/a", 1)]));
+        seen.record_lacking(at(40), Known::Yes(vec![lacks("deployment/a", 2), lacks("deployment/b", 1)]));
         for (now, renewed) in [(10, "x"), (40, "y"), (70, "y"), (100, "y")] {
-            seen.record_beat(at(now), COMPONENTS[0], Some(renewed.to_owned()));
-            seen.record_beat(at(now), COMPONENTS[1], Some(now.to_string()));
+            seen.record_lease_renewal(at(now), COMPONENTS[0], Some(renewed.to_owned()));
+            seen.record_lease_renewal(at(now), COMPONENTS[1], Some(now.to_string()));
         }
         let status = seen.status(at(100), &[]);
         let lacking: Vec<_> =
@@ -195,8 +197,8 @@ mod tests {
         assert_eq!(lacking, [("deployment/a", 2, 90), ("deployment/b", 1, 60)]);
         assert_eq!(status.idle, [(COMPONENTS[0].to_owned(), 60)].into());
         // An unknown state is no fault.
-        seen.record_system(at(110), Known::unknown("the API", "no answer"));
-        seen.record_beat(at(110), COMPONENTS[0], None);
+        seen.record_lacking(at(110), Known::unknown("the API", "no answer"));
+        seen.record_lease_renewal(at(110), COMPONENTS[0], None);
         let status = seen.status(at(200), &[]);
         assert_eq!((status.lacking.len(), status.idle.get(COMPONENTS[0])), (0, None));
     }

@@ -47,19 +47,19 @@ impl ApiProxy {
     /// and nothing would disconnect them when the address moves.
     pub(crate) fn begin(checker: HealthChecker, address: IpAddr) -> Self {
         let pool = Arc::new(Pool::default());
-        checker.set(&pool);
+        checker.update_pool(&pool);
         if checker.server_list.is_none() {
-            // The first clients go to the local API, until the checks know better.
+            // On a server, clients go to the local API until the first checks have finished.
             pool.record_check(SocketAddr::new(checker.who.own, API_PORT), CheckResult::Ready);
         }
-        let at = SocketAddr::new(address, API_PORT);
+        let endpoint = SocketAddr::new(address, API_PORT);
         let failure = Arc::default();
-        let proxy = listen(at, &pool, &failure);
+        let proxy = listen(endpoint, &pool, &failure);
         if proxy.is_none() {
             tracing::warn!(%address, "port 6443 is taken: connections to this address are not spread over the servers");
         }
         let (end, ended) = oneshot::channel();
-        let task = spawn(checker.run(at, pool, proxy, Arc::clone(&failure), ended));
+        let task = spawn(checker.run(endpoint, pool, proxy, Arc::clone(&failure), ended));
         Self { task: Task(task), end, failure }
     }
 
@@ -77,16 +77,16 @@ impl ApiProxy {
     }
 }
 
-fn listen(at: SocketAddr, pool: &Arc<Pool>, failure: &Mutex<Option<String>>) -> Option<Proxy> {
-    let proxy = Proxy::begin(at, Arc::clone(pool));
-    *lock(failure) = proxy.as_ref().err().map(|error| format!("{at}: {error}"));
+fn listen(endpoint: SocketAddr, pool: &Arc<Pool>, failure: &Mutex<Option<String>>) -> Option<Proxy> {
+    let proxy = Proxy::begin(endpoint, Arc::clone(pool));
+    *lock(failure) = proxy.as_ref().err().map(|error| format!("{endpoint}: {error}"));
     proxy.ok()
 }
 
 impl HealthChecker {
     async fn run(
         self,
-        at: SocketAddr,
+        endpoint: SocketAddr,
         pool: Arc<Pool>,
         mut proxy: Option<Proxy>,
         failure: Arc<Mutex<Option<String>>>,
@@ -94,9 +94,9 @@ impl HealthChecker {
     ) {
         let checks = async {
             loop {
-                self.round(&pool).await;
+                self.check_all_servers(&pool).await;
                 if proxy.is_none() {
-                    proxy = listen(at, &pool, &failure);
+                    proxy = listen(endpoint, &pool, &failure);
                 }
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
@@ -120,48 +120,50 @@ impl HealthChecker {
         servers
     }
 
-    fn set(&self, pool: &Pool) {
+    fn update_pool(&self, pool: &Pool) {
         let servers: Vec<_> = self.servers().into_iter().map(|ip| SocketAddr::new(ip, API_PORT)).collect();
         pool.set(&servers);
     }
 
-    /// Checks every server.
-    async fn round(&self, pool: &Pool) {
+    async fn check_all_servers(&self, pool: &Pool) {
         if let Some(server_list) = &self.server_list {
             server_list.refresh(&self.servers()).await;
         }
-        self.set(pool);
+        self.update_pool(pool);
         let mut checks = JoinSet::new();
-        for at in pool.members() {
-            let one = self.clone();
-            checks.spawn(async move { (at, one.check(at).await) });
+        for endpoint in pool.members() {
+            let checker = self.clone();
+            checks.spawn(async move { (endpoint, checker.check(endpoint).await) });
         }
         while let Some(joined) = checks.join_next().await {
-            if let Ok((at, result)) = joined {
-                pool.record_check(at, result);
+            if let Ok((endpoint, result)) = joined {
+                pool.record_check(endpoint, result);
             }
         }
     }
 
-    async fn check(&self, at: SocketAddr) -> CheckResult {
-        let url = format!("http://{}/ready?{BY_MUSTER}", SocketAddr::new(at.ip(), self.page));
-        let page = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);
-        match tokio::join!(self.who.http.get(&page), self.takes_requests(at)) {
-            (Ok(answer), _) if answer.status == 503 => CheckResult::Leaves,
-            (_, true) => CheckResult::Ready,
-            (_, false) => CheckResult::Silent,
+    async fn check(&self, endpoint: SocketAddr) -> CheckResult {
+        let url = format!("http://{}/ready?{BY_MUSTER}", SocketAddr::new(endpoint.ip(), self.page));
+        let request = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);
+        let (muster_answer, is_api_ready) =
+            tokio::join!(self.who.http.get(&request), self.takes_requests(endpoint));
+        match muster_answer {
+            // Muster answers 503 when its k3s is about to stop.
+            Ok(answer) if answer.status == 503 => CheckResult::Leaves,
+            _ if is_api_ready => CheckResult::Ready,
+            _ => CheckResult::Silent,
         }
     }
 
-    pub(crate) async fn takes_requests(&self, at: SocketAddr) -> bool {
+    pub(crate) async fn takes_requests(&self, endpoint: SocketAddr) -> bool {
         let Reader { http, paths, .. } = &self.who;
         if self.server_list.is_some() {
             // A balancer has no client certificate, so a 401 or 403 also shows that the API works.
-            let url = format!("https://{at}/readyz");
+            let url = format!("https://{endpoint}/readyz");
             let ask = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);
             return http.get(&ask).await.is_ok_and(|answer| matches!(answer.status, 200 | 401 | 403));
         }
-        let Known::Yes(api) = KubeReader::local(http, K3sRole::Server, paths, at) else { return false };
+        let Known::Yes(api) = KubeReader::local(http, K3sRole::Server, paths, endpoint) else { return false };
         tokio::time::timeout(CHECK_INTERVAL, api.ready()).await == Ok(Known::Yes(true))
     }
 }

@@ -80,7 +80,7 @@ pub(super) struct Candidate {
 /// The address while it is on the interface.
 struct Assigned {
     /// When the kernel removes the address.
-    ends: Instant,
+    expires_at: Instant,
     renew_at: Instant,
     /// None where HAProxy listens at every address.
     proxy: Option<ApiProxy>,
@@ -88,10 +88,11 @@ struct Assigned {
 
 impl Candidate {
     pub(super) async fn run(self, mut inputs: watch::Receiver<CandidateInputs>) {
-        if self.checker.server_list.is_none() {
+        if !self.is_balancer() {
             return self.take_part(&mut inputs).await;
         }
 
+        // A balancer also checks that its proxy reaches an API. Until a check passes, it assumes not.
         self.api_failures.store(MAX_API_FAILURES, Ordering::Relaxed);
         self.check_api().await;
         let checks = async {
@@ -107,8 +108,9 @@ impl Candidate {
     }
 
     async fn check_api(&self) {
-        let fits = self.programs.as_ref().is_none_or(|fault| lock(fault).is_none());
-        if fits && self.checker.takes_requests(SocketAddr::new(self.checker.who.own, 6443)).await {
+        let programs_work = self.programs.as_ref().is_none_or(|fault| lock(fault).is_none());
+        if programs_work && self.checker.takes_requests(SocketAddr::new(self.checker.who.own, API_PORT)).await
+        {
             self.api_failures.store(0, Ordering::Relaxed);
         } else {
             self.api_failures.fetch_add(1, Ordering::Relaxed);
@@ -117,7 +119,8 @@ impl Candidate {
 
     /// Runs the election, and restarts it after every failure of the interface, until the loop ends this task.
     async fn take_part(&self, inputs: &mut watch::Receiver<CandidateInputs>) {
-        let (address, mut assigned) = (self.address, None);
+        let address = self.address;
+        let mut assigned = None;
         loop {
             let fault = match Interface::of(address, self.checker.who.own) {
                 Err(error) => describe_unassigned(address, &error),
@@ -148,11 +151,17 @@ impl Candidate {
     ) -> io::Result<()> {
         let at = SocketAddr::new(self.address, self.checker.page);
         let mut link = Link::open(interface.clone(), at, self.mailbox.clone(), self.contacts.clone())?;
-        let (began, is_assigned) = (clock::now(), leftover::is_assigned(self.address));
+        let began = clock::now();
+        // Take over an address that an earlier run has left on the interface.
+        let is_assigned = leftover::is_assigned(self.address);
         if !is_assigned {
             *assigned = None;
         } else if !self.is_delegated() {
-            assigned.get_or_insert(Assigned { ends: began + ADDRESS_LIFETIME, renew_at: began, proxy: None });
+            assigned.get_or_insert(Assigned {
+                expires_at: began + ADDRESS_LIFETIME,
+                renew_at: began,
+                proxy: None,
+            });
         }
         let own = Identity {
             node: self.checker.who.own,
@@ -165,7 +174,7 @@ impl Candidate {
         loop {
             let now = clock::now();
             let inputs = *updates.borrow_and_update();
-            assigned.take_if(|assigned| now >= assigned.ends);
+            assigned.take_if(|assigned| now >= assigned.expires_at);
             let is_held = self.is_held(assigned);
 
             // A task that is ending withdraws from the election, so that it is not chosen as a successor.
@@ -176,6 +185,9 @@ impl Candidate {
             let heard = link.read()?;
             let wants_address = election.decide(now, conditions, is_held, heard);
 
+            let is_renewal_due = assigned.as_ref().is_none_or(|assigned| now >= assigned.renew_at);
+            // A task that is ending renews the address at once, with a lifetime that outlasts Muster.
+            let must_add = is_renewal_due || inputs.ending.is_some();
             if self.is_delegated() {
                 programs::yields(&self.run_dir, !wants_address);
             } else if !wants_address {
@@ -184,10 +196,7 @@ impl Candidate {
                 }
                 let drain_timeout = if election.has_rival() { Duration::ZERO } else { DRAIN_TIMEOUT };
                 self.remove(&interface, assigned, drain_timeout).await;
-            } else if (assigned.as_ref().is_none_or(|assigned| now >= assigned.renew_at)
-                || inputs.ending.is_some())
-                && let Err(error) = self.add(&interface, assigned, inputs)
-            {
+            } else if must_add && let Err(error) = self.add(&interface, assigned, inputs) {
                 paused_until = now + FAILURE_PAUSE;
                 self.report(Some(describe_unassigned(self.address, &error)));
             }
@@ -201,7 +210,7 @@ impl Candidate {
             self.publish(interface.hardware, election.holder());
 
             if inputs.ending.is_some() && !election.is_handing_over() {
-                // Clients of the API reconnect, and reach k3s itself.
+                // If the address stays here, the proxy's clients reconnect and reach k3s directly.
                 if let Some(proxy) = assigned.take().and_then(|assigned| assigned.proxy) {
                     proxy.end(DRAIN_TIMEOUT).await;
                 }
@@ -213,6 +222,10 @@ impl Candidate {
                 () = tokio::time::sleep(election.next_round() - clock::now()) => {}
             }
         }
+    }
+
+    fn is_balancer(&self) -> bool {
+        self.checker.server_list.is_some()
     }
 
     fn is_delegated(&self) -> bool {
@@ -230,7 +243,7 @@ impl Candidate {
             return None;
         }
         let fitness = inputs.conditions.fitness?;
-        if self.checker.server_list.is_none() {
+        if !self.is_balancer() {
             return Some(fitness);
         }
 
@@ -272,8 +285,9 @@ impl Candidate {
     ) -> io::Result<()> {
         let is_new = assigned.is_none();
         let proxy = assigned.take().and_then(|assigned| assigned.proxy);
-        let proxy = (inputs.knows_cluster && self.engine == Engine::Muster)
-            .then(|| proxy.unwrap_or_else(|| ApiProxy::begin(self.checker.clone(), self.address)));
+        let needs_proxy = inputs.knows_cluster && self.engine == Engine::Muster;
+        let proxy =
+            needs_proxy.then(|| proxy.unwrap_or_else(|| ApiProxy::begin(self.checker.clone(), self.address)));
 
         let lifetime =
             if inputs.is_alone || inputs.ending.is_some() { LONG_LIFETIME } else { ADDRESS_LIFETIME };
@@ -284,8 +298,11 @@ impl Candidate {
         if is_new {
             tracing::info!(address = %self.address, interface = %interface.name, "this machine holds the floating address now");
         }
-        *assigned =
-            Some(Assigned { ends: now + lifetime - EXPIRY_MARGIN, renew_at: now + ADVERT_INTERVAL, proxy });
+        *assigned = Some(Assigned {
+            expires_at: now + lifetime - EXPIRY_MARGIN,
+            renew_at: now + ADVERT_INTERVAL,
+            proxy,
+        });
         Ok(())
     }
 
@@ -317,13 +334,16 @@ impl Candidate {
                 (Some((old, since)), Some(new)) if old.mac() == new.mac() => since,
                 _ => clock::now(),
             };
-            (reading.mac, reading.holder) = (Some(mac), holder.map(|holder| (holder, since)));
+            reading.mac = Some(mac);
+            reading.holder = holder.map(|holder| (holder, since));
         });
     }
 
     fn report(&self, fault: Option<Why>) {
         self.update(|reading| {
-            if let Some(why) = fault.as_ref().filter(|_| reading.fault != fault) {
+            if let Some(why) = &fault
+                && reading.fault != fault
+            {
                 tracing::warn!(rule = %why.rule, "{}", why.detail);
             }
             reading.fault = fault;

@@ -15,19 +15,20 @@ const REQUEST: &[u8] = b"GET /address HTTP/1.0\r\n\r\n";
 /// The head start that Muster's port gets over the API's.
 const API_DELAY: Duration = Duration::from_millis(150);
 
-/// Tries Muster's port, and then the API's, because a firewall may admit only that one at this address.
-pub(super) async fn check(muster: SocketAddr, api_port: u16) -> Answer {
+/// Tries Muster's port, and then the API's, because a firewall may admit only the API's port.
+pub(super) async fn check(muster_endpoint: SocketAddr, api_port: u16) -> Answer {
     let deadline = Instant::now() + CHECK_TIMEOUT;
     let api = async {
         sleep(API_DELAY).await;
-        connect(SocketAddr::new(muster.ip(), api_port)).await
+        connect(SocketAddr::new(muster_endpoint.ip(), api_port)).await
     };
     let stream = tokio::select! {
         biased;
-        stream = connect(muster) => stream,
+        stream = connect(muster_endpoint) => stream,
         _ = api => None,
         () = sleep_until(deadline) => return Answer::Missing,
     };
+    // A refused connection, or any answer at the API's port, already shows that the address can be reached.
     let Some(mut stream) = stream else { return Answer::Given };
 
     let exchange = async {

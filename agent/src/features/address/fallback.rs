@@ -2,7 +2,7 @@
 //! keeping the floating address, and answering a load balancer's health checks.
 //!
 //! Each duty is a file that a machine gets when it first needs it: a drop-in for Muster's unit, or an address that
-//! OpenRC's script reads. The files for a balancer outlast a reboot, because Muster may end before the next check.
+//! OpenRC's script reads. The files for health checks outlast a reboot, as Muster may stop before it sees a check.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -30,13 +30,13 @@ const OPENRC_PID_FILE: &str = "/run/muster-checks.pid";
 const CHECKS_SERVICE: &str = "muster-checks";
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn render(duty: Duty, muster: &Path, run_dir: &Path, own: SocketAddr) -> String {
+fn render_drop_in(duty: Duty, muster: &Path, run_dir: &Path, node_address: SocketAddr) -> String {
     let (muster, run_dir) = (unit_path(muster), unit_path(run_dir));
     let lines = match duty {
         Duty::KeepAddress => format!("ExecStopPost=-{muster} keep-address --run-dir {run_dir}\n"),
         Duty::AnswerChecks => format!(
             "ExecStopPost=-/usr/bin/env systemd-run --quiet --no-block --collect --unit {CHECKS_SERVICE} \
-                 -p DynamicUser=yes {muster} answer-checks {own}\n"
+                 -p DynamicUser=yes {muster} answer-checks {node_address}\n"
         ),
     };
     format!("# Written by muster.\n[Service]\n{lines}")
@@ -44,12 +44,12 @@ fn render(duty: Duty, muster: &Path, run_dir: &Path, own: SocketAddr) -> String 
 
 /// `None` if the duty needs no file.
 fn build_file(duty: Duty, context: &Context<'_>) -> Option<WantedFile> {
-    let own = SocketAddr::new(context.node.address, context.settings.gossip_port);
-    let drop_in = render(duty, &context.k3s().paths.muster, &context.settings.run_dir, own);
+    let node_address = SocketAddr::new(context.node.address, context.settings.gossip_port);
+    let drop_in = render_drop_in(duty, &context.k3s().paths.muster, &context.settings.run_dir, node_address);
     let (path, text) = match (context.k3s().init.kind(), duty) {
         (InitKind::Systemd, Duty::KeepAddress) => (ADDRESS_DROP_IN, drop_in),
         (InitKind::Systemd, Duty::AnswerChecks) => (CHECKS_DROP_IN, drop_in),
-        (InitKind::OpenRc, Duty::AnswerChecks) => (OPENRC_CHECKS_FILE, format!("{own}\n")),
+        (InitKind::OpenRc, Duty::AnswerChecks) => (OPENRC_CHECKS_FILE, format!("{node_address}\n")),
         // OpenRC runs nothing after a crash, and a Muster that stops keeps the address by itself.
         (InitKind::OpenRc, Duty::KeepAddress) => return None,
     };
@@ -64,8 +64,7 @@ pub(super) fn arrange(duty: Duty, context: &Context<'_>) -> impl Future<Output =
 
     async move {
         let written = place::put(file.as_slice()).context(RISK)?;
-        // Also reload if the file was there, because an earlier attempt may have ended between the write and the
-        // reload.
+        // An unchanged file may need a reload, too, if an earlier attempt ended right after writing it.
         if !written.is_empty() || !init.has_read_files("muster").await {
             init.reload().await.context(RISK)?;
         }
@@ -93,22 +92,22 @@ pub(super) fn withdraw(
     }
 }
 
-/// Answers a load balancer's health checks without a running Muster, only by whether the web ports are open. `own`
-/// is the node's address with the gossip port.
-pub(crate) fn answer_checks(own: SocketAddr) -> HttpServer {
-    serve_checks(SocketAddr::new(any_address(own.ip()), own.port()), own.ip())
+/// Answers a load balancer's health checks without a running Muster, only by whether the web ports are open.
+/// `node_address` has the gossip port.
+pub(crate) fn answer_checks(node_address: SocketAddr) -> HttpServer {
+    serve_checks(SocketAddr::new(any_address(node_address.ip()), node_address.port()), node_address.ip())
 }
 
-fn serve_checks(listen: SocketAddr, own: IpAddr) -> HttpServer {
+fn serve_checks(listen: SocketAddr, node_address: IpAddr) -> HttpServer {
     let ready = Ready::default();
     let handler: Handler = Arc::new(move |request| {
-        // Avoid the status that has a meaning: at `/ready`, 503 says that the API is about to stop. Elsewhere, 404
-        // says that the requested item does not exist.
+        // Refuse other requests with a status that the client cannot misread: at `/ready`, 503 would mean that the
+        // API is about to stop, and at other paths, 404 would mean that the requested item does not exist.
         let is_api_check = request.uri().path() == "/ready";
         let status = if is_api_check { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
 
         ready
-            .answer_for_web(request, own)
+            .answer_for_web(request, node_address)
             .unwrap_or_else(|| respond_now(response(status, "Muster is not running\n")))
     });
     HttpServer::start(listen, handler, CONNECTION_TIMEOUT)
@@ -116,7 +115,7 @@ fn serve_checks(listen: SocketAddr, own: IpAddr) -> HttpServer {
 
 /// Stops the stand-in that answers health checks, to free the gossip port.
 pub(crate) async fn stop_checks() {
-    // These fail if nothing runs. A port that stays taken is reported.
+    // Errors are ignored, because both commands fail if nothing runs. A port that stays taken is reported later.
     if !fs::known_there(Path::new(CHECKS_DROP_IN)).is_absent() {
         let _ = exec::run("systemctl", &["stop", CHECKS_SERVICE], STOP_TIMEOUT).await;
     }
@@ -147,8 +146,8 @@ mod tests {
     #[test]
     fn the_program_takes_the_commands_of_the_drop_ins() {
         for (duty, command) in [(Duty::KeepAddress, "keep-address"), (Duty::AnswerChecks, "answer-checks")] {
-            let own = "[fd00::1]:7846".parse().unwrap();
-            let text = render(duty, Path::new("/bin/muster"), Path::new("/run/muster"), own);
+            let node_address = "[fd00::1]:7846".parse().unwrap();
+            let text = render_drop_in(duty, Path::new("/bin/muster"), Path::new("/run/muster"), node_address);
             let line = text.lines().find(|line| line.starts_with("ExecStopPost=")).unwrap();
 
             let words = line[line.find("/bin/muster").unwrap()..].split(' ');

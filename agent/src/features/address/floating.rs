@@ -31,13 +31,11 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long the task may take to end.
 const END_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The floating address and its background task.
 pub(crate) struct Floating {
     address: Option<IpAddr>,
     mailbox: Mailbox,
     contacts: watch::Sender<Contacts>,
-    /// The gossip port, at which Muster answers `/ready`.
-    page: u16,
+    gossip_port: u16,
     /// The cluster's servers. Clients are proxied to them.
     servers: watch::Sender<BTreeSet<IpAddr>>,
     inputs: watch::Sender<CandidateInputs>,
@@ -45,22 +43,21 @@ pub(crate) struct Floating {
     task: Option<JoinHandle<()>>,
     /// Whether an earlier run has left the address here, and no task looks after it yet.
     pub(super) has_leftover: bool,
-    /// A balancer's proxy at its own address. It runs whichever machine holds the floating one.
-    own: Option<LocalProxy>,
+    /// A balancer's proxy at its own address. It runs no matter which machine holds the floating address.
+    local_proxy: Option<LocalProxy>,
     engine: Engine,
     init: Arc<dyn Init>,
     run_dir: PathBuf,
-    /// Answers balancers on a server.
+    /// On a server: tells balancers who the servers are.
     pub(super) endpoint: Arc<ServerListEndpoint>,
-    /// Asks servers on a balancer.
+    /// On a balancer: asks the servers for that list.
     server_list: ServerListClient,
 }
 
-/// The proxy at a balancer's own address.
 enum LocalProxy {
     Muster(ApiProxy),
     /// HAProxy, and optionally Keepalived.
-    Others(Programs),
+    ExternalPrograms(Programs),
 }
 
 impl Floating {
@@ -77,13 +74,13 @@ impl Floating {
             address,
             mailbox,
             contacts: watch::Sender::default(),
-            page: settings.gossip_port,
+            gossip_port: settings.gossip_port,
             servers: watch::Sender::default(),
             inputs: watch::Sender::default(),
             reading: watch::Sender::default(),
             task: None,
             has_leftover: address.is_some_and(|address| leftover::exists(&settings.run_dir, address)),
-            own: None,
+            local_proxy: None,
             engine: settings.engine,
             init: Arc::clone(init),
             run_dir: settings.run_dir.clone(),
@@ -92,7 +89,6 @@ impl Floating {
         }
     }
 
-    /// The servers of the cluster, as this machine knows them.
     pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
         self.servers.borrow().clone()
     }
@@ -107,7 +103,8 @@ impl Floating {
     /// Whether this machine takes part in the election, or proxies at its own address.
     pub(crate) fn works(&self) -> bool {
         let takes_part = self.is_running() && self.inputs.borrow().ending.is_none();
-        takes_part || self.has_leftover || self.address.is_none() && self.own.is_some()
+        let only_proxies = self.address.is_none() && self.local_proxy.is_some();
+        takes_part || self.has_leftover || only_proxies
     }
 
     fn is_running(&self) -> bool {
@@ -139,39 +136,30 @@ impl Floating {
         });
     }
 
-    /// Takes part in the election if `may` is true, and otherwise releases the address. `balances` is true on a
-    /// balancer.
-    pub(crate) fn keep(&mut self, may: bool, who: &Reader, balances: bool) {
+    /// Starts the election task and a balancer's local proxy, or stops both and releases the address.
+    pub(crate) fn keep(&mut self, should_run: bool, reader: &Reader, is_balancer: bool) {
         let checker = || HealthChecker {
-            who: who.clone(),
-            server_list: balances.then(|| self.server_list.clone()),
-            page: self.page,
+            who: reader.clone(),
+            server_list: is_balancer.then(|| self.server_list.clone()),
+            page: self.gossip_port,
             heard: self.servers.subscribe(),
         };
-        let engine = if balances { self.engine } else { Engine::Muster };
-        if balances {
-            match (self.own.take(), may) {
-                (None, true) if engine == Engine::Muster => {
-                    self.own = Some(LocalProxy::Muster(ApiProxy::begin(checker(), who.own)));
-                }
-                (None, true) => {
-                    let floating = self.address.filter(|_| engine == Engine::HaproxyKeepalived);
-                    let programs = Programs::begin(
-                        checker(),
-                        self.server_list.clone(),
-                        floating,
-                        &self.run_dir,
-                        &self.init,
-                    );
-                    self.own = Some(LocalProxy::Others(programs));
-                }
-                (_, false) => {}
-                (own, true) => self.own = own,
+        let engine = if is_balancer { self.engine } else { Engine::Muster };
+        if is_balancer && !should_run {
+            self.local_proxy = None;
+        } else if is_balancer && self.local_proxy.is_none() {
+            if engine == Engine::Muster {
+                self.local_proxy = Some(LocalProxy::Muster(ApiProxy::begin(checker(), reader.own)));
+            } else {
+                let floating = if engine == Engine::HaproxyKeepalived { self.address } else { None };
+                let programs =
+                    Programs::begin(checker(), self.server_list.clone(), floating, &self.run_dir, &self.init);
+                self.local_proxy = Some(LocalProxy::ExternalPrograms(programs));
             }
         }
 
         let Some(address) = self.address else { return };
-        if !may {
+        if !should_run {
             return self.inputs.send_modify(|inputs| inputs.ending = Some(Ending::Release));
         }
         // A task that is releasing the address must finish before the next one starts.
@@ -184,8 +172,8 @@ impl Floating {
             contacts: self.contacts.subscribe(),
             checker: checker(),
             engine,
-            programs: match &self.own {
-                Some(LocalProxy::Others(programs)) => Some(programs.fault()),
+            programs: match &self.local_proxy {
+                Some(LocalProxy::ExternalPrograms(programs)) => Some(programs.fault()),
                 _ => None,
             },
             run_dir: self.run_dir.clone(),
@@ -214,7 +202,7 @@ impl Floating {
 
     /// Ends the task. An address that no other machine takes stays on the interface, if it is of use without Muster.
     pub(crate) async fn shut_down(&mut self, is_rebooting: bool) {
-        let ending = match &self.own {
+        let ending = match &self.local_proxy {
             Some(_) if self.engine == Engine::HaproxyKeepalived => Ending::Keep,
             Some(_) => Ending::Release,
             None => {
@@ -231,16 +219,15 @@ impl Floating {
         }
     }
 
-    /// Why the address does not work, if it does not.
     pub(crate) fn why(&self) -> Option<Why> {
-        let own = match &self.own {
+        let proxy_fault = match &self.local_proxy {
             Some(LocalProxy::Muster(proxy)) => proxy.failure().map(|cause| {
                 let next = "stop the process that has the port: ss -ltnp 'sport = :6443'";
                 Why::new(Rule::BalancerPortTaken, cause, next)
             }),
-            Some(LocalProxy::Others(programs)) => lock(&programs.fault()).clone(),
+            Some(LocalProxy::ExternalPrograms(programs)) => lock(&programs.fault()).clone(),
             None => None,
         };
-        own.or_else(|| self.read().fault)
+        proxy_fault.or_else(|| self.read().fault)
     }
 }

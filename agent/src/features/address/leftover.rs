@@ -19,11 +19,11 @@ fn path(run_dir: &Path) -> PathBuf {
 }
 
 fn read(run_dir: &Path) -> Option<IpAddr> {
-    fs::known_text(&path(run_dir)).assume_absent("the address then stays until a reboot")?.parse().ok()
+    fs::known_text(&path(run_dir)).assume_absent("at worst, an old address is not removed")?.parse().ok()
 }
 
 pub(super) fn is_assigned(address: IpAddr) -> bool {
-    netif::addresses().is_ok_and(|all| all.iter().any(|one| one.ip == address))
+    netif::addresses().is_ok_and(|all| all.iter().any(|entry| entry.ip == address))
 }
 
 /// Whether an earlier run has left this address on the interface.
@@ -66,6 +66,6 @@ pub(crate) fn keep(run_dir: &Path) -> anyhow::Result<()> {
 }
 
 fn find_interfaces(address: IpAddr) -> anyhow::Result<Vec<Interface>> {
-    let holding = netif::addresses()?.into_iter().filter(|one| one.ip == address);
-    holding.map(|one| Ok(Interface::named(one.interface)?)).collect()
+    let holding = netif::addresses()?.into_iter().filter(|entry| entry.ip == address);
+    holding.map(|entry| Ok(Interface::named(entry.interface)?)).collect()
 }

@@ -1,5 +1,5 @@
 //! The network access of the election for the floating address (virtual IP): it sends an [`Output`], and collects
-//! what is [`Heard`]. Candidates exchange adverts over gossip, and probe the LAN for the address.
+//! what is [`Heard`]. Candidates send each other adverts (their state) over gossip, and probe the LAN.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -23,7 +23,7 @@ pub(super) type Contacts = BTreeMap<IpAddr, SocketAddr>;
 
 pub(super) struct Link {
     /// The floating address, with the gossip port.
-    at: SocketAddr,
+    floating: SocketAddr,
     lan: Lan,
     mailbox: Mailbox,
     inbox: broadcast::Receiver<Vec<u8>>,
@@ -36,13 +36,13 @@ pub(super) struct Link {
 impl Link {
     pub(super) fn open(
         interface: Interface,
-        at: SocketAddr,
+        floating: SocketAddr,
         mailbox: Mailbox,
         contacts: watch::Receiver<Contacts>,
     ) -> io::Result<Self> {
         Ok(Self {
-            at,
-            lan: Lan::open(interface, at.ip())?,
+            floating,
+            lan: Lan::open(interface, floating.ip())?,
             inbox: mailbox.subscribe(),
             mailbox,
             contacts,
@@ -79,7 +79,10 @@ impl Link {
                 Frame::InUse(mac) => self.heard.push(Heard::InUse(mac)),
                 Frame::Router(mac) => self.heard.push(Heard::Router(mac)),
                 Frame::Other(bytes) => {
-                    self.heard.extend(neighbour::is_between_neighbours(&bytes).then_some(Heard::Noise));
+                    // Any other ARP or neighbour discovery frame shows that this interface still receives.
+                    if neighbour::is_between_neighbours(&bytes) {
+                        self.heard.push(Heard::Noise);
+                    }
                 }
             }
         }
@@ -88,7 +91,7 @@ impl Link {
 
     pub(super) async fn send(&mut self, output: Output, election: &Election) -> io::Result<()> {
         if let Some(advert) = output.advert {
-            let message = advert.encode(self.at.ip());
+            let message = advert.encode(self.floating.ip());
             for to in self.list_receivers(election) {
                 // The next advert replaces a lost one.
                 let _ = self.mailbox.send(to, &message).await;
@@ -102,28 +105,28 @@ impl Link {
             self.lan.probe()?;
         }
         if output.check == Some(Check::Fresh) {
-            self.lan.interface.forget_neighbour(self.at.ip());
+            self.lan.interface.forget_neighbour(self.floating.ip());
         }
         if output.check.is_some() {
-            // If the address is the gateway's, count it as answering: a router may drop every connection, and must
-            // keep its address all the same.
+            // If the floating address is the gateway's by mistake, count it as answering. A router may drop every
+            // connection, and the address would then look free and be taken from it.
             self.check = if self.lan.is_gateway() {
                 Box::pin(async { Answer::Given })
             } else {
-                Box::pin(check(self.at, API_PORT))
+                Box::pin(check(self.floating, API_PORT))
             };
         }
         Ok(())
     }
 
     fn accept(&mut self, message: &[u8]) {
-        self.heard.extend(Advert::decode(message, self.at.ip()).map(Heard::Advert));
+        self.heard.extend(Advert::decode(message, self.floating.ip()).map(Heard::Advert));
     }
 
     fn list_receivers(&self, election: &Election) -> Vec<SocketAddr> {
         let mut peers = self.contacts.borrow().clone();
         for node in election.list_listeners() {
-            peers.entry(node).or_insert(SocketAddr::new(node, self.at.port()));
+            peers.entry(node).or_insert(SocketAddr::new(node, self.floating.port()));
         }
         peers.into_values().collect()
     }

@@ -54,12 +54,11 @@ pub(super) struct AddressDriver {
     floating: Floating,
     web_ports: Probe<WebPortCheck>,
     network: NetworkCheck,
-    /// The duties that this process has not arranged yet.
-    open_duties: BTreeSet<Duty>,
+    unarranged_duties: BTreeSet<Duty>,
     /// The duties whose files may exist.
     given_duties: BTreeSet<Duty>,
     /// When a load balancer last checked this machine, or else when Muster started.
-    last_checked: Instant,
+    last_health_check_at: Instant,
 }
 
 impl Driver for AddressDriver {
@@ -73,9 +72,9 @@ impl Driver for AddressDriver {
             floating: Floating::new(settings, init, endpoint, server_list, context.mailbox()),
             web_ports: Probe::new(context.wake),
             network: NetworkCheck::default(),
-            open_duties: Duty::ALL.into(),
+            unarranged_duties: Duty::ALL.into(),
             given_duties: Duty::ALL.into_iter().filter(|duty| fallback::is_given(*duty, context)).collect(),
-            last_checked: clock::now(),
+            last_health_check_at: clock::now(),
         }
     }
 
@@ -85,7 +84,7 @@ impl Driver for AddressDriver {
         let is_leaving = context.claim().is_some_and(|claim| claim.asks() == Some(Ask::Leaving));
         let is_balanced = listener.ready.is_web_balanced();
         if is_balanced {
-            self.last_checked = tick.now;
+            self.last_health_check_at = tick.now;
         }
 
         Address {
@@ -95,21 +94,21 @@ impl Driver for AddressDriver {
                 is_balanced,
                 is_stopping: is_leaving || listener.is_rebooting() || listener.ready.is_stop_announced(),
             },
-            open_duties: self.open_duties.clone(),
+            open_duties: self.unarranged_duties.clone(),
             given_duties: self.given_duties.clone(),
             taken_programs: programs::list_taken(),
-            unchecked_for: tick.now - self.last_checked,
+            unchecked_for: tick.now - self.last_health_check_at,
         }
     }
 
     fn update_sensors(&mut self, seen: View<'_, Address>, context: &Context<'_>) {
-        self.steer_election(seen, context);
+        self.update_election_inputs(seen, context);
         context.listener().ready.set_web(judge_web_traffic(seen));
 
         // A former server keeps the floating address during a restore, while its web ports work.
         let is_server = seen.record.role() == Some(Role::Server);
-        let is_wanted = is_server || !context.settings.balances && self.floating.works();
-        self.web_ports.run_if(is_wanted, || WebPortCheck::new(seen.node.address));
+        let is_former_server = !context.settings.balances && self.floating.works();
+        self.web_ports.run_if(is_server || is_former_server, || WebPortCheck::new(seen.node.address));
     }
 
     async fn perform(
@@ -132,11 +131,11 @@ impl Driver for AddressDriver {
                 // Even an attempt that fails may have written the file.
                 self.given_duties.insert(duty);
                 Ok(controls.start_job(fallback::arrange(duty, controls), move |driver: &mut Self, ()| {
-                    driver.open_duties.remove(&duty);
+                    driver.unarranged_duties.remove(&duty);
                 }))
             }
             AddressStep::RemoveFallback(duty) => {
-                self.open_duties.insert(duty);
+                self.unarranged_duties.insert(duty);
                 Ok(controls.start_job(fallback::withdraw(duty, controls), move |driver: &mut Self, ()| {
                     driver.given_duties.remove(&duty);
                 }))
@@ -147,13 +146,15 @@ impl Driver for AddressDriver {
     fn show(&mut self, seen: View<'_, Address>, context: &Context<'_>, status: &mut Status) {
         let (now, settings, role) = (clock::now(), context.settings, status.node.role);
         // If another cluster takes precedence, this one has left the election, so it knows no holder to show.
-        if (role == Role::Server || settings.balances) && !is_outranked(seen.record, seen.peers) {
+        let is_candidate = role == Role::Server || settings.balances;
+        if is_candidate && !is_outranked(seen.record, seen.peers) {
             status.floating_address = self.address_status(now, seen, settings);
         }
 
         status.notes.extend(self.floating.why());
         status.notes.extend(self.find_stranger(now, seen, settings));
-        if settings.balances || role != Role::Agent && settings.role != WantedRole::Agent {
+        let may_be_server = role != Role::Agent && settings.role != WantedRole::Agent;
+        if settings.balances || may_be_server {
             status.notes.extend(self.network.find_fault(now, settings, seen.node.address).cloned());
         }
     }
@@ -174,7 +175,7 @@ impl Driver for AddressDriver {
 
 impl AddressDriver {
     /// Tells the address's background task what this machine offers, and balancers who the servers are.
-    fn steer_election(&mut self, seen: View<'_, Address>, context: &Context<'_>) {
+    fn update_election_inputs(&mut self, seen: View<'_, Address>, context: &Context<'_>) {
         let mut servers = BTreeSet::from_iter(seen.core.members().iter().filter_map(|member| member.address));
         // A balancer has no list of members, and neither has a cluster on a database.
         if servers.is_empty() {
@@ -197,14 +198,14 @@ impl AddressDriver {
         });
         self.floating.set_contacts(list_peers(seen, context.settings));
         if self.floating.has_leftover {
-            self.hold_address(true, context);
+            self.hold_address(/* may_hold */ true, context);
         }
     }
 
     /// Takes part in the election as a server or a balancer, or releases the address.
-    fn hold_address(&mut self, may: bool, context: &Context<'_>) {
+    fn hold_address(&mut self, may_hold: bool, context: &Context<'_>) {
         let balances = context.settings.balances && context.record().data == Data::None;
-        self.floating.keep(may, &context.reader(), balances);
+        self.floating.keep(may_hold, &context.reader(), balances);
     }
 
     fn address_status(
@@ -214,11 +215,11 @@ impl AddressDriver {
         settings: &Settings,
     ) -> Option<StatusFloating> {
         let address = settings.floating_address?;
-        let named = self
+        let named_holder = self
             .floating
             .holder()
             .and_then(|(holder, since)| Some((name_holder(holder, seen, settings)?, since)));
-        let (holder, since) = named.unzip();
+        let (holder, since) = named_holder.unzip();
 
         Some(StatusFloating { address, holder, since_seconds: since.map(|at| (now - at).as_secs()) })
     }
@@ -249,11 +250,11 @@ fn name_owner_of_mac(mac: MacAddress, seen: View<'_, Address>, settings: &Settin
         IdentityHashes::of(&key, &Fingerprint::default(), Some(&written(mac))).mac
     });
     let has_mac = |claim: &&Claim| match claim.traffic.mac {
-        Some(own) => own == mac,
+        Some(claimed_mac) => claimed_mac == mac,
+        // A machine that does not gossip its MAC address is recognised by the hash of it.
         None => {
-            hash.is_some()
-                && claim.identity_hashes.mac == hash
-                && (claim.role == Role::Server || claim.balances)
+            let is_candidate = claim.role == Role::Server || claim.balances;
+            is_candidate && hash.is_some() && claim.identity_hashes.mac == hash
         }
     };
 

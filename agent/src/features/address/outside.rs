@@ -14,7 +14,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(8);
 
 #[derive(Default)]
 pub(crate) struct NetworkCheck {
-    check_at: Instant,
+    next_check_at: Instant,
     fault: Option<Why>,
 }
 
@@ -27,8 +27,8 @@ impl NetworkCheck {
             return None;
         }
 
-        if now >= self.check_at {
-            self.check_at = now + CHECK_INTERVAL;
+        if now >= self.next_check_at {
+            self.next_check_at = now + CHECK_INTERVAL;
             let network = netif::addresses().ok().and_then(|all| find_better_network(floating, node, &all));
             self.fault = network.map(|network| {
                 Why::new(
@@ -53,19 +53,23 @@ impl NetworkCheck {
 fn find_better_network(floating: IpAddr, node: IpAddr, all: &[Address]) -> Option<Cidr> {
     let is_link_local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     let comparable = || {
-        all.iter().filter(|one| {
-            one.ip != floating && one.ip.is_ipv4() == floating.is_ipv4() && !is_link_local(one.ip)
+        all.iter().filter(|address| {
+            address.ip != floating && address.ip.is_ipv4() == floating.is_ipv4() && !is_link_local(address.ip)
         })
     };
-    if comparable().any(|one| netif::shares(floating, one.ip, one.prefix)) {
+    if comparable().any(|address| netif::shares(floating, address.ip, address.prefix)) {
         return None;
     }
 
-    let interface = &all.iter().find(|one| one.ip == node)?.interface;
-    let own: Vec<&Address> = comparable().filter(|one| one.interface == *interface).collect();
+    let interface = &all.iter().find(|address| address.ip == node)?.interface;
+    let node_addresses: Vec<&Address> =
+        comparable().filter(|address| address.interface == *interface).collect();
     // An address with a full-length prefix, as DHCPv6 gives, leaves the network unknown, so nothing is reported.
     let full_length = if floating.is_ipv4() { 32 } else { 128 };
-    let first = own.first().filter(|_| own.iter().all(|one| one.prefix < full_length))?;
+    if node_addresses.iter().any(|address| address.prefix >= full_length) {
+        return None;
+    }
+    let first = node_addresses.first()?;
     Some(Cidr::around(first.ip, first.prefix))
 }
 

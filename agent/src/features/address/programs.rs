@@ -18,11 +18,12 @@ use super::api_proxy::HealthChecker;
 use super::server_list::ServerListClient;
 use crate::balance::config::{KEPT, Keepalived, haproxy_of_balancer, may_replace};
 
-/// How often the server list is checked, and after how many checks the programs are checked and failures
-/// retried.
-const CHECK_INTERVAL: (Duration, u32) = (Duration::from_secs(2), 5);
+/// How often the server list is checked.
+const ROUND_INTERVAL: Duration = Duration::from_secs(2);
+/// A full check also verifies that the programs run, and retries a failure.
+const ROUNDS_PER_FULL_CHECK: u32 = 5;
 /// How long the record that another machine has the address stays valid.
-const NOTE_LIFETIME_SECONDS: u64 = 10;
+const ELSEWHERE_LIFETIME_SECONDS: u64 = 10;
 /// How long a program may take to check its file, and to stop.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -31,16 +32,16 @@ struct Service {
     name: &'static str,
     file: &'static str,
     /// The arguments that validate a file; its path follows.
-    checks: &'static [&'static str],
+    test_args: &'static [&'static str],
 }
 
 fn describe(program: Program) -> Service {
     match program {
         Program::Haproxy => {
-            Service { name: "haproxy", file: "/etc/haproxy/haproxy.cfg", checks: &["-c", "-f"] }
+            Service { name: "haproxy", file: "/etc/haproxy/haproxy.cfg", test_args: &["-c", "-f"] }
         }
         Program::Keepalived => {
-            Service { name: "keepalived", file: "/etc/keepalived/keepalived.conf", checks: &["-t", "-f"] }
+            Service { name: "keepalived", file: "/etc/keepalived/keepalived.conf", test_args: &["-t", "-f"] }
         }
     }
 }
@@ -63,33 +64,34 @@ pub(super) async fn give_back(program: Program, init: &dyn Init) -> anyhow::Resu
 
     // A program whose state is unknown is stopped, too, because it may still hold the address.
     let state = init.state(name).await;
-    if !state.is_absent() && state.yes().is_none_or(|state| state.enabled || state.is_up()) {
+    let may_run = state.yes().is_none_or(|state| state.enabled || state.is_up());
+    if !state.is_absent() && may_run {
         let disabled = init.disable(name).await;
         init.stop(name, PROGRAM_TIMEOUT).await?;
         disabled?;
     }
 
-    let earlier = locate_earlier(file);
-    if fs::known_there(&earlier).is_absent() {
+    let original = original_config_path(file);
+    if fs::known_there(&original).is_absent() {
         return Ok(fs::remove(&path)?);
     }
-    Ok(fs::rename(&earlier, &path)?)
+    Ok(fs::rename(&original, &path)?)
 }
 
-fn locate_earlier(file: &str) -> PathBuf {
+fn original_config_path(file: &str) -> PathBuf {
     fs::on_host(&format!("{file}.before-muster"))
 }
 
 /// The file which records that another machine has the floating address.
-fn mark(run_dir: &Path) -> PathBuf {
+fn elsewhere_file(run_dir: &Path) -> PathBuf {
     run_dir.join("address-elsewhere")
 }
 
 /// Notes whether the election gives the floating address to another machine: Keepalived's check then fails here.
-pub(crate) fn yields(run_dir: &Path, other: bool) {
-    let text = if other { clock::since_boot().as_secs().to_string() } else { String::new() };
-    if fs::known_text(&mark(run_dir)).assume_absent("it is written again").as_ref() != Some(&text)
-        && let Err(error) = fs::write_volatile(&mark(run_dir), text.as_bytes(), 0o644)
+pub(crate) fn yields(run_dir: &Path, is_elsewhere: bool) {
+    let text = if is_elsewhere { clock::since_boot().as_secs().to_string() } else { String::new() };
+    if fs::known_text(&elsewhere_file(run_dir)).assume_absent("it is written again").as_ref() != Some(&text)
+        && let Err(error) = fs::write_volatile(&elsewhere_file(run_dir), text.as_bytes(), 0o644)
     {
         tracing::warn!("{}", chain(&error));
     }
@@ -97,9 +99,9 @@ pub(crate) fn yields(run_dir: &Path, other: bool) {
 
 /// Whether a running agent reports that another machine has the floating address.
 pub(crate) fn is_elsewhere(run_dir: &Path) -> bool {
-    let text = fs::known_text(&mark(run_dir)).assume_absent("Keepalived then decides alone");
+    let text = fs::known_text(&elsewhere_file(run_dir)).assume_absent("Keepalived then decides alone");
     let at = text.and_then(|text| text.trim().parse::<u64>().ok());
-    at.is_some_and(|at| clock::since_boot().as_secs().saturating_sub(at) < NOTE_LIFETIME_SECONDS)
+    at.is_some_and(|at| clock::since_boot().as_secs().saturating_sub(at) < ELSEWHERE_LIFETIME_SECONDS)
 }
 
 /// Maintains the programs' files until it is dropped. The programs keep running.
@@ -118,17 +120,17 @@ impl Programs {
         init: &Arc<dyn Init>,
     ) -> Self {
         let fault = Arc::default();
-        // Read it once, because the path changes when the program is replaced.
+        // Read Muster's own path only once, because it changes when an upgrade replaces the binary.
         let muster = std::env::current_exe().unwrap_or_default();
         // Until the election has decided, assume that another machine has the address.
-        yields(run_dir, true);
-        let keeper = ProgramWorker {
+        yields(run_dir, /* is_elsewhere */ true);
+        let worker = ProgramWorker {
             init: Arc::clone(init),
             fault: Arc::clone(&fault),
             runs: BTreeMap::new(),
             muster,
         };
-        let task = Task(spawn(keeper.run(checker, server_list, floating)));
+        let task = Task(spawn(worker.run(checker, server_list, floating)));
         Self { fault, _task: task }
     }
 
@@ -154,10 +156,10 @@ impl ProgramWorker {
                 let own = checker.who.own;
                 let mut texts = vec![(Program::Haproxy, haproxy_of_balancer(&servers, own, checker.page))];
                 texts.extend(floating.and_then(|at| {
-                    Some((Program::Keepalived, keepalived(at, own, &server_list, &self.muster)?))
+                    Some((Program::Keepalived, render_keepalived(at, own, &server_list, &self.muster)?))
                 }));
-                let is_full_check = round % CHECK_INTERVAL.1 == 0;
-                let mut fault = lock(&self.fault).clone().filter(|_| !is_full_check);
+                let is_full_check = round % ROUNDS_PER_FULL_CHECK == 0;
+                let mut fault = if is_full_check { None } else { lock(&self.fault).clone() };
                 if fault.is_none() {
                     for (program, text) in texts {
                         fault = fault.or(self.keep(program, &text, is_full_check).await.err());
@@ -171,7 +173,7 @@ impl ProgramWorker {
                     checker.who.wake.notify_one();
                 }
             }
-            tokio::time::sleep(CHECK_INTERVAL.0).await;
+            tokio::time::sleep(ROUND_INTERVAL).await;
         }
     }
 
@@ -195,8 +197,8 @@ impl ProgramWorker {
         if state.is_none_or(|state| !state.enabled) {
             self.init.enable(name).await.map_err(|error| failed(chain(&error)))?;
         }
-        if is_unchanged && state.is_some_and(|state| state.active == "failed" || state.sub == "auto-restart")
-        {
+        let has_crashed = state.is_some_and(|state| state.active == "failed" || state.sub == "auto-restart");
+        if is_unchanged && has_crashed {
             let _ = self.init.start(name).await;
             return Err(failed(format!("{name} exits as soon as it starts")));
         }
@@ -214,17 +216,17 @@ impl ProgramWorker {
 
     /// Replaces the file after the program has validated the new one.
     async fn write(&self, program: Program, text: &str) -> Result<(), Why> {
-        let Service { name, file, checks } = describe(program);
+        let Service { name, file, test_args } = describe(program);
         let failed = |cause: String| {
             let next = "fix what is named; Muster tries again by itself";
             Why::new(Rule::BalancerProgramFailed, cause, next)
         };
         let path = &fs::on_host(file);
-        let there = fs::read_text(path).map_err(|error| failed(chain(&error)))?.unwrap_or_default();
-        if there == text {
+        let current_text = fs::read_text(path).map_err(|error| failed(chain(&error)))?.unwrap_or_default();
+        if current_text == text {
             return Ok(());
         }
-        if !may_replace(&there) {
+        if !may_replace(&current_text) {
             return Err(Why::new(
                 Rule::BalancerFileKept,
                 format!("{file} has frontends or addresses that Muster did not write: it is left alone"),
@@ -239,19 +241,20 @@ impl ProgramWorker {
             let cause = chain(&error);
             failed(format!("{name} is not installed, or its directory cannot be written: {cause}"))
         })?;
-        let args: Vec<&str> = checks.iter().copied().chain([new.as_str()]).collect();
+        let args: Vec<&str> = test_args.iter().copied().chain([new.as_str()]).collect();
         if let Err(error) = exec::run(name, &args, PROGRAM_TIMEOUT).await {
             let _ = fs::remove(Path::new(&new));
             return Err(failed(chain(&error)));
         }
-        if !there.is_empty() && !there.starts_with(KEPT.trim_end()) {
-            fs::rename(path, &locate_earlier(file)).map_err(|error| failed(chain(&error)))?;
+        let is_operators_file = !current_text.is_empty() && !current_text.starts_with(KEPT.trim_end());
+        if is_operators_file {
+            fs::rename(path, &original_config_path(file)).map_err(|error| failed(chain(&error)))?;
         }
         fs::rename(Path::new(&new), path).map_err(|error| failed(chain(&error)))
     }
 }
 
-fn keepalived(
+fn render_keepalived(
     floating: IpAddr,
     own: IpAddr,
     server_list: &ServerListClient,

@@ -1,6 +1,6 @@
 //! Tells a balancer (a machine that only balances traffic) who the servers and the other balancers are. A balancer
-//! may not read Kubernetes, and with a worker token it hears gossip only once a minute. The directory key is
-//! derived from the cluster token, so a worker cannot sign a reply.
+//! may not read Kubernetes, and with a worker token it hears gossip only once a minute. Replies are signed with the
+//! "directory key", which is derived from the cluster token, so a worker cannot forge a reply.
 //!
 //! ```text
 //! client --GET /address?of=ID&word=look&n=RANDOM, a proof of the token, signed by ID--> endpoint
@@ -34,9 +34,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a balancer trusts a list of servers.
 const LIST_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The path and query of a request from the machine `of`. `chance` is a random nonce.
-fn question(of: &NodeId, chance: &str) -> String {
-    format!("{PATH}?of={}&word=look&n={chance}", of.as_str())
+/// A request's path and query, which this file calls its question.
+fn question(asker: &NodeId, nonce: &str) -> String {
+    format!("{PATH}?of={}&word=look&n={nonce}", asker.as_str())
 }
 
 fn read_asker(query: &str) -> Option<NodeId> {
@@ -45,11 +45,10 @@ fn read_asker(query: &str) -> Option<NodeId> {
 
 /// The context under which a request and its reply are signed. Both sides add random bytes, so it cannot be
 /// replayed.
-fn statement(challenge: &str, question: &str) -> String {
+fn signing_context(challenge: &str, question: &str) -> String {
     format!("address {challenge} {question}")
 }
 
-/// The servers of the cluster, and its balancers.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ApiMachines {
     #[serde(default)]
@@ -92,24 +91,25 @@ impl ServerListEndpoint {
         if request.uri().path() != PATH {
             return None;
         }
-        let (Some(signer), Some(of)) = (&self.signer, request.uri().query().and_then(read_asker)) else {
+        let (Some(signer), Some(asker)) = (&self.signer, request.uri().query().and_then(read_asker)) else {
             return Some(response(StatusCode::NOT_FOUND, "there is no such question\n"));
         };
 
         let question = request.uri().path_and_query().map_or("", |text| text.as_str());
-        let met = self.challenges.verify(request, |challenge, proof| {
-            let message = statement(challenge, question);
+        let solved_challenge = self.challenges.verify(request, |challenge, proof| {
+            let message = signing_context(challenge, question);
             proof.split_once(':').is_some_and(|(proof, signed)| {
                 self.key.proves(&message, proof)
-                    && signed::open(&self.cluster, &message, signed).is_ok_and(|(by, _)| by == of)
+                    && signed::open(&self.cluster, &message, signed).is_ok_and(|(by, _)| by == asker)
             })
         });
-        let Some(challenge) = met else { return Some(self.challenges.issue()) };
+        let Some(challenge) = solved_challenge else { return Some(self.challenges.issue()) };
 
         let Some(reply) = lock(&self.machines).as_ref().map(|machines| json!(machines).to_string()) else {
             return Some(response(StatusCode::SERVICE_UNAVAILABLE, "this machine is not a running server\n"));
         };
-        Some(Response::new(Body::from(signer.sign(&self.cluster, &statement(&challenge, question), &reply))))
+        let signed_reply = signer.sign(&self.cluster, &signing_context(&challenge, question), &reply);
+        Some(Response::new(Body::from(signed_reply)))
     }
 }
 
@@ -119,6 +119,7 @@ pub(crate) struct ServerListClient {
     http: Arc<Http>,
     cluster: String,
     key: ProofKey,
+    /// The public half of the directory key.
     directory: NodeId,
     /// The port of the servers' endpoint.
     port: u16,
@@ -141,7 +142,7 @@ impl ServerListClient {
         }
     }
 
-    /// The servers from a recent reply, or else from gossip.
+    /// The servers from the last reply. Those `heard` in gossip are added if that reply is old or missing.
     pub(crate) fn servers(&self, heard: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         match &*lock(&self.last_list) {
             Some((at, listed)) if clock::now() - *at < LIST_LIFETIME => listed.servers.clone(),
@@ -150,7 +151,6 @@ impl ServerListClient {
         }
     }
 
-    /// The balancers that a server listed.
     pub(crate) fn balancers(&self) -> BTreeSet<IpAddr> {
         lock(&self.last_list).as_ref().map(|(_, listed)| listed.balancers.clone()).unwrap_or_default()
     }
@@ -172,7 +172,7 @@ impl ServerListClient {
         let question = question(self.signer.node_id(), &hex::encode(clock::random::<16>()?));
         let url = format!("http://{}{question}", SocketAddr::new(server, self.port));
         let challenge = challenge(&self.http, &url, CHALLENGE_TIMEOUT).await?;
-        let message = statement(&challenge, &question);
+        let message = signing_context(&challenge, &question);
         let signed = self.signer.sign(&self.cluster, &message, "");
         let proof = format!("Muster {challenge}:{}:{signed}", self.key.proof(&message));
         let credentials = Credentials::Proof(&proof);
@@ -201,10 +201,10 @@ mod tests {
 
     #[test]
     fn only_the_question_for_the_list_is_answered() {
-        let of = muster_core::founding::testing::id(1);
-        let asked = question(&of, "ab");
+        let asker = muster_core::founding::testing::id(1);
+        let asked = question(&asker, "ab");
         let query = asked.split_once('?').unwrap().1;
-        assert_eq!(read_asker(query), Some(of));
+        assert_eq!(read_asker(query), Some(asker));
 
         for other in ["", "of=x&word=look&n=1", "word=look&n=1", &query.replace("look", "take")] {
             assert_eq!(read_asker(other), None, "{other}");

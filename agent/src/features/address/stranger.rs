@@ -24,30 +24,31 @@ pub(crate) struct Occupant {
 /// Probes the address, which blocks for half a second if it is free. Also returns `None` without the privilege to
 /// probe.
 pub(crate) fn find_occupant(settings: &Settings, node: IpAddr) -> Option<Occupant> {
-    let at = SocketAddr::new(settings.floating_address?, settings.gossip_port);
+    let floating = SocketAddr::new(settings.floating_address?, settings.gossip_port);
     let search = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-        runtime.block_on(ask(at, node))
+        runtime.block_on(probe(floating, node))
     };
     // Use a new thread, because the caller may be inside a runtime, where `block_on` panics.
     std::thread::Builder::new().spawn(search).ok()?.join().ok()?
 }
 
-async fn ask(at: SocketAddr, node: IpAddr) -> Option<Occupant> {
-    let address = at.ip();
+async fn probe(floating: SocketAddr, node: IpAddr) -> Option<Occupant> {
+    let address = floating.ip();
     let mut lan = Lan::open(Interface::of(address, node).ok()?, address).ok()?;
-    let (probed, answer) = tokio::join!(lan.find_mac(), check(at, API_PORT));
-    let found = probed.ok()?;
+    let (probed, answer) = tokio::join!(lan.find_mac(), check(floating, API_PORT));
+    let arp_reply = probed.ok()?;
 
-    let answers = answer != Answer::Missing && !leftover::is_assigned(address);
-    // Without a connection, only an ARP reply shows an occupant behind a firewall. A reply that may be proxy ARP
+    let has_tcp_answer = answer != Answer::Missing && !leftover::is_assigned(address);
+    // Without a TCP answer, only an ARP reply shows an occupant behind a firewall. A reply that may be proxy ARP
     // does not count, because such a router answers for free addresses, too.
-    if !answers && found.as_ref().is_none_or(|found| found.may_be_proxy) {
+    let has_real_arp_reply = arp_reply.as_ref().is_some_and(|reply| !reply.may_be_proxy);
+    if !has_tcp_answer && !has_real_arp_reply {
         return None;
     }
 
-    let mut occupant = Occupant { mac: found.map(|found| found.mac), ca_hash: None };
-    if answers {
+    let mut occupant = Occupant { mac: arp_reply.map(|arp_reply| arp_reply.mac), ca_hash: None };
+    if has_tcp_answer {
         let served = SupervisorApi::new(&Http::new()).cacerts_hash(&server_url(address)).await;
         occupant.ca_hash = served.yes().cloned();
     }

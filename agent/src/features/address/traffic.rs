@@ -9,7 +9,7 @@ use crate::balance::web_ports::{PortHistory, WEB_PORTS, accepts_connections};
 use crate::engine::tasks::{Output, Sensor};
 
 const OPEN_INTERVAL: Duration = Duration::from_secs(5);
-/// A closed port refuses at once, and no packet leaves the machine.
+/// Short, because the check is cheap: a closed port refuses at once, and no packet leaves the machine.
 const CLOSED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks whether a web port is open at every address of this machine, and so at the floating one.
@@ -19,10 +19,10 @@ pub(crate) struct WebPortCheck {
 }
 
 impl WebPortCheck {
-    pub(super) fn new(own: IpAddr) -> Self {
-        // kube-proxy serves the node's own address even before ServiceLB's pod has opened the port for all others.
-        // Only IPv4 can forward a connection to the loopback address.
-        let address = if own.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { own };
+    pub(super) fn new(node_address: IpAddr) -> Self {
+        // Prefer loopback, because kube-proxy serves the node's address even before ServiceLB's pod has opened the port
+        // at the other addresses. IPv6 cannot forward connections to loopback, so it uses the node's address.
+        let address = if node_address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { node_address };
         Self { address, history: PortHistory::default() }
     }
 }

@@ -1,5 +1,5 @@
-//! Makes the last backups of a server that is about to be terminated. They have a job of their own, so that no
-//! test or copy of another backup delays them.
+//! Makes the last backups of a server that is about to be terminated. It uploads a snapshot while k3s runs, stops
+//! k3s, and then uploads etcd's database. This has a job of its own, so that no routine backup step delays it.
 
 use std::sync::Arc;
 
@@ -22,17 +22,17 @@ pub(super) struct FinalBackup {
     /// The stage to which the work so far belongs.
     stage: Option<Stage>,
     /// The ID of a backup whose upload has failed. The next attempt uploads it instead of making a new one.
-    unstored: Option<String>,
+    unuploaded_id: Option<String>,
     pub(super) seen: FinalBackupSeen,
 }
 
 enum Attempt {
     Stored,
-    Failed { cause: anyhow::Error, unstored: Option<String> },
+    Failed { cause: anyhow::Error, unuploaded_id: Option<String> },
 }
 
 impl FinalBackup {
-    fn keep_result(&mut self, result: Attempt) {
+    fn record_result(&mut self, result: Attempt) {
         match result {
             Attempt::Stored => {
                 self.seen = FinalBackupSeen {
@@ -41,17 +41,18 @@ impl FinalBackup {
                     ..Default::default()
                 };
             }
-            Attempt::Failed { cause, unstored } => {
+            Attempt::Failed { cause, unuploaded_id } => {
                 tracing::warn!(rule = %Rule::FinalBackup, "{cause:#}");
                 self.seen.failure = Some(FailedAttempt { at: clock::now(), cause: format!("{cause:#}") });
-                self.unstored = unstored;
+                self.unuploaded_id = unuploaded_id;
             }
         }
     }
 
     /// Whether the work so far belongs to an earlier stage, so that its backup may lack writes.
     pub(super) fn is_outdated(&self, seen: View<'_, Backups>) -> bool {
-        !Stage::of(seen).zip(self.stage).is_some_and(|(stage, earlier)| stage.continues(earlier))
+        let (Some(current), Some(earlier)) = (Stage::of(seen), self.stage) else { return true };
+        !current.continues(earlier)
     }
 
     pub(super) fn discard_outdated_work(&mut self, seen: View<'_, Backups>) {
@@ -74,11 +75,11 @@ impl FinalBackup {
             worker: worker.context("this machine makes no backups")?,
             certificate: controls.record().certificate.context("there is no cluster")?,
             recovery: recovery::number(controls.record().recovery.as_ref()),
-            k3s: controls.k3s().version(),
+            k3s_release: controls.k3s().version(),
             step,
         };
-        let attempt = work.attempt(self.unstored.take());
-        let keep = |driver: &mut BackupDriver, result| driver.final_backup.keep_result(result);
+        let attempt = work.attempt(self.unuploaded_id.take());
+        let keep = |driver: &mut BackupDriver, result| driver.final_backup.record_result(result);
         Ok(controls.start_job(async { Ok(attempt.await) }, keep))
     }
 }
@@ -86,25 +87,26 @@ impl FinalBackup {
 struct FinalWork {
     worker: Arc<Worker>,
     certificate: Arc<Certificate>,
+    /// The number of the cluster's last recovery from a lost quorum.
     recovery: u64,
-    k3s: String,
+    k3s_release: String,
     step: FinalStep,
 }
 
 impl FinalWork {
-    async fn attempt(self, unstored: Option<String>) -> Attempt {
-        let made = match unstored {
+    async fn attempt(self, unuploaded_id: Option<String>) -> Attempt {
+        let made = match unuploaded_id {
             Some(id) => Ok(id),
             None => self.make_backup().await,
         };
         let id = match made {
             Ok(id) => id,
-            Err(cause) => return Attempt::Failed { cause, unstored: None },
+            Err(cause) => return Attempt::Failed { cause, unuploaded_id: None },
         };
 
         match self.worker.store_backup(&id, &self.certificate, self.recovery).await {
             Ok(()) => Attempt::Stored,
-            Err(cause) => Attempt::Failed { cause, unstored: Some(id) },
+            Err(cause) => Attempt::Failed { cause, unuploaded_id: Some(id) },
         }
     }
 
@@ -112,6 +114,6 @@ impl FinalWork {
         let Worker { maker, finder, .. } = &*self.worker;
         let maker =
             if self.step == FinalStep::StoreDatabase { maker.for_stopped_etcd() } else { maker.clone() };
-        Ok(maker.make(&finder.http, &self.certificate, &self.k3s, Reason::Schedule).await?.id)
+        Ok(maker.make(&finder.http, &self.certificate, &self.k3s_release, Reason::Schedule).await?.id)
     }
 }

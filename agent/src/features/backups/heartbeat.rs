@@ -15,14 +15,14 @@ use tokio::sync::watch;
 
 use crate::engine::tasks::{Output, Sensor};
 
-/// The interval between heartbeats. New machines may restore the cluster when they stop.
+/// The interval between heartbeats. If the heartbeats stop, new machines may restore the cluster.
 const INTERVAL: Duration = Duration::from_secs(60);
 const MIN_PAUSE: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A store that the cluster has left must not delay the heartbeat for long.
 const FORMER_STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The machines that may hold the cluster's data, and its birth certificate (the record of its creation).
+/// The machines that may hold the cluster's data, and its birth certificate.
 pub(super) type Serving = Option<(Roster, Arc<Certificate>)>;
 
 /// A store in which new machines may still look for the cluster.
@@ -53,47 +53,51 @@ pub(super) struct HeartbeatSeen {
 }
 
 enum Attempt {
-    Ended(Option<Why>),
+    /// With a warning for the operator, if any.
+    Finished(Option<Why>),
     /// This cluster is a copy of the one that owns the folder.
     Copy(Why),
-    /// Another cluster wrote a heartbeat shortly before this task started, and may have ended since.
+    /// Another cluster wrote a heartbeat shortly before this task started, and may have been destroyed since.
     Undecided,
 }
 
 impl HeartbeatWriter {
-    async fn write(&mut self, roster: &Roster, own: &Certificate) -> Result<Attempt, StoreError> {
-        let Some(store) = &self.store else { return Ok(Attempt::Ended(None)) };
-        let folder = store.read_folder(&own.cluster_id, &mut self.cache).await?;
+    async fn write(&mut self, roster: &Roster, certificate: &Certificate) -> Result<Attempt, StoreError> {
+        let Some(store) = &self.store else { return Ok(Attempt::Finished(None)) };
+        let folder = store.read_folder(&certificate.cluster_id, &mut self.cache).await?;
 
-        let (owner, is_copy) = match folder.find_role(own, roster.recovery) {
+        let (owner, is_copy) = match folder.find_role(certificate, roster.recovery) {
             FolderRole::Owner => {
-                store.write_heartbeat(&folder.complete_roster(roster, own)).await?;
-                if let Some(restorer) = folder.find_presumed_copy(own) {
+                store.write_heartbeat(&folder.complete_roster(roster, certificate)).await?;
+                if let Some(restorer) = folder.find_presumed_copy(certificate) {
                     self.copied_by = Some(restorer.name.clone());
                 }
-                return Ok(Attempt::Ended(self.copied_by.as_deref().map(describe_copy)));
+                return Ok(Attempt::Finished(self.copied_by.as_deref().map(describe_copy)));
             }
             FolderRole::Guest { owner } => (owner, false),
             FolderRole::Copy { owner } => (owner, true),
         };
 
-        let watched = clock::now() - self.started;
-        if !is_copy && folder.heartbeat.is_some_and(|last| (watched..HEARTBEAT_SILENCE).contains(&last.age)) {
+        let task_age = clock::now() - self.started;
+        let is_from_just_before_start =
+            folder.heartbeat.is_some_and(|last| (task_age..HEARTBEAT_SILENCE).contains(&last.age));
+        if !is_copy && is_from_just_before_start {
             return Ok(Attempt::Undecided);
         }
         let why = describe_owner(&owner, is_copy, &store.heartbeat_key());
-        Ok(if is_copy { Attempt::Copy(why) } else { Attempt::Ended(Some(why)) })
+        Ok(if is_copy { Attempt::Copy(why) } else { Attempt::Finished(Some(why)) })
     }
 
     /// Tells the former stores where the backups are now.
-    async fn record_move(&mut self, own: &Certificate, recovery: u64) -> Option<Why> {
+    async fn record_move(&mut self, certificate: &Certificate, recovery: u64) -> Option<Why> {
         let to = self.store.as_ref().map_or("its own machines", |store| store.name()).to_owned();
         let mut fault = None;
 
         for FormerStore { store, is_in_files } in &self.former {
             let write = async {
-                match store.read_folder(&own.cluster_id, &mut self.cache).await?.find_role(own, recovery) {
-                    FolderRole::Owner => store.write_heartbeat(&Roster::moved(own, &to)).await,
+                let folder = store.read_folder(&certificate.cluster_id, &mut self.cache).await?;
+                match folder.find_role(certificate, recovery) {
+                    FolderRole::Owner => store.write_heartbeat(&Roster::moved(certificate, &to)).await,
                     FolderRole::Guest { .. } | FolderRole::Copy { .. } => Ok(()),
                 }
             };
@@ -150,16 +154,17 @@ impl Sensor for HeartbeatWriter {
     type Reading = HeartbeatSeen;
 
     async fn read(&mut self, output: &Output<HeartbeatSeen>) -> Duration {
-        let Some((roster, own)) = self.serving.borrow_and_update().clone() else { return RETRY_DELAY };
-        // Write to the former stores first, so that the real heartbeat wins if two endpoints lead to the same
-        // folder.
-        let moved = self.record_move(&own, roster.recovery).await;
+        let Some((roster, certificate)) = self.serving.borrow_and_update().clone() else {
+            return RETRY_DELAY;
+        };
+        // Write to the former stores first, so that the real heartbeat wins if two endpoints lead to one folder.
+        let moved = self.record_move(&certificate, roster.recovery).await;
 
-        let attempt = self.write(&roster, &own).await;
+        let attempt = self.write(&roster, &certificate).await;
         let is_copy = matches!(attempt, Ok(Attempt::Copy(_)));
-        let (fault, is_retried) = match attempt {
+        let (fault, should_retry) = match attempt {
             Ok(Attempt::Copy(why)) => (Some(why), false),
-            Ok(Attempt::Ended(fault)) => (fault, false),
+            Ok(Attempt::Finished(fault)) => (fault, false),
             Ok(Attempt::Undecided) => (None, true),
             Err(cause) if self.restores => {
                 let why = Why::new(
@@ -179,7 +184,7 @@ impl Sensor for HeartbeatWriter {
         }
         output.publish(HeartbeatSeen { warnings, is_copy });
 
-        if is_retried {
+        if should_retry {
             return RETRY_DELAY;
         }
         // Wake early if the servers change, because a new server must be in the store before it votes.

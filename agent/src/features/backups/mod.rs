@@ -53,9 +53,9 @@ pub(super) struct BackupDriver {
     store_check: Probe<StoreChecker>,
     seen: BackupsSeen,
     /// The cluster and the file names for which the backup directory was last read.
-    listed: Option<(ClusterId, Vec<String>)>,
+    last_listing: Option<(ClusterId, Vec<String>)>,
     /// The file names in the backup directory after it was last pruned.
-    pruned: Vec<String>,
+    names_after_pruning: Vec<String>,
 }
 
 impl Driver for BackupDriver {
@@ -71,11 +71,14 @@ impl Driver for BackupDriver {
         // the move there.
         let stored = revision::FILE.read(&settings.state_dir);
         let stored = stored.assume_absent("the configuration does not load with a damaged file");
-        let before = stored.map(|copy| (launch.env.clone().with_revision(copy.before), false));
-        for (env, is_in_files) in [(launch.env.clone().without_cluster(), true)].into_iter().chain(before) {
-            if let Ok(earlier) = muster_k3s::settings::load(&k3s.paths.root, &env, launch.flags) {
-                driver.add_former_store(&earlier.settings, is_in_files);
-            }
+        let load = |env| muster_k3s::settings::load(&k3s.paths.root, &env, launch.flags);
+        if let Ok(from_files) = load(launch.env.clone().without_cluster()) {
+            driver.add_former_store(&from_files.settings, /* is_in_files */ true);
+        }
+        if let Some(revisions) = stored
+            && let Ok(previous) = load(launch.env.clone().with_revision(revisions.before))
+        {
+            driver.add_former_store(&previous.settings, /* is_in_files */ false);
         }
         driver
     }
@@ -166,8 +169,8 @@ impl BackupDriver {
             former_stores: Vec::new(),
             store_check: Probe::new(wake),
             seen: BackupsSeen { started_unix: clock::wall_seconds(), ..BackupsSeen::default() },
-            listed: None,
-            pruned: Vec::new(),
+            last_listing: None,
+            names_after_pruning: Vec::new(),
         }
     }
 
@@ -196,12 +199,14 @@ impl BackupDriver {
         let Some(worker) = &self.worker else { return };
         let Ok(Some(store)) = Store::new(settings) else { return };
 
-        let mut known = worker.finder.store.iter().chain(self.former_stores.iter().map(|one| &one.store));
+        let mut known =
+            worker.finder.store.iter().chain(self.former_stores.iter().map(|former| &former.store));
         if known.all(|other| other.name() != store.name()) {
             self.former_stores.push(FormerStore { store: Arc::new(store), is_in_files });
         }
     }
 
+    /// Records when this machine learned of the last completed change of the cluster's settings.
     fn note_last_change(&mut self, seen: View<'_, Backups>) {
         let stamp = seen.condition.revision.claim.as_ref().and_then(|claim| claim.stamp.as_ref());
         let done = stamp.filter(|stamp| stamp.stage == Stage::Done).map(|stamp| stamp.number);
@@ -220,26 +225,27 @@ impl BackupDriver {
         self.seen.began = clock::now();
         controls.start_job(
             async move { Ok(worker.run(step, &certificate, recovery, &k3s).await) },
-            Self::keep_result,
+            Self::record_result,
         )
     }
 
-    fn keep_result(&mut self, result: Finished) {
+    fn record_result(&mut self, result: Finished) {
         let (seen, now) = (&mut self.seen, clock::now());
         match result {
-            Finished::Pruned(names) => self.pruned = names,
+            Finished::Pruned(names) => self.names_after_pruning = names,
             Finished::MadeOrCopied(failed) => {
                 let before = seen.attempted.map_or(0, |(_, failures)| failures);
                 let failures = if failed.is_some() { before.saturating_add(1) } else { 0 };
-                (seen.attempted, seen.causes.not_made) = (Some((now, failures)), failed);
+                seen.attempted = Some((now, failures));
+                seen.causes.not_made = failed;
             }
             Finished::Tested { failure, was_starved } => {
                 seen.record_test(clock::wall_seconds(), failure, was_starved);
             }
             Finished::Uploaded(id, failed) => {
                 seen.unstored.take_if(|unstored| failed.is_none() && *unstored == id);
-                (seen.upload_failed, seen.causes.not_uploaded) =
-                    (failed.is_some().then_some((now, id)), failed);
+                seen.upload_failed = failed.is_some().then_some((now, id));
+                seen.causes.not_uploaded = failed;
             }
         }
     }
@@ -250,19 +256,20 @@ impl BackupDriver {
         let (seen, backup_dir) = (&mut self.seen, &worker.finder.backup_dir);
         // List the directory on every tick, because `muster backup now` writes there, too.
         let names = backup_dir.names();
-        seen.changed = names != self.pruned;
-        // Without a cluster the reading is not updated, so the last backup stays in gossip and others can restore
-        // it.
-        let listed = record.certificate.as_ref().map(|certificate| (certificate.cluster_id.clone(), names));
+        seen.changed = names != self.names_after_pruning;
+        // Without a cluster the reading is kept, so the last backup stays in gossip and others can restore it.
+        let listing = record.certificate.as_ref().map(|certificate| (certificate.cluster_id.clone(), names));
         // While the directory cannot be listed, the last reading stands.
-        if let Some(certificate) = record.certificate.as_ref().filter(|_| listed != self.listed)
+        if let Some(certificate) = &record.certificate
+            && listing != self.last_listing
             && let Known::Yes(found) = backup_dir.list()
         {
             let newest_first = found.iter().rev().map(|(about, _)| about);
-            let mut ours = newest_first.filter(|about| about.cluster_id == certificate.cluster_id).peekable();
-            seen.own.newest = ours.peek().map(|about| about.id.clone()).unwrap_or_default();
-            seen.own.settings = ours.clone().filter_map(|about| about.settings).max();
-            seen.own.data = ours.peek().map(|about| {
+            let mut of_cluster =
+                newest_first.filter(|about| about.cluster_id == certificate.cluster_id).peekable();
+            seen.own.newest = of_cluster.peek().map(|about| about.id.clone()).unwrap_or_default();
+            seen.own.settings = of_cluster.clone().filter_map(|about| about.settings).max();
+            seen.own.data = of_cluster.peek().map(|about| {
                 BackupData {
                     cluster: about.cluster_id.clone(),
                     version: about.version(),
@@ -270,9 +277,10 @@ impl BackupDriver {
                 }
                 .into()
             });
-            let made_here = ours.find(|about| about.by == worker.maker.name).map(|about| about.id.clone());
+            let made_here =
+                of_cluster.find(|about| about.by == worker.maker.name).map(|about| about.id.clone());
             seen.unstored = made_here.filter(|id| worker.finder.store.is_some() && !backup_dir.is_stored(id));
-            self.listed = listed;
+            self.last_listing = listing;
         }
         seen.own.stored = !seen.own.newest.is_empty() && backup_dir.is_stored(&seen.own.newest);
         // Read the results from disk, because an operator may have tested a backup, too.
@@ -288,26 +296,27 @@ impl BackupDriver {
         Some(seen.clone())
     }
 
-    /// The cluster's newest known backup, and who has it. `own` is the state that this machine gossips.
-    fn status(&self, seen: View<'_, Backups>, own: Option<&Claim>) -> Option<StatusBackup> {
+    /// The cluster's newest known backup, and who has it.
+    fn status(&self, seen: View<'_, Backups>, own_claim: Option<&Claim>) -> Option<StatusBackup> {
         self.worker.as_ref()?;
         let cluster = &seen.record.certificate.as_ref()?.cluster_id;
-        let held = seen.peers.live().chain(own).filter(|claim| claim.is_of(cluster));
-        let held: Vec<(i64, &BackupClaim, &str)> = held
+        let claims = seen.peers.live().chain(own_claim).filter(|claim| claim.is_of(cluster));
+        // Each machine's newest backup, with the time when it was made and the machine's name.
+        let backups: Vec<(i64, &BackupClaim, &str)> = claims
             .filter_map(|claim| {
                 let backup = claim.backup.as_ref()?;
                 Some((muster_core::backup::made_at(&backup.newest)?, backup, claim.name.as_str()))
             })
             .collect();
         let &(taken_unix, latest, _) =
-            held.iter().max_by_key(|(_, backup, _)| backup.rank(seen.record.era))?;
+            backups.iter().max_by_key(|(_, backup, _)| backup.rank(seen.record.era))?;
         let id = latest.newest.as_str();
-        let of_it = || held.iter().filter(|(_, backup, _)| backup.newest == id);
-        let mut on: Vec<String> = of_it().map(|(_, _, name)| (*name).to_owned()).collect();
+        let copies = || backups.iter().filter(|(_, backup, _)| backup.newest == id);
+        let mut on: Vec<String> = copies().map(|(_, _, name)| (*name).to_owned()).collect();
         on.sort();
-        let stored = of_it().any(|(_, backup, _)| backup.stored);
-        let drilled_unix = held.iter().filter_map(|(_, backup, _)| backup.drilled).max();
-        let verified_unix = held.iter().filter_map(|(_, backup, _)| backup.verified).max();
+        let stored = copies().any(|(_, backup, _)| backup.stored);
+        let drilled_unix = backups.iter().filter_map(|(_, backup, _)| backup.drilled).max();
+        let verified_unix = backups.iter().filter_map(|(_, backup, _)| backup.verified).max();
         let sequence = latest.sequence();
         Some(StatusBackup {
             id: id.to_owned(),
@@ -320,17 +329,16 @@ impl BackupDriver {
         })
     }
 
-    /// Why backups fail, if they do.
     fn warnings(&self, context: &Context<'_>) -> Vec<Why> {
         let Some(worker) = &self.worker else { return Vec::new() };
         let is_port_of_k3s = HELD_BY_K3S.contains(&worker.settings.gossip_port);
-        let unshared = context.listener().failure();
+        let listener_failure = context.listener().failure();
         let faults = [
             self.sources.output.peek(Clone::clone),
             self.unfit
                 .as_ref()
                 .map(|cause| not_stored(cause, "correct that, then: systemctl restart muster")),
-            unshared.map(|cause| {
+            listener_failure.map(|cause| {
                 // If k3s has the port, do not advise freeing it, because that would mean stopping k3s.
                 let next = if is_port_of_k3s {
                     "everything else works. To copy backups, set another gossip-port on all machines \
@@ -344,9 +352,10 @@ impl BackupDriver {
             }),
         ];
         let checked = self.seen.store_check.as_ref().zip(worker.settings.backups.store.as_ref());
-        let lack =
+        let store_fault =
             checked.and_then(|((_, check), store)| check.warning(store).or_else(|| check.remark(store)));
-        lack.into_iter()
+        store_fault
+            .into_iter()
             .chain(self.heartbeat.output.peek(|seen| seen.warnings.clone()))
             .chain(faults.into_iter().flatten())
             .collect()

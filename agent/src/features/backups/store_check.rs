@@ -1,4 +1,4 @@
-//! Checks the store (the bucket for backups) at startup and then daily, so that nobody relies on a broken one.
+//! Checks the store at startup and then daily, so that nobody relies on a broken one.
 
 use std::sync::Arc;
 use std::time::Duration;

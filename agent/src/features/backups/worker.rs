@@ -1,5 +1,5 @@
-//! Runs one backup step: it prunes, makes, copies, tests or uploads a backup, which may take minutes. The store is
-//! the bucket for backups, and a `Certificate` is the record of the cluster's founding, not a TLS certificate.
+//! Runs one backup step: it prunes, makes, copies, tests or uploads a backup, which may take minutes. A
+//! `Certificate` is the cluster's birth certificate, not a TLS certificate.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -40,13 +40,13 @@ pub(super) enum Finished {
 
 /// Logs a failure and returns its cause, with `Rule::K3sProxy` if k3s's HTTP proxy is to blame. etcd's gateway
 /// reaches its own member through that proxy, so no retry would help.
-fn not_made(cause: &anyhow::Error) -> (String, Option<Rule>) {
-    let cause = logged(Rule::BackupFailed, format!("{cause:#}"));
+fn log_and_classify(cause: &anyhow::Error) -> (String, Option<Rule>) {
+    let cause = log_and_return(Rule::BackupFailed, format!("{cause:#}"));
     let rule = logtext::read(&cause).pop().map(|finding| finding.pattern.rule);
     (cause, rule.filter(|rule| *rule == Rule::K3sProxy))
 }
 
-fn logged(rule: Rule, cause: String) -> String {
+fn log_and_return(rule: Rule, cause: String) -> String {
     tracing::warn!(%rule, "{cause}");
     cause
 }
@@ -62,7 +62,7 @@ impl Worker {
     ) -> Finished {
         let (cluster, backup_dir) = (&certificate.cluster_id, &self.finder.backup_dir);
         let made_or_copied =
-            |result: anyhow::Result<()>| Finished::MadeOrCopied(result.as_ref().err().map(not_made));
+            |result: anyhow::Result<()>| Finished::MadeOrCopied(result.as_ref().err().map(log_and_classify));
         match step {
             RoutineStep::Prune { keep } => {
                 backup_dir.prune(&certificate.ca_hash, clock::wall_seconds(), keep.as_deref());
@@ -83,7 +83,7 @@ impl Worker {
                 let failed = self.upload(&id, certificate, recovery, keep.as_deref()).await.err();
                 Finished::Uploaded(
                     id,
-                    failed.map(|cause| logged(Rule::BackupNotStored, format!("{cause:#}"))),
+                    failed.map(|cause| log_and_return(Rule::BackupNotStored, format!("{cause:#}"))),
                 )
             }
         }
@@ -94,17 +94,17 @@ impl Worker {
     }
 
     async fn copy(&self, id: &str, from: &[IpAddr], cluster: &ClusterId) -> anyhow::Result<()> {
-        let mut failed = anyhow!("no machine that answers has it");
+        let mut last_error = anyhow!("no machine that answers has it");
         for at in self.peer_endpoints(from) {
             match self.copy_from(at, id, cluster).await {
                 Ok(()) => {
                     tracing::info!(id, "backup copied from another machine");
                     return Ok(());
                 }
-                Err(cause) => failed = cause,
+                Err(cause) => last_error = cause,
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
     async fn copy_from(&self, at: SocketAddr, id: &str, cluster: &ClusterId) -> anyhow::Result<()> {
@@ -113,13 +113,13 @@ impl Worker {
         let file = scratch.path().join("backup");
         exchange::fetch(&http, at, id, &key, &backup_dir, fs::create_new(&file)?).await?;
         let (id, cluster) = (id.to_owned(), cluster.clone());
-        let keep = move || -> anyhow::Result<()> {
+        let verify_and_save = move || -> anyhow::Result<()> {
             proven(&file, &id, &cluster, &key)?;
             backup_dir.put(&id, &file)?;
             drop(scratch);
             Ok(())
         };
-        tokio::task::spawn_blocking(keep).await?
+        tokio::task::spawn_blocking(verify_and_save).await?
     }
 
     async fn test(&self, id: &str, from: &[IpAddr]) -> Finished {
@@ -129,7 +129,7 @@ impl Worker {
         let was_starved = result.as_ref().is_err_and(|cause| cause.is::<drill::Starved>());
 
         let failure = match result {
-            Ok(drill::DrillResult { failed: Some(cause), .. }) => Some(logged(
+            Ok(drill::DrillResult { failed: Some(cause), .. }) => Some(log_and_return(
                 Rule::DrillFailed,
                 format!("backup {id} could not be restored in a test: {cause}"),
             )),
@@ -142,7 +142,8 @@ impl Worker {
                 );
                 None
             }
-            // This machine could not run the test. Unless it was overloaded, that is no failure of the backup.
+            // The test gave no result. That counts as a failure only if it was blamed on overload, because a bad
+            // backup may be the real cause.
             Err(cause) => {
                 tracing::info!(cause = format!("{cause:#}"), "this machine cannot test a backup now");
                 was_starved
@@ -155,24 +156,24 @@ impl Worker {
     async fn upload(
         &self,
         id: &str,
-        own: &Certificate,
+        certificate: &Certificate,
         recovery: u64,
         keep: Option<&str>,
     ) -> anyhow::Result<()> {
-        self.store_backup(id, own, recovery).await?;
+        self.store_backup(id, certificate, recovery).await?;
         let store = self.finder.store.as_ref().context("there is no bucket")?;
-        Ok(store.prune(&own.ca_hash, clock::wall_seconds(), keep).await?)
+        Ok(store.prune(&certificate.ca_hash, clock::wall_seconds(), keep).await?)
     }
 
     pub(super) async fn store_backup(
         &self,
         id: &str,
-        own: &Certificate,
+        certificate: &Certificate,
         recovery: u64,
     ) -> anyhow::Result<()> {
         let store = self.finder.store.as_ref().context("there is no bucket")?;
-        let folder = store.read_folder(&own.cluster_id, &mut Default::default()).await?;
-        if let FolderRole::Copy { owner } = folder.find_role(own, recovery) {
+        let folder = store.read_folder(&certificate.cluster_id, &mut Default::default()).await?;
+        if let FolderRole::Copy { owner } = folder.find_role(certificate, recovery) {
             bail!("the folder belongs to cluster {}", owner.short());
         }
 
@@ -191,7 +192,7 @@ mod tests {
     #[test]
     fn a_backup_that_a_proxy_refuses_names_the_way_out() {
         let refused = anyhow!("etcd answers 503: Error while dialing: failed to do connect handshake");
-        assert_eq!(not_made(&refused).1, Some(Rule::K3sProxy));
-        assert_eq!(not_made(&anyhow!("no space left on device")).1, None);
+        assert_eq!(log_and_classify(&refused).1, Some(Rule::K3sProxy));
+        assert_eq!(log_and_classify(&anyhow!("no space left on device")).1, None);
     }
 }

@@ -36,7 +36,9 @@ const CREATOR_FILE: &str = "created-cluster";
 const NO_ADMIN: &str = "there is no admin certificate";
 
 pub(super) struct FailoverDriver {
+    /// Reads whether the cluster was created with fast failover, in which case that is on by default.
     origin: Probe<OriginSensor>,
+    /// Lists the Nodes whose kubelets are late in renewing their Leases.
     overdue: Probe<OverdueSensor>,
     prober: Probe<Prober>,
     targets: watch::Sender<Targets>,
@@ -44,7 +46,7 @@ pub(super) struct FailoverDriver {
     /// The machines whose pods `backends` reads: the name of each Node, by its address.
     unreachable: BTreeMap<IpAddr, String>,
     /// The pods and EndpointSlices on which this tick's decision is based.
-    found: Option<Arc<BackendObjects>>,
+    objects: Option<Arc<BackendObjects>>,
     /// When the last marking ended. A reading that began earlier is stale.
     valid_from: Instant,
 }
@@ -60,7 +62,7 @@ impl Driver for FailoverDriver {
             targets: watch::Sender::default(),
             backends: Probe::new(context.wake),
             unreachable: BTreeMap::new(),
-            found: None,
+            objects: None,
             valid_from: Instant::ZERO,
         }
     }
@@ -71,7 +73,7 @@ impl Driver for FailoverDriver {
         let is_complete = self.unreachable.keys().eq(&probed.unreachable);
         let reading =
             self.backends.get(tick.now).filter(|reading| is_complete && reading.began >= self.valid_from);
-        self.found = reading.map(|reading| reading.objects);
+        self.objects = reading.map(|reading| reading.objects);
         let creator_file = fs::known_there(&context.settings.state_dir.join(CREATOR_FILE));
 
         Failover {
@@ -81,7 +83,7 @@ impl Driver for FailoverDriver {
             overdue: self.overdue.get(tick.now),
             stalled: probed.stalled,
             unreachable: probed.unreachable,
-            backends: self.found.as_ref().map(|found| found.seen.clone()),
+            backends: self.objects.as_ref().map(|objects| objects.seen.clone()),
             renewals: BTreeMap::new(),
         }
     }
@@ -131,10 +133,10 @@ impl Driver for FailoverDriver {
                 Ok(Outcome::Done)
             }
             FailoverStep::Mark { cause, marks, .. } => {
-                let found = self.found.clone().context("the pods were not read")?;
+                let objects = self.objects.clone().context("the pods were not read")?;
                 let writer = controls.reader().into_writer(&step)?;
                 let mark = async move {
-                    writer.kube().required(NO_ADMIN)?.mark_not_ready(&found, &marks, &cause).await?;
+                    writer.kube().required(NO_ADMIN)?.mark_not_ready(&objects, &marks, &cause).await?;
                     Ok(clock::now())
                 };
                 Ok(controls.start_job(mark, |driver: &mut Self, ended| driver.valid_from = ended))

@@ -19,8 +19,8 @@ pub(super) const API_PORT: u16 = 6443;
 const KUBELET_PORT: u16 = 10250;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a machine that has never answered is probed again, in case a firewall was opened.
-const HIDDEN_INTERVAL: Duration = Duration::from_secs(300);
-const MOST_FIRST_PROBES: usize = 8;
+const REPROBE_INTERVAL: Duration = Duration::from_secs(300);
+const MAX_FIRST_PROBES: usize = 8;
 
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Probed {
@@ -32,10 +32,7 @@ pub(super) struct Probed {
 #[derive(Clone, Copy, PartialEq)]
 enum History {
     HasAnswered,
-    /// It has never answered. `probed` is the time of the last attempt.
-    Hidden {
-        probed: Instant,
-    },
+    NeverAnswered { probed_at: Instant },
 }
 
 pub(super) struct Prober {
@@ -53,7 +50,7 @@ impl Prober {
     fn needs_first_probe(&self, address: &IpAddr) -> bool {
         match self.histories.get(address) {
             None => true,
-            Some(History::Hidden { probed }) => clock::now() >= *probed + HIDDEN_INTERVAL,
+            Some(History::NeverAnswered { probed_at }) => clock::now() >= *probed_at + REPROBE_INTERVAL,
             Some(History::HasAnswered) => false,
         }
     }
@@ -64,7 +61,7 @@ impl Prober {
             if presence == Presence::Answers {
                 self.histories.insert(address, History::HasAnswered);
             } else if self.histories.get(&address) != Some(&History::HasAnswered) {
-                self.histories.insert(address, History::Hidden { probed: clock::now() });
+                self.histories.insert(address, History::NeverAnswered { probed_at: clock::now() });
             } else if presence == Presence::Silent {
                 unreachable.insert(address);
             }
@@ -92,17 +89,16 @@ impl Sensor for Prober {
         self.histories.retain(|address, _| targets.all.contains(address));
 
         let stalled = if targets.are_own_servers { list_stalled(&targets.all) } else { BTreeSet::new() };
-        let mut asked = BTreeSet::from_iter(targets.suspects.keys().copied());
-        // Probe all servers, because their answers distinguish one dead server from a fault of this machine's
-        // link.
+        let mut to_probe = BTreeSet::from_iter(targets.suspects.keys().copied());
+        // Probe all servers, because their answers distinguish one dead server from a fault of the local link.
         if !stalled.is_empty() {
-            asked.extend(&targets.all);
+            to_probe.extend(&targets.all);
         }
-        asked.extend(
-            targets.all.iter().filter(|address| self.needs_first_probe(address)).take(MOST_FIRST_PROBES),
+        to_probe.extend(
+            targets.all.iter().filter(|address| self.needs_first_probe(address)).take(MAX_FIRST_PROBES),
         );
 
-        let unreachable = self.find_unreachable(asked.into_iter().collect()).await;
+        let unreachable = self.find_unreachable(to_probe.into_iter().collect()).await;
         output.publish(Probed { stalled, unreachable });
 
         // Start the next round after the interval, or as soon as the targets change.

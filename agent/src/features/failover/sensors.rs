@@ -1,4 +1,4 @@
-//! The background readers (sensors) with which a server polls Kubernetes for fast failover.
+//! The sensors with which a server polls Kubernetes for fast failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -88,11 +88,12 @@ impl Sensor for BackendSensor {
         };
 
         let seen = &objects.seen;
-        let has_work = seen.machines.iter().any(|machine| !seen.choose_marks(machine).endpoints.is_empty());
+        let needs_marks =
+            seen.machines.iter().any(|machine| !seen.choose_marks(machine).endpoints.is_empty());
         let interval = if seen.machines.is_empty() { RETRY_INTERVAL } else { BACKEND_INTERVAL };
         output.update(|last| {
             *last = Some(BackendReading { began, objects });
-            has_work
+            needs_marks
         });
         interval
     }

@@ -17,37 +17,38 @@ use crate::engine::k3s::fetch::INSTALL_LOCK;
 pub(super) struct Images {
     /// The release whose archive this machine needs and lacks.
     lacks: Option<String>,
-    /// Whether no upgrade is pending, so that a missing archive is that of the release that the cluster already
-    /// runs.
+    /// Whether the missing archive is for the release that the cluster already runs, and not for an upgrade.
     pub(super) catches_up: bool,
     /// Why the last download of the archive failed.
     pub(super) failure: Option<String>,
 }
 
 impl Images {
-    /// Notes which archive is missing. Returns the newest release whose images are here, or `None` on a machine
-    /// without an archive. `runs` is the running release, and `next` the target of an upgrade. `upgraded_to` is
-    /// the cluster's release, if this machine's disk image may contain the archive of an older one.
+    /// Notes which archive is missing. Returns the newest release whose images are here, or `None` on a machine that
+    /// uses no archive. `upgraded_to` is the cluster's release, if this machine's archive may be older than that.
     pub(super) fn observe(
         &mut self,
         paths: &Paths,
-        runs: Option<&str>,
-        next: Option<&str>,
+        running_release: Option<&str>,
+        upgrade_target: Option<&str>,
         upgraded_to: Option<&str>,
     ) -> Option<String> {
         let names = archive::names(&paths.data_dir);
-        // An unreadable directory counts as having an archive, so that such a machine does not upgrade without
-        // one.
+        // If the directory is unreadable, assume that the machine needs an archive, so that its upgrade waits.
         let uses_archive = !names.is_absent() && names.yes().is_none_or(|names| !names.is_empty());
         let has_archive_of =
             |release| names.yes().is_some_and(|names| names.iter().any(|name| archive::is_of(name, release)));
-        let lacks = next.or(upgraded_to).filter(|release| uses_archive && !has_archive_of(release));
-        self.catches_up = next.is_none();
-        self.lacks = lacks.map(str::to_owned);
-        next.filter(|_| lacks.is_none()).or(runs).filter(|_| uses_archive).map(str::to_owned)
+        let missing =
+            upgrade_target.or(upgraded_to).filter(|release| uses_archive && !has_archive_of(release));
+        self.catches_up = upgrade_target.is_none();
+        self.lacks = missing.map(str::to_owned);
+        if !uses_archive {
+            return None;
+        }
+        let newest = if missing.is_none() { upgrade_target.or(running_release) } else { running_release };
+        newest.map(str::to_owned)
     }
 
-    /// The release whose archive is missing.
     pub(super) fn lacks(&self) -> Option<&str> {
         self.lacks.as_deref()
     }
@@ -87,7 +88,7 @@ pub(super) async fn stage_archive(
     paths: Paths,
     peers: Peers,
     binary: PathBuf,
-    runs: String,
+    running_release: String,
 ) -> anyhow::Result<()> {
     let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
     if muster_sys::edge::fs::known_metadata(&binary).into_result()?.is_none() {
@@ -98,7 +99,7 @@ pub(super) async fn stage_archive(
         fetch::install_with_peers(&wanted, Some(&peers), &RunBinary, &progress).await?;
     }
     let sum = fetch::sum_of_file(&binary).await?.unwrap_or_default();
-    archive::stage(&settings, Some(&peers), arch, &sum, &paths, &runs).await
+    archive::stage(&settings, Some(&peers), arch, &sum, &paths, &running_release).await
 }
 
 #[cfg(test)]

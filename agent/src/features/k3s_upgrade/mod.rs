@@ -61,7 +61,8 @@ impl Driver for UpgradeDriver {
         let Tick { now, record, peers, .. } = tick;
         let (k3s, state_dir) = (context.k3s(), &context.settings.state_dir);
         let release = &k3s.running;
-        let (next, upgraded_to) = (upcoming(release, record, peers), k3s.upgraded_to(record, peers));
+        let next = upcoming(release, record, peers);
+        let upgraded_to = k3s.upgraded_to(record, peers);
         let images = self.images.observe(&k3s.paths, release.runs.as_deref(), next, upgraded_to.as_deref());
 
         let attempt =
@@ -80,13 +81,15 @@ impl Driver for UpgradeDriver {
             }
             _ => None,
         };
+        // A restore loses the upgrade request, which the feature then recreates from the backup's release.
         let may_be_restored = record.is_member_server() && record.wanted().is_none();
-        let read_restored = || RESTORED_RELEASE.read(state_dir).assume_absent("it is read again");
-        let takeover =
+        let read_restored =
+            || RESTORED_RELEASE.read(state_dir).assume_absent("the next tick reads the file again");
+        let crd_objection =
             find_release_with_chart(record, context).and_then(|next| self.crd_check.get(now).object_to(next));
         K3sUpgrade {
             etcd: context.health.etcd_version(now),
-            unfit: release.next.as_deref().and_then(|next| context.find_host_blocker(next)).or(takeover),
+            unfit: release.next.as_deref().and_then(|next| context.find_host_blocker(next)).or(crd_objection),
             images,
             fetches_images: self.images.is_in_first_attempt(),
             lacks_images,
@@ -101,8 +104,7 @@ impl Driver for UpgradeDriver {
         self.suppliers = context.k3s().suppliers().borrow().clone();
     }
 
-    /// Ends the backoff after a failed download if another release is needed now, or a server newly offers this
-    /// one.
+    /// Ends a failed download's backoff if another release is needed now, or a server newly offers this release.
     fn is_obsolete(&self, step: &FetchImages, _: View<'_, K3sUpgrade>, context: &Context<'_>) -> bool {
         if context.last_attempt::<FetchImages>().is_some_and(|attempt| attempt.is_running()) {
             return false;
@@ -129,8 +131,8 @@ impl Driver for UpgradeDriver {
     }
 
     fn supply(&self, _: View<'_, K3sUpgrade>, supplies: &mut Supplies) {
-        supplies.fetched_images =
-            self.images.lacks().filter(|_| self.images.is_in_first_attempt()).map(str::to_owned);
+        let downloading = if self.images.is_in_first_attempt() { self.images.lacks() } else { None };
+        supplies.fetched_images = downloading.map(str::to_owned);
         supplies.warnings.extend(self.images.why());
     }
 }

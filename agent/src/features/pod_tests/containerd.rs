@@ -1,4 +1,4 @@
-//! Reads containerd's pause image, and when it started.
+//! Reads which pause image containerd uses, and when containerd started.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -8,7 +8,7 @@ use muster_sys::edge::fs;
 
 /// Reads the configuration that k3s writes at every start. With another runtime there is none.
 pub(super) fn read_runtime(paths: &Paths) -> Option<Runtime> {
-    const REASON: &str = "no pod is tested without it";
+    const REASON: &str = "the pod test is then skipped";
     let main = paths.data_dir.join("agent/etc/containerd/config.toml");
     let start = fs::known_metadata(&main).assume_absent(REASON)?.mtime();
 
@@ -17,9 +17,9 @@ pub(super) fn read_runtime(paths: &Paths) -> Option<Runtime> {
     names.retain(|name| name.ends_with(".toml"));
     names.sort();
 
-    let mut last_first = names.iter().rev().map(|name| directory.join(name)).chain([main]);
-    let pause_image =
-        last_first.find_map(|file| find_pause_image(&fs::known_text(&file).assume_absent(REASON)?))?;
+    let mut files_by_precedence = names.iter().rev().map(|name| directory.join(name)).chain([main]);
+    let pause_image = files_by_precedence
+        .find_map(|file| find_pause_image(&fs::known_text(&file).assume_absent(REASON)?))?;
     Some(Runtime { start, pause_image })
 }
 

@@ -31,8 +31,7 @@ use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Supplies, Tick};
 use crate::engine::tasks::{Output, Probe, Sensor};
 
-/// The most agents that a server tests at a time.
-const MOST_TESTS: usize = 16;
+const MAX_CONCURRENT_TESTS: usize = 16;
 const LOG_LINES: usize = 1_500;
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -72,7 +71,7 @@ impl Driver for PodTestDriver {
     async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
         Self {
             running: BTreeMap::new(),
-            slots: Arc::new(Semaphore::new(MOST_TESTS)),
+            slots: Arc::new(Semaphore::new(MAX_CONCURRENT_TESTS)),
             log: Probe::new(context.wake),
             network: Probe::new(context.wake),
             peers: watch::Sender::default(),
@@ -92,7 +91,7 @@ impl Driver for PodTestDriver {
         let role = if seen.record.is_member_server() { K3sRole::Server } else { K3sRole::Agent };
         let is_failing = seen.own.test.failed_part.is_some();
         self.log.run_if(is_failing, || LogReader { init: Arc::clone(&context.k3s().init), role });
-        self.steer_prober(seen, context, role);
+        self.update_prober(seen, context, role);
 
         let wanted = list_assignments(seen);
         self.running.retain(|assignment, _| wanted.contains(assignment));
@@ -134,6 +133,7 @@ impl PodTestDriver {
         }
         let node = context.k3s().node().yes().copied();
 
+        // A server that tests itself has the result in memory. Any other machine reads it from its Node.
         let answer = match self.running.iter().find(|(assignment, _)| assignment.node == context.node.name) {
             Some((_, own)) => own.borrow().clone(),
             None => node.and_then(|node| serde_json::from_str(node.annotations.get(POD_TEST)?).ok()),
@@ -153,7 +153,7 @@ impl PodTestDriver {
         }
     }
 
-    fn steer_prober(&mut self, seen: View<'_, PodTests>, context: &Context<'_>, role: K3sRole) {
+    fn update_prober(&mut self, seen: View<'_, PodTests>, context: &Context<'_>, role: K3sRole) {
         if !seen.own.test.network.is_probed {
             return self.network.stop();
         }
@@ -161,7 +161,7 @@ impl PodTestDriver {
         let reader = Reader { role, ..context.reader() };
         let PodTestDriver { network, peers, .. } = self;
         let servers_hold_address = role == K3sRole::Server && !seen.heard().any(|peer| peer.balances);
-        let floating = context.settings.floating_address.filter(|_| servers_hold_address);
+        let floating = if servers_hold_address { context.settings.floating_address } else { None };
         let wanted = Peers { machines: list_peers(seen.shared()), floating };
         peers.send_if_modified(|last| std::mem::replace(last, wanted) != *last);
 

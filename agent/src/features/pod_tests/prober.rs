@@ -49,9 +49,9 @@ impl Prober {
     async fn find_targets(&mut self, now: Instant) -> anyhow::Result<NetworkTargets> {
         let has_same_peers = !self.peers.has_changed()?;
         // The cache expires sooner while the prober is young, because a new cluster's ingress appears late.
-        if let Some((read, targets)) = &self.targets
+        if let Some((cached_at, targets)) = &self.targets
             && has_same_peers
-            && now < *read + TARGETS_LIFETIME.min(*read - self.began)
+            && now < *cached_at + TARGETS_LIFETIME.min(*cached_at - self.began)
         {
             return Ok(targets.clone());
         }
@@ -116,7 +116,10 @@ impl Prober {
         }
 
         let name = format!("kubernetes.default.svc.{}", self.cluster_domain);
-        let (mut probes, mut probed, mut results) = (Vec::new(), Vec::new(), Vec::new());
+        // Most probes are collected, and sent from a pod in one batch. The arms that `continue` get their result here.
+        let mut probes = Vec::new();
+        let mut batched_targets = Vec::new();
+        let mut results = Vec::new();
         for (target, address) in addresses {
             probes.push(match &target {
                 Target::Service => NetworkProbe::Connect(address),
@@ -142,11 +145,11 @@ impl Prober {
                     continue;
                 }
             });
-            probed.push((target, address));
+            batched_targets.push((target, address));
         }
 
         let (source, errors) = self.send(&sources, probes).await;
-        for ((target, address), error) in probed.into_iter().zip(errors) {
+        for ((target, address), error) in batched_targets.into_iter().zip(errors) {
             results.push(ProbeResult { target, address, error });
         }
         Ok(Round { began, source, policies, results })
@@ -156,6 +159,7 @@ impl Prober {
         if address.is_ipv4() != self.address.is_ipv4() {
             return None;
         }
+        // Only a visit to another node's ingress needs `conntrack`, to get past the local kube-proxy.
         let conntrack = self.reader.paths.data_dir.join("data/current/bin/conntrack");
         let conntrack = matches!(target, Target::Ingress(_)).then_some(conntrack.as_path());
         Some(ProbeResult { error: visit(self.address, address.ip(), conntrack).await, target, address })
@@ -198,7 +202,7 @@ impl Sensor for Prober {
     }
 }
 
-/// Quick rounds confirm a failure. One that stays, such as a Service without a port, must not load the API for ever.
+/// Quick rounds confirm a failure. A lasting failure is then probed slowly, so that it does not load the API.
 fn choose_retry_interval(failed_rounds: u32) -> Duration {
     const MOST_QUICK_ROUNDS: u32 = 25;
     if failed_rounds > MOST_QUICK_ROUNDS {

@@ -18,6 +18,7 @@ use crate::engine::client::Writer;
 /// How long an obstacle may last before the test fails. Even a healthy start has some, such as a network that is
 /// not up yet. A stuck pod takes up to 35 s to trigger a test, and must be reported within 90 s.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long a pod may fail to start without a visible obstacle before the test fails.
 const WAITING_TIMEOUT: Duration = Duration::from_secs(75);
 /// After this time the pod is replaced, which resets the kubelet's backoff and frees the slot for other machines.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,6 +33,7 @@ pub(super) struct Tester {
     /// Whether this server tests itself.
     pub(super) is_own: bool,
     pub(super) is_enabled: bool,
+    /// Limits how many other machines this server tests at a time.
     pub(super) slots: Arc<Semaphore>,
     pub(super) answers: watch::Sender<Option<PodAnswer>>,
 }
@@ -77,12 +79,12 @@ impl Tester {
         let _slot = if self.is_own { None } else { Some(self.slots.acquire().await?) };
         let pod = self.connect()?;
         let began = clock::now();
-        let mut reported = None;
+        let mut reported_cause = None;
         let mut api_answered_at = began;
 
         let result = loop {
             let progress = pod.advance().await;
-            let lasted = clock::now() - began;
+            let elapsed = clock::now() - began;
             if progress.is_ok() {
                 api_answered_at = clock::now();
             }
@@ -92,29 +94,29 @@ impl Tester {
                     tracing::info!(node = %self.assignment.node, "the pod test is skipped: {}", brief(&reason));
                     break Some(PodResult::Skipped);
                 }
-                Ok(Progress::Blocked(part, cause)) if lasted >= BLOCKED_TIMEOUT => {
+                Ok(Progress::Blocked(part, cause)) if elapsed >= BLOCKED_TIMEOUT => {
                     Some((part, brief(&cause)))
                 }
-                Ok(Progress::Waiting(step)) if lasted >= WAITING_TIMEOUT && reported.is_none() => {
+                Ok(Progress::Waiting(step)) if elapsed >= WAITING_TIMEOUT && reported_cause.is_none() => {
                     Some((Part::Start, step.to_owned()))
                 }
                 Err(error) if clock::now() >= api_answered_at + BLOCKED_TIMEOUT => return Err(error.into()),
                 Ok(_) | Err(_) => None,
             };
 
-            if let Some((part, cause)) = failure.filter(|(_, cause)| reported.as_ref() != Some(cause)) {
+            if let Some((part, cause)) = failure.filter(|(_, cause)| reported_cause.as_ref() != Some(cause)) {
                 self.send_answer(PodResult::Failed(cause.clone()), part).await?;
                 tracing::warn!(node = %self.assignment.node, "the pod test fails: {cause}");
-                reported = Some(cause);
+                reported_cause = Some(cause);
             }
-            if lasted >= ATTEMPT_TIMEOUT {
+            if elapsed >= ATTEMPT_TIMEOUT {
                 break None;
             }
-            sleep((lasted / 8).clamp(FAST_INTERVAL, SLOW_INTERVAL)).await;
+            sleep((elapsed / 8).clamp(FAST_INTERVAL, SLOW_INTERVAL)).await;
         };
 
-        // Delete the pod before the final answer, because another server cleans up after a crash only while the
-        // request is open.
+        // Delete the pod before the final answer. That answer closes the request, and if this server then crashed, no
+        // other server would take over and delete the pod.
         pod.delete().await?;
         Ok(result)
     }

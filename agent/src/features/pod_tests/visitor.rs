@@ -11,15 +11,15 @@ use tokio::time::timeout;
 
 use crate::balance::web_ports::WEB_PORTS;
 
-/// Returns the first error, unless one of the web ports accepts a connection.
+/// Returns `None` if any web port accepts a connection, and otherwise the first error.
 ///
 /// kube-proxy redirects connections to a LoadBalancer's address on the machine that opens them, so they would never
-/// arrive at another node's web port. NAT rules do not apply to a connection that the kernel tracks already, so
-/// with k3s's `conntrack` program it is registered first.
+/// arrive at another node's web port. NAT rules skip a connection that the kernel already tracks. So if the path of
+/// k3s's `conntrack` program is given, that program registers the connection first.
 pub(super) async fn visit(from: IpAddr, to: IpAddr, conntrack: Option<&Path>) -> Option<String> {
     let mut first_error = None;
     for port in WEB_PORTS {
-        let error = connect(from, SocketAddr::new(to, port), conntrack).await.err()?;
+        let Err(error) = connect(from, SocketAddr::new(to, port), conntrack).await else { return None };
         first_error.get_or_insert(describe_error(&error));
     }
     first_error

@@ -29,10 +29,11 @@ use crate::engine::tasks::{Output, Probe, Sensor};
 
 /// How long the newest redundant directory is kept, so that an operator can investigate.
 const KEEP_SECONDS: i64 = 30 * 86_400;
+/// The logs and snapshots of this many quorum recoveries are kept.
 const KEPT_RECOVERIES: u64 = 2;
 const INTERVAL: Duration = Duration::from_secs(3_600);
 /// The prefix of the snapshots that k3s takes and prunes by itself.
-const SCHEDULED: &str = "etcd-snapshot-";
+const SCHEDULED_SNAPSHOT_PREFIX: &str = "etcd-snapshot-";
 /// The entries of `server/db` that every server has.
 const USUAL_IN_DB: [&str; 5] = ["etcd", "etcd-tmp", "snapshots", ".metadata", MARK];
 
@@ -43,14 +44,13 @@ fn names(directory: &Path) -> anyhow::Result<Vec<String>> {
 /// Whether a directory has something that other servers may lack: a manual snapshot, an earlier database, or the
 /// key of a root CA.
 fn has_unique_files(directory: &Path, paths: &Paths) -> anyhow::Result<bool> {
-    // If the database has a disk of its own, it is moved aside on that disk, so `directory` is the database
-    // itself.
+    // A database with a disk of its own is moved aside on that disk, so `directory` is the database itself.
     let is_database = resolved(&paths.data_dir.join("server/db"))?.as_deref() == directory.parent();
     let db = if is_database { directory.to_owned() } else { directory.join("server/db") };
     let is_root_ca = |name: &String| name.starts_with("root-ca") || name.starts_with("intermediate-ca");
 
     Ok(names(&db)?.iter().any(|name| !USUAL_IN_DB.contains(&name.as_str()))
-        || names(&db.join("snapshots"))?.iter().any(|name| !name.starts_with(SCHEDULED))
+        || names(&db.join("snapshots"))?.iter().any(|name| !name.starts_with(SCHEDULED_SNAPSHOT_PREFIX))
         || names(&directory.join("server/tls"))?.iter().any(is_root_ca))
 }
 
@@ -69,6 +69,7 @@ fn delete_directory(directory: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Does nothing if `directory` is or may be a symbolic link, so that nothing outside the old data is deleted.
 fn delete_entries(directory: &Path, except: &[&str]) -> anyhow::Result<()> {
     if !fs::known_link(directory).is_absent() {
         return Ok(());
@@ -101,10 +102,10 @@ impl Pruner {
             }
         }
 
-        let newest = redundant.iter().map(|(moved, _)| *moved).max();
+        let newest = redundant.iter().map(|(moved_at, _)| *moved_at).max();
         let mut due = Vec::new();
-        for (moved, directory) in redundant {
-            let is_kept = Some(moved) == newest && now_unix - moved < KEEP_SECONDS;
+        for (moved_at, directory) in redundant {
+            let is_kept = Some(moved_at) == newest && now_unix - moved_at < KEEP_SECONDS;
             let has_mount = mounts.points().any(|point| point.starts_with(&directory));
             if !is_kept && !has_mount && !has_unique_files(&directory, &self.paths)? {
                 due.push(directory);
@@ -129,7 +130,7 @@ impl Pruner {
         let Some(data) = resolved(&self.paths.data_dir)? else { return Ok(()) };
 
         let copies = kept_snapshots(&data, number, mounts.begins(&data));
-        for snapshot in names(&copies)?.iter().filter(|name| name.starts_with(SCHEDULED)) {
+        for snapshot in names(&copies)?.iter().filter(|name| name.starts_with(SCHEDULED_SNAPSHOT_PREFIX)) {
             fs::remove(&copies.join(snapshot))?;
         }
         // Remove the directory and its parent. That fails, as it should, if they are not empty.
@@ -143,7 +144,7 @@ impl Pruner {
         Ok(self.find_discarded(mounts, now_unix)?.into_iter().chain(logs).collect())
     }
 
-    /// Deletes those of the `admitted` (approved) paths that still qualify for deletion.
+    /// Deletes those of the `admitted` paths that still qualify for deletion.
     fn delete(&self, admitted: &[PathBuf], mounts: &Mounts, now_unix: i64) -> anyhow::Result<()> {
         for directory in self.find_discarded(mounts, now_unix)?.iter().filter(|path| admitted.contains(path))
         {

@@ -12,7 +12,8 @@ use crate::engine::tasks::{Output, Sensor};
 
 const SEARCH_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The time before which a change of k3s counts as settled: `SETTLE_TIME` ago, or the boot if that is later.
+/// An upgrade of k3s before this time is settled, so no rollback needs the old binaries. It is `SETTLE_TIME` ago, or
+/// the boot if that is later.
 fn compute_settled_unix() -> i64 {
     let settle_time = clock::since_boot().min(SETTLE_TIME);
     clock::wall_seconds().saturating_sub_unsigned(settle_time.as_secs())

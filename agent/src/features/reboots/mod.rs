@@ -25,7 +25,7 @@ pub(super) struct RebootDriver {
     /// Whether `muster reboot` has ordered a reboot of this machine, as of the last reading of its Node.
     is_ordered: bool,
     /// Whether the pending reboot is recorded already, so that failed attempts do not use up the daily limit.
-    has_recorded: bool,
+    is_reboot_counted: bool,
 }
 
 impl Driver for RebootDriver {
@@ -33,7 +33,7 @@ impl Driver for RebootDriver {
     const STATE_FILES: &[&dyn AnyStateFile] = &[&recent_reboots::FILE];
 
     async fn start(_: &Context<'_>, _: &Launch<'_>) -> Self {
-        Self { is_ordered: false, has_recorded: false }
+        Self { is_ordered: false, is_reboot_counted: false }
     }
 
     async fn read(&mut self, _: Tick<'_>, context: &Context<'_>) -> Reboots {
@@ -41,10 +41,10 @@ impl Driver for RebootDriver {
             self.is_ordered = reboot_order::is_given(node);
         }
         let is_set =
-            |flag: &&str| fs::known_there(&fs::on_host(flag)).assume_absent("nothing reboots").is_some();
+            |flag: &&str| fs::known_there(&fs::on_host(flag)).assume_absent("no reboot follows").is_some();
         let setting = context.settings.healing.reboots;
-        let is_needed =
-            self.is_ordered || setting != config::Reboots::ByHand && REBOOT_FLAGS.iter().any(is_set);
+        let follows_flags = setting != config::Reboots::ByHand;
+        let is_needed = self.is_ordered || (follows_flags && REBOOT_FLAGS.iter().any(is_set));
 
         Reboots {
             is_needed,
@@ -67,9 +67,8 @@ impl Driver for RebootDriver {
         }
 
         if !controls.has_traffic_left() {
-            // The load balancers still send clients here, so wait. Hand over etcd's leadership meanwhile: etcd
-            // drops writes while its leader changes, which in the shutdown would hit the clients as they all
-            // reconnect.
+            // The load balancers still send clients here, so wait. Hand over etcd's leadership meanwhile. etcd
+            // drops writes while its leader changes, and during the shutdown that would hit all reconnecting clients.
             if step.get().role == Role::Server {
                 controls.pass_leadership_on().await;
             }
@@ -80,9 +79,9 @@ impl Driver for RebootDriver {
         if let Some(obstacle) = inhibitor::of_reboot(&controls.k3s().paths.root) {
             return Ok(Outcome::Refused(obstacle));
         }
-        if !self.has_recorded {
+        if !self.is_reboot_counted {
             recent_reboots::record(&controls.settings.state_dir, clock::wall_seconds())?;
-            self.has_recorded = true;
+            self.is_reboot_counted = true;
         }
         controls.prepare_for_k3s_stop().await;
         let (program, args): (_, &[_]) = match controls.k3s().init.kind() {
@@ -91,7 +90,7 @@ impl Driver for RebootDriver {
         };
         exec::run(program, args, Duration::from_secs(30)).await?;
         controls.note_reboot();
-        self.has_recorded = false;
+        self.is_reboot_counted = false;
         Ok(Outcome::Done)
     }
 }

@@ -1,9 +1,9 @@
-//! Hands a new token to the members, and its worker token to the workers. The old token is not enough to read it:
-//! it is encrypted for a one-time key that the requesting machine signed with its identity.
+//! The server and the client that hand a new cluster token to the members, and the worker token derived from it to
+//! the workers. The old token cannot decrypt the reply, which is encrypted for a one-time key of the requester.
 //!
 //! ```text
-//! GET /token?of=ID&key=X25519                       --> 401, a challenge that counts once
-//! the same, signed by ID together with the challenge --> signed by the server: its own X25519 key, and the token sealed for both keys
+//! GET /token?of=ID&key=X25519                       --> 401, a single-use challenge
+//! the same GET and the challenge, signed by node ID --> a `SealedToken`, signed by the server
 //! ```
 
 use std::collections::BTreeSet;
@@ -27,35 +27,40 @@ use serde::{Deserialize, Serialize};
 
 const PATH: &str = "/token";
 const SALT: &[u8] = b"muster next token v1";
-/// How long a server may take to answer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The largest reply. It includes the list of machines that get the token.
 const MAX_REPLY_BYTES: usize = 512 << 10;
 
 #[derive(Serialize, Deserialize)]
 struct SealedToken {
+    /// The server's one-time X25519 public key, in hexadecimal.
     key: String,
+    /// The encrypted token, in hexadecimal.
     sealed: String,
 }
 
-/// The path and query with which the machine `of` asks for the token. `key` is its one-time public key.
-fn question(of: &NodeId, key: &[u8]) -> String {
-    format!("{PATH}?of={}&key={}", of.as_str(), hex::encode(key))
+/// The path and query with which `requester` asks for the token. `key` is its one-time public key.
+fn request_target(requester: &NodeId, key: &[u8]) -> String {
+    format!("{PATH}?of={}&key={}", requester.as_str(), hex::encode(key))
 }
 
 fn parse_query(query: &str) -> Option<(NodeId, Vec<u8>)> {
-    let (of, key) = query.strip_prefix("of=")?.split_once("&key=")?;
-    Some((of.parse().ok()?, hex::decode(key).ok().filter(|key| key.len() == 32)?))
+    let (requester, key) = query.strip_prefix("of=")?.split_once("&key=")?;
+    Some((requester.parse().ok()?, hex::decode(key).ok().filter(|key| key.len() == 32)?))
 }
 
 /// The text that both sides sign. It is valid only for this request.
-fn statement(challenge: &str, question: &str) -> String {
-    format!("token {challenge} {question}")
+fn text_to_sign(challenge: &str, request_target: &str) -> String {
+    format!("token {challenge} {request_target}")
 }
 
 /// The key that both sides derive from their key exchange. It encrypts a single message.
-fn derive_key(own: EphemeralPrivateKey, theirs: &[u8], message: &str) -> Option<LessSafeKey> {
-    agree_ephemeral(own, &UnparsedPublicKey::new(&X25519, theirs), |shared| {
+fn derive_key(
+    private_key: EphemeralPrivateKey,
+    peer_public_key: &[u8],
+    message: &str,
+) -> Option<LessSafeKey> {
+    agree_ephemeral(private_key, &UnparsedPublicKey::new(&X25519, peer_public_key), |shared| {
         let prk = Salt::new(HKDF_SHA256, SALT).extract(shared);
         let info = [message.as_bytes()];
         let okm = prk.expand(&info, &AES_256_GCM).ok()?;
@@ -97,33 +102,33 @@ impl Handover {
         if request.uri().path() != PATH {
             return None;
         }
-        let nothing = || Some(response(StatusCode::NOT_FOUND, "there is no token for this machine\n"));
-        let asked = request.uri().query().and_then(parse_query);
-        let (Some((of, key)), Some(next)) = (asked, lock(&self.offer).clone()) else { return nothing() };
-        let is_member = next.members.contains(&of);
-        if !is_member && !next.is_for_worker(&of) {
-            return nothing();
+        let not_found = || Some(response(StatusCode::NOT_FOUND, "there is no token for this machine\n"));
+        let Some((requester, key)) = request.uri().query().and_then(parse_query) else { return not_found() };
+        let Some(next) = lock(&self.offer).clone() else { return not_found() };
+        let is_member = next.members.contains(&requester);
+        if !is_member && !next.is_for_worker(&requester) {
+            return not_found();
         }
-        let question = question(&of, &key);
+        let request_target = request_target(&requester, &key);
         let verified = self.challenges.verify(request, |challenge, proof| {
-            let signed = signed::open(&self.cluster, &statement(challenge, &question), proof);
-            signed.is_ok_and(|(by, _)| by == of)
+            let signed = signed::open(&self.cluster, &text_to_sign(challenge, &request_target), proof);
+            signed.is_ok_and(|(signed_by, _)| signed_by == requester)
         });
         let Some(challenge) = verified else { return Some(self.challenges.issue()) };
-        let message = statement(&challenge, &question);
+        let message = text_to_sign(&challenge, &request_target);
         let secret =
             if is_member { next.text() } else { NextWorkerToken::derive(&self.cluster, &next.token).text() };
         match self.encrypt_for(&secret, &key, &message) {
             Some(text) => Some(Response::new(Body::from(self.signer.sign(&self.cluster, &message, &text)))),
-            None => nothing(),
+            None => not_found(),
         }
     }
 
-    fn encrypt_for(&self, secret: &[u8], theirs: &[u8], message: &str) -> Option<String> {
-        let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
-        let key = hex::encode(own.compute_public_key().ok()?);
+    fn encrypt_for(&self, secret: &[u8], peer_public_key: &[u8], message: &str) -> Option<String> {
+        let private_key = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
+        let key = hex::encode(private_key.compute_public_key().ok()?);
         let mut sealed = secret.to_vec();
-        derive_key(own, theirs, message)?
+        derive_key(private_key, peer_public_key, message)?
             .seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed)
             .ok()?;
         serde_json::to_string(&SealedToken { key, sealed: hex::encode(&sealed) }).ok()
@@ -142,30 +147,30 @@ pub(crate) struct TokenClient {
 impl TokenClient {
     /// Asks the machine at an address. No error contains a secret.
     pub(crate) async fn ask<T>(&self, at: SocketAddr, parse: fn(&[u8]) -> Option<T>) -> anyhow::Result<T> {
-        let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new());
-        let own = own.ok().context("no random bytes")?;
-        let public = own.compute_public_key().ok().context("no key could be made")?;
-        let question = question(self.signer.node_id(), public.as_ref());
-        let url = format!("http://{at}{question}");
+        let private_key = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new());
+        let private_key = private_key.ok().context("no random bytes")?;
+        let public = private_key.compute_public_key().ok().context("no key could be made")?;
+        let request_target = request_target(self.signer.node_id(), public.as_ref());
+        let url = format!("http://{at}{request_target}");
         let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await?;
-        let message = statement(&challenge, &question);
+        let message = text_to_sign(&challenge, &request_target);
         let proof = format!("Muster {challenge}:{}", self.signer.sign(&self.cluster, &message, ""));
         let credentials = Credentials::Proof(&proof);
         let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, REPLY_TIMEOUT, MAX_REPLY_BYTES) };
         let answer = self.http.get(&ask).await?;
         ensure!(answer.status == 200, "{at} answers {}", answer.status);
         let text = String::from_utf8_lossy(&answer.body);
-        let (by, text) = signed::open(&self.cluster, &message, &text)
+        let (signed_by, text) = signed::open(&self.cluster, &message, &text)
             .ok()
             .with_context(|| format!("{at} gives no signed answer"))?;
-        ensure!(self.trusted.contains(&by), "{at} is not a server that this machine knows");
-        let opened = || {
-            let given: SealedToken = serde_json::from_str(text).ok()?;
-            let key = derive_key(own, &hex::decode(given.key).ok()?, &message)?;
-            let mut sealed = zeroize::Zeroizing::new(hex::decode(given.sealed).ok()?);
+        ensure!(self.trusted.contains(&signed_by), "{at} is not a server that this machine knows");
+        let decrypt = || {
+            let reply: SealedToken = serde_json::from_str(text).ok()?;
+            let key = derive_key(private_key, &hex::decode(reply.key).ok()?, &message)?;
+            let mut sealed = zeroize::Zeroizing::new(hex::decode(reply.sealed).ok()?);
             parse(key.open_in_place(nonce(), Aad::empty(), &mut sealed).ok()?)
         };
-        opened().with_context(|| format!("the answer of {at} cannot be read"))
+        decrypt().with_context(|| format!("the answer of {at} cannot be read"))
     }
 }
 
@@ -240,11 +245,12 @@ mod tests {
         );
         // A machine that asks in a member's name lacks that member's key.
         let thief = client(3, 1);
-        let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).unwrap();
-        let question = question(signer(2).node_id(), own.compute_public_key().unwrap().as_ref());
-        let url = format!("http://{at}{question}");
+        let private_key = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).unwrap();
+        let request_target =
+            request_target(signer(2).node_id(), private_key.compute_public_key().unwrap().as_ref());
+        let url = format!("http://{at}{request_target}");
         let challenge = challenge(&thief.http, &url, REPLY_TIMEOUT).await.unwrap();
-        let signed = thief.signer.sign("lab", &statement(&challenge, &question), "");
+        let signed = thief.signer.sign("lab", &text_to_sign(&challenge, &request_target), "");
         let proof = format!("Muster {challenge}:{signed}");
         let credentials = Credentials::Proof(&proof);
         let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, REPLY_TIMEOUT, MAX_REPLY_BYTES) };

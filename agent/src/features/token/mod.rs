@@ -35,27 +35,25 @@ use crate::engine::listen::{Route, route};
 const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
 const NOT_RECEIVED: &str = "the new token has not been received yet";
 
-/// This machine's part in a change of the token.
 pub(super) struct TokenDriver {
     state_dir: PathBuf,
     cluster: String,
 
     /// The cluster token with which this Muster process started; `None` on a machine with a worker token.
-    began: Option<Secret>,
+    starting_token: Option<Secret>,
     worker: Option<Worker>,
     /// The new token with the state of its rotation, as saved in the token file.
     next: Option<NextToken>,
-    /// The token file's modification time when it was last read.
-    read: Option<SystemTime>,
-    /// Counts the requests, to ask the servers round-robin.
-    turn: usize,
+    mtime_at_last_read: Option<SystemTime>,
+    /// Selects the server to ask, round-robin.
+    requests_sent: usize,
     http: Arc<Http>,
     signer: Arc<Signer>,
     handover: Arc<Handover>,
     /// A token that a server has sent, and that is not saved yet.
     received: Option<NextToken>,
     /// When Muster restarts to derive all its keys from the new token.
-    restarts: Option<Instant>,
+    restart_at: Option<Instant>,
 }
 
 impl Driver for TokenDriver {
@@ -68,19 +66,19 @@ impl Driver for TokenDriver {
             state_dir: settings.state_dir.clone(),
             cluster: settings.cluster.clone(),
 
-            began: find_starting_token(settings),
+            starting_token: find_starting_token(settings),
             worker: match &settings.token {
-                GroupToken::Worker(token) => Some(Worker { began: token.clone(), received: None }),
+                GroupToken::Worker(token) => Some(Worker { starting_token: token.clone(), received: None }),
                 GroupToken::Cluster(_) => None,
             },
             next: None,
-            read: None,
-            turn: 0,
+            mtime_at_last_read: None,
+            requests_sent: 0,
             http: Arc::clone(context.http),
             handover: Arc::new(Handover::new(&settings.cluster, &signer)),
             signer,
             received: None,
-            restarts: None,
+            restart_at: None,
         }
     }
 
@@ -90,11 +88,13 @@ impl Driver for TokenDriver {
     }
 
     fn update_sensors(&mut self, seen: View<'_, Token>, _: &Context<'_>) {
-        if let Some(next) = self.next.as_ref().filter(|_| seen.own.tokens.is_some()) {
+        if seen.own.tokens.is_some()
+            && let Some(next) = &self.next
+        {
             let age = clock::wall_seconds().saturating_sub(next.made_unix);
             // Exclude removed machines here too, because the step that updates the saved lists may fail.
-            let (members, workers) =
-                (&next.members - &seen.peers.removed, &next.workers - &seen.peers.removed);
+            let members = &next.members - &seen.peers.removed;
+            let workers = &next.workers - &seen.peers.removed;
             let offered = NextToken { members, workers, ..next.clone() };
             self.handover.offer((age < HANDOVER_PERIOD.as_secs() as i64).then_some(offered));
         }
@@ -106,16 +106,16 @@ impl Driver for TokenDriver {
         seen: View<'_, Token>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
-        let next = match step.into_inner() {
+        let to_save = match step.into_inner() {
             TokenStep::Ask(servers) => return self.ask(&servers, &seen.peers.removed, controls),
             TokenStep::RestartAfter(wait) => {
-                self.restarts = Some(clock::now() + wait);
+                self.restart_at = Some(clock::now() + wait);
                 None
             }
             TokenStep::Accept => {
                 if let Some(worker) = &mut self.worker {
                     worker.save(&self.state_dir)?;
-                    self.restarts = Some(clock::now());
+                    self.restart_at = Some(clock::now());
                     return Ok(Outcome::Done);
                 }
                 self.received.clone()
@@ -124,18 +124,18 @@ impl Driver for TokenDriver {
             TokenStep::ListWorkers(workers) => self.next.clone().map(|next| NextToken { workers, ..next }),
             TokenStep::Reach(stage) => self.next.clone().map(|next| NextToken { stage, ..next }),
         };
-        // Save only if the file is unchanged, because `muster token rotate` may have written it since the
-        // decision.
-        match next.filter(|_| self.modified_at() == self.read) {
-            Some(next) => self.save(next, controls.wake),
-            None => Ok(Outcome::Begun),
+        // Save only if the file is unchanged, because `muster token rotate` may have written it since the decision.
+        match to_save {
+            Some(next) if self.modified_at() == self.mtime_at_last_read => self.save(next, controls.wake),
+            _ => Ok(Outcome::Begun),
         }
     }
 
     fn supply(&self, seen: View<'_, Token>, supplies: &mut Supplies) {
-        supplies.token = self.next.as_ref().map(|next| next.tokens().0).or_else(|| self.began.clone());
+        let sending_token = self.next.as_ref().map(|next| next.tokens().0);
+        supplies.token = sending_token.or_else(|| self.starting_token.clone());
         supplies.gossip_tokens =
-            self.next.as_ref().filter(|_| seen.own.tokens.is_some()).map(NextToken::tokens);
+            if seen.own.tokens.is_some() { self.next.as_ref().map(NextToken::tokens) } else { None };
     }
 
     fn route(&self, _: &Context<'_>) -> Option<Route> {
@@ -144,42 +144,47 @@ impl Driver for TokenDriver {
     }
 
     fn is_outdated(&self) -> bool {
-        self.restarts.is_some_and(|at| clock::now() >= at)
+        self.restart_at.is_some_and(|at| clock::now() >= at)
     }
 }
 
-/// The token with which this process counts as started. In the middle of a rotation that is the old one, because
-/// the process still accepts the old worker token, and so must restart at the end like the others.
+/// The token with which this process counts as started. At the stage `Used` the settings already have the new token,
+/// but the process still accepts the old worker token. So the old token is returned, and the process restarts at the
+/// end of the rotation, as on the other machines.
 fn find_starting_token(settings: &Settings) -> Option<Secret> {
     let token = settings.token.cluster()?;
-    let next = next_token_file::FILE.read(&settings.state_dir).assume_absent("the settings do not load then");
-    let in_the_middle = next.filter(|next| next.stage == Stage::Used && next.token == *token);
-    in_the_middle.and_then(|next| next.tokens().1).or_else(|| Some(token.clone()))
+    let next = next_token_file::FILE
+        .read(&settings.state_dir)
+        .assume_absent("an unreadable file already stops the settings from loading");
+    let unfinished_rotation = next.filter(|next| next.stage == Stage::Used && next.token == *token);
+    let old_token = unfinished_rotation.and_then(|next| next.tokens().1);
+    old_token.or_else(|| Some(token.clone()))
 }
 
 impl TokenDriver {
     fn observe(&mut self) -> Option<TokenSeen> {
         if let Some(worker) = &self.worker {
-            return Some(worker.observe(self.restarts.is_some()));
+            return Some(worker.observe(self.restart_at.is_some()));
         }
-        let began = self.began.clone()?;
-        let written = self.modified_at();
-        if written != self.read {
-            self.read = written;
+        let starting_token = self.starting_token.clone()?;
+        let modified_at = self.modified_at();
+        if modified_at != self.mtime_at_last_read {
+            self.mtime_at_last_read = modified_at;
             // Drop a received token, so that it cannot replace one that a command has just written.
             self.received = None;
             // A damaged file is reported, and the last token stays in use.
             if let Ok(next) = next_token_file::FILE.read(&self.state_dir).into_result() {
-                self.next = next.filter(|next| next.follows(&began));
+                self.next = next.filter(|next| next.follows(&starting_token));
             }
         }
-        let public = |next: &NextToken| TokenChange::of(next, self.id(&next.token));
-        let succeeds = |given| self.next.as_ref().is_some_and(|own| successor::is_older(&own.token, given));
+        let without_secret = |next: &NextToken| TokenChange::of(next, self.id(&next.token));
+        let succeeds_saved =
+            |token| self.next.as_ref().is_some_and(|saved| successor::is_older(&saved.token, token));
         Some(TokenSeen {
-            began: self.id(&began),
-            next: self.next.as_ref().map(public),
-            received: self.received.as_ref().map(|given| (public(given), succeeds(&given.token))),
-            restarts: self.restarts.is_some(),
+            began: self.id(&starting_token),
+            next: self.next.as_ref().map(without_secret),
+            received: self.received.as_ref().map(|new| (without_secret(new), succeeds_saved(&new.token))),
+            restarts: self.restart_at.is_some(),
         })
     }
 
@@ -194,8 +199,8 @@ impl TokenDriver {
         removed: &BTreeSet<NodeId>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
-        self.turn = self.turn.wrapping_add(1);
-        let at = servers[self.turn % servers.len()];
+        self.requests_sent = self.requests_sent.wrapping_add(1);
+        let at = servers[self.requests_sent % servers.len()];
         let client = TokenClient {
             http: Arc::clone(&self.http),
             cluster: self.cluster.clone(),
@@ -204,28 +209,34 @@ impl TokenDriver {
         };
 
         if let Some(worker) = &self.worker {
-            let began = worker.began.clone();
+            let starting_token = worker.starting_token.clone();
             let request = async move {
-                let given = client.ask(at, NextWorkerToken::parse).await.context(NOT_RECEIVED)?;
-                ensure!(given.replaces(&began), "{at} offers a token that does not follow this machine's");
-                Ok(Worker { began, received: Some(given) })
+                let token = client.ask(at, NextWorkerToken::parse).await.context(NOT_RECEIVED)?;
+                ensure!(
+                    token.replaces(&starting_token),
+                    "{at} offers a token that does not follow this machine's"
+                );
+                Ok(Worker { starting_token, received: Some(token) })
             };
             return Ok(controls.start_job(request, |driver: &mut Self, worker| driver.worker = Some(worker)));
         }
 
-        let began = self.began.clone().context("this machine has no token")?;
+        let starting_token = self.starting_token.clone().context("this machine has no token")?;
         let request = async move {
-            let given = client.ask(at, NextToken::parse).await.context(NOT_RECEIVED)?;
-            ensure!(given.follows(&began), "{at} offers a token that does not follow this machine's");
-            Ok(given)
+            let token = client.ask(at, NextToken::parse).await.context(NOT_RECEIVED)?;
+            ensure!(
+                token.follows(&starting_token),
+                "{at} offers a token that does not follow this machine's"
+            );
+            Ok(token)
         };
-        Ok(controls.start_job(request, |driver: &mut Self, given| driver.received = Some(given)))
+        Ok(controls.start_job(request, |driver: &mut Self, token| driver.received = Some(token)))
     }
 
     /// Writes the token file, and only then updates the state in memory, because a step must survive a crash.
     fn save(&mut self, next: NextToken, wake: &Notify) -> anyhow::Result<Outcome> {
         next_token_file::FILE.write(&self.state_dir, &next)?;
-        if self.next.as_ref().map(|one| one.stage) != Some(next.stage) {
+        if self.next.as_ref().map(|saved| saved.stage) != Some(next.stage) {
             tracing::info!(stage = ?next.stage, "the cluster's token is being changed");
         }
         self.next = Some(next);
@@ -240,11 +251,11 @@ impl TokenDriver {
 
     /// What this machine gossips about its tokens. It contains their IDs, never the tokens.
     fn claim(&self) -> TokenClaim {
-        let Some(began) = &self.began else {
-            let id = |worker: &Worker| GroupToken::Worker(worker.began.clone()).id(&self.cluster);
+        let Some(starting_token) = &self.starting_token else {
+            let id = |worker: &Worker| GroupToken::Worker(worker.starting_token.clone()).id(&self.cluster);
             return TokenClaim { uses: self.worker.as_ref().map(id), worker: true, ..TokenClaim::default() };
         };
-        let unchanged = || TokenClaim { uses: Some(self.id(began)), ..TokenClaim::default() };
+        let unchanged = || TokenClaim { uses: Some(self.id(starting_token)), ..TokenClaim::default() };
         self.next.as_ref().map_or_else(unchanged, |next| next.claim(|token| self.id(token)))
     }
 }

@@ -8,21 +8,29 @@ use muster_core::identity::token::WorkerToken;
 use muster_features::token::{TokenChange, TokenSeen};
 
 pub(super) struct Worker {
-    /// The token under which this agent has started.
-    pub(super) began: WorkerToken,
+    /// The worker token with which this Muster process started.
+    pub(super) starting_token: WorkerToken,
     pub(super) received: Option<NextWorkerToken>,
 }
 
 impl Worker {
-    pub(super) fn observe(&self, restarts: bool) -> TokenSeen {
-        // Only a token that replaces the present one is received, and only when the servers use it.
-        let received =
-            self.received.as_ref().map(|next| (TokenChange::new(next.token.digest(), Stage::Done), true));
-        TokenSeen { began: self.began.digest(), next: None, received, restarts }
+    pub(super) fn observe(&self, is_restart_scheduled: bool) -> TokenSeen {
+        // A worker keeps a received token only if it replaces the current token. Servers offer a worker token only
+        // after they have finished the rotation, so the stage is always `Done`.
+        let is_successor = true;
+        let change = self.received.as_ref().map(|next| TokenChange::new(next.token.digest(), Stage::Done));
+        let received = change.map(|change| (change, is_successor));
+        TokenSeen {
+            began: self.starting_token.digest(),
+            next: None,
+            received,
+            restarts: is_restart_scheduled,
+        }
     }
 
     pub(super) fn save(&mut self, state_dir: &Path) -> anyhow::Result<()> {
         let Some(mut next) = self.received.clone() else { return Ok(()) };
+        // Carry over the list of replaced tokens, because the operator's token file may still hold any of them.
         if let Some(earlier) = WORKER_FILE.read(state_dir).into_result()? {
             next.inherit(earlier);
         }

@@ -47,7 +47,8 @@ pub fn wall_text() -> String {
 /// number: `@253402300800`.
 pub fn utc(unix: i64) -> String {
     let Ok(at) = OffsetDateTime::from_unix_timestamp(unix) else { return format!("@{unix}") };
-    let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.to_hms());
+    let (year, month, day) = at.to_calendar_date();
+    let (hour, minute, second) = at.to_hms();
     format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}", u8::from(month))
 }
 
@@ -75,9 +76,9 @@ pub fn process_seconds(pid: u32) -> Option<i64> {
     const TICKS_PER_SECOND: i64 = 100;
     let stat =
         super::fs::known_text(format!("/proc/{pid}/stat").as_ref()).assume_absent("the process has ended")?;
-    // The start time is field 22, and the second field may contain blanks.
-    let started: i64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
-    Some(clock_gettime(ClockId::CLOCK_BOOTTIME).ok()?.tv_sec() + 1 - started / TICKS_PER_SECOND)
+    // The start time is field 22. Count from field 3, because field 2, the name in parentheses, may contain spaces.
+    let started_ticks: i64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
+    Some(clock_gettime(ClockId::CLOCK_BOOTTIME).ok()?.tv_sec() + 1 - started_ticks / TICKS_PER_SECOND)
 }
 
 /// How well the kernel's wall clock is synchronised.
@@ -100,17 +101,18 @@ pub fn read_sync_state() -> std::io::Result<ClockSync> {
     // SAFETY: `timex` is plain numbers, for which all zeroes are valid; with `modes` zero the kernel only
     // writes to it.
     #[expect(unsafe_code, reason = "no safe wrapper of this call exists")]
-    let (state, asked) = unsafe {
-        let mut asked: libc::timex = std::mem::zeroed();
-        (libc::adjtimex(&raw mut asked), asked)
+    let (state, clock_state) = unsafe {
+        let mut clock_state: libc::timex = std::mem::zeroed();
+        (libc::adjtimex(&raw mut clock_state), clock_state)
     };
     if state < 0 {
         return Err(std::io::Error::last_os_error());
     }
-    let unit = if asked.status & libc::STA_NANO == 0 { 1 } else { 1_000 };
+    let units_per_microsecond = if clock_state.status & libc::STA_NANO == 0 { 1 } else { 1_000 };
     Ok(ClockSync {
-        synchronised: state != libc::TIME_ERROR && asked.status & libc::STA_UNSYNC == 0,
-        offset_micros: (asked.offset.unsigned_abs() / unit).max(asked.esterror.unsigned_abs()),
+        synchronised: state != libc::TIME_ERROR && clock_state.status & libc::STA_UNSYNC == 0,
+        offset_micros: (clock_state.offset.unsigned_abs() / units_per_microsecond)
+            .max(clock_state.esterror.unsigned_abs()),
     })
 }
 

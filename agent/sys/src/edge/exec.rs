@@ -1,5 +1,5 @@
 //! Runs commands of the host. Each has a deadline, its standard error is kept, and its arguments never
-//! contain a secret.
+//! contain a secret. [`bounded`] runs an operator's own program instead, with tighter limits.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -124,7 +124,7 @@ pub struct Bounds {
     pub most_bytes: usize,
 }
 
-/// Why such a program gave no answer. Its arguments are left out, because they may contain a secret.
+/// Why a program that [`bounded`] ran gave no answer. Its arguments are left out, because they may contain a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum BoundedError {
     /// It could not be started, or its output could not be read.
@@ -185,17 +185,17 @@ pub async fn bounded(
         .spawn()?;
     let id = child.id().and_then(|id| i32::try_from(id).ok()).map(nix::unistd::Pid::from_raw);
     let mut group = ProcessGroup(id);
-    async fn all(from: Option<impl AsyncRead + Unpin>, most: usize) -> std::io::Result<Vec<u8>> {
+    async fn read_limited(pipe: Option<impl AsyncRead + Unpin>, limit: usize) -> std::io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        if let Some(from) = from {
-            from.take(most as u64 + 1).read_to_end(&mut bytes).await?;
+        if let Some(pipe) = pipe {
+            pipe.take(limit as u64 + 1).read_to_end(&mut bytes).await?;
         }
         Ok(bytes)
     }
     let (out, err) = (child.stdout.take(), child.stderr.take());
     let ended = tokio::time::timeout(bounds.timeout, async {
-        // The pipe is closed after the limit: the program then gets SIGPIPE, or is killed.
-        let (out, err) = tokio::join!(all(out, bounds.most_bytes), all(err, 4_096));
+        // Each pipe is closed one byte past its limit. A program that writes more gets SIGPIPE, or is killed.
+        let (out, err) = tokio::join!(read_limited(out, bounds.most_bytes), read_limited(err, 4_096));
         let (out, err) = (out?, err?);
         if out.len() > bounds.most_bytes {
             return Err(BoundedError::TooLong(bounds.most_bytes));

@@ -8,6 +8,7 @@ pub enum Field<'a> {
 /// Takes the first field off a message, with its number. `None` if it is damaged, or of another type.
 pub fn take_field<'a>(message: &mut &'a [u8]) -> Option<(u64, Field<'a>)> {
     let tag = take_varint(message)?;
+    // A tag's low three bits are the wire type, and the others are the field's number.
     let field = match tag & 7 {
         0 => Field::Number(take_varint(message)?),
         2 => {

@@ -28,7 +28,9 @@ impl Runtime {
     }
 
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
-        let (work, mut result) = (Box::pin(work), None);
+        // The result leaves through a variable, so that tokio sees the same type of future for every `T`.
+        let work = Box::pin(work);
+        let mut result = None;
         self.0.block_on(pin!(async { result = Some(work.await) }) as Pin<&mut dyn Future<Output = ()>>);
         result.expect("the future has run to its end")
     }
@@ -43,7 +45,7 @@ impl Runtime {
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(value) => value,
-        // The work does not panic and is not cancelled; if it did panic, so does the caller.
+        // The task is never cancelled, so an error is a panic, which is passed on to the caller.
         Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
 }

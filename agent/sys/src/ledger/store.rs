@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 use super::unknown::Unknown;
 use crate::edge::fs::{self, FsError};
 
-/// The ledger could not be read or written. If it cannot be read, Muster parks (does nothing until a person
-/// helps), because treating it as empty would forget votes.
+/// The ledger could not be read or written. If it cannot be read, Muster parks, because treating it as
+/// empty would forget votes.
 #[derive(Debug, thiserror::Error)]
 pub enum LedgerError {
     /// The file exists and cannot be used. Nothing changed, and a person must check it.
@@ -57,9 +57,9 @@ struct Outer {
     ledger: String,
 }
 
-/// The newest format that this program accepts. It still writes format 1, except where a program that reads only
-/// format 1 would do harm: while an existing k3s is being adopted, whose files it would replace, and after k3s's
-/// passwords were changed, which it would put back.
+/// The newest format that this program accepts. It still writes format 1, except to lock out an older Muster that
+/// would do harm. During the adoption of an existing k3s, the older Muster would replace k3s's files. After a change
+/// of k3s's passwords, it would put the old passwords back.
 const VERSION: u64 = 2;
 
 /// The part of a ledger that is read first, to decide whether the rest can be.
@@ -100,7 +100,7 @@ impl Ledger {
     /// # Errors
     /// When the directory cannot be used, the file is there and cannot be read completely, or another agent
     /// holds it.
-    pub fn open(state: &Path, cluster: &str, here: &Fingerprint) -> Result<Self, LedgerError> {
+    pub fn open(state: &Path, cluster: &str, this_machine: &Fingerprint) -> Result<Self, LedgerError> {
         fs::create_directory(state, 0o700)?;
         let lock = take_lock(state)?;
         let path = state.join("ledger.json");
@@ -113,7 +113,7 @@ impl Ledger {
                 return Err(LedgerError::Damaged { path, cause, newer: true });
             }
             let inner = parse(&path, &content)?;
-            if let Some(part) = inner.fingerprint.differs(here) {
+            if let Some(part) = inner.fingerprint.differs(this_machine) {
                 let aside = format!("ledger-of-another-machine-{}.json", inner.record.generation);
                 fs::rename(&path, &state.join(aside))?;
                 cloned_from = Some(part);
@@ -125,7 +125,7 @@ impl Ledger {
                 return Ok(Self {
                     path,
                     key,
-                    fingerprint: merge(inner.fingerprint, here),
+                    fingerprint: complete_fingerprint(inner.fingerprint, this_machine),
                     unknown,
                     record: inner.record,
                     cloned_from: None,
@@ -138,7 +138,7 @@ impl Ledger {
         let ledger = Self {
             path,
             key: NodeKey::generate(&ring::rand::SystemRandom::new())?,
-            fingerprint: here.clone(),
+            fingerprint: this_machine.clone(),
             record: Record::new(cluster),
             unknown: Unknown::default(),
             cloned_from,
@@ -184,7 +184,7 @@ impl Ledger {
         self.in_doubt
     }
 
-    /// Increments, syncs and returns the generation. Call it once for every start of gossip.
+    /// Increments, syncs and returns the generation, which counts the starts of gossip. Call it once for each start.
     pub fn next_generation(&mut self) -> Result<u64, LedgerError> {
         let mut record = self.record.clone();
         record.generation = record.generation.saturating_add(1);
@@ -199,16 +199,16 @@ impl Ledger {
             fingerprint: self.fingerprint.clone(),
             record: record.clone(),
         };
-        let broken = |error: serde_json::Error| damaged(&self.path, error);
+        let encoding_failed = |error: serde_json::Error| damaged(&self.path, error);
         let ledger = if self.unknown.is_empty() {
-            serde_json::to_string(&inner).map_err(broken)?
+            serde_json::to_string(&inner).map_err(encoding_failed)?
         } else {
-            let mut value = serde_json::to_value(&inner).map_err(broken)?;
+            let mut value = serde_json::to_value(&inner).map_err(encoding_failed)?;
             self.unknown.restore(&mut value);
             value.to_string()
         };
         let outer = Outer { sha256: digest(&ledger), ledger };
-        let text = serde_json::to_vec(&outer).map_err(broken)?;
+        let text = serde_json::to_vec(&outer).map_err(encoding_failed)?;
         fs::write_atomic(&self.path, &text, 0o600)?;
         Ok(())
     }
@@ -234,14 +234,14 @@ fn take_lock(state: &Path) -> Result<fs::FileLock, LedgerError> {
 }
 
 /// The position is enough to find a fault; the parser's message could quote the key.
-fn at(error: &serde_json::Error) -> String {
+fn error_position(error: &serde_json::Error) -> String {
     format!("line {} column {}", error.line(), error.column())
 }
 
 /// The inner text, verified against its checksum.
 fn content(path: &Path, text: &str) -> Result<String, LedgerError> {
-    let outer: Outer =
-        serde_json::from_str(text).map_err(|error| damaged(path, format!("not whole at {}", at(&error))))?;
+    let outer: Outer = serde_json::from_str(text)
+        .map_err(|error| damaged(path, format!("not whole at {}", error_position(&error))))?;
     if digest(&outer.ledger) != outer.sha256 {
         return Err(damaged(path, "its content does not match its checksum"));
     }
@@ -250,15 +250,17 @@ fn content(path: &Path, text: &str) -> Result<String, LedgerError> {
 
 fn version(path: &Path, content: &str) -> Result<u64, LedgerError> {
     let read = serde_json::from_str(content).map(|versioned: Versioned| versioned.version);
-    read.map_err(|error| damaged(path, format!("it has no version at {}", at(&error))))
+    read.map_err(|error| damaged(path, format!("it has no version at {}", error_position(&error))))
 }
 
 /// Parses the known fields. The checksum is valid, so anything unreadable comes from a newer program.
 fn parse(path: &Path, content: &str) -> Result<Inner, LedgerError> {
     let version = version(path, content)?;
     serde_json::from_str(content).map_err(|error| {
-        let cause =
-            format!("format {version} holds something that this program does not know, at {}", at(&error));
+        let cause = format!(
+            "format {version} holds something that this program does not know, at {}",
+            error_position(&error)
+        );
         LedgerError::Damaged { path: path.to_owned(), cause, newer: true }
     })
 }
@@ -279,9 +281,9 @@ fn digest(text: &str) -> String {
 pub(super) mod fuzz;
 
 /// Fills in the parts of the machine's fingerprint that could not be read when the ledger was made.
-fn merge(old: Fingerprint, here: &Fingerprint) -> Fingerprint {
+fn complete_fingerprint(old: Fingerprint, this_machine: &Fingerprint) -> Fingerprint {
     Fingerprint {
-        machine_id: old.machine_id.or_else(|| here.machine_id.clone()),
-        product_uuid: old.product_uuid.or_else(|| here.product_uuid.clone()),
+        machine_id: old.machine_id.or_else(|| this_machine.machine_id.clone()),
+        product_uuid: old.product_uuid.or_else(|| this_machine.product_uuid.clone()),
     }
 }

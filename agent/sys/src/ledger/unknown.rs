@@ -8,17 +8,16 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-/// Objects down to this depth keep their unknown fields whatever else changes in them: the ledger and its
-/// direct children.
-const ALWAYS: u8 = 1;
+/// The ledger has depth 0, and its direct children have depth 1.
+const ALWAYS_KEPT_DEPTH: u8 = 1;
 
 /// The fields of one object that this program does not know, and those of the objects in it.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Unknown {
     fields: Map<String, Value>,
     /// The object's known fields when it was read; `None` if the unknown ones are always kept.
-    beside: Option<Value>,
-    below: BTreeMap<String, Unknown>,
+    known_when_read: Option<Value>,
+    children: BTreeMap<String, Unknown>,
 }
 
 /// The fields may hold anything, so only their number is shown.
@@ -32,18 +31,18 @@ impl Unknown {
     /// The fields of `read` that are missing from `known`, the same value after a round trip through this
     /// program.
     pub(super) fn between(read: &Value, known: &Value) -> Self {
-        Self::at(read, known, 0)
+        Self::collect_at_depth(read, known, 0)
     }
 
-    fn at(read: &Value, known: &Value, depth: u8) -> Self {
+    fn collect_at_depth(read: &Value, known: &Value, depth: u8) -> Self {
         let mut unknown = Self::default();
         let (Value::Object(read), Value::Object(fields)) = (read, known) else { return unknown };
         for (name, value) in read {
             match fields.get(name) {
                 Some(known) => {
-                    let below = Self::at(value, known, depth + 1);
-                    if !below.is_empty() {
-                        unknown.below.insert(name.clone(), below);
+                    let children = Self::collect_at_depth(value, known, depth + 1);
+                    if !children.is_empty() {
+                        unknown.children.insert(name.clone(), children);
                     }
                 }
                 // The same as a field that is left out.
@@ -53,30 +52,31 @@ impl Unknown {
                 }
             }
         }
-        if depth > ALWAYS && !unknown.fields.is_empty() {
-            unknown.beside = Some(known.clone());
+        if depth > ALWAYS_KEPT_DEPTH && !unknown.fields.is_empty() {
+            unknown.known_when_read = Some(known.clone());
         }
         unknown
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.fields.is_empty() && self.below.is_empty()
+        self.fields.is_empty() && self.children.is_empty()
     }
 
     fn count(&self) -> usize {
-        self.fields.len() + self.below.values().map(Unknown::count).sum::<usize>()
+        self.fields.len() + self.children.values().map(Unknown::count).sum::<usize>()
     }
 
     /// Puts the fields back into a value that is about to be written.
     pub(super) fn restore(&self, into: &mut Value) {
-        let stays = self.beside.as_ref().is_none_or(|beside| beside == into);
+        let are_still_valid =
+            self.known_when_read.as_ref().is_none_or(|known_when_read| known_when_read == into);
         let Value::Object(into) = into else { return };
-        for (name, below) in &self.below {
+        for (name, children) in &self.children {
             if let Some(value) = into.get_mut(name) {
-                below.restore(value);
+                children.restore(value);
             }
         }
-        if stays {
+        if are_still_valid {
             for (name, value) in &self.fields {
                 into.entry(name.clone()).or_insert_with(|| value.clone());
             }

@@ -1,4 +1,4 @@
-//! Whether the cluster gives administrators' kubeconfigs their rights yet.
+//! Checks for the role binding that gives administrators' kubeconfigs their rights. The servers create it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -33,7 +33,7 @@ impl DataDirectory for K3sData<'_> {
     }
 }
 
-/// Asks this server's own API. False if it does not answer, because a kubeconfig is also made while it is down.
+/// Asks this server's own API. False if the API does not answer, because kubeconfigs are also made during outages.
 pub(super) async fn is_binding_missing(data_dir: &Path, url: &str, group: &str) -> bool {
     let http = Http::new();
     let Known::Yes(api) = KubeApi::through(&http, K3sRole::Server, &K3sData(data_dir), url) else {

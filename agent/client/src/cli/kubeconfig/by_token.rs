@@ -22,13 +22,13 @@ pub(super) fn parse_server(text: &str) -> anyhow::Result<String> {
     let advice = "--server needs the API's address, such as https://10.0.0.100:6443";
     let has_scheme = text.contains("://");
     let has_port = text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    let whole = match (has_scheme, has_port) {
+    let full_url = match (has_scheme, has_port) {
         (true, _) => text.to_owned(),
         (false, true) => format!("https://{text}"),
         (false, false) => format!("https://{text}:6443"),
     };
 
-    let url = reqwest::Url::parse(&whole).ok().context(advice)?;
+    let url = reqwest::Url::parse(&full_url).ok().context(advice)?;
     let origin = url.origin().ascii_serialization();
     ensure!(url.scheme() == "https" && url.as_str() == format!("{origin}/"), advice);
     Ok(origin)
@@ -42,10 +42,10 @@ pub(super) async fn wait_for_authority(
     expired_on: Option<time::Date>,
     mut fetch: impl AsyncFnMut() -> Result<Authority, FetchError>,
 ) -> anyhow::Result<Option<Authority>> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut refusals = 0;
-    let mut last_kind = None;
-    let mut remind_at = began;
+    let mut printed_error_kind = None;
+    let mut remind_at = started_at;
 
     loop {
         let error = match fetch().await {
@@ -53,20 +53,20 @@ pub(super) async fn wait_for_authority(
             Err(error) => error,
         };
         let advice = advise(&error, expired_on);
-        let waited = span(began.elapsed().as_secs());
-        let is_late = began.elapsed() >= timeout;
+        let waited = span(started_at.elapsed().as_secs());
+        let has_timed_out = started_at.elapsed() >= timeout;
 
         if matches!(error, FetchError::OtherToken | FetchError::Unverified(_)) {
             refusals += 1;
-            if refusals >= MAX_REFUSALS || is_late {
+            if refusals >= MAX_REFUSALS || has_timed_out {
                 bail!("{server}: {error}. {advice}");
             }
-        } else if is_late {
+        } else if has_timed_out {
             eprintln!("muster: gave up on {server} after {waited}: {error}. {advice}");
             return Ok(None);
-        } else if last_kind != Some(discriminant(&error)) {
+        } else if printed_error_kind != Some(discriminant(&error)) {
             eprintln!("Waiting for {server}: {error}.\n  {advice}");
-            last_kind = Some(discriminant(&error));
+            printed_error_kind = Some(discriminant(&error));
             remind_at = Instant::now() + REMINDER_INTERVAL;
         } else if Instant::now() >= remind_at {
             eprintln!("Still waiting after {waited}: {error}.");

@@ -42,7 +42,7 @@ const DAY: i64 = 86_400;
 /// Seconds by which a certificate is backdated, because other machines' clocks may be behind.
 const BACKDATE: i64 = 3_600;
 const WHERE_IT_WORKS: &str = "Run this command on a server of the cluster, as root. Anywhere else, add --server URL and --token-file FILE";
-const NAMED_LATER: &str = "It gets the addresses in api.addresses when k3s restarts: see muster why";
+const UPDATED_AT_RESTART: &str = "It gets the addresses in api.addresses when k3s restarts: see muster why";
 
 #[derive(Args)]
 pub struct KubeconfigArgs {
@@ -137,25 +137,26 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
         settings => settings?,
     };
     let tls = settings.k3s.data_dir.join("server/tls");
-    let own = ctx.status().ok().and_then(|status| status.node.address).map(server_url);
-    let serving = fs::known_text(&tls.join("dynamic-cert.json"));
-    let serving = serving
-        .assume_absent("it only helps to choose an address")
+    let own_url = ctx.status().ok().and_then(|status| status.node.address).map(server_url);
+    let api_certificate = fs::known_text(&tls.join("dynamic-cert.json"))
+        .assume_absent("the certificate only helps to choose an address")
         .and_then(|text| serving_certificate(&text));
-    let is_in_certificate = |url: &str| serving.as_deref().is_none_or(|serving| names(serving, url));
+    let is_in_certificate = |url: &str| api_certificate.as_deref().is_none_or(|der| covers_host(der, url));
     let configured = &settings.api_addresses;
-    let server = args.server.as_ref().or_else(|| address(configured, own.as_ref(), is_in_certificate));
+    let server = args.server.as_ref().or_else(|| choose_url(configured, own_url.as_ref(), is_in_certificate));
     let server =
         server.context("this server's address is not known yet; name one: --server https://ADDRESS:6443")?;
+    let is_default_server = args.server.is_none();
     if !is_in_certificate(server) {
-        let next = if configured.contains(server) { NAMED_LATER } else { "Add it to api.addresses" };
-        eprintln!("muster: the API's certificate does not name {server}, so kubectl will refuse it. {next}");
-    } else if let Some(first) = configured.first().filter(|first| args.server.is_none() && *first != server) {
+        let advice = if configured.contains(server) { UPDATED_AT_RESTART } else { "Add it to api.addresses" };
         eprintln!(
-            "muster: the API's certificate does not name {first} yet, so this file uses {server}. {NAMED_LATER}"
+            "muster: the API's certificate does not name {server}, so kubectl will refuse it. {advice}"
         );
-    } else if args.server.is_none() && configured.is_empty() && url_host(server).parse().is_ok_and(is_private)
-    {
+    } else if is_default_server && let Some(first) = configured.first().filter(|first| *first != server) {
+        eprintln!(
+            "muster: the API's certificate does not name {first} yet, so this file uses {server}. {UPDATED_AT_RESTART}"
+        );
+    } else if is_default_server && configured.is_empty() && url_host(server).parse().is_ok_and(is_private) {
         eprintln!(
             "muster: this file uses {server}, a private address. From other networks, set api.addresses first"
         );
@@ -165,10 +166,12 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
     authority.store_failure =
         ctx.status().ok().as_ref().and_then(find_store_failure).map(|why| why.detail.to_string());
 
-    let only_watches = ctx.record().is_ok_and(|record| record.adopting().is_some());
-    if let Some(token) = settings.token.cluster().filter(|_| args.user.is_none() && !only_watches) {
+    // While Muster only watches a cluster that it is adopting, it creates no role binding for administrators.
+    let is_adopting = ctx.record().is_ok_and(|record| record.adopting().is_some());
+    let needs_admin_group = args.user.is_none() && !is_adopting;
+    if needs_admin_group && let Some(token) = settings.token.cluster() {
         let group = find_admin_group(&settings.cluster, token);
-        let is_missing = match &own {
+        let is_missing = match &own_url {
             Some(url) => runtime()?.block_on(admins::is_binding_missing(&settings.k3s.data_dir, url, &group)),
             None => false,
         };
@@ -183,12 +186,9 @@ fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) 
         eprintln!("muster: backups do not reach the bucket; {}. {advice}", muster_core::types::brief(cause));
     }
 
-    let (user, group) = match &args.user {
-        Some(user) => (user.as_str(), args.group.as_deref()),
-        None => {
-            ("muster-admin", Some(authority.admins.as_ref().map_or(MASTERS, |admins| admins.group.as_str())))
-        }
-    };
+    let admin_group = authority.admins.as_ref().map_or(MASTERS, |admins| admins.group.as_str());
+    let user = args.user.as_deref().unwrap_or("muster-admin");
+    let group = if args.user.is_some() { args.group.as_deref() } else { Some(admin_group) };
     let client = authority.sign(user, group, clock::wall_seconds(), i64::from(args.days))?;
     output::hide_from_other_users();
     print!("{}", render(&authority.cluster, user, server, &authority.server_ca, &client));
@@ -213,15 +213,14 @@ fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) 
     Ok(DONE)
 }
 
-/// The first configured address, or else this server's own, that the API's certificate covers. Failing that, the
-/// first.
-fn address<'a>(
+/// Tries the configured URLs and then this server's own. Prefers the first that the API's certificate covers.
+fn choose_url<'a>(
     configured: &'a [String],
-    own: Option<&'a String>,
-    is_named: impl Fn(&str) -> bool,
+    own_url: Option<&'a String>,
+    is_in_certificate: impl Fn(&str) -> bool,
 ) -> Option<&'a String> {
-    let all = || configured.iter().chain(own);
-    all().find(|url| is_named(url)).or_else(|| all().next())
+    let candidates = || configured.iter().chain(own_url);
+    candidates().find(|url| is_in_certificate(url)).or_else(|| candidates().next())
 }
 
 /// The DER of the certificate that k3s shows on port 6443. k3s keeps it as a Secret in a JSON file.
@@ -233,7 +232,7 @@ fn serving_certificate(secret: &str) -> Option<Vec<u8>> {
 
 /// Whether a client accepts this certificate for the host of a URL. Input that cannot be parsed counts as
 /// accepted.
-fn names(certificate: &[u8], url: &str) -> bool {
+fn covers_host(certificate: &[u8], url: &str) -> bool {
     let der = CertificateDer::from(certificate);
     match (ParsedCertificate::try_from(&der), ServerName::try_from(url_host(url))) {
         (Ok(certificate), Ok(name)) => verify_server_name(&certificate, &name).is_ok(),
@@ -257,43 +256,43 @@ impl Authority {
                 "{name:?} cannot be the name of a user or group"
             );
         }
-        let ca_pem = pem(&self.client_ca).context("the client CA's certificate cannot be read")?;
+        let ca_pem = parse_pem(&self.client_ca).context("the client CA's certificate cannot be read")?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&ca_pem.contents)
             .map_err(|error| anyhow::anyhow!("the client CA's certificate cannot be read: {error}"))?;
-        let key = pem(&self.client_ca_key).context("the client CA's key cannot be read")?;
-        let key = KeyPair::try_from(pkcs8(&key, parsed.public_key().raw)?)
+        let key = parse_pem(&self.client_ca_key).context("the client CA's key cannot be read")?;
+        let key = KeyPair::try_from(wrap_in_pkcs8(&key, parsed.public_key().raw)?)
             .map_err(|_| anyhow::anyhow!("the client CA's key is of a kind that cannot sign here"))?;
         let issuer = Issuer::from_ca_cert_der(&ca_pem.contents.as_slice().into(), key)
             .context("the client CA's certificate cannot be used")?;
         // A certificate must not outlive its issuer.
-        let end = (now + days * DAY).min(parsed.validity().not_after.timestamp());
-        ensure!(end > now, "the client CA has expired; renew it with k3s certificate rotate-ca");
-        let mut wanted = CertificateParams::default();
+        let expires_unix = (now + days * DAY).min(parsed.validity().not_after.timestamp());
+        ensure!(expires_unix > now, "the client CA has expired; renew it with k3s certificate rotate-ca");
+        let mut params = CertificateParams::default();
         let epoch = rcgen::date_time_ymd(1970, 1, 1);
-        wanted.not_before = epoch + time::Duration::seconds(now - BACKDATE);
-        wanted.not_after = epoch + time::Duration::seconds(end);
-        wanted.distinguished_name = DistinguishedName::new();
+        params.not_before = epoch + time::Duration::seconds(now - BACKDATE);
+        params.not_after = epoch + time::Duration::seconds(expires_unix);
+        params.distinguished_name = DistinguishedName::new();
         if let Some(group) = group {
-            wanted.distinguished_name.push(DnType::OrganizationName, group);
+            params.distinguished_name.push(DnType::OrganizationName, group);
         }
-        wanted.distinguished_name.push(DnType::CommonName, user);
-        wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
-        wanted.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        wanted.use_authority_key_identifier_extension = true;
+        params.distinguished_name.push(DnType::CommonName, user);
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate().context("no key can be made")?;
-        let signed = wanted.signed_by(&key, &issuer).context("the certificate cannot be signed")?;
+        let signed = params.signed_by(&key, &issuer).context("the certificate cannot be signed")?;
         // Append the CA, because after `k3s certificate rotate-ca` the servers may know only the root above it.
         Ok(UserCertificate {
             certificate: signed.pem() + &self.client_ca,
             key: key.serialize_pem(),
-            expires: wanted.not_after.date(),
+            expires: params.not_after.date(),
         })
     }
 }
 
 /// The first block of a PEM file that is not a parameter block: OpenSSL puts a key's curve in front of the
 /// key.
-fn pem(text: &str) -> anyhow::Result<Pem> {
+fn parse_pem(text: &str) -> anyhow::Result<Pem> {
     for block in Pem::iter_from_buffer(text.as_bytes()) {
         let block = block.map_err(|_| anyhow::anyhow!("it is not PEM"))?;
         if block.label != "EC PARAMETERS" {
@@ -305,7 +304,7 @@ fn pem(text: &str) -> anyhow::Result<Pem> {
 
 /// Wraps a private key in PKCS #8, which ring needs. k3s writes `EC PRIVATE KEY`, so the algorithm identifier is
 /// taken from the certificate's public key.
-fn pkcs8(key: &Pem, public: &[u8]) -> anyhow::Result<Vec<u8>> {
+fn wrap_in_pkcs8(key: &Pem, public: &[u8]) -> anyhow::Result<Vec<u8>> {
     if key.label == "PRIVATE KEY" {
         return Ok(key.contents.clone());
     }
@@ -388,8 +387,8 @@ mod tests {
         for (sec1, ca_days, days, wanted) in [(true, 3650, 30, 30), (false, 3650, 1, 1), (true, 10, 30, 10)] {
             let authority = authority(ca_days, sec1);
             let client = authority.sign("jane", Some("ops"), NOW, days).unwrap();
-            let own = pem(&client.certificate).unwrap();
-            let ca = pem(&authority.client_ca).unwrap();
+            let own = parse_pem(&client.certificate).unwrap();
+            let ca = parse_pem(&authority.client_ca).unwrap();
             let (_, own) = x509_parser::parse_x509_certificate(&own.contents).unwrap();
             let (_, ca) = x509_parser::parse_x509_certificate(&ca.contents).unwrap();
             own.verify_signature(Some(ca.public_key())).unwrap();
@@ -436,7 +435,7 @@ mod tests {
         let client = authority.sign("jane", None, NOW, 1).unwrap();
         let chain: Vec<_> = Pem::iter_from_buffer(client.certificate.as_bytes()).flatten().collect();
         assert_eq!(chain.len(), 2);
-        assert_eq!(chain[1].contents, pem(&authority.client_ca).unwrap().contents);
+        assert_eq!(chain[1].contents, parse_pem(&authority.client_ca).unwrap().contents);
     }
 
     #[test]
@@ -449,7 +448,7 @@ mod tests {
             ["10.0.0.1", "10.0.0.100", "[fd00::9]", "api.example"].map(|host| format!("https://{host}:6443"));
         for (second, wanted) in [(&floating, &own), (&v6, &v6), (&name, &name)] {
             let configured = [floating.clone(), second.clone()];
-            assert_eq!(address(&configured, Some(&own), |url| names(&serving, url)), Some(wanted));
+            assert_eq!(choose_url(&configured, Some(&own), |url| covers_host(&serving, url)), Some(wanted));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Submits an order (an operator's request, such as a reboot), and follows its receipt: the progress that the
-//! machines report in their status. The machines do the work, so Ctrl-C stops only the watching.
+//! Submits an order, such as a reboot, and follows its receipt in the status. A `Blocker` is the reason why an order
+//! waits or is refused. The machines do the work, so Ctrl-C stops only the watching.
 
 #[cfg(test)]
 mod tests;
@@ -63,10 +63,10 @@ impl Answer {
         self.receipt.state == State::Done
     }
 
-    /// Returns the exit code. On success it prints `done`, or `begun` if the command did not wait for the end.
-    pub fn conclude(&self, done: &str, begun: &str) -> u8 {
+    /// Returns the exit code. On success it prints `done_message`, or `begun_message` if it did not wait.
+    pub fn conclude(&self, done_message: &str, begun_message: &str) -> u8 {
         if self.code == DONE {
-            screen::paragraph(if self.is_done() { done } else { begun });
+            screen::paragraph(if self.is_done() { done_message } else { begun_message });
         }
         self.code
     }
@@ -96,10 +96,9 @@ pub fn follow_order(
     follow: Follow,
     read_receipt: &mut dyn FnMut(&Status) -> Receipt,
 ) -> anyhow::Result<Answer> {
-    // Take only the order's ID from this receipt, because the status is from before the order, or is a
-    // placeholder.
-    let before = ctx.status().unwrap_or_else(|_| stuck("", "", Vec::new(), 0));
-    let id = read_receipt(&before).id;
+    // `read_receipt` is called here only to learn the order's ID, so an old or empty status will do.
+    let empty_status = || stuck("", "", Vec::new(), 0);
+    let id = read_receipt(&ctx.status().unwrap_or_else(|_| empty_status())).id;
 
     let answer = if follow.wait.is_wanted() {
         Watcher::new(follow, id, Display::new())
@@ -193,10 +192,12 @@ impl Watcher {
             }
             Err(_) => None,
         };
-        let code = code.or(follow.timeout.is_some_and(|timeout| elapsed >= timeout).then_some(WAITING));
+        let has_timed_out = follow.timeout.is_some_and(|timeout| elapsed >= timeout);
+        let code = code.or(has_timed_out.then_some(WAITING));
 
-        let is_news = |blocker: &&Blocker| blocker.cause != Cause::Undelivered || elapsed >= DELIVERY_PERIOD;
-        let note = self.receipt.state.blocker().filter(is_news).map(describe);
+        let is_worth_showing =
+            |blocker: &&Blocker| blocker.cause != Cause::Undelivered || elapsed >= DELIVERY_PERIOD;
+        let note = self.receipt.state.blocker().filter(is_worth_showing).map(describe);
         self.display.show(&self.receipt.steps, note.as_deref(), elapsed, code);
 
         Ok(code.map(|code| Answer { code, receipt: self.receipt.clone() }))
@@ -229,7 +230,7 @@ impl ExitTimer {
             *self = Self { code, since: now };
         }
 
-        let needed = if code == Some(DONE) { follow.settle } else { BLOCKER_TIMEOUT };
-        if now >= self.since + needed { code } else { None }
+        let required_duration = if code == Some(DONE) { follow.settle } else { BLOCKER_TIMEOUT };
+        if now >= self.since + required_duration { code } else { None }
     }
 }

@@ -41,8 +41,8 @@ impl Kubeconfig {
         let file: Value = serde_saphyr::from_str(text).ok().context("it is not valid YAML")?;
 
         let name = context.map_or_else(|| file["current-context"].clone(), Value::from);
-        let has_several = file["contexts"].as_array().is_some_and(|contexts| contexts.len() > 1);
-        let choice = if has_several {
+        let has_several_contexts = file["contexts"].as_array().is_some_and(|contexts| contexts.len() > 1);
+        let choice = if has_several_contexts {
             format!("with the context {name} (--context chooses another): ")
         } else {
             String::new()

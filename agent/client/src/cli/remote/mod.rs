@@ -21,9 +21,9 @@ use self::config_file::Kubeconfig;
 use super::status::freshness::{age, is_old};
 use super::{advice, runtime};
 
-const FLAG: &str = "kubeconfig";
+const FILE_FLAG: &str = "kubeconfig";
 const CONTEXT_FLAG: &str = "context";
-const COMMANDS: [&str; 7] = ["status", "why", "health", "log", "remove", "reboot", "user-data"];
+const KUBECONFIG_COMMANDS: [&str; 7] = ["status", "why", "health", "log", "remove", "reboot", "user-data"];
 /// How long a status is reused, because commands that show progress ask for it several times a second.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// How long to wait for a new cluster's first report.
@@ -40,7 +40,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// The file's current context.
+    /// Targets the file's current context.
     pub fn of_file(file: PathBuf) -> Self {
         Self { file, context: None }
     }
@@ -48,11 +48,15 @@ impl Target {
 
 /// Adds `--kubeconfig` and `--context` if the command works with them.
 pub fn add_flags(command: clap::Command) -> clap::Command {
-    if !COMMANDS.contains(&command.get_name()) {
+    if !KUBECONFIG_COMMANDS.contains(&command.get_name()) {
         return command;
     }
 
-    let flag = clap::Arg::new(FLAG).long(FLAG).value_name("FILE").value_parser(clap::value_parser!(PathBuf));
+    let flag = clap::Arg::new(FILE_FLAG)
+        .long(FILE_FLAG)
+        .value_name("FILE")
+        .value_parser(clap::value_parser!(PathBuf));
+    // On a remote cluster, `health` needs `--all`. The client binary's `health` lacks the local-only flags.
     let (command, flag) = if command.get_name() == "health" {
         let local_only_flags = ["ready", "wait"]
             .into_iter()
@@ -64,12 +68,13 @@ pub fn add_flags(command: clap::Command) -> clap::Command {
         (command, flag)
     };
     let context = clap::Arg::new(CONTEXT_FLAG).long(CONTEXT_FLAG).value_name("NAME");
+    // `--context` needs `--kubeconfig`, except where `choose_target` takes the file from `KUBECONFIG`.
     let has_variable = Env::of_process().kubeconfig.is_some();
     let context = match command.get_name() {
         "status" | "why" if has_variable => context.conflicts_with("server"),
         "health" if has_variable => context.conflicts_with("server").requires("all"),
         "log" if has_variable => context,
-        _ => context.requires(FLAG),
+        _ => context.requires(FILE_FLAG),
     };
 
     command
@@ -90,9 +95,9 @@ fn choose_target(
     env: &Env,
     is_workstation: impl FnOnce() -> bool,
 ) -> Option<Target> {
-    let (command, arguments) = matches.subcommand().filter(|(name, _)| COMMANDS.contains(name))?;
+    let (command, arguments) = matches.subcommand().filter(|(name, _)| KUBECONFIG_COMMANDS.contains(name))?;
     let context: Option<String> = arguments.get_one(CONTEXT_FLAG).cloned();
-    if let Some(file) = arguments.get_one(FLAG).cloned() {
+    if let Some(file) = arguments.get_one(FILE_FLAG).cloned() {
         return Some(Target { file, context });
     }
 

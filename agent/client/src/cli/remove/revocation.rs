@@ -20,7 +20,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_ATTEMPTS: usize = 5;
 
-const WHAT_IT_KEEPS: &str = "
+const REMAINING_ACCESS_WARNING: &str = "
 It still has its token, and could join with that under a new identity. It may have copied:
   the Secrets of its pods, and the credentials of your registries;
   unless it had only the worker token, also the backups, and with them every Secret and the
@@ -34,7 +34,7 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// Finds the machine's identities in the status, or else in this server's ledger (its state file), which also
+    /// Finds the machine's identities in the status, or else in this server's ledger, which also
     /// has machines that have been off since Muster started.
     pub fn find(cluster: &Cluster<'_>, name: &str, machine: Option<&StatusPeer>) -> Self {
         let identities = match machine {
@@ -54,12 +54,13 @@ impl Revocation {
     /// Records the revocation. Call this before telling the machine to leave, so that it holds even if the machine
     /// disobeys.
     pub fn record(&self, cluster: &Cluster<'_>) -> anyhow::Result<()> {
+        let is_removed = true;
         let revoke = |removals: &mut Removals| {
             for id in &self.identities {
-                removals.set(id.clone(), &self.name, true, clock::wall_seconds());
+                removals.set(id.clone(), &self.name, is_removed, clock::wall_seconds());
             }
         };
-        change_record(cluster, revoke)
+        update_removals(cluster, revoke)
             .context("the removal was not recorded, and the machine was not told to leave")
     }
 
@@ -96,7 +97,7 @@ impl Revocation {
     }
 
     pub fn describe_next_steps(&self) {
-        println!("{WHAT_IT_KEEPS}");
+        println!("{REMAINING_ACCESS_WARNING}");
         if self.is_possible() {
             println!("To let it return instead: muster remove {} --cancel", self.name);
         }
@@ -110,15 +111,17 @@ pub fn cancel(
     name: &str,
     machine: Option<&StatusPeer>,
 ) -> anyhow::Result<u8> {
-    let listed = cluster.runtime.block_on(cluster.api.read_removals())?.removals;
-    let mut named = Vec::from_iter(listed.list_removed().into_iter().filter(|id| listed.0[*id].name == name));
+    let removals = cluster.runtime.block_on(cluster.api.read_removals())?.removals;
+    let mut revoked_ids =
+        removals.list_removed().into_iter().filter(|id| removals.0[*id].name == name).collect::<Vec<_>>();
     // Names are reused, so match the ID too: an earlier machine of this name must stay revoked.
     if let Some(machine) = machine {
-        named.retain(|id| id.as_str() == machine.id);
+        revoked_ids.retain(|id| id.as_str() == machine.id);
     }
-    let Some(&id) = named.first() else { bail!("{name} is not revoked. Nothing was changed") };
+    let Some(&id) = revoked_ids.first() else { bail!("{name} is not revoked. Nothing was changed") };
 
-    change_record(cluster, |removals| removals.set(id.clone(), name, false, clock::wall_seconds()))?;
+    let is_removed = false;
+    update_removals(cluster, |removals| removals.set(id.clone(), name, is_removed, clock::wall_seconds()))?;
     wait_for_status(ctx, cluster, |status| !status.removed.contains(id));
     paragraph!("{name} may return. On {name}: muster leave --cancel");
     paragraph!("If the token was rotated meanwhile, first write the current one into its token file.");
@@ -126,17 +129,17 @@ pub fn cancel(
 }
 
 /// Applies a change to the ConfigMap, and retries on a write conflict.
-fn change_record(cluster: &Cluster<'_>, change: impl Fn(&mut Removals)) -> anyhow::Result<()> {
+fn update_removals(cluster: &Cluster<'_>, change: impl Fn(&mut Removals)) -> anyhow::Result<()> {
     let Cluster { api, runtime, .. } = cluster;
     for _ in 0..MAX_ATTEMPTS {
-        let listed = runtime.block_on(api.read_removals())?;
-        let mut wanted = listed.removals.clone();
+        let stored = runtime.block_on(api.read_removals())?;
+        let mut wanted = stored.removals.clone();
         change(&mut wanted);
-        if wanted == listed.removals {
+        if wanted == stored.removals {
             return Ok(());
         }
 
-        match runtime.block_on(api.write_removals(&listed, &wanted)) {
+        match runtime.block_on(api.write_removals(&stored, &wanted)) {
             Err(KubeError::Status { status: 409, .. }) => {}
             result => return Ok(result?),
         }

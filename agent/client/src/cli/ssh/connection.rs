@@ -18,7 +18,7 @@ pub(super) const SSH_FAILED: i32 = 255;
 const NOT_INSTALLED: i32 = 127;
 const UNKNOWN_COMMAND: i32 = 2;
 
-/// A server that is reached with the `--ssh` destination as its jump host, and with the same user and keys.
+/// The server to log in to if the `--ssh` destination only acts as a jump host. User and keys stay the same.
 #[derive(Clone, Copy)]
 pub(super) struct Hop {
     pub(super) address: IpAddr,
@@ -57,8 +57,9 @@ impl Connection {
 
         let (input, output) = ssh.0.stdin.take().zip(ssh.0.stdout.take()).context("ssh has no streams")?;
         let mut output = BufReader::new(output);
-        let Err(last_text) = await_greeting(&mut output)? else { return Ok(Self { ssh, input, output }) };
-        let said = if last_text.is_empty() { last_text } else { format!(". The machine says: {last_text}") };
+        let Err(last_line) = await_greeting(&mut output)? else { return Ok(Self { ssh, input, output }) };
+        let last_line_note =
+            if last_line.is_empty() { last_line } else { format!(". The machine says: {last_line}") };
 
         let machine = hop.map_or_else(|| destination.to_owned(), |hop| hop.address.to_string());
         match ssh.wait()? {
@@ -71,7 +72,7 @@ impl Connection {
                 bail!("{}. Next: {}", why.detail, why.next)
             }
             code => bail!(
-                "the login to {machine} has ended with code {code} before Muster started. Nothing was changed{said}"
+                "the login to {machine} has ended with code {code} before Muster started. Nothing was changed{last_line_note}"
             ),
         }
     }
@@ -81,8 +82,8 @@ fn list_options(destination: &str, hop: Option<Hop>) -> Vec<String> {
     let mut options =
         ["RequestTTY=no", "RemoteCommand=none", "ServerAliveInterval=15"].map(str::to_owned).to_vec();
     if let Some(Hop { address, port }) = hop {
-        // Look up the host key under the server's own address, because an alias of the destination has another
-        // key.
+        // ssh still applies the destination's configuration, whose `HostKeyAlias` would select the wrong host key. So
+        // look the key up under the server's own address.
         let alias = port
             .filter(|port| *port != 22)
             .map_or_else(|| address.to_string(), |port| format!("[{address}]:{port}"));

@@ -16,21 +16,20 @@ use crate::cli::saved_backup;
 /// The size limit of an input file, well above any binary or settings file.
 const MAX_INPUT_BYTES: u64 = 1 << 30;
 
-/// Sends the file that the user typed. A description (a cluster's settings file) also brings the files that it
-/// lists.
-pub(super) fn send_input(stream: &mut impl Write, typed: &Path, is_description: bool) -> anyhow::Result<()> {
+/// Sends a file named on the command line. A description (a cluster's settings file) also brings the files it lists.
+pub(super) fn send_input(stream: &mut impl Write, input: &Path, is_description: bool) -> anyhow::Result<()> {
     let mut nearby = BTreeMap::new();
     if is_description {
-        nearby.extend(Description::read(typed)?.files.into_iter().map(|file| (file.source, file.text)));
+        nearby.extend(Description::read(input)?.files.into_iter().map(|file| (file.source, file.text)));
     }
 
     let mut content = Vec::new();
-    let read = File::open(typed).and_then(|file| file.take(MAX_INPUT_BYTES + 1).read_to_end(&mut content));
-    let bytes = read.with_context(|| format!("cannot read {}", typed.display()))? as u64;
-    ensure!(bytes <= MAX_INPUT_BYTES, "{} is larger than 1 GiB", typed.display());
+    let read = File::open(input).and_then(|file| file.take(MAX_INPUT_BYTES + 1).read_to_end(&mut content));
+    let bytes = read.with_context(|| format!("cannot read {}", input.display()))? as u64;
+    ensure!(bytes <= MAX_INPUT_BYTES, "{} is larger than 1 GiB", input.display());
 
-    let path = std::path::absolute(typed)?.display().to_string();
-    let name = typed.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let path = std::path::absolute(input)?.display().to_string();
+    let name = input.file_name().unwrap_or_default().to_string_lossy().into_owned();
     send(stream, &Upload { path, name, bytes, nearby })?;
     stream.write_all(&content)?;
     Ok(stream.flush()?)
@@ -46,28 +45,29 @@ pub fn receive_input(stream: &mut impl BufRead, directory: &Path) -> anyhow::Res
     os::set_mode(&receive_file(stream, &path, upload.bytes)?, 0o700)?;
 
     for (source, text) in &upload.nearby {
-        let place =
-            source.split('/').try_fold(directory.to_owned(), |place, name| join_name(&place, name))?;
-        fs::create_directory(fs::directory_of(&place), 0o700)?;
-        fs::create_new(&place)?.write_all(text.as_bytes())?;
+        let target =
+            source.split('/').try_fold(directory.to_owned(), |target, name| join_name(&target, name))?;
+        fs::create_directory(fs::directory_of(&target), 0o700)?;
+        fs::create_new(&target)?.write_all(text.as_bytes())?;
     }
     Ok((path, upload.path))
 }
 
 /// Sends a file, or a directory with everything in it.
 pub fn send_result(stream: &mut impl Write, result: &Path) -> anyhow::Result<()> {
+    // Each entry is a local path, and the same path relative to `result` as a list of names.
     let mut pending = vec![(result.to_owned(), Vec::new())];
 
-    while let Some((here, path)) = pending.pop() {
-        let metadata = fs::known_entry(&here).required("the result is missing")?;
+    while let Some((local_path, path)) = pending.pop() {
+        let metadata = fs::known_entry(&local_path).required("the result is missing")?;
         if metadata.is_dir() {
-            for name in fs::known_names(&here).required("the result is missing")? {
-                pending.push((here.join(&name), [path.clone(), vec![name]].concat()));
+            for name in fs::known_names(&local_path).required("the result is missing")? {
+                pending.push((local_path.join(&name), [path.clone(), vec![name]].concat()));
             }
             send(stream, &Reply::Entry { path, bytes: None })?;
         } else {
             send(stream, &Reply::Entry { path, bytes: Some(metadata.len()) })?;
-            io::copy(&mut File::open(&here)?, stream)?;
+            io::copy(&mut File::open(&local_path)?, stream)?;
         }
     }
     Ok(())
@@ -84,10 +84,10 @@ pub(super) fn receive_result(stream: &mut impl BufRead, to: &Path) -> anyhow::Re
     loop {
         match receive(stream)? {
             Reply::Entry { path, bytes } => {
-                let place = path.iter().try_fold(result.clone(), |place, name| join_name(&place, name))?;
+                let target = path.iter().try_fold(result.clone(), |target, name| join_name(&target, name))?;
                 match bytes {
-                    Some(bytes) => receive_file(stream, &place, bytes)?.sync_all()?,
-                    None => fs::create_directory(&place, 0o700)?,
+                    Some(bytes) => receive_file(stream, &target, bytes)?.sync_all()?,
+                    None => fs::create_directory(&target, 0o700)?,
                 }
             }
             Reply::End { output } => {
@@ -103,10 +103,10 @@ pub(super) fn receive_result(stream: &mut impl BufRead, to: &Path) -> anyhow::Re
 
 /// Like `receive_result`, for `muster backup save`, which may replace an earlier backup or add one to a directory.
 pub(super) fn receive_backup(stream: &mut impl BufRead, to: &Path) -> anyhow::Result<String> {
-    let whole = std::path::absolute(to)?;
+    let absolute = std::path::absolute(to)?;
     let is_directory = fs::known_directory(to).into_result()?.is_some();
-    let place = if is_directory { &whole } else { fs::directory_of(&whole) };
-    let staging = tempfile::Builder::new().prefix(".muster-").tempdir_in(place);
+    let staging_parent = if is_directory { &absolute } else { fs::directory_of(&absolute) };
+    let staging = tempfile::Builder::new().prefix(".muster-").tempdir_in(staging_parent);
     let staging = staging.with_context(|| format!("cannot create {}", to.display()))?;
 
     let backup = staging.path().join("backup");

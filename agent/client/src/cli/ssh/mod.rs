@@ -24,15 +24,15 @@ const FLAG: &str = "--ssh";
 /// workstation.
 pub const SUPPORT_ARCHIVE: &str = "muster-support-";
 
-/// Runs this process's command on another machine, if it has `--ssh`. `default` is the value of `MUSTER_SSH`.
-pub fn run_if_asked(default: Option<&str>) -> Option<ExitCode> {
-    let mut all: Vec<OsString> = std::env::args_os().skip(1).collect();
-    let default = default.filter(|_| needs_machine(&all));
-    if let Some(destination) = default {
-        all.insert(0, format!("{FLAG}={destination}").into());
+/// Runs this process's command on another machine, if it has `--ssh`. The default is from `MUSTER_SSH`.
+pub fn run_if_asked(default_destination: Option<&str>) -> Option<ExitCode> {
+    let mut words: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let default_destination = if needs_machine(&words) { default_destination } else { None };
+    if let Some(destination) = default_destination {
+        words.insert(0, format!("{FLAG}={destination}").into());
     }
 
-    let (destination, arguments) = match take_destination(all) {
+    let (destination, arguments) = match take_destination(words) {
         Ok(found) => found?,
         Err(error) => {
             eprintln!("muster: {error}");
@@ -40,10 +40,10 @@ pub fn run_if_asked(default: Option<&str>) -> Option<ExitCode> {
         }
     };
 
-    // On Windows, this turns on the escapes with which the machine redraws its progress.
+    // On Windows, this query has the side effect of enabling the escapes with which the machine redraws its progress.
     console::Term::stderr().features().colors_supported();
 
-    if default.is_some() && Terminal::current().stderr {
+    if default_destination.is_some() && Terminal::current().stderr {
         eprintln!("On {destination}, by MUSTER_SSH:");
     }
 
@@ -54,44 +54,45 @@ pub fn run_if_asked(default: Option<&str>) -> Option<ExitCode> {
         terminal: Terminal::current(),
         prefers_json,
         was_passed_on: false,
-        is_default: default.is_some(),
+        is_default: default_destination.is_some(),
     };
     let code = Connection::open(&request.destination, None).and_then(|connection| run(connection, request));
-    Some(exit_code(code, false))
+    let is_read_only = false;
+    Some(exit_code(code, is_read_only))
 }
 
 /// Whether `MUSTER_SSH` applies: the command needs a machine of the cluster, and no flag says how to reach one.
-fn needs_machine(all: &[OsString]) -> bool {
+fn needs_machine(arguments: &[OsString]) -> bool {
     let words: Vec<_> =
-        all.iter().map(|word| word.to_string_lossy()).take_while(|word| word != "--").collect();
+        arguments.iter().map(|word| word.to_string_lossy()).take_while(|word| word != "--").collect();
     let has = |flag: &&str| words.iter().any(|word| word.split('=').next() == Some(*flag));
     if [FLAG, "--kubeconfig", "--context", "--token-file"].iter().any(has) {
         return false;
     }
 
     // Find the subcommand. Every flag that may precede it takes a value, which is skipped.
-    let takes_value = |word: &str| word == "-o" || word.starts_with("--") && !word.contains('=');
+    let takes_value = |word: &str| word == "-o" || (word.starts_with("--") && !word.contains('='));
     let is_value = |at: usize| at > 0 && takes_value(&words[at - 1]);
     let mut command =
         (0..words.len()).filter(|at| !is_value(*at) && !words[*at].starts_with('-')).map(|at| &*words[at]);
-    !matches!(
-        (command.next(), command.next()),
-        (None | Some("user-data" | "image" | "completion" | "version" | "help"), _)
-            | (Some("token"), Some("new"))
-    )
+    match command.next() {
+        None | Some("user-data" | "image" | "completion" | "version" | "help") => false,
+        Some("token") => command.next() != Some("new"),
+        Some(_) => true,
+    }
 }
 
 /// Splits the value of `--ssh` from the other arguments. `None` without that flag.
-fn take_destination(all: Vec<OsString>) -> anyhow::Result<Option<(String, Vec<String>)>> {
+fn take_destination(words: Vec<OsString>) -> anyhow::Result<Option<(String, Vec<String>)>> {
     let is_flag = |word: &OsString| word.to_string_lossy().split('=').next() == Some(FLAG);
-    let flags = all.iter().take_while(|word| *word != "--").enumerate().filter(|(_, word)| is_flag(word));
+    let flags = words.iter().take_while(|word| *word != "--").enumerate().filter(|(_, word)| is_flag(word));
     let at = match flags.map(|(at, _)| at).collect::<Vec<_>>()[..] {
         [] => return Ok(None),
         [at] => at,
         _ => bail!("give --ssh only once"),
     };
 
-    let texts: Result<Vec<String>, _> = all.into_iter().map(OsString::into_string).collect();
+    let texts: Result<Vec<String>, _> = words.into_iter().map(OsString::into_string).collect();
     let mut arguments = texts.ok().context("with --ssh, every argument must be UTF-8")?;
     let destination = match arguments.remove(at).split_once('=') {
         Some((_, value)) => value.to_owned(),
@@ -120,7 +121,8 @@ fn run(mut connection: Connection, request: Request) -> anyhow::Result<u8> {
             }
             Reply::NeedFile { typed } if is_wanted_input(&request.arguments, &typed) => {
                 let has = |word: &str| request.arguments.iter().any(|argument| argument == word);
-                let is_description = has("up") || has("config") && (has("apply") || has("diff"));
+                // These commands take a cluster's settings file, which is sent with the files that it lists.
+                let is_description = has("up") || (has("config") && (has("apply") || has("diff")));
                 files::send_input(&mut connection.input, Path::new(&typed), is_description)
                     .context("nothing was changed")?;
             }
@@ -135,7 +137,8 @@ fn run(mut connection: Connection, request: Request) -> anyhow::Result<u8> {
                 let receive = if saves_backup { files::receive_backup } else { files::receive_result };
                 let text = receive(&mut connection.output, Path::new(&to));
                 print!("{}", text.context("nothing was saved")?);
-                return convert_code(connection.ssh.wait()?, &request, true);
+                let only_shows = true;
+                return convert_code(connection.ssh.wait()?, &request, only_shows);
             }
             _ => bail!("{} asks for something that this command does not need", request.destination),
         }
@@ -170,11 +173,12 @@ fn is_wanted_input(arguments: &[String], typed: &str) -> bool {
 fn is_wanted_result(arguments: &[String], to: &str) -> bool {
     let is_typed = arguments.windows(2).any(|pair| pair[0] == "--to" && pair[1] == to)
         || arguments.contains(&format!("--to={to}"));
-    is_typed || to.starts_with(SUPPORT_ARCHIVE) && !to.contains(['/', '\\', ':'])
+    let is_support_archive = to.starts_with(SUPPORT_ARCHIVE) && !to.contains(['/', '\\', ':']);
+    is_typed || is_support_archive
 }
 
 /// Shows the output of a command that has started, and gives it the user's answers.
-fn follow(connection: Connection, request: &Request, only_shows: bool) -> anyhow::Result<u8> {
+fn follow(connection: Connection, request: &Request, is_read_only: bool) -> anyhow::Result<u8> {
     let Connection { mut ssh, mut input, mut output } = connection;
     // Forward standard input only from a terminal, because only a person is prompted. A script's input stays
     // unread.
@@ -185,17 +189,18 @@ fn follow(connection: Connection, request: &Request, only_shows: bool) -> anyhow
     }
 
     if let Err(error) = copy_promptly(&mut output, &mut io::stdout()) {
-        if only_shows && error.kind() == io::ErrorKind::BrokenPipe {
+        if is_read_only && error.kind() == io::ErrorKind::BrokenPipe {
             return Ok(FAILED);
         }
-        if !only_shows {
+        // Let a change run to its end, although its output is lost.
+        if !is_read_only {
             io::copy(&mut output, &mut io::sink())?;
             ssh.wait()?;
         }
-        let done = if only_shows { "" } else { ". The command has run to its end" };
+        let done = if is_read_only { "" } else { ". The command has run to its end" };
         bail!("cannot write the output: {error}{done}");
     }
-    convert_code(ssh.wait()?, request, only_shows)
+    convert_code(ssh.wait()?, request, is_read_only)
 }
 
 /// Copies a stream and flushes every chunk, because a prompt does not end in a newline.
@@ -214,9 +219,9 @@ fn copy_promptly(from: &mut impl BufRead, to: &mut impl Write) -> io::Result<()>
 }
 
 /// Turns ssh's exit code into the command's, or into an error if the connection was lost.
-fn convert_code(code: i32, request: &Request, only_shows: bool) -> anyhow::Result<u8> {
+fn convert_code(code: i32, request: &Request, is_read_only: bool) -> anyhow::Result<u8> {
     let destination = &request.destination;
-    let lost = || match only_shows {
+    let lost = || match is_read_only {
         true => anyhow!("the connection to {destination} was lost"),
         false => anyhow!(
             "the connection to {destination} was lost. A change that has begun continues there. To see it: muster status --ssh {destination}"

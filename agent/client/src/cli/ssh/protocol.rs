@@ -3,7 +3,8 @@
 //! ```text
 //! machine      greeting
 //! workstation  Request
-//! machine      PassOn, and the end; or NeedFile for each input, which an Upload and its bytes answer
+//! machine      PassOn, which ends the session; or one NeedFile for each input file
+//! workstation  an Upload and its bytes for each NeedFile
 //! machine      Start, and then the command's own output
 //!              or StartForResult, an Entry and its bytes for each part of the result, and End
 //! ```
@@ -53,6 +54,7 @@ pub enum Reply {
         typed: String,
     },
     Start {
+        /// Whether the command is read-only.
         only_shows: bool,
         prints_secret: bool,
     },
@@ -97,17 +99,17 @@ pub fn receive<T: DeserializeOwned>(stream: &mut impl BufRead) -> anyhow::Result
 /// Skips what the login shell prints before the greeting. If the stream ends first, the inner `Err` has its last
 /// line.
 pub(super) fn await_greeting(stream: &mut impl BufRead) -> anyhow::Result<Result<(), String>> {
-    let mut last = String::new();
+    let mut last_line = String::new();
     loop {
         let line = read_line(stream)?;
         if line.is_empty() {
-            return Ok(Err(last));
+            return Ok(Err(last_line));
         }
         if line.trim_ascii_end().ends_with(GREETING.as_bytes()) {
             return Ok(Ok(()));
         }
         if !line.trim_ascii().is_empty() {
-            last = muster_core::types::brief(&String::from_utf8_lossy(&line));
+            last_line = muster_core::types::brief(&String::from_utf8_lossy(&line));
         }
     }
 }

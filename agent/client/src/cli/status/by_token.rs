@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of `ReasonPrinter`. It is short, so that a firewall that drops requests does not slow the command
 /// down.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delays after a refused connection, because a parked (blocked) Muster closes its port while it tries to start.
+/// Delays after a refused connection, because a parked Muster closes its port while it tries to start.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(1_500)];
 
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -93,7 +93,7 @@ fn advise(error: &StatusError) -> &'static str {
 pub struct ReasonPrinter {
     machines: Vec<MachineAddress>,
     token: Secret,
-    /// Machines, with the rules that were printed for each.
+    /// The pairs of machine and rule that were printed.
     printed: BTreeSet<(String, String)>,
 }
 
@@ -107,8 +107,7 @@ impl ReasonPrinter {
         Ok(Self { machines, token, printed: BTreeSet::new() })
     }
 
-    /// Asks all machines, and prints the new reasons. One that does not answer is skipped, because it may be
-    /// booting.
+    /// Asks all machines, and prints the new reasons. A machine that does not answer may be booting, and is skipped.
     pub async fn print_news(&mut self) {
         let mut questions = JoinSet::new();
         for machine in self.machines.clone() {
@@ -118,12 +117,12 @@ impl ReasonPrinter {
 
         while let Some(answer) = questions.join_next().await {
             if let Ok(Ok(status)) = answer {
-                self.list_news(&status).iter().for_each(|line| eprintln!("{line}"));
+                self.list_new_reasons(&status).iter().for_each(|line| eprintln!("{line}"));
             }
         }
     }
 
-    fn list_news(&mut self, status: &Status) -> Vec<String> {
+    fn list_new_reasons(&mut self, status: &Status) -> Vec<String> {
         let machine = format!("{} {:?}", status.node.name, status.node.address);
         let mut reasons = open_reasons(status);
         reasons.retain(|why| self.printed.insert((machine.clone(), why.rule.to_string())));
@@ -144,10 +143,10 @@ mod tests {
             ReasonPrinter::new([].iter(), Secret::new(String::new()), &Flags::default()).unwrap();
         let mut status = stuck("lab", "node1", vec![Why::new(Rule::DuplicateName, "taken", "rename it")], 0);
 
-        assert_eq!(printer.list_news(&status), ["node1: duplicate-name: taken", "  next: rename it"]);
-        assert!(printer.list_news(&status).is_empty());
+        assert_eq!(printer.list_new_reasons(&status), ["node1: duplicate-name: taken", "  next: rename it"]);
+        assert!(printer.list_new_reasons(&status).is_empty());
 
         status.node.address = Some([10, 0, 0, 2].into());
-        assert_eq!(printer.list_news(&status).len(), 2);
+        assert_eq!(printer.list_new_reasons(&status).len(), 2);
     }
 }

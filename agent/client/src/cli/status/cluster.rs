@@ -20,10 +20,8 @@ use tokio::task::JoinSet;
 use super::by_token::ServerArg;
 use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime, status};
 
-/// The query string that marks a `/ready` request as a mere check, unlike that of a load balancer that sends
-/// traffic.
+/// Marks a `/ready` request as a status probe, so that the server does not take it for a load balancer's check.
 pub const LOOKS_ONLY: &str = "by=health";
-/// How long a server may take to answer.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The health of the cluster, as seen from this machine.
@@ -36,19 +34,18 @@ pub struct ClusterHealth {
     pub unsure: Vec<String>,
 }
 
-/// Looks for everything that is wrong.
 pub async fn check_cluster(ctx: &Invocation) -> anyhow::Result<ClusterHealth> {
     let status = ctx.status()?;
     let now_unix = clock::wall_seconds();
     let old = now_unix.saturating_sub(status.written_unix).abs() > status::OLD;
     // A user who may not read the settings does not know the port, but still gets the other findings.
     let takes_requests = match ctx.load() {
-        Ok(loaded) if !old => asked(&status, loaded.settings.gossip_port).await,
+        Ok(loaded) if !old => probe_servers(&status, loaded.settings.gossip_port).await,
         _ => BTreeMap::new(),
     };
     let servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
-    let unsure = servers.map(|peer| peer.name.clone());
-    let unsure = unsure.filter(|name| takes_requests.get(name) != Some(&true)).collect();
+    let server_names = servers.map(|peer| peer.name.clone());
+    let unsure = server_names.filter(|name| takes_requests.get(name) != Some(&true)).collect();
     let found = findings(&status, &FindingContext { now_unix, takes_requests });
     Ok(ClusterHealth { status, old, found, unsure })
 }
@@ -67,7 +64,7 @@ pub fn cluster(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
         _ => check_remotely(status::read_named(ctx, machine.as_ref())?),
     };
     let now_unix = clock::wall_seconds();
-    let code = if old { FAILED } else { code(&found) };
+    let code = if old { FAILED } else { choose_exit_code(&found) };
     if ctx.json {
         let line = headline(&status);
         print_json(&serde_json::json!({
@@ -79,7 +76,7 @@ pub fn cluster(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
             Some(warning) => paragraph!("{warning}\n"),
             None => paragraph!("{}", headline(&status)),
         }
-        print!("{}", crate::cli::terminal::screen::fitted(&text(&found)));
+        print!("{}", crate::cli::terminal::screen::fitted(&render_findings(&found)));
         print!("{}", status::name_reporter(ctx, &status));
     }
 
@@ -93,7 +90,7 @@ pub fn cluster(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
 }
 
 /// The exit code for the most serious finding.
-fn code(found: &[Finding]) -> u8 {
+fn choose_exit_code(found: &[Finding]) -> u8 {
     match found.iter().map(|finding| finding.fixed_by).min() {
         None | Some(FixedBy::Nobody) => DONE,
         Some(FixedBy::Muster) => WAITING,
@@ -101,35 +98,36 @@ fn code(found: &[Finding]) -> u8 {
     }
 }
 
-fn text(found: &[Finding]) -> String {
-    let well = code(found) == DONE;
-    let mut text = if well { "Nothing is wrong.\n".to_owned() } else { String::new() };
+fn render_findings(found: &[Finding]) -> String {
+    let is_healthy = choose_exit_code(found) == DONE;
+    let mut text = if is_healthy { "Nothing is wrong.\n".to_owned() } else { String::new() };
     for Finding { why, since_seconds, fixed_by } in found {
         let since = since_seconds.filter(|seconds| *seconds > 0);
         let since = since.map_or_else(String::new, |seconds| format!(" (for {})", span(seconds)));
-        let who = match fixed_by {
+        let label = match fixed_by {
             FixedBy::You => "what to do",
             FixedBy::Muster => "automatic",
             FixedBy::Nobody => "good to know",
         };
-        let _ = writeln!(text, "  {}: {}{since}\n      {who}: {}", why.rule, why.detail, why.next);
+        let _ = writeln!(text, "  {}: {}{since}\n      {label}: {}", why.rule, why.detail, why.next);
     }
     text
 }
 
 /// Asks every live server whether its API accepts requests. Those without a clear answer are left out.
-async fn asked(status: &Status, port: u16) -> BTreeMap<String, bool> {
-    let is_asked = |one: &StatusPeer| one.live && one.role == Role::Server && !one.address.is_unspecified();
+async fn probe_servers(status: &Status, port: u16) -> BTreeMap<String, bool> {
+    let should_probe =
+        |peer: &StatusPeer| peer.live && peer.role == Role::Server && !peer.address.is_unspecified();
     let http = Arc::new(Http::new());
     let mut probes = JoinSet::new();
-    for StatusPeer { name, address, .. } in status.machines().into_iter().filter(is_asked) {
+    for StatusPeer { name, address, .. } in status.machines().into_iter().filter(should_probe) {
         let http = Arc::clone(&http);
         probes.spawn(async move { (name, takes_requests(&http, address, port).await) });
     }
     let mut answers = BTreeMap::new();
-    while let Some(looked) = probes.join_next().await {
-        if let Ok((name, Some(takes))) = looked {
-            answers.insert(name, takes);
+    while let Some(joined) = probes.join_next().await {
+        if let Ok((name, Some(is_ready))) = joined {
+            answers.insert(name, is_ready);
         }
     }
     answers
@@ -137,8 +135,8 @@ async fn asked(status: &Status, port: u16) -> BTreeMap<String, bool> {
 
 async fn takes_requests(http: &Http, address: IpAddr, port: u16) -> Option<bool> {
     let url = format!("http://{}/ready?{LOOKS_ONLY}", SocketAddr::new(address, port));
-    let ask = HttpRequest::anonymous(&url, SERVER_TIMEOUT, 1_024);
-    match http.get(&ask).await.ok()?.status {
+    let request = HttpRequest::anonymous(&url, SERVER_TIMEOUT, 1_024);
+    match http.get(&request).await.ok()?.status {
         200 => Some(true),
         503 => Some(false),
         _ => None,

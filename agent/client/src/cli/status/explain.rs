@@ -1,5 +1,4 @@
-//! `muster why --explain`: explains a rule, or lists the rules that need an operator. A rule is a named reason
-//! that Muster reports, such as `joins-serialised`.
+//! `muster why --explain`: explains a rule, or lists the rules that need an operator.
 
 use std::path::Path;
 
@@ -13,17 +12,16 @@ use crate::cli::{DONE, print_json};
 /// The page of the manual that documents the rules.
 const PAGE: &str = "troubleshooting.md";
 /// The label for the explanation of a host check (`host.NAME`) that has no entry on that page.
-const ROW: &str = "why Muster looks at it";
+const HOST_CHECK_LABEL: &str = "why Muster looks at it";
 /// Where packages and the archive put the manual.
 const MANUALS: [&str; 2] = ["/usr/share/doc/muster", "/usr/local/share/doc/muster"];
 
 /// Replaces page names with their local paths, if the manual is installed.
 pub fn on_this_machine(text: &str) -> String {
-    match MANUALS
-        .iter()
-        .find(|at| fs::known_there(&Path::new(at).join("docs")).assume_absent("it is only a hint").is_some())
-    {
-        Some(at) => text.replace("docs/", &format!("{at}/docs/")),
+    match MANUALS.iter().find(|directory| {
+        fs::known_there(&Path::new(directory).join("docs")).assume_absent("the path is only a hint").is_some()
+    }) {
+        Some(directory) => text.replace("docs/", &format!("{directory}/docs/")),
         None => text.to_owned(),
     }
 }
@@ -63,13 +61,13 @@ pub fn explain(rule: &str, json: bool) -> anyhow::Result<u8> {
     if json {
         let sections: serde_json::Map<_, _> = sections
             .into_iter()
-            .map(|(about, text)| (about.to_lowercase().replace(' ', "_"), text.into()))
+            .map(|(label, text)| (label.to_lowercase().replace(' ', "_"), text.into()))
             .collect();
         print_json(&serde_json::json!({ "rule": name, "said": sections }))?;
     } else {
         println!("{name}");
-        for (about, text) in sections {
-            print!("{}", fitted(&format!("  {about}: {}\n", on_this_machine(&text))));
+        for (label, text) in sections {
+            print!("{}", fitted(&format!("  {label}: {}\n", on_this_machine(&text))));
         }
     }
     Ok(DONE)
@@ -87,13 +85,13 @@ fn sections(name: &str) -> Option<Vec<(&'static str, String)>> {
         return Some(section.columns.iter().copied().zip(texts).collect());
     }
     let row = muster_core::profile::row(name.strip_prefix("host.")?)?;
-    Some(vec![(ROW, plain(row.reason))])
+    Some(vec![(HOST_CHECK_LABEL, plain(row.reason))])
 }
 
 /// The rule name that is most similar to a misspelt one.
 fn nearest(name: &str) -> &'static str {
-    let near = |other: &&str| (strsim::normalized_damerau_levenshtein(other, name) * 1000.0) as u32;
-    SECTIONS.iter().flat_map(|section| section.rules).map(|rule| rule.name()).max_by_key(near).unwrap_or("")
+    let score = |other: &&str| (strsim::normalized_damerau_levenshtein(other, name) * 1000.0) as u32;
+    SECTIONS.iter().flat_map(|section| section.rules).map(|rule| rule.name()).max_by_key(score).unwrap_or("")
 }
 
 #[cfg(test)]

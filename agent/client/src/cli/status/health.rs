@@ -15,9 +15,8 @@ use muster_sys::edge::{clock, fs};
 use super::{OLD, code};
 use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
 
-/// How often the status is read during a wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the machine may be parked (blocked until an operator acts or the cause is gone) before a wait ends.
+/// How long the machine may be parked before a wait ends.
 const PARKING_GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy)]
@@ -28,17 +27,16 @@ pub struct HealthQuery {
     pub wait: Option<Duration>,
 }
 
-/// The result of reading the status file.
 #[derive(Debug, Clone, PartialEq)]
 enum StatusRead {
-    /// The status is missing or unreadable.
-    Nothing(String),
-    /// There is no status, and its file system is full.
-    Full(String),
+    /// The status is missing or unreadable. The text is the message to print.
+    Unavailable(String),
+    /// The status is missing, and its file system is full.
+    DiskFull(String),
     /// The machine is ready, but its test that pods can start is pending or has failed.
-    WithoutPods { line: String, has_failed: bool, age: i64 },
+    PodTestNotPassed { line: String, has_failed: bool, age: i64 },
     /// The status, with its age in seconds. The age is negative if the clock was set back since.
-    Status { phase: Phase, word: String, name: String, why: String, age: i64 },
+    Status { phase: Phase, phase_name: String, name: String, why: String, age: i64 },
 }
 
 /// A judgement: the exit code, and one line for a person.
@@ -48,13 +46,13 @@ struct Health {
     line: String,
 }
 
-pub fn health(ctx: &Invocation, asked: HealthQuery) -> anyhow::Result<u8> {
-    let (seen, health) = runtime()?.block_on(awaited(&ctx.status_path(), asked));
+pub fn health(ctx: &Invocation, query: HealthQuery) -> anyhow::Result<u8> {
+    let (reading, health) = runtime()?.block_on(wait_for_health(&ctx.status_path(), query));
     if ctx.json {
-        let (phase, age) = match &seen {
-            StatusRead::Nothing(_) | StatusRead::Full(_) => (None, None),
-            StatusRead::Status { word, age, .. } => (Some(word.as_str()), Some(*age)),
-            StatusRead::WithoutPods { age, .. } => (Some(Phase::Serving.word()), Some(*age)),
+        let (phase, age) = match &reading {
+            StatusRead::Unavailable(_) | StatusRead::DiskFull(_) => (None, None),
+            StatusRead::Status { phase_name, age, .. } => (Some(phase_name.as_str()), Some(*age)),
+            StatusRead::PodTestNotPassed { age, .. } => (Some(Phase::Serving.word()), Some(*age)),
         };
         let healthy = health.code == DONE;
         print_json(&serde_json::json!({
@@ -67,21 +65,23 @@ pub fn health(ctx: &Invocation, asked: HealthQuery) -> anyhow::Result<u8> {
 }
 
 /// Polls until the machine is healthy or the wait is over.
-async fn awaited(path: &Path, asked: HealthQuery) -> (StatusRead, Health) {
-    let began = clock::now();
+async fn wait_for_health(path: &Path, query: HealthQuery) -> (StatusRead, Health) {
+    let started_at = clock::now();
     let mut parked_since = None;
     loop {
-        let seen = seen(path).await;
-        let mut health = judge(&seen, asked.ready);
-        if asked.ready && asked.wait.is_some() && matches!(seen, StatusRead::WithoutPods { .. }) {
+        let reading = read_status_with_retry(path).await;
+        let mut health = judge(&reading, query.ready);
+        // Unlike a single check, a wait for readiness also waits for a pending pod test.
+        let waits_for_readiness = query.ready && query.wait.is_some();
+        if waits_for_readiness && matches!(reading, StatusRead::PodTestNotPassed { .. }) {
             health.code = WAITING;
         }
 
         let now = clock::now();
         parked_since = (health.code == PARKED).then(|| parked_since.unwrap_or(now));
-        let parked = parked_since.map(|since| now - since);
-        if health.code == DONE || !keeps_waiting(asked.wait, now - began, parked) {
-            return (seen, health);
+        let parked_for = parked_since.map(|since| now - since);
+        if health.code == DONE || !keeps_waiting(query.wait, now - started_at, parked_for) {
+            return (reading, health);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -94,10 +94,10 @@ fn keeps_waiting(wait: Option<Duration>, waited: Duration, parked: Option<Durati
 
 /// Reads the status, and retries once if it is missing or invalid, because on a full disk it is overwritten in
 /// place.
-async fn seen(path: &Path) -> StatusRead {
-    let seen = read_status(path);
-    if !matches!(seen, StatusRead::Nothing(_)) {
-        return seen;
+async fn read_status_with_retry(path: &Path) -> StatusRead {
+    let reading = read_status(path);
+    if !matches!(reading, StatusRead::Unavailable(_)) {
+        return reading;
     }
     tokio::time::sleep(Duration::from_millis(50)).await;
     read_status(path)
@@ -109,20 +109,20 @@ fn read_status(path: &Path) -> StatusRead {
         Ok(None) if path.parent().is_some_and(is_full) => {
             let line = "there is no space for the status file: free some. systemctl status muster says \
                         whether Muster runs";
-            return StatusRead::Full(format!("{}: {line}", path.display()));
+            return StatusRead::DiskFull(format!("{}: {line}", path.display()));
         }
         Ok(None) => {
-            return StatusRead::Nothing(crate::cli::advice::not_running().to_owned());
+            return StatusRead::Unavailable(crate::cli::advice::not_running().to_owned());
         }
-        Err(error) => return StatusRead::Nothing(error.to_string()),
+        Err(error) => return StatusRead::Unavailable(error.to_string()),
     };
     let Some(summary) = StatusSummary::read(&text) else {
-        return StatusRead::Nothing(format!("{} is not a status", path.display()));
+        return StatusRead::Unavailable(format!("{} is not a status", path.display()));
     };
     let why =
         if summary.phase == Phase::Serving { find_own_fault(&text, &summary.name) } else { summary.why };
     let why = why.map(|(rule, detail)| format!(": {rule}: {detail}")).unwrap_or_default();
-    let modified = || fs::known_metadata(path).assume_absent("the status then counts as old");
+    let modified = || fs::known_metadata(path).assume_absent("a status without a time counts as stale");
     let written = summary.written_unix.or_else(|| Some(modified()?.mtime()));
     let age = clock::wall_seconds().saturating_sub(written.unwrap_or(0));
     if summary.phase == Phase::Serving
@@ -130,9 +130,9 @@ fn read_status(path: &Path) -> StatusRead {
         && let Some(test) = find_pod_test(&text, &summary.name)
     {
         let line = format!("{}: {}: {}: {}", summary.name, summary.phase_name, test.rule, test.detail);
-        return StatusRead::WithoutPods { line, has_failed: test.rule == Rule::PodsDoNotStart, age };
+        return StatusRead::PodTestNotPassed { line, has_failed: test.rule == Rule::PodsDoNotStart, age };
     }
-    StatusRead::Status { phase: summary.phase, word: summary.phase_name, name: summary.name, why, age }
+    StatusRead::Status { phase: summary.phase, phase_name: summary.phase_name, name: summary.name, why, age }
 }
 
 /// The rule and detail of a fault that this machine reports about itself although it is ready.
@@ -157,28 +157,31 @@ fn find_pod_test(status: &str, name: &str) -> Option<Why> {
     reasons.why.into_iter().find(|why| why.is_any(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
 }
 
-/// Turns the status into an exit code. Without `ready`, a waiting machine is healthy, because a replacement would
-/// wait too.
-fn judge(seen: &StatusRead, ready: bool) -> Health {
-    let (phase, word, name, why, age) = match seen {
-        StatusRead::Nothing(line) => return Health { code: FAILED, line: line.clone() },
+/// Turns the status into an exit code. Unless it must be ready, a waiting machine is healthy, because a
+/// replacement would wait too.
+fn judge(reading: &StatusRead, needs_ready: bool) -> Health {
+    let (phase, phase_name, name, why, age) = match reading {
+        StatusRead::Unavailable(line) => return Health { code: FAILED, line: line.clone() },
         // It is unknown whether the agent runs, which is no reason to replace the machine.
-        StatusRead::Full(line) => {
-            return Health { code: if ready { WAITING } else { DONE }, line: line.clone() };
+        StatusRead::DiskFull(line) => {
+            return Health { code: if needs_ready { WAITING } else { DONE }, line: line.clone() };
         }
         // A pending pod test is healthy: every start of Muster repeats it, which must not affect a load balancer.
-        StatusRead::WithoutPods { line, has_failed, .. } => {
-            return Health { code: if ready && *has_failed { WAITING } else { DONE }, line: line.clone() };
+        StatusRead::PodTestNotPassed { line, has_failed, .. } => {
+            return Health {
+                code: if needs_ready && *has_failed { WAITING } else { DONE },
+                line: line.clone(),
+            };
         }
-        StatusRead::Status { phase, word, name, why, age } => (*phase, word, name, why, *age),
+        StatusRead::Status { phase, phase_name, name, why, age } => (*phase, phase_name, name, why, *age),
     };
     // A running agent writes every few seconds, even after the clock was set back.
     if age.abs() > OLD {
         let line = format!("{name}: Muster wrote its last status {age} s ago: it is stopped or hung");
         return Health { code: FAILED, line };
     }
-    let code = if ready || phase == Phase::Parked { code(phase) } else { DONE };
-    Health { code, line: format!("{name}: {word}{why}") }
+    let code = if needs_ready || phase == Phase::Parked { code(phase) } else { DONE };
+    Health { code, line: format!("{name}: {phase_name}{why}") }
 }
 
 #[cfg(test)]
@@ -187,9 +190,9 @@ mod tests {
 
     use super::*;
 
-    fn word(phase: Phase, age: i64) -> StatusRead {
-        let (word, why) = (phase.word().into(), ": some-rule: detail".into());
-        StatusRead::Status { phase, word, name: "node1".into(), why, age }
+    fn status_in(phase: Phase, age: i64) -> StatusRead {
+        let (phase_name, why) = (phase.word().into(), ": some-rule: detail".into());
+        StatusRead::Status { phase, phase_name, name: "node1".into(), why, age }
     }
 
     #[test]
@@ -207,23 +210,23 @@ mod tests {
             (Phase::Unknown, DONE, WAITING),
         ];
         for (phase, alive, ready) in cases {
-            assert_eq!(judge(&word(phase, 3), false).code, alive, "{phase}");
-            assert_eq!(judge(&word(phase, 3), true).code, ready, "{phase} --ready");
+            assert_eq!(judge(&status_in(phase, 3), false).code, alive, "{phase}");
+            assert_eq!(judge(&status_in(phase, 3), true).code, ready, "{phase} --ready");
         }
     }
 
     #[test]
     fn a_silent_agent_is_not_well_whatever_it_said_last() {
         for age in [31, 86_400, -31] {
-            let health = judge(&word(Phase::Serving, age), true);
+            let health = judge(&status_in(Phase::Serving, age), true);
             assert_eq!(health.code, FAILED, "{age}");
             assert!(health.line.contains(&format!("{age} s ago")), "{}", health.line);
         }
         for age in [-30, 0, 30] {
-            assert_eq!(judge(&word(Phase::Serving, age), true).code, DONE, "{age}");
+            assert_eq!(judge(&status_in(Phase::Serving, age), true).code, DONE, "{age}");
         }
         assert_eq!(
-            judge(&StatusRead::Nothing("gone".into()), false),
+            judge(&StatusRead::Unavailable("gone".into()), false),
             Health { code: FAILED, line: "gone".into() }
         );
     }
@@ -245,7 +248,7 @@ mod tests {
         assert_eq!(serving("node10").line, "node1: serving");
         let line = "node1: serving: machine-unwell: node1 is not well".into();
         assert_eq!(serving("node1"), Health { code: DONE, line });
-        assert_eq!(judge(&word(Phase::Parked, 0), true).line, "node1: parked: some-rule: detail");
+        assert_eq!(judge(&status_in(Phase::Parked, 0), true).line, "node1: parked: some-rule: detail");
     }
 
     #[tokio::test]
@@ -258,7 +261,7 @@ mod tests {
         fs::write_atomic(&path, &serde_json::to_vec(&status).unwrap(), 0o644).unwrap();
 
         for (wait, code) in [(None, DONE), (Some(Duration::ZERO), WAITING)] {
-            assert_eq!(awaited(&path, HealthQuery { ready: true, wait }).await.1.code, code);
+            assert_eq!(wait_for_health(&path, HealthQuery { ready: true, wait }).await.1.code, code);
         }
     }
 
@@ -284,7 +287,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("status.json");
         let nothing = |seen: StatusRead| match seen {
-            StatusRead::Nothing(line) => line,
+            StatusRead::Unavailable(line) => line,
             other => panic!("{other:?}"),
         };
         assert!(nothing(read_status(&path)).contains("is not running here"));
@@ -318,7 +321,7 @@ mod tests {
 
     #[test]
     fn a_machine_without_room_for_a_status_is_not_replaced() {
-        let full = StatusRead::Full("no room".into());
+        let full = StatusRead::DiskFull("no room".into());
         assert_eq!((judge(&full, false).code, judge(&full, true).code), (DONE, WAITING));
     }
 }

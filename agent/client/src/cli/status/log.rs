@@ -26,7 +26,7 @@ pub struct LogArgs {
     #[arg(long, value_enum, value_delimiter = ',')]
     kind: Vec<Kind>,
     /// Show only decisions of the last 90s, 30m, 2h or 7d, or since 22:00, today or yesterday (UTC).
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| start(text, clock::wall_milliseconds()))]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_since(text, clock::wall_milliseconds()))]
     since: Option<i64>,
     /// Show only the last COUNT decisions.
     #[arg(short = 'n', long, value_name = "COUNT")]
@@ -47,7 +47,7 @@ pub fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
     }
     let directory = ctx.state_dir();
     // Read the status first, so that the log contains everything it mentions.
-    let running = ctx.status().ok();
+    let status = ctx.status().ok();
     let [older, newer] = read_files(&directory)?;
     if older.is_none() && newer.is_none() {
         let elsewhere = if crate::cli::advice::is_workstation() {
@@ -60,16 +60,16 @@ pub fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
     let older = older.as_deref().map(|bytes| ChainFile { name: files::OLDER, bytes });
     let newer = ChainFile { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
     if args.verify {
-        return verify(older, newer, running.as_ref(), ctx.json);
+        return verify(older, newer, status.as_ref(), ctx.json);
     }
-    let wanted = |entry: &Entry| args.selects(entry, ctx.json);
-    let (shown, walked) = select(older, newer, 0, wanted);
-    print_entries(args, ctx.json, running.as_ref().map_or("this machine", |status| &status.node.name), shown);
-    if let Some(fault) = walked.faults.first() {
+    let is_wanted = |entry: &Entry| args.selects(entry, ctx.json);
+    let (shown, checked_log) = select(older, newer, 0, is_wanted);
+    print_entries(args, ctx.json, status.as_ref().map_or("this machine", |status| &status.node.name), shown);
+    if let Some(fault) = checked_log.faults.first() {
         eprintln!("muster: the log is damaged: {fault}; muster log --verify lists all faults");
     }
     if args.follow {
-        return runtime()?.block_on(follow(&directory, walked.head.n, wanted, args.form(ctx.json)));
+        return runtime()?.block_on(follow(&directory, checked_log.head.n, is_wanted, args.form(ctx.json)));
     }
     Ok(DONE)
 }
@@ -87,11 +87,11 @@ impl LogArgs {
     }
 
     fn form(&self, json: bool) -> Form {
-        match () {
-            () if json => Form::Json,
-            () if self.detail.is_verbose() && !Terminal::current().stdout => Form::Table,
-            () => Form::Sentences,
+        if json {
+            return Form::Json;
         }
+        let is_for_script = self.detail.is_verbose() && !Terminal::current().stdout;
+        if is_for_script { Form::Table } else { Form::Sentences }
     }
 }
 
@@ -101,14 +101,15 @@ fn print_entries(args: &LogArgs, json: bool, machine: &str, mut shown: Vec<Shown
         shown.drain(..shown.len().saturating_sub(lines));
     }
     if form == Form::Table {
-        let head = ["TIME (UTC)", "N", "KIND", "SUBJECT", "RULE", "DETAIL"].map(str::to_owned);
-        let rows: Vec<_> = std::iter::once(head).chain(shown.into_iter().map(|one| one.row)).collect();
+        let header = ["TIME (UTC)", "N", "KIND", "SUBJECT", "RULE", "DETAIL"].map(str::to_owned);
+        let rows: Vec<_> =
+            std::iter::once(header).chain(shown.into_iter().map(|decision| decision.row)).collect();
         print!("{}", columns(&rows));
     } else {
         if args.shows_only_events(json) {
             paragraph!("What {machine} saw of the cluster (UTC). For its own decisions: muster log -v");
         }
-        shown.iter().for_each(|one| one.print(form));
+        shown.iter().for_each(|decision| decision.print(form));
         if form == Form::Sentences && shown.is_empty() && !args.follow {
             println!("Nothing was logged in that time.");
         }
@@ -136,57 +137,56 @@ impl ShownDecision {
             Form::Json => println!("{}", self.line),
             Form::Table => println!("{}", self.row.join("  ")),
             Form::Sentences => {
-                let is_plain = kind == Kind::Cluster.word();
-                let text = if is_plain { detail.clone() } else { format!("{subject}, {rule}: {detail}") };
+                let is_event = kind == Kind::Cluster.word();
+                let text = if is_event { detail.clone() } else { format!("{subject}, {rule}: {detail}") };
                 print!("{}", event_lines(&StatusEvent { unix: self.unix, text }, "", screen::width()));
             }
         }
     }
 }
 
-/// The wanted decisions with a sequence number above `after`, and the result of checking the hash chain.
+/// The wanted decisions with a sequence number above `after` (0 for all), and the result of checking the hash chain.
 fn select(
     older: Option<ChainFile<'_>>,
     newer: ChainFile<'_>,
     after: u64,
-    wanted: impl Fn(&Entry) -> bool,
+    is_wanted: impl Fn(&Entry) -> bool,
 ) -> (Vec<ShownDecision>, CheckedLog) {
     let mut shown = Vec::new();
-    let walked = walk(older, newer, |line, entry| {
-        if entry.n > after && wanted(&entry) {
+    let checked_log = walk(older, newer, |line, entry| {
+        if entry.n > after && is_wanted(&entry) {
             shown.push(ShownDecision {
                 line: String::from_utf8_lossy(line).into_owned(),
                 unix: entry.unix_ms.div_euclid(1_000),
-                row: row(&entry, line),
+                row: build_row(&entry, line),
             });
         }
     });
-    (shown, walked)
+    (shown, checked_log)
 }
 
-/// How often a followed log is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Prints new decisions. Sequence numbers keep the position when files rotate.
 async fn follow(
     directory: &Path,
-    mut last: u64,
-    wanted: impl Fn(&Entry) -> bool,
+    mut last_number: u64,
+    is_wanted: impl Fn(&Entry) -> bool,
     form: Form,
 ) -> anyhow::Result<u8> {
-    let mut seen = None;
+    let mut last_file_stamp = None;
     loop {
-        let state = fs::known_metadata(&directory.join(files::NEWER))
+        let file_stamp = fs::known_metadata(&directory.join(files::NEWER))
             .into_result()?
             .map(|file| (file.ino(), file.len()));
-        if state != seen {
-            seen = state;
+        if file_stamp != last_file_stamp {
+            last_file_stamp = file_stamp;
             let [older, newer] = read_files(directory)?;
             let older = older.as_deref().map(|bytes| ChainFile { name: files::OLDER, bytes });
             let newer = ChainFile { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
-            let (shown, walked) = select(older, newer, last, &wanted);
-            shown.iter().for_each(|one| one.print(form));
-            last = walked.head.n;
+            let (shown, checked_log) = select(older, newer, last_number, &is_wanted);
+            shown.iter().for_each(|decision| decision.print(form));
+            last_number = checked_log.head.n;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -202,7 +202,6 @@ fn read_files(directory: &Path) -> anyhow::Result<[Option<Vec<u8>>; 2]> {
     }
 }
 
-/// The result of `--verify`.
 #[derive(Debug, PartialEq, Eq, serde::Serialize)]
 struct VerifyResult {
     whole: bool,
@@ -222,7 +221,7 @@ fn verify(
     status: Option<&Status>,
     json: bool,
 ) -> anyhow::Result<u8> {
-    let verdict = judged(older, newer, status);
+    let verdict = judge_log(older, newer, status);
     if json {
         print_json(&verdict)?;
     } else {
@@ -250,7 +249,7 @@ fn verify(
 }
 
 /// Verifies the chain, and compares its end with the one that a running agent reports.
-fn judged(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, reported: Option<&Status>) -> VerifyResult {
+fn judge_log(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, reported: Option<&Status>) -> VerifyResult {
     let reported = reported.map(|status| &status.decisions).filter(|reported| reported.last > 0);
     let mut hash_in_log = None;
     let CheckedLog { lines, first, head, torn, mut faults } = walk(older, newer, |line, entry| {
@@ -258,8 +257,8 @@ fn judged(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, reported: Option<&
             hash_in_log = read(line).ok().map(|(_, head)| head.hash);
         }
     });
-    let end = newer.bytes.iter().filter(|&&byte| byte == b'\n').count();
-    let fault = |what| ChainFault { file: newer.name.to_owned(), line: end, what };
+    let last_line_number = newer.bytes.iter().filter(|&&byte| byte == b'\n').count();
+    let fault = |what| ChainFault { file: newer.name.to_owned(), line: last_line_number, what };
     match (reported, hash_in_log) {
         (Some(reported), None) if reported.last > head.n => faults.push(fault(format!(
             "(number {}) is the last, and Muster wrote number {}: lines at the end are missing",
@@ -285,7 +284,7 @@ fn judged(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, reported: Option<&
 }
 
 /// The name of a kind, or the line's own text if this version does not know it.
-fn kind(entry: &Entry, line: &[u8]) -> String {
+fn name_kind(entry: &Entry, line: &[u8]) -> String {
     let written = || serde_json::from_slice::<serde_json::Value>(line).ok()?["kind"].as_str().map(brief);
     match entry.decision.kind {
         Kind::Other => written().unwrap_or_else(|| Kind::Other.word().to_owned()),
@@ -293,7 +292,7 @@ fn kind(entry: &Entry, line: &[u8]) -> String {
     }
 }
 
-fn row(entry: &Entry, line: &[u8]) -> [String; 6] {
+fn build_row(entry: &Entry, line: &[u8]) -> [String; 6] {
     let decision = &entry.decision;
     let mut detail = decision.detail.clone();
     if decision.kind == Kind::Phase || decision.kind == Kind::Remedy {
@@ -305,7 +304,7 @@ fn row(entry: &Entry, line: &[u8]) -> [String; 6] {
     [
         utc(entry.unix_ms),
         entry.n.to_string(),
-        kind(entry, line),
+        name_kind(entry, line),
         decision.subject.clone(),
         decision.rule.clone(),
         detail,
@@ -318,20 +317,20 @@ fn utc(unix_ms: i64) -> String {
 }
 
 /// Parses `--since` into milliseconds since 1970. A time of day means its most recent occurrence.
-fn start(text: &str, now: i64) -> anyhow::Result<i64> {
+fn parse_since(text: &str, now_ms: i64) -> anyhow::Result<i64> {
     const DAY: i64 = 86_400_000;
-    let midnight = now - now.rem_euclid(DAY);
+    let midnight = now_ms - now_ms.rem_euclid(DAY);
     let time_of_day = || {
         let (hour, minute) = text.split_once(':')?;
-        let below =
+        let parse_below =
             |text: &str, limit| text.parse::<u8>().ok().filter(|number| *number < limit).map(i64::from);
-        let today = midnight + (below(hour, 24)? * 60 + below(minute, 60)?) * 60_000;
-        Some(if today > now { today - DAY } else { today })
+        let today = midnight + (parse_below(hour, 24)? * 60 + parse_below(minute, 60)?) * 60_000;
+        Some(if today > now_ms { today - DAY } else { today })
     };
     match text {
         "today" => Some(midnight),
         "yesterday" => Some(midnight - DAY),
-        _ => time_of_day().or_else(|| Some(now.saturating_sub(milliseconds(text).ok()?))),
+        _ => time_of_day().or_else(|| Some(now_ms.saturating_sub(milliseconds(text).ok()?))),
     }
     .context(
         "give a number and its unit (90s, 30m, 2h, 7d), a time of day in UTC (22:00), today or yesterday",
@@ -378,7 +377,7 @@ mod tests {
 
     #[test]
     fn since_takes_a_time_of_day_and_yesterday() {
-        let since = |text| start(text, 1_772_352_000_000).ok().map(utc);
+        let since = |text| parse_since(text, 1_772_352_000_000).ok().map(utc);
         for (text, wanted) in [
             ("22:00", "2026-02-28 22:00:00"),
             ("7:30", "2026-03-01 07:30:00"),
@@ -423,15 +422,15 @@ mod tests {
         (status.decisions.last, status.decisions.head) = (log.head().n, log.head().hash.clone());
         let whole = fs::read(&state.path().join(files::NEWER)).unwrap().unwrap();
         let part = |bytes| ChainFile { name: files::NEWER, bytes };
-        assert!(judged(None, part(&whole), Some(&status)).whole);
+        assert!(judge_log(None, part(&whole), Some(&status)).whole);
         let cut = whole[..whole.len() - 1].iter().rposition(|&byte| byte == b'\n').unwrap() + 1;
-        assert!(judged(None, part(&whole[..cut]), None).whole);
-        let verdict = judged(None, part(&whole[..cut]), Some(&status));
+        assert!(judge_log(None, part(&whole[..cut]), None).whole);
+        let verdict = judge_log(None, part(&whole[..cut]), Some(&status));
         assert_eq!(
             verdict.faults[0].to_string(),
             "line 2 of decisions.jsonl (number 2) is the last, and Muster wrote number 3: lines at the end are missing"
         );
         status.decisions.head = "0".repeat(64);
-        assert!(!judged(None, part(&whole), Some(&status)).whole);
+        assert!(!judge_log(None, part(&whole), Some(&status)).whole);
     }
 }

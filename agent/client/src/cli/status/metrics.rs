@@ -47,13 +47,13 @@ pub fn metrics(ctx: &Invocation, command: MetricsCommand) -> anyhow::Result<u8> 
         }
         MetricsCommand::Dashboard => print!("{DASHBOARD}"),
         MetricsCommand::Rules { kubernetes: false } => print!("{ALERTS}"),
-        MetricsCommand::Rules { kubernetes: true } => print!("{}", resource(ALERTS)),
+        MetricsCommand::Rules { kubernetes: true } => print!("{}", wrap_in_prometheus_rule(ALERTS)),
     }
     Ok(DONE)
 }
 
 /// Wraps the alert rules in a `PrometheusRule` for the Prometheus Operator.
-fn resource(rules: &str) -> String {
+fn wrap_in_prometheus_rule(rules: &str) -> String {
     let mut text = "apiVersion: monitoring.coreos.com/v1\nkind: PrometheusRule\nmetadata:\n  name: muster\n  namespace: kube-system\nspec:\n"
         .to_owned();
     for line in rules.lines().filter(|line| !line.starts_with('#')) {
@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn the_resource_holds_the_same_rules() {
         let read = |text: &str| serde_saphyr::from_str::<Value>(text).unwrap();
-        let (plain, resource) = (read(ALERTS), read(&resource(ALERTS)));
+        let (plain, resource) = (read(ALERTS), read(&wrap_in_prometheus_rule(ALERTS)));
         assert!(plain["groups"][0]["rules"].as_array().is_some_and(|rules| rules.len() > 5));
         assert_eq!(resource["spec"], plain);
     }

@@ -53,7 +53,7 @@ struct StatusJson<'a> {
 /// The warning above a status that is too old.
 fn stale_warning(ctx: &Invocation, status: &Status) -> Option<String> {
     is_old(status).then(|| match ctx.remote {
-        None => silent(status, age(status)),
+        None => describe_stopped_agent(status, age(status)),
         Some(_) => format!("{}\nIts last status was:", describe_staleness(status)),
     })
 }
@@ -85,7 +85,7 @@ pub fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
     let machine = args.server.open(&ctx.flags)?;
     let describe = |status: &Status| -> anyhow::Result<String> {
         if !ctx.json {
-            return Ok(text(ctx, status, args.detail.is_verbose()) + &name_reporter(ctx, status));
+            return Ok(render_status(ctx, status, args.detail.is_verbose()) + &name_reporter(ctx, status));
         }
 
         let stale = (ctx.remote.is_some() || machine.is_some()).then(|| is_old(status));
@@ -97,6 +97,7 @@ pub fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
 
     let status = read_named(ctx, machine.as_ref())?;
     print!("{}", describe(&status)?);
+    // If nobody has to act, leave out the hint on how to run the commands that the status mentions.
     if !needs_person(&status) {
         super::output::forget_recommendations();
     }
@@ -106,7 +107,7 @@ pub fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-fn text(ctx: &Invocation, status: &Status, verbose: bool) -> String {
+fn render_status(ctx: &Invocation, status: &Status, verbose: bool) -> String {
     let text = match stale_warning(ctx, status) {
         None if verbose => format!("{}\n\n{}", headline(status), status_table(status)),
         Some(warning) if verbose => format!("{warning}\n\n{}", status_table(status)),
@@ -120,19 +121,21 @@ fn text(ctx: &Invocation, status: &Status, verbose: bool) -> String {
 }
 
 /// Redraws a terminal. On other outputs it prints each status that has changed.
-fn watch(json: bool, shown: impl Fn() -> anyhow::Result<String>) -> anyhow::Result<u8> {
-    let mut screen = Screen::of(Term::buffered_stdout()).filter(|_| !json);
-    let (runtime, mut last) = (runtime()?, String::new());
+fn watch(json: bool, render: impl Fn() -> anyhow::Result<String>) -> anyhow::Result<u8> {
+    let mut screen = if json { None } else { Screen::of(Term::buffered_stdout()) };
+    let runtime = runtime()?;
+    let mut last_text = String::new();
     while super::output::lost().is_none() {
         // Keep watching after an error, because Muster may be restarting. JSON output never shows the error.
-        let text = shown().unwrap_or_else(|error| if json { last.clone() } else { format!("{error:#}\n") });
+        let text =
+            render().unwrap_or_else(|error| if json { last_text.clone() } else { format!("{error:#}\n") });
         match &mut screen {
             Some(screen) => screen.draw(&text),
-            None if json && text != last => print!("{text}"),
-            None if without_counters(&text) != without_counters(&last) => println!("{text}"),
+            None if json && text != last_text => print!("{text}"),
+            None if without_counters(&text) != without_counters(&last_text) => println!("{text}"),
             None => {}
         }
-        last = text;
+        last_text = text;
         runtime.block_on(async { tokio::time::sleep(WATCH_INTERVAL).await });
     }
     Ok(DONE)
@@ -156,8 +159,8 @@ pub fn why(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
     }
 
     // A stale status is a failure, because the agent has stopped or hangs.
-    let old = age(&status).abs() > OLD;
-    Ok(if old { FAILED } else { code(status.phase) })
+    let is_stale = age(&status).abs() > OLD;
+    Ok(if is_stale { FAILED } else { code(status.phase) })
 }
 
 /// The exit code for a node's phase.
@@ -184,18 +187,17 @@ pub fn k3s_release(ctx: &Invocation) -> Option<String> {
 pub fn warn_if_old(status: &Status) -> bool {
     let age = age(status);
     if age > OLD {
-        paragraph!("{}\n", silent(status, age));
+        paragraph!("{}\n", describe_stopped_agent(status, age));
     }
     age > OLD
 }
 
-/// The warning that Muster has written no status for `age` seconds.
-fn silent(status: &Status, age: i64) -> String {
+fn describe_stopped_agent(status: &Status, age_seconds: i64) -> String {
     format!(
         "Muster on {} is stopped or hung: it last wrote its status {} ago. Check: systemctl status muster\n\
          Its last status was:",
         status.node.name,
-        span(age.unsigned_abs())
+        span(age_seconds.unsigned_abs())
     )
 }
 
@@ -316,7 +318,7 @@ mod tests {
     }
 
     fn silent_line(status: &Status) -> String {
-        super::silent(status, 95)
+        super::describe_stopped_agent(status, 95)
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Shows the progress of an order (an operator's request, such as a reboot) while a command waits for it.
+//! Shows the progress of an order, such as a reboot, while a command waits for it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,8 +13,7 @@ use crate::cli::terminal::Terminal;
 use crate::cli::{FAILED, PARKED};
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The most steps that are shown at once.
-const MOST_STEPS: usize = 12;
+const MAX_SHOWN_STEPS: usize = 12;
 
 /// Whether a command stays until its work has ended.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -32,7 +31,7 @@ impl Wait {
     pub const ALWAYS: Self = Self { wait: true, no_wait: false };
 
     pub fn is_wanted(self) -> bool {
-        self.wait || !self.no_wait && Terminal::current().stdout
+        self.wait || (!self.no_wait && Terminal::current().stdout)
     }
 }
 
@@ -54,10 +53,12 @@ impl Display {
     pub fn show(&mut self, steps: &[Step], note: Option<&str>, elapsed: Duration, exit_code: Option<u8>) {
         let note = if exit_code.is_none() { note } else { None };
         match self {
-            Self::Redrawn(screen) => screen.draw(&picture(steps, note, elapsed, exit_code, screen::width())),
+            Self::Redrawn(screen) => {
+                screen.draw(&render_steps(steps, note, elapsed, exit_code, screen::width()))
+            }
             Self::Hidden => {}
             Self::Lines(log) => {
-                for line in log.news(steps, note) {
+                for line in log.list_new_lines(steps, note) {
                     eprintln!("{:4} s  {line}", elapsed.as_secs());
                 }
             }
@@ -65,8 +66,7 @@ impl Display {
     }
 }
 
-/// Renders the progress for a terminal.
-fn picture(
+fn render_steps(
     steps: &[Step],
     note: Option<&str>,
     elapsed: Duration,
@@ -74,8 +74,8 @@ fn picture(
     width: usize,
 ) -> String {
     let spinner = ["|", "/", "-", "\\"][(elapsed.as_millis() / POLL_INTERVAL.as_millis() % 4) as usize];
-    let has_too_many = steps.len() > MOST_STEPS;
-    let shown = steps.iter().filter(|step| !has_too_many || step.stage != Stage::Done).take(MOST_STEPS);
+    let has_too_many = steps.len() > MAX_SHOWN_STEPS;
+    let shown = steps.iter().filter(|step| !has_too_many || step.stage != Stage::Done).take(MAX_SHOWN_STEPS);
     let mut text = String::new();
     for step in shown {
         let sign = match step.stage {
@@ -102,7 +102,7 @@ fn step_line(step: &Step) -> String {
     if step.note.is_empty() { step.name.clone() } else { format!("{}: {}", step.name, brief(&step.note)) }
 }
 
-/// The lines already printed to an output that cannot be redrawn.
+/// What was last printed to an output that cannot be redrawn: each step's note by its name, and the order's note.
 #[derive(Default)]
 pub struct LineLog {
     steps: BTreeMap<String, String>,
@@ -111,12 +111,13 @@ pub struct LineLog {
 
 impl LineLog {
     /// The lines that were not printed before.
-    fn news(&mut self, steps: &[Step], note: Option<&str>) -> Vec<String> {
+    fn list_new_lines(&mut self, steps: &[Step], note: Option<&str>) -> Vec<String> {
         let mut lines = Vec::new();
         for step in steps.iter().filter(|step| step.stage != Stage::Pending) {
             let note = without_counters(&step.note);
             let before = self.steps.insert(step.name.clone(), note.clone());
-            if before.is_none_or(|before| before != note && !note.is_empty()) {
+            let has_new_note = !note.is_empty() && before.as_ref() != Some(&note);
+            if before.is_none() || has_new_note {
                 lines.push(step_line(step));
             }
         }
@@ -140,27 +141,27 @@ mod tests {
     #[test]
     fn a_log_has_each_step_once_and_no_line_for_a_counter() {
         let mut log = LineLog::default();
-        assert_eq!(log.news(&at(1, "3 MiB"), Some("9 s")), ["Prepare", "Download: 3 MiB", "9 s"]);
-        assert_eq!(log.news(&at(1, "40 MiB"), Some("8 s")), [""; 0]);
-        assert_eq!(log.news(&at(3, ""), None), ["Start"]);
+        assert_eq!(log.list_new_lines(&at(1, "3 MiB"), Some("9 s")), ["Prepare", "Download: 3 MiB", "9 s"]);
+        assert_eq!(log.list_new_lines(&at(1, "40 MiB"), Some("8 s")), [""; 0]);
+        assert_eq!(log.list_new_lines(&at(3, ""), None), ["Start"]);
     }
 
     #[test]
     fn a_terminal_shows_every_step_and_at_the_end_no_clock() {
-        let running = picture(&at(1, "3 MiB"), None, Duration::from_secs(2), None, 79);
+        let running = render_steps(&at(1, "3 MiB"), None, Duration::from_secs(2), None, 79);
         assert_eq!(
             running,
             "[x] Prepare\n[|] Download: 3 MiB\n[ ] Start\n2 s. Ctrl-C stops only the watching.\n"
         );
         assert_eq!(
-            picture(&at(3, ""), None, Duration::ZERO, Some(DONE), 79),
+            render_steps(&at(3, ""), None, Duration::ZERO, Some(DONE), 79),
             "[x] Prepare\n[x] Download\n[x] Start\n"
         );
     }
 
     #[test]
     fn only_a_failure_marks_the_unfinished_steps() {
-        let last = |code| picture(&at(1, ""), None, Duration::ZERO, Some(code), 79);
+        let last = |code| render_steps(&at(1, ""), None, Duration::ZERO, Some(code), 79);
         assert_eq!(last(DONE), "[x] Prepare\n[ ] Download\n[ ] Start\n");
         assert_eq!(last(FAILED), "[x] Prepare\n[!] Download\n[ ] Start\n");
     }

@@ -1,4 +1,4 @@
-//! Terminal handling: how much is printed, how wide, and whether it is redrawn.
+//! Terminal handling: how much is printed, how wide, and whether it is redrawn. Also asks for confirmation.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use console::{Term, TermTarget};
 use super::Terminal;
 
 /// The widest text in columns, because longer lines are hard to read even on a wide screen.
-const WIDEST: usize = 100;
+const MAX_WIDTH: usize = 100;
 
 /// How much a command prints. Without a flag a terminal gets the short form, and a script the long one.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -24,13 +24,13 @@ impl Detail {
     pub const BRIEF: Self = Self { verbose: false, brief: true };
 
     pub fn is_verbose(self) -> bool {
-        self.verbose || !self.brief && !Terminal::current().stdout
+        self.verbose || (!self.brief && !Terminal::current().stdout)
     }
 }
 
 /// The width at which text is wrapped.
 pub fn width() -> usize {
-    Terminal::current().size.map_or(80, |(_, columns)| usize::from(columns)).clamp(20, WIDEST) - 1
+    Terminal::current().size.map_or(80, |(_, columns)| usize::from(columns)).clamp(20, MAX_WIDTH) - 1
 }
 
 /// Prints a paragraph. It is wrapped only on a terminal.
@@ -80,7 +80,7 @@ pub fn is_confirmed(yes: bool) -> bool {
 /// The last lines of a terminal, which are redrawn in place.
 pub struct Screen {
     term: Term,
-    drawn: usize,
+    drawn_lines: usize,
 }
 
 impl Screen {
@@ -89,7 +89,7 @@ impl Screen {
         let terminal = Terminal::current();
         let is_terminal =
             if matches!(term.target(), TermTarget::Stdout) { terminal.stdout } else { terminal.stderr };
-        is_terminal.then_some(Self { term, drawn: 0 })
+        is_terminal.then_some(Self { term, drawn_lines: 0 })
     }
 
     /// Replaces the text that was drawn last. Text that does not fit is cut off, because a line that has
@@ -101,10 +101,10 @@ impl Screen {
         let cut = |line: &str| line.chars().take(usize::from(columns).saturating_sub(1)).collect();
         let lines: Vec<String> = lines.map(cut).collect();
         // Ignore write errors, because a closed terminal must not abort the command.
-        let _ = self.term.clear_last_lines(self.drawn);
+        let _ = self.term.clear_last_lines(self.drawn_lines);
         let _ = lines.iter().try_for_each(|line| self.term.write_line(line));
         let _ = self.term.flush();
-        self.drawn = lines.len();
+        self.drawn_lines = lines.len();
     }
 }
 

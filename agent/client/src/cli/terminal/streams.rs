@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use console::Term;
 use serde::{Deserialize, Serialize};
 
-static OF_WORKSTATION: OnceLock<Terminal> = OnceLock::new();
+static WORKSTATION_TERMINAL: OnceLock<Terminal> = OnceLock::new();
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -20,7 +20,7 @@ pub struct Terminal {
 
 impl Terminal {
     pub fn current() -> Self {
-        OF_WORKSTATION.get().copied().unwrap_or_else(|| Self {
+        WORKSTATION_TERMINAL.get().copied().unwrap_or_else(|| Self {
             stdin: io::stdin().is_terminal(),
             stdout: io::stdout().is_terminal(),
             stderr: io::stderr().is_terminal(),
@@ -30,11 +30,11 @@ impl Terminal {
 
     /// Whether this process runs a command that `--ssh` has brought here.
     pub fn is_remote() -> bool {
-        OF_WORKSTATION.get().is_some()
+        WORKSTATION_TERMINAL.get().is_some()
     }
 
     /// From now on, this process prints for that terminal.
     pub fn make_current(self) {
-        OF_WORKSTATION.get_or_init(|| self);
+        WORKSTATION_TERMINAL.get_or_init(|| self);
     }
 }

@@ -54,6 +54,7 @@ impl FirstBoot {
         config.add_file(&format!("{DATA_DIR}/10-user-data.env"), 0o600, &self.render_variables());
         config.add_file(&format!("{DATA_DIR}/functions"), 0o644, &functions);
 
+        // Each script is named after its failure, because cloud-init reports only the name of a failed script.
         if self.program.is_some() {
             config.add_script("muster-got-no-program", include_str!("scripts/got-no-program.sh"));
         }

@@ -23,11 +23,12 @@ pub(super) fn check(settings: &Settings) -> anyhow::Result<Option<String>> {
         }
     }
 
-    // Only the machines know the size of their network.
+    // Only the machines know the size of their network, so assume the usual size, and only warn.
     let usual_network = Cidr::around(address, if address.is_ipv4() { 24 } else { 64 });
     let founders = &settings.listed_founders;
-    let is_apart = !founders.is_empty() && !founders.iter().any(|founder| usual_network.contains(*founder));
-    Ok(is_apart.then(|| {
+    let is_far_from_founders =
+        !founders.is_empty() && !founders.iter().any(|founder| usual_network.contains(*founder));
+    Ok(is_far_from_founders.then(|| {
         format!("Warning: no founder is in {usual_network}. The floating address {address} works only inside the machines' network.")
     }))
 }

@@ -23,7 +23,7 @@ impl GivenFiles<'_> {
     /// Refuses keys with which k3s would not start or no cluster would form. Returns warnings about others.
     pub(super) fn check(&self, settings: &Settings) -> anyhow::Result<Vec<String>> {
         let mut warnings = Vec::new();
-        for file in self.0.iter().filter_map(read) {
+        for file in self.0.iter().filter_map(parse_k3s_file) {
             if file.is_drop_in {
                 check_drop_in(&file)?;
             } else {
@@ -35,7 +35,7 @@ impl GivenFiles<'_> {
 }
 
 /// Parses k3s's `config.yaml` or a drop-in. `None` for any other file, and for one that does not parse.
-fn read(file: &MachineFile) -> Option<OperatorsFile> {
+fn parse_k3s_file(file: &MachineFile) -> Option<OperatorsFile> {
     let is_yaml = file.path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
     let is_drop_in = is_yaml && file.path.parent() == Some(Path::new(DROP_INS));
     if !is_drop_in && file.path != Path::new(CONFIG) {
@@ -49,7 +49,7 @@ fn read(file: &MachineFile) -> Option<OperatorsFile> {
 fn check_drop_in(file: &OperatorsFile) -> anyhow::Result<()> {
     for (key, value) in &file.keys {
         if decides_cluster(key) || deciding_argument(key, value).is_some() {
-            bail!("{}: Muster does not start k3s with that in a drop-in. Remove it", place(file, key));
+            bail!("{}: Muster does not start k3s with that in a drop-in. Remove it", describe_key(file, key));
         }
     }
     Ok(())
@@ -60,8 +60,8 @@ fn check_config(file: &OperatorsFile, settings: &Settings) -> anyhow::Result<Vec
     let creates_cluster = settings.founding != FoundingMode::Never && settings.role != WantedRole::Agent;
     let mut warnings = Vec::new();
 
-    for key in list_conflicting_keys(&file.keys, &settings.k3s).into_iter().map(|one| one.key) {
-        let place = place(file, &key);
+    for key in list_conflicting_keys(&file.keys, &settings.k3s).into_iter().map(|conflict| conflict.key) {
+        let place = describe_key(file, &key);
         if key == "datastore-endpoint" && settings.k3s.datastore.is_none() && creates_cluster {
             bail!(
                 "{place}, so no cluster would be created. Use k3s.datastore in --settings: see docs/databases.md"
@@ -74,25 +74,26 @@ fn check_config(file: &OperatorsFile, settings: &Settings) -> anyhow::Result<Vec
         match key {
             // No warning, because Muster adopts these keys as its own settings.
             "tls-san" | "node-name" | "node-ip" => {}
+            // Cluster-wide keys were compared with the settings above.
             _ if is_for_group(key) => {}
             // Only the machines know whether that server is one of them.
             "server" | "s" if creates_cluster => warnings.push(format!(
                 "Warning: {}. Unless that is one of these machines, no cluster is created. Remove it: Muster \
                  finds the servers by itself.",
-                place(file, key)
+                describe_key(file, key)
             )),
-            _ => warnings.push(format!("Warning: {}, which is ignored. {reason}.", place(file, key))),
+            _ => warnings.push(format!("Warning: {}, which is ignored. {reason}.", describe_key(file, key))),
         }
     }
     Ok(warnings)
 }
 
-fn place(file: &OperatorsFile, key: &str) -> String {
+fn describe_key(file: &OperatorsFile, key: &str) -> String {
     format!("{} sets {}", file.path.display(), brief(key))
 }
 
 impl K3sFiles for GivenFiles<'_> {
     fn operators_files(&self, _: &Path) -> Vec<OperatorsFile> {
-        self.0.iter().filter_map(read).collect()
+        self.0.iter().filter_map(parse_k3s_file).collect()
     }
 }

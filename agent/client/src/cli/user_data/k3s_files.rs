@@ -35,12 +35,12 @@ struct Collector<'a> {
     sources: BTreeMap<String, PathBuf>,
     /// Files of `--file` without a path, by name. A setting may still give them one.
     unplaced: BTreeMap<String, PathBuf>,
-    /// The path at which k3s reads its registries.
-    registries: String,
+    /// The path at which k3s reads `registries.yaml`.
+    registries_path: String,
     /// The paths that the flags of these machines name.
-    named: BTreeSet<String>,
+    referenced_paths: BTreeSet<String>,
     /// For workers: the paths that the servers' flags name.
-    named_by_servers: BTreeSet<String>,
+    server_paths: BTreeSet<String>,
     warnings: Vec<String>,
 }
 
@@ -66,13 +66,13 @@ pub(super) fn collect(
         files: BTreeMap::new(),
         sources: BTreeMap::new(),
         unplaced: BTreeMap::new(),
-        registries: REGISTRIES.to_owned(),
-        named: BTreeSet::new(),
-        named_by_servers: BTreeSet::new(),
+        registries_path: REGISTRIES.to_owned(),
+        referenced_paths: BTreeSet::new(),
+        server_paths: BTreeSet::new(),
         warnings: Vec::new(),
     };
     if let Some(description) = description {
-        collector.add_listed(description)?;
+        collector.add_files_of_description(description)?;
     }
     for option in &args.file {
         collector.add_option(option)?;
@@ -82,9 +82,10 @@ pub(super) fn collect(
     collector.add_files_of_config()?;
     collector.add_files_of_registries()?;
     for (name, source) in std::mem::take(&mut collector.unplaced) {
-        match collector.named_by_servers.iter().find(|path| file_name(path) == name) {
-            Some(_) => collector.note_left_out(&source),
-            None => collector.add_by_content(&name, &source)?,
+        if collector.server_paths.iter().any(|path| file_name(path) == name) {
+            collector.note_left_out(&source);
+        } else {
+            collector.add_by_content(&name, &source)?;
         }
     }
 
@@ -108,12 +109,12 @@ fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
 }
 
-fn has_flags(path: &str) -> bool {
+fn is_k3s_config(path: &str) -> bool {
     path == CONFIG || path.starts_with(DROP_INS)
 }
 
 impl Collector<'_> {
-    fn add_listed(&mut self, description: &Description) -> anyhow::Result<()> {
+    fn add_files_of_description(&mut self, description: &Description) -> anyhow::Result<()> {
         for file in &description.files {
             let source = description.source_of(file);
             match file.name.as_deref().and_then(FileKind::of) {
@@ -146,13 +147,13 @@ impl Collector<'_> {
 
     fn add_files_of_settings(&mut self) -> anyhow::Result<()> {
         let k3s = self.k3s;
-        let mut of_servers = named_by_flags(&k3s.server_config);
+        let mut server_files = named_by_flags(&k3s.server_config);
         if self.args.worker {
-            self.named_by_servers.extend(of_servers.drain(..).map(|file| file.path.to_owned()));
+            self.server_paths.extend(server_files.drain(..).map(|file| file.path.to_owned()));
         }
 
-        for file in of_servers.into_iter().chain(named_by_flags(&k3s.agent_config)) {
-            self.add_named(&file.setting, file.path, self.find_nearby(file.path))?;
+        for file in server_files.into_iter().chain(named_by_flags(&k3s.agent_config)) {
+            self.add_referenced(&file.setting, file.path, self.find_nearby(file.path))?;
         }
         Ok(())
     }
@@ -164,16 +165,16 @@ impl Collector<'_> {
             self.add(CONFIG, &source)?;
         }
 
-        let configs = self.files.iter().filter(|(path, _)| has_flags(path));
+        let configs = self.files.iter().filter(|(path, _)| is_k3s_config(path));
         // Skip files that do not parse, because `check_files` reports them.
         let configs: Vec<_> = configs.filter_map(|(_, file)| yaml::entries(&file.content).ok()).collect();
 
         for flags in configs.into_iter().map(BTreeMap::from_iter) {
             for file in named_by_flags(&flags) {
                 if self.args.worker && !is_for_agents(file.flag) {
-                    self.named_by_servers.insert(file.path.to_owned());
+                    self.server_paths.insert(file.path.to_owned());
                 } else {
-                    self.add_named(&file.setting, file.path, None)?;
+                    self.add_referenced(&file.setting, file.path, None)?;
                 }
             }
         }
@@ -181,7 +182,7 @@ impl Collector<'_> {
     }
 
     fn add_files_of_registries(&mut self) -> anyhow::Result<()> {
-        let path = self.registries.clone();
+        let path = self.registries_path.clone();
         if !self.files.contains_key(&path) {
             let names = ["registries.yaml", "registries.yml"];
             let Some(source) = names.iter().find_map(|name| self.unplaced.remove(*name)) else {
@@ -193,7 +194,7 @@ impl Collector<'_> {
         let documents = yaml::read_documents(&self.files[&path].content).unwrap_or_default();
         let configs = documents.first().map_or(&Value::Null, |document| &document["configs"]);
         for (key, path) in named_by_registries(configs) {
-            self.add_named(&format!("{key} in registries.yaml"), path, self.find_nearby(path))?;
+            self.add_referenced(&format!("{key} in registries.yaml"), path, self.find_nearby(path))?;
         }
         Ok(())
     }
@@ -207,16 +208,17 @@ impl Collector<'_> {
     }
 
     /// Adds the file that a setting refers to, from `--file` or else from `nearby`. Warns if there is none.
-    fn add_named(&mut self, setting: &str, path: &str, nearby: Option<PathBuf>) -> anyhow::Result<()> {
-        self.named.insert(path.to_owned());
+    fn add_referenced(&mut self, setting: &str, path: &str, nearby: Option<PathBuf>) -> anyhow::Result<()> {
+        self.referenced_paths.insert(path.to_owned());
         if setting == "private-registry" {
-            path.clone_into(&mut self.registries);
+            path.clone_into(&mut self.registries_path);
         }
 
-        let data = &self.k3s.data_dir;
-        let is_made_by_k3s = Path::new(path).starts_with(data)
-            && Path::new(path).parent() != Some(&data.join("server"))
-            || path == "/etc/rancher/k3s/k3s.yaml";
+        // k3s generates its kubeconfig and its data directory, but operators put files directly into `server/`.
+        let data_dir = &self.k3s.data_dir;
+        let is_in_server_dir = Path::new(path).parent() == Some(&data_dir.join("server"));
+        let is_k3s_data = Path::new(path).starts_with(data_dir) && !is_in_server_dir;
+        let is_made_by_k3s = is_k3s_data || path == "/etc/rancher/k3s/k3s.yaml";
         if !path.starts_with('/') || is_made_by_k3s || self.files.contains_key(path) {
             return Ok(());
         }
@@ -237,18 +239,20 @@ impl Collector<'_> {
     fn add_by_content(&mut self, name: &str, source: &Path) -> anyhow::Result<()> {
         let text = read_users_file(source)?;
         let kind = detect_kind(name, &text);
-        if kind.as_ref().map_or_else(|_| resembles_manifest(&text), |kind| *kind == Some(FileKind::Manifest))
-        {
-            return self.add(&format!("{}/{name}", self.place_of(FileKind::Manifest)), source);
+        let is_manifest = kind
+            .as_ref()
+            .map_or_else(|_| resembles_manifest(&text), |kind| *kind == Some(FileKind::Manifest));
+        if is_manifest {
+            return self.add(&format!("{}/{name}", self.directory_for(FileKind::Manifest)), source);
         }
 
         let path = format!("{K3S_DIRECTORY}/{name}");
         let given = source.display();
         let advice = match kind {
             Err(cause) => format!("It is no manifest either: {cause}"),
-            Ok(Some(FileKind::Registries)) => format!("To use it: --file {}={given}", self.registries),
+            Ok(Some(FileKind::Registries)) => format!("To use it: --file {}={given}", self.registries_path),
             Ok(Some(kind @ (FileKind::DropIn | FileKind::Containerd))) => {
-                format!("To use it: --file {}/{name}={given}", self.place_of(kind))
+                format!("To use it: --file {}/{name}={given}", self.directory_for(kind))
             }
             Ok(_) => format!("Name it in a flag of k3s, or give its place: --file PATH={given}"),
         };
@@ -273,13 +277,13 @@ impl Collector<'_> {
         let servers_directory = self.k3s.data_dir.join("server");
         for (path, mut file) in std::mem::take(&mut self.files) {
             let source = self.sources[&path].clone();
-            let is_servers =
-                file.path.starts_with(&servers_directory) || self.named_by_servers.contains(&path);
-            if is_servers && !self.named.contains(&path) {
+            let is_server_file =
+                file.path.starts_with(&servers_directory) || self.server_paths.contains(&path);
+            if is_server_file && !self.referenced_paths.contains(&path) {
                 self.note_left_out(&source);
                 continue;
             }
-            if has_flags(&path) {
+            if is_k3s_config(&path) {
                 file.content = filter_flags(&file.content).with_context(|| source.display().to_string())?;
             }
             self.files.insert(path, file);
@@ -291,7 +295,7 @@ impl Collector<'_> {
         self.warnings.push(format!("Workers do not get {}, because only servers read it.", source.display()));
     }
 
-    fn place_of(&self, kind: FileKind) -> String {
+    fn directory_for(&self, kind: FileKind) -> String {
         kind.place(self).display().to_string().replace('\\', "/").trim_end_matches('/').to_owned()
     }
 
@@ -300,12 +304,12 @@ impl Collector<'_> {
         use muster_config::files::file_kinds::FileKind::{
             AuditPolicy, Containerd, DropIn, Kubelet, Manifest, Registries, StaticPod,
         };
-        if path == self.registries {
+        if path == self.registries_path {
             return Some(Registries.prefix().to_owned());
         }
 
         [AuditPolicy, DropIn, Manifest, StaticPod, Containerd, Kubelet].into_iter().find_map(|kind| {
-            let rest = path.strip_prefix(&self.place_of(kind))?;
+            let rest = path.strip_prefix(&self.directory_for(kind))?;
             let rest = if rest.is_empty() { rest } else { rest.strip_prefix('/')? };
             // k3s also reads manifests in subdirectories, but their names follow other rules, so they get no name
             // here.

@@ -1,6 +1,5 @@
 //! `muster user-data`: validates the settings, and writes one cloud-init file with which any number of machines
-//! create a cluster or join it. "Program" means the Muster binary, and "founders" are the machines that may
-//! bootstrap.
+//! create a cluster or join it. "Program" means the Muster binary.
 
 mod cloud;
 pub mod cloud_config;
@@ -92,8 +91,8 @@ pub struct UserDataArgs {
 }
 
 impl UserDataArgs {
-    /// Requires `--sha256` with `--from`. The workstation client needs this, because its own checksum is not the
-    /// machines'.
+    /// Requires `--sha256` with `--from`. The workstation client needs this, because the default is its own
+    /// checksum, and the machines run another binary.
     pub(super) fn require_checksum(&self) -> anyhow::Result<()> {
         ensure!(
             self.from.is_none() || self.sha256.is_some(),
@@ -196,8 +195,10 @@ fn make_user_data(
     cloud_config::append_ssh_keys(&mut text, &ssh_keys::read_keys(&args.ssh_key, &mut notes)?);
     check_size(text.len(), args.cloud)?;
 
-    if let (None, Some(new)) = (saved_token, token.cluster()) {
-        save_token(Path::new(token_path), new)?;
+    if saved_token.is_none()
+        && let Some(new_token) = token.cluster()
+    {
+        save_token(Path::new(token_path), new_token)?;
         notes.insert(
             0,
             format!("Saved a new cluster token in {token_path}. Keep it: you need it to decrypt backups."),
@@ -290,11 +291,11 @@ fn describe_needs(args: &UserDataArgs, settings: &Settings, token_path: &str) ->
         let is_name = secret.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/:._-".contains(&byte));
         ensure!(is_name && !secret.is_empty(), advice);
 
-        let store = args.cloud.and_then(|cloud| cloud.store_command(secret)).context(advice)?;
+        let store_command = args.cloud.and_then(|cloud| cloud.store_command(secret)).context(advice)?;
         let command = if args.worker && settings.token.cluster().is_some() {
-            format!("muster token worker --cluster {cluster} --token-file {token_path} | {store}")
+            format!("muster token worker --cluster {cluster} --token-file {token_path} | {store_command}")
         } else {
-            format!("{store} < {token_path}")
+            format!("{store_command} < {token_path}")
         };
         needs.push(format!("Store the token, and allow the machines to read it:\n  {command}"));
     }
@@ -322,15 +323,16 @@ fn describe_boot(settings: &Settings) -> anyhow::Result<String> {
     if !settings.listed_founders.is_empty() {
         return Ok(format!("Boot the founders with this file{deadline}, and any number of other machines."));
     }
-    let founders = settings.founders;
+    // With at most `2 * votes_needed - 1` machines, two separate groups cannot both collect enough votes.
+    let votes_needed = settings.founders;
     ensure!(
-        founders > 1,
+        votes_needed > 1,
         "each machine with this file would create a cluster of its own. Name the one that creates it: --founders ADDRESS"
     );
     Ok(format!(
-        "Boot {founders} to {} machines with this file{deadline}. Any number can join later.\n\
+        "Boot {votes_needed} to {} machines with this file{deadline}. Any number can join later.\n\
          To boot more at once, add --machines NUMBER.",
-        2 * founders - 1
+        2 * votes_needed - 1
     ))
 }
 

@@ -35,8 +35,9 @@ impl Download {
         let sha256 = match sha256 {
             Some(sum) => sum.to_string(),
             None => {
-                let own = fs::read(Path::new("/proc/self/exe"))?.context("this binary cannot be read")?;
-                hex::encode(digest::digest(&digest::SHA256, &own))
+                let own_binary =
+                    fs::read(Path::new("/proc/self/exe"))?.context("this binary cannot be read")?;
+                hex::encode(digest::digest(&digest::SHA256, &own_binary))
             }
         };
 
@@ -72,9 +73,9 @@ impl Download {
 pub(super) fn doubt_url(url: &str) -> Option<String> {
     let url = reqwest::Url::parse(url).ok()?;
     let host = url.host_str()?.trim_matches(['[', ']']);
-    let is_own = host == "localhost"
+    let is_localhost = host == "localhost"
         || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified());
-    is_own.then(|| {
+    is_localhost.then(|| {
         format!(
             "Warning: on each machine, {host} is that machine itself. Give --from an address that they reach."
         )

@@ -21,8 +21,7 @@ pub(super) fn own_url() -> Option<&'static str> {
     option_env!("MUSTER_RELEASE_URL").filter(|url| !url.is_empty())
 }
 
-/// The binaries' URLs and checksums. These come from `SHA256SUMS`, because a binary cannot contain its own
-/// checksum.
+/// The binaries' URLs and checksums. The checksums come from `SHA256SUMS`, as a binary cannot contain its own.
 pub(super) fn find_programs(release_url: &str) -> anyhow::Result<ReleasePrograms> {
     let list_url = format!("{release_url}/SHA256SUMS");
     let list = runtime()?.block_on(async { tokio::time::timeout(LIST_TIMEOUT, read_list(&list_url)).await? });

@@ -36,12 +36,11 @@ impl RunningCluster {
         let new = PublishedSettings::of(loaded);
         let is_for_workers = loaded.settings.role == WantedRole::Agent;
 
-        let mut conflicts = Vec::from_iter(self.find_stranger(loaded, &new));
-        // A "described" cluster takes all its settings from a file that was applied with `muster config apply`.
-        let is_described = self.settings.revised.contains(PRUNE);
+        let mut conflicts = Vec::from_iter(self.find_gossip_mismatch(loaded, &new));
         if !is_for_workers {
             let found = self.list_conflicts(loaded, &new);
-            conflicts.extend(found.iter().map(|one| format!("{}; {}", one.detail, one.advice)));
+            conflicts
+                .extend(found.iter().map(|conflict| format!("{}; {}", conflict.detail, conflict.advice)));
         }
         ensure!(conflicts.is_empty(), "a refresh cannot make these changes:\n  {}", conflicts.join("\n  "));
 
@@ -51,7 +50,8 @@ impl RunningCluster {
                 self.name
             )]);
         }
-        if is_described {
+        // `PRUNE` marks a cluster that takes all its settings from a file applied with `muster config apply`.
+        if self.settings.revised.contains(PRUNE) {
             return Ok(vec![format!(
                 "{} takes its settings from a description. To preview this one: muster config diff FILE",
                 self.name
@@ -61,7 +61,7 @@ impl RunningCluster {
     }
 
     /// Why the new machines could not even gossip with the cluster: another cluster name, port or token.
-    fn find_stranger(&self, loaded: &Loaded, new: &PublishedSettings) -> Option<String> {
+    fn find_gossip_mismatch(&self, loaded: &Loaded, new: &PublishedSettings) -> Option<String> {
         let settings = &loaded.settings;
         if settings.cluster != self.name {
             return Some(format!(
@@ -70,26 +70,28 @@ impl RunningCluster {
             ));
         }
 
-        let port_of = |one: &PublishedSettings| one.read_value("gossip-port");
+        let port_of = |published: &PublishedSettings| published.read_value("gossip-port");
         if port_of(new) != port_of(&self.settings) {
             return Some("gossip-port is not that of the cluster. Put it back".to_owned());
         }
 
-        let is_known =
-            settings.token.cluster().is_none() || self.settings.token_ids.contains(&settings.token_id());
-        (!is_known).then(|| {
+        // A worker token cannot be compared, because servers publish only the IDs of cluster tokens.
+        let is_cluster_token = settings.token.cluster().is_some();
+        let is_wrong_token = is_cluster_token && !self.settings.token_ids.contains(&settings.token_id());
+        is_wrong_token.then(|| {
             "--token-file does not have the cluster's token. To change that: docs/secrets.md#change-the-token".to_owned()
         })
     }
 
-    /// The changes that a refresh cannot make. Keys that a revision (the cluster's stored settings) overrides are
-    /// exempt.
+    /// The changes that a refresh cannot make. Keys that a revision overrides are exempt.
     fn list_conflicts(&self, loaded: &Loaded, new: &PublishedSettings) -> Vec<Conflict> {
         let k3s = &loaded.settings.k3s;
         let mut conflicts = list_conflicts(new.compared(), self.settings.compared(), &k3s.allow_change);
-        conflicts.retain(|one| !self.settings.revised.contains(&one.key));
+        conflicts.retain(|conflict| !self.settings.revised.contains(&conflict.key));
 
-        conflicts.extend(find_release_conflict(&k3s.version, &self.release).filter(|_| k3s.version_named));
+        if k3s.version_named {
+            conflicts.extend(find_release_conflict(&k3s.version, &self.release));
+        }
         conflicts
     }
 

@@ -21,8 +21,7 @@ use super::new_machine::{CONFIG_FILE, TOKEN_FILE};
 use super::users_file::read_users_file;
 use super::workers::{keep_for_workers, refuse_shared_password};
 
-/// Settings that cannot be the same on two machines.
-const OF_ONE_MACHINE: [&str; 2] = ["node-name", "node-ip"];
+const PER_MACHINE_KEYS: [&str; 2] = ["node-name", "node-ip"];
 /// The drop-in for this command's options in the temporary root, where they override the user's file.
 const OPTIONS_FILE: &str = "/etc/muster/conf.d/options.toml";
 
@@ -52,12 +51,12 @@ pub(super) fn build_settings(
         description.refuse_masks()?;
         write_beneath(root, Path::new(CONFIG_FILE), &description.settings)?;
     }
-    let listed = description.as_ref().map_or(&[][..], |description| &description.files);
+    let listed_files = description.as_ref().map_or(&[][..], |description| &description.files);
     let options = render_options(args, &explicit_settings_with(&NoK3sFiles, root, &env, &flags))?;
     write_beneath(root, Path::new(OPTIONS_FILE), &options)?;
 
     let mut settings = explicit_settings_with(&NoK3sFiles, root, &env, &flags);
-    if let Some(setting) = settings.iter().find(|setting| OF_ONE_MACHINE.contains(&setting.key)) {
+    if let Some(setting) = settings.iter().find(|setting| PER_MACHINE_KEYS.contains(&setting.key)) {
         bail!("{} describes one machine, and all machines get this file. Leave it out", setting.key);
     }
 
@@ -66,40 +65,41 @@ pub(super) fn build_settings(
         GroupToken::Worker(token) => token.expose(),
     };
     write_beneath(root, Path::new(TOKEN_FILE), token)?;
-    for file in read_named_files(args, &settings, listed)? {
+    for file in read_named_files(args, &settings, listed_files)? {
         write_beneath(root, &file.path, &file.content)?;
     }
     let loaded = load_with(&NoK3sFiles, root, &env, &flags)
-        .map_err(|errors| name_sources(args, &errors.to_string()))?;
-    check_fit(args, &loaded)?;
+        .map_err(|errors| with_typed_paths(args, &errors.to_string()))?;
+    check_against_options(args, &loaded)?;
 
     if args.worker {
         refuse_shared_password(&loaded.settings.k3s)?;
         settings = keep_for_workers(settings);
     }
     let mut files = vec![render_config(&settings)?];
-    files.extend(read_named_files(args, &settings, listed)?);
+    files.extend(read_named_files(args, &settings, listed_files)?);
 
-    let (of_k3s, mut warnings) = super::k3s_files::collect(args, description.as_ref(), &loaded.settings.k3s)?;
+    let (k3s_files, mut warnings) =
+        super::k3s_files::collect(args, description.as_ref(), &loaded.settings.k3s)?;
     // Load again with k3s's files, because the machines take some of their settings from those.
-    let given = GivenFiles(&of_k3s);
-    let on_machine =
-        load_with(&given, root, &env, &flags).map_err(|errors| name_sources(args, &errors.to_string()))?;
-    warnings.extend(given.check(&on_machine.settings)?);
+    let given = GivenFiles(&k3s_files);
+    let loaded_with_k3s_files = load_with(&given, root, &env, &flags)
+        .map_err(|errors| with_typed_paths(args, &errors.to_string()))?;
+    warnings.extend(given.check(&loaded_with_k3s_files.settings)?);
 
-    for file in of_k3s {
+    for file in k3s_files {
         let is_taken =
             file.path == Path::new(TOKEN_FILE) || files.iter().any(|other| other.path == file.path);
         ensure!(!is_taken, "the user-data has {} already", file.path.display());
         files.push(file);
     }
 
-    warnings.extend(doubt_credentials(&settings, &files));
+    warnings.extend(warn_of_missing_keys(&settings, &files));
     Ok(MachineSettings { loaded, files, warnings })
 }
 
 /// Warns if the backup credentials file seems to have no keys. Only a machine can test whether keys are valid.
-fn doubt_credentials(settings: &[ExplicitSetting], files: &[MachineFile]) -> Option<String> {
+fn warn_of_missing_keys(settings: &[ExplicitSetting], files: &[MachineFile]) -> Option<String> {
     let path = settings.iter().find(|setting| setting.key == "backup.credentials-file")?.file()?;
     let content = &files.iter().find(|file| file.path == path)?.content;
 
@@ -123,8 +123,8 @@ fn render_options(args: &UserDataArgs, given: &[ExplicitSetting]) -> anyhow::Res
         text += &format!("api.floating-address = \"{address}\"\n");
     }
 
-    // Use `tls-san`, because in `api.addresses` a load balancer without targets would block the cluster's
-    // creation.
+    // Use `tls-san` and not `api.addresses`, where a load balancer that has no targets yet would block the
+    // cluster's creation.
     if !args.api_name.is_empty() {
         let mut names = value_of("k3s.tls-san").and_then(Json::as_array).cloned().unwrap_or_default();
         names.extend(args.api_name.iter().map(|name| json!(name)));
@@ -147,7 +147,7 @@ fn render_options(args: &UserDataArgs, given: &[ExplicitSetting]) -> anyhow::Res
 }
 
 /// Refuses valid settings that cannot work with these options.
-fn check_fit(args: &UserDataArgs, loaded: &Loaded) -> anyhow::Result<()> {
+fn check_against_options(args: &UserDataArgs, loaded: &Loaded) -> anyhow::Result<()> {
     let settings = &loaded.settings;
     ensure!(
         !args.worker || settings.role == WantedRole::Agent,
@@ -192,14 +192,14 @@ fn render_config(settings: &[ExplicitSetting]) -> anyhow::Result<MachineFile> {
 fn read_named_files(
     args: &UserDataArgs,
     settings: &[ExplicitSetting],
-    listed: &[DescribedFile],
+    listed_files: &[DescribedFile],
 ) -> anyhow::Result<Vec<MachineFile>> {
     let directory = args.settings.as_deref().map_or(Path::new("."), fs::directory_of);
     let mut files: Vec<MachineFile> = Vec::new();
 
     for setting in settings.iter().filter(|setting| setting.key != "token-file") {
         let Some(path) = setting.file() else { continue };
-        if files.iter().any(|file| file.path == path) || listed.iter().any(|file| file.path == path) {
+        if files.iter().any(|file| file.path == path) || listed_files.iter().any(|file| file.path == path) {
             continue;
         }
         ensure!(path.iter().all(|part| part != ".."), "{} cannot have .. in its path", setting.key);
@@ -225,7 +225,7 @@ fn write_beneath(root: &Path, path: &Path, content: &str) -> anyhow::Result<()> 
 }
 
 /// Replaces the paths in the temporary root by what the user has typed.
-fn name_sources(args: &UserDataArgs, errors: &str) -> anyhow::Error {
+fn with_typed_paths(args: &UserDataArgs, errors: &str) -> anyhow::Error {
     let users_file = args.settings.as_deref().unwrap_or(Path::new(CONFIG_FILE));
     let errors = errors.replace(CONFIG_FILE, &users_file.to_string_lossy());
 

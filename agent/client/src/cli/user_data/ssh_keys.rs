@@ -13,7 +13,7 @@ pub(super) const NONE_GIVEN: &str = "These machines get no SSH key from this fil
 /// Reads files in the form of `authorized_keys`. An error quotes nothing, because the file may be a private key.
 pub(super) fn read_keys(files: &[PathBuf], notes: &mut Vec<String>) -> anyhow::Result<Vec<String>> {
     let mut keys = Vec::new();
-    let mut cut_off = Vec::new();
+    let mut faults = Vec::new();
 
     for file in files {
         let text = read_users_file(file)?;
@@ -32,22 +32,22 @@ pub(super) fn read_keys(files: &[PathBuf], notes: &mut Vec<String>) -> anyhow::R
 
         for line in lines {
             if !find_key(line).is_some_and(|(kind, key)| is_whole(kind, key)) {
-                cut_off.push(format!("a key in {shown} is cut off or damaged, so nobody can log in with it"));
+                faults.push(format!("a key in {shown} is cut off or damaged, so nobody can log in with it"));
             }
             keys.push(line.to_owned());
         }
     }
 
     // Damaged keys are an error only if no good key is left.
-    if let Some(first) = cut_off.first() {
-        ensure!(cut_off.len() < keys.len(), "{first}. Copy the whole line again");
+    if let Some(first) = faults.first() {
+        ensure!(faults.len() < keys.len(), "{first}. Copy the whole line again");
     }
-    notes.extend(cut_off.iter().map(|fault| format!("Warning: {fault}.")));
+    notes.extend(faults.iter().map(|fault| format!("Warning: {fault}.")));
     Ok(keys)
 }
 
-/// The type and the base64 key of a line, which may begin with options. `AAAA` encodes the zeros of a key's first
-/// length.
+/// The type and the base64 key of a line, which may begin with options. Every key begins with a 4-byte
+/// length whose leading zero bytes encode as `AAAA`.
 fn find_key(line: &str) -> Option<(&str, &str)> {
     let words: Vec<&str> = line.split_whitespace().collect();
     words.windows(2).map(|pair| (pair[0], pair[1])).find(|(_, key)| key.starts_with("AAAA"))
@@ -66,8 +66,8 @@ fn is_whole(kind: &str, key: &str) -> bool {
     }
 
     let fewest_fields = if kind == "ssh-ed25519" { 2 } else { 3 };
-    // A certificate also has numbers without a length.
+    // A certificate also has fields without a length prefix, so only its type can be checked.
     let is_certificate = kind.ends_with("-cert-v01@openssh.com");
-    fields.first() == Some(&kind.as_bytes())
-        && (is_certificate || rest.is_empty() && fields.len() >= fewest_fields)
+    let has_all_fields = rest.is_empty() && fields.len() >= fewest_fields;
+    fields.first() == Some(&kind.as_bytes()) && (is_certificate || has_all_fields)
 }

@@ -10,10 +10,10 @@ use muster_core::config::k3s_flags::{FlagOwner, plain_key, whose};
 use serde_json::Value as Json;
 use zeroize::Zeroizing;
 
-/// Keeps the settings that a worker may have, by the same rule as for revisions (later changes of the settings).
+/// Keeps the settings that a worker may have, by the same rule as for revisions.
 pub fn keep_for_workers(mut settings: Vec<ExplicitSetting>) -> Vec<ExplicitSetting> {
-    let all: Vec<&str> = settings.iter().map(|setting| setting.key).collect();
-    let is_kept = |name: &str| is_for_workers(name, all.iter().copied());
+    let all_keys: Vec<&str> = settings.iter().map(|setting| setting.key).collect();
+    let is_kept = |name: &str| is_for_workers(name, all_keys.iter().copied());
 
     settings.retain(|setting| is_kept(setting.key));
     for table in settings.iter_mut().filter(|setting| setting.key == "k3s.server-config") {
@@ -48,8 +48,8 @@ pub(super) fn filter_flags(text: &str) -> Result<Zeroizing<String>, YamlError> {
     Ok(kept)
 }
 
-/// Whether a worker gets this flag. That includes cluster-wide flags, which Muster reads there. Unknown flags are
-/// left out, because they may be secrets.
+/// Whether a worker gets this flag. That includes cluster-wide flags, which Muster reads from k3s's file.
+/// Unknown flags are left out, because they may be secrets.
 fn is_flag_for_workers(flag: &str) -> bool {
     matches!(whose(flag), Some(FlagOwner::Free | FlagOwner::AllServers | FlagOwner::Group(_)))
         || matches!(flag, "data-dir" | "d" | "node-name" | "node-ip" | "tls-san")

@@ -15,7 +15,9 @@ use crate::types::NodeId;
 pub fn admit_act(seen: &Observed, act: &Act) -> Result<Admitted<Act>, Refusal> {
     // A restart may serve several operations, and may happen if the table allows any of them.
     let answers = operations_of(seen, act).into_iter().map(|operation| admit_now(seen, operation));
-    answers.reduce(Result::or).transpose()?;
+    if let Some(Err(refusal)) = answers.reduce(Result::or) {
+        return Err(refusal);
+    }
     Ok(Admitted(act.clone()))
 }
 
@@ -26,7 +28,8 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
         Act::Feature(step) => Vec::from_iter(step.declare().admission),
         Act::StopForDrill { .. } => vec![Operation::Drill],
         Act::Heal { remedy, .. } => vec![operation_of_remedy(seen, remedy)],
-        Act::RemoveNode { name, by, is_agent: true, .. } if was_its_node(seen, name, by) => {
+        // `by` asks for the Node's name. If the Node was its own, this is a repair. Otherwise it is healing.
+        Act::RemoveNode { name, by, is_agent: true, .. } if is_node_of(seen, name, by) => {
             vec![Operation::Repair]
         }
         Act::RemoveNode { name, .. } if *name != seen.node.name => vec![Operation::Heal],
@@ -64,7 +67,7 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
     }
 }
 
-fn was_its_node(seen: &Observed, name: &str, machine: &NodeId) -> bool {
+fn is_node_of(seen: &Observed, name: &str, machine: &NodeId) -> bool {
     seen.heal.node(name).is_some_and(|node| node.belongs_to(machine))
 }
 
@@ -89,7 +92,7 @@ pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -
 }
 
 /// The row for this machine's request to leave. A broken server need not wait for the others to be healthy, and a
-/// machine whose Node is already being deleted counts as leaving unattended.
+/// machine whose Node is already being deleted counts as leaving unattended, like one that its cloud terminates.
 pub fn leave_operation(seen: &Observed) -> Operation {
     let is_half_removed = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
     let is_broken =
@@ -105,7 +108,7 @@ pub fn leave_operation(seen: &Observed) -> Operation {
 }
 
 impl Admitted<Act> {
-    /// The proof for a feature's step, which its driver needs. `None` for any other step.
+    /// Converts this proof into one for the feature's step `S`, which its driver needs. `None` for any other act.
     pub fn narrow<S: Step>(&self) -> Option<Admitted<S>> {
         let Act::Feature(step) = &self.0 else { return None };
         step.get().cloned().map(Admitted)

@@ -23,13 +23,13 @@ impl TakeOverFacts<'_> {
             Why::new(Rule::AdoptionBlocked, brief(cause), "see docs/adopt.md#if-a-machine-is-not-taken-over")
         };
         admit(Operation::TakeOver, AdmissionPoint::Request, |hazard| match hazard {
-            Unmanaged => found(self.unmanaged()),
+            Unmanaged => found(self.explain_unmanaged()),
             WouldNotStart => found(self.obstacle.map(blocked)),
             _ => Known::default(),
         })
     }
 
-    fn unmanaged(&self) -> Option<Why> {
+    fn explain_unmanaged(&self) -> Option<Why> {
         if !self.without_muster.is_empty() {
             let detail =
                 format!("Muster does not answer on these servers: {}", self.without_muster.join(", "));
@@ -51,7 +51,10 @@ pub enum OldFiles {
     OfThisRole(Vec<String>),
 }
 
-pub fn admit_undo(record: &Record, old: &Known<OldFiles>) -> Result<Admitted<to::UndoAdoption>, Refusal> {
+pub fn admit_undo(
+    record: &Record,
+    old_files: &Known<OldFiles>,
+) -> Result<Admitted<to::UndoAdoption>, Refusal> {
     use Hazard::*;
     let step = record.adoption.as_ref().map(|adoption| adoption.step);
     let is_switching = step.is_some_and(|step| !matches!(step, AdoptionStep::Watching | AdoptionStep::Done));
@@ -62,27 +65,31 @@ pub fn admit_undo(record: &Record, old: &Known<OldFiles>) -> Result<Admitted<to:
     let refused = |detail: String| {
         Why::new(Rule::AdoptionRefused, detail, "keep Muster here, or remove it with k3s: muster uninstall")
     };
-    // If this server were adopted again, it would mistake its data for data from before the recovery, and discard
-    // it.
-    let was_recovered =
-        step == Some(AdoptionStep::Done) && record.role() == Some(Role::Server) && record.recovery.is_some();
+    // No undo after a recovery: if this server were adopted again, it would mistake its data for data from before the
+    // recovery, and discard it.
+    let is_adopted_server = step == Some(AdoptionStep::Done) && record.role() == Some(Role::Server);
+    let was_recovered = is_adopted_server && record.recovery.is_some();
     admit_change(to::UndoAdoption, Operation::Undo, |hazard| match hazard {
         Recovery if was_recovered => Known::Yes(refused(
             "the cluster was recovered or restored since this server's adoption".to_owned(),
         )),
         Recovery => recovery(&record.data),
         K3sOnTrial => found(is_switching.then(switching)),
-        WouldNotStart => misfit(record, step, old).map(refused),
+        WouldNotStart => find_obstacle_to_undo(record, step, old_files).map(refused),
         _ => Known::default(),
     })
 }
 
-/// Why k3s would not run as it does now with its old files.
-fn misfit(record: &Record, step: Option<AdoptionStep>, old: &Known<OldFiles>) -> Known<String> {
+/// Why k3s, if it got its old files back, would not run as it does now.
+fn find_obstacle_to_undo(
+    record: &Record,
+    step: Option<AdoptionStep>,
+    old_files: &Known<OldFiles>,
+) -> Known<String> {
     Known::Yes(match (step, record.role()) {
         (None, Some(_)) => "this machine has joined again since its adoption".to_owned(),
         (Some(AdoptionStep::Done), None) => "this machine is no member now".to_owned(),
-        (Some(AdoptionStep::Done), Some(_)) => match old {
+        (Some(AdoptionStep::Done), Some(_)) => match old_files {
             Known::Unknown(unread) => return Known::Unknown(unread.clone()),
             Known::Absent => "the copies of k3s's old files are gone".to_owned(),
             Known::Yes(OldFiles::OfOtherRole) => "k3s's old files are for the other role".to_owned(),

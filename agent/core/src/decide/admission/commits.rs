@@ -1,4 +1,4 @@
-//! Checks each write of the ledger (this machine's state file) against the admission table. Some operations begin
+//! Checks each write of the ledger against the admission table. Some operations begin
 //! with such a write, and their later acts are not checked, so the write is the last chance to refuse them.
 
 use super::{AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, hazard, leave_operation};
@@ -19,11 +19,12 @@ pub fn admit_commit(
     discarded_by: Option<Rule>,
 ) -> Result<Admitted<Record>, Refusal> {
     if let Some(operation) = find_operation(seen, &next, discarded_by) {
-        admit(operation, AdmissionPoint::Act, |one| match (operation, one, &seen.record.certificate) {
+        admit(operation, AdmissionPoint::Act, |asked| match (operation, asked, &seen.record.certificate) {
+            // A rejoin discards this server's data, so it has its own test of whether the cluster needs that data.
             (Operation::Rejoin, Hazard::Needed, Some(certificate)) => {
                 is_needed(&Case { seen, settings, certificate, role: Role::Server })
             }
-            _ => hazard(seen, one),
+            _ => hazard(seen, asked),
         })?;
     }
     Ok(Admitted(next))
@@ -32,22 +33,23 @@ pub fn admit_commit(
 /// The operation that writing `next` begins. `None` if the write only records facts, creates or joins a cluster,
 /// or continues an operation.
 fn find_operation(seen: &Observed, next: &Record, discarded_by: Option<Rule>) -> Option<Operation> {
-    let recovers = |record: &Record| matches!(record.data, Data::Recovering { .. });
+    let is_recovering = |record: &Record| matches!(record.data, Data::Recovering { .. });
     let is_watching = |record: &Record| record.adopting() == Some(AdoptionStep::Watching);
 
     if is_watching(&seen.record) && !is_watching(next) {
         return Some(Operation::TakeOver);
     }
-    if recovers(next) && !recovers(&seen.record) {
+    if is_recovering(next) && !is_recovering(&seen.record) {
         return Some(Operation::Recover);
     }
-    if !seen.record.is_member() || next.is_member() {
+    let ends_membership = seen.record.is_member() && !next.is_member();
+    if !ends_membership {
         return None;
     }
 
     Some(match discarded_by {
         Some(Rule::DataDamaged) => Operation::Rejoin,
-        // A server was already admitted to leave when it removed its etcd member.
+        // Only an agent's leave begins here. A server's leave was admitted when it removed its etcd member.
         Some(Rule::Leaving) if !seen.record.is_member_server() => leave_operation(seen),
         _ => Operation::Repair,
     })

@@ -1,8 +1,8 @@
 //! The admission table, which says whether an operation (such as an upgrade) may happen while a hazard (such as a
 //! split cluster) is present.
 //!
-//! `running.rs` has the facts of the agent, and `queue.rs` the lock for planned operations. The other files have the
-//! facts of commands that read their own.
+//! `running.rs` finds the hazards in what the agent observes, and `queue.rs` has the lock for planned operations.
+//! `adoption.rs` and `wipe.rs` find the hazards for commands that gather their own facts.
 //! `acts.rs` has the row of each act, and `commits.rs` that of each write of the ledger. `requirements.rs` has the
 //! further requirements of single commands. The checks that need the status are in `order/check/`.
 
@@ -175,7 +175,7 @@ impl From<Refusal> for Blocker {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Admitted<T>(T);
 
-/// The changes that commands make themselves.
+/// The changes that commands make themselves, named to be read as `Admitted<to::WipeMachine>`.
 pub mod to {
     /// Give up this machine's data: `muster reset` and `muster uninstall`.
     #[derive(Debug, PartialEq, Eq)]
@@ -247,20 +247,20 @@ pub fn found(why: Option<Why>) -> Known<Why> {
     why.map_or(Known::Absent, Known::Yes)
 }
 
-/// [`Hazard::Watched`], from whether k3s here belongs to another tool.
+/// [`Hazard::Watched`] is present if another tool still manages this machine's k3s, and Muster only watches it.
 pub(crate) fn watched(is_watched: Known<()>) -> Known<Why> {
     let next = "to let Muster run it, on a server: muster adopt --take-over. To remove Muster here: muster adopt --undo";
     is_watched.map(|()| Why::new(Rule::AdoptionWatching, Hazard::Watched.describe(), next))
 }
 
-/// The check that every changing command passes first. It reads no row, because all of their rows refuse this
-/// hazard.
+/// The first check of every command that changes something. It need not read the table, because the row of each such
+/// command refuses [`Hazard::Watched`].
 pub fn admit_command(is_watched: &Known<()>) -> Result<(), Refusal> {
     let hazard = Hazard::Watched;
     hazard.assumed(watched(is_watched.clone())).map_or(Ok(()), |why| Err(Refusal { hazard, why }))
 }
 
-/// [`Hazard::Recovery`].
+/// [`Hazard::Recovery`] is present while the ledger shows a recovery.
 pub(crate) fn recovery(data: &crate::ledger::Data) -> Known<Why> {
     let why = || {
         Why::new(Rule::Recovering, "a recovery is under way on this machine", "wait for its end: muster why")

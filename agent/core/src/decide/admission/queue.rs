@@ -1,8 +1,8 @@
 //! The lock under which one planned operation runs at a time.
 //!
-//! The lock is neither stored nor sent. Each feature derives its operation's state from the claims (the state that
-//! machines gossip), and the operation that has begun holds the lock. An operation that has not begun delays no
-//! other while it waits. Only servers use the lock, because agents follow what their servers have begun.
+//! The lock is neither stored nor sent. Each feature derives its operation's state from the claims, and the operation
+//! that has begun holds the lock. An operation that has not begun delays no other while it waits. Only servers use the
+//! lock, because agents follow what their servers have begun.
 
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ pub fn list(seen: &Observed) -> Vec<QueueEntry> {
     }
     queue.sort();
 
+    // If several operations have begun, only the first keeps running.
     for entry in queue.iter_mut().skip(1) {
         if entry.state == QueueState::Running {
             entry.state = QueueState::Waiting;
@@ -67,6 +68,7 @@ impl StallTimer {
     /// Returns the operations that have stalled, and have not advanced since.
     pub fn observe(&mut self, seen: &Observed) -> Vec<Planned> {
         let mut queue = list_reported(seen);
+        // Progress clears the holder, so that its timer starts again below.
         self.holder.take_if(|(entry, _)| !stands_still(entry, &queue));
         if let Some((entry, since)) = self.holder
             && entry.state == QueueState::Running
@@ -90,8 +92,8 @@ impl StallTimer {
 /// Whether an operation has made no progress since `earlier`. Only a new state or a lower `machines_left` is
 /// progress, because that count also rises when a machine returns.
 fn stands_still(earlier: &QueueEntry, queue: &[QueueEntry]) -> bool {
-    queue.iter().any(|now| {
-        (now.operation, now.state) == (earlier.operation, earlier.state)
-            && now.machines_left >= earlier.machines_left
+    queue.iter().any(|current| {
+        (current.operation, current.state) == (earlier.operation, earlier.state)
+            && current.machines_left >= earlier.machines_left
     })
 }

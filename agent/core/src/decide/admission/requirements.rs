@@ -47,16 +47,19 @@ pub struct DrillOutage {
     pub seconds: u64,
     pub voters: usize,
     pub wanted_servers: usize,
+    /// `healing.grace-s`: after this time, an unreachable server is replaced.
     pub grace: Duration,
 }
 
 impl DrillOutage {
     pub fn check(self) -> Result<(), String> {
         let Self { off, seconds, voters, wanted_servers, grace } = self;
-        let (longest, grace) = (off.longest(grace).as_secs(), grace.as_secs());
+        let longest = off.longest(grace).as_secs();
+        let grace = grace.as_secs();
+        let others_keep_quorum = voters.saturating_sub(1) >= majority(voters);
         Err(if wanted_servers < voters {
             format!("There are {voters} servers, and Muster is about to remove one.")
-        } else if off != DrillTarget::Quorum && voters.saturating_sub(1) < majority(voters) {
+        } else if off != DrillTarget::Quorum && !others_keep_quorum {
             format!(
                 "Without this server the cluster would lose its quorum. It needs 3 servers, and has {voters}."
             )
@@ -88,7 +91,8 @@ impl KeyRotation<'_> {
         let survives = |release: Option<&str>| {
             release.and_then(Release::parse).is_some_and(Release::survives_key_rotation)
         };
-        Err(match (self.active_key, self.servers.iter().find(|(_, release)| !survives(*release))) {
+        let too_old_server = self.servers.iter().find(|(_, release)| !survives(*release));
+        Err(match (self.active_key, too_old_server) {
             (Some(key), _) if !key.starts_with("AES-CBC") => {
                 "k3s can replace only aescbc keys while Secrets stay readable. Nothing was changed. To do it by hand, run k3s \
                  secrets-encrypt rotate-keys, then restart k3s on one server after another"
@@ -153,9 +157,9 @@ pub struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    pub fn check(self, ca: &CaHash, release: &str) -> Result<(), String> {
+    pub fn check(self, cluster_ca: &CaHash, running_release: &str) -> Result<(), String> {
         let id = self.id;
-        if self.ca != ca {
+        if self.ca != cluster_ca {
             return Err(format!("backup {id} is of another cluster, with the CA {}", self.ca.short()));
         }
         if !self.opens {
@@ -163,7 +167,7 @@ impl Restore<'_> {
                 "backup {id} needs the k3s token that it was made with, and this machine has another"
             ));
         }
-        step(self.release, release).map_err(|cause| cause.to_string())
+        step(self.release, running_release).map_err(|cause| cause.to_string())
     }
 }
 
@@ -177,7 +181,7 @@ pub struct K3sUpgrade<'a> {
     pub running: Vec<&'a str>,
     /// The release whose checksum is `k3s.sha256`, unless the command has a checksum of its own.
     pub pinned: Option<&'a str>,
-    /// A source that has the binary and its checksum.
+    /// A source that would supply both the binary and its checksum, so that nothing independent verifies it.
     pub mirror: Option<String>,
 }
 
@@ -191,7 +195,7 @@ impl K3sUpgrade<'_> {
         }
         self.running
             .iter()
-            .try_for_each(|runs| upgrades(runs, release))
+            .try_for_each(|running| upgrades(running, release))
             .map_err(|cause| cause.to_string())?;
         match self.pinned.filter(|pinned| *pinned != release).zip(self.mirror.as_ref()) {
             Some((pinned, mirror)) => Err(format!(

@@ -1,6 +1,5 @@
 //! Finds the hazards (conditions that block an operation in the admission table) in what the running agent
-//! observes. A claim is the state that a peer gossips. A watched machine has a k3s that another tool still
-//! manages.
+//! observes. A watched machine has a k3s that another tool still manages.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -25,34 +24,36 @@ use crate::types::{Known, Rule, Why, brief};
 pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
     use Hazard::*;
     let is_server = seen.record.is_member_server();
-    let waits = |rule, next: Option<Cow<'static, str>>| {
+    let present_if = |rule, next: Option<Cow<'static, str>>| {
         found(next.map(|next| Why::new(rule, hazard.describe(), next)))
     };
     match hazard {
         Watched => watched(seen.record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
         Recovery => recovery(&seen.record.data),
-        Split if is_server => found(seen.record.certificate.as_ref().and_then(|ours| split(seen, ours))),
+        Split if is_server => {
+            found(seen.record.certificate.as_ref().and_then(|certificate| split(seen, certificate)))
+        }
         KeysDiffer if is_server => features::find_hazard(seen, hazard),
         ServerWatched => found(first_watched(seen.other_servers())),
         // A machine with a worker token takes no part in a change of the token.
         AgentWatched => found(first_watched(
-            seen.live_members().filter(|one| one.role == Role::Agent && !one.token.worker),
+            seen.live_members().filter(|claim| claim.role == Role::Agent && !claim.token.worker),
         )),
-        Paused => waits(Rule::Paused, pause::holds(seen)),
-        WouldNotStart => waits(Rule::K3sSettingsChanged, is_barred(seen)),
+        Paused => present_if(Rule::Paused, pause::holds(seen)),
+        WouldNotStart => present_if(Rule::K3sSettingsChanged, is_barred(seen)),
         ServerLeaving if is_server => found(server_leaves(seen)),
-        Needed if is_server => quorum_needs_it(seen),
-        SettingsUntried => waits(Rule::K3sSettingsChanged, settings_are_untried(seen)),
-        K3sOnTrial => waits(Rule::K3sUpgrade, k3s_is_on_trial(seen)),
+        Needed if is_server => check_quorum_without_us(seen),
+        SettingsUntried => present_if(Rule::K3sSettingsChanged, settings_are_untried(seen)),
+        K3sOnTrial => present_if(Rule::K3sUpgrade, k3s_is_on_trial(seen)),
         Busy => queue::find_holder(seen, None),
         Unhealthy => match features::find_hazard(seen, hazard) {
             Known::Absent if is_server => found(find_unhealthy_server(seen)),
-            Known::Absent => waits(Rule::MachineUnwell, find_unhealthy_agent(seen)),
-            trial => trial,
+            Known::Absent => present_if(Rule::MachineUnwell, find_unhealthy_agent(seen)),
+            from_feature => from_feature,
         },
-        Budget => found(budget_holds(seen).or_else(|| pods::find_hold(seen))),
+        Budget => found(find_budget_block(seen).or_else(|| pods::find_hold(seen))),
         Split | KeysDiffer | ServerLeaving | Needed => Known::Absent,
-        // The command has ruled it out before it gave the order.
+        // `muster adopt --take-over` has ruled this out before it gave its order.
         Unmanaged => Known::Absent,
         // Only commands ask for these.
         WouldFound | MayRun | NotServing => Known::default(),
@@ -60,12 +61,12 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
 }
 
 /// Like `hazard`, but the lock that `operation` itself holds does not count.
-fn hazard_to(seen: &Observed, operation: Operation, one: Hazard) -> Known<Why> {
-    if one == Hazard::Busy { queue::find_holder(seen, operation.queued_as()) } else { hazard(seen, one) }
+fn hazard_to(seen: &Observed, operation: Operation, asked: Hazard) -> Known<Why> {
+    if asked == Hazard::Busy { queue::find_holder(seen, operation.queued_as()) } else { hazard(seen, asked) }
 }
 
 pub fn admit_now(seen: &Observed, operation: Operation) -> Result<(), Refusal> {
-    admit(operation, AdmissionPoint::Act, |one| hazard_to(seen, operation, one))
+    admit(operation, AdmissionPoint::Act, |asked| hazard_to(seen, operation, asked))
 }
 
 /// Admits a new revision of the settings. While this server is not ready, unknown hazards are ignored: some can be
@@ -76,8 +77,8 @@ pub fn admit_revision(
     overrides_pause: bool,
 ) -> Result<Admitted<to::ChangeSettings>, Refusal> {
     let operation = Operation::ChangeSettings;
-    admit_change(to::ChangeSettings, operation, |one| match hazard_to(seen, operation, one) {
-        _ if one == Hazard::Paused && overrides_pause => Known::Absent,
+    admit_change(to::ChangeSettings, operation, |asked| match hazard_to(seen, operation, asked) {
+        _ if asked == Hazard::Paused && overrides_pause => Known::Absent,
         Known::Unknown(_) if !seen.is_ready(Role::Server) => Known::Absent,
         found => found,
     })
@@ -88,10 +89,11 @@ pub(in crate::decide) fn waits(seen: &Observed, operation: Operation) -> Option<
     admit_now(seen, operation).err().map(|refusal| refusal.why.next)
 }
 
-/// What an operation waits for before it requests the turn (the right to restart). `Unhealthy` is ignored, so that
+/// What an operation waits for before it requests the turn. `Unhealthy` is ignored, so that
 /// the request stands while another machine restarts, and the order of the turns is kept.
 pub(in crate::decide) fn waits_to_ask(seen: &Observed, operation: Operation) -> Option<Cow<'static, str>> {
-    let find = |one| if one == Hazard::Unhealthy { Known::Absent } else { hazard_to(seen, operation, one) };
+    let find =
+        |asked| if asked == Hazard::Unhealthy { Known::Absent } else { hazard_to(seen, operation, asked) };
     admit(operation, AdmissionPoint::Act, find).err().map(|refusal| refusal.why.next)
 }
 
@@ -103,16 +105,18 @@ pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
         return BTreeMap::new();
     }
 
-    let find = |one| found(hazard(seen, one).yes().cloned());
-    let refused =
-        |one: Operation| Some((one.name().to_owned(), admit(one, AdmissionPoint::Request, find).err()?.why));
+    let find = |asked| found(hazard(seen, asked).yes().cloned());
+    let refused = |operation: Operation| {
+        let refusal = admit(operation, AdmissionPoint::Request, find).err()?;
+        Some((operation.name().to_owned(), refusal.why))
+    };
     let requests =
         [UpgradeK3s, UpgradeMuster, ChangeSettings, RotateKey, RotateToken, Recover, Drill].into_iter();
     requests.filter_map(refused).collect()
 }
 
 fn first_watched<'a>(mut machines: impl Iterator<Item = &'a Claim>) -> Option<Why> {
-    let is_watched = |claim: &&Claim| claim.adoption.as_ref().is_some_and(|theirs| theirs.watched);
+    let is_watched = |claim: &&Claim| claim.adoption.as_ref().is_some_and(|adoption| adoption.watched);
     Some(watched_elsewhere(&machines.find(is_watched)?.name))
 }
 
@@ -126,15 +130,16 @@ pub(crate) fn watched_elsewhere(name: &str) -> Why {
 fn server_leaves(seen: &Observed) -> Option<Why> {
     let has_deleted_itself = seen.heal.requests.leave.is_some()
         && seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
-    let is_behind = |name: &str| has_deleted_itself && *name > *seen.node.name;
+    let leaves_after_us = |name: &str| has_deleted_itself && *name > *seen.node.name;
     let deleting = seen
         .heal
         .listed_nodes()
-        .filter(|node| node.server && node.deleting && !is_behind(&node.name))
+        .filter(|node| node.server && node.deleting && !leaves_after_us(&node.name))
         .map(|node| &node.name);
 
-    let is_ahead = |claim: &Claim| seen.heal.requests.leave.is_none() || claim.owner < seen.node.id;
-    let asking = seen.other_servers().filter(|claim| claim.asks() == Some(Ask::Leaving) && is_ahead(claim));
+    let leaves_before_us = |claim: &Claim| seen.heal.requests.leave.is_none() || claim.owner < seen.node.id;
+    let asking =
+        seen.other_servers().filter(|claim| claim.asks() == Some(Ask::Leaving) && leaves_before_us(claim));
     let is_other_member =
         |name: &&String| **name != seen.node.name && quorum::lists(seen.own_members(), name);
     let name = deleting.chain(asking.map(|claim| &claim.name)).find(is_other_member)?;
@@ -145,7 +150,7 @@ fn server_leaves(seen: &Observed) -> Option<Why> {
     ))
 }
 
-fn quorum_needs_it(seen: &Observed) -> Known<Why> {
+fn check_quorum_without_us(seen: &Observed) -> Known<Why> {
     let (Some(members), Some(certificate)) = (seen.k3s.members.yes(), &seen.record.certificate) else {
         return Known::unknown("the members of etcd", "no answer");
     };
@@ -171,28 +176,29 @@ fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
 
 /// Holds an operation back while k3s is on trial. For example, a new Muster would be blamed for k3s's downtime.
 fn k3s_is_on_trial(seen: &Observed) -> Option<Cow<'static, str>> {
-    let is_tried =
-        seen.heal.since.tried.is_some() && !has_given_up(seen) || seen.heal.restart.settings.tried.is_some();
-    is_tried
-        .then(|| "waits until k3s has passed its trial here".into())
-        .or_else(|| just_restarted(seen.view()))
+    let is_release_on_trial = seen.heal.since.tried.is_some() && !has_given_up(seen);
+    let are_settings_on_trial = seen.heal.restart.settings.tried.is_some();
+    if is_release_on_trial || are_settings_on_trial {
+        return Some("waits until k3s has passed its trial here".into());
+    }
+    just_restarted(seen.view())
 }
 
 /// A live server that is down for its restart, or has not passed the checks after it.
 fn find_unhealthy_server(seen: &Observed) -> Option<Why> {
     seen.other_servers().find_map(|claim| {
         let name = &claim.name;
-        let is_up = claim.is_ready();
-        let next = match &claim.restart.unhealthy {
-            _ if !is_up && quorum::lists(seen.own_members(), name) => {
-                format!("waits until {name} votes and is ready")
-            }
-            unhealthy => format!("waits until {name} is healthy: {}", brief(&unhealthy.as_ref()?.cause)),
+        let next = if !claim.is_ready() && quorum::lists(seen.own_members(), name) {
+            format!("waits until {name} votes and is ready")
+        } else {
+            format!("waits until {name} is healthy: {}", brief(&claim.restart.unhealthy.as_ref()?.cause))
         };
         Some(Why::new(Rule::MachineUnwell, format!("{name} is unhealthy"), next))
     })
 }
 
+/// Another agent that the servers wait for after its restart. An agent does not count if it has given up the new
+/// release (`halted`), or is still to be the first that tries it (`first`).
 fn find_unhealthy_agent(seen: &Observed) -> Option<Cow<'static, str>> {
     let mut agents = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
     let agent = agents.find(|agent| !agent.halted && !agent.first && agent.name != seen.node.name)?;
@@ -201,10 +207,13 @@ fn find_unhealthy_agent(seen: &Observed) -> Option<Cow<'static, str>> {
 
 /// Delays this machine's leave after a disruption budget has blocked its drain. Every attempt evicts the other
 /// pods, so the drain is retried only after a backoff, and only while Kubernetes answers.
-fn budget_holds(seen: &Observed) -> Option<Why> {
-    seen.heal.requests.leave.as_ref().filter(|leave| leave.stops_at_budgets())?;
-    let held = seen.heal.held.get(&seen.node.name)?;
+fn find_budget_block(seen: &Observed) -> Option<Why> {
+    if !seen.heal.requests.leave.as_ref()?.stops_at_budgets() {
+        return None;
+    }
+    let blocked_drain = seen.heal.held.get(&seen.node.name)?;
     let next = "Muster retries within an hour. To retry now, run the command again. To end the pod anyway, add --ignore-budgets";
-    (held.wait(seen.now).is_some() || seen.k3s.ready.is_unknown())
-        .then(|| Why::new(Rule::LeaveRefused, held.cause.clone(), next))
+    let is_backing_off = blocked_drain.wait(seen.now).is_some();
+    (is_backing_off || seen.k3s.ready.is_unknown())
+        .then(|| Why::new(Rule::LeaveRefused, blocked_drain.cause.clone(), next))
 }

@@ -1,11 +1,11 @@
-//! A planned restart that is due.
+//! Describes a planned restart of k3s that is due: its reason, and what it must wait for.
 
 use std::borrow::Cow;
 
 use crate::decide::admission::Operation;
 use crate::types::Rule;
 
-/// A restart that is due.
+/// A restart that is due. `A` is the type of `act`: a feature's step, or an action of the core.
 pub struct Due<A> {
     pub operation: Operation,
     /// The rule under which the restart is reported.

@@ -19,8 +19,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(1_800);
 const RETRY_DELAY: Duration = Duration::from_secs(3_600);
 
 fn expired_for(heal: &HealSeen) -> Option<Duration> {
-    let left = *heal.restart.leaf_ends.yes()?;
-    (left <= 0).then(|| Duration::from_secs(left.unsigned_abs()))
+    let secs_left = *heal.restart.leaf_ends.yes()?;
+    (secs_left <= 0).then(|| Duration::from_secs(secs_left.unsigned_abs()))
 }
 
 /// Whether k3s runs with an expired certificate, and is not Ready.
@@ -42,8 +42,9 @@ pub(in crate::decide) fn renew_certificates(case: &Case<'_>, plan: &mut Plan) {
     let hold = find_hold(case, expired);
     if hold.is_none() {
         // Restart before any request to other servers, because the expired certificate may make those fail.
-        let at = plan.acts.iter().take_while(|act| matches!(act, Act::Configure { .. })).count();
-        plan.acts.insert(at, Act::Restart { role, next: false });
+        let after_configuring =
+            plan.acts.iter().take_while(|act| matches!(act, Act::Configure { .. })).count();
+        plan.acts.insert(after_configuring, Act::Restart { role, next: false });
     }
 
     let detail = format!("a certificate of k3s on this machine expired {} ago", span(expired.as_secs()));
@@ -64,11 +65,12 @@ fn find_hold(case: &Case<'_>, expired: Duration) -> Option<Cow<'static, str>> {
         return Some("waits for a server, which signs the new one".into());
     }
 
-    // The Nodes cannot be read before the restart, so use the last known comparison of the keys for Secrets.
+    // A restart could lose an encryption key for Secrets that only this server has. The Nodes show each server's
+    // keys, but cannot be read before the restart, so the last known comparison is used.
     let shares_its_keys = seen.heal.since.keys_agreed || seen.record.voters.len() == 1;
-    let find =
-        |one| if one == Hazard::KeysDiffer && shares_its_keys { Known::Absent } else { hazard(seen, one) };
-    let refusal = admit(Operation::RenewNow, AdmissionPoint::Act, find).err()?;
+    let find_hazard =
+        |kind| if kind == Hazard::KeysDiffer && shares_its_keys { Known::Absent } else { hazard(seen, kind) };
+    let refusal = admit(Operation::RenewNow, AdmissionPoint::Act, find_hazard).err()?;
     Some(match refusal.hazard {
         Hazard::KeysDiffer => {
             "this server may have the only key to some Secrets. Copy server/cred from k3s's data \

@@ -1,5 +1,4 @@
-//! Facts for planned restarts: the release and the settings that k3s runs with, and how well it works with them. A
-//! trial is the health check after a start of k3s. A turn is a machine's planned restart, one machine at a time.
+//! Facts for planned restarts: the release and the settings that k3s runs with, and how well it works with them.
 
 use crate::feature::PodResult;
 use crate::gossip::Unhealthy;
@@ -21,7 +20,7 @@ pub struct ReleaseSeen {
 pub struct RestartSeen {
     /// Seconds until the first of k3s's certificates expires.
     pub leaf_ends: Known<i64>,
-    /// When this agent last restarted k3s.
+    /// When this Muster process last restarted k3s.
     pub restarted: Option<Instant>,
     /// Whether this server leads etcd.
     pub leads: bool,
@@ -36,7 +35,7 @@ pub struct RestartSeen {
     pub servers: usize,
     pub health: MachineHealth,
     pub settings: SettingsSeen,
-    /// The planned operations that have lost the lock, because they make no progress.
+    /// The planned operations, such as an upgrade, that make no progress and so no longer block the others.
     pub stalled: Vec<Planned>,
 }
 
@@ -63,7 +62,7 @@ pub struct MachineHealth {
     pub in_turn: bool,
     /// A workload that stopped recently, outside a trial.
     pub stopped: Option<String>,
-    /// The workloads that have not run for a long time, whether or not they ever did. They hold nothing back.
+    /// The workloads that have not run for a long time, whether or not they ever did. They delay no restart.
     pub broken: Vec<String>,
     pub pods: PodResult,
     /// A Helm job that an upgrade still waits for.

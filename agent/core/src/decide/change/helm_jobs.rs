@@ -1,7 +1,9 @@
 //! Makes an upgrade of k3s wait for k3s's Helm jobs, which install the new release's Traefik.
 //!
 //! A job may fail for as long as an older server lacks its chart, so jobs are judged only once all servers run the
-//! release. An unfinished job then delays the agents' upgrade and the command, but causes no rollback.
+//! release. An unfinished job then delays the agents' upgrade and `muster upgrade`, but causes no rollback.
+//!
+//! The jobs are saved in the trial's list of the workloads that have run here, so the wait outlasts a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,12 +13,11 @@ use crate::types::Instant;
 
 /// How the names of jobs begin in the list of workloads.
 pub const PREFIX: &str = "job ";
-/// The prefix of a marker in the list of workloads, which names the last release whose jobs have finished. The
-/// list is saved, so the wait outlasts a restart.
+/// The prefix of a marker in the list of workloads, which names the last release whose jobs have finished.
 const FINISHED_WITH: &str = "jobs finished with ";
 const REPORT_AFTER: Duration = Duration::from_secs(90);
 /// k3s deletes a job before it creates the next. One that is missing for longer was removed on purpose.
-const REPLACE_TIME: Duration = Duration::from_secs(30);
+const RECREATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The releases of k3s, as this server knows them.
 #[derive(Debug, Default)]
@@ -30,7 +31,7 @@ pub(super) struct Releases {
 #[derive(Debug, Default)]
 pub(super) struct HelmJobs {
     pub(super) releases: Releases,
-    unfinished: Option<String>,
+    unfinished_job: Option<String>,
     missing_since: Option<Instant>,
     waiting_since: Option<Instant>,
 }
@@ -45,13 +46,15 @@ impl HelmJobs {
         saved: &BTreeSet<String>,
     ) -> Vec<String> {
         jobs.retain(|name, is_finished| *is_finished || saved.contains(name));
-        self.add_replaced_jobs(now, &mut jobs, saved);
-        self.unfinished = jobs.iter().find(|(_, is_finished)| !**is_finished).map(|(name, _)| name.clone());
+        self.add_missing_jobs(now, &mut jobs, saved);
+        self.unfinished_job =
+            jobs.iter().find(|(_, is_finished)| !**is_finished).map(|(name, _)| name.clone());
 
         let Releases { runs, ran, servers_agree } = &self.releases;
-        let before = saved.iter().find_map(|entry| entry.strip_prefix(FINISHED_WITH)).or(ran.as_deref());
-        let is_over = *servers_agree && self.unfinished.is_none();
-        let finished_with = if is_over { runs.as_deref().or(before) } else { before };
+        let saved_release =
+            saved.iter().find_map(|entry| entry.strip_prefix(FINISHED_WITH)).or(ran.as_deref());
+        let are_jobs_done = *servers_agree && self.unfinished_job.is_none();
+        let finished_with = if are_jobs_done { runs.as_deref().or(saved_release) } else { saved_release };
 
         let is_upgrading = finished_with.zip(runs.as_deref()).is_some_and(|(old, new)| old != new);
         self.waiting_since = (is_upgrading && *servers_agree).then(|| self.waiting_since.unwrap_or(now));
@@ -59,19 +62,19 @@ impl HelmJobs {
         if jobs.is_empty() {
             return Vec::new();
         }
-        let mark = finished_with.map(|release| format!("{FINISHED_WITH}{release}"));
-        jobs.into_keys().chain(mark).collect()
+        let marker = finished_with.map(|release| format!("{FINISHED_WITH}{release}"));
+        jobs.into_keys().chain(marker).collect()
     }
 
-    /// Adds the saved jobs that are missing as unfinished, for `REPLACE_TIME`, because k3s may be recreating them.
-    fn add_replaced_jobs(
+    /// Adds the saved jobs that are missing as unfinished, for `RECREATE_TIMEOUT`, because k3s may be recreating them.
+    fn add_missing_jobs(
         &mut self,
         now: Instant,
         jobs: &mut BTreeMap<String, bool>,
         saved: &BTreeSet<String>,
     ) {
         let since = self.missing_since.take().unwrap_or(now);
-        if now - since >= REPLACE_TIME {
+        if now - since >= RECREATE_TIMEOUT {
             return;
         }
 
@@ -85,7 +88,7 @@ impl HelmJobs {
 
     pub(super) fn find_obstacle(&self, now: Instant) -> Option<Unhealthy> {
         let waited = now - self.waiting_since?;
-        let cause = format!("{} has not finished since the upgrade", self.unfinished.as_ref()?);
+        let cause = format!("{} has not finished since the upgrade", self.unfinished_job.as_ref()?);
 
         Some(Unhealthy { cause, is_persistent: waited >= REPORT_AFTER })
     }
@@ -139,10 +142,10 @@ mod tests {
         let mut server = Server::before_upgrade();
         assert!(server.holds("new", true, None) && server.holds("new", true, Some(false)));
 
-        server.now += REPLACE_TIME;
+        server.now += RECREATE_TIMEOUT;
         assert!(server.holds("new", true, None));
 
-        server.now += REPLACE_TIME;
+        server.now += RECREATE_TIMEOUT;
         assert!(!server.holds("new", true, None) && server.saved.is_empty());
     }
 }

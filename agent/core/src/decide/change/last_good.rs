@@ -9,10 +9,10 @@ pub trait Flags: PartialEq {
     fn can_replace(&self, other: &Self) -> bool;
 }
 
-/// The flags in k3s's files, as far as this agent knows them. The good and the failed ones are on disk.
+/// The flags in k3s's files, as far as this process knows them. The good and the failed ones are on disk.
 #[derive(Debug)]
 pub struct WrittenFlags<F> {
-    /// Set once this agent has written or confirmed them.
+    /// Set once this process has written or confirmed them.
     flags: Option<F>,
     /// Counts the changes of `flags`. Each begins a new trial.
     version: u64,
@@ -41,16 +41,20 @@ impl<F: Flags> WrittenFlags<F> {
     /// the saved failure with its cause. A failure of other flags is out of date, and is ignored.
     pub fn instead_of(&mut self, wanted: &F, good: Option<F>, failed: Option<(F, String)>) -> Option<F> {
         let good = good.filter(|good| good.can_replace(wanted));
-        let (cause, good) =
-            failed.filter(|(flags, _)| flags == wanted).map(|(_, cause)| cause).zip(good).unzip();
-        self.runs_failed &= cause.is_some();
+        let cause = failed.filter(|(flags, _)| flags == wanted).map(|(_, cause)| cause);
+        if good.is_none() || cause.is_none() {
+            self.runs_failed = false;
+            self.failed = None;
+            return None;
+        }
         self.failed = cause;
         good
     }
 
     pub fn note_written(&mut self, flags: F) {
         if self.flags.as_ref() != Some(&flags) {
-            (self.flags, self.version) = (Some(flags), self.version + 1);
+            self.flags = Some(flags);
+            self.version += 1;
         }
     }
 
@@ -59,10 +63,12 @@ impl<F: Flags> WrittenFlags<F> {
         self.runs_failed = true;
     }
 
-    /// Whether k3s runs with flags that are not known to work. `runs_written` tells whether it uses the current
-    /// files.
-    pub fn untried(&self, good: Option<&F>, runs_written: impl FnOnce() -> bool) -> Option<UntestedSettings> {
-        let written = self.flags().filter(|written| Some(*written) != good && runs_written())?;
+    /// `Some` if k3s runs with flags that are not known to work. `uses_files`: whether it runs with the current files.
+    pub fn untried(&self, good: Option<&F>, uses_files: impl FnOnce() -> bool) -> Option<UntestedSettings> {
+        let written = self.flags()?;
+        if Some(written) == good || !uses_files() {
+            return None;
+        }
         let has_way_back = good.is_some_and(|good| good.can_replace(written));
         Some(if has_way_back { UntestedSettings::Changed } else { UntestedSettings::First })
     }
@@ -71,9 +77,11 @@ impl<F: Flags> WrittenFlags<F> {
     pub fn read(
         &mut self,
         good: impl FnOnce() -> Option<F>,
-        runs_written: impl FnOnce() -> bool,
+        uses_files: impl FnOnce() -> bool,
     ) -> SettingsSeen {
-        self.runs_failed = self.runs_failed && !(self.flags == good() && runs_written());
+        if self.runs_failed && self.flags == good() && uses_files() {
+            self.runs_failed = false;
+        }
         SettingsSeen { failed: self.failed.clone(), runs_failed: self.runs_failed, ..SettingsSeen::default() }
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! **Is one due?** Each reason is a function in [`REASONS`]: it checks this machine and may return a [`Due`].
 //! A feature adds its own with `find_due`. Nothing else restarts a machine that serves, and nothing else
-//! requests the turn (the right to restart, which one server has at a time).
+//! requests the turn.
 //!
 //! **May it begin?** All reasons wait for the same conditions, in [`in_turn`]:
 //! - the table in `admission` allows its operation;
-//! - a server holds the Lease `kube-system/muster-restart`, which the edge requests while [`wants_turn`] is
+//! - a server holds the Lease `kube-system/muster-restart`, which the engine requests while [`wants_turn`] is
 //!   true. etcd's leader goes last;
 //! - it begins only while every other server votes and is healthy (see `trial.rs`). So each restart has
 //!   proved itself before the next one begins, and a failure stops the others. A reason that cannot wait that
@@ -40,13 +40,12 @@ use crate::types::{Known, Rule, Why};
 type Reason = fn(&Observed, Role) -> Option<Due<Act>>;
 
 /// The core's own reasons for a restart, in display order. Those of the features follow.
-const REASONS: &[Reason] = &[certificates_end, program_damaged, settings_changed];
+const REASONS: &[Reason] = &[certificates_expire, program_damaged, settings_changed];
 
-/// The restarts that are due on this machine.
-fn due(seen: &Observed, role: Role) -> impl Iterator<Item = Due<Act>> {
+fn list_due(seen: &Observed, role: Role) -> impl Iterator<Item = Due<Act>> {
     let due =
         REASONS.iter().filter_map(move |reason| reason(seen, role)).chain(features::list_due(seen, role));
-    // The table's reason comes first, so that no advice leads to a restart that would do harm.
+    // A hold by admission replaces the restart's own hold, which may advise a restart by hand that would do harm.
     due.map(|due| Due { hold: waits_to_ask(seen, due.operation).or(due.hold), ..due })
 }
 
@@ -57,7 +56,7 @@ pub(in crate::decide) fn operations_of_restart(seen: &Observed, role: Role) -> V
         return vec![Operation::Repair];
     }
 
-    let restarts = due(seen, role).filter(|due| due.act.is_none());
+    let restarts = list_due(seen, role).filter(|due| due.act.is_none());
     let operations = Vec::from_iter(restarts.map(|due| due.operation));
     if operations.is_empty() { vec![Operation::Restart] } else { operations }
 }
@@ -68,7 +67,7 @@ pub fn is_due(seen: &Observed) -> bool {
     if seen.record.adopting().is_some() {
         return take_over::is_due(seen);
     }
-    due(seen, role).any(|due| due.hold.is_none())
+    list_due(seen, role).any(|due| due.hold.is_none())
 }
 
 /// Whether this server requests its turn. It does not while it waits for something else, so that it blocks no
@@ -77,7 +76,7 @@ pub fn wants_turn(seen: &Observed) -> bool {
     seen.record.is_member_server() && is_due(seen) && !goes_last(seen)
 }
 
-/// etcd's leader restarts after the others, so that it changes only once.
+/// etcd's leader restarts after the others, so that the leadership changes only once.
 fn goes_last(seen: &Observed) -> bool {
     seen.heal.restart.leads && seen.live().any(|claim| claim.role == Role::Server && claim.restart.due)
 }
@@ -85,30 +84,35 @@ fn goes_last(seen: &Observed) -> bool {
 /// Restarts k3s if that is due and allowed, or reports what it waits for.
 pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Certificate, plan: &mut Plan) {
     plan.why.extend(trial::reports(seen));
-    plan.why.extend(lacks_binary(seen).filter(|_| matches!(seen.k3s.binary, Binary::Failed { .. })));
-    // The others wait for this machine, so it waits for no turn.
+    if matches!(seen.k3s.binary, Binary::Failed { .. }) {
+        plan.why.extend(lacks_binary(seen));
+    }
+    // A rollback waits for no turn, because the other machines wait for this one to be healthy.
     if has_given_up(seen) && is_back(seen) {
         return goes_back(seen, role, plan);
     }
     if settings_are_back(seen) {
         return plan.acts.extend(restores_settings(seen, role));
     }
-    let admitted = |due: Due<Act>| Due { hold: due.hold.or_else(|| waits(seen, due.operation)), ..due };
-    let due: Vec<Due<Act>> = due(seen, role).map(admitted).collect();
-    let required_servers = due.iter().filter(|due| due.hold.is_none()).map(|due| due.required_servers).min();
-    let waits = required_servers
-        .filter(|_| role == Role::Server)
-        .and_then(|required_servers| waits_for(seen, certificate, required_servers));
-    if required_servers.is_some() && waits.is_none() {
+    let with_admission = |due: Due<Act>| Due { hold: due.hold.or_else(|| waits(seen, due.operation)), ..due };
+    let due: Vec<Due<Act>> = list_due(seen, role).map(with_admission).collect();
+    let ready = || due.iter().filter(|due| due.hold.is_none());
+    let server_hold = match ready().map(|due| due.required_servers).min() {
+        Some(required_servers) if role == Role::Server => {
+            find_server_hold(seen, certificate, required_servers)
+        }
+        _ => None,
+    };
+    if let Some(first) = ready().next()
+        && server_hold.is_none()
+    {
         // A restart for another reason must not start a release that is still waiting for something else.
-        let ready = || due.iter().filter(|due| due.hold.is_none());
-        let next = ready().any(|due| due.operation == Operation::UpgradeK3s);
+        let starts_staged_release = ready().any(|due| due.operation == Operation::UpgradeK3s);
         // The first reason decides the act. Only that reason can require fewer servers than the others.
-        let instead = ready().next().and_then(|due| due.act.clone());
-        plan.acts.push(instead.unwrap_or(Act::Restart { role, next }));
+        plan.acts.push(first.act.clone().unwrap_or(Act::Restart { role, next: starts_staged_release }));
     }
     for due in due {
-        let next = due.hold.or_else(|| waits.clone()).unwrap_or(Cow::Borrowed(due.fix));
+        let next = due.hold.or_else(|| server_hold.clone()).unwrap_or(Cow::Borrowed(due.fix));
         plan.why.push(Why::new(due.rule, due.detail, next));
     }
 }
@@ -120,13 +124,13 @@ pub(in crate::decide) fn waits_for_turn(
     certificate: &Certificate,
 ) -> Option<Cow<'static, str>> {
     match role {
-        Role::Server => waits_for(seen, certificate, RequiredServers::All),
+        Role::Server => find_server_hold(seen, certificate, RequiredServers::All),
         _ => outside_its_slot(seen.view(), role),
     }
 }
 
 /// Why this server may not restart now; `None` if it may.
-fn waits_for(
+fn find_server_hold(
     seen: &Observed,
     certificate: &Certificate,
     required_servers: RequiredServers,
@@ -137,37 +141,41 @@ fn waits_for(
     let others = || members.iter().filter(|member| member.node != seen.node.name);
     let is_healthy = |name: &str| {
         let serves = |claim: &Claim| {
-            // The peer's gossiped state may be stale, so a failed probe overrides it. The guard probes again
-            // anyway.
+            // The claim may be stale, so a failed probe overrides it. The guard probes again anyway.
             let is_refuted = seen.heal.reach.get(&claim.address).is_some_and(|reach| *reach != Reach::Serves);
             claim.role == Role::Server && claim.is_ready() && !is_refuted
         };
         seen.live_in(certificate).any(|claim| claim.name == name && serves(claim))
     };
-    let away = others().find(|member| member.learner || !is_healthy(&member.node));
+    let unready_member = others().find(|member| member.learner || !is_healthy(&member.node));
 
-    match (required_servers, away) {
-        (RequiredServers::All, Some(away)) => {
-            return Some(format!("waits until {} votes and is ready", away.node).into());
+    match (required_servers, unready_member) {
+        (RequiredServers::All, Some(unready_member)) => {
+            return Some(format!("waits until {} votes and is ready", unready_member.node).into());
         }
         (RequiredServers::Majority, Some(_)) if !seen.others_keep_quorum(certificate, members) => {
             return Some("waits until a majority votes without this server".into());
         }
         _ => {}
     }
-    if let Some(hold) = third_server_is_coming(seen).filter(|_| required_servers == RequiredServers::All) {
+    if required_servers == RequiredServers::All
+        && let Some(hold) = third_server_is_coming(seen)
+    {
         return Some(hold);
     }
     if goes_last(seen) {
         return Some("waits for the other servers: it leads etcd, and restarts last".into());
     }
-    let turn = seen.heal.turn.yes().and_then(|holder| holder.until).is_some_and(|until| seen.now < until);
-    (!turn).then(|| "waits for its turn: one server goes at a time".into())
+    let has_turn = seen.heal.turn.yes().and_then(|holder| holder.until).is_some_and(|until| seen.now < until);
+    (!has_turn).then(|| "waits for its turn: one server goes at a time".into())
 }
 
 /// k3s is Ready with a damaged program, such as `runc`, so pods may not start.
 fn program_damaged(seen: &Observed, role: Role) -> Option<Due<Act>> {
-    let detail = damage::describe(seen.k3s.damage.files.first().filter(|_| seen.is_ready(role))?);
+    if !seen.is_ready(role) {
+        return None;
+    }
+    let detail = damage::describe(seen.k3s.damage.files.first()?);
     let fix = "Muster moves it aside, and restarts k3s";
     Some(Due {
         operation: Operation::Restart,
@@ -196,18 +204,20 @@ pub(in crate::decide) const RENEW_NOW: i64 = 2 * 86_400;
 const RENEWAL_SPREAD: i64 = 5 * 86_400;
 
 /// A restart is due because k3s's certificates expire soon. The closer the expiry, the less it waits for.
-fn certificates_end(seen: &Observed, role: Role) -> Option<Due<Act>> {
-    let left = *seen.heal.restart.leaf_ends.yes()?;
+fn certificates_expire(seen: &Observed, role: Role) -> Option<Due<Act>> {
+    let secs_left = *seen.heal.restart.leaf_ends.yes()?;
     let spread = if role == Role::Agent { place(&seen.node.id) % RENEWAL_SPREAD } else { 0 };
-    let (operation, required_servers) = match (left <= RENEW_NOW, left <= RENEW_SOON) {
-        (true, _) => (Operation::RenewNow, RequiredServers::Nobody),
-        (_, true) => (Operation::RenewSoon, RequiredServers::Majority),
-        _ => (Operation::Restart, RequiredServers::All),
+    let (operation, required_servers) = if secs_left <= RENEW_NOW {
+        (Operation::RenewNow, RequiredServers::Nobody)
+    } else if secs_left <= RENEW_SOON {
+        (Operation::RenewSoon, RequiredServers::Majority)
+    } else {
+        (Operation::Restart, RequiredServers::All)
     };
-    (left <= RENEW_BEFORE - spread).then(|| Due {
+    (secs_left <= RENEW_BEFORE - spread).then(|| Due {
         operation,
         rule: Rule::CertificateRenewal,
-        detail: format!("the first of k3s's certificates on this machine expires in {} days", left / 86_400),
+        detail: format!("the first of k3s's certificates on this machine expires in {} days", secs_left / 86_400),
         fix: "k3s is restarted, which renews them; pods keep running",
         hold: restarted_within(seen.view(), Duration::from_secs(86_400)).then_some(
             "k3s was restarted for it less than a day ago: another restart follows if that does not renew it; muster doctor".into(),
@@ -217,34 +227,46 @@ fn certificates_end(seen: &Observed, role: Role) -> Option<Due<Act>> {
     })
 }
 
-/// A restart is due because k3s's startup settings have changed.
 fn settings_changed(seen: &Observed, role: Role) -> Option<Due<Act>> {
     let restart = &seen.heal.restart;
     // An upgrade waits for the settings, so the operator's order to upgrade also covers this restart.
-    let order = seen.record.wanted().filter(|wanted| restart.release.next.as_ref() == Some(&wanted.release));
+    let upgrade_order =
+        seen.record.wanted().filter(|wanted| restart.release.next.as_ref() == Some(&wanted.release));
     let stops_api = role == Role::Server && restart_stops_api(voters(seen.own_members()).count());
-    let is_unknown = may_have_changed(seen.view());
-    (is_unknown || !restart.changed.is_empty()).then(|| Due {
+    let is_change_assumed = may_have_changed(seen.view());
+    if !is_change_assumed && restart.changed.is_empty() {
+        return None;
+    }
+    let wait_for_slot = || just_restarted(seen.view()).or_else(|| outside_its_slot(seen.view(), role));
+    // Whoever applies a revision agrees to its restart, but not to an outage for a change that is only assumed.
+    let is_needless_outage_possible = is_change_assumed && stops_api;
+    let is_ordered_by_revision = seen.condition.revision.ordered && !is_needless_outage_possible;
+    let is_outage_allowed = upgrade_order.is_some_and(|order| order.outage);
+    let hold = if is_change_assumed && restarted_within(seen.view(), Duration::from_secs(3_600)) {
+        Some(
+            "Muster has restarted k3s, and does so again within an hour. Check that the disk can be written"
+                .into(),
+        )
+    } else if is_ordered_by_revision {
+        shared_settings::waits_for_servers(seen.view(), role).or_else(wait_for_slot)
+    } else if stops_api && !is_outage_allowed {
+        let by_hand = "to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you";
+        server_is_missing(seen.view()).or(Some(by_hand.into()))
+    } else if role == Role::Server && upgrade_order.is_none() {
+        leaves_it_to_a_person(seen.view()).or_else(wait_for_slot)
+    } else {
+        wait_for_slot()
+    };
+    Some(Due {
         operation: Operation::Restart,
         rule: Rule::K3sSettingsChanged,
-        detail: if is_unknown {
+        detail: if is_change_assumed {
             "a change waits, and the settings that k3s runs with are unknown".to_owned()
         } else {
             format!("k3s was started before these settings were changed: {}", restart.changed.join(", "))
         },
         fix: "k3s is restarted, which applies them; pods keep running",
-        hold: if is_unknown && restarted_within(seen.view(), Duration::from_secs(3_600)) {
-            Some("Muster has restarted k3s, and does so again within an hour. Check that the disk can be written".into())
-        } else if seen.condition.revision.ordered && !(is_unknown && stops_api) {
-            let servers = shared_settings::waits_for_servers(seen.view(), role);
-            servers.or_else(|| just_restarted(seen.view())).or_else(|| outside_its_slot(seen.view(), role))
-        } else if stops_api && !order.is_some_and(|order| order.outage) {
-            let by_hand = "to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you";
-            server_is_missing(seen.view()).or(Some(by_hand.into()))
-        } else {
-            let leaves = leaves_it_to_a_person(seen.view()).filter(|_| role == Role::Server && order.is_none());
-            leaves.or_else(|| just_restarted(seen.view())).or_else(|| outside_its_slot(seen.view(), role))
-        },
+        hold,
         required_servers: RequiredServers::All,
         act: None,
     })

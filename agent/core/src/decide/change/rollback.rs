@@ -1,5 +1,5 @@
-//! Rolls back a new release of k3s that fails its trial (the health checks after a start), however the release was
-//! installed. The ledger keeps the last release that passed in `ran`, and one that failed in `halted`.
+//! Rolls back a new release of k3s that fails its trial, however the release was installed.
+//! The ledger keeps the last release that passed in `ran`, and one that failed in `halted`.
 
 use super::trial_limits::{can_pass, limit_and_cause};
 use super::turn_waits::{RESTART_TIMEOUT, restarted_within};
@@ -21,11 +21,9 @@ pub(in crate::decide) fn is_tried(seen: &Observed, restart: &RestartSeen) -> boo
     let is_new_release =
         restart.release.runs.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
     let has_new_settings = restart.settings.tried.is_some() || restart.settings.runs_failed;
-    record.served
-        && !has_new_settings
-        && is_new_release
-        && (!seen.is_ready(role) || restart.health.unhealthy.is_some())
-        && can_pass(seen.view(), role)
+    let is_failing = !seen.is_ready(role) || restart.health.unhealthy.is_some();
+    let is_release_suspect = is_new_release && is_failing && !has_new_settings;
+    record.served && is_release_suspect && can_pass(seen.view(), role)
 }
 
 /// Whether the running release has failed its trial here.
@@ -39,35 +37,37 @@ pub(in crate::decide) fn has_given_up(seen: &Observed) -> bool {
 pub(in crate::decide) fn is_on_trial(seen: &Observed) -> bool {
     let restart = &seen.heal.restart;
     let revision = seen.condition.revision.claim.as_ref().map(|claim| claim.progress);
-    seen.heal.since.tried.is_some() && !has_given_up(seen)
-        || restart.settings.tried.is_some()
-        || revision == Some(Progress::Trying)
+    let is_release_on_trial = seen.heal.since.tried.is_some() && !has_given_up(seen);
+    is_release_on_trial || restart.settings.tried.is_some() || revision == Some(Progress::Trying)
 }
 
 /// Rolls a machine back if a new release does not pass its trial.
 pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
-    let (release, from) = seen.heal.restart.release.runs.as_ref().zip(seen.record.ran.as_ref())?;
-    let lasts = seen.age(seen.heal.since.tried?);
+    let release = seen.heal.restart.release.runs.as_ref()?;
+    let last_good = seen.record.ran.as_ref()?;
+    let elapsed = seen.age(seen.heal.since.tried?);
     if has_given_up(seen) {
         return None;
     }
     let unhealthy =
         seen.heal.restart.health.unhealthy.as_ref().map_or("k3s is not ready", |unhealthy| &unhealthy.cause);
     let (limit, cause) = limit_and_cause(seen.view(), unhealthy);
-    let (is_early, limit) = (lasts < limit, limit.as_secs());
+    let is_early = elapsed < limit;
+    let limit = limit.as_secs();
     if is_early {
         let detail =
-            format!("k3s has {limit} s to work with {release}, of which {} have passed", lasts.as_secs());
-        let next = format!("only if it does not work by then, this machine goes back to {from}");
+            format!("k3s has {limit} s to work with {release}, of which {} have passed", elapsed.as_secs());
+        let next = format!("only if it does not work by then, this machine goes back to {last_good}");
         return RuleResult::note(Why::new(Rule::K3sUpgrade, detail, next));
     }
-    let number = requested(&seen.record, &seen.peers).map_or(0, |wanted| wanted.number);
+    let request_number = requested(&seen.record, &seen.peers).map_or(0, |wanted| wanted.number);
     let cluster = certificate.cluster_id.clone();
-    let halted = Some(Upgrade { cause: cause.clone(), ..Upgrade::new(number, release, cluster) });
+    let halted = Some(Upgrade { cause: cause.clone(), ..Upgrade::new(request_number, release, cluster) });
     let next = Record { halted, ..Record::clone(&seen.record) };
     let detail = format!("{release} did not work within {limit} s: {cause}");
-    let why = Why::new(Rule::K3sUpgradeHalted, detail, format!("{from} is put back where etcd allows it"));
+    let why =
+        Why::new(Rule::K3sUpgradeHalted, detail, format!("{last_good} is put back where etcd allows it"));
     RuleResult::plan(commits(Phase::Degraded, why, next))
 }
 

@@ -20,7 +20,7 @@ pub use crate::decide::change::facts::SettingsSeen;
 /// How long the machine must stay healthy to pass. A Node stays Ready for up to 50 s while k3s is in a crash loop.
 pub const PROVEN_AFTER: Duration = Duration::from_secs(60);
 
-/// The settings with which k3s was started, unless they are known to work.
+/// The kind of settings that k3s runs with, while they are not known to work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UntestedSettings {
     /// There are no earlier ones to go back to.
@@ -33,8 +33,7 @@ pub enum SettingsVerdict {
     Good,
     /// With the cause.
     Failed(String),
-    /// The settings deserve a new trial, because they failed under a release that was itself faulty and is now
-    /// gone.
+    /// The settings deserve a new trial, because they failed under a faulty release of k3s that is now gone.
     Retry,
 }
 
@@ -43,8 +42,8 @@ pub enum SettingsVerdict {
 pub struct SettingsTrial {
     began: Option<Instant>,
     healthy_since: Option<Instant>,
-    /// Whether a release has failed here since the settings did.
-    release_failed: bool,
+    /// Whether k3s has run a faulty release (one that failed its own trial) since the settings failed.
+    ran_faulty_release: bool,
 }
 
 impl SettingsTrial {
@@ -58,22 +57,17 @@ impl SettingsTrial {
         &mut self,
         seen: &Observed,
         restart: &RestartSeen,
-        untried: Option<UntestedSettings>,
+        untested: Option<UntestedSettings>,
     ) -> Option<SettingsVerdict> {
-        let halted = halted(&seen.record, &seen.peers).map(|halted| &halted.release);
-        let runs_halted = halted.is_some() && halted == restart.release.runs.as_ref();
-        self.release_failed = restart.settings.failed.is_some() && (self.release_failed || runs_halted);
-        if self.release_failed && !runs_halted && restart.health.unhealthy.is_none() {
+        if self.should_retry_after_faulty_release(seen, restart) {
             return Some(SettingsVerdict::Retry);
         }
-        let is_left_alone = seen.k3s.stopped_by_hand || seen.k3s.missing_mount.is_some();
-        let is_member = matches!(seen.record.data, Data::Member { role, .. } if can_pass(seen.view(), role));
-        let Some(untried) = untried.filter(|_| is_member && seen.record.served && !is_left_alone) else {
+        if untested.is_none() || !can_run_trial(seen) {
             (self.began, self.healthy_since) = (None, None);
             return None;
-        };
+        }
         let unhealthy = restart.health.unhealthy.as_ref();
-        if untried == UntestedSettings::First {
+        if untested == Some(UntestedSettings::First) {
             return unhealthy.is_none().then_some(SettingsVerdict::Good);
         }
         let elapsed = seen.age(*self.began.get_or_insert(seen.now));
@@ -85,6 +79,25 @@ impl SettingsTrial {
         let (limit, cause) = limit_and_cause(seen.view(), &unhealthy.cause);
         (elapsed >= limit).then_some(SettingsVerdict::Failed(cause))
     }
+
+    /// Remembers a faulty release, and returns true once the machine is healthy with another release.
+    fn should_retry_after_faulty_release(&mut self, seen: &Observed, restart: &RestartSeen) -> bool {
+        let faulty_release = halted(&seen.record, &seen.peers).map(|upgrade| &upgrade.release);
+        let runs_faulty_release = faulty_release.is_some() && faulty_release == restart.release.runs.as_ref();
+        if restart.settings.failed.is_none() {
+            self.ran_faulty_release = false;
+        } else if runs_faulty_release {
+            self.ran_faulty_release = true;
+        }
+        self.ran_faulty_release && !runs_faulty_release && restart.health.unhealthy.is_none()
+    }
+}
+
+/// Whether a failure could be blamed on the settings: k3s has worked here before, and nothing else keeps it down.
+fn can_run_trial(seen: &Observed) -> bool {
+    let Data::Member { role, .. } = seen.record.data else { return false };
+    let is_kept_down = seen.k3s.stopped_by_hand || seen.k3s.missing_mount.is_some();
+    seen.record.served && !is_kept_down && can_pass(seen.view(), role)
 }
 
 /// Reports a trial that has not gone well so far, or that has failed.
@@ -97,10 +110,12 @@ pub(in crate::decide) fn tries_settings(case: &Case<'_>) -> Option<RuleResult> {
                     machines wait until then. See docs/maintenance.md#after-a-restart";
         return RuleResult::note(Why::new(Rule::K3sSettingsFailed, detail, next));
     }
-    let lasts = case.seen.age(settings.tried.filter(|_| health.unhealthy.is_some())?).as_secs();
+    let failing_trial_start = if health.unhealthy.is_some() { settings.tried } else { None };
+    let elapsed = case.seen.age(failing_trial_start?).as_secs();
     let limit = READY_WITHIN.as_secs();
-    let detail =
-        format!("k3s has at most {limit} s to work with its changed settings, of which {lasts} have passed");
+    let detail = format!(
+        "k3s has at most {limit} s to work with its changed settings, of which {elapsed} have passed"
+    );
     RuleResult::note(Why::new(
         Rule::K3sSettingsChanged,
         detail,
@@ -114,18 +129,20 @@ pub(in crate::decide) fn settings_are_back(seen: &Observed) -> bool {
     restart.settings.runs_failed && !restart.changed.is_empty() && is_barred(seen).is_none()
 }
 
-/// The restart that applies the earlier settings. It skips the queue, because the others wait for this machine.
+/// The restart that applies the earlier settings. It needs no turn, because the others wait for this machine.
 pub(in crate::decide) fn restores_settings(seen: &Observed, role: Role) -> Option<Act> {
     (settings_are_back(seen) && !restarted_within(seen.view(), RESTART_TIMEOUT))
         .then_some(Act::Restart { role, next: false })
 }
 
 /// Whether the settings must be assumed to have changed: the record of what k3s was started with is lost, and an
-/// upgrade or a revision (a new version of the cluster's settings) is waiting.
+/// upgrade or a revision is waiting. The assumption causes a restart, so it applies only to a k3s that is Ready,
+/// and whose next start would not also switch to a replaced binary.
 pub fn may_have_changed(seen: View<'_>) -> bool {
     let RestartSeen { settings, release, .. } = seen.restart;
-    let is_awaited = seen.condition.revision.ordered || release.next.is_some();
-    settings.unrecorded && is_awaited && !release.replaced && seen.k3s.ready.yes() == Some(&true)
+    let is_change_waiting = seen.condition.revision.ordered || release.next.is_some();
+    let can_restart = !release.replaced && seen.k3s.ready.yes() == Some(&true);
+    settings.unrecorded && is_change_waiting && can_restart
 }
 
 /// Gossips this server as unhealthy during the trial, so that the next server waits before it gets the same settings.
@@ -168,7 +185,7 @@ mod tests {
     /// The verdict after these observations: the seconds since the first one, and whether the machine is well.
     fn verdict(
         mut seen: Observed,
-        untried: UntestedSettings,
+        untested: UntestedSettings,
         steps: &[(u64, bool)],
     ) -> Option<SettingsVerdict> {
         let (mut trial, began, mut last) = (SettingsTrial::default(), seen.now, None);
@@ -178,7 +195,7 @@ mod tests {
             let mut restart = RestartSeen::default();
             restart.health.unhealthy =
                 (!is_healthy).then(|| Unhealthy { cause: "no DNS".into(), is_persistent: false });
-            last = trial.observe(&seen, &restart, Some(untried));
+            last = trial.observe(&seen, &restart, Some(untested));
         }
         last
     }

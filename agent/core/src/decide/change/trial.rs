@@ -3,8 +3,8 @@
 //! Every start of k3s begins a trial. The machine passes when its API serves reads, its pod test has
 //! ended, and the system's workloads that ran before run again.
 //!
-//! Until then it is unhealthy: other machines do not begin their turns (planned restarts), and a new release does
-//! not yet become the rollback target. After the trial, only failed reads make it unhealthy.
+//! Until then it is unhealthy: other machines do not begin their turns, and a new release does not yet
+//! become the rollback target. After the trial, only failed reads make it unhealthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,8 +34,8 @@ const REPORT_AFTER: Duration = Duration::from_secs(60);
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// How long a workload may take to run, with the download of its image.
 const BROKEN_AFTER: Duration = Duration::from_secs(600);
-/// The time between checks while a result is pending, and otherwise.
-const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
+const CHECK_INTERVAL_WHILE_PENDING: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The entry that records a passed pod test in the list of workloads that ran before.
 const TEST_POD: &str = "a test pod";
@@ -51,7 +51,7 @@ pub struct Check {
 /// The state kept between checks.
 #[derive(Debug, Default)]
 pub struct Trial {
-    /// The release that runs, and when Muster last restarted k3s. A change means another start.
+    /// Identifies one start of k3s: the release that runs, and when Muster last restarted k3s.
     start: (Option<String>, Option<Instant>),
     /// When that start became ready.
     ready: Option<Instant>,
@@ -63,14 +63,14 @@ pub struct Trial {
     /// Whether this trial follows a planned restart, and not a crash or a manual start.
     in_turn: bool,
     passed: bool,
-    checked: Option<Instant>,
+    checked_at: Option<Instant>,
     good_since: Option<Instant>,
     /// Why the checks fail, and since when.
     fault: Option<(String, Instant)>,
     /// When each workload that ran before went down.
-    down: BTreeMap<String, Instant>,
+    down_since: BTreeMap<String, Instant>,
     /// Since when each workload has not run.
-    idle: BTreeMap<String, Instant>,
+    idle_since: BTreeMap<String, Instant>,
     pods: PodResult,
     helm_jobs: HelmJobs,
 }
@@ -85,10 +85,11 @@ impl Trial {
         let is_ready = matches!(seen.record.data, Data::Member { role, .. } if seen.is_ready(role));
         let was_changed = self.is_changed;
         let is_first = !self.has_observed;
-        self.follow(seen.now, (runs.map(str::to_owned), heal.restart.restarted), is_ready && !is_stale);
+        self.track_start(seen.now, (runs.map(str::to_owned), heal.restart.restarted), is_ready && !is_stale);
         self.predates_muster |= is_first && self.ready.is_some();
         self.has_observed = true;
-        self.is_changed = new_release || !heal.restart.changed.is_empty() || was_changed && !self.passed;
+        let is_change_unproven = was_changed && !self.passed;
+        self.is_changed = new_release || !heal.restart.changed.is_empty() || is_change_unproven;
         self.in_turn |= !self.passed && (new_release || heal.own.order == Some(Order::Reboot));
         self.pods.clone_from(&seen.condition.pods);
         self.helm_jobs.releases = Releases {
@@ -99,19 +100,22 @@ impl Trial {
     }
 
     /// Resets the trial if k3s is not ready or was started again, and records when it became ready.
-    fn follow(&mut self, now: Instant, start: (Option<String>, Option<Instant>), is_ready: bool) {
+    fn track_start(&mut self, now: Instant, start: (Option<String>, Option<Instant>), is_ready: bool) {
         if !is_ready || start != self.start {
-            let in_turn = self.in_turn || start.1 != self.start.1;
+            let was_restarted_by_muster = start.1 != self.start.1;
+            let in_turn = self.in_turn || was_restarted_by_muster;
             let helm_jobs = std::mem::take(&mut self.helm_jobs);
             *self = Self { start, in_turn, helm_jobs, ..Self::default() };
         }
-        self.ready = self.ready.or(Some(now)).filter(|_| is_ready);
+        if is_ready && self.ready.is_none() {
+            self.ready = Some(now);
+        }
     }
 
     pub fn wants_check(&self, now: Instant) -> bool {
-        let is_open = !self.passed || self.fault.is_some() || self.helm_jobs.find_obstacle(now).is_some();
-        let interval = if is_open { CHECK_INTERVALS.0 } else { CHECK_INTERVALS.1 };
-        self.ready.is_some() && self.checked.is_none_or(|at| now - at >= interval)
+        let is_pending = !self.passed || self.fault.is_some() || self.helm_jobs.find_obstacle(now).is_some();
+        let interval = if is_pending { CHECK_INTERVAL_WHILE_PENDING } else { CHECK_INTERVAL };
+        self.ready.is_some() && self.checked_at.is_none_or(|at| now - at >= interval)
     }
 
     /// Records a check, and returns the list of running workloads if it must be saved. If the saved list cannot be
@@ -121,9 +125,9 @@ impl Trial {
         check: Check,
         saved: Known<BTreeSet<String>>,
     ) -> Option<BTreeSet<String>> {
-        let all = || check.found.iter().flat_map(BTreeMap::keys).cloned().collect();
+        let all_workloads = || check.found.iter().flat_map(BTreeMap::keys).cloned().collect();
         let saved = saved.into_result().ok().map(Option::unwrap_or_default);
-        let mut working = saved.clone().unwrap_or_else(all);
+        let mut working = saved.clone().unwrap_or_else(all_workloads);
         let was_read = check.found.is_ok();
         self.record(check, &mut working);
         (self.passed && was_read && saved.as_ref() != Some(&working)).then_some(working)
@@ -135,18 +139,23 @@ impl Trial {
         if self.ready.is_none_or(|ready| now < ready) {
             return;
         }
-        self.checked = Some(now);
+        self.checked_at = Some(now);
         let (jobs, workloads): (BTreeMap<_, _>, _) = match check.found {
             Ok(found) => found.into_iter().partition(|(name, _)| name.starts_with(helm_jobs::PREFIX)),
-            Err(unread) => return self.fails(unread.cause.into_owned(), now),
+            Err(unread) => return self.fail(unread.cause.into_owned(), now),
+        };
+        let with_start_time = |name: &String, earlier: &BTreeMap<String, Instant>| {
+            (name.clone(), *earlier.get(name).unwrap_or(&now))
         };
         let idle = workloads.iter().filter(|(_, runs)| !**runs).map(|(name, _)| name);
-        self.idle = idle.map(|name| (name.clone(), self.idle.get(name).copied().unwrap_or(now))).collect();
+        self.idle_since = idle.map(|name| with_start_time(name, &self.idle_since)).collect();
         // A workload that is gone was removed on purpose.
         let down = working.iter().filter(|name| workloads.get(*name) == Some(&false));
-        self.down = down.map(|name| (name.clone(), self.down.get(name).copied().unwrap_or(now))).collect();
-        if let Some(name) = self.down.keys().next().filter(|_| !self.passed) {
-            return self.fails(format!("{name} ran before k3s was restarted, and does not run now"), now);
+        self.down_since = down.map(|name| with_start_time(name, &self.down_since)).collect();
+        if !self.passed
+            && let Some(name) = self.down_since.keys().next()
+        {
+            return self.fail(format!("{name} ran before k3s was restarted, and does not run now"), now);
         }
         // A failed pod test counts only after a change or a planned restart. Otherwise it would block the restarts
         // of other machines, which its fix may need.
@@ -156,19 +165,21 @@ impl Trial {
             && !self.passed
             && (self.is_changed || self.in_turn)
         {
-            return self.fails(format!("its pod test has failed since k3s was restarted: {cause}"), now);
+            return self.fail(format!("its pod test has failed since k3s was restarted: {cause}"), now);
         }
         self.fault = None;
         let good_since = *self.good_since.get_or_insert(now);
         let awaits_nothing = self.predates_muster || working.iter().all(|name| name == TEST_POD);
-        let needed = if awaits_nothing && !self.is_changed { SHORTEST_SETTLING } else { SETTLING_TIME };
-        self.passed |= now - good_since >= needed && self.pods != PodResult::Pending;
+        let settling_time =
+            if awaits_nothing && !self.is_changed { SHORTEST_SETTLING } else { SETTLING_TIME };
+        self.passed |= now - good_since >= settling_time && self.pods != PodResult::Pending;
         if self.passed {
             self.in_turn = false;
-            self.down.retain(|_, since| now - *since < FORGET_AFTER);
+            self.down_since.retain(|_, since| now - *since < FORGET_AFTER);
             let jobs = self.helm_jobs.record(now, jobs, working);
-            let counts = |(name, runs): &(String, bool)| *runs || self.down.contains_key(name);
-            *working = workloads.into_iter().filter(counts).map(|(name, _)| name).chain(jobs).collect();
+            let has_run_lately = |(name, runs): &(String, bool)| *runs || self.down_since.contains_key(name);
+            *working =
+                workloads.into_iter().filter(has_run_lately).map(|(name, _)| name).chain(jobs).collect();
 
             let runs_pods = match self.pods {
                 PodResult::Passed => true,
@@ -181,7 +192,7 @@ impl Trial {
         }
     }
 
-    fn fails(&mut self, cause: String, now: Instant) {
+    fn fail(&mut self, cause: String, now: Instant) {
         self.good_since = None;
         self.fault = Some((cause, self.fault.as_ref().map_or(now, |(_, since)| *since)));
     }
@@ -189,12 +200,13 @@ impl Trial {
     pub fn health(&self, now: Instant) -> MachineHealth {
         let has_failed_for = |time| self.fault.as_ref().is_some_and(|(_, since)| now - *since >= time);
         let unhealthy = (!self.passed || has_failed_for(READ_GRACE)).then(|| {
-            let open = if self.ready.is_some() { "k3s has just started" } else { "k3s is not ready" };
-            let cause = self.fault.as_ref().map_or(open, |(cause, _)| cause).to_owned();
+            let default_cause =
+                if self.ready.is_some() { "k3s has just started" } else { "k3s is not ready" };
+            let cause = self.fault.as_ref().map_or(default_cause, |(cause, _)| cause).to_owned();
             Unhealthy { cause, is_persistent: has_failed_for(REPORT_AFTER) }
         });
-        let stopped = self.down.keys().next().filter(|_| self.passed).cloned();
-        let broken = self.idle.iter().filter(|(_, since)| now - **since >= BROKEN_AFTER);
+        let stopped = if self.passed { self.down_since.keys().next().cloned() } else { None };
+        let broken = self.idle_since.iter().filter(|(_, since)| now - **since >= BROKEN_AFTER);
         MachineHealth {
             unhealthy,
             in_turn: self.in_turn,
@@ -215,14 +227,17 @@ pub fn unhealthy_claim(seen: &Observed, role: Role) -> Option<Unhealthy> {
         return failure;
     }
 
-    let tries = || if role == Role::Server { super::settings::trial_claim(seen) } else { None };
-    failure.or_else(|| health.find_obstacle().cloned()).or_else(tries)
+    let settings_trial = || if role == Role::Server { super::settings::trial_claim(seen) } else { None };
+    failure.or_else(|| health.find_obstacle().cloned()).or_else(settings_trial)
 }
 
 /// The agent for which the other agents wait: one that has failed, or the first to try a new release. Servers
 /// gossip its name, because most agents hear only from servers.
 pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
-    let certificate = seen.record.certificate.as_ref().filter(|_| seen.record.is_member_server())?;
+    if !seen.record.is_member_server() {
+        return None;
+    }
+    let certificate = seen.record.certificate.as_ref()?;
     let number = seen.record.wanted_number();
     let runs = seen.heal.restart.release.runs.as_ref();
     let gave_up = |claim: &Claim| {
@@ -230,13 +245,16 @@ pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
         halted.is_some_and(|halted| halted.number >= number && Some(&halted.release) == runs)
     };
     let agents = || seen.live_in(certificate).filter(|claim| claim.role == Role::Agent);
-    let waits = |claim: &Claim, first| AgentsWait { name: claim.name.clone(), halted: gave_up(claim), first };
     let failed = agents()
         .find(|claim| gave_up(claim))
         .or_else(|| agents().find(|claim| claim.restart.unhealthy.is_some()));
-    let is_untried = || runs.is_some() && agents().all(|claim| claim.k3s_version.as_ref() != runs);
-    let first = || agents().find(|claim| claim.ready == Some(true)).filter(|_| is_untried());
-    failed.map(|claim| waits(claim, false)).or_else(|| first().map(|claim| waits(claim, true)))
+    let is_release_untried = || runs.is_some() && agents().all(|claim| claim.k3s_version.as_ref() != runs);
+    let awaited = match failed {
+        Some(claim) => claim,
+        None if is_release_untried() => agents().find(|claim| claim.ready == Some(true))?,
+        None => return None,
+    };
+    Some(AgentsWait { name: awaited.name.clone(), halted: gave_up(awaited), first: failed.is_none() })
 }
 
 /// The machines that are unhealthy, this one first, each with its name.
@@ -274,7 +292,7 @@ mod tests {
     impl Machine {
         fn started(working: &[&str]) -> Self {
             let mut trial = Trial::default();
-            trial.follow(Instant::ZERO, (None, None), true);
+            trial.track_start(Instant::ZERO, (None, None), true);
             Self(trial, working.iter().map(|name| (*name).to_owned()).collect())
         }
 
@@ -375,7 +393,7 @@ mod tests {
         let mut machine = Machine::started(&[]);
         machine.passes(&[]);
         let at = Instant::from_secs(50);
-        machine.0.follow(at, (None, Some(at)), true);
+        machine.0.track_start(at, (None, Some(at)), true);
         let health = machine.finds(49, Ok(&[]));
         assert!(health.unhealthy.is_some() && health.in_turn);
         machine.is_healthy(51, &[]);
@@ -386,9 +404,9 @@ mod tests {
     fn a_k3s_that_is_ready_only_for_moments_is_never_well() {
         let mut machine = Machine::started(&[]);
         for start in [10, 20, 30] {
-            machine.0.follow(Instant::from_secs(start), (None, None), true);
+            machine.0.track_start(Instant::from_secs(start), (None, None), true);
             assert!(!machine.is_healthy(start, &[]) && !machine.is_healthy(start + 2, &[]));
-            machine.0.follow(Instant::from_secs(start + 3), (None, None), false);
+            machine.0.track_start(Instant::from_secs(start + 3), (None, None), false);
         }
     }
 

@@ -8,12 +8,12 @@ use crate::gossip::{Claim, Role};
 use crate::k3s::K3sFault;
 use crate::types::brief;
 
-/// How long a machine may take to be ready and well with another release or other settings.
+/// How long a machine may take to be ready and healthy with another release or other settings.
 pub(super) const READY_WITHIN: Duration = Duration::from_secs(300);
 /// The length of the trial if k3s logs that it refuses an argument.
-const REFUSED_WITHIN: Duration = Duration::from_secs(30);
+const BAD_FLAG_LIMIT: Duration = Duration::from_secs(30);
 
-/// Whether enough servers are there for this machine to become well.
+/// Whether enough servers are up for this machine to become healthy.
 pub fn can_pass(seen: View<'_>, role: Role) -> bool {
     match role {
         Role::Server => seen.other_servers().count() + 1 >= majority(seen.record.voters.len()),
@@ -22,7 +22,7 @@ pub fn can_pass(seen: View<'_>, role: Role) -> bool {
 }
 
 /// How long a trial may last on a machine that is unhealthy, and the cause to report.
-pub fn limit_and_cause(seen: View<'_>, unhealthy: &str) -> (Duration, String) {
+pub fn limit_and_cause(seen: View<'_>, cause: &str) -> (Duration, String) {
     let refusal = seen.k3s.faults.iter().find(|fault| fault.is_refused_flag()).map(K3sFault::why);
-    refusal.map_or_else(|| (READY_WITHIN, brief(unhealthy)), |why| (REFUSED_WITHIN, brief(&why.detail)))
+    refusal.map_or_else(|| (READY_WITHIN, brief(cause)), |why| (BAD_FLAG_LIMIT, brief(&why.detail)))
 }

@@ -1,5 +1,5 @@
 //! Conditions that delay a planned restart of k3s. Most functions return the message that says what the restart
-//! waits for, or `None` if it may proceed. A claim is the state that a peer gossips.
+//! waits for, or `None` if it may proceed.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -17,17 +17,19 @@ pub(in crate::decide) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>>
         hazard.map(|rule| format!("waits until {rule} is settled: k3s would not start again").into());
     let unreadable = seen.heal.restart.settings.unreadable.as_ref();
     let unreadable = unreadable.map(|file| format!("waits until {} can be read", file.what).into());
-    unreadable.or(hazard).or_else(|| halted(seen))
+    unreadable.or(hazard).or_else(|| find_failure_elsewhere(seen))
 }
 
 /// Blocks the restart if the staged release has failed on another server.
-fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
+fn find_failure_elsewhere(seen: &Observed) -> Option<Cow<'static, str>> {
     let next = seen.heal.restart.release.next.as_ref()?;
-    let number = seen.record.wanted_number();
-    let stops = |halted: &Upgrade| halted.release == *next && halted.number >= number;
-    let by = &seen.other_servers().find(|claim| claim.restart.halted.as_ref().is_some_and(stops))?.name;
+    // A failure counts only if it happened under the operator's latest request for an upgrade.
+    let latest_request = seen.record.wanted_number();
+    let is_staged = |halted: &Upgrade| halted.release == *next && halted.number >= latest_request;
+    let server =
+        &seen.other_servers().find(|claim| claim.restart.halted.as_ref().is_some_and(is_staged))?.name;
     Some(
-        format!("waits: {by} did not work with {next}. When that is settled: muster upgrade k3s {next}")
+        format!("waits: {server} did not work with {next}. When that is settled: muster upgrade k3s {next}")
             .into(),
     )
 }
@@ -37,10 +39,10 @@ pub fn server_is_missing(seen: View<'_>) -> Option<Cow<'static, str>> {
     let Some(members) = seen.k3s.members.yes() else {
         return Some("waits until etcd lists its members".into());
     };
-    let is_there = |name: &str| {
+    let is_serving = |name: &str| {
         name == seen.node.name || seen.other_servers().any(|claim| claim.name == name && claim.serves())
     };
-    if let Some(away) = members.iter().find(|member| member.learner || !is_there(&member.node)) {
+    if let Some(away) = members.iter().find(|member| member.learner || !is_serving(&member.node)) {
         return Some(format!("waits until {} votes and is ready", away.node).into());
     }
     let wanted = seen.restart.servers;
@@ -55,12 +57,12 @@ pub fn server_is_missing(seen: View<'_>) -> Option<Cow<'static, str>> {
 /// How long a restart waits for a third server.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Waits while a spare (an agent that may become a server) can be promoted, because a restart with fewer than
-/// three voters stops the API.
+/// Waits while a spare can be promoted, because a restart with fewer than three voters stops the API.
 pub(super) fn third_server_is_coming(seen: &Observed) -> Option<Cow<'static, str>> {
     let members = seen.own_members();
-    let lacks_one = members.len() < 3 && seen.heal.restart.servers > 2 && seen.datastore() == Datastore::Etcd;
-    if !lacks_one || seen.age(seen.heal.since.wrong_count) >= PROMOTION_TIMEOUT {
+    let lacks_third_server =
+        members.len() < 3 && seen.heal.restart.servers > 2 && seen.datastore() == Datastore::Etcd;
+    if !lacks_third_server || seen.age(seen.heal.since.wrong_count) >= PROMOTION_TIMEOUT {
         return None;
     }
     seen.live_members()

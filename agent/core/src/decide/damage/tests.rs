@@ -53,7 +53,7 @@ fn files_are_replaced_unless_a_person_or_the_limit_forbids_it() {
     assert!(rule(&plan) == "files-damaged" && repairs(&plan) && !moves_data(&plan), "{plan:?}");
     let (mut paused, mut spent, mut stopped) = (seen.clone(), seen.clone(), seen.clone());
     heal_of(&mut paused).pause = pause();
-    spent.k3s.damage.recent_repairs = MOST_REPAIRS;
+    spent.k3s.damage.recent_repairs = MAX_REPAIRS_PER_HOUR;
     for plan in [decide(&without_healing(&seen), &ours), decide(&paused, &ours), decide(&spent, &ours)] {
         assert!(!repairs(&plan) && plan.why.iter().any(|why| why.rule == Rule::FilesDamaged), "{plan:?}");
     }
@@ -277,7 +277,7 @@ fn k3s_stays_stopped_while_pods_end_and_a_survivor_is_named() {
     assert!(!starts(&seen));
 
     seen.k3s.damage.is_ending_pods = false;
-    seen.k3s.damage.recent_repairs = MOST_REPAIRS;
+    seen.k3s.damage.recent_repairs = MAX_REPAIRS_PER_HOUR;
     seen.k3s.damage.repair_failure = Some("process 7".into());
     let plan = decide(&with_damage(seen, false), &ours);
     assert!(plan.why.iter().any(|why| why.detail.contains("process 7")), "{plan:?}");

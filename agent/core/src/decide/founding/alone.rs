@@ -1,9 +1,8 @@
 //! An operator's order that one machine, the restorer, restores the cluster from a backup that it has. This
 //! founding (creation of a cluster) needs no votes, because no other machine may be left.
 //!
-//! The invariant: no other machine can continue this founding. Until the cluster exists, the restorer's claim (the
-//! state that it gossips) shows neither its attempt nor that it has abandoned the old cluster. So it may also give
-//! the restore up at any time before that.
+//! The invariant: no other machine can continue this founding. Until the cluster exists, the restorer's claim shows
+//! neither its attempt nor that it has abandoned the old cluster. So it may give the restore up until then.
 
 use std::time::Duration;
 
@@ -36,13 +35,12 @@ pub(in crate::decide) fn is_restorer(seen: &Observed) -> bool {
     seen.record.restores_alone() || order.is_some_and(|order| order.era > seen.record.era) && may_begin(seen)
 }
 
-/// Why this machine leaves the founding to another restorer. Of two restorers, the one with the later era (the
-/// number of the cluster's incarnation) wins, and then the one with the higher id.
+/// Why this machine leaves the founding to another restorer. Of two restorers, the one with the later era wins,
+/// and then the one with the higher id.
 pub(super) fn find_other_restorer(seen: &Observed) -> Option<Why> {
     let is_ahead = |claim: &Claim| (claim.era, &claim.owner) > (seen.record.era, &seen.node.id);
-    let other = seen
-        .live()
-        .find(|claim| claim.permission.alone && (!seen.record.restores_alone() || is_ahead(claim)))?;
+    let takes_precedence = |claim: &Claim| !seen.record.restores_alone() || is_ahead(claim);
+    let other = seen.live().find(|claim| claim.permission.alone && takes_precedence(claim))?;
 
     let name = &other.name;
     let detail = format!("{name} restores the cluster from a backup");

@@ -1,10 +1,12 @@
-//! Annulment: an operator abandons a cluster, which ends its era (a number that rises whenever the machines start
-//! over). Every machine that may still hold the cluster's data is an objector, and blocks the annulment. Each
-//! Muster that is asked for an annulment, or hears of one in a claim (a peer's gossiped state), checks for
-//! objectors.
+//! Annulment: an operator abandons a cluster, which ends its era. Every machine that may still hold the
+//! cluster's data is an objector, and blocks the annulment. Each Muster that is asked for an annulment, or hears
+//! of one in a claim, checks for objectors.
 //!
 //! It is meant for one case: the founder (the machine chosen to create the cluster) is permanently gone before
-//! anybody joined it. The certificate is the record of that choice, and not a TLS certificate.
+//! anybody joined it. "Certificate" means the cluster's birth certificate.
+//!
+//! This file also moves an agent without servers to a restored cluster, and makes the final check before a
+//! server's data is discarded.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -38,9 +40,9 @@ struct AnnulPeer {
     address: Option<IpAddr>,
     live: bool,
     /// Whether its last claim reported data of this cluster.
-    holds: bool,
+    holds_data: bool,
     /// Whether it has begun to join, so that the founder's etcd may list it.
-    begun: bool,
+    has_begun_joining: bool,
     /// Whether it may have become a server since it was last seen. This is false for an agent.
     may_join: bool,
     /// Whether it is an agent, which has none of the cluster's own data.
@@ -68,7 +70,7 @@ impl Objectors {
     }
 }
 
-fn list(names: &BTreeSet<String>) -> String {
+fn join_names(names: &BTreeSet<String>) -> String {
     names.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
 }
 
@@ -85,17 +87,16 @@ impl fmt::Display for Objectors {
         ] {
             if !names.is_empty() {
                 let state = if names.len() == 1 { one } else { several };
-                parts.push(format!("{} {state} of the cluster", list(names)));
+                parts.push(format!("{} {state} of the cluster", join_names(names)));
             }
         }
         f.write_str(&parts.join("; "))
     }
 }
 
-/// Whether this machine has begun to join.
-fn began(seen: &Observed) -> bool {
-    let bare = seen.k3s.has_no_data() && seen.k3s.configured_server.is_absent();
-    matches!(seen.record.data, Data::Joining { .. }) && !bare
+fn has_begun_joining_here(seen: &Observed) -> bool {
+    let is_k3s_untouched = seen.k3s.has_no_data() && seen.k3s.configured_server.is_absent();
+    matches!(seen.record.data, Data::Joining { .. }) && !is_k3s_untouched
 }
 
 /// The objectors to an annulment on this machine. `destroyed` names silent machines that, according to the
@@ -103,7 +104,7 @@ fn began(seen: &Observed) -> bool {
 ///
 /// The founder does not object if this machine took part in the founding and no peer has begun to join. The
 /// operator then means the founder, and no other machine can have data.
-fn against(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<String>) -> Objectors {
+fn find_objectors(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<String>) -> Objectors {
     let (record, me) = (&*seen.record, &seen.node);
     let own = match &record.data {
         Data::Member { .. } => record.served || founder(record) != Some(&me.id),
@@ -113,25 +114,27 @@ fn against(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<String>) 
         Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
     };
     let listed = record.certificate.as_ref().is_some_and(|known| known.first_servers.contains(&me.id));
-    let was_there = !record.served && (listed || record.register.accepted.is_some());
-    let began = began(seen) || others.iter().any(|other| other.begun && Some(&other.id) != founder(record));
-    let excused = founder(record).filter(|_| was_there && !began);
-    let mut against = Objectors { own, ..Objectors::default() };
+    let took_part_in_founding = !record.served && (listed || record.register.accepted.is_some());
+    let has_anyone_begun = has_begun_joining_here(seen)
+        || others.iter().any(|other| other.has_begun_joining && Some(&other.id) != founder(record));
+    let excused_founder = if took_part_in_founding && !has_anyone_begun { founder(record) } else { None };
+    let mut objectors = Objectors { own, ..Objectors::default() };
     for other in others.iter().filter(|other| other.id != me.id) {
         if other.live {
-            if other.holds {
-                let holders = if other.agent { &mut against.agents } else { &mut against.live };
+            if other.holds_data {
+                let holders = if other.agent { &mut objectors.agents } else { &mut objectors.live };
                 holders.insert(other.name.clone());
             }
             continue;
         }
-        let gone = destroyed.contains(&other.name) || destroyed.contains(other.id.short());
-        let may = (other.holds || other.may_join) && excused != Some(&other.id);
-        if may && !gone && (has_moved(other, record) || !is_replaced(other, me, others)) {
-            against.silent.insert(other.name.clone());
+        let is_destroyed = destroyed.contains(&other.name) || destroyed.contains(other.id.short());
+        let may_hold_data = (other.holds_data || other.may_join) && excused_founder != Some(&other.id);
+        let was_reimaged = !has_moved(other, record) && is_replaced(other, me, others);
+        if may_hold_data && !is_destroyed && !was_reimaged {
+            objectors.silent.insert(other.name.clone());
         }
     }
-    against
+    objectors
 }
 
 /// Whether the founder was last seen at an address other than the certificate's. That may have been a copy of
@@ -145,11 +148,11 @@ fn has_moved(other: &AnnulPeer, record: &Record) -> bool {
 
 /// Whether another live identity has taken this one's place, which means that the machine was reimaged.
 fn is_replaced(gone: &AnnulPeer, me: &NodeFacts, others: &[AnnulPeer]) -> bool {
-    let here = gone.name == me.name && gone.address == Some(me.address);
-    let lives = |other: &AnnulPeer| {
+    let is_replaced_by_me = gone.name == me.name && gone.address == Some(me.address);
+    let is_replacement = |other: &AnnulPeer| {
         other.live && other.name == gone.name && other.address.is_some() && other.address == gone.address
     };
-    here || others.iter().any(lives)
+    is_replaced_by_me || others.iter().any(is_replacement)
 }
 
 /// The founder of this era's cluster, according to the certificate or this machine's own vote.
@@ -158,7 +161,7 @@ fn founder(record: &Record) -> Option<&NodeId> {
 }
 
 /// Machines that are in the ledger but not in gossip. Their state is unknown.
-fn remembered(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
+fn list_remembered_peers(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
     let met = record.peers.iter().map(|(id, peer)| (id, peer.name.clone(), Some(peer.address.ip())));
     let listed = record.certificate.as_ref().map(|certificate| certificate.first_servers.as_slice());
     let listed = listed.unwrap_or_default().iter().filter(|id| !record.peers.contains_key(id));
@@ -170,8 +173,8 @@ fn remembered(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
             name,
             address,
             live: false,
-            holds: false,
-            begun: false,
+            holds_data: false,
+            has_begun_joining: false,
             may_join: true,
             agent: false,
         })
@@ -179,10 +182,10 @@ fn remembered(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
 }
 
 /// Whether the claim's machine holds data of a cluster of this era or an earlier one.
-fn holds(claim: &Claim, era: u64) -> bool {
+fn holds_data(claim: &Claim, era: u64) -> bool {
     // The founder counts as holding data even before its k3s starts.
     let founder = || claim.certificate.as_ref().is_some_and(|certificate| certificate.founder == claim.owner);
-    of_era(claim, era) && (has_data_in_use(claim) || claim.role == Role::Server && founder())
+    knows_cluster_up_to_era(claim, era) && (has_data_in_use(claim) || claim.role == Role::Server && founder())
 }
 
 /// Whether this is a stale claim of the founder, from before it was chosen. A machine that was suspended passes on
@@ -192,28 +195,28 @@ fn predates_its_choice(claim: &Claim, record: &Record) -> bool {
     claim.certificate.is_none() && record.certificate.as_deref().is_some_and(is_founder)
 }
 
-fn of_era(claim: &Claim, era: u64) -> bool {
+fn knows_cluster_up_to_era(claim: &Claim, era: u64) -> bool {
     claim.certificate.as_ref().is_some_and(|certificate| certificate.era <= era)
 }
 
-fn others(seen: &Observed, era: u64) -> Vec<AnnulPeer> {
+fn list_peers(seen: &Observed, era: u64) -> Vec<AnnulPeer> {
     let known = seen.peers.peers.keys().collect();
     let heard = seen.claims().map(|(claim, live)| AnnulPeer {
         id: claim.owner.clone(),
         name: claim.name.clone(),
         address: Some(claim.address),
         live,
-        holds: holds(claim, era) || predates_its_choice(claim, &seen.record),
-        begun: of_era(claim, era) && has_begun_joining(claim),
+        holds_data: holds_data(claim, era) || predates_its_choice(claim, &seen.record),
+        has_begun_joining: knows_cluster_up_to_era(claim, era) && has_begun_joining(claim),
         may_join: claim.era <= era && claim.role != Role::Agent,
         agent: claim.role == Role::Agent,
     });
-    heard.chain(remembered(&seen.record, &known)).collect()
+    heard.chain(list_remembered_peers(&seen.record, &known)).collect()
 }
 
 /// The objectors to an annulment requested here now, with no machine declared destroyed.
 pub fn list_objectors(seen: &Observed) -> Objectors {
-    against(seen, &others(seen, seen.record.era), &BTreeSet::new())
+    find_objectors(seen, &list_peers(seen, seen.record.era), &BTreeSet::new())
 }
 
 /// The annulment that this machine follows, or why it refuses the one that was requested or received. `None`
@@ -221,16 +224,16 @@ pub fn list_objectors(seen: &Observed) -> Objectors {
 pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<Result<Annulment, Refused>> {
     let record = &seen.record;
     if let Some(request) = seen.annul.as_ref().filter(|request| request.era == record.era) {
-        let against = against(seen, &others(seen, record.era), &request.destroyed);
-        if !against.is_nobody() {
-            let next = if !against.has_no_holder() {
+        let objectors = find_objectors(seen, &list_peers(seen, record.era), &request.destroyed);
+        if !objectors.is_nobody() {
+            let next = if !objectors.has_no_holder() {
                 "nothing was changed: the cluster keeps running"
-            } else if against.silent.is_empty() {
+            } else if objectors.silent.is_empty() {
                 "nothing was changed: the agents must leave first; the command says how"
             } else {
                 "nothing was changed. Start them, or name the destroyed ones with --destroyed"
             };
-            let detail = format!("era {} was not annulled: {against}", record.era);
+            let detail = format!("era {} was not annulled: {objectors}", record.era);
             return Some(Err(Refused { why: Why::new(Rule::AnnulmentRefused, detail, next), asked: true }));
         }
         return Some(Ok(Annulment {
@@ -245,19 +248,19 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
         return Some(Ok(annulment));
     }
     // No era follows the highest one. Accepting its end would rewrite the ledger on every tick.
-    let ends = |annulment: &&Annulment| (record.era..u64::MAX).contains(&annulment.era);
+    let is_applicable = |annulment: &&Annulment| (record.era..u64::MAX).contains(&annulment.era);
     let annulments = seen.heard().filter_map(|claim| claim.annulment.as_ref());
-    let mut annulments: Vec<&Annulment> = annulments.filter(ends).collect();
+    let mut annulments: Vec<&Annulment> = annulments.filter(is_applicable).collect();
     annulments.sort_by_key(|annulment| std::cmp::Reverse(annulment.era));
     // A forged annulment must not hide a real one.
     let proven = annulments.iter().find(|annulment| trust::ends(seen, settings, annulment));
     let annulment = *proven.or(annulments.first())?;
-    let against = heard(seen, settings, annulment.era);
-    if against.is_nobody() && proven.is_some() {
+    let objectors = find_objectors_to_announced(seen, settings, annulment.era);
+    if objectors.is_nobody() && proven.is_some() {
         return Some(Ok(annulment.clone()));
     }
     let by = seen.peers.peers.get(&annulment.by).map_or(annulment.by.short(), |peer| &*peer.claim.name);
-    if against.is_nobody() {
+    if objectors.is_nobody() {
         let detail = format!(
             "another machine reports that {by} annulled era {}, and no machine that was there before has \
              followed",
@@ -267,9 +270,10 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
                     docs/recovery.md#the-founder-is-gone";
         return Some(Err(Refused { why: Why::new(Rule::AnnulmentUnproven, detail, next), asked: false }));
     }
-    let detail = format!("{by} annulled era {}, and this machine does not follow: {against}", annulment.era);
+    let detail =
+        format!("{by} annulled era {}, and this machine does not follow: {objectors}", annulment.era);
     // Report nothing if the later era was itself given up, and only stale claims of it are left.
-    if !against.has_no_holder() && seen.live().all(|claim| claim.era <= annulment.era) {
+    if !objectors.has_no_holder() && seen.live().all(|claim| claim.era <= annulment.era) {
         return None;
     }
     let find_restored =
@@ -288,16 +292,18 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
              this machine's data and join that cluster: muster fold --into {0} --yes",
             later.name
         )
-    } else if let Some(later) = later_server(seen).filter(|_| is_orphaned_agent(seen)) {
+    } else if is_orphaned_agent(seen)
+        && let Some(later) = later_server(seen)
+    {
         format!(
             "nothing is changed here. No server of this agent's cluster answers, and {0} serves a new one. \
              To join that, which ends the pods here: muster fold --into {0} --yes",
             later.name
         )
-    } else if is_over(seen, annulment.era) && seen.k3s.serves() {
+    } else if has_later_cluster(seen, annulment.era) && seen.k3s.serves() {
         "nothing is changed here, and there are two clusters now. Keep one: docs/recovery.md#two-clusters"
             .to_owned()
-    } else if !against.has_no_holder() || !against.agents.is_empty() {
+    } else if !objectors.has_no_holder() || !objectors.agents.is_empty() {
         "nothing is changed here, and the cluster keeps running. Compare muster founding show on both \
          machines"
             .to_owned()
@@ -312,7 +318,10 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
 /// after a drill. Its pods keep running, and it has no cluster data to lose.
 pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
-    let own = record.certificate.as_ref().filter(|_| is_orphaned_agent(seen))?;
+    if !is_orphaned_agent(seen) {
+        return None;
+    }
+    let own = record.certificate.as_ref()?;
     // Stay if this agent's own cluster takes precedence, because its servers may only be rebooting.
     if record.prevailing.as_ref().is_some_and(|prevailing| prevailing.cluster == own.cluster_id) {
         return None;
@@ -361,36 +370,38 @@ pub(in crate::decide) struct Refused {
 
 /// The objectors to an annulment that others announce. Silent machines that never claimed to hold data do not
 /// count, because the operator has ruled them out. The other silent ones count until the next cluster exists.
-fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
-    let others = others(seen, era);
-    let mut against = against(seen, &others, &BTreeSet::new());
-    let is_over = is_over(seen, era);
+fn find_objectors_to_announced(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
+    let others = list_peers(seen, era);
+    let mut objectors = find_objectors(seen, &others, &BTreeSet::new());
+    let has_later_cluster = has_later_cluster(seen, era);
     // A machine that began to join may be in the founder's member list, so an operator must confirm here.
-    against.own = in_use(seen, settings, &others) && !is_superseded(seen) || (began(seen) && !is_over);
+    let may_be_listed = has_begun_joining_here(seen) && !has_later_cluster;
+    let would_lose_data = has_data_to_lose(seen, settings, &others) && !is_superseded(seen);
+    objectors.own = would_lose_data || may_be_listed;
     let founder = seen
         .heard()
         .filter_map(|claim| claim.certificate.as_ref())
         .find(|certificate| certificate.era == era)
         .map(|certificate| &certificate.founder)
         .or(founder(&seen.record));
-    let is_answered = |name: &String| {
-        others.iter().any(|other| other.name == *name && other.holds && Some(&other.id) != founder)
+    let is_joined_holder = |name: &String| {
+        others.iter().any(|other| other.name == *name && other.holds_data && Some(&other.id) != founder)
     };
-    against.silent.retain(|name| !is_over && is_answered(name));
+    objectors.silent.retain(|name| !has_later_cluster && is_joined_holder(name));
     // An operator who restores a cluster declares its servers lost, and agents have no data. Only a live
     // server objects.
     if seen.is_restored(era) {
         let server =
             |name: &String| seen.heard().any(|claim| claim.name == *name && claim.role == Role::Server);
-        against.silent.clear();
-        against.agents.clear();
-        against.live.retain(server);
+        objectors.silent.clear();
+        objectors.agents.clear();
+        objectors.live.retain(server);
     }
-    against
+    objectors
 }
 
 /// Whether a live machine knows of a cluster that followed this era.
-fn is_over(seen: &Observed, era: u64) -> bool {
+fn has_later_cluster(seen: &Observed, era: u64) -> bool {
     seen.live().any(|claim| claim.certificate.as_ref().is_some_and(|certificate| certificate.era > era))
 }
 
@@ -408,18 +419,21 @@ fn is_superseded(seen: &Observed) -> bool {
 /// Whether following an annulment would lose data in use: the data of a cluster that this machine joined, or
 /// that it created and others joined. A lone founder gives its cluster up if more servers were wanted and no
 /// machine can have joined.
-fn in_use(seen: &Observed, settings: &Settings, others: &[AnnulPeer]) -> bool {
+fn has_data_to_lose(seen: &Observed, settings: &Settings, others: &[AnnulPeer]) -> bool {
     let record = &seen.record;
     let Data::Member { .. } = &record.data else {
-        return against(seen, &[], &BTreeSet::new()).own;
+        return find_objectors(seen, &[], &BTreeSet::new()).own;
     };
-    let whole = settings.founders < 2 || settings.servers < 2 || record.recovery.is_some();
-    if whole || founder(record) != Some(&seen.node.id) || others.iter().any(|other| other.holds) {
+    let is_complete_alone = settings.founders < 2 || settings.servers < 2 || record.recovery.is_some();
+    if is_complete_alone
+        || founder(record) != Some(&seen.node.id)
+        || others.iter().any(|other| other.holds_data)
+    {
         return true;
     }
     // No member list shows an agent, and it may have joined since its last claim.
-    let is_joining = |claim: &Claim| claim.role == Role::Agent && of_era(claim, record.era);
-    if seen.live().any(is_joining) && !is_over(seen, record.era) {
+    let is_joining = |claim: &Claim| claim.role == Role::Agent && knows_cluster_up_to_era(claim, record.era);
+    if seen.live().any(is_joining) && !has_later_cluster(seen, record.era) {
         return true;
     }
     // A founder gives up a cluster that has served only if the member list shows it alone; an unknown list is
@@ -428,7 +442,7 @@ fn in_use(seen: &Observed, settings: &Settings, others: &[AnnulPeer]) -> bool {
     match seen.k3s.members.yes().map(Vec::len) {
         // A machine that began to join and is no longer in the cluster has none of its data.
         Some(members) => members > 1,
-        None => record.served || others.iter().any(|other| other.begun),
+        None => record.served || others.iter().any(|other| other.has_begun_joining),
     }
 }
 
@@ -439,22 +453,22 @@ const ADVISE_ANNULMENT: [Rule; 3] =
 /// Removes the advice to annul from a plan while some machine may hold data of a cluster that may have been
 /// chosen.
 pub(in crate::decide) fn temper(seen: &Observed, plan: &mut Plan) {
-    let mut leads = plan.why.iter_mut().filter(|why| why.is_any(&ADVISE_ANNULMENT)).peekable();
-    if leads.peek().is_none() {
+    let mut advising_annulment = plan.why.iter_mut().filter(|why| why.is_any(&ADVISE_ANNULMENT)).peekable();
+    if advising_annulment.peek().is_none() {
         return;
     }
-    let against = list_objectors(seen);
-    if against.is_nobody() {
+    let objectors = list_objectors(seen);
+    if objectors.is_nobody() {
         return;
     }
-    let next = match against.command(&BTreeSet::new()) {
+    let next = match objectors.command(&BTreeSet::new()) {
         Some(command) => format!(
-            "no other cluster is created meanwhile: {against}. Start them. Only if their disks are \
+            "no other cluster is created meanwhile: {objectors}. Start them. Only if their disks are \
              destroyed: {command}"
         ),
-        None => format!("no other cluster is created meanwhile: {against}. Run muster why there"),
+        None => format!("no other cluster is created meanwhile: {objectors}. Run muster why there"),
     };
-    for why in leads {
+    for why in advising_annulment {
         why.next = next.clone().into();
     }
 }
@@ -488,10 +502,9 @@ pub(in crate::decide) fn annulled_but_live(seen: &Observed, settings: &Settings)
             || restore::backup(seen, settings).is_some()
             || has_restored_cluster(seen, agent)
     };
-    let lives =
-        |claim: &&Claim| holds(claim, annulment.era) && (claim.role == Role::Server || !is_kept(claim));
-    let live = seen.live();
-    let holder = live.filter(lives).max_by_key(|claim| (claim.voter, &claim.owner))?;
+    let keeps_cluster_alive =
+        |claim: &&Claim| holds_data(claim, annulment.era) && (claim.role == Role::Server || !is_kept(claim));
+    let holder = seen.live().filter(keeps_cluster_alive).max_by_key(|claim| (claim.voter, &claim.owner))?;
     let cluster: &std::sync::Arc<Certificate> = holder.certificate.as_ref()?;
     let detail = format!(
         "era {} was annulled, and its cluster {} is in use on {}",
@@ -499,9 +512,9 @@ pub(in crate::decide) fn annulled_but_live(seen: &Observed, settings: &Settings)
         cluster.cluster_id.short(),
         holder.name
     );
-    let blank =
+    let has_not_taken_part =
         record.register == Register::default() && record.proposal.is_none() && record.data == Data::None;
-    if !blank && !record.restores_alone() {
+    if !has_not_taken_part && !record.restores_alone() {
         let next =
             "no other cluster is created next to it. To join it, make this machine a new node: muster reset";
         return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING_TICK));
@@ -533,7 +546,7 @@ fn has_restored_cluster(seen: &Observed, agent: &Claim) -> bool {
 /// server was seen serving the same cluster, or if there is nothing to lose.
 pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &Record) -> Result<(), Why> {
     let record = &seen.record;
-    let kept = match &record.data {
+    let cluster_of_data = match &record.data {
         Data::Member { role: Role::Server, .. } | Data::Recovering { .. } => record.certificate.as_ref(),
         Data::Member { .. }
         | Data::None
@@ -541,19 +554,19 @@ pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &R
         | Data::Joining { .. }
         | Data::Discarding { .. } => None,
     };
-    let (Some(certificate), Data::Discarding { reason }) = (kept, &next.data) else {
+    let (Some(certificate), Data::Discarding { reason }) = (cluster_of_data, &next.data) else {
         return Ok(());
     };
-    let nothing =
+    let has_nothing_to_lose =
         seen.lacks_server_data() || seen.k3s.disk_ca.yes().is_some_and(|ca| *ca != certificate.ca_hash);
-    let served = seen.live_in(certificate).any(Claim::serves);
-    let survives = next.recovery.as_ref().filter(|_| next.recovery != record.recovery);
-    let survives = survives.is_some_and(|recovery| recovery.survivor != seen.node.id);
+    let is_served_elsewhere = seen.live_in(certificate).any(Claim::serves);
+    let is_recovered_elsewhere = next.recovery != record.recovery
+        && next.recovery.as_ref().is_some_and(|recovery| recovery.survivor != seen.node.id);
     let later = next.era > record.era;
-    let annulled = later && !in_use(seen, settings, &others(seen, record.era));
-    // This happens only on an operator's request, and only into a cluster that serves.
+    let annulled = later && !has_data_to_lose(seen, settings, &list_peers(seen, record.era));
+    // `muster fold` gives this cluster up for another one, and only for one that serves.
     let folded = later && next.certificate.is_some() && seen.heal.requests.fold.is_some();
-    if nothing || served || survives || annulled || folded {
+    if has_nothing_to_lose || is_served_elsewhere || is_recovered_elsewhere || annulled || folded {
         return Ok(());
     }
     let detail =

@@ -1,5 +1,5 @@
-//! Keeps a new cluster from being created while another one answers at a configured API address. Founders are the
-//! machines that may vote on a new cluster, and a nominee is one that is trying to create it.
+//! Keeps a new cluster from being created while another one answers at a configured API address. A nominee is a
+//! founder that is trying to create the cluster.
 
 use super::{founders, restore};
 use crate::config::Settings;
@@ -13,11 +13,12 @@ use crate::types::{CaHash, Known, Rule, Why};
 ///
 /// An address that does not answer usually belongs to a load balancer that has no server behind it yet: it
 /// accepts connections and closes them, or lets them time out. A cluster that this machine cannot reach looks
-/// the same. The founders tell the two apart. Each cluster of this group was chosen by `founders` machines
-/// out of those that may vote, and each of them keeps that on its disk. If all machines that may vote are up
-/// and none of them knows a cluster, there is none, unless more of them were replaced than founding is safe
-/// for at all (docs/development/founding.md, "The bound"). So founding does not wait for the address in that
-/// case. If `founders` is only a number, the full set of voters is unknown, so the address must answer.
+/// the same. The founders tell the two apart, because every founder that approved a cluster has saved that.
+///
+/// - If the setting `founders` lists addresses, all those machines are up, and none knows a cluster, then there is
+///   none, and the address need not answer. This fails only if more founders were replaced than the election
+///   tolerates anyway (docs/development/founding.md, "The bound").
+/// - If `founders` is only a number above 1, the full set of founders is unknown, so the address must answer.
 pub(in crate::decide) fn find_blocker(seen: &Observed, settings: &Settings) -> Option<Why> {
     if let Some((address, _)) = seen.api.iter().find(|(_, answer)| is_other_cluster(seen, answer)) {
         let detail = format!("a cluster already answers at {address}");
@@ -58,15 +59,16 @@ fn is_other_cluster(seen: &Observed, answer: &Known<CaHash>) -> bool {
     answer.yes().is_some_and(|ca| !is_provisional(seen, ca))
 }
 
-/// Whether this CA belongs to a provisional cluster (a nominee's cluster that is not approved yet). A load
-/// balancer forwards to such a cluster as soon as its k3s listens.
+/// Whether this CA belongs to a provisional cluster, to which a load balancer forwards as soon as k3s listens.
 pub(super) fn is_provisional(seen: &Observed, ca: &CaHash) -> bool {
-    let own = matches!(seen.record.data, Data::Provisional { .. }) && seen.k3s.disk_ca.yes() == Some(ca);
-    own || nominees(seen).any(|claim| {
-        let proposed = claim.proposal.as_ref().and_then(|proposal| proposal.certificate.as_ref());
-        let shown = seen.checks.get(&claim.address).and_then(Known::yes);
-        proposed.map(|certificate| &certificate.ca_hash) == Some(ca) || shown == Some(ca)
-    })
+    let is_own_cluster =
+        matches!(seen.record.data, Data::Provisional { .. }) && seen.k3s.disk_ca.yes() == Some(ca);
+    is_own_cluster
+        || nominees(seen).any(|claim| {
+            let proposed = claim.proposal.as_ref().and_then(|proposal| proposal.certificate.as_ref());
+            let served_ca = seen.checks.get(&claim.address).and_then(Known::yes);
+            proposed.map(|certificate| &certificate.ca_hash) == Some(ca) || served_ca == Some(ca)
+        })
 }
 
 /// Requests the nominees' CAs, because a CA that is not on a proposal yet may be the one at the address.

@@ -1,5 +1,5 @@
 //! The fences: reasons why a machine that knows no cluster may neither vote on a new one nor create (found) it.
-//! The machine keeps listening, and a certificate (the record that a cluster exists) from its peers ends the wait.
+//! The machine keeps listening, and a birth certificate from its peers ends the wait.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ use crate::ledger::Data;
 use crate::types::{Known, Phase, Rule, Why};
 
 /// The most peers with other parameters to name, so that the message fits on one line.
-const MOST_NAMED: usize = 4;
+const MAX_NAMED_PEERS: usize = 4;
 /// How long a machine that the cloud lists may be silent because it still boots.
 const BOOT_PERIOD: Duration = Duration::from_secs(120);
 
@@ -36,7 +36,7 @@ const FENCES: &[Check] = &[
     is_not_listed,
     // There may be a cluster already.
     lost_its_certificate,
-    an_api_stands_in_the_way,
+    api_may_have_a_cluster,
     neighbours_are_unknown,
     // The cluster would not be safe.
     vxlan_would_be_public,
@@ -51,7 +51,7 @@ const FENCES: &[Check] = &[
 const FENCES_OF_LONE_RESTORE: &[Check] = &[
     another_machine_restores,
     is_to_be_an_agent,
-    an_api_stands_in_the_way,
+    api_may_have_a_cluster,
     host_is_not_ready,
     no_server_may_run_here,
     k3s_is_not_there,
@@ -65,19 +65,20 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Option<
 
 fn another_machine_restores(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     if let Some(why) = alone::find_other_restorer(seen) {
-        return stays_out(Phase::Seeking, why);
+        return wait_in_phase(Phase::Seeking, why);
     }
-    stays_out(Phase::Seeking, alone::listen_first(seen)?)
+    wait_in_phase(Phase::Seeking, alone::listen_first(seen)?)
 }
 
-fn stays_out(phase: Phase, why: Why) -> Option<RuleResult> {
+fn wait_in_phase(phase: Phase, why: Why) -> Option<RuleResult> {
     RuleResult::plan(waits(phase, why, WAITING_TICK))
 }
 
 fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     // A machine with a list of founders, or one that never votes, cannot create a second cluster.
-    let bound = !settings.listed_founders.is_empty() || settings.founding == FoundingMode::Never;
-    if settings.founders != 1 || bound || settings.role != WantedRole::Auto || !settings.looks_for_peers() {
+    let is_restricted = !settings.listed_founders.is_empty() || settings.founding == FoundingMode::Never;
+    let founds_alone = settings.founders == 1 && settings.role == WantedRole::Auto && !is_restricted;
+    if !founds_alone || !settings.looks_for_peers() {
         return None;
     }
     let detail = "founders = 1, and this machine looks for others: each machine with these settings could \
@@ -86,7 +87,7 @@ fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<Rule
         "name the machine that creates the cluster, the same one on every machine: founders = [\"{}\"]",
         founders::lowest(seen)
     );
-    stays_out(Phase::Parked, Why::new(Rule::OneFounderManyMachines, detail, next))
+    wait_in_phase(Phase::Parked, Why::new(Rule::OneFounderManyMachines, detail, next))
 }
 
 /// Stops if the cloud lists a k3s server that is not in gossip. An instance refresh with another cluster name or
@@ -104,7 +105,7 @@ fn group_has_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleResul
     );
     let next = "put the name, the token and the port of that cluster back, and open the port for UDP. Only to create \
                 a second cluster: muster founding open";
-    stays_out(Phase::Seeking, Why::new(Rule::GroupHasCluster, detail, next))
+    wait_in_phase(Phase::Seeking, Why::new(Rule::GroupHasCluster, detail, next))
 }
 
 fn neighbours_are_unknown(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
@@ -117,7 +118,7 @@ fn neighbours_are_unknown(seen: &Observed, settings: &Settings) -> Option<RuleRe
         Neighbours::NoServer => explain_missing_list(seen, settings)?,
         Neighbours::Server { .. } => return None,
     };
-    stays_out(Phase::Seeking, why)
+    wait_in_phase(Phase::Seeking, why)
 }
 
 /// Without the cloud's list, a machine of an autoscaling group cannot ask its neighbours.
@@ -159,7 +160,7 @@ fn explain_silence(seen: &Observed, settings: &Settings, addresses: &BTreeSet<Ip
     let detail = format!(
         "cannot tell whether this group has a cluster. The cloud lists machines that answer neither in gossip nor \
          on TCP port 6443: {}",
-        silent[..silent.len().min(MOST_NAMED)].join(", ")
+        silent[..silent.len().min(MAX_NAMED_PEERS)].join(", ")
     );
     if seen.age(seen.watch.started) < BOOT_PERIOD {
         return Some(Why::new(
@@ -179,7 +180,8 @@ fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
         && !settings.seeds.is_empty()
         && !restores_despite_never(seen, settings);
     let needs_others = settings.founders > 1 || !settings.gives_vote(seen.node.address) || is_invited;
-    if !seen.peers.peers.is_empty() || !needs_others && settings.role != WantedRole::Agent {
+    let can_start_alone = !needs_others && settings.role != WantedRole::Agent;
+    if !seen.peers.peers.is_empty() || can_start_alone {
         return None;
     }
     let dropped = seen.peers.counters.dropped_unopened;
@@ -210,17 +212,19 @@ fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
              network",
         );
     }
-    stays_out(Phase::Seeking, Why::new(Rule::NoPeerAnswers, detail, next))
+    wait_in_phase(Phase::Seeking, Why::new(Rule::NoPeerAnswers, detail, next))
 }
 
 fn parameters_differ(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    let mine = &seen.shared.values;
+    let ours = &seen.shared.values;
     let live = seen.peers.peers.values().filter(|peer| peer.live);
     let differing: Vec<String> = live
         .filter(|peer| peer.claim.wants != WantedRole::Agent && peer.claim.parameters != seen.shared.hash)
-        .take(MOST_NAMED)
-        .map(|peer| match peer.parameters.as_ref().and_then(|theirs| mine.first_difference(theirs)) {
-            Some((key, here, there)) => format!("{key} is {here} here and {there} on {}", peer.claim.name),
+        .take(MAX_NAMED_PEERS)
+        .map(|peer| match peer.parameters.as_ref().and_then(|theirs| ours.first_difference(theirs)) {
+            Some((key, here, there)) => {
+                format!("{key} is {here} here and {there} on {}", peer.claim.name)
+            }
             None => format!("{} has other settings; their values have not arrived yet", peer.claim.name),
         })
         .collect();
@@ -228,44 +232,48 @@ fn parameters_differ(seen: &Observed, _: &Settings) -> Option<RuleResult> {
         return None;
     }
     let next = "no cluster is created until all have the same value. Correct the configuration and restart muster there";
-    stays_out(Phase::Seeking, Why::new(Rule::ParametersDiffer, differing.join("; "), next))
+    wait_in_phase(Phase::Seeking, Why::new(Rule::ParametersDiffer, differing.join("; "), next))
 }
 
 fn is_to_be_an_agent(_: &Observed, settings: &Settings) -> Option<RuleResult> {
+    if settings.role != WantedRole::Agent {
+        return None;
+    }
     let detail = "role = \"agent\": this machine creates no cluster";
     let why =
         Why::new(Rule::WaitingForCertificate, detail, "joins when the servers have created the cluster");
-    stays_out(Phase::Seeking, why).filter(|_| settings.role == WantedRole::Agent)
+    wait_in_phase(Phase::Seeking, why)
 }
 
+/// Whether a restore overrides `founding = "never"`: an operator ordered it, or the cloud confirmed the loss.
 fn restores_despite_never(seen: &Observed, settings: &Settings) -> bool {
     let is_ordered = seen.opened().is_some() && restore::backup(seen, settings).is_some();
     is_ordered || restore::is_proven(seen, settings)
 }
 
 fn is_never_to_found(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    if restores_despite_never(seen, settings) {
+    if settings.founding != FoundingMode::Never || restores_despite_never(seen, settings) {
         return None;
     }
     let next = "joins as soon as a machine of a cluster answers. Only if there is no cluster, set founding = \
                 \"auto\"";
     let why = Why::new(Rule::FoundingNever, "founding = \"never\" in the configuration", next);
-    stays_out(Phase::Seeking, why).filter(|_| settings.founding == FoundingMode::Never)
+    wait_in_phase(Phase::Seeking, why)
 }
 
 fn is_not_listed(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    stays_out(Phase::Seeking, founders::not_listed(seen, settings)?)
+    wait_in_phase(Phase::Seeking, founders::not_listed(seen, settings)?)
 }
 
 fn lost_its_certificate(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let detail = "this machine was in a cluster, and its ledger has no record of it any more";
     let next = "put the state directory back as it was last, or make this machine a new node: muster reset";
     let lost = seen.record.ever_certified && seen.record.annulment.is_none();
-    stays_out(Phase::Parked, Why::new(Rule::CertificateLost, detail, next)).filter(|_| lost)
+    if lost { wait_in_phase(Phase::Parked, Why::new(Rule::CertificateLost, detail, next)) } else { None }
 }
 
-fn an_api_stands_in_the_way(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    stays_out(Phase::Seeking, api::find_blocker(seen, settings)?)
+fn api_may_have_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
+    wait_in_phase(Phase::Seeking, api::find_blocker(seen, settings)?)
 }
 
 /// Refuses to create a cluster with the default VXLAN on a public address, where anybody could send packets into
@@ -288,23 +296,23 @@ fn vxlan_would_be_public(seen: &Observed, settings: &Settings) -> Option<RuleRes
     );
     let next = "set k3s.flannel-backend = \"wireguard-native\" on every machine, and open UDP 51820-51821. Only if \
                 a firewall admits UDP 8472 from the nodes alone, set it to \"vxlan\". Then restart Muster";
-    stays_out(Phase::Seeking, Why::new(Rule::VxlanPublic, detail, next))
+    wait_in_phase(Phase::Seeking, Why::new(Rule::VxlanPublic, detail, next))
 }
 
 fn host_is_not_ready(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    stays_out(Phase::Preparing, lacks_host(seen)?)
+    wait_in_phase(Phase::Preparing, lacks_host(seen)?)
 }
 
 fn no_server_may_run_here(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    stays_out(Phase::Parked, seen.host.blocks_server.first()?.clone())
+    wait_in_phase(Phase::Parked, seen.host.blocks_server.first()?.clone())
 }
 
 fn k3s_is_not_there(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    stays_out(Phase::Preparing, lacks_binary(seen)?)
+    wait_in_phase(Phase::Preparing, lacks_binary(seen)?)
 }
 
 fn its_disk_cannot_be_read(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let Known::Unknown(unread) = &seen.k3s.server_data else { return None };
     let next = "no cluster is created on a disk that cannot be read";
-    stays_out(Phase::Parked, Why::new(Rule::DataUnknown, unread.to_string(), next))
+    wait_in_phase(Phase::Parked, Why::new(Rule::DataUnknown, unread.to_string(), next))
 }

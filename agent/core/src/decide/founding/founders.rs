@@ -1,5 +1,5 @@
-//! Messages about the founders (the machines that vote on creating the cluster): which ones are missing, and the
-//! configuration line that lets a group of any size create a cluster.
+//! Messages about the founders: which are missing, and the configuration line that lets any group create a cluster.
+//! The setting `founders` is either the number of votes needed, or a list of the addresses that may vote.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -40,52 +40,44 @@ pub(in crate::decide) fn missing(seen: &Observed, settings: &Settings) -> Vec<Ip
     settings.listed_founders.difference(&up).copied().collect()
 }
 
-/// The identities seen so far that count towards the bound (the most voters for which the vote is safe). A list of
-/// founders starts a separate count, in which only the listed machines vote.
+/// The voters seen so far, which are counted because the election is safe only up to a limit. With a list of
+/// founders, voters that were seen under other parameters do not count, because they may have no vote now.
 pub(in crate::decide) fn heard(seen: &Observed, settings: &Settings) -> BTreeSet<NodeId> {
     let record = &seen.record;
-    let counts =
+    let is_count_valid =
         settings.listed_founders.is_empty() || record.heard_under.as_ref() == Some(&seen.shared.hash);
-    if counts { record.heard.clone() } else { BTreeSet::new() }
+    if is_count_valid { record.heard.clone() } else { BTreeSet::new() }
 }
 
 /// Adds addresses and advice to a reason that reports too few or too many founders.
 pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut Why) {
-    let listed = !settings.listed_founders.is_empty();
-    let waits = why.rule == Rule::WaitingForFounders;
-    if !waits && why.rule != Rule::TooManyFounders {
-        return;
-    }
-    match (waits, listed) {
-        (true, true) => {
-            let missing = missing(seen, settings);
-            if !missing.is_empty() {
-                why.detail = format!("{}; not up yet: {}", why.detail, words(&missing)).into();
-            }
+    let has_founder_list = !settings.listed_founders.is_empty();
+    let has_too_few = why.rule == Rule::WaitingForFounders;
+    let has_too_many = why.rule == Rule::TooManyFounders;
+    if has_too_few && has_founder_list {
+        let missing = missing(seen, settings);
+        if !missing.is_empty() {
+            why.detail = format!("{}; not up yet: {}", why.detail, words(&missing)).into();
         }
-        (false, true) => {
-            why.next = "too many founders were wiped or replaced before there was a cluster. If there is \
+    } else if has_too_many && has_founder_list {
+        why.next = "too many founders were wiped or replaced before there was a cluster. If there is \
                         still none, begin again: muster founding annul --reason \"founders were replaced\" \
                         --yes"
-                .into();
-        }
-        // A machine that has seen too many voters stops taking part, so the others may never reach that count
-        // themselves.
-        (true, false) => {
-            if let Some(parked) = seen.live().find(|claim| claim.why == Rule::TooManyFounders) {
-                let (name, founders) = (&parked.name, settings.founders);
-                let cause = format!("{name} heard of more machines than founders = {founders} is safe for");
-                why.detail = format!("{}; {cause}", why.detail).into();
-                why.next = advice(seen, settings).into();
-            }
-        }
-        (false, false) => why.next = advice(seen, settings).into(),
+            .into();
+    } else if has_too_many {
+        why.next = advice(seen, settings).into();
+    } else if has_too_few && let Some(parked) = seen.live().find(|claim| claim.why == Rule::TooManyFounders) {
+        // A machine that has seen too many voters stops taking part, so the others see only too few.
+        let (name, founders) = (&parked.name, settings.founders);
+        let cause = format!("{name} heard of more machines than founders = {founders} is safe for");
+        why.detail = format!("{}; {cause}", why.detail).into();
+        why.next = advice(seen, settings).into();
     }
 }
 
 /// The advice for a group that is too large for its number of founders.
 pub(in crate::decide) fn advice(seen: &Observed, settings: &Settings) -> String {
-    let line = line(seen, settings);
+    let line = suggest_founders_line(seen, settings);
     format!(
         "name the machines that create the cluster. Write this line on every machine, and run systemctl \
          restart muster there: {line}"
@@ -93,20 +85,23 @@ pub(in crate::decide) fn advice(seen: &Observed, settings: &Settings) -> String 
 }
 
 /// The live machines that may create the cluster, including this one.
-fn up(seen: &Observed) -> BTreeSet<IpAddr> {
+fn list_possible_founders(seen: &Observed) -> BTreeSet<IpAddr> {
     let live = seen.live().filter(|claim| claim.wants != WantedRole::Agent);
     live.map(|claim| claim.address).chain([seen.node.address]).map(|ip| ip.to_canonical()).collect()
 }
 
 /// The lowest address of a live possible founder. Machines that see each other pick the same one.
 pub(in crate::decide) fn lowest(seen: &Observed) -> IpAddr {
-    up(seen).first().copied().unwrap_or(seen.node.address)
+    list_possible_founders(seen).first().copied().unwrap_or(seen.node.address)
 }
 
 /// The configuration line that lists founders, using live machines where possible.
-fn line(seen: &Observed, settings: &Settings) -> String {
-    let mut named: Vec<String> =
-        up(seen).iter().take(ADVISED_FOUNDERS).map(|address| format!("\"{address}\"")).collect();
+fn suggest_founders_line(seen: &Observed, settings: &Settings) -> String {
+    let mut named: Vec<String> = list_possible_founders(seen)
+        .iter()
+        .take(ADVISED_FOUNDERS)
+        .map(|address| format!("\"{address}\""))
+        .collect();
     if named.len() < ADVISED_FOUNDERS && settings.servers > 1 {
         named.resize(ADVISED_FOUNDERS, "\"ADDRESS\"".to_owned());
     }

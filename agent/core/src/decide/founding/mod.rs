@@ -6,8 +6,8 @@
 //!                 +-- overtaken, or the nominee is gone -----------------------+
 //! ```
 //!
-//! [`judge`] holds the whole algorithm, and the exhaustive model checks it. `seek.rs` turns its result into a
-//! plan.
+//! The election follows Paxos. The nominee is the proposer, and the live check fetches the CA that its cluster
+//! serves. [`judge`] holds the whole algorithm, and `seek.rs` turns its result into a plan.
 
 pub(crate) mod alone;
 pub mod annul;

@@ -1,8 +1,10 @@
 //! Restores a cluster from a backup after all servers were lost: picks the backup and tracks the progress.
 //!
-//! A restore ends the lost cluster's era (a number that rises whenever the machines start over). The machines then
-//! vote as for a new cluster, and the nominee (the candidate to create it) restores the backup. A marker in the
-//! store (the backup bucket) admits one restorer, and is sealed once no other machine may take over.
+//! A restore ends the lost cluster's era. The machines then vote as for a new cluster, and the nominee (the
+//! candidate to create it) restores the backup. To exclude a second restorer, the nominee first creates a marker
+//! object in the store, by a conditional write. After the restore it seals the marker: nobody may take over then.
+//!
+//! A running cluster writes a heartbeat to the store, so an old heartbeat is a sign that the cluster is lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,9 +39,12 @@ pub(super) fn automatic<'a>(seen: &'a Observed, settings: &Settings) -> Option<&
 /// Why the lost cluster may be running after all. It may have returned since the era began, so it is checked
 /// again.
 fn find_doubt(seen: &Observed, settings: &Settings) -> Option<Doubt> {
-    let last = loss::heartbeat(seen).filter(|_| seen.opened().is_none())?;
+    if seen.opened().is_some() {
+        return None;
+    }
+    let heartbeat = loss::heartbeat(seen)?;
     if seen.record.restores_deliberately() {
-        return (last.age < HEARTBEAT_SILENCE).then_some(Doubt::RecentHeartbeat(HEARTBEAT_SILENCE));
+        return (heartbeat.age < HEARTBEAT_SILENCE).then_some(Doubt::RecentHeartbeat(HEARTBEAT_SILENCE));
     }
     loss::check_loss(seen, settings).err()
 }
@@ -68,7 +73,7 @@ fn takes_part(seen: &Observed, settings: &Settings) -> bool {
 /// Whether this agent gives up its pods to vote in the restore. A cloud group at full size starts no new machine,
 /// so agents must supply the missing votes.
 fn is_agent_needed(seen: &Observed, settings: &Settings) -> bool {
-    let has_waited = loss::heartbeat(seen).is_some_and(|last| last.age >= NEW_MACHINES_TIMEOUT);
+    let has_waited = loss::heartbeat(seen).is_some_and(|heartbeat| heartbeat.age >= NEW_MACHINES_TIMEOUT);
 
     has_waited
         && loss::list_candidates(seen, settings).count() + 1 >= settings.founders
@@ -77,11 +82,11 @@ fn is_agent_needed(seen: &Observed, settings: &Settings) -> bool {
         && crate::decide::may_vote(seen, settings)
 }
 
-/// The annulment (the record that an era is over) with which this machine begins a restore. It tells a returning
+/// The annulment with which this machine begins a restore. It tells a returning
 /// server of that era that its data is old.
 pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<Annulment> {
     let record = &seen.record;
-    let end =
+    let annul_era =
         |era, reason, restore| Annulment { era, cluster_id: None, by: seen.node.id.clone(), reason, restore };
 
     if let Some(request) = &seen.permission.opened
@@ -99,15 +104,16 @@ pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<Annulment> {
             } else {
                 request.is_copy.then_some(RestoreKind::OnSilence)
             };
-            return Some(end(request.era - 1, request.reason.clone(), kind));
+            return Some(annul_era(request.era - 1, request.reason.clone(), kind));
         }
     }
-    if record.restores_alone() || record.certificate.is_some() && !takes_part(seen, settings) {
+    let keeps_old_cluster = record.certificate.is_some() && !takes_part(seen, settings);
+    if record.restores_alone() || keeps_old_cluster {
         return None;
     }
     let era = loss::find_lost_era(seen).filter(|era| *era >= record.era)?;
     let reason = format!("back to backup {}", automatic(seen, settings)?);
-    Some(end(era, reason, (!loss::needs_proof(seen, settings)).then_some(RestoreKind::OnSilence)))
+    Some(annul_era(era, reason, (!loss::needs_proof(seen, settings)).then_some(RestoreKind::OnSilence)))
 }
 
 /// The backup with which an era begins. A person's choice ranks above Muster's.
@@ -156,27 +162,28 @@ pub(super) fn backup(seen: &Observed, settings: &Settings) -> Option<String> {
     }
 
     // The era may have begun before a newer copy was heard of, or before its backup was found damaged.
-    let first = seen.record.restores.as_deref();
+    let first_backup_of_era = seen.record.restores.as_deref();
     let is_deliberate = seen.record.restores_deliberately();
-    let begun = match &seen.record.data {
+    let backup_in_progress = match &seen.record.data {
         Data::Provisional { restores, .. } => restores.as_deref(),
         _ => None,
     };
-    automatic(seen, settings).filter(|_| !is_deliberate).or(begun).or(first).map(str::to_owned)
+    let newest_backup = if is_deliberate { None } else { automatic(seen, settings) };
+    newest_backup.or(backup_in_progress).or(first_backup_of_era).map(str::to_owned)
 }
 
 /// Switches to another backup, as long as k3s has not restored the present one.
 pub(super) fn change_backup(seen: &Observed, settings: &Settings) -> Option<Plan> {
-    let Data::Provisional { ballot, restores: Some(present) } = &seen.record.data else { return None };
+    let Data::Provisional { ballot, restores: Some(current_backup) } = &seen.record.data else { return None };
     let is_idle = matches!(seen.heal.restore.reset, ResetSeen::NotRun | ResetSeen::Failed(..));
-    let wanted = backup(seen, settings).filter(|wanted| is_idle && wanted != present)?;
+    let wanted = backup(seen, settings).filter(|wanted| is_idle && wanted != current_backup)?;
 
     let why = announce(seen, &wanted);
     let next = seen.record.with_data(Data::Provisional { ballot: ballot.clone(), restores: Some(wanted) });
     Some(commits(Phase::Founding, why, next))
 }
 
-/// Makes a restorer propose the same certificate (the record of the new cluster) in every round of the vote. The
+/// Makes a restorer propose the same birth certificate in every round of the vote. The
 /// marker admits one restorer in an era, so only one certificate can be chosen, however many machines vote.
 pub(super) fn repeat_proposal(
     seen: &Observed,
@@ -319,9 +326,9 @@ fn is_copy(seen: &Observed) -> bool {
 /// The machine that has sealed the marker. It keeps its right in a later era, unless a person orders a new restore.
 pub(super) fn find_sealed_restorer(seen: &Observed) -> Option<NodeId> {
     let (marker, era) = loss::store(seen)?.pending_restorer()?;
-    let is_valid = era == seen.record.era || era < seen.record.era && seen.opened().is_none();
-
-    (marker.sealed && is_valid && !is_copy(seen)).then(|| marker.node.parse().ok())?
+    let is_carried_over = era < seen.record.era && seen.opened().is_none();
+    let is_valid = era == seen.record.era || is_carried_over;
+    if marker.sealed && is_valid && !is_copy(seen) { marker.node.parse().ok() } else { None }
 }
 
 fn find_marker_folder(seen: &Observed, backup: &str) -> Option<String> {
@@ -338,23 +345,24 @@ fn awaits_store(seen: &Observed, backup: &str) -> bool {
 
 fn build_terms(seen: &Observed, settings: &Settings, backup: &str) -> RestoreTerms {
     let is_ordered = seen.opened().is_some();
-    let declared = seen.open_request().and_then(|request| request.replaces.as_deref());
-    let proven = || automatic(seen, settings).and_then(|_| loss::find_replaced_restorer(seen));
+    let declared_gone_restorer = seen.open_request().and_then(|request| request.replaces.as_deref());
+    let proven_gone_restorer = || automatic(seen, settings).and_then(|_| loss::find_replaced_restorer(seen));
 
     // These machines have no data of k3s, so a Node of their name is an earlier machine's, or has no pods left.
-    let bare = seen.live().filter(|claim| claim.role == Role::Undecided && claim.era == seen.record.era);
+    let machines_without_data =
+        seen.live().filter(|claim| claim.role == Role::Undecided && claim.era == seen.record.era);
     let mut gone_nodes = loss::list_gone_servers(seen);
     // Names are used again, so the Node of a gone server may now be that of an agent with pods.
     for agent in seen.live().filter(|claim| claim.role == Role::Agent && has_data_in_use(claim)) {
         gone_nodes.remove(&agent.name);
     }
-    gone_nodes.extend(bare.map(|claim| &claim.name).chain([&seen.node.name]).cloned());
+    gone_nodes.extend(machines_without_data.map(|claim| &claim.name).chain([&seen.node.name]).cloned());
 
     RestoreTerms {
         folder: find_marker_folder(seen, backup),
         restorer: loss::build_marker(seen, settings, backup),
         heard: seen.record.heard.iter().map(|id| id.as_str().to_owned()).collect(),
-        replaces: declared.or_else(proven).map(str::to_owned),
+        replaces: declared_gone_restorer.or_else(proven_gone_restorer).map(str::to_owned),
         is_ordered,
         gone_nodes,
         forgets_members: is_ordered || !loss::needs_proof(seen, settings),

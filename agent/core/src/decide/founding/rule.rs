@@ -1,7 +1,7 @@
 //! The founding algorithm, which elects the one machine that creates the cluster. It is a pure function from this
-//! node's disk state and its peers' claims (gossiped state) to the next moves. It follows Paxos: a nominee (the
+//! node's disk state and its peers' claims to the next moves. It follows Paxos: a nominee (the
 //! proposer) collects promises for a ballot (a numbered attempt), starts a provisional cluster, and proposes a
-//! certificate (the record of that cluster). A register holds one node's promise and vote.
+//! birth certificate for it. A register holds one node's promise and vote. A move is durable if it writes the ledger.
 //!
 //! The same function runs in the agent, in the tests of every interleaving, and in the simulator. It returns
 //! at most one durable move at a time. The caller writes the move, confirms the write, publishes it, and
@@ -29,9 +29,9 @@ pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) 
 
     // The number of votes that a certificate needs is a parameter. Votes cast under other parameters are
     // counted only by machines that share them.
-    let voted = |register: &Register| register.voted().is_some_and(|voted| fits(voted, own, terms));
-    let ours: Registers = registers.iter().filter(|(_, r)| voted(r)).map(|(id, r)| (*id, *r)).collect();
-    if let Some(certificate) = quorum::chosen(&ours, terms.founders) {
+    let mut comparable = registers.clone();
+    comparable.retain(|_, register| has_compatible_vote(register, own, terms));
+    if let Some(certificate) = quorum::chosen(&comparable, terms.founders) {
         let detail = format!("{} approved {}", counted(terms.founders, "machine"), certificate.founder_name);
         let step = Move::Store(Arc::clone(certificate));
         return Judgement::go(
@@ -43,18 +43,18 @@ pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) 
         );
     }
 
-    // Without permission no machine starts a founding. Machines that promised while they had it may finish
-    // together.
-    let Some(closed) = terms.permission.why() else {
+    // A machine needs permission to begin, which an expired token, for example, does not give. Machines that
+    // promised while they had permission may finish together.
+    let Some(refusal) = terms.permission.why() else {
         return take_part(own, others, &registers, terms, check);
     };
     if own.register.promised.is_none() {
-        return Judgement { moves: Vec::new(), phase: Phase::Seeking, why: vec![closed] };
+        return Judgement { moves: Vec::new(), phase: Phase::Seeking, why: vec![refusal] };
     }
     let mut judgement = take_part(own, others, &registers, terms, check);
     let lacks_voters = |why: &Why| why.is_any(&[Rule::WaitingForFounders, Rule::WaitingForPromises]);
     if judgement.why.first().is_some_and(lacks_voters) {
-        judgement.why.insert(0, closed);
+        judgement.why.insert(0, refusal);
     }
     judgement
 }
@@ -76,37 +76,36 @@ fn take_part(
         .filter(same_era)
         .filter(|other| other.eligible || other.is_over_bound)
         .map(|other| &other.id);
-    let known = registers.iter().flat_map(|(owner, register)| {
+    let participants = registers.iter().flat_map(|(owner, register)| {
         let promised = register.promised.iter().flat_map(|promised| [*owner, &promised.node]);
         promised.chain(register.accepted.iter().map(|accepted| &accepted.ballot.node))
     });
-    let heard = eligible.chain([&own.id]).chain(known);
+    let heard = eligible.chain([&own.id]).chain(participants);
     // A machine without a vote under these parameters counts only if it cast one.
-    let voted = |other: &Other| {
-        other.register.as_ref().and_then(Register::voted).is_some_and(|voted| fits(voted, own, terms))
-    };
+    let voted =
+        |other: &Other| other.register.iter().any(|register| has_compatible_vote(register, own, terms));
     let voteless: BTreeSet<&NodeId> =
         others.iter().filter(|other| other.unlisted && !voted(other)).map(|other| &other.id).collect();
-    let counts = |id: &&NodeId| !own.heard.contains(*id) && !voteless.contains(*id);
-    let new: BTreeSet<NodeId> = heard.filter(counts).cloned().collect();
-    if !new.is_empty() {
-        let detail =
-            format!("{} can choose who creates the cluster", counted(new.len() + own.heard.len(), "machine"));
+    let is_new_voter = |id: &&NodeId| !own.heard.contains(*id) && !voteless.contains(*id);
+    let new_voters: BTreeSet<NodeId> = heard.filter(is_new_voter).cloned().collect();
+    if !new_voters.is_empty() {
+        let voter_count = new_voters.len() + own.heard.len();
+        let detail = format!("{} can choose who creates the cluster", counted(voter_count, "machine"));
         return Judgement::go(
             Phase::Seeking,
-            Move::Hear(new),
+            Move::Hear(new_voters),
             Rule::VotersHeard,
             detail,
             "Muster saves their names, and continues",
         );
     }
-    let most = quorum::most_voters(terms.founders);
-    if own.heard.len() > most && !terms.is_unbounded {
+    let max_voters = quorum::most_voters(terms.founders);
+    if own.heard.len() > max_voters && !terms.is_unbounded {
         return Judgement::wait(
             Phase::Parked,
             Rule::TooManyFounders,
             format!(
-                "{} machines could create the cluster, and founders = {} is safe for at most {most}",
+                "{} machines could create the cluster, and founders = {} is safe for at most {max_voters}",
                 own.heard.len(),
                 terms.founders
             ),
@@ -117,7 +116,7 @@ fn take_part(
     let voters: Vec<&Other> = others
         .iter()
         .filter(same_era)
-        .filter(|o| o.live && o.eligible && o.parameters == terms.parameters)
+        .filter(|other| other.live && other.eligible && other.parameters == terms.parameters)
         .collect();
     match vote(own, &voters, registers, terms, check) {
         // A certificate that cannot be proven must not hold up the rest: this node may still withdraw, or
@@ -132,8 +131,12 @@ fn take_part(
 }
 
 /// Whether a certificate has this node's era and parameters.
-fn fits(certificate: &Certificate, own: &Own, terms: &Terms) -> bool {
+fn is_compatible(certificate: &Certificate, own: &Own, terms: &Terms) -> bool {
     certificate.era == own.era && certificate.parameters_hash == terms.parameters
+}
+
+fn has_compatible_vote(register: &Register, own: &Own, terms: &Terms) -> bool {
+    register.voted().is_some_and(|certificate| is_compatible(certificate, own, terms))
 }
 
 /// The acceptor's part: answers the highest visible proposal, including this node's own.
@@ -145,18 +148,19 @@ fn vote(
     check: &dyn LiveCheck,
 ) -> Option<Judgement> {
     // A ballot is unique because only the node it names proposes under it.
-    let theirs = voters.iter().filter_map(|other| {
+    let peer_proposals = voters.iter().filter_map(|other| {
         let proposal = other.proposal.as_ref().filter(|proposal| proposal.ballot.node == other.id)?;
         Some((proposal, &*other.name))
     });
-    let mine = own.proposal.as_ref().map(|proposal| (proposal, "this node"));
-    let (proposal, by) = theirs.chain(mine).max_by_key(|(proposal, _)| &proposal.ballot)?;
+    let own_proposal = own.proposal.as_ref().map(|proposal| (proposal, "this node"));
+    let (proposal, proposer) =
+        peer_proposals.chain(own_proposal).max_by_key(|(proposal, _)| &proposal.ballot)?;
     let ballot = &proposal.ballot;
     if own.register.promised.as_ref().is_some_and(|promised| promised > ballot) {
         return None;
     }
     if own.register.promised.as_ref() != Some(ballot) {
-        let detail = format!("{by} asks for a turn to create the cluster (attempt {})", ballot.counter);
+        let detail = format!("{proposer} asks for a turn to create the cluster (attempt {})", ballot.counter);
         return Some(Judgement::go(
             Phase::Electing,
             Move::Promise(ballot.clone()),
@@ -169,17 +173,17 @@ fn vote(
     if own.register.accepted.as_ref().is_some_and(|accepted| accepted.ballot == *ballot) {
         return None;
     }
-    if !fits(certificate, own, terms) {
+    if !is_compatible(certificate, own, terms) {
         return Some(Judgement::wait(
             Phase::Electing,
             Rule::CertificateRefused,
-            format!("{by} proposes a cluster of another era or with other parameters"),
+            format!("{proposer} proposes a cluster of another era or with other parameters"),
             "this machine does not approve it",
         ));
     }
     // The founder votes last: its own vote for a cluster that no peer can reach would bind every later
     // ballot to it.
-    if certificate.founder == own.id && votes(registers, ballot) + 1 < terms.founders {
+    if certificate.founder == own.id && count_votes(registers, ballot) + 1 < terms.founders {
         return None;
     }
     let address = certificate.founder_address;
@@ -210,9 +214,9 @@ fn vote(
     }
 }
 
-/// Votes cast under a ballot.
-fn votes(registers: &Registers, ballot: &Ballot) -> usize {
-    registers.values().filter(|r| r.accepted.as_ref().is_some_and(|a| a.ballot == *ballot)).count()
+fn count_votes(registers: &Registers, ballot: &Ballot) -> usize {
+    let votes = registers.values().filter_map(|register| register.accepted.as_ref());
+    votes.filter(|vote| vote.ballot == *ballot).count()
 }
 
 /// The proposer's part: advances this node's ballot, or nominates this node if it is the best live one.
@@ -228,7 +232,7 @@ fn propose(
     }
 
     match &own.proposal {
-        Some(proposal) => carry(own, proposal, voters, registers, terms, check),
+        Some(proposal) => advance_own_ballot(own, proposal, voters, registers, terms, check),
         None => waits_for_others(own, voters, terms).unwrap_or_else(|| nominate(own, voters, registers)),
     }
 }
@@ -248,8 +252,7 @@ fn give_way_to_restorer(own: &Own, voters: &[&Other], terms: &Terms) -> Option<J
     }
 }
 
-/// The next step of this node's own ballot.
-fn carry(
+fn advance_own_ballot(
     own: &Own,
     proposal: &Proposal,
     voters: &[&Other],
@@ -270,7 +273,7 @@ fn carry(
         return Judgement::go(Phase::Electing, Move::Withdraw, Rule::Overtaken, detail, next);
     }
     if proposal.certificate.is_some() {
-        let voted = votes(registers, ballot);
+        let voted = count_votes(registers, ballot);
         let detail =
             format!("{voted} of {founders} machines have approved the cluster (attempt {})", ballot.counter);
         let next = "each machine checks the CA and approves it, the founder last";
@@ -283,18 +286,20 @@ fn carry(
             format!("{count} of {founders} machines have agreed to this turn (attempt {})", ballot.counter),
             "continues when enough machines answer",
         ),
-        Free::Enough { own: own_allowed, adopt } => value(own, voters, terms, check, own_allowed, &adopt),
+        Free::Enough { own: may_propose_own, adopt } => {
+            choose_proposal(own, voters, terms, check, may_propose_own, &adopt)
+        }
     }
 }
 
 /// Why this node does not nominate itself now: too few machines, or another one's turn.
 fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judgement> {
-    let seen = voters.len() + 1;
-    if seen < terms.founders {
+    let live_count = voters.len() + 1;
+    if live_count < terms.founders {
         return Some(Judgement::wait(
             Phase::Seeking,
             Rule::WaitingForFounders,
-            format!("{seen} of {} machines that create the cluster are up", terms.founders),
+            format!("{live_count} of {} machines that create the cluster are up", terms.founders),
             "continues when they are up together. Machines with role = \"agent\" or with other settings do \
              not count",
         ));
@@ -302,7 +307,7 @@ fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judge
     if terms.settled_for < terms.settle {
         let detail = format!(
             "{} seen; their number must be stable for {} ms",
-            counted(seen, "node"),
+            counted(live_count, "node"),
             terms.settle.as_millis()
         );
         let next = "then the best machine begins to create the cluster";
@@ -314,9 +319,12 @@ fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judge
     let nominee = voters
         .iter()
         .filter(|other| {
-            other.proposal.as_ref().is_some_and(|p| Some(&p.ballot) >= own.register.promised.as_ref())
+            other
+                .proposal
+                .as_ref()
+                .is_some_and(|proposal| Some(&proposal.ballot) >= own.register.promised.as_ref())
         })
-        .max_by_key(|other| other.proposal.as_ref().map(|p| &p.ballot));
+        .max_by_key(|other| other.proposal.as_ref().map(|proposal| &proposal.ballot));
     if let Some(nominee) = nominee
         && terms.nominee_watched_for < terms.nominee_timeout
     {
@@ -327,27 +335,29 @@ fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judge
     // A nominee that timed out passes the turn to the next in rank, cyclically, so two machines that cannot
     // start k3s do not trade it forever. The next one may be stuck too, so each later one waits one more
     // period.
-    let key = |fitness: u8, id: &NodeId| (fitness, Reverse(id.clone()));
-    let spent = nominee.map(|other| key(other.fitness, &other.id));
-    let turn = |fitness: u8, id: &NodeId| {
-        let key = key(fitness, id);
-        let round = spent.as_ref().map_or(0, |spent| match key.cmp(spent) {
+    let rank_of = |fitness: u8, id: &NodeId| (fitness, Reverse(id.clone()));
+    let timed_out_rank = nominee.map(|other| rank_of(other.fitness, &other.id));
+    let priority = |fitness: u8, id: &NodeId| {
+        let rank = rank_of(fitness, id);
+        // The highest value goes first: the ranks below the nominee, then those above it, then the nominee.
+        let round = timed_out_rank.as_ref().map_or(0, |timed_out| match rank.cmp(timed_out) {
             Ordering::Less => 2,
             Ordering::Greater => 1,
             Ordering::Equal => 0,
         });
-        (round, key)
+        (round, rank)
     };
-    let mine = turn(terms.fitness, &own.id);
-    let ahead = voters.iter().filter(|other| turn(other.fitness, &other.id) > mine);
-    if let Some(best) = ahead.clone().max_by_key(|other| turn(other.fitness, &other.id)) {
-        let waits = terms.nominee_timeout.saturating_mul(u32::try_from(ahead.count()).unwrap_or(u32::MAX));
+    let own_priority = priority(terms.fitness, &own.id);
+    let ahead = voters.iter().filter(|other| priority(other.fitness, &other.id) > own_priority);
+    if let Some(best) = ahead.clone().max_by_key(|other| priority(other.fitness, &other.id)) {
+        let own_delay =
+            terms.nominee_timeout.saturating_mul(u32::try_from(ahead.count()).unwrap_or(u32::MAX));
         let waited = match nominee {
             Some(_) => terms.nominee_watched_for.saturating_sub(terms.nominee_timeout),
             None => terms.settled_for.saturating_sub(terms.settle),
         };
-        if waited < waits {
-            let detail = format!("it is the turn of {} among {seen}", best.name);
+        if waited < own_delay {
+            let detail = format!("it is the turn of {} among {live_count}", best.name);
             let next = "it begins to create the cluster. If it does not, the next one does";
             return Some(Judgement::wait(Phase::Electing, Rule::FoundingElsewhere, detail, next));
         }
@@ -389,18 +399,20 @@ fn nominate(own: &Own, voters: &[&Other], registers: &Registers) -> Judgement {
     )
 }
 
-/// Chooses what to propose once a quorum has promised.
-fn value(
+/// Chooses what to propose once a quorum has promised: a certificate that already has votes, or else a new one.
+fn choose_proposal(
     own: &Own,
     voters: &[&Other],
     terms: &Terms,
     check: &dyn LiveCheck,
-    own_allowed: bool,
+    may_propose_own: bool,
     adopt: &[&Arc<Certificate>],
 ) -> Judgement {
     // Adopt a vote for a founder that answers: it may already be chosen, and is closest to a quorum.
-    let adopt: Vec<&Arc<Certificate>> = adopt.iter().copied().filter(|c| fits(c, own, terms)).collect();
-    let proven = adopt.iter().find(|c| check.served(c.founder_address) == Known::Yes(c.ca_hash.clone()));
+    let adopt: Vec<&Arc<Certificate>> =
+        adopt.iter().copied().filter(|voted| is_compatible(voted, own, terms)).collect();
+    let proven =
+        adopt.iter().find(|voted| check.served(voted.founder_address) == Known::Yes(voted.ca_hash.clone()));
     if let Some(certificate) = proven {
         let detail =
             format!("machines have approved the cluster of {}, and it answers", certificate.founder_name);
@@ -413,13 +425,13 @@ fn value(
             "each machine checks the CA and approves it",
         );
     }
-    let unasked = adopt.iter().find(|c| check.served(c.founder_address).is_unknown());
+    let unasked = adopt.iter().find(|certificate| check.served(certificate.founder_address).is_unknown());
     if let Some(certificate) = unasked {
         let detail = format!("machines have approved the cluster of {}", certificate.founder_name);
         let step = Move::Check(certificate.founder_address);
         return Judgement::go(Phase::Electing, step, Rule::CarryingOn, detail, "its address is asked first");
     }
-    if !own_allowed {
+    if !may_propose_own {
         let Some(first) = adopt.first() else {
             return Judgement::wait(
                 Phase::Electing,
@@ -429,13 +441,13 @@ fn value(
             );
         };
         let (detail, next) = explain_silent_founder(own, first);
-        let moves = adopt.iter().map(|c| Move::Check(c.founder_address)).collect();
+        let moves = adopt.iter().map(|certificate| Move::Check(certificate.founder_address)).collect();
         return Judgement {
             moves,
             ..Judgement::wait(Phase::Electing, Rule::VotedFounderSilent, detail, next)
         };
     }
-    own_value(own, voters, terms)
+    propose_own_cluster(own, voters, terms)
 }
 
 fn explain_silent_founder(own: &Own, approved: &Certificate) -> (String, &'static str) {
@@ -452,7 +464,7 @@ fn explain_silent_founder(own: &Own, approved: &Certificate) -> (String, &'stati
 }
 
 /// Starts this machine's provisional cluster, and proposes it when it is up.
-fn own_value(own: &Own, voters: &[&Other], terms: &Terms) -> Judgement {
+fn propose_own_cluster(own: &Own, voters: &[&Other], terms: &Terms) -> Judgement {
     match &own.provisional {
         Known::Yes(ca_hash) => {
             let certificate = Certificate {
@@ -499,13 +511,15 @@ fn own_value(own: &Own, voters: &[&Other], terms: &Terms) -> Judgement {
 /// Picks the first servers: the founder, then the best-ranked live voters up to the wanted number, spread
 /// over the zones.
 fn first_servers(own: &Own, voters: &[&Other], terms: &Terms) -> Vec<NodeId> {
-    let mut left: Vec<&Other> = voters.to_vec();
+    let mut candidates: Vec<&Other> = voters.to_vec();
     let mut zones = Zones::of([terms.zone.as_str()]);
     let mut chosen = vec![own.id.clone()];
     while chosen.len() < terms.servers {
-        let best = (0..left.len())
-            .max_by_key(|at| (zones.rank(&left[*at].zone, left[*at].fitness), Reverse(&left[*at].id)));
-        let Some(best) = best.map(|at| left.swap_remove(at)) else { break };
+        let best = (0..candidates.len()).max_by_key(|index| {
+            let candidate = candidates[*index];
+            (zones.rank(&candidate.zone, candidate.fitness), Reverse(&candidate.id))
+        });
+        let Some(best) = best.map(|index| candidates.swap_remove(index)) else { break };
         zones.add(&best.zone);
         chosen.push(best.id.clone());
     }

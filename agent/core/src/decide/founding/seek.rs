@@ -1,6 +1,6 @@
 //! Plans for a machine that knows no cluster: it finds peers, votes, and may create the cluster. `rule.rs` decides
-//! the vote, and this file turns its moves into writes of the ledger (the state file) and into steps. A nominee (a
-//! candidate) runs a provisional cluster until the others approve its certificate (the record of that cluster).
+//! the vote, and this file turns its moves into writes of the ledger and into steps. A nominee is the machine
+//! that runs a provisional cluster, until the others approve its birth certificate.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,9 +26,9 @@ const LACKS_VOTERS: [Rule; 3] = [Rule::WaitingForFounders, Rule::WaitingForPromi
 const MOST_ATTEMPTS: u64 = 3;
 
 /// The results of fetching `/cacerts`, by address.
-struct Checks<'a>(&'a BTreeMap<IpAddr, Known<CaHash>>);
+struct FetchedCas<'a>(&'a BTreeMap<IpAddr, Known<CaHash>>);
 
-impl LiveCheck for Checks<'_> {
+impl LiveCheck for FetchedCas<'_> {
     fn served(&self, address: IpAddr) -> Known<CaHash> {
         match self.0.get(&address) {
             Some(Known::Yes(ca)) => Known::Yes(ca.clone()),
@@ -42,17 +42,17 @@ impl LiveCheck for Checks<'_> {
 
 pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     // Keep a provisional cluster running in any state of the vote. This also resumes it after a crash.
-    let keep_up = keep_provisional(seen, settings);
-    let mut plan = fenced::decide(seen, settings).unwrap_or_else(|| judged(seen, settings));
+    let provisional_steps = keep_provisional(seen, settings);
+    let mut plan = fenced::decide(seen, settings).unwrap_or_else(|| run_election(seen, settings));
     if plan.commit.is_none() && plan.phase != Phase::Parked {
-        plan.acts.extend(keep_up);
+        plan.acts.extend(provisional_steps);
     }
     if plan.phase == Phase::Seeking && api::shows_other_cluster(seen) {
         plan.acts.extend(api::asks(seen));
     }
-    // A lone machine waits for a peer first, but reports at once that one peer may not be enough.
-    let alone = plan.why.first().is_some_and(|why| why.rule == Rule::NoPeerAnswers);
-    if alone && permission_claim(seen, settings, &seen.record).closed {
+    // A lone machine waits for a peer first, but also reports at once if it lacks the permission to begin.
+    let has_no_peer = plan.why.first().is_some_and(|why| why.rule == Rule::NoPeerAnswers);
+    if has_no_peer && permission_claim(seen, settings, &seen.record).closed {
         plan.why.extend(permission(seen, settings).why());
     }
     if settings.founds.is_some()
@@ -64,7 +64,7 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
         let next = "this ends by itself after an hour, or when there is a cluster";
         plan.why.push(Why::new(Rule::FoundingOpened, detail, next));
     }
-    plan.why.extend(large_group(seen, settings));
+    plan.why.extend(warn_of_large_group(seen, settings));
     if matches!(seen.record.data, Data::Provisional { .. }) {
         plan.wake = plan.wake.min(FAST_TICK);
         plan.why.splice(0..0, restore::progress(seen, settings));
@@ -77,26 +77,27 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
 }
 
 /// Runs the founding algorithm, and turns its moves into a plan.
-fn judged(seen: &Observed, settings: &Settings) -> Plan {
+fn run_election(seen: &Observed, settings: &Settings) -> Plan {
     if let Some(plan) = database::gives_way(seen) {
         return plan;
     }
-    let begins_again = starts_again(seen).or_else(|| restores_again(seen));
+    let begins_again = discard_unstartable_cluster(seen).or_else(|| discard_emptied_cluster(seen));
     if let Some(plan) = begins_again.or_else(|| restore::change_backup(seen, settings)) {
         return plan;
     }
-    let own = own(seen, settings);
+    let own = describe_own_node(seen, settings);
     // A machine that does not gossip does not vote. Neither does one that reports a certificate, and its
     // report alone must not enter it in the ledger as a participant.
     let voting = seen.peers.peers.values().filter(|peer| !peer.quiet && peer.claim.certificate.is_none());
     let others: Vec<Other> = if seen.record.restores_alone() {
         Vec::new()
     } else {
-        voting.map(|peer| other(peer, settings)).collect()
+        voting.map(|peer| describe_peer(peer, settings)).collect()
     };
-    let terms = terms(seen, settings);
-    let judgement = judge(&own, &others, &terms, &Checks(&seen.checks));
-    let mut plan = waits(judgement.phase, Why::named("", "", ""), WAITING_TICK);
+    let terms = collect_inputs(seen, settings);
+    let judgement = judge(&own, &others, &terms, &FetchedCas(&seen.checks));
+    let placeholder = Why::named("", "", "");
+    let mut plan = waits(judgement.phase, placeholder, WAITING_TICK);
     plan.why = judgement.why;
     plan.why.iter_mut().for_each(|why| founders::explain(seen, settings, why));
     if let Some(report) = trust::unconfirmed(seen, settings) {
@@ -121,7 +122,7 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
                     continue;
                 }
                 // Create a cluster only in a directory that is known to be empty.
-                if let Some(why) = not_empty(seen) {
+                if let Some(why) = find_existing_data(seen) {
                     plan.why.insert(0, why);
                     continue;
                 }
@@ -168,7 +169,7 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
 
 /// Discards a provisional cluster that lost power before k3s had saved its keys, because it can never start. That
 /// is safe: it was never ready, so it was never proposed, and nobody has voted for it.
-fn starts_again(seen: &Observed) -> Option<Plan> {
+fn discard_unstartable_cluster(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
     let is_unproposed = record.proposal.as_ref().is_some_and(|own| own.certificate.is_none())
         && record.register.accepted.is_none()
@@ -186,7 +187,7 @@ fn starts_again(seen: &Observed) -> Option<Plan> {
 
 /// Discards the empty cluster that k3s creates after losing the restored data, so that this machine restores
 /// again. Nobody would approve the empty cluster, and no other machine may restore the backup any more.
-fn restores_again(seen: &Observed) -> Option<Plan> {
+fn discard_emptied_cluster(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
     let restored = record.restored.as_ref().filter(|restored| restored.era == record.era)?;
     let is_another_cluster = matches!(record.data, Data::Provisional { restores: Some(_), .. })
@@ -198,7 +199,7 @@ fn restores_again(seen: &Observed) -> Option<Plan> {
         .then(|| discards(&withdrawn, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
 }
 
-fn own(seen: &Observed, settings: &Settings) -> Own {
+fn describe_own_node(seen: &Observed, settings: &Settings) -> Own {
     let record = &seen.record;
     let provisional = match (&record.data, durable_ca(seen)) {
         // Peers vote for a cluster once it is published, so publish a restored one only when no other machine
@@ -238,7 +239,7 @@ fn durable_ca(seen: &Observed) -> Option<&CaHash> {
 }
 
 /// Why no cluster may be created in k3s's data directory.
-fn not_empty(seen: &Observed) -> Option<Why> {
+fn find_existing_data(seen: &Observed) -> Option<Why> {
     let data = [(&seen.k3s.server_data, "server"), (&seen.k3s.agent_data, "agent")];
     let (found, role) = data.into_iter().find(|(found, _)| !found.is_absent())?;
     let detail = match found {
@@ -275,20 +276,17 @@ pub(crate) fn permission_claim(seen: &Observed, settings: &Settings, record: &Re
     if record.certificate.is_some() {
         return PermissionClaim::default();
     }
+    let request = seen.permission.opened.as_ref().filter(|request| request.era == record.era);
     PermissionClaim {
         closed: record.register.promised.is_none() && permission(seen, settings) != Permission::Open,
-        opened: seen.permission.opened.as_ref().is_some_and(|request| request.era == record.era),
+        opened: request.is_some(),
         deliberate: record.restores_deliberately(),
         alone: record.restores_alone(),
-        copy: seen
-            .permission
-            .opened
-            .as_ref()
-            .is_some_and(|request| request.era == record.era && request.is_copy),
+        copy: request.is_some_and(|request| request.is_copy),
     }
 }
 
-fn other(peer: &crate::gossip::Peer, settings: &Settings) -> Other {
+fn describe_peer(peer: &crate::gossip::Peer, settings: &Settings) -> Other {
     let claim = &peer.claim;
     let votes = settings.gives_vote(claim.address);
     Other {
@@ -307,7 +305,7 @@ fn other(peer: &crate::gossip::Peer, settings: &Settings) -> Other {
     }
 }
 
-fn terms(seen: &Observed, settings: &Settings) -> Terms {
+fn collect_inputs(seen: &Observed, settings: &Settings) -> Terms {
     let is_restore = restore::backup(seen, settings).is_some();
 
     Terms {
@@ -342,15 +340,15 @@ fn choose_nominee_timeout(seen: &Observed, settings: &Settings) -> Duration {
 
 /// Warns that the group may grow too large, so that an operator can fix it early. It blocks nothing: the
 /// count of identities on disk stops the node in time.
-fn large_group(seen: &Observed, settings: &Settings) -> Option<Why> {
+fn warn_of_large_group(seen: &Observed, settings: &Settings) -> Option<Why> {
     let max = usize::try_from(seen.discovery.group_max?).ok()?;
-    let most = crate::founding::quorum::most_voters(settings.founders);
+    let max_voters = crate::founding::quorum::most_voters(settings.founders);
     let founds = settings.listed_founders.is_empty() && settings.may_found(seen.node.address);
-    if max <= most || !founds || restore::backup(seen, settings).is_some() {
+    if max <= max_voters || !founds || restore::backup(seen, settings).is_some() {
         return None;
     }
     let detail = format!(
-        "this machine's group may have {max} machines, and founders = {} is safe for {most} at most",
+        "this machine's group may have {max} machines, and founders = {} is safe for {max_voters} at most",
         settings.founders
     );
     let next = format!("set founders = {} on every machine, or lower the group's largest size", max / 2 + 1);
@@ -375,7 +373,9 @@ fn keep_provisional(seen: &Observed, settings: &Settings) -> Vec<Act> {
     if seen.is_stopped(Role::Server) {
         steps.push(Act::Start { role: Role::Server });
     }
-    steps.extend(durable_ca(seen).and_then(|_| restore::seal(seen, settings)));
+    if durable_ca(seen).is_some() {
+        steps.extend(restore::seal(seen, settings));
+    }
     steps
 }
 

@@ -1,6 +1,9 @@
 //! The input and the output of the election that decides which machine creates the cluster (see `rule.rs`). As in
 //! Paxos, a ballot is a numbered attempt, and a register holds a node's promise and vote. A nominee is a proposer,
-//! and the certificate that it proposes describes its provisional (not yet approved) cluster.
+//! and proposes the birth certificate of its provisional cluster.
+//!
+//! The election has a voter limit: with twice as many voters as a certificate needs votes, two separate groups
+//! could each create a cluster. So each node counts the voters that it has seen, and stops above the limit.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,7 +19,6 @@ pub struct Own {
     pub id: NodeId,
     pub name: String,
     pub address: IpAddr,
-    /// A number that rises whenever the machines start over with a new cluster.
     pub era: u64,
     pub register: Register,
     pub proposal: Option<Proposal>,
@@ -37,10 +39,10 @@ pub struct Other {
     pub live: bool,
     /// Whether it claims that it may vote and create the cluster.
     pub eligible: bool,
-    /// Whether it has no vote, because the settings list other machines as founders. Its promises under other
-    /// settings do not count towards the bound (the most voters for which the election is safe).
+    /// Whether it has no vote, because the settings list other machines as founders. It may have promised before
+    /// that list was set, but such a promise does not make it count towards the voter limit.
     pub unlisted: bool,
-    /// Whether it is live, and has stopped voting because it heard too many voters. It still counts as one.
+    /// Whether it is live, and has stopped voting because it saw the voter limit exceeded. It still counts as a voter.
     pub is_over_bound: bool,
     pub era: u64,
     pub parameters: ParametersHash,
@@ -74,11 +76,12 @@ pub struct Terms {
     pub nominee_timeout: Duration,
     /// Whether this node's backoff is over, after a higher ballot has displaced its own.
     pub may_retry: bool,
-    /// Whether a machine that has not taken part yet may start.
+    /// Whether a machine that has made no promise yet may enter the election.
     pub permission: Permission,
-    /// Whether any number of machines may vote, because a marker in the backup bucket admits only one founder.
+    /// Whether the voter limit is lifted. That is safe in a restore where the nominee must first create a marker
+    /// object in the store, by a conditional write that succeeds for only one machine.
     pub is_unbounded: bool,
-    /// The only machine that can create this era's cluster, once it has sealed that marker.
+    /// The machine that has restored the backup and made its marker final. No other one can create the cluster.
     pub restorer: Option<NodeId>,
     /// Random bits for the id of a cluster that this node may propose.
     pub fresh_cluster: ClusterId,
@@ -86,13 +89,11 @@ pub struct Terms {
 
 /// Recent results of fetching `/cacerts` from founders.
 pub trait LiveCheck {
-    /// The hash served at an address: yes, absent (nothing answers), unknown (not asked yet, or no clear
-    /// answer).
+    /// The hash of the CA served at an address. Absent if nothing answers; unknown without a result so far.
     fn served(&self, address: IpAddr) -> Known<CaHash>;
 }
 
-/// One move. All but [`Move::Check`] and [`Move::StartProvisional`] change the ledger and are synced before
-/// they are published.
+/// One action of this node in the election.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Move {
     /// Record the identities seen, before making any promise.
@@ -120,7 +121,7 @@ impl Move {
     }
 }
 
-/// The judgement: the moves, the phase they belong to, and the reasons.
+/// The election's output: this node's next moves, their phase, and the reasons.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Judgement {
     /// At most one durable move, and checks.

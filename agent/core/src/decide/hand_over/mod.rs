@@ -7,9 +7,9 @@
 //!  leaves, once enough servers stay  <------------------------------+
 //! ```
 //!
-//! Nothing is stored: each machine derives its next step from the claims (the state that machines gossip). The
-//! healer is the server that manages membership, and a spare is an agent that can be promoted. This file has the
-//! departing server's side, and `heal/succession.rs` the healer's. `pods.rs` has the wait for pods.
+//! Nothing is stored: each machine derives its next step from the claims. The healer is the server that manages
+//! membership. This file has the departing server's side, and `heal/succession.rs` the healer's. A departure is
+//! unattended if a termination or a power-off causes it. A scaling group's lifecycle hook can delay a termination.
 
 pub mod pods;
 mod timer;
@@ -27,7 +27,7 @@ use crate::types::{Datastore, Phase, Rule, Why, span};
 
 pub use timer::{DepartureTimer, HOOK_PERIOD};
 
-/// The time that several servers need to leave one after the other, behind a join that has just begun.
+/// The time that several servers need to leave one at a time, if they must first wait for a join to finish.
 const REMOVAL_RESERVE: Duration = Duration::from_secs(45);
 /// The time that is kept for a final backup while the only successor still joins.
 const BACKUP_RESERVE: Duration = Duration::from_secs(25);
@@ -66,7 +66,8 @@ fn is_successor_late(seen: &Observed, settings: &Settings) -> bool {
 
 /// Whether this server or another one powers off, or has a termination notice from its cloud.
 pub(super) fn is_any_server_ending(seen: &Observed) -> bool {
-    let is_ending = |claim: &Claim| claim.departure.is_some_and(|one| one != Departure::Requested);
+    let is_ending =
+        |claim: &Claim| claim.departure.is_some_and(|departure| departure != Departure::Requested);
 
     is_unattended(seen) || seen.heal.requests.notice.is_some() || seen.other_servers().any(is_ending)
 }
@@ -74,7 +75,7 @@ pub(super) fn is_any_server_ending(seen: &Observed) -> bool {
 /// How much longer this machine waits before it leaves in any case.
 fn describe_time_left(seen: &Observed) -> String {
     let left = seen.heal.since.departure.time_left(seen.now).unwrap_or_default();
-    // Whole minutes, because the text is gossiped.
+    // Whole minutes, because each change of the text is gossiped.
     span(left.saturating_sub(REMOVAL_RESERVE).as_secs().div_ceil(60) * 60)
 }
 
@@ -92,10 +93,10 @@ fn find_successor(seen: &Observed) -> Option<&Claim> {
 
 /// A machine that was meant to become a server, and is none: its promotion has failed, or its host is unfit.
 fn find_failed_successor(seen: &Observed) -> Option<&Claim> {
-    let was_meant = |claim: &Claim| matches!(claim.wants, WantedRole::Auto | WantedRole::Server);
+    let wants_to_be_server = |claim: &Claim| matches!(claim.wants, WantedRole::Auto | WantedRole::Server);
     let mut outsiders = seen.live_members().filter(|claim| claim.role != Role::Server || !claim.serves());
 
-    outsiders.find(|claim| was_meant(claim) && !claim.balances && !claim.is_departing())
+    outsiders.find(|claim| wants_to_be_server(claim) && !claim.balances && !claim.is_departing())
 }
 
 /// Whether another live machine could become a server, and so keep the cluster running.
@@ -154,7 +155,8 @@ fn report_failed_successor(case: &Case<'_>, reason: &str) -> Option<Why> {
     let Case { seen, settings, .. } = *case;
     let timer = &seen.heal.since.departure;
     let is_hopeless = find_successor(seen).is_none() && seen.age(timer.began) >= settings.healing.patience;
-    if !timer.is_held || !(is_hopeless || is_successor_late(seen, settings)) {
+    let has_failed = is_hopeless || is_successor_late(seen, settings);
+    if !timer.is_held || !has_failed {
         return None;
     }
 
@@ -172,8 +174,8 @@ fn expects_successor(case: &Case<'_>) -> bool {
     let Case { seen, settings, .. } = *case;
     let timer = &seen.heal.since.departure;
 
-    let arrived = list_staying_servers(seen).filter(|claim| claim.phase != Phase::Joining).count();
-    if arrived >= count_wanted_servers(seen, settings) || !can_promote(case) {
+    let joined_servers = list_staying_servers(seen).filter(|claim| claim.phase != Phase::Joining).count();
+    if joined_servers >= count_wanted_servers(seen, settings) || !can_promote(case) {
         return false;
     }
 
@@ -184,7 +186,8 @@ fn expects_successor(case: &Case<'_>) -> bool {
     }
 
     let awaits_next_try = timer.failure_seen.is_some_and(|at| seen.age(at) < RELAUNCH_TIMEOUT);
-    if timer.is_held && is_unattended(seen) && (awaits_next_try || find_failed_successor(seen).is_some()) {
+    let may_be_relaunched = awaits_next_try || find_failed_successor(seen).is_some();
+    if timer.is_held && is_unattended(seen) && may_be_relaunched {
         return true;
     }
 

@@ -14,7 +14,7 @@ use crate::gossip::{Claim, Role};
 use crate::types::{Rule, Why};
 
 /// After this time, pods that cannot move need a person. Until then, their replicas may just be starting.
-const PERSON_DELAY: Duration = Duration::from_secs(600);
+const OPERATOR_ALERT_DELAY: Duration = Duration::from_secs(600);
 /// A server whose successor has not come begins to move its pods when this time is left.
 const DRAIN_RESERVE: Duration = Duration::from_secs(600);
 /// How long an agent waits for an API that does not answer. Kubernetes gives its pods up sooner.
@@ -27,13 +27,18 @@ const FIRST_CONTACT: Duration = Duration::from_secs(30);
 /// Whether this machine is being terminated, and can still wait for its pods.
 pub fn can_wait(seen: &Observed) -> bool {
     let requests = &seen.heal.requests;
-    let is_asked_to_wait = requests.leave.as_ref().is_some_and(|one| one.unattended && !one.ignores_budgets);
+    let must_respect_budgets =
+        requests.leave.as_ref().is_some_and(|leave| leave.unattended && !leave.ignores_budgets);
     // In a shutdown, the kubelet ends all pods itself.
     let has_time =
         requests.notice.is_some() && !seen.heal.since.departure.is_powering_off && !is_short_of_time(seen);
-    let has_no_node = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
+    let is_node_being_deleted = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
 
-    is_asked_to_wait && seen.record.is_member() && has_time && !has_no_node && may_cluster_stay(seen)
+    must_respect_budgets
+        && seen.record.is_member()
+        && has_time
+        && !is_node_being_deleted
+        && may_cluster_stay(seen)
 }
 
 /// Whether the cluster may outlive this machine. If it does not, the pods have nowhere to go. A short gap in
@@ -54,11 +59,11 @@ pub(in crate::decide) fn find_hold(seen: &Observed) -> Option<Why> {
         return None;
     }
 
-    let then = format!("it waits for up to {}", describe_time_left(seen));
-    find_held_pods(seen).or_else(|| features::object_to_end(seen, &then).map(Objection::into_why))
+    let consequence = format!("it waits for up to {}", describe_time_left(seen));
+    find_blocked_pods(seen).or_else(|| features::object_to_end(seen, &consequence).map(Objection::into_why))
 }
 
-fn find_held_pods(seen: &Observed) -> Option<Why> {
+fn find_blocked_pods(seen: &Observed) -> Option<Why> {
     let time_left_text = describe_time_left(seen);
     if let Some(Objection::HasData(why)) =
         features::object_to_end(seen, &format!("it waits for up to {time_left_text}"))
@@ -66,14 +71,15 @@ fn find_held_pods(seen: &Observed) -> Option<Why> {
         return Some(why);
     }
 
-    let is_unheard = seen.heal.since.own_node_unreadable.is_some_and(|since| seen.age(since) < API_TIMEOUT);
-    if is_unheard && !seen.record.is_member_server() && seen.heal.drained.as_ref() != Some(&seen.node.name) {
+    let awaits_api = seen.heal.since.own_node_unreadable.is_some_and(|since| seen.age(since) < API_TIMEOUT);
+    let is_drained = seen.heal.drained.as_ref() == Some(&seen.node.name);
+    if awaits_api && !seen.record.is_member_server() && !is_drained {
         let cause = "no server answers, so its pods cannot move";
         return Some(Why::new(Rule::LeavingWaits, cause, format!("{cause}. It retries for up to 10 min")));
     }
 
     let cause = &seen.heal.held.get(&seen.node.name)?.cause;
-    if seen.age(seen.heal.since.departure.began) < PERSON_DELAY {
+    if seen.age(seen.heal.since.departure.began) < OPERATOR_ALERT_DELAY {
         return Some(Why::new(
             Rule::LeavingWaits,
             cause.clone(),
@@ -103,8 +109,8 @@ pub(in crate::decide) fn drain_while_waiting(seen: &Observed, plan: &mut Plan) {
     let has_deadline = seen.record.is_member_server() && seen.heal.since.departure.deadline.is_some();
     let time_left = seen.heal.since.departure.time_left(seen.now);
     let is_late = can_wait(seen) && time_left.is_some_and(|left| left <= DRAIN_RESERVE);
-    let is_held = can_wait(seen) && find_held_pods(seen).is_some();
-    if (has_deadline && has_survivor(seen)) || is_late || is_held {
+    let has_blocked_pods = can_wait(seen) && find_blocked_pods(seen).is_some();
+    if (has_deadline && has_survivor(seen)) || is_late || has_blocked_pods {
         let why =
             Why::new(Rule::Leaving, format!("this machine leaves: {}", leave.reason), "its pods move away");
         plan.acts.push(Act::Heal { remedy: Remedy::DrainSelf { name: name.clone() }, why });

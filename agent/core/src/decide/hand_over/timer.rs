@@ -32,33 +32,33 @@ impl DepartureTimer {
             self.failure_seen = Some(seen.now);
         }
 
-        let announced = read_period(seen, requests).map(|period| seen.now + period);
-        self.deadline = announced.map(|at| self.deadline.map_or(at, |earlier| earlier.min(at)));
+        let announced_deadline = find_time_limit(seen, requests).map(|period| seen.now + period);
+        self.deadline = announced_deadline.map(|at| self.deadline.map_or(at, |earlier| earlier.min(at)));
         self.is_held = requests.notice.is_some() && self.deadline.is_none();
         self.is_powering_off = is_powering_off(requests);
     }
 
     pub(super) fn time_left(&self, now: Instant) -> Option<Duration> {
-        let end_of_hook = self.began.filter(|_| self.is_held).map(|began| began + HOOK_PERIOD);
+        let end_of_hook = if self.is_held { self.began.map(|began| began + HOOK_PERIOD) } else { None };
 
         self.deadline.or(end_of_hook).map(|at| at - now)
     }
 }
 
-/// Whether the machine shuts down. Here an unattended request to leave always means that, because a notice is
-/// turned into such a request only after the timer has read the requests.
+/// Whether the machine shuts down. Both a shutdown and a notice cause an `unattended` request to leave, but the
+/// notice does so only after the timer has read the requests. So here such a request always means a shutdown.
 fn is_powering_off(requests: &Requests) -> bool {
     requests.leave.as_ref().is_some_and(|leave| leave.unattended)
 }
 
 /// How long the machine runs on after its termination is announced; `None` if there is no fixed limit.
-fn read_period(seen: &Observed, requests: &Requests) -> Option<Duration> {
+fn find_time_limit(seen: &Observed, requests: &Requests) -> Option<Duration> {
     let group = &seen.discovery.group;
-    let of_shutdown = is_powering_off(requests).then(|| group.shutdown_period.unwrap_or(POWER_OFF_PERIOD));
+    let shutdown_limit = is_powering_off(requests).then(|| group.shutdown_period.unwrap_or(POWER_OFF_PERIOD));
 
     let is_notice_running = requests.notice.is_some() && !group.hook_holds;
     let promised = group.notice_period.map(|period| period.saturating_sub(NOTICE_LATENCY));
-    let of_notice = is_notice_running.then(|| promised.unwrap_or(POWER_OFF_PERIOD));
+    let notice_limit = is_notice_running.then(|| promised.unwrap_or(POWER_OFF_PERIOD));
 
-    of_shutdown.into_iter().chain(of_notice).chain(group.hook_expires_in).min()
+    shutdown_limit.into_iter().chain(notice_limit).chain(group.hook_expires_in).min()
 }

@@ -1,4 +1,4 @@
-//! The healer's summary of all Nodes.
+//! Warns when the pod network runs out of ranges, of which each Node needs one. A census is a list of all Nodes.
 
 use crate::types::{Rule, Why};
 

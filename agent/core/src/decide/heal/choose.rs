@@ -1,6 +1,6 @@
 //! The rules of the healer (the server that holds the healing Lease). They turn the verdicts on the servers into
-//! one remedy at a time, or into the reason why nothing is done. A claim is a peer's gossiped state, a spare is an
-//! agent that can be promoted, and an order is a label by which the healer instructs a machine.
+//! one remedy at a time, or into the reason why nothing is done. An order is a label on a Node, by which the
+//! healer instructs a machine. A machine "asks for its name" when an old etcd member or Node keeps it from joining.
 
 use std::time::Duration;
 
@@ -27,24 +27,24 @@ use crate::types::{Known, Phase, Rule, Why};
 const START_TIME: Duration = Duration::from_secs(120);
 
 /// The healer's rules. The first match decides; if none matches, a vacancy is filled.
-const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
+const HEALING_RULES: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
     // First, because a departing healer drains itself meanwhile. It has its own checks for the rules below.
     order_successor,
     // Wait for a drain, unless the healer is being terminated. Its own drain may take an hour, and must not keep a
     // dead server in the cluster.
-    |healer| is_draining(healer).filter(|_| !is_unattended(healer.seen)),
+    |healer| if is_unattended(healer.seen) { None } else { wait_for_drain(healer) },
     // Nothing may change while there may be two clusters.
-    members_differ,
+    wait_for_members_to_agree,
     // One change at a time: these four finish a change in progress.
     |healer| features::advise_healer(healer.seen, HealerPhase::Finish),
-    orders,
-    is_removing,
-    has_a_learner,
+    follow_up_orders,
+    wait_for_removal,
+    wait_for_learner,
     // A dead server is removed before a live one.
-    lost,
-    is_draining,
-    has_a_stuck_removal,
-    has_too_many_servers,
+    remove_lost_server,
+    wait_for_drain,
+    report_stuck_removal,
+    demote_surplus_server,
 ];
 
 /// Adds the cluster's faults and one remedy to the plan of the server that holds the Lease.
@@ -66,8 +66,10 @@ pub(in crate::decide) fn heals(case: &Case<'_>, plan: &mut Plan) {
     plan.why.extend(advice.why);
     if let Some((why, remedy)) = advice.remedy {
         plan.why.push(why.clone());
-        // One change at a time: an old list would hide a change that has just begun.
-        plan.acts.extend((!seen.heal.predates_remedy).then_some(Act::Heal { remedy, why }));
+        // One change at a time: a list of Nodes from before the last remedy may not show that change yet.
+        if !seen.heal.predates_remedy {
+            plan.acts.push(Act::Heal { remedy, why });
+        }
         plan.wake = plan.wake.min(WAITING_TICK);
     }
 }
@@ -79,37 +81,38 @@ fn is_rejoining(seen: &Observed, node: &NodeSeen) -> bool {
 
 /// With healing off, a member is removed only at the request of its own machine.
 fn let_rejoin(healer: &Healer<'_>) -> Option<Advice> {
-    let asks = |one: &&Judged| healer.node(&one.name).is_some_and(|node| is_rejoining(healer.seen, node));
-    let asking: Vec<Judged> = healer.judged.iter().filter(asks).cloned().collect();
+    let is_asking =
+        |server: &&Judged| healer.node(&server.name).is_some_and(|node| is_rejoining(healer.seen, node));
+    let asking: Vec<Judged> = healer.judged.iter().filter(is_asking).cloned().collect();
 
-    members_differ(healer)
-        .or_else(|| is_removing(healer))
-        .or_else(|| has_a_learner(healer))
-        .or_else(|| lost(&Healer { judged: &asking, ..*healer }))
+    wait_for_members_to_agree(healer)
+        .or_else(|| wait_for_removal(healer))
+        .or_else(|| wait_for_learner(healer))
+        .or_else(|| remove_lost_server(&Healer { judged: &asking, ..*healer }))
 }
 
 fn choose(healer: &Healer<'_>) -> Advice {
     if healer.settings.healing.mode == HealingMode::Off {
-        return admitted(healer, let_rejoin(healer).unwrap_or_default());
+        return apply_admission(healer, let_rejoin(healer).unwrap_or_default());
     }
 
-    let advice = HEALING.iter().find_map(|rule| rule(healer)).unwrap_or_else(|| vacancy(healer));
-    let advice = admitted(healer, advice);
+    let advice = HEALING_RULES.iter().find_map(|rule| rule(healer)).unwrap_or_else(|| vacancy(healer));
+    let advice = apply_admission(healer, advice);
     // The reason for a drain may be gone when it finishes. Do not leave the machine cordoned.
     let drained = healer.seen.heal.drained.as_deref().and_then(|name| healer.node(name));
-    let idle = drained.filter(|node| {
+    let needlessly_cordoned = drained.filter(|node| {
         node.cordoned && node.order.is_none() && !node.deleting && !must_stay_empty(healer, node)
     });
-    let is_over = |node: &&NodeSeen| match &advice.remedy {
+    let is_change_over = |node: &&NodeSeen| match &advice.remedy {
         None => healer.seen.heal.draining.is_none(),
         Some((_, remedy)) => remedy.subject().0 != node.name,
     };
-    let uncordon = idle.filter(is_over).map(|node| cordon_left(&node.name));
+    let uncordon = needlessly_cordoned.filter(is_change_over).map(|node| lift_cordon(&node.name));
     Advice { remedy: uncordon.or(advice.remedy), why: advice.why }
 }
 
 /// Drops a remedy that begins a change if the admission table forbids it now. Remedies that finish one pass.
-fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
+fn apply_admission(healer: &Healer<'_>, mut advice: Advice) -> Advice {
     let Some((why, remedy)) = &advice.remedy else { return advice };
     let rule = match remedy {
         Remedy::Remove { .. } | Remedy::RemoveMember { .. } | Remedy::Free { .. } => Rule::ServerSilent,
@@ -149,19 +152,19 @@ fn is_ending(healer: &Healer<'_>, node: &NodeSeen) -> bool {
     healer.find_departure(&node.name).is_some_and(|departure| departure != Departure::Requested)
 }
 
-fn cordon_left(name: &str) -> (Why, Remedy) {
+fn lift_cordon(name: &str) -> (Why, Remedy) {
     let detail = format!("{name} was cordoned for a change that is over");
     let why = Why::new(Rule::CordonLeft, detail, "pods may run there again");
     (why, Remedy::Settle { name: name.to_owned() })
 }
 
-fn is_draining(healer: &Healer<'_>) -> Option<Advice> {
+fn wait_for_drain(healer: &Healer<'_>) -> Option<Advice> {
     let detail = format!("{} is being drained", healer.seen.heal.draining.as_ref()?);
     Some(Advice::wait(Why::new(Rule::Draining, detail, "its pods get a limited time to move away")))
 }
 
-fn members_differ(healer: &Healer<'_>) -> Option<Advice> {
-    let stranger = healer.judged.iter().find(|one| one.verdict == Verdict::Stranger)?;
+fn wait_for_members_to_agree(healer: &Healer<'_>) -> Option<Advice> {
+    let stranger = healer.judged.iter().find(|server| server.verdict == Verdict::Stranger)?;
     let detail = format!("{} reports that it votes, and this server's etcd does not list it", stranger.name);
     if healer.age(stranger) >= SPLIT_DELAY {
         let next =
@@ -180,17 +183,17 @@ fn list_removals<'a>(healer: &Healer<'a>) -> impl Iterator<Item = &'a NodeSeen> 
 
 /// The Node whose deletion keeps this lost server in the cluster. Both removals together could leave one copy
 /// of the data, and a server that is only silent may return.
-fn find_blocking_removal<'a>(healer: &Healer<'a>, lost: &Judged) -> Option<&'a str> {
-    if lost.evidence.terminated.is_some() {
+fn find_blocking_removal<'a>(healer: &Healer<'a>, lost_server: &Judged) -> Option<&'a str> {
+    if lost_server.evidence.terminated.is_some() {
         return None;
     }
     let counts_as_copy =
-        |name: &&str| !healer.judged.iter().any(|one| one.name == *name && is_lost(healer, one));
+        |name: &&str| !healer.judged.iter().any(|server| server.name == *name && is_lost(healer, server));
 
     list_removals(healer).map(|node| node.name.as_str()).find(counts_as_copy)
 }
 
-fn is_removing(healer: &Healer<'_>) -> Option<Advice> {
+fn wait_for_removal(healer: &Healer<'_>) -> Option<Advice> {
     let node = list_removals(healer).find(|node| !is_stuck(healer, node))?;
     let detail = format!("{} is being removed", node.name);
     Some(Advice::wait(Why::new(Rule::Removing, detail, "k3s removes its member, then its Node")))
@@ -198,7 +201,7 @@ fn is_removing(healer: &Healer<'_>) -> Option<Advice> {
 
 /// Reports a Node whose deletion hangs. k3s may still remove its live member at any moment, so a vacancy is
 /// filled, but no server is demoted or rebooted.
-fn has_a_stuck_removal(healer: &Healer<'_>) -> Option<Advice> {
+fn report_stuck_removal(healer: &Healer<'_>) -> Option<Advice> {
     let name = &list_removals(healer).next()?.name;
     let detail = format!("the Node {name} is being deleted, and k3s has not removed its member");
     let next = format!("look for the finalizer that blocks it: kubectl get node {name} -o yaml");
@@ -209,11 +212,11 @@ fn has_a_stuck_removal(healer: &Healer<'_>) -> Option<Advice> {
     Some(advice)
 }
 
-fn has_a_learner(healer: &Healer<'_>) -> Option<Advice> {
+fn wait_for_learner(healer: &Healer<'_>) -> Option<Advice> {
     let learner = healer.members.iter().find(|member| member.learner)?;
-    let judged = healer.judged.iter().find(|one| one.name == learner.node);
+    let judged = healer.judged.iter().find(|server| server.name == learner.node);
     // A member that has not started has no name and no Node. Only etcd's leader removes it.
-    if judged.is_some_and(|one| !one.name.is_empty() && is_lost(healer, one)) {
+    if judged.is_some_and(|server| !server.name.is_empty() && is_lost(healer, server)) {
         return None;
     }
     let detail = match &learner.address {
@@ -227,7 +230,7 @@ fn has_a_learner(healer: &Healer<'_>) -> Option<Advice> {
     Some(Advice::wait(Why::new(Rule::HealWaitsForLearner, detail, next)))
 }
 
-fn has_too_many_servers(healer: &Healer<'_>) -> Option<Advice> {
+fn demote_surplus_server(healer: &Healer<'_>) -> Option<Advice> {
     let staying =
         quorum::voters(healer.members).filter(|member| healer.find_departure(&member.node).is_none());
 
@@ -235,17 +238,17 @@ fn has_too_many_servers(healer: &Healer<'_>) -> Option<Advice> {
 }
 
 /// Whether this verdict leads to a removal.
-fn is_lost(healer: &Healer<'_>, one: &Judged) -> bool {
-    match one.verdict {
-        Verdict::Dead => healer.age(one) >= healer.settings.healing.grace.max(SETTLE_PERIOD),
-        Verdict::Failing => healer.age(one) >= damage::time_to_serve(healer.seen, healer.settings),
-        Verdict::Gone => healer.age(one) >= SETTLE_PERIOD,
+fn is_lost(healer: &Healer<'_>, server: &Judged) -> bool {
+    match server.verdict {
+        Verdict::Dead => healer.age(server) >= healer.settings.healing.grace.max(SETTLE_PERIOD),
+        Verdict::Failing => healer.age(server) >= damage::time_to_serve(healer.seen, healer.settings),
+        Verdict::Gone => healer.age(server) >= SETTLE_PERIOD,
         _ => false,
     }
 }
 
-/// Follows up open orders: completed, overdue or in progress.
-fn orders(healer: &Healer<'_>) -> Option<Advice> {
+/// Follows up an order to become a server: completed, overdue or in progress. Without one, lifts a leftover cordon.
+fn follow_up_orders(healer: &Healer<'_>) -> Option<Advice> {
     let votes = |name: &str| quorum::has_vote(healer.members, name);
     let nodes = || healer.seen.heal.listed_nodes().filter(|node| !node.deleting);
     if let Some(node) = nodes().find(|node| node.order == Some(Order::Server)) {
@@ -263,12 +266,16 @@ fn orders(healer: &Healer<'_>) -> Option<Advice> {
         let listed = quorum::lists(healer.members, &node.name);
         // A machine that died while joining blocks all others, and so does a voter that never becomes Ready.
         // etcd removes a slow learner itself.
-        let dead = healer.judged.iter().any(|one| one.name == node.name && is_lost(healer, one));
-        if dead || (waited >= healer.settings.healing.patience && (!listed || votes(&node.name))) {
-            let what = match (dead, listed) {
-                (true, _) => "is dead",
-                (false, true) => "it votes and is not Ready",
-                (false, false) => "has not",
+        let dead = healer.judged.iter().any(|server| server.name == node.name && is_lost(healer, server));
+        let is_learner = listed && !votes(&node.name);
+        let is_overdue = waited >= healer.settings.healing.patience && !is_learner;
+        if dead || is_overdue {
+            let what = if dead {
+                "is dead"
+            } else if listed {
+                "it votes and is not Ready"
+            } else {
+                "has not"
             };
             let detail =
                 format!("{} was told to become a server {} s ago, and {what}", node.name, waited.as_secs());
@@ -276,7 +283,7 @@ fn orders(healer: &Healer<'_>) -> Option<Advice> {
             return Some(Advice::act(why, Remedy::Withdraw { name: node.name.clone() }));
         }
         // etcd admits nobody while it lists a dead member, so that removal must not wait for this join.
-        if !listed && healer.judged.iter().any(|one| is_lost(healer, one)) {
+        if !listed && healer.judged.iter().any(|server| is_lost(healer, server)) {
             return None;
         }
         let detail = format!("{} has been joining as a server for {} s", node.name, waited.as_secs());
@@ -293,37 +300,37 @@ fn orders(healer: &Healer<'_>) -> Option<Advice> {
             && !must_stay_empty(healer, node)
             && !drained(node)
     })?;
-    Some(Advice { why: Vec::new(), remedy: Some(cordon_left(&cordoned.name)) })
+    Some(Advice { why: Vec::new(), remedy: Some(lift_cordon(&cordoned.name)) })
 }
 
 /// Finds a lost server and decides whether to remove it now.
-fn lost(healer: &Healer<'_>) -> Option<Advice> {
+fn remove_lost_server(healer: &Healer<'_>) -> Option<Advice> {
     // Each server has its own reason, and any of them may need a person.
     let mut waiting = Vec::new();
-    for one in healer.judged {
-        let (age, name) = (healer.age(one), &one.name);
-        let what = match one.verdict {
+    for server in healer.judged {
+        let (age, name) = (healer.age(server), &server.name);
+        let what = match server.verdict {
             Verdict::Gone => "has been gone",
             Verdict::Dead => "has been silent and not Ready",
             Verdict::Failing if age >= START_TIME => "has not served",
             _ => continue,
         };
         let diagnosis =
-            format!("{name} {what} for {} s ({})", age.as_secs(), one.evidence.lines().join("; "));
+            format!("{name} {what} for {} s ({})", age.as_secs(), server.evidence.lines().join("; "));
         // Removing a dead member gains nothing by itself, and its machine may return. Remove it only if there
         // is a replacement or a surplus.
-        let asks = healer.live().any(|claim| claim.name == *name && waits_to_rejoin(claim));
+        let wants_to_rejoin = healer.live().any(|claim| claim.name == *name && waits_to_rejoin(claim));
         let has_spare = !healer.spares().is_empty();
         // etcd's strict check admits no new member while one is silent. So a newcomer needs all dead members
         // removed.
         let replaceable = healer.voters() > healer.wanted_servers()
-            || asks
+            || wants_to_rejoin
             || (has_spare && !healer.seen.condition.are_orders_ignored)
             || !healer.coming(|peer| peer.live).is_empty();
-        if !is_lost(healer, one) {
+        if !is_lost(healer, server) {
             let next = if !has_spare && !replaceable {
                 "it remains a member, because no machine can take its place. For the cause, run there: muster why".to_owned()
-            } else if one.verdict == Verdict::Failing {
+            } else if server.verdict == Verdict::Failing {
                 let limit = damage::time_to_serve(healer.seen, healer.settings).as_secs();
                 format!("replaced after {limit} s. For the cause, run there: muster why")
             } else {
@@ -343,7 +350,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
             waiting.push(Why::new(Rule::NoSpare, diagnosis, next).about(name));
             continue;
         }
-        if let Some(other) = find_blocking_removal(healer, one) {
+        if let Some(other) = find_blocking_removal(healer, server) {
             let next = format!(
                 "it stays while the deletion of the Node {other} hangs: kubectl get node {other} -o yaml. \
                  Only if {name} is destroyed: muster recover --destroyed {name}"
@@ -359,7 +366,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
             );
             return Some(Advice::wait(why));
         }
-        match removal(healer, one, diagnosis) {
+        match plan_removal(healer, server, diagnosis) {
             Ok(advice) => return Some(advice),
             Err(why) => waiting.push(why),
         }
@@ -377,14 +384,14 @@ fn waits_to_rejoin(claim: &Claim) -> bool {
 
 /// The remedy that removes a lost server, or why it stays for now. It loses only its member: its Node has the
 /// pods, and the labels and taints that people have set.
-fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advice, Why> {
-    let node = healer.node(&one.name);
-    let present = node.filter(|node| !node.deleting);
-    if let Some(node) = present.filter(|node| is_node_in_the_way(healer, one, node)) {
-        return removal_with_node(healer, one, node, diagnosis);
+fn plan_removal(healer: &Healer<'_>, server: &Judged, diagnosis: String) -> Result<Advice, Why> {
+    let node = healer.node(&server.name);
+    let intact_node = node.filter(|node| !node.deleting);
+    if let Some(node) = intact_node.filter(|node| is_node_in_the_way(healer, server, node)) {
+        return plan_removal_with_node(healer, server, node, diagnosis);
     }
 
-    let Some(address) = one.address else {
+    let Some(address) = server.address else {
         let next = "etcd has no address for it. Remove it by hand: \
                     docs/recovery.md#a-dead-member-that-etcd-cannot-name";
         return Err(Why::new(Rule::MemberWithoutNode, diagnosis, next));
@@ -399,42 +406,42 @@ fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advic
     let has_given_up = |node: &NodeSeen| {
         healer.live().any(|claim| node.is_kept_for(claim) && node.addresses.contains(&claim.address))
     };
-    let loss = if one.verdict == Verdict::Failing {
+    let loss = if server.verdict == Verdict::Failing {
         Loss::Failing
-    } else if present.is_some_and(has_given_up) {
+    } else if intact_node.is_some_and(has_given_up) {
         Loss::GivenUp
     } else {
         Loss::Silent
     };
     let remedy = Remedy::RemoveMember {
-        name: one.name.clone(),
+        name: server.name.clone(),
         address,
-        uid: present.map(|node| node.uid.clone()),
+        uid: intact_node.map(|node| node.uid.clone()),
         loss,
-        evidence: one.evidence.lines(),
+        evidence: server.evidence.lines(),
     };
     Ok(Advice::act(Why::new(rule, diagnosis, next), remedy))
 }
 
 /// Whether the Node must be deleted with the member: either etcd has no address for the member, or another machine
 /// waits for the name, and would take over the Node and start its pods.
-fn is_node_in_the_way(healer: &Healer<'_>, one: &Judged, node: &NodeSeen) -> bool {
+fn is_node_in_the_way(healer: &Healer<'_>, server: &Judged, node: &NodeSeen) -> bool {
     let wants_its_name = |claim: &Claim| {
         let is_its_own = node.belongs_to(&claim.owner) || node.is_kept_for(claim);
         claim.name == node.name && claim.asks() == Some(Ask::Name) && !is_its_own
     };
 
-    one.address.is_none() || healer.live().any(wants_its_name)
+    server.address.is_none() || healer.live().any(wants_its_name)
 }
 
-fn removal_with_node(
+fn plan_removal_with_node(
     healer: &Healer<'_>,
-    one: &Judged,
+    server: &Judged,
     node: &NodeSeen,
     diagnosis: String,
 ) -> Result<Advice, Why> {
-    let name = &one.name;
-    if volumes::keeps(&healer.seen.heal, node, healer.age(one)) {
+    let name = &server.name;
+    if volumes::keeps(&healer.seen.heal, node, healer.age(server)) {
         let next = "its volumes are freed first; then it is replaced";
         return Err(Why::new(Rule::VolumesFreed, diagnosis, next));
     }
@@ -453,8 +460,9 @@ fn removal_with_node(
         return Err(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
     }
 
-    let evidence = one.evidence.lines();
-    let remedy = Remedy::Remove { name: name.clone(), uid: node.uid.clone(), address: one.address, evidence };
+    let evidence = server.evidence.lines();
+    let remedy =
+        Remedy::Remove { name: name.clone(), uid: node.uid.clone(), address: server.address, evidence };
     Ok(Advice::act(Why::new(Rule::ServerRemoved, diagnosis, "its Node is deleted"), remedy))
 }
 

@@ -1,5 +1,5 @@
 //! The evidence on whether a server works, and the verdict that follows from it. The witnesses are gossip, a
-//! direct probe, the server's Node, and the server's own claim (the state that it gossips).
+//! direct probe, the server's Node, and the server's own claim.
 
 use std::net::IpAddr;
 
@@ -85,7 +85,7 @@ pub struct Evidence {
     pub etcd: Option<Membership>,
     /// The source that reported its machine as terminated.
     pub terminated: Option<String>,
-    /// The live machine that replaced it, or its own claim that it is no longer a server.
+    /// A description of the live machine that replaced it, or of its own claim that it is no longer a server.
     pub replaced: Option<String>,
 }
 
@@ -112,9 +112,7 @@ impl OwnReport {
 /// The place of a server in its cluster's etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Membership {
-    /// Its member votes.
     Voter,
-    /// Its member does not vote yet.
     Learner,
     /// It has no member.
     None,

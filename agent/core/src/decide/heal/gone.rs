@@ -1,5 +1,6 @@
 //! Deletes the Nodes of machines that are gone, because k3s never does, and each Node holds a range of the pod
-//! network. An instance is a machine's identity in its cloud, and a claim is the state that a peer gossips.
+//! network. An instance is a machine's identity in its cloud. This file also records the instance on the Node,
+//! and lists the instances to ask the cloud about. The healer is the one server that may delete Nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::gossip::{Claim, Peer, Role};
 use crate::ledger::Data;
 use crate::types::{Instance, Phase, Rule, Why, span};
 
-/// With more live peers than this, a machine does not look up silent servers just to improve its advice.
+/// Limits look-ups during an outage, because hundreds of agents would use up the rate limit of the cloud's API.
 const MAX_ASKING_PEERS: usize = 20;
 
 /// Writes this machine's instance on its Node, so that servers that never met the machine can look it up.
@@ -43,16 +44,18 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
         wanted.extend(announced.filter_map(|id| seen.peers.peers.get(id)?.claim.instance.clone()));
     }
 
-    // Hundreds of agents that ask only for their advice would use up the rate limit of the cloud's API.
-    if !seen.serves() && seen.live().count() <= MAX_ASKING_PEERS && !seen.live().any(Claim::serves) {
+    // In an outage, the fate of the servers improves the advice to the operator.
+    let is_outage = !seen.serves() && !seen.live().any(Claim::serves);
+    if is_outage && seen.live().count() <= MAX_ASKING_PEERS {
         let silent = seen.claims().filter(|(claim, live)| !live && claim.role == Role::Server);
         wanted.extend(silent.filter_map(|(claim, _)| claim.instance.clone()));
     }
 
     wanted.extend(loss::list_missing_instances(seen).cloned());
     if matches!(seen.record.data, Data::Recovering { .. }) {
-        wanted
-            .extend(seen.record.last_given_up().into_iter().flat_map(|given| given.awaited.keys().cloned()));
+        wanted.extend(
+            seen.record.last_given_up().into_iter().flat_map(|recovery| recovery.awaited.keys().cloned()),
+        );
     }
 
     wanted
@@ -97,9 +100,9 @@ pub(super) fn delete_node(seen: &Observed, forget_after: Option<Duration>) -> Op
     });
 
     abandoned.find_map(|node| {
-        let cause = confirmed_end(seen, node)
-            .or_else(|| given_up(seen, node))
-            .or_else(|| long_silence(seen, node, forget_after?))?;
+        let cause = find_confirmed_destruction(seen, node)
+            .or_else(|| find_recovery_declaration(seen, node))
+            .or_else(|| find_long_silence(seen, node, forget_after?))?;
         let why =
             Why::new(Rule::MachineGone, format!("{} is gone: {cause}", node.name), "its Node is deleted");
         Some((why, Remedy::Forget { name: node.name.clone(), uid: node.uid.clone() }))
@@ -108,7 +111,7 @@ pub(super) fn delete_node(seen: &Observed, forget_after: Option<Duration>) -> Op
 
 /// The cause for deleting the Node of a destroyed machine. The Node must have been tainted first, because the
 /// taint frees volumes minutes sooner than a deletion.
-fn confirmed_end(seen: &Observed, node: &NodeSeen) -> Option<String> {
+fn find_confirmed_destruction(seen: &Observed, node: &NodeSeen) -> Option<String> {
     if !node.held.destroyed || !node.held.freed {
         return None;
     }
@@ -122,25 +125,25 @@ fn confirmed_end(seen: &Observed, node: &NodeSeen) -> Option<String> {
 
 /// The cause for deleting the Node of a server that a recovery declared destroyed. A Node with volumes is exempt,
 /// because a recovery does not ask the operator about volumes.
-fn given_up(seen: &Observed, node: &NodeSeen) -> Option<String> {
+fn find_recovery_declaration(seen: &Observed, node: &NodeSeen) -> Option<String> {
     let destroyed = &seen.record.last_given_up()?.destroyed;
-    let is_named = destroyed.iter().any(|id| node.identity.as_deref() == Some(id.as_str()));
+    let is_declared_destroyed = destroyed.iter().any(|id| node.identity.as_deref() == Some(id.as_str()));
     let has_returned = seen.heard().any(|claim| claim.name == node.name && seen.is_current(claim));
-    (is_named && node.server && !node.held.volumes && !has_returned)
+    (is_declared_destroyed && node.server && !node.held.volumes && !has_returned)
         .then(|| "a recovery declared it destroyed".to_owned())
 }
 
 /// The cause for deleting a Node that has been silent for `limit`. This covers replaced servers, too, because they
 /// would return as agents.
-fn long_silence(seen: &Observed, node: &NodeSeen, limit: Duration) -> Option<String> {
+fn find_long_silence(seen: &Observed, node: &NodeSeen, limit: Duration) -> Option<String> {
     let silence = seen.age(*seen.heal.since.abandoned.get(&node.uid)?);
     if node.held.volumes || silence < limit {
         return None;
     }
 
-    // Where a cloud can be asked, its answer decides.
+    // If this machine can look the instance up in its cloud, only the cloud's answer counts, and silence does not.
     let instances = node.instance.as_ref().zip(seen.heal.instances.own.as_ref());
-    if instances.is_some_and(|(its, own)| its.scope() == own.scope()) {
+    if instances.is_some_and(|(other, own)| other.scope() == own.scope()) {
         return None;
     }
 

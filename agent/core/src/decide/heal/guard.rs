@@ -53,7 +53,6 @@ impl Refusal {
     }
 }
 
-/// Returns the value of a required fact.
 pub fn needed<'a, T>(fact: &'a Known<T>, what: &'static str) -> Result<&'a T, Refusal> {
     match fact {
         Known::Yes(value) => Ok(value),
@@ -85,23 +84,24 @@ pub fn asks(remedy: &Remedy) -> Vec<Question> {
     }
 }
 
-/// Checks whether this machine may carry out a remedy. `heals` is whether it holds the healer's Lease.
+/// Checks whether this machine may carry out a remedy.
 pub fn holds(
     remedy: &Remedy,
-    own: &str,
-    heals: bool,
+    own_name: &str,
+    is_healer: bool,
     quorum: &Known<Quorum>,
     reach: &Known<Reach>,
     node: &Known<NodeSeen>,
 ) -> Result<(), Refusal> {
-    // A leaving machine handles itself. Everything else needs the healer's Lease.
-    let leaves = matches!(remedy, Remedy::Leave { .. } | Remedy::Resign { .. } | Remedy::DrainSelf { .. })
-        && remedy.subject().0 == own;
-    if !leaves && !heals {
+    // A machine may carry out its own departure. Everything else needs the healer's Lease.
+    let is_own_departure =
+        matches!(remedy, Remedy::Leave { .. } | Remedy::Resign { .. } | Remedy::DrainSelf { .. })
+            && remedy.subject().0 == own_name;
+    if !is_own_departure && !is_healer {
         return Err(Refusal::no("another server holds the Lease, or nobody does"));
     }
-    let members = "the members of etcd";
-    let silent = |name: &str| match needed(reach, "whether it answers")? {
+    let known_quorum = || needed(quorum, "the members of etcd");
+    let require_silence = |name: &str| match needed(reach, "whether it answers")? {
         Reach::Serves | Reach::Answers => {
             Err(Refusal::no(format!("{name} answers again: nothing is removed")))
         }
@@ -110,25 +110,25 @@ pub fn holds(
     match remedy {
         Remedy::Remove { name, address, .. } => {
             if address.is_some() {
-                silent(name)?;
+                require_silence(name)?;
             }
-            needed(quorum, members)?.allows(&MemberChange::RemoveDead(name))
+            known_quorum()?.allows(&MemberChange::RemoveDead(name))
         }
         Remedy::RemoveMember { name, loss: Loss::Failing, .. } => {
             if *needed(reach, "whether it serves")? == Reach::Serves {
                 return Err(Refusal::no(format!("{name} serves again: nothing is removed")));
             }
-            needed(quorum, members)?.allows(&MemberChange::RemoveDead(name))
+            known_quorum()?.allows(&MemberChange::RemoveDead(name))
         }
         Remedy::RemoveMember { name, .. } => {
-            silent(name)?;
-            needed(quorum, members)?.allows(&MemberChange::RemoveDead(name))
+            require_silence(name)?;
+            known_quorum()?.allows(&MemberChange::RemoveDead(name))
         }
         Remedy::Demote { name, .. } | Remedy::Leave { name, .. } | Remedy::Resign { name } => {
-            needed(quorum, members)?.allows(&MemberChange::RemoveLiving(name))
+            known_quorum()?.allows(&MemberChange::RemoveLiving(name))
         }
         Remedy::Forget { name, .. } => {
-            if quorum::lists(&needed(quorum, members)?.members, name) {
+            if quorum::lists(&known_quorum()?.members, name) {
                 return Err(Refusal::no(format!("{name} is a member")));
             }
             Ok(())
@@ -139,7 +139,8 @@ pub fn holds(
                 return Err(Refusal::no(format!("the kubelet of node {name} still reports")));
             }
             // A machine that refuses connections is up, and its pods may run.
-            match address.map(|_| needed(reach, "whether it answers")).transpose()? {
+            let probe = if address.is_some() { Some(needed(reach, "whether it answers")?) } else { None };
+            match probe {
                 None | Some(Reach::Silent) => Ok(()),
                 Some(Reach::Serves | Reach::Answers | Reach::Refuses) => Err(Refusal::no(format!(
                     "{name} was reported as destroyed, but a machine answers at its address. If that is another one: kubectl delete node {name}"

@@ -1,5 +1,5 @@
 //! The view of the healer (the server that holds the healing Lease): etcd's members, the verdict on each server,
-//! and the peers' claims (their gossiped state). The healing rules take this view as their input.
+//! and the peers' claims. The healing rules take this view as their input.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::gossip::{Claim, Departure, Peer, WantedRole};
 use crate::types::zones::Zones;
 use crate::types::{Instant, MemberSeen, NodeId, Phase};
 
-/// How long a fact without a grace period must have lasted, because claims and lists are read seconds apart.
+/// The least time that a fact must last before healing acts on it, because claims and lists are read seconds apart.
 pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 
 /// How long the deletion of a server's Node may take: k3s removes the member first, within seconds, and
@@ -73,7 +73,7 @@ impl Healer<'_> {
     /// Checks that a majority of voters is live both before and after a change.
     pub(in crate::decide) fn allows(&self, change: &MemberChange<'_>) -> Result<(), QuorumRefusal> {
         let mut alive = self.seen.alive(self.certificate);
-        for failing in self.judged.iter().filter(|one| one.verdict == Verdict::Failing) {
+        for failing in self.judged.iter().filter(|server| server.verdict == Verdict::Failing) {
             alive.remove(&failing.name);
         }
         allows(self.members, &alive, change)
@@ -87,12 +87,12 @@ impl Healer<'_> {
     /// Agents that may become servers, the best first. One with local volumes ranks lower within its zone, because
     /// its pods cannot move away to make room for etcd, and they prevent the servers' taints on its Node.
     pub(in crate::decide) fn spares(&self) -> Vec<&Claim> {
-        let ordered = |name: &str| self.node(name).is_some_and(|node| node.order.is_some());
+        let has_order = |name: &str| self.node(name).is_some_and(|node| node.order.is_some());
         let is_ready = |claim: &Claim| {
             claim.is_spare() && crate::decide::shared_settings::is_current(self.seen.view(), claim)
         };
         let mut spares: Vec<&Claim> =
-            self.live().filter(|claim| is_ready(claim) && !ordered(&claim.name)).collect();
+            self.live().filter(|claim| is_ready(claim) && !has_order(&claim.name)).collect();
         let zones = self.zones();
         spares.sort_by_key(|claim| {
             let (is_fit, zone, class) = zones.rank(&claim.zone, claim.fitness.class);
@@ -117,11 +117,11 @@ impl Healer<'_> {
         )
     }
 
-    /// Future servers that etcd does not list yet and that have not timed out. `there` filters them.
-    pub(in crate::decide) fn coming(&self, there: impl Fn(&Peer) -> bool) -> Vec<&Claim> {
-        let late = |name: &str| self.waited(name) >= self.settings.healing.patience;
-        on_their_way(self.seen, self.certificate, self.members, there)
-            .filter(|claim| claim.phase != Phase::Parked && !late(&claim.name))
+    /// Future servers that etcd does not list yet and that have not timed out.
+    pub(in crate::decide) fn coming(&self, is_present: impl Fn(&Peer) -> bool) -> Vec<&Claim> {
+        let is_late = |name: &str| self.waited(name) >= self.settings.healing.patience;
+        on_their_way(self.seen, self.certificate, self.members, is_present)
+            .filter(|claim| claim.phase != Phase::Parked && !is_late(&claim.name))
             .collect()
     }
 
@@ -132,7 +132,7 @@ impl Healer<'_> {
 }
 
 /// Whether a joining machine keeps its place. A silent one may be rebooting, so it gets the same grace period
-/// as a member. One that had finished its join is missing from the members because it was removed.
+/// as a member. A machine that had finished its join gets none: if etcd does not list it, it was removed.
 pub fn keeps_place(peer: &Peer, silent: &BTreeMap<NodeId, Instant>, now: Instant, grace: Duration) -> bool {
     let since = silent.get(&peer.claim.owner).copied().unwrap_or(now);
     let had_joined = peer.claim.votes() || peer.claim.phase == Phase::Degraded;
@@ -140,17 +140,17 @@ pub fn keeps_place(peer: &Peer, silent: &BTreeMap<NodeId, Instant>, now: Instant
     peer.live || (!had_joined && now - since < grace)
 }
 
-/// Machines that are joining as servers, or about to, and that etcd does not list. `there` filters them.
+/// Machines that are joining as servers, or about to, and that etcd does not list.
 pub fn on_their_way<'a>(
     seen: &'a Observed,
     certificate: &'a Certificate,
     members: &'a [MemberSeen],
-    there: impl Fn(&Peer) -> bool,
+    is_present: impl Fn(&Peer) -> bool,
 ) -> impl Iterator<Item = &'a Claim> {
     seen.peers
         .peers
         .values()
-        .filter(move |peer| there(peer))
+        .filter(move |peer| is_present(peer))
         .map(|peer| &*peer.claim)
         .filter(|claim| claim.is_of(&certificate.cluster_id))
         .filter(|claim| is_to_be_a_server(claim, certificate))

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::types::Instant;
 
-/// The first and the longest wait after pods have blocked a drain. An attempt to leave evicts the machine's
-/// other pods.
-const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(3_600));
+/// The pause after pods have blocked a drain. It doubles, because each attempt evicts the machine's other pods.
+const FIRST_PAUSE: Duration = Duration::from_secs(300);
+const MAX_PAUSE: Duration = Duration::from_secs(3_600);
 
 /// An abandoned drain, for a reboot or for leaving.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct HeldDrain {
 impl HeldDrain {
     /// The time until the next attempt; `None` once that is due.
     pub fn wait(&self, now: Instant) -> Option<Duration> {
-        let pause = RETRY_AFTER.0.saturating_mul(1 << self.earlier.min(8)).min(RETRY_AFTER.1);
+        let pause = FIRST_PAUSE.saturating_mul(1 << self.earlier.min(8)).min(MAX_PAUSE);
         let retry_at = self.at + pause;
         (now < retry_at).then(|| retry_at - now)
     }

@@ -1,5 +1,4 @@
-//! The request of a drill (a deliberate outage, as a test): what it switches off on this machine, and for how
-//! long.
+//! The request for a drill (a deliberate outage, as a test): what it switches off here, and for how long.
 
 use std::time::Duration;
 
@@ -8,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use crate::types::{Instant, Known};
 
 /// Maximum time that k3s stays off. Kubernetes moves pods away from a silent Node after five minutes.
-const MAX_K3S_HOLD: Duration = Duration::from_secs(150);
+const MAX_K3S_OUTAGE: Duration = Duration::from_secs(150);
 /// Maximum time that a server does not take the floating address.
-const MAX_ADDRESS_HOLD: Duration = Duration::from_secs(60);
+const MAX_ADDRESS_OUTAGE: Duration = Duration::from_secs(60);
 
 /// The function that is switched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,8 +27,8 @@ impl DrillTarget {
     /// The longest duration: at most half of the grace period after which a silent server is replaced.
     pub fn longest(self, grace: Duration) -> Duration {
         match self {
-            DrillTarget::K3s | DrillTarget::Quorum => MAX_K3S_HOLD.min(grace / 2),
-            DrillTarget::Address => MAX_ADDRESS_HOLD,
+            DrillTarget::K3s | DrillTarget::Quorum => MAX_K3S_OUTAGE.min(grace / 2),
+            DrillTarget::Address => MAX_ADDRESS_OUTAGE,
         }
     }
 }
@@ -43,9 +42,9 @@ pub struct Hold {
 }
 
 impl Hold {
-    /// Creates a hold that starts now.
-    pub fn begin(off: DrillTarget, now: Instant, lasts: Duration) -> Self {
-        Self { off, until_ms: (now + lasts).since_origin().as_millis() as u64 }
+    /// Creates a request for a drill that starts now.
+    pub fn begin(off: DrillTarget, now: Instant, duration: Duration) -> Self {
+        Self { off, until_ms: (now + duration).since_origin().as_millis() as u64 }
     }
 
     /// Returns `None` for a drill that is over, unreadable or implausibly long, so that k3s runs.
@@ -55,7 +54,6 @@ impl Hold {
         (!left.is_zero() && left <= hold.off.longest(grace)).then_some(hold)
     }
 
-    /// The remaining time.
     pub fn left(&self, now: Instant) -> Duration {
         Instant::from_millis(self.until_ms) - now
     }

@@ -1,14 +1,14 @@
 //! Self-healing membership: the evidence on each server, which changes are safe, and which remedy to apply.
 //!
 //! ```text
-//!  survey [edge]: Lease, Nodes, direct probes ─┐
+//!  survey (I/O): Lease, Nodes, direct probes ──┐
 //!  gossip, member list, discovery ─────────────┴─> verdict (per server, with an age)
 //!                                                    └─> remedy (one) ─> quorum check
 //! ```
 //!
 //! Once a cluster exists, coordination is Kubernetes' own: one server holds the Lease `kube-system/muster`
-//! and alone removes, promotes and demotes, one change at a time. Everything here is a function from values
-//! to values; the effects are in the program's `engine`.
+//! and alone removes, promotes and demotes, one change at a time. That server is the healer, and such a change
+//! is a remedy. Everything here is pure; the effects are in the binary's `engine`.
 
 mod census;
 mod choose;

@@ -12,9 +12,9 @@ use crate::types::{Rule, Why};
 /// outage are the lesser harm.
 pub(in crate::decide) const NODELESS_ALONE: Duration = Duration::from_secs(300);
 /// How long a machine's own Node must be gone before its k3s is restarted: longer than a start takes.
-const NODELESS_TIMEOUT: Duration = Duration::from_secs(60);
-/// Minimum time before retrying a restart that did not bring the Node back.
-const NODELESS_AGAIN: Duration = Duration::from_secs(600);
+const RESTART_DELAY: Duration = Duration::from_secs(60);
+/// The wait after a restart that did not bring the Node back, and the time that a first start may take.
+const LONG_RESTART_DELAY: Duration = Duration::from_secs(600);
 
 /// Restarts k3s after its Node was deleted, because a kubelet registers only at its start.
 pub(in crate::decide) fn registers(seen: &Observed, role: Role, certificate: &Certificate, plan: &mut Plan) {
@@ -23,17 +23,21 @@ pub(in crate::decide) fn registers(seen: &Observed, role: Role, certificate: &Ce
         return;
     }
     let can_restart_safely = role == Role::Agent || seen.others_keep_quorum(certificate, seen.own_members());
-    let delay = match (seen.record.served, can_restart_safely) {
-        (false, _) => NODELESS_AGAIN,
-        (true, true) => NODELESS_TIMEOUT,
-        (true, false) => NODELESS_ALONE,
+    let is_first_start = !seen.record.served;
+    let delay = if is_first_start {
+        LONG_RESTART_DELAY
+    } else if can_restart_safely {
+        RESTART_DELAY
+    } else {
+        NODELESS_ALONE
     };
     let missing_for = seen.age(since);
     // A starting k3s looks the same, and a first start may take minutes.
-    if missing_for < Duration::from_secs(15) || !seen.record.served && missing_for < delay {
+    let report_after = if is_first_start { delay } else { Duration::from_secs(15) };
+    if missing_for < report_after {
         return;
     }
-    let may_retry = seen.heal.restart.restarted.is_none_or(|at| seen.age(at) >= NODELESS_AGAIN);
+    let may_retry = seen.heal.restart.restarted.is_none_or(|at| seen.age(at) >= LONG_RESTART_DELAY);
     let detail = format!(
         "this machine has had no Node for {} s, and k3s registers one only at its start",
         missing_for.as_secs()

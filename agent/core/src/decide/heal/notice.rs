@@ -11,16 +11,17 @@ use crate::types::{ClusterId, NodeId, Rule, Why};
 /// gossips the result.
 const NOTICE_DELAY: Duration = Duration::from_secs(12);
 
-/// Returns `Ok` if this machine should act on its notice, which it has had for `lasts`. It does not if more than
+/// Returns `Ok` if this machine should act on its notice. It does not if more than
 /// half of the machines (rounded up) have a notice, because a false alarm is then the likelier cause.
 pub fn follow(
     notice: &str,
-    lasts: Duration,
+    notice_age: Duration,
     cluster: &ClusterId,
     peers: &BTreeMap<NodeId, Peer>,
 ) -> Result<(), Why> {
     let live = || peers.values().filter(|peer| peer.live && peer.claim.is_of(cluster));
-    let (all, notified) = (1 + live().count(), 1 + live().filter(|peer| peer.claim.ending).count());
+    let all = 1 + live().count();
+    let notified = 1 + live().filter(|peer| peer.claim.ending).count();
     if notified > all.div_ceil(2) {
         let detail = format!(
             "{notified} of {all} machines have a notice that they will be taken away (here: {notice}), which may be a false alarm"
@@ -29,12 +30,12 @@ pub fn follow(
         return Err(Why::new(Rule::NoticesDoubted, detail, next));
     }
 
-    await_delay(notice, lasts)
+    await_delay(notice, notice_age)
 }
 
 /// Holds a notice back until the other machines have published theirs.
-pub fn await_delay(notice: &str, lasts: Duration) -> Result<(), Why> {
-    match NOTICE_DELAY.checked_sub(lasts).filter(|left| !left.is_zero()) {
+pub fn await_delay(notice: &str, notice_age: Duration) -> Result<(), Why> {
+    match NOTICE_DELAY.checked_sub(notice_age).filter(|left| !left.is_zero()) {
         Some(left) => {
             let next = format!("leaves in {} s, unless most machines have such a notice", left.as_secs() + 1);
             Err(Why::new(Rule::LeavingWaits, format!("this machine will be taken away: {notice}"), next))
@@ -61,14 +62,14 @@ mod tests {
             };
             (1..all).map(one).collect()
         };
-        let outcome = |all: u8, notified: u8, lasts: u64| {
-            let lasts = Duration::from_secs(lasts);
-            let follows = follow("spot", lasts, &born.cluster_id, &group(all, notified - 1));
+        let outcome = |all: u8, notified: u8, notice_age: u64| {
+            let notice_age = Duration::from_secs(notice_age);
+            let follows = follow("spot", notice_age, &born.cluster_id, &group(all, notified - 1));
             follows.map_err(|why| why.rule.to_string())
         };
         let (doubted, waits) = (Err("notices-doubted".to_owned()), Err("leaving-waits".to_owned()));
         // Columns: machines, machines with a notice, seconds.
-        for (all, notified, lasts, wanted) in [
+        for (all, notified, notice_age, wanted) in [
             (1, 1, 12, Ok(())),
             (3, 1, 12, Ok(())),
             (3, 2, 12, Ok(())),
@@ -79,7 +80,7 @@ mod tests {
             (20, 10, 12, Ok(())),
             (20, 11, 12, doubted),
         ] {
-            assert_eq!(outcome(all, notified, lasts), wanted, "{notified} of {all} for {lasts} s");
+            assert_eq!(outcome(all, notified, notice_age), wanted, "{notified} of {all} for {notice_age} s");
         }
         // Dead machines and machines of other clusters are not counted.
         let mut peers = group(4, 1);

@@ -1,5 +1,6 @@
 //! Healing from a member's own side: it obeys the orders that the healer (the server with the healing Lease) puts
-//! on its Node, saves etcd's voters, and marks its Node. A claim is the state that a peer gossips.
+//! on its Node, saves etcd's voters, and writes its identity on its Node. On the healer, this file also cleans up
+//! after machines that are gone.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -66,7 +67,7 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<RuleR
 fn frees_its_place(case: &Case<'_>, name: &str) -> bool {
     let claims = case.seen.of_cluster(case.certificate).filter(|(claim, _)| claim.name == name);
 
-    // Names are used again, so a live machine counts first.
+    // Names are reused, so `max` prefers the claim of a live machine to that of a silent one.
     claims
         .map(|(claim, is_live)| (is_live, claim.departure.is_some()))
         .max()
@@ -87,9 +88,13 @@ pub(in crate::decide) fn voters_changed(seen: &Observed) -> Option<BTreeMap<Stri
 
 /// Reports a leftover Node whose machine is live under another name, as Muster 0.1.0 left after a host's rename.
 pub(super) fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
-    let identity = node.identity.as_deref().filter(|_| node.is_left_behind())?;
+    if !node.is_left_behind() {
+        return None;
+    }
+    let identity = node.identity.as_deref()?;
     let own = (seen.node.id.as_str() == identity).then_some(&seen.node.name);
-    let name = own.or_else(|| seen.live().find(|c| c.owner.as_str() == identity).map(|c| &c.name))?;
+    let name =
+        own.or_else(|| seen.live().find(|claim| claim.owner.as_str() == identity).map(|claim| &claim.name))?;
     let old = &node.name;
     let detail = format!("{name} was called {old} before, and Kubernetes still has the Node {old}");
     let next = format!(
@@ -101,18 +106,19 @@ pub(super) fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
 /// Frees the volumes of machines that are permanently gone, and deletes their Nodes. This changes no member, so
 /// it neither waits for other remedies nor blocks them.
 pub(in crate::decide) fn frees(seen: &Observed, settings: &Settings) -> Option<(Why, Act)> {
-    if !seen.heal.is_mine(seen.now) || !seen.heal.since.strangers.is_empty() {
+    let may_be_two_clusters = !seen.heal.since.strangers.is_empty();
+    if !seen.heal.is_mine(seen.now) || may_be_two_clusters {
         return None;
     }
-    let heals = settings.healing.mode != HealingMode::Off && !seen.is_paused();
-    let deletion = if heals { gone::delete_node(seen, settings.healing.forget_agents) } else { None };
-    let marking = if heals { gone::mark_silent(seen) } else { None };
-    let (why, remedy) = deletion.or_else(|| volumes::plan_volume_release(seen, heals)).or(marking)?;
+    let is_healing_on = settings.healing.mode != HealingMode::Off && !seen.is_paused();
+    let deletion = if is_healing_on { gone::delete_node(seen, settings.healing.forget_agents) } else { None };
+    let marking = if is_healing_on { gone::mark_silent(seen) } else { None };
+    let (why, remedy) = deletion.or_else(|| volumes::plan_volume_release(seen, is_healing_on)).or(marking)?;
     Some((why.clone(), Act::Heal { remedy, why }))
 }
 
-/// Writes this server's identity on its Node, unless it is already there. With an external database that also
-/// makes it a member again, if nobody has taken its place.
+/// Writes this server's identity on its Node, unless it is already there. With an external database, the
+/// identity also makes a removed server a member again, if no other machine has taken its place.
 pub(in crate::decide) fn marks(seen: &Observed) -> Option<Act> {
     let due = match &seen.heal.own.marked {
         Known::Yes(id) => *id != seen.node.id || seen.age(seen.heal.since.nodeless) >= SETTLE_PERIOD,

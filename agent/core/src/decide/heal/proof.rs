@@ -13,31 +13,31 @@ const SETTLED_AGE: Duration = Duration::from_secs(15 * 60);
 /// An instance of `SETTLED_AGE` counts as gone once the cloud's answers have omitted it for this long.
 const SETTLED_UNLISTED_PERIOD: Duration = Duration::from_secs(15);
 
-/// Holds the description of its source, which `Display` prints.
+/// The proof, as a description of its source, which `Display` prints.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct GoneProof(String);
 
 impl GoneProof {
     pub fn of_instance(instances: &InstancesSeen, instance: &Instance) -> Option<Self> {
-        instances.is_terminated(instance).then(|| Self::name(instance))
+        instances.is_terminated(instance).then(|| Self::reported_terminated(instance))
     }
 
-    /// The proof for an instance that already existed `age` ago. If it is old enough, being unlisted is proof,
-    /// too.
+    /// The proof for an instance that already existed `age` ago. A cloud may omit a new instance from its lists,
+    /// but if it omits an old one, that is proof, too.
     pub(in crate::decide) fn of_old_instance(
         instances: &InstancesSeen,
         instance: &Instance,
         age: Duration,
     ) -> Option<Self> {
-        let is_missed = age >= SETTLED_AGE && instances.unlisted_for(instance) >= SETTLED_UNLISTED_PERIOD;
-        (is_missed || instances.is_terminated(instance)).then(|| Self::name(instance))
+        let has_vanished = age >= SETTLED_AGE && instances.unlisted_for(instance) >= SETTLED_UNLISTED_PERIOD;
+        (has_vanished || instances.is_terminated(instance)).then(|| Self::reported_terminated(instance))
     }
 
-    fn name(instance: &Instance) -> Self {
+    fn reported_terminated(instance: &Instance) -> Self {
         Self(format!("its cloud reports {} as terminated", brief(instance.id())))
     }
 
-    /// The cloud's report on a Node's machine. The address, which another machine may have had, is used only if
+    /// The cloud's report on a Node's machine. Addresses are reused, so the report is matched by address only if
     /// the Node or this machine has no instance ID.
     pub(super) fn from_cloud(seen: &HealSeen, node: &NodeSeen) -> Option<Self> {
         match &node.instance {

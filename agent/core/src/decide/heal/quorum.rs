@@ -24,7 +24,6 @@ impl MemberChange<'_> {
     }
 }
 
-/// Why a change is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QuorumRefusal {
     #[error("it is the last voter")]
@@ -81,12 +80,9 @@ pub fn allows(
         return Err(QuorumRefusal::Learner(name.to_owned()));
     }
     let voters: BTreeSet<&str> = voters(members).map(|member| member.node.as_str()).collect();
-    let living = |without: Option<&str>| {
-        voters.iter().filter(|voter| Some(**voter) != without && alive.contains(**voter)).count()
-    };
-    let now = living(None);
-    if now < needed(members, voters.len()) {
-        return Err(QuorumRefusal::NoMajorityNow { alive: now, voters: voters.len() });
+    let alive_now = voters.iter().filter(|voter| alive.contains(**voter)).count();
+    if alive_now < needed(members, voters.len()) {
+        return Err(QuorumRefusal::NoMajorityNow { alive: alive_now, voters: voters.len() });
     }
     if matches!(change, MemberChange::RemoveDead(_)) && alive.contains(name) {
         return Err(QuorumRefusal::Alive(name.to_owned()));
@@ -98,9 +94,10 @@ pub fn allows(
     if voters.len() == 1 {
         return Err(QuorumRefusal::Last);
     }
-    let (after, left) = (living(Some(name)), voters.len() - 1);
-    if after < needed(members, left) {
-        return Err(QuorumRefusal::NoMajorityAfter { alive: after, voters: left });
+    let alive_after = alive_now - usize::from(alive.contains(name));
+    let voters_after = voters.len() - 1;
+    if alive_after < needed(members, voters_after) {
+        return Err(QuorumRefusal::NoMajorityAfter { alive: alive_after, voters: voters_after });
     }
     Ok(())
 }
@@ -108,8 +105,8 @@ pub fn allows(
 /// Whether deleting a Node removes its member now. etcd keeps its last voter, so k3s removes that one only
 /// after another votes.
 pub fn may_go(members: &[MemberSeen], name: &str) -> bool {
-    let others = voters(members).any(|member| member.node != name);
-    others && lists(members, name)
+    let has_other_voter = voters(members).any(|member| member.node != name);
+    has_other_voter && lists(members, name)
 }
 
 /// Whether the API is down while one of so many servers restarts.

@@ -1,4 +1,4 @@
-//! Explains a lost etcd quorum to the operator, from the peers' claims (the state that they gossip).
+//! Explains a lost etcd quorum to the operator, from the peers' claims.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,37 +19,40 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
     if voters.len() < 2 || seen.k3s.api == Known::Yes(true) || seen.k3s.votes() {
         return None;
     }
-    let is_known = |name: &String| {
+    let can_judge = |name: &String| {
         seen.age(seen.watch.started) >= FIRST_CONTACT
             || *name == seen.node.name
             || seen.live().any(|claim| claim.name == *name)
     };
-    let known = voters.iter().filter(|(name, _)| is_known(name));
-    let missing: Vec<String> = known.filter_map(|(name, at)| absence(seen, name, *at)).collect();
-    let (there, needed) = (voters.len() - missing.len(), majority(voters.len()));
-    if there >= needed {
+    let known = voters.iter().filter(|(name, _)| can_judge(name));
+    let missing: Vec<String> = known.filter_map(|(name, at)| explain_absence(seen, name, *at)).collect();
+    let alive_count = voters.len() - missing.len();
+    let needed = majority(voters.len());
+    if alive_count >= needed {
         return None;
     }
     let detail = format!(
-        "{there} of {} servers alive, {needed} needed; missing: {}",
+        "{alive_count} of {} servers alive, {needed} needed; missing: {}",
         voters.len(),
         missing.join("; ")
     );
     let no_votes = seen.live().map(|claim| claim.no_vote).chain([seen.no_vote(&seen.record)]);
-    if no_votes.filter(|cause| *cause == Some(NoVote::Damaged)).count() + needed > voters.len() {
+    let damaged_count = no_votes.filter(|cause| *cause == Some(NoVote::Damaged)).count();
+    if damaged_count + needed > voters.len() {
         let next = "too few have whole data. On a server that has it: muster recover. Muster changes nothing by itself";
         return Some(Why::new(Rule::QuorumLost, detail, next));
     }
     let next = format!(
         "start {} of them, or check the network. Only if they are destroyed: muster recover. \
          Muster changes nothing while they may exist",
-        needed - there
+        needed - alive_count
     );
     Some(Why::new(Rule::QuorumLost, detail, next))
 }
 
 /// Why the voter of this name and address cannot help to make a quorum; none if it can.
-fn absence(seen: &Observed, name: &str, address: IpAddr) -> Option<String> {
+fn explain_absence(seen: &Observed, name: &str, address: IpAddr) -> Option<String> {
+    // For each live server of this name: its address, and why it cannot vote, if it cannot.
     let own = (name == seen.node.name).then(|| (seen.node.address, seen.no_vote(&seen.record)));
     let others = seen.live().filter(|claim| claim.name == name && claim.role == Role::Server);
     let live: Vec<_> = own.into_iter().chain(others.map(|claim| (claim.address, claim.no_vote))).collect();
@@ -57,8 +60,8 @@ fn absence(seen: &Observed, name: &str, address: IpAddr) -> Option<String> {
         return None;
     }
     let because = match live.first() {
-        None => return Some(silence(seen, name, address)),
-        Some((now, None)) => &format!("which is at {now} now and needs its old address back"),
+        None => return Some(describe_silent_server(seen, name, address)),
+        Some((new_address, None)) => &format!("which is at {new_address} now and needs its old address back"),
         Some((_, Some(NoVote::Removed))) => "which etcd has removed",
         Some((_, Some(NoVote::DataMissing))) => "whose data is not on its disk",
         Some((_, Some(NoVote::Damaged))) => "whose data is damaged",
@@ -69,13 +72,12 @@ fn absence(seen: &Observed, name: &str, address: IpAddr) -> Option<String> {
     Some(format!("{name} at {address}, {because}"))
 }
 
-/// How long a server has been silent.
-fn silence(seen: &Observed, name: &str, address: IpAddr) -> String {
+fn describe_silent_server(seen: &Observed, name: &str, address: IpAddr) -> String {
     let claim = seen.heard().find(|claim| claim.name == name);
-    silent_for(seen, name, address, claim.and_then(|claim| seen.silent_since(claim)))
+    format_silence(seen, name, address, claim.and_then(|claim| seen.silent_since(claim)))
 }
 
-fn silent_for(seen: &Observed, name: &str, address: IpAddr, since: Option<Instant>) -> String {
+fn format_silence(seen: &Observed, name: &str, address: IpAddr, since: Option<Instant>) -> String {
     match since {
         Some(since) => format!("{name} at {address}, silent for {} s", seen.age(since).as_secs()),
         None => format!("{name} at {address}, not heard since Muster started here"),
@@ -84,7 +86,7 @@ fn silent_for(seen: &Observed, name: &str, address: IpAddr, since: Option<Instan
 
 /// Reports that this agent sees no server. The servers that went silent last are the current ones, because
 /// replaced servers went silent earlier.
-fn nobody_left(seen: &Observed, certificate: &Certificate, servers: usize) -> Option<Why> {
+fn report_no_server(seen: &Observed, certificate: &Certificate, servers: usize) -> Option<Why> {
     let since = |claim: &Claim| seen.silent_since(claim);
     let mut latest: BTreeMap<&str, &Claim> = BTreeMap::new();
     for (claim, _) in seen.of_cluster(certificate).filter(|(claim, _)| claim.role == Role::Server) {
@@ -100,8 +102,8 @@ fn nobody_left(seen: &Observed, certificate: &Certificate, servers: usize) -> Op
     if silent.is_empty() {
         return None;
     }
-    let one = |claim: &&Claim| silent_for(seen, &claim.name, claim.address, since(claim));
-    let silent: Vec<String> = silent.iter().map(one).collect();
+    let describe = |claim: &&Claim| format_silence(seen, &claim.name, claim.address, since(claim));
+    let silent: Vec<String> = silent.iter().map(describe).collect();
     let detail = format!("no server of the cluster answers: {}", silent.join("; "));
     let next = match seen.datastore() {
         Datastore::Etcd => {
@@ -125,14 +127,14 @@ pub(in crate::decide) fn servers_lost(
         return None;
     }
     if live().next().is_none() {
-        return nobody_left(seen, certificate, servers);
+        return report_no_server(seen, certificate, servers);
     }
     // The text is only for display. No decision depends on it.
     let reporter = &live().find(|claim| claim.why == Rule::QuorumLost)?.name;
     let missing: Vec<String> = seen
         .of_cluster(certificate)
         .filter(|(claim, live)| !live && claim.role == Role::Server && !seen.could_vote(&claim.name))
-        .map(|(claim, _)| silence(seen, &claim.name, claim.address))
+        .map(|(claim, _)| describe_silent_server(seen, &claim.name, claim.address))
         .collect();
     let missing = if missing.is_empty() { "not known here".to_owned() } else { missing.join("; ") };
     let detail = format!("{reporter} reports that too few servers are alive; missing: {missing}");

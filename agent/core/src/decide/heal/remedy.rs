@@ -35,7 +35,7 @@ pub enum Remedy {
         /// The UID of the judged Node; empty if there is none.
         uid: String,
     },
-    /// Drain this server and delete its Node, or remove its member where it has none.
+    /// Drain this server and delete its Node. If it has no Node, remove its member.
     Leave {
         name: String,
         /// Its Node is stuck in deletion, so the member is removed directly in etcd.

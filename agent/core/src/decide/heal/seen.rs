@@ -1,5 +1,5 @@
 //! The facts that healing reads. The healer is the one server that holds the healing Lease and replaces failed
-//! servers. A claim is the state that a peer gossips, and an identity is the ID of a machine's Muster.
+//! servers. An identity is the ID of a machine's Muster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,7 +20,6 @@ pub use crate::decide::change::facts::{ReleaseSeen, RestartSeen};
 
 pub use crate::decide::heal::evidence::Reach;
 
-/// The holder of a Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
     /// The holder's identity, as written in the Lease.
@@ -111,11 +110,11 @@ impl NodeSeen {
         self.identity.as_deref() == Some(machine.as_str())
     }
 
-    /// Whether the claim is from this Node's own machine, which waits for a former etcd member to be removed: a
-    /// server that has given up its data, or an agent, promoted or not. The Node then stays, with its labels,
-    /// taints and pods.
+    /// Whether the Node must stay, with its labels, taints and pods, when the etcd member of its name is removed.
+    /// It must if the claim is from the Node's own machine, which no longer uses that member: a server that has
+    /// given up its data, or an agent, promoted or not.
     pub fn is_kept_for(&self, claim: &Claim) -> bool {
-        // It may have chosen to be a server again, and still ask for its name.
+        // A machine without data may already rejoin as a server. It then asks for its name to be freed.
         let has_no_data =
             matches!(claim.role, Role::Undecided | Role::Agent) || claim.asks() == Some(Ask::Name);
         let has_given_up = self.belongs_to(&claim.owner) && has_no_data;
@@ -202,12 +201,12 @@ pub struct HealSeen {
     pub instances: InstancesSeen,
     /// The result of a direct probe of each member.
     pub reach: BTreeMap<IpAddr, Reach>,
-    /// Addresses that live machines claim and do not send from. Anyone with the token can claim any address.
+    /// Addresses that live machines claim and do not send from. Anyone with the token could forge such a claim.
     pub mute: BTreeSet<IpAddr>,
     /// Addresses of destroyed machines, with the source of each report.
     pub terminated: BTreeMap<IpAddr, String>,
     pub draining: Option<String>,
-    /// The last machine that this agent has drained.
+    /// The last machine that this process has drained.
     pub drained: Option<String>,
     /// The machines whose last drain, for a reboot or for leaving, was blocked by pods, by name.
     pub held: BTreeMap<String, super::HeldDrain>,
@@ -294,7 +293,6 @@ impl HealSeen {
         self.listed_nodes().find(|node| node.name == name)
     }
 
-    /// How long a Node has been in deletion.
     pub fn deleting_for(&self, node: &NodeSeen, now: Instant) -> Duration {
         let since = self.since.deleting.get(&node.uid).filter(|_| node.deleting);
         since.map_or(Duration::ZERO, |since| now - *since)
@@ -309,6 +307,7 @@ impl HealSeen {
     /// must be this node's, and no other node may have held it in between.
     pub fn is_still_mine(&self, lease: &Known<Holder>, now: Instant) -> bool {
         let until = |lease: &Known<Holder>| lease.yes().and_then(|holder| holder.until);
+        // No other node can take the Lease before it expires, which is later than this node's right to act ends.
         let unbroken =
             until(&self.lease).is_some_and(|until| now < until + DURATION.saturating_sub(AUTHORITY_PERIOD));
         unbroken && until(lease).is_some_and(|until| now < until)

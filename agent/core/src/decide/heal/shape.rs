@@ -1,6 +1,5 @@
-//! Promotes spares (agents that may become servers) and demotes servers until the cluster has the wanted number.
-//! The healer (the server with the healing Lease) does this once no server is lost. A claim is a peer's gossiped
-//! state.
+//! Promotes spares and demotes servers until the cluster has the wanted number.
+//! The healer (the server with the healing Lease) does this once no server is lost.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -24,27 +23,28 @@ pub const SURPLUS_DELAY: Duration = Duration::from_secs(30);
 pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     let detail = format!("{voters} servers vote and {} are wanted", healer.wanted_servers());
-    let lasts = healer.seen.age(healer.seen.heal.since.wrong_count);
-    let mut living: Vec<&Claim> = healer.live().filter(|claim| claim.votes()).collect();
+    let wrong_count_for = healer.seen.age(healer.seen.heal.since.wrong_count);
+    let mut live_voters: Vec<&Claim> = healer.live().filter(|claim| claim.votes()).collect();
     // Deleting a Node that lacks k3s's label leaves its member running. That member is unhealthy, so it goes
     // first.
     let nodeless = |name: &str| healer.seen.heal.nodes.yes().is_some() && healer.node(name).is_none();
-    let is_live_without_node = |name: &str| nodeless(name) && living.iter().any(|claim| claim.name == name);
-    let healthy =
-        healer.judged.iter().all(|one| one.verdict == Verdict::Healthy || is_live_without_node(&one.name));
-    if lasts < SURPLUS_DELAY || !healthy {
+    let is_live_without_node =
+        |name: &str| nodeless(name) && live_voters.iter().any(|claim| claim.name == name);
+    let mut unhealthy = healer.judged.iter().filter(|server| server.verdict != Verdict::Healthy);
+    let healthy = unhealthy.all(|server| is_live_without_node(&server.name));
+    if wrong_count_for < SURPLUS_DELAY || !healthy {
         let next =
             format!("one is demoted when all are healthy and this has lasted {} s", SURPLUS_DELAY.as_secs());
         return Advice::wait(Why::new(Rule::ServersSurplus, detail, next));
     }
-    // Demotion order: a server without a Node, then an unfit one, then one in the fullest zone, then the
-    // least fit. The highest identity breaks ties.
+    // Demotion order: a server without a Node, then those without `role = "server"`. Within each group: an
+    // unfit server, then one in the fullest zone, then the least fit. The highest identity breaks ties.
     let zones = healer.zones();
-    living.sort_by_key(|claim| {
+    live_voters.sort_by_key(|claim| {
         let rank = zones.rank(&claim.zone, claim.fitness.class);
         (!nodeless(&claim.name), claim.wants == WantedRole::Server, rank, Reverse(claim.owner.clone()))
     });
-    for claim in living {
+    for claim in live_voters {
         let uid = match healer.node(&claim.name) {
             Some(node) if !node.deleting => node.uid.clone(),
             None if nodeless(&claim.name) => String::new(),
@@ -66,28 +66,28 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
     if voters >= healer.wanted_servers() {
         let unhealthy_server = healer.judged.iter().find(|server| server.verdict != Verdict::Healthy);
         let unhealthy = Vec::from_iter(change::list_unhealthy(healer.seen));
-        let occasion = HealerPhase::Begin(HealerSeen {
+        let phase = HealerPhase::Begin(HealerSeen {
             unhealthy_server: unhealthy_server.map(|server| &*server.name),
             unhealthy: &unhealthy,
             drained: healer.seen.heal.drained.as_deref(),
         });
-        return features::advise_healer(healer.seen, occasion).unwrap_or_default();
+        return features::advise_healer(healer.seen, phase).unwrap_or_default();
     }
     let detail = format!("{voters} of {} servers", healer.wanted_servers());
-    let there = |peer: &Peer| {
+    let is_present = |peer: &Peer| {
         keeps_place(peer, &healer.seen.heal.since.silent, healer.seen.now, healer.settings.healing.grace)
     };
-    if let Some(claim) = healer.coming(there).first() {
+    if let Some(claim) = healer.coming(is_present).first() {
         let next = format!("{} is on its way", claim.name);
         return Advice::wait(Why::new(Rule::ServerJoining, detail, next));
     }
-    let lasts = healer.seen.age(healer.seen.heal.since.wrong_count);
+    let wrong_count_for = healer.seen.age(healer.seen.heal.since.wrong_count);
     let spares = healer.spares();
     let Some(spare) = spares.first() else {
         let next = "no agent can become a server: muster doctor there says why. To add a machine: muster invite | ssh root@ADDRESS sh";
         return Advice::wait(Why::new(Rule::ServersMissing, detail, next));
     };
-    if lasts < VACANCY_DELAY {
+    if wrong_count_for < VACANCY_DELAY {
         return Advice::wait(Why::new(Rule::ServersMissing, detail, "a spare is promoted when this lasts"));
     }
     promote(spare, &detail)

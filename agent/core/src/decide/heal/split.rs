@@ -1,4 +1,5 @@
-//! Servers that disagree about the members of etcd.
+//! Detects a split: servers that disagree about the members of etcd. A stranger is a server that claims to vote,
+//! but that the local etcd does not list.
 
 use crate::decide::heal::verdict::SPLIT_DELAY;
 use crate::decide::observed::Observed;
@@ -6,7 +7,7 @@ use crate::founding::Certificate;
 use crate::gossip::Ask;
 use crate::types::{Instant, Rule, Why};
 
-/// Detects two clusters under one certificate, from this server's own list or another server's report. During
+/// Detects two clusters under one birth certificate, from this server's own list or another server's report. During
 /// a split, nothing is removed, promoted, demoted or restarted on either side.
 pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Option<Why> {
     let next = "there may be two clusters, and nothing is changed. Run muster status on both sides, choose \

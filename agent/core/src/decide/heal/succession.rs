@@ -1,5 +1,5 @@
 //! Replaces departing servers before they leave: the healer (the server with the healing Lease) promotes a spare
-//! (an agent that may become a server) as the successor of each. `hand_over` has the departing server's side.
+//! as the successor of each. `hand_over` has the departing server's side.
 
 use super::healer::{Healer, is_stuck};
 use super::quorum::{lists, voters};
@@ -9,8 +9,8 @@ use super::verdict::Verdict;
 use super::{NodeSeen, Order};
 use crate::gossip::{Ask, Departure};
 
-/// Orders the next successor. It does not wait for the previous one to vote: k3s needs seconds to start, and
-/// then waits for etcd's one place for a learner.
+/// Orders the next successor. It does not wait for the previous successor to vote, because k3s needs seconds to
+/// start, and then waits by itself until etcd, which allows one learner at a time, admits it.
 pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
     let departures: Vec<Departure> =
         voters(healer.members).filter_map(|member| healer.find_departure(&member.node)).collect();
@@ -44,7 +44,7 @@ fn is_membership_unstable(healer: &Healer<'_>) -> bool {
         |node: &NodeSeen| node.deleting && is_member(&node.name) && !is_stuck(healer, node);
     let is_in_doubt = |verdict| matches!(verdict, Verdict::Dead | Verdict::Gone | Verdict::Stranger);
 
-    healer.judged.iter().any(|one| !one.name.is_empty() && is_in_doubt(one.verdict))
+    healer.judged.iter().any(|server| !server.name.is_empty() && is_in_doubt(server.verdict))
         || healer.seen.heal.listed_nodes().any(is_being_removed)
         || healer.live().any(|claim| claim.asks() == Some(Ask::Leaving) && is_member(&claim.name))
 }

@@ -1,6 +1,6 @@
 //! Combines the evidence on each server into a verdict. Several sources must agree before a server counts as
-//! dead, and "unknown" is a verdict of its own. A claim is the state that a peer gossips. A Node's mark is the
-//! identity of the Muster that has served under it.
+//! dead, and "unknown" is a verdict of its own. A Node's mark is the identity of the Muster that has served under
+//! it. A joining machine "asks for its name" when an old etcd member or Node of that name keeps it out.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,7 +19,6 @@ pub use crate::decide::heal::evidence::{Evidence, Judged, Membership, Verdict};
 pub const SPLIT_DELAY: Duration = Duration::from_secs(30);
 
 impl Verdict {
-    /// The display name.
     pub fn word(self) -> &'static str {
         match self {
             Verdict::Healthy => "healthy",
@@ -68,7 +67,7 @@ impl Evidence {
             format!("asked directly: {reach}"),
             format!("Kubernetes: {node}"),
         ];
-        let etcd = self.etcd.map(|seat| match seat {
+        let etcd = self.etcd.map(|membership| match membership {
             Membership::Voter => "etcd: voter",
             Membership::Learner => "etcd: learner",
             Membership::None => "etcd: no member",
@@ -94,7 +93,8 @@ pub fn judge(
     peers: &BTreeMap<NodeId, Peer>,
     seen: &HealSeen,
 ) -> Vec<Judged> {
-    let mut judged: Vec<Judged> = members.iter().map(|member| of_member(own, member, peers, seen)).collect();
+    let mut judged: Vec<Judged> =
+        members.iter().map(|member| judge_member(own, member, peers, seen)).collect();
     let datastore = Datastore::of(members);
     for peer in peers.values().filter(|peer| peer.live && peer.claim.role == Role::Server) {
         let claim = &peer.claim;
@@ -144,7 +144,7 @@ pub fn strangers<'a>(
 }
 
 /// Gathers the evidence on one member, and judges it.
-fn of_member(
+fn judge_member(
     own: OwnServer<'_>,
     member: &MemberSeen,
     peers: &BTreeMap<NodeId, Peer>,
@@ -157,84 +157,86 @@ fn of_member(
         Some(identity) => claim.owner.as_str() == identity,
         None => claim.name == member.node && member.address.is_none_or(|address| address == claim.address),
     };
-    let mine = member.node == own.name && identity.is_none_or(|identity| identity == own.id.as_str());
-    let its_peers: Vec<&Peer> = peers.values().filter(|peer| is_members_machine(&peer.claim)).collect();
-    let gossip = if mine {
+    let is_self = member.node == own.name && identity.is_none_or(|identity| identity == own.id.as_str());
+    let member_peers: Vec<&Peer> = peers.values().filter(|peer| is_members_machine(&peer.claim)).collect();
+    let gossip = if is_self {
         Some(true)
-    } else if its_peers.is_empty() {
+    } else if member_peers.is_empty() {
         None
     } else {
-        Some(its_peers.iter().any(|peer| peer.live))
+        Some(member_peers.iter().any(|peer| peer.live))
     };
     // Look for another machine that has taken the member's address or name.
-    let another = |peer: &&Peer| peer.live && !is_members_machine(&peer.claim);
+    let is_other_machine = |peer: &&Peer| peer.live && !is_members_machine(&peer.claim);
     // A claimed address counts only if the machine's gossip comes from it.
-    let speaks_there = |peer: &&Peer| {
+    let sends_from_claimed_address = |peer: &&Peer| {
         let address = peer.claim.address;
         peer.gossip_address.ip().to_canonical() == address && !seen.mute.contains(&address)
     };
-    let in_place = peers
+    let peer_at_same_address = peers
         .values()
-        .filter(another)
-        .filter(speaks_there)
+        .filter(is_other_machine)
+        .filter(sends_from_claimed_address)
         .find(|peer| member.address == Some(peer.claim.address));
-    let same_name = peers.values().filter(another).find(|peer| peer.claim.name == member.node);
+    let peer_with_same_name =
+        peers.values().filter(is_other_machine).find(|peer| peer.claim.name == member.node);
     let reach = member.address.and_then(|address| seen.reach.get(&address).copied());
     // An unknown role from a newer version does not prove that the machine has no server data.
     let has_no_server_data =
         |claim: &Claim| matches!(claim.role, Role::Undecided | Role::Agent) && !claim.is_recovering();
     // The owner's signed claim is the best evidence: a machine that lost its data, or has another address,
     // reports that itself.
-    let reported_loss = its_peers
-        .iter()
-        .filter(|_| identity.is_some())
-        .find(|peer| peer.live && has_no_server_data(&peer.claim))
-        .map(|_| "the machine itself reports that it has no server data any more".to_owned());
-    // A machine that joins as a server reports it by asking for its name. If no Node has an identity mark,
-    // every live machine with that name and address must report it.
-    let living = || its_peers.iter().filter(|peer| peer.live).map(|peer| &*peer.claim);
-    let asks = matches!(seen.nodes, Known::Yes(_))
+    let live_claims = || member_peers.iter().filter(|peer| peer.live).map(|peer| &*peer.claim);
+    let reports_no_data = identity.is_some() && live_claims().any(has_no_server_data);
+    // A machine that rejoins as a server reports the loss by asking for its name. If no Node has a mark, every
+    // live machine with that name and address must be without data or joining.
+    let asks_for_name = matches!(seen.nodes, Known::Yes(_))
         && (identity.is_some() || node.is_none_or(NodeSeen::is_an_agents))
-        && living().any(|claim| claim.asks() == Some(Ask::Name));
+        && live_claims().any(|claim| claim.asks() == Some(Ask::Name));
     let joins = |claim: &Claim| claim.role == Role::Server && claim.phase == Phase::Joining;
-    let waits = asks && !mine && living().all(|claim| has_no_server_data(claim) || joins(claim));
+    let waits_for_name =
+        asks_for_name && !is_self && live_claims().all(|claim| has_no_server_data(claim) || joins(claim));
     // No mark names the member's machine: its kubelet is silent or an agent has the Node now, and all live
     // machines there report having no data.
-    let runs_agent = |node: &NodeSeen| node.is_an_agents() && living().any(|claim| claim.role == Role::Agent);
+    let runs_agent =
+        |node: &NodeSeen| node.is_an_agents() && live_claims().any(|claim| claim.role == Role::Agent);
     let unmarked =
-        node.is_some_and(|node| node.identity.is_none() && node.is_left_behind() || runs_agent(node));
-    let there = || its_peers.iter().copied().filter(|peer| peer.live);
+        node.is_some_and(|node| (node.identity.is_none() && node.is_left_behind()) || runs_agent(node));
+    let live_peers = || member_peers.iter().copied().filter(|peer| peer.live);
     let gave_up = unmarked
-        && !mine
-        && there().next().is_some()
-        && there().all(|peer| has_no_server_data(&peer.claim) && speaks_there(&peer));
-    let reported_loss = reported_loss.or_else(|| {
-        gave_up.then(|| "the machine of that name and address reports that it has no server data".to_owned())
-    });
-    let reported_loss = reported_loss.or_else(|| {
-        waits.then(|| "the machine of that name and address reports that it waits for its name".to_owned())
-    });
-    let replaced = in_place
-        .filter(|_| identity.is_some())
-        .map(|peer| format!("{} at {} is another machine", peer.claim.name, peer.claim.address));
-    let seat = if member.learner { Membership::Learner } else { Membership::Voter };
+        && !is_self
+        && live_peers().next().is_some()
+        && live_peers().all(|peer| has_no_server_data(&peer.claim) && sends_from_claimed_address(&peer));
+    let is_marked_machine_silent = identity.is_some() && gossip != Some(true);
+    let replaced = if is_marked_machine_silent && let Some(peer) = peer_at_same_address {
+        Some(format!("{} at {} is another machine", peer.claim.name, peer.claim.address))
+    } else if reports_no_data {
+        Some("the machine itself reports that it has no server data any more".to_owned())
+    } else if gave_up {
+        Some("the machine of that name and address reports that it has no server data".to_owned())
+    } else if waits_for_name {
+        Some("the machine of that name and address reports that it waits for its name".to_owned())
+    } else {
+        None
+    };
+    let membership = if member.learner { Membership::Learner } else { Membership::Voter };
     let evidence = Evidence {
         gossip,
-        report: living().next().map(OwnReport::of),
+        report: live_claims().next().map(OwnReport::of),
         reach,
         node: node_ready(seen, node),
-        etcd: (member.datastore == Datastore::Etcd).then_some(seat),
+        etcd: (member.datastore == Datastore::Etcd).then_some(membership),
         terminated: member
             .address
             .and_then(|address| seen.terminated.get(&address).cloned())
             .or_else(|| Some(GoneProof::of_node(seen, node?)?.to_string())),
-        replaced: replaced.filter(|_| gossip != Some(true)).or(reported_loss),
+        replaced,
     };
-    let impostor = same_name.is_some() && gossip == Some(true) && !mine && identity.is_some();
+    let impostor = peer_with_same_name.is_some() && gossip == Some(true) && !is_self && identity.is_some();
     Judged {
         name: member.node.clone(),
         address: member.address,
-        verdict: if mine { Verdict::Healthy } else { verdict(&evidence, impostor) },
+        verdict: if is_self { Verdict::Healthy } else { verdict(&evidence, impostor) },
         evidence,
     }
 }
@@ -263,19 +265,22 @@ fn verdict(evidence: &Evidence, impostor: bool) -> Verdict {
         return Verdict::Gone;
     }
     let not_ready = match &evidence.node {
-        Known::Yes(ready) => Some(*ready != NodeReady::Ready),
-        Known::Absent => Some(true),
-        Known::Unknown(_) => None,
+        Known::Yes(ready) => *ready != NodeReady::Ready,
+        Known::Absent => true,
+        Known::Unknown(_) => return Verdict::Unknown,
     };
     let is_down = evidence.reach.is_some_and(|reach| reach != Reach::Serves);
-    match (evidence.gossip, silent, answers, not_ready) {
-        (Some(true), _, _, Some(false)) if !is_down => Verdict::Healthy,
-        (Some(false) | None, true, _, Some(true)) => Verdict::Dead,
-        (Some(false) | None, false, false, _) | (_, _, _, None) => Verdict::Unknown,
-        (_, _, _, Some(not_ready)) if is_down && is_failure_confirmed(evidence, not_ready) => {
-            Verdict::Failing
-        }
-        _ => Verdict::Suspect,
+    let is_live = evidence.gossip == Some(true);
+    if is_live && !not_ready && !is_down {
+        Verdict::Healthy
+    } else if !is_live && silent && not_ready {
+        Verdict::Dead
+    } else if !is_live && evidence.reach.is_none() {
+        Verdict::Unknown
+    } else if is_down && is_failure_confirmed(evidence, not_ready) {
+        Verdict::Failing
+    } else {
+        Verdict::Suspect
     }
 }
 

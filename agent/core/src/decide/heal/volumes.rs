@@ -11,8 +11,8 @@ use crate::decide::observed::Observed;
 use crate::gossip::Peer;
 use crate::types::{InstancesSeen, NodeId, Rule, Why};
 
-/// How long a server's Node is kept for its volumes: Kubernetes frees them within half a minute, and keeps
-/// those of a deleted Node for six.
+/// How long a server's Node is kept for its volumes: Kubernetes frees them within half a minute, but keeps
+/// those of a deleted Node for six minutes.
 pub(super) const VOLUME_RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The names of silent machines that their cloud has terminated, so that their Nodes are read, too.
@@ -21,11 +21,11 @@ pub fn ended<'a>(
     terminated: &'a BTreeMap<IpAddr, String>,
     instances: &'a InstancesSeen,
 ) -> impl Iterator<Item = &'a str> {
-    let ended = |peer: &&Peer| {
+    let is_terminated = |peer: &&Peer| {
         terminated.contains_key(&peer.claim.address)
             || peer.claim.instance.as_ref().is_some_and(|instance| instances.is_terminated(instance))
     };
-    peers.values().filter(|peer| !peer.live).filter(ended).map(|peer| peer.claim.name.as_str())
+    peers.values().filter(|peer| !peer.live).filter(is_terminated).map(|peer| peer.claim.name.as_str())
 }
 
 /// Whether the deletion of a server's Node must wait, because Kubernetes is about to free its volumes.
@@ -35,7 +35,7 @@ pub(super) fn keeps(seen: &HealSeen, node: &NodeSeen, age: Duration) -> bool {
 
 /// Frees the resources that Kubernetes keeps for a machine that is permanently gone, and undoes that if the
 /// machine returns.
-pub(in crate::decide) fn plan_volume_release(seen: &Observed, heals: bool) -> Option<(Why, Remedy)> {
+pub(in crate::decide) fn plan_volume_release(seen: &Observed, is_healing_on: bool) -> Option<(Why, Remedy)> {
     let heal = &seen.heal;
     let nodes = || heal.listed_nodes().filter(|node| !node.deleting);
     if let Some(node) = nodes().find(|node| node.held.destroyed && node.is_ready()) {
@@ -51,7 +51,7 @@ pub(in crate::decide) fn plan_volume_release(seen: &Observed, heals: bool) -> Op
             continue;
         }
         // With healing off, only an operator's word releases anything.
-        if !heals && !node.held.destroyed {
+        if !is_healing_on && !node.held.destroyed {
             continue;
         }
         // Its Muster still answers, so the machine may still write.
@@ -67,10 +67,11 @@ pub(in crate::decide) fn plan_volume_release(seen: &Observed, heals: bool) -> Op
 
 fn release_volumes(seen: &Observed, node: &NodeSeen, by: GoneProof) -> (Why, Remedy) {
     let heal = &seen.heal;
-    // If another machine has the address now, an answer from it proves nothing.
-    let free = |address: &&IpAddr| seen.live().all(|claim| claim.address != **address);
+    // The guard probes an address of the Node, unless the cloud has confirmed the instance's end. An address that
+    // another machine has now is skipped, because its answer would prove nothing.
+    let is_unused = |address: &&IpAddr| seen.live().all(|claim| claim.address != **address);
     let is_proven = node.instance.as_ref().is_some_and(|instance| heal.instances.is_terminated(instance));
-    let address = if is_proven { None } else { node.addresses.iter().find(free).copied() };
+    let address = if is_proven { None } else { node.addresses.iter().find(is_unused).copied() };
     let detail = format!("{} is gone for good ({by}), and Kubernetes keeps its pods and volumes", node.name);
     let why = Why::new(Rule::VolumesFreed, detail, "they are freed, so that its pods start elsewhere");
     (why, Remedy::Free { name: node.name.clone(), uid: node.uid.clone(), address, by })

@@ -36,18 +36,19 @@ pub(in crate::decide) fn asks(
     settings: &Settings,
     certificate: &Certificate,
 ) -> Option<Act> {
-    let due = is_overdue(seen, settings) && seen.members.yes().is_none();
-    let server = seen.target(certificate).filter(|_| due)?;
-    Some(ask_members(server, certificate))
+    if !is_overdue(seen, settings) || seen.members.yes().is_some() {
+        return None;
+    }
+    Some(ask_members(seen.target(certificate)?, certificate))
 }
 
-/// Whether etcd may promote this server to a voter at any moment, which is so once its etcd has run. It must not
-/// abandon its join then, because the quorum may need it.
+/// Whether etcd may promote this server to a voter at any moment, which is so once its etcd has written a log
+/// (`wal`). It must not abandon its join then, because the quorum may need it.
 pub(super) fn may_be_promoted(case: &Case<'_>) -> bool {
     case.is_server() && case.seen.datastore() == Datastore::Etcd && !case.seen.heal.own.wal.is_absent()
 }
 
-/// Gives up once a server that serves has shown that this machine is no voter. One that may be promoted
+/// Gives up once another server's member list shows that this machine is no voter. A learner that may be promoted
 /// continues until the cluster removes it, and gives up before it is added again.
 pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, .. } = *case;

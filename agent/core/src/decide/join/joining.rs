@@ -1,5 +1,4 @@
-//! The rules for a machine that has a role, and is joining its cluster. The certificate is the record of the
-//! cluster's founding, which names its CA. `seen.target` is a working server to join through.
+//! The rules for a machine that has a role, and is joining its cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +32,7 @@ const JOINING: &[Step] = &[
     leaves_a_server_that_is_gone,
     takes_its_name,
     has_data_of_another_cluster,
-    // This comes before any request to other servers, because they may need its vote.
+    // Before any rule that asks other servers, because they may be unable to answer without this server's vote.
     starts_on_its_own_data,
     waits_for_the_settings,
     // Without data it needs a live server of this same cluster. Servers join one at a time, under a free
@@ -51,24 +50,28 @@ pub(in crate::decide) fn decide(case: &Case<'_>) -> Plan {
     // If no server can admit a machine, report that instead of the queue.
     let mut plan = plan.unwrap_or_else(|| finds_no_server(case));
     plan.why.extend(notes);
-    let asks =
-        give_up::asks(case.seen, case.settings, case.certificate).filter(|ask| !plan.acts.contains(ask));
-    plan.acts.extend(asks.filter(|_| plan.commit.is_none()));
-    let promotion = promotion(case, &plan);
+    if let Some(ask) = give_up::asks(case.seen, case.settings, case.certificate)
+        && plan.commit.is_none()
+        && !plan.acts.contains(&ask)
+    {
+        plan.acts.push(ask);
+    }
+    let promotion = promote_own_learner(case, &plan);
     plan.acts.splice(0..0, promotion);
     plan
 }
 
 /// Promotes this server's etcd learner as soon as k3s has started, unless the plan ends or stops the join. A
 /// machine that must leave stays a learner, because it may be gone in seconds, and a dead learner costs no vote.
-fn promotion(case: &Case<'_>, plan: &Plan) -> Option<Act> {
+fn promote_own_learner(case: &Case<'_>, plan: &Plan) -> Option<Act> {
     let Case { seen, certificate, .. } = *case;
     let learner = seen.k3s.learner.filter(|learner| learner.has_started())?;
     let stops = plan.acts.iter().any(|act| matches!(act, Act::Stop { .. } | Act::Retire { .. }));
     let must_leave = seen.heal.requests.leave.is_some();
     let continues = plan.phase == Phase::Joining && plan.commit.is_none() && !stops && !must_leave;
-    let is_ours = seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
-    (case.is_server() && continues && is_ours).then_some(Act::PromoteLearner { member: learner.member })
+    let has_cluster_ca = seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
+    (case.is_server() && continues && has_cluster_ca)
+        .then_some(Act::PromoteLearner { member: learner.member })
 }
 
 fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<RuleResult> {
@@ -90,12 +93,14 @@ fn stops_its_old_role(case: &Case<'_>) -> Option<RuleResult> {
 /// Muster saw that vote, so this disk has data that must be kept for `muster recover`.
 fn votes_by_its_own_log(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
-    let own_data = seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
-    if !case.is_server() || !seen.heal.own.votes_by_log || !own_data || seen.target(certificate).is_some() {
+    let has_cluster_ca = seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
+    let is_voter_by_log = case.is_server() && seen.heal.own.votes_by_log && has_cluster_ca;
+    if !is_voter_by_log || seen.target(certificate).is_some() {
         return None;
     }
-    let voted = seen.of_cluster(certificate).map(|(claim, _)| claim).filter(|claim| claim.votes());
-    let mut voters: BTreeMap<_, _> = voted.map(|claim| (claim.name.clone(), claim.address)).collect();
+    let voting_peers = seen.of_cluster(certificate).map(|(claim, _)| claim).filter(|claim| claim.votes());
+    let mut voters: BTreeMap<_, _> = voting_peers.map(|claim| (claim.name.clone(), claim.address)).collect();
+    // The founder was the first voter.
     if voters.is_empty() {
         voters.insert(certificate.founder_name.clone(), certificate.founder_address);
     }
@@ -138,7 +143,10 @@ fn has_joined(case: &Case<'_>) -> Option<RuleResult> {
 /// from then on, and may be lost before it serves.
 fn votes_before_it_serves(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, role, .. } = *case;
-    let voters = heal::voters_changed(seen).filter(|_| case.is_server())?;
+    if !case.is_server() {
+        return None;
+    }
+    let voters = heal::voters_changed(seen)?;
     RuleResult::plan(commits(Phase::Joining, starting(seen, role), Record { voters, ..as_member(case) }))
 }
 
@@ -147,22 +155,23 @@ fn as_member(case: &Case<'_>) -> Record {
     Record { fold: None, ..case.seen.record.with_data(Data::member(case.role, case.certificate)) }
 }
 
-/// Whether k3s joins through a server that is gone.
-fn is_left(case: &Case<'_>) -> bool {
+fn runs_through_lost_server(case: &Case<'_>) -> bool {
     case.runs() && server::is_left(case.seen, case.role, case.certificate)
 }
 
 fn lets_k3s_start(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
-    if !case.runs() || !seen.k3s.faults.is_empty() || is_left(case) {
+    if !case.runs() || !seen.k3s.faults.is_empty() || runs_through_lost_server(case) {
         return None;
     }
     // Rewrite the configuration of a stalled k3s, because a setting may cause a crash loop with an unknown
     // message.
     let is_stalled = seen.age(seen.watch.stalled_since) >= REWRITE_AFTER;
-    let through = seen.k3s.configured_server.yes().filter(|_| is_stalled);
-    let rewrite = through.map(|server| configure(certificate, case.role, Some(*server)));
-    let mut plan = starts(case, rewrite.into_iter().chain(removed::asks(seen, certificate)));
+    let rewrite = match seen.k3s.configured_server.yes() {
+        Some(server) if is_stalled => Some(configure(certificate, case.role, Some(*server))),
+        _ => None,
+    };
+    let mut plan = plan_k3s_start(case, rewrite.into_iter().chain(removed::asks(seen, certificate)));
     if seen.target(certificate).is_none() {
         plan.why.insert(0, server::no_server(seen, certificate));
     }
@@ -170,13 +179,19 @@ fn lets_k3s_start(case: &Case<'_>) -> Option<RuleResult> {
 }
 
 fn leaves_a_server_that_is_gone(case: &Case<'_>) -> Option<RuleResult> {
-    let stop = || vec![Act::Stop { role: case.role }];
-    is_left(case).then(|| RuleResult::Plan(acts(Phase::Joining, server::gone(case.seen), stop(), FAST_TICK)))
+    if !runs_through_lost_server(case) {
+        return None;
+    }
+    let stop = Act::Stop { role: case.role };
+    RuleResult::plan(acts(Phase::Joining, server::gone(case.seen), [stop], FAST_TICK))
 }
 
 fn takes_its_name(case: &Case<'_>) -> Option<RuleResult> {
-    let step = database::takes_its_name(case.seen).filter(|_| case.is_server() && case.runs())?;
-    RuleResult::plan(put_faults_first(case, starts(case, [step])))
+    if !case.is_server() || !case.runs() {
+        return None;
+    }
+    let step = database::takes_its_name(case.seen)?;
+    RuleResult::plan(put_faults_first(case, plan_k3s_start(case, [step])))
 }
 
 fn has_data_of_another_cluster(case: &Case<'_>) -> Option<RuleResult> {
@@ -189,12 +204,14 @@ fn has_data_of_another_cluster(case: &Case<'_>) -> Option<RuleResult> {
 /// cluster, it restarts without asking.
 fn starts_on_its_own_data(case: &Case<'_>) -> Option<RuleResult> {
     let k3s = &case.seen.k3s;
-    let begun = k3s.server_data.yes().is_some() && k3s.configured_server.yes().is_some();
-    if !case.is_server() || case.runs() || !begun || k3s.disk_ca.yes().is_none() {
+    let has_begun_joining = k3s.server_data.yes().is_some()
+        && k3s.configured_server.yes().is_some()
+        && k3s.disk_ca.yes().is_some();
+    if !case.is_server() || case.runs() || !has_begun_joining {
         return None;
     }
     // A member that the cluster has removed waits for an operator here.
-    RuleResult::plan(put_faults_first(case, starts(case, [Act::Start { role: case.role }])))
+    RuleResult::plan(put_faults_first(case, plan_k3s_start(case, [Act::Start { role: case.role }])))
 }
 
 /// Waits for the cluster's shared settings. After a restore, machines take their roles before those are announced.
@@ -235,7 +252,7 @@ fn waits_for_its_name(case: &Case<'_>) -> Option<RuleResult> {
     };
     let mut plan = acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake);
     plan.why.extend(seen.k3s.reasons());
-    // With a list, it gets here only if a member has its name.
+    // If the members are known, one of them has this machine's name, so ask the servers to remove that member.
     plan.asks = seen.members.yes().map(|_| Ask::Name).or(seen.k3s.ask_for_name());
     RuleResult::plan(plan)
 }
@@ -248,7 +265,7 @@ fn joins_a_proven_server(case: &Case<'_>) -> Option<RuleResult> {
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => {
             let start = (!case.runs()).then_some(Act::Start { role });
             let through = server::waiting_in_vain_for(seen, role).unwrap_or(server.address);
-            starts(case, [configure(certificate, role, Some(through))].into_iter().chain(start))
+            plan_k3s_start(case, [configure(certificate, role, Some(through))].into_iter().chain(start))
         }
         Some(Known::Yes(ca)) => {
             let detail = format!(
@@ -272,7 +289,9 @@ fn joins_a_proven_server(case: &Case<'_>) -> Option<RuleResult> {
 
 fn finds_no_server(case: &Case<'_>) -> Plan {
     let Case { seen, certificate, .. } = *case;
-    if let (true, Some(plan)) = (case.is_server(), database::starts_alone(seen, certificate, case.runs())) {
+    if case.is_server()
+        && let Some(plan) = database::starts_alone(seen, certificate, case.runs())
+    {
         return plan;
     }
     let why = database::nobody_serves(seen).unwrap_or_else(|| server::no_server(seen, certificate));
@@ -282,8 +301,7 @@ fn finds_no_server(case: &Case<'_>) -> Plan {
     plan
 }
 
-/// A plan that waits for k3s to start.
-fn starts(case: &Case<'_>, steps: impl IntoIterator<Item = Act>) -> Plan {
+fn plan_k3s_start(case: &Case<'_>, steps: impl IntoIterator<Item = Act>) -> Plan {
     Plan { is_join_healthy: true, ..acts(Phase::Joining, starting(case.seen, case.role), steps, FAST_TICK) }
 }
 

@@ -1,5 +1,4 @@
-//! Plans for a machine that has a certificate (the record that a cluster exists, with its CA and its founder):
-//! take a role, join one at a time, serve, and report what is missing.
+//! Plans for a machine that has its cluster's birth certificate: take a role, join, and serve as a member.
 
 pub(super) mod give_up;
 mod joining;
@@ -31,25 +30,23 @@ pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certifi
         return plan;
     }
     match &seen.record.data {
-        Data::Provisional { .. } => provisional(seen, certificate),
+        Data::Provisional { .. } => plan_provisional(seen, certificate),
         Data::None => late_disk::moves_returned_data_aside(seen, certificate)
-            .unwrap_or_else(|| newcomer(seen, settings, certificate)),
+            .unwrap_or_else(|| plan_newcomer(seen, settings, certificate)),
         Data::Joining { cluster, .. } | Data::Member { cluster, .. }
             if *cluster != certificate.cluster_id =>
         {
-            discard(
-                seen,
-                format!("its data is of cluster {}, which is not the one that was chosen", cluster.short()),
-            )
+            let id = cluster.short();
+            discard(seen, format!("its data is of cluster {id}, which is not the one that was chosen"))
         }
         Data::Joining { role, .. } => joining::decide(&Case { seen, settings, certificate, role: *role }),
         Data::Member { role, .. } => member::decide(&Case { seen, settings, certificate, role: *role }),
-        // The parking rules handle this earlier, unless something else took precedence.
+        // `recover::decide` normally plans for this state before this function is called.
         Data::Recovering { number, .. } => {
             let detail = format!("recovery {number} waits");
             waits(Phase::Degraded, Why::new(Rule::Recovering, detail, "continues by itself"), WAITING_TICK)
         }
-        // Handled earlier. The arm stays so that a new state cannot be forgotten here.
+        // `settled::moves_data_aside` plans for this state. There is no `_` arm, so that no new state is forgotten.
         Data::Discarding { reason } => {
             waits(Phase::Joining, Why::new(Rule::Discarding, reason.clone(), ""), FAST_TICK)
         }
@@ -58,7 +55,7 @@ pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certifi
 
 /// Plans for a machine that started a provisional cluster as a candidate in the founding vote. If its certificate
 /// was chosen, it is the founder. Otherwise it discards that cluster, or stays a server of an external database.
-fn provisional(seen: &Observed, certificate: &Certificate) -> Plan {
+fn plan_provisional(seen: &Observed, certificate: &Certificate) -> Plan {
     if certificate.founder != seen.node.id && seen.datastore() == Datastore::Database {
         let next = seen.record.with_data(Data::joining(Role::Server, certificate));
         let detail = "the cluster in the database was chosen, and this machine is a server of it";
@@ -67,29 +64,27 @@ fn provisional(seen: &Observed, certificate: &Certificate) -> Plan {
     if certificate.founder != seen.node.id {
         return discard(seen, not_chosen(certificate));
     }
-    // No machine can join a provisional cluster. So a server whose etcd has run has joined a copy of this
-    // disk.
-    let joined = |claim: &&Claim| certificate.first_servers.contains(&claim.owner) && claim.voter.is_some();
-    let other = seen.of_cluster(certificate).map(|(claim, _)| claim).find(joined);
-    if let Some(other) = other.filter(|_| seen.datastore() == Datastore::Etcd) {
-        return discard(
-            seen,
-            format!("{} has joined a copy of this machine, which created the cluster", other.name),
-        );
+    // No machine can join a cluster that is still provisional. If another server's etcd has run nevertheless, it has
+    // joined a clone of this machine, and the clone has the cluster's current data.
+    let has_joined =
+        |claim: &&Claim| certificate.first_servers.contains(&claim.owner) && claim.voter.is_some();
+    if seen.datastore() == Datastore::Etcd
+        && let Some(other) = seen.of_cluster(certificate).map(|(claim, _)| claim).find(has_joined)
+    {
+        let reason = format!("{} has joined a copy of this machine, which created the cluster", other.name);
+        return discard(seen, reason);
     }
     match &seen.k3s.disk_ca {
         Known::Yes(ca) if *ca == certificate.ca_hash => {
-            let why = Why::new(
-                Rule::Founded,
-                "this machine has created the cluster",
-                "the other machines join now",
-            );
+            let detail = "this machine has created the cluster";
+            let why = Why::new(Rule::Founded, detail, "the other machines join now");
             let next = seen.record.with_data(Data::member(Role::Server, certificate));
 
             // Remove `cluster-init` in this tick, because Muster restarts before the next one if a restore has
             // brought other settings.
-            let disarm = configure(certificate, Role::Server, server::stable_server(seen, certificate));
-            Plan { acts: vec![disarm], ..commits(Phase::Founding, why, next) }
+            let remove_cluster_init =
+                configure(certificate, Role::Server, server::stable_server(seen, certificate));
+            Plan { acts: vec![remove_cluster_init], ..commits(Phase::Founding, why, next) }
         }
         Known::Yes(_) | Known::Absent => {
             discard(seen, "the CA on this disk is not the one on the certificate".to_owned())
@@ -107,7 +102,7 @@ fn discard(seen: &Observed, reason: String) -> Plan {
 }
 
 /// Plans for a node that has a certificate but no data of its own yet.
-fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Plan {
+fn plan_newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Plan {
     for (data, what) in [(&seen.k3s.server_data, "server"), (&seen.k3s.agent_data, "agent")] {
         match data {
             Known::Absent => {}

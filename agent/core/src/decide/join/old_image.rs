@@ -10,7 +10,7 @@ use crate::types::{Rule, Why};
 /// Longer than a reboot or a replacement takes.
 const SEED_SILENCE: Duration = Duration::from_secs(3_600);
 
-/// The warning is needed because members remember each other, so only the next new machine would notice.
+/// Members remember each other and need no seeds, so without this warning only the next new machine would notice.
 pub fn warn_of_dead_seeds(seen: &Observed, settings: &Settings) -> Option<Why> {
     let relies_on_seeds = !settings.seeds.is_empty() && !settings.discovery.looks();
     if !relies_on_seeds || !seen.serves() || seen.age(seen.watch.started) < SEED_SILENCE {
@@ -35,11 +35,11 @@ pub fn warn_of_dead_seeds(seen: &Observed, settings: &Settings) -> Option<Why> {
 }
 
 fn is_in_use(seen: &Observed, settings: &Settings, address: IpAddr) -> bool {
-    let is_own = address == seen.node.address || settings.node_ips.contains(&address);
+    let is_own_address = address == seen.node.address || settings.node_ips.contains(&address);
     let mut peers =
         seen.peers.peers.values().filter(|peer| seen.age(seen.silent_since(&peer.claim)) < SEED_SILENCE);
 
-    is_own
+    is_own_address
         || settings.floating_address == Some(address)
         || peers.any(|peer| peer.claim.address == address || peer.gossip_address.ip() == address)
 }

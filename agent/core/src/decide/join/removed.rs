@@ -1,5 +1,5 @@
-//! How a server finds out that etcd has removed its member, and when it then discards its data and rejoins. The
-//! certificate is the record that names the cluster's CA, and `seen.target` is a working server to ask.
+//! How a server finds out that etcd has removed its member, and when it then discards its data and rejoins.
+//! The local signs of a removal are a message in k3s's log, etcd's tombstone file, and a long time without a vote.
 
 use std::time::Duration;
 
@@ -14,18 +14,17 @@ use crate::gossip::{Claim, Role};
 use crate::ledger::Record;
 use crate::types::{Datastore, Known, Phase, Rule, Why};
 
-/// How long k3s must report the removal without a break. The fetched lists can be a few seconds old, and a
-/// member that was just added reports the same until etcd has written its name into the list.
+/// How long k3s must report the removal without a break. A fetched member list can be seconds old, and a
+/// member that was just added also reports a removal until etcd has written its name into the list.
 const REMOVAL_NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Asks a working server for the members, if this one runs without a vote and has no recent answer.
 pub(in crate::decide) fn asks(seen: &Observed, certificate: &Certificate) -> Option<Act> {
-    if seen.datastore() == Datastore::Database {
+    let needs_list = seen.is_voteless() && seen.members.yes().is_none();
+    if seen.datastore() == Datastore::Database || !needs_list {
         return None;
     }
-    let due = seen.is_voteless() && seen.members.yes().is_none();
-    let server = seen.target(certificate).filter(|_| due)?;
-    Some(ask_members(server, certificate))
+    Some(ask_members(seen.target(certificate)?, certificate))
 }
 
 /// Checks whether this server, or joining machine, was removed. `None` if it was not.
@@ -40,32 +39,30 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
     if let Some(why) = recover::renumbered(seen, certificate) {
-        // The others may still reach a machine that kept its address.
+        // Most voters have new addresses. Keep k3s running, because this server may be one that etcd still reaches.
         let start = seen.is_stopped(Role::Server).then_some(Act::Start { role: Role::Server });
         return RuleResult::plan(acts(Phase::Degraded, why, start, WAITING_TICK));
     }
     let notice = seen.k3s.removal_notice();
-    let logged = notice.as_ref();
-    let tombstone = seen.has_tombstone();
-    let moved = seen.record.voters.get(&seen.node.name).is_some_and(|address| *address != seen.node.address);
+    let has_tombstone = seen.has_tombstone();
+    let has_new_address =
+        seen.record.voters.get(&seen.node.name).is_some_and(|address| *address != seen.node.address);
     // A member whose address changed may vote over its outgoing connections, but its API never serves.
-    let is_healthy = seen.k3s.votes() && !(moved && seen.k3s.api != Known::Yes(true));
-    let voteless = seen.is_voteless();
-    if is_healthy || (logged.is_none() && !tombstone && !moved && !voteless) {
+    let is_healthy = seen.k3s.votes() && (!has_new_address || seen.k3s.api == Known::Yes(true));
+    let is_voteless = seen.is_voteless();
+    let has_strong_sign = notice.is_some() || has_tombstone || has_new_address;
+    if is_healthy || (!has_strong_sign && !is_voteless) {
         return None;
     }
-    let local_sign = match (moved, tombstone) {
+    let local_sign = match (has_new_address, has_tombstone) {
         (true, _) => "its address is not the one under which it voted",
         (false, true) => "its etcd left a tombstone",
         (false, false) => "its etcd runs and does not vote",
     };
-    let symptom = logged.map_or(local_sign, |why| &*why.detail);
+    let symptom = notice.as_ref().map_or(local_sign, |why| &*why.detail);
     // If the missing vote is the only sign, a missing answer proves nothing. Stay a member and keep asking.
-    if logged.is_none()
-        && !tombstone
-        && !moved
-        && (seen.members.yes().is_none() || seen.target(certificate).is_none())
-    {
+    let has_answer = seen.members.yes().is_some() && seen.target(certificate).is_some();
+    if !has_strong_sign && !has_answer {
         return None;
     }
     let Some(server) = seen.target(certificate) else {
@@ -73,11 +70,14 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
         let next =
             name_last_servers(seen).unwrap_or("continues when one answers: its member list decides".into());
         let mut plan = waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING_TICK);
-        // Without a quorum no server will answer. A removed server's list of voters is out of date.
-        plan.why.splice(0..0, quorum_lost(seen).filter(|_| !tombstone));
+        // Without a quorum no server will answer. A removed server cannot tell, because its list of voters is old.
+        if !has_tombstone {
+            plan.why.splice(0..0, quorum_lost(seen));
+        }
         return RuleResult::plan(plan);
     };
-    by_member_list(case, server, symptom, tombstone || moved || voteless)
+    let has_other_sign = has_tombstone || has_new_address || is_voteless;
+    judge_by_list(case, server, symptom, has_other_sign)
 }
 
 /// Advises which server to start. Servers that power off together shrink etcd to one member, and only that one can
@@ -96,29 +96,29 @@ fn name_last_servers(seen: &Observed) -> Option<String> {
     }
 }
 
-/// Decides by the members that `server` lists. `shown_here` is whether there is a local sign of the removal
-/// besides k3s's log. If there is none, the log must report it for `REMOVAL_NOTICE_PERIOD`.
-fn by_member_list(case: &Case<'_>, server: &Claim, symptom: &str, shown_here: bool) -> Option<RuleResult> {
+/// Decides by the members that `server` lists. If k3s's log is the only local sign, it must report the removal for
+/// `REMOVAL_NOTICE_PERIOD`.
+fn judge_by_list(case: &Case<'_>, server: &Claim, symptom: &str, has_other_sign: bool) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let ask = ask_members(server, certificate);
-    let asking_within = |wake: Duration, detail: String| {
+    let ask_again_after = |wake: Duration, detail: String| {
         let next = "its member list decides whether this machine joins as a new node";
         let why = Why::new(Rule::RemovalUnverified, detail, next);
         RuleResult::plan(acts(Phase::Degraded, why, vec![ask.clone()], wake))
     };
-    let asking = |detail: String| asking_within(WAITING_TICK, detail);
+    let ask_again = |detail: String| ask_again_after(WAITING_TICK, detail);
     let Known::Yes(members) = &seen.members else {
-        return asking(format!("{symptom}; asking {} for the cluster's members", server.name));
+        return ask_again(format!("{symptom}; asking {} for the cluster's members", server.name));
     };
     // A list without voters is not valid.
     if voters(members).next().is_none() {
-        return asking(format!("{symptom}; {} lists no voters", server.name));
+        return ask_again(format!("{symptom}; {} lists no voters", server.name));
     }
     let reason = match members.iter().find(|member| seen.is_this(member)) {
-        None if !shown_here
+        None if !has_other_sign
             && seen.watch.out_since.is_none_or(|since| seen.age(since) < REMOVAL_NOTICE_PERIOD) =>
         {
-            return asking(format!("{symptom}; {} lists {}", server.name, names(members)));
+            return ask_again(format!("{symptom}; {} lists {}", server.name, names(members)));
         }
         None => format!("the cluster has removed this member, and {} lists {}", server.name, names(members)),
         Some(member) if member.address.is_some_and(|address| address != seen.node.address) => {
@@ -127,20 +127,23 @@ fn by_member_list(case: &Case<'_>, server: &Claim, symptom: &str, shown_here: bo
             others.remove(&seen.node.name);
             let voters = voters(members).count();
             if others.len() < majority(voters) {
-                return asking(format!("{symptom}; {} of {voters} voters live without it", others.len()));
+                return ask_again(format!("{symptom}; {} of {voters} voters live without it", others.len()));
             }
-            let was = member.address?;
+            let old_address = member.address?;
             let detail = format!(
-                "the cluster knows this member at {was}, and its address is {} now",
+                "the cluster knows this member at {old_address}, and its address is {} now",
                 seen.node.address
             );
-            let copied = recover::may_be_a_copy(seen, certificate, was, Rule::RemovalUnverified, &detail);
-            if let Some(plan) = copied {
+            let copy_check =
+                recover::may_be_a_copy(seen, certificate, old_address, Rule::RemovalUnverified, &detail);
+            if let Some(plan) = copy_check {
                 return RuleResult::plan(plan);
             }
-            // It is still a voter, and gossip reports a server as live for some seconds after it has stopped.
+            // It is still a voter, and gossip may count a server that has just stopped as live. So require a
+            // fresh answer, which proves that the others have a quorum now.
             if !seen.members_are_fresh {
-                return asking_within(Duration::ZERO, format!("{detail}; asking {} once more", server.name));
+                let detail = format!("{detail}; asking {} once more", server.name);
+                return ask_again_after(Duration::ZERO, detail);
             }
             detail
         }

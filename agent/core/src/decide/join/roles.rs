@@ -1,5 +1,6 @@
-//! Chooses a node's role in an existing cluster. A pure function of the certificate (the record of the founding,
-//! which lists the first servers), the peers' claims (their gossiped state) and etcd's member list.
+//! Chooses a new node's role. The cluster has a fixed number of places for servers, and the birth certificate
+//! reserves them for its `first_servers`. Also decides the order in which servers join etcd, and finds a reimaged
+//! machine whose node name an old Node still holds.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -16,9 +17,8 @@ use crate::types::zones::Zones;
 use crate::types::{Known, MemberSeen, NodeId, Phase, Rule, Why};
 
 /// How long the live peers must be unchanged before the place of a silent first server is given away.
-const PLACE_KEPT: Duration = Duration::from_secs(15);
+const RESERVATION_PERIOD: Duration = Duration::from_secs(15);
 
-/// The chosen role, or the reason to wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::decide) enum Choice {
     /// Take this role; the reason is kept for the status.
@@ -33,30 +33,28 @@ pub(in crate::decide) enum Choice {
 pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Choice {
     let me = &seen.node.id;
     if settings.role == WantedRole::Agent {
-        return Choice::Take(
-            Role::Agent,
-            Why::new(Rule::RoleAgent, "role = \"agent\" in the configuration", "joins as an agent"),
-        );
+        let why = Why::new(Rule::RoleAgent, "role = \"agent\" in the configuration", "joins as an agent");
+        return Choice::Take(Role::Agent, why);
     }
     if let Some(why) = give_up::unfit(seen) {
         let detail = format!("no server may run here: {}", why.detail);
         return Choice::Take(Role::Agent, Why::new(Rule::HostUnfitForServer, detail, "joins as an agent"));
     }
-    let listed = certificate.first_servers.contains(me) && certificate.founder != *me;
-    let as_listed = || {
+    let is_first_server = certificate.first_servers.contains(me) && certificate.founder != *me;
+    let take_reserved_place = || {
         let detail = "named among the first servers on the certificate";
         Choice::Take(Role::Server, Why::new(Rule::FirstServer, detail, "joins as a server"))
     };
     // After data was moved aside, the old member may still exist under this name, and k3s refuses a second
     // one. Fetch the list first.
-    if listed && seen.record.discarded == 0 {
-        return as_listed();
+    if is_first_server && seen.record.discarded == 0 {
+        return take_reserved_place();
     }
     let wanted = count_wanted_servers(seen, settings);
-    // If every first server's own claim accounts for it, no place is free and no list is needed.
+    // If gossip already shows enough servers, no place is free, and no member list is needed.
     let servers = || seen.live().filter(|claim| is_to_be_a_server(claim, certificate));
-    if !listed && servers().count() >= wanted {
-        return Choice::Take(Role::Agent, full(wanted, servers().count()));
+    if !is_first_server && servers().count() >= wanted {
+        return Choice::Take(Role::Agent, explain_no_vacancy(wanted, servers().count()));
     }
     let Known::Yes(members) = &seen.members else { return Choice::Ask };
     if let Some(why) = name_held(seen, members) {
@@ -67,69 +65,69 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     let taken = members.len() + coming;
     // A first server loses its place if it was removed and the place was filled. As a server it would be
     // demoted again, in an endless loop.
-    if listed && taken < wanted {
-        return as_listed();
+    if is_first_server && taken < wanted {
+        return take_reserved_place();
     }
     if taken >= wanted {
-        return Choice::Take(Role::Agent, full(wanted, taken));
+        return Choice::Take(Role::Agent, explain_no_vacancy(wanted, taken));
     }
     if let Some(why) = database::place_kept(seen, settings, certificate, taken) {
         return Choice::Take(Role::Agent, why);
     }
     // A first server that is silent keeps its place for a while: a slow machine must not cost the cluster its
     // odd number.
-    let silent =
+    let has_silent_first_server =
         certificate.first_servers.iter().filter(|id| *id != me).any(|id| {
             seen.peers.peers.get(id).is_none_or(|peer| !peer.live && peer.claim.voter != Some(true))
         });
-    if silent && seen.age(seen.watch.settled_since) < PLACE_KEPT {
+    if has_silent_first_server && seen.age(seen.watch.settled_since) < RESERVATION_PERIOD {
         let detail = format!("a first server is silent; {taken} of {wanted} servers");
-        let next = format!("its place becomes free if nothing changes for {} s", PLACE_KEPT.as_secs());
+        let next =
+            format!("its place becomes free if nothing changes for {} s", RESERVATION_PERIOD.as_secs());
         return Choice::Wait(Why::new(Rule::PlaceKept, detail, next));
     }
-    competes(seen, settings, certificate, taken)
+    compete(seen, settings, certificate, taken)
 }
 
 /// Vacancies go to the best-ranked newcomers. All machines see the same ranks, and etcd's own list decides if
 /// their views differ.
-fn competes(seen: &Observed, settings: &Settings, certificate: &Certificate, taken: usize) -> Choice {
+fn compete(seen: &Observed, settings: &Settings, certificate: &Certificate, taken: usize) -> Choice {
     let wanted = count_wanted_servers(seen, settings);
     let servers = seen.live().filter(|claim| is_to_be_a_server(claim, certificate));
     let zones = Zones::of(servers.map(|claim| claim.zone.as_str()));
     let rank = |zone: &str, fitness: u8, wants: WantedRole, id: &NodeId| {
         (wants == WantedRole::Server, zones.rank(zone, fitness), Reverse(id.clone()))
     };
-    let mine = rank(seen.zone(settings), seen.node.fitness, settings.role, &seen.node.id);
-    // A machine without a founding vote offers to be a server only once it knows the certificate.
+    let own_rank = rank(seen.zone(settings), seen.node.fitness, settings.role, &seen.node.id);
+    // A machine that is no founder sets `eligible` only once it knows the certificate, so count it in advance.
     let may_serve = |claim: &Claim| {
-        let waits = claim.certificate.is_none() && !settings.gives_vote(claim.address);
-        claim.eligible || (waits && claim.wants != WantedRole::Agent)
+        let awaits_certificate = claim.certificate.is_none() && !settings.gives_vote(claim.address);
+        claim.eligible || (awaits_certificate && claim.wants != WantedRole::Agent)
     };
-    let better = seen
+    let better_candidates = seen
         .live()
         .filter(|claim| claim.role == Role::Undecided && may_serve(claim))
         .filter(|claim| !certificate.first_servers.contains(&claim.owner))
-        .filter(|claim| rank(&claim.zone, claim.fitness.class, claim.wants, &claim.owner) > mine)
+        .filter(|claim| rank(&claim.zone, claim.fitness.class, claim.wants, &claim.owner) > own_rank)
         .count();
-    if taken + better < wanted && seen.peers.asks {
-        // This machine only polls and does not gossip, so others could not see it take the place.
+    let wins_a_place = taken + better_candidates < wanted;
+    if wins_a_place && seen.peers.asks {
+        // This machine only polls, so the other candidates could not see it take the place. It waits if the
+        // members have invited it to gossip, and otherwise leaves the place to the others.
         return if seen.peers.invited {
             let detail = format!("{taken} of {wanted} servers, and this machine may take the free place");
-            Choice::Wait(Why::new(
-                Rule::MembersCall,
-                detail,
-                "it becomes a server if it is the best candidate",
-            ))
+            let next = "it becomes a server if it is the best candidate";
+            Choice::Wait(Why::new(Rule::MembersCall, detail, next))
         } else {
             let detail = format!("{taken} of {wanted} servers, and other machines can take the free place");
             Choice::Take(Role::Agent, Why::new(Rule::ServersFull, detail, "this node joins as an agent"))
         };
     }
-    if taken + better < wanted {
+    if wins_a_place {
         let detail = format!("{taken} of {wanted} servers");
         return Choice::Take(Role::Server, Why::new(Rule::ServerVacancy, detail, "joins as a server"));
     }
-    Choice::Take(Role::Agent, full(wanted, taken + better))
+    Choice::Take(Role::Agent, explain_no_vacancy(wanted, taken + better_candidates))
 }
 
 /// Why this node may not join yet, if a member of its name is still in the list.
@@ -145,7 +143,7 @@ pub(in crate::decide) fn name_held(seen: &Observed, members: &[MemberSeen]) -> O
     Some(Why::new(Rule::NameHeld, detail, next))
 }
 
-fn full(wanted: usize, taken: usize) -> Why {
+fn explain_no_vacancy(wanted: usize, taken: usize) -> Why {
     let detail = format!("{taken} of {wanted} servers are there or on their way");
     Why::new(Rule::ServersFull, detail, "this node joins as an agent")
 }
@@ -156,20 +154,24 @@ fn full(wanted: usize, taken: usize) -> Why {
 /// A healthy learner holds nobody back, because k3s needs seconds before it asks to be added, and then retries
 /// until etcd accepts. Only one server starts early in that way, so two never race for the next place.
 pub(in crate::decide) fn ahead<'a>(seen: &'a Observed, certificate: &Certificate) -> Option<&'a Claim> {
-    let place = |id: &NodeId| {
+    let queue_position = |id: &NodeId| {
         let position = certificate.first_servers.iter().position(|server| server == id);
         (position.unwrap_or(usize::MAX), id.clone())
     };
-    let mine = place(&seen.node.id);
+    let own_position = queue_position(&seen.node.id);
     let members = seen.members.yes().map_or(&[][..], Vec::as_slice);
-    // A new member has no name at first.
-    let learns = |claim: &Claim| members.iter().any(|one| one.learner && one.address == Some(claim.address));
-    let listed = |claim: &Claim| has_vote(members, &claim.name) || (learns(claim) && claim.is_join_healthy());
+    // Match by address, because a new member has no name at first.
+    let is_learner =
+        |claim: &Claim| members.iter().any(|member| member.learner && member.address == Some(claim.address));
+    let is_admitted =
+        |claim: &Claim| has_vote(members, &claim.name) || (is_learner(claim) && claim.is_join_healthy());
     seen.live()
         .filter(|claim| is_to_be_a_server(claim, certificate) && claim.voter != Some(true))
         // Do not wait for a parked machine, which needs an operator.
-        .filter(|claim| place(&claim.owner) < mine && !listed(claim) && claim.phase != Phase::Parked)
-        .min_by_key(|claim| place(&claim.owner))
+        .filter(|claim| {
+            queue_position(&claim.owner) < own_position && !is_admitted(claim) && claim.phase != Phase::Parked
+        })
+        .min_by_key(|claim| queue_position(&claim.owner))
 }
 
 /// Whether this server deletes old Nodes whose names newcomers need: it holds the healing Lease, or no holder is
@@ -181,8 +183,8 @@ fn frees_names(seen: &Observed) -> bool {
     !seen.live().any(|claim| claim.serves() && claim.owner < seen.node.id)
 }
 
-/// A machine that was reimaged under the same name and asks for it, if this server is responsible: its claim,
-/// and whether its old identity was seen dead.
+/// On the server that frees names: a reimaged machine that asks for its old node name, and whether gossip proves
+/// that its old identity is dead.
 pub(in crate::decide) fn reimaged(seen: &Observed) -> Option<(&Claim, bool)> {
     if !frees_names(seen) {
         return None;
@@ -197,11 +199,12 @@ pub(in crate::decide) fn reimaged(seen: &Observed) -> Option<(&Claim, bool)> {
                 && old.address == newcomer.address
         });
         // While another live machine has the name, skip this newcomer and consider the next one.
-        let alive = seen.live().any(|other| other.owner != newcomer.owner && other.name == newcomer.name);
-        // An agent asks while its k3s runs, so its new Node may appear before its claim changes. Require a
-        // silent kubelet, or the new Node could be deleted.
+        let is_name_in_use =
+            seen.live().any(|other| other.owner != newcomer.owner && other.name == newcomer.name);
+        // An agent asks while its k3s runs, so its new Node may appear before its claim changes. So gossip is
+        // no proof for an agent: the guard must see a silent kubelet, or the new Node could be deleted.
         let seen_dead = seen_dead && matches!(newcomer.role, Role::Undecided | Role::Server);
-        (!alive && newcomer.name != seen.node.name).then_some((newcomer, seen_dead))
+        (!is_name_in_use && newcomer.name != seen.node.name).then_some((newcomer, seen_dead))
     })
 }
 

@@ -31,7 +31,7 @@ fn a_provisional_cluster_becomes_the_one_only_under_its_founder_and_its_ca() {
         record(&mut seen).data = Data::Provisional { ballot: ballot(1, 1), restores: None };
         seen.k3s.disk_ca = disk_ca.clone();
         let born = certificate(founder);
-        let plan = provisional(&seen, &born);
+        let plan = plan_provisional(&seen, &born);
         assert_eq!(rule(&plan), wanted, "{founder} {disk_ca:?}");
         let disarms =
             matches!(plan.acts[..], [Act::Configure { wanted: crate::decide::K3sWanted::InCluster { .. } }]);
@@ -58,7 +58,7 @@ fn a_founder_whose_copy_was_joined_makes_no_second_cluster() {
         record(&mut seen).data = Data::Provisional { ballot: ballot(1, 1), restores: None };
         seen.k3s.disk_ca = Known::Yes(born.ca_hash.clone());
         hears(&mut seen, Claim { voter, ..server(n, &born, &ours) }, &ours);
-        assert_eq!(rule(&provisional(&seen, &born)), wanted, "{n} {voter:?}");
+        assert_eq!(rule(&plan_provisional(&seen, &born)), wanted, "{n} {voter:?}");
     }
 }
 

@@ -1,5 +1,5 @@
 //! Adds the cloud's answers to the advice about lost servers, so that nobody is told to start a terminated one.
-//! The store is the backup bucket, where servers write a heartbeat that lists their instance IDs.
+//! Also says what an automatic restore waits for. Servers write a heartbeat to the store, with their instance IDs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::types::{Datastore, Known, Rule, Why};
 const IDENTIFICATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reasons of a machine that waits for lost servers.
-const WAITS: [Rule; 6] = [
+const LOST_SERVER_RULES: [Rule; 6] = [
     Rule::QuorumLost,
     Rule::NoServerLive,
     Rule::FounderSilent,
@@ -26,7 +26,7 @@ const WAITS: [Rule; 6] = [
 ];
 
 pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, plan: &mut Plan) {
-    for why in plan.why.iter_mut().filter(|why| why.is_any(&WAITS)) {
+    for why in plan.why.iter_mut().filter(|why| why.is_any(&LOST_SERVER_RULES)) {
         if let Some(next) = advise_command(seen, why) {
             why.next = next.into();
         }
@@ -43,9 +43,9 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, plan: &mu
 /// proven.
 fn warn_of_unknown_instance(seen: &Observed, settings: &Settings) -> Option<Why> {
     let instances = &seen.heal.instances;
-    let is_lasting = seen.age(seen.watch.started) >= IDENTIFICATION_TIMEOUT;
-    if instances.own.is_some() || !is_lasting || !seen.serves() || !settings.backups.restores_automatically()
-    {
+    let has_had_time = seen.age(seen.watch.started) >= IDENTIFICATION_TIMEOUT;
+    let needs_instance_id = seen.serves() && settings.backups.restores_automatically();
+    if instances.own.is_some() || !has_had_time || !needs_instance_id {
         return None;
     }
     if !has_cloud(seen, settings) && seen.other_servers().all(|claim| claim.instance.is_none()) {
@@ -71,6 +71,7 @@ fn advise_command(seen: &Observed, why: &Why) -> Option<String> {
 
     let voters = seen.voters();
     let is_survivor = seen.record.is_member_server();
+    // Names are reused, so a name counts as terminated only if no other server has it.
     terminated.retain(|name| !silent.contains(name) && !seen.could_vote(name) && *name != seen.node.name);
     terminated.retain(|name| !is_survivor || voters.contains_key(*name));
     if terminated.is_empty() || seen.datastore() == Datastore::Database {
@@ -112,9 +113,10 @@ fn describe_progress(seen: &Observed, settings: &Settings, why: &mut Why) {
         return;
     }
 
-    let loss = if seen.holds_data() { account_for_servers(seen) } else { check_loss(seen, settings) };
-    let newer = find_newer_backup(seen).filter(|_| seen.holds_data() && seen.heal.own.revision.is_some());
-    let progress = match (loss, &seen.heal.instances.failure, newer) {
+    let loss_proof = if seen.holds_data() { account_for_servers(seen) } else { check_loss(seen, settings) };
+    let knows_own_data = seen.holds_data() && seen.heal.own.revision.is_some();
+    let newer_backup = if knows_own_data { find_newer_backup(seen) } else { None };
+    let progress = match (loss_proof, &seen.heal.instances.failure, newer_backup) {
         (Err(Doubt::MayExist(_)), Some(cause), _) => {
             format!("The cloud cannot be asked about the servers: {cause}")
         }

@@ -1,5 +1,5 @@
 //! Proves, without an operator, that a cluster's servers are lost. Servers write a heartbeat with a roster (their
-//! cloud instance IDs) to the store (the backup bucket). A claim is the state that a peer gossips.
+//! cloud instance IDs) to the store.
 //!
 //! The invariant: in a cloud, Muster recovers or restores only when every server in the store's [`Roster`] either
 //! answers, or has a [`GoneProof`]. A server that is only silent may serve behind a broken network.
@@ -68,10 +68,12 @@ pub(super) fn heartbeat(seen: &Observed) -> Option<&Heartbeat> {
 pub(super) fn stored_roster(seen: &Observed) -> Option<&Roster> {
     let store = store(seen)?;
     let roster = store.roster().filter(|roster| !roster.servers.is_empty())?;
-    let is_ours = seen.record.certificate.as_ref().is_none_or(|own| {
-        own.cluster_id == roster.cluster || store.ca() == Some(&own.ca_hash) && own.era != store.last_era()
+    let is_related = seen.record.certificate.as_ref().is_none_or(|own| {
+        // A restored cluster has the CA of its original, and another era.
+        let is_linked_by_restore = store.ca() == Some(&own.ca_hash) && own.era != store.last_era();
+        own.cluster_id == roster.cluster || is_linked_by_restore
     });
-    (is_ours && seen.datastore() == Datastore::Etcd).then_some(roster)
+    (is_related && seen.datastore() == Datastore::Etcd).then_some(roster)
 }
 
 pub(in crate::decide) fn has_cloud(seen: &Observed, settings: &Settings) -> bool {
@@ -111,8 +113,8 @@ fn missing_servers(seen: &Observed) -> BTreeMap<&Instance, &str> {
     let Some(roster) = stored_roster(seen) else { return BTreeMap::new() };
     let listed = roster.servers.iter().map(|(instance, name)| (instance, name.as_str()));
 
-    let newer = seen.heard().filter(|claim| may_be_newer(seen, roster, claim));
-    let heard = newer.filter_map(|claim| Some((claim.instance.as_ref()?, &*claim.name)));
+    let newer_servers = seen.heard().filter(|claim| may_be_newer(seen, roster, claim));
+    let heard = newer_servers.filter_map(|claim| Some((claim.instance.as_ref()?, &*claim.name)));
 
     listed.chain(heard).filter(|(instance, _)| !answers(seen, instance)).collect()
 }
@@ -128,8 +130,8 @@ fn heartbeat_age(seen: &Observed) -> Duration {
 
 fn prove_server_gone(seen: &Observed, instance: &Instance) -> Option<GoneProof> {
     let is_listed = stored_roster(seen).is_some_and(|roster| roster.servers.contains_key(instance));
-    // An age of zero disables the faster proof for old instances. A surviving server must not use that proof,
-    // because its recovery gives up servers whose data may be newer.
+    // The heartbeat's age shows how long ago a listed instance existed, which allows a faster proof. Zero disables
+    // it. A surviving server must not use that proof, because its recovery gives up servers with possibly newer data.
     let age = if is_listed && !seen.record.is_member_server() { heartbeat_age(seen) } else { Duration::ZERO };
     GoneProof::of_old_instance(&seen.heal.instances, instance, age)
 }
@@ -189,9 +191,9 @@ pub(super) fn check_loss(seen: &Observed, settings: &Settings) -> Result<(), Dou
         check_silence(seen, UNPROVEN_SILENCE)?;
         // Count only the silence that this machine has watched, because after a shared outage the servers may be
         // booting.
-        let watched = seen.age(seen.watch.store_read_since).min(heartbeat.age);
+        let watched_silence = seen.age(seen.watch.store_read_since).min(heartbeat.age);
         let grace = settings.healing.grace;
-        return if watched < grace { Err(Doubt::Unwatched(grace)) } else { Ok(()) };
+        return if watched_silence < grace { Err(Doubt::Unwatched(grace)) } else { Ok(()) };
     }
 
     account_for_servers(seen)?;

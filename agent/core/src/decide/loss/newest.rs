@@ -1,4 +1,4 @@
-//! Finds the newest data among the backups in the store (the bucket), the copies on machines, and this server's
+//! Finds the newest data among the backups in the store, the copies on machines, and this server's
 //! own etcd. The lineage is the cluster together with those that it was restored from.
 
 use super::store;
@@ -7,7 +7,7 @@ use crate::decide::observed::Observed;
 use crate::types::ClusterId;
 use crate::types::recovery::number;
 
-/// Every backup of the lineage that is within reach, damaged or not.
+/// Every backup of the lineage in the store or on a live machine, damaged or not. Its `Rank` sorts it and has its ID.
 fn list_backups(seen: &Observed) -> impl Iterator<Item = (Rank<'_>, DataVersion)> {
     let store = store(seen);
     let lineage = move || store.into_iter().flat_map(|store| &store.lineage);
@@ -16,10 +16,11 @@ fn list_backups(seen: &Observed) -> impl Iterator<Item = (Rank<'_>, DataVersion)
             || lineage().any(|backup| backup.cluster == *cluster)
     };
 
-    let own = seen.condition.backups.as_ref();
-    let copies = seen.live().filter_map(|claim| claim.backup.as_ref()).chain(own).filter_map(move |held| {
-        let data = held.data.as_ref().filter(|data| is_of_lineage(&data.cluster))?;
-        let rank = held.rank(data.version.era)?;
+    let own_backup = seen.condition.backups.as_ref();
+    let local_backups = seen.live().filter_map(|claim| claim.backup.as_ref()).chain(own_backup);
+    let copies = local_backups.filter_map(move |local_backup| {
+        let data = local_backup.data.as_ref().filter(|data| is_of_lineage(&data.cluster))?;
+        let rank = local_backup.rank(data.version.era)?;
         let is_given_up = store?.is_given_up(rank, &data.cluster, data.version);
         (!is_given_up).then_some((rank, data.version))
     });
@@ -34,15 +35,15 @@ pub(in crate::decide) fn find_newest_backup(seen: &Observed) -> Option<(DataVers
 
 /// A backup with writes that this server lacks. If this server's etcd revision is unknown, it counts as zero.
 pub(in crate::decide) fn find_newer_backup(seen: &Observed) -> Option<&str> {
-    let own = DataVersion {
+    let own_version = DataVersion {
         era: seen.record.era,
         recovery: number(seen.record.recovery.as_ref()),
         revision: seen.heal.own.revision.unwrap_or_default(),
     };
-    find_newest_backup(seen).filter(|(version, _)| *version > own).map(|(_, id)| id)
+    find_newest_backup(seen).filter(|(version, _)| *version > own_version).map(|(_, id)| id)
 }
 
-/// The damaged backups that a restore of this one passes over.
+/// The damaged backups that are passed over when the backup `restored` is used. A later backup has a higher ID.
 pub(in crate::decide) fn list_damaged<'a>(seen: &'a Observed, restored: &str) -> Vec<&'a str> {
     let unreadable = store(seen).into_iter().flat_map(|store| &store.unreadable);
     let damaged = unreadable.filter(|id| id.as_str() > restored).chain(&seen.heal.restore.damaged);

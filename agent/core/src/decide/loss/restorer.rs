@@ -1,6 +1,6 @@
-//! Lets a restore continue after its restorer (the machine that restores the backup) was terminated. A marker in
-//! the store (the backup bucket) names the one restorer, and is sealed before others may join its cluster. An era
-//! is a number that rises whenever the machines start over with a new cluster.
+//! Lets a restore continue after its restorer (the machine that restores the backup) was terminated. So that
+//! only one machine restores, the restorer first writes a marker with its name to the store. It sets `sealed` in the
+//! marker before others may join its cluster, so from then on the marker's voters may have the cluster's data, too.
 
 use super::{answers, has_cloud, list_candidates, needs_proof, store};
 use crate::backup::{Restorer, StoreContents};
@@ -17,9 +17,9 @@ pub(in crate::decide) fn build_marker(seen: &Observed, settings: &Settings, back
         let instance = claim.instance.clone().unwrap_or_else(|| Instance::unidentified(&claim.name));
         (instance, claim.name.clone())
     });
-    let is_by_person = seen.opened().is_some() || seen.record.restores_deliberately();
-    let is_confirmed = is_by_person || needs_proof(seen, settings);
-    let silent = store(seen).and_then(StoreContents::roster).map(|roster| roster.cluster.clone());
+    let is_by_operator = seen.opened().is_some() || seen.record.restores_deliberately();
+    let is_confirmed = is_by_operator || needs_proof(seen, settings);
+    let roster_cluster = store(seen).and_then(StoreContents::roster).map(|roster| roster.cluster.clone());
     Restorer {
         node: seen.node.id.as_str().to_owned(),
         name: seen.node.name.clone(),
@@ -27,9 +27,9 @@ pub(in crate::decide) fn build_marker(seen: &Observed, settings: &Settings, back
         sealed: false,
         era: seen.record.era,
         instance: seen.heal.instances.own.clone(),
-        voters: voters.filter(|_| has_cloud(seen, settings)).collect(),
-        chosen: is_by_person.then(|| backup.to_owned()),
-        presumes_lost: if is_confirmed { None } else { silent },
+        voters: if has_cloud(seen, settings) { voters.collect() } else { Default::default() },
+        chosen: is_by_operator.then(|| backup.to_owned()),
+        presumes_lost: if is_confirmed { None } else { roster_cluster },
     }
 }
 
@@ -49,28 +49,31 @@ fn is_abandoned(seen: &Observed, marker: &Restorer) -> bool {
 /// The node whose marker the next restorer overwrites, once the cluster that wrote the heartbeat is lost.
 pub(in crate::decide) fn find_replaced_restorer(seen: &Observed) -> Option<&str> {
     let store = store(seen)?;
-    let is_over = store.pending_restorer().is_none_or(|(marker, _)| is_abandoned(seen, marker));
-    store.restorer.as_ref().filter(|_| is_over).map(|marker| &*marker.node)
+    if store.pending_restorer().is_some_and(|(marker, _)| !is_abandoned(seen, marker)) {
+        return None;
+    }
+    store.restorer.as_ref().map(|marker| &*marker.node)
 }
 
 /// The era that an automatic restore ends.
 pub(in crate::decide) fn find_lost_era(seen: &Observed) -> Option<u64> {
     let store = store(seen)?;
-    let next = match store.pending_restorer() {
+    let restored_era = match store.pending_restorer() {
         Some((marker, era)) if !is_abandoned(seen, marker) => era,
         _ => store.next_era().max(find_drill_era(seen).map_or(0, |era| era.saturating_add(1))),
     };
-    Some(next - 1)
+    Some(restored_era - 1)
 }
 
 /// The era of a copy that was restored from a file, and that all live machines have left. A restore must skip that
 /// era: the store does not know it, but its gossip still circulates, so machines would wait for the copy's
 /// founder.
 fn find_drill_era(seen: &Observed) -> Option<u64> {
-    let is_of_file =
-        |claim: &&Claim| claim.annulment.as_ref().is_some_and(|end| end.restore == Some(RestoreKind::Alone));
-    let era =
-        seen.heard().filter(is_of_file).filter_map(|claim| Some(claim.certificate.as_ref()?.era)).max()?;
+    let is_restored_from_file = |claim: &&Claim| {
+        claim.annulment.as_ref().is_some_and(|annulment| annulment.restore == Some(RestoreKind::Alone))
+    };
+    let copies = seen.heard().filter(is_restored_from_file);
+    let era = copies.filter_map(|claim| Some(claim.certificate.as_ref()?.era)).max()?;
 
     let certificates = seen.live().map(|claim| &claim.certificate).chain([&seen.record.certificate]);
     certificates.flatten().all(|certificate| certificate.era != era).then_some(era)

@@ -23,8 +23,9 @@ pub(super) fn recover_on_proof(
     certificate: &Certificate,
 ) -> Option<RuleResult> {
     let is_wanted = settings.backups.restores_automatically() && settings.healing.mode == HealingMode::Auto;
-    let is_held = seen.is_paused() || seen.k3s.stopped_by_hand;
-    if !is_wanted || is_held || !has_current_data(seen, certificate) || !loss::is_view_stable(seen) {
+    let is_held_by_operator = seen.is_paused() || seen.k3s.stopped_by_hand;
+    let may_begin = is_wanted && !is_held_by_operator;
+    if !may_begin || !has_current_data(seen, certificate) || !loss::is_view_stable(seen) {
         return None;
     }
 
@@ -32,18 +33,19 @@ pub(super) fn recover_on_proof(
     let terminated = loss::list_gone_servers(seen);
     let (own, voters) = (this(seen), seen.voters());
     let others = witnesses(seen, certificate);
-    // A voter that the ledger lacks is covered by the roster: it is terminated, or no longer a server.
+    // `account_for_servers` has also covered the voters that the ledger lacks: each is terminated, or no server.
     let late_voters = voters.keys().filter(|name| !seen.record.voters.contains_key(*name));
     let accounted = terminated.iter().chain(late_voters).cloned().collect();
-    let mut ended = lost(&own, &voters, &others, &accounted, false).ok()?.silent;
-    ended.retain(|name| terminated.contains(name));
+    let accepts_return = false;
+    let mut given_up_voters = lost(&own, &voters, &others, &accounted, accepts_return).ok()?.silent;
+    given_up_voters.retain(|name| terminated.contains(name));
 
     let has_newest_data = newest(&own, &voters, &others)?.name == own.name;
-    if ended.is_empty() || !has_newest_data || admit_now(seen, Operation::Recover).is_err() {
+    if given_up_voters.is_empty() || !has_newest_data || admit_now(seen, Operation::Recover).is_err() {
         return None;
     }
 
-    let reason = format!("the cloud reports {} as terminated", ended.join(", "));
+    let reason = format!("the cloud reports {} as terminated", given_up_voters.join(", "));
     let recovery = decision(seen, certificate, &reason);
     let servers = seen.live_in(certificate).filter(|claim| claim.role == Role::Server);
     let given_up = GivenUp {
@@ -78,8 +80,9 @@ fn has_current_data(seen: &Observed, certificate: &Certificate) -> bool {
         && seen.heard().all(|claim| claim.era <= certificate.era)
 }
 
-/// Why the survivor must not reset etcd yet, or at all. Until the other servers moved their data aside, they could
-/// write a roster without it. Machines that cannot reach it would then restore a backup as a second cluster.
+/// Why the survivor must not reset etcd yet, or at all. Before the other servers moved their data aside, they may
+/// have written a roster without the survivor. Machines that cannot reach the survivor would then consider every
+/// server lost, and restore a backup as a second cluster.
 pub(super) fn find_roster_doubt(seen: &Observed) -> Option<Why> {
     if seen.record.last_given_up()?.awaited.is_empty() {
         return None;
@@ -87,11 +90,8 @@ pub(super) fn find_roster_doubt(seen: &Observed) -> Option<Why> {
 
     let Some((roster, own)) = loss::stored_roster(seen).zip(seen.heal.instances.own.as_ref()) else {
         let detail = "Muster cannot tell whether the bucket still lists this server";
-        return Some(Why::new(
-            Rule::RecoveryWaitsForFence,
-            detail,
-            "continues when the bucket and the cloud answer",
-        ));
+        let next = "continues when the bucket and the cloud answer";
+        return Some(Why::new(Rule::RecoveryWaitsForFence, detail, next));
     };
     if roster.servers.contains_key(own) {
         return None;
@@ -107,12 +107,12 @@ pub(super) fn find_roster_doubt(seen: &Observed) -> Option<Why> {
 pub(super) fn awaited_server(seen: &Observed) -> Option<&str> {
     let recovery = seen.record.recovery.as_ref()?;
     let has_followed =
-        |claim: &Claim| claim.fenced && claim.recovery.as_ref().is_some_and(|one| one.is(recovery));
-    let is_out = |instance: &Instance| {
+        |claim: &Claim| claim.fenced && claim.recovery.as_ref().is_some_and(|theirs| theirs.is(recovery));
+    let cannot_return = |instance: &Instance| {
         seen.heal.instances.is_terminated(instance)
             || seen.heard().any(|claim| claim.instance.as_ref() == Some(instance) && has_followed(claim))
     };
 
     let mut awaited = seen.record.last_given_up()?.awaited.iter();
-    awaited.find(|(instance, _)| !is_out(instance)).map(|(_, name)| name.as_str())
+    awaited.find(|(instance, _)| !cannot_return(instance)).map(|(_, name)| name.as_str())
 }

@@ -1,6 +1,5 @@
 //! Repairs a split cluster with `muster fold --into SERVER`: this machine moves its data aside, and joins the
-//! cluster of that server. A `Claim` is a peer's gossiped state, and a `Certificate` is a cluster's founding
-//! record.
+//! cluster of that server.
 
 use std::sync::Arc;
 
@@ -28,7 +27,7 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> O
     }
     match &server.certificate {
         Some(theirs) if theirs.cluster_id == certificate.cluster_id => {}
-        Some(theirs) if theirs.era > certificate.era => return into_later(seen, server, theirs),
+        Some(theirs) if theirs.era > certificate.era => return join_later_era(seen, server, theirs),
         Some(theirs) => {
             return refused(format!(
                 "{} belongs to cluster {}, and this machine to {}. To change to that cluster, make this \
@@ -40,8 +39,8 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> O
         }
         None => return refused(format!("{} knows of no cluster", server.name)),
     }
-    let theirs = number(server.recovery.as_ref());
-    if let Some(own) = seen.record.recovery.as_ref().filter(|own| own.number > theirs) {
+    let their_recovery = number(server.recovery.as_ref());
+    if let Some(own) = seen.record.recovery.as_ref().filter(|own| own.number > their_recovery) {
         return refused(format!(
             "{0} does not know of recovery {1} of {2}, which would follow this machine there. First run, on \
              {0}: muster recover --survivor {0} --yes",
@@ -49,20 +48,21 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> O
         ));
     }
     let next = "it must show the certificate's CA and a list of its members";
-    unproven(seen, server, certificate, "the", next).or_else(|| into_same(seen, server, certificate, next))
+    verify_server(seen, server, certificate, "the", next)
+        .or_else(|| join_other_half(seen, server, certificate, next))
 }
 
 fn refused(cause: String) -> Option<RuleResult> {
     RuleResult::note(Why::new(Rule::FoldRefused, cause, EXPIRES))
 }
 
-/// Returns a refusal or a probe until the server works and shows the certificate's CA. `whose` and `next` are
-/// parts of the messages.
-fn unproven(
+/// Returns a refusal or a probe until the server works and shows the certificate's CA. For the messages,
+/// `article` precedes the word "certificate", and `next` is the advice during the probe.
+fn verify_server(
     seen: &Observed,
     server: &Claim,
     certificate: &Certificate,
-    whose: &str,
+    article: &str,
     next: &'static str,
 ) -> Option<RuleResult> {
     if !server.serves() {
@@ -71,37 +71,32 @@ fn unproven(
     match seen.checks.get(&server.address) {
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => None,
         Some(Known::Yes(ca)) => {
-            refused(format!("{} serves CA {}, not {whose} certificate's", server.name, ca.short()))
+            refused(format!("{} serves CA {}, not {article} certificate's", server.name, ca.short()))
         }
         _ => {
             let why = Why::new(Rule::FoldAsks, format!("asking {} for its CA", server.name), next);
-            RuleResult::plan(acts(
-                Phase::Degraded,
-                why,
-                vec![Act::Check { address: server.address }],
-                FAST_TICK,
-            ))
+            RuleResult::plan(acts(Phase::Degraded, why, [Act::Check { address: server.address }], FAST_TICK))
         }
     }
 }
 
 /// Moves this machine to the other half of its own cluster.
-fn into_same(
+fn join_other_half(
     seen: &Observed,
     server: &Claim,
     certificate: &Certificate,
     next: &'static str,
 ) -> Option<RuleResult> {
-    let Known::Yes(theirs) = &seen.members else {
+    let Known::Yes(their_members) = &seen.members else {
         let ask = ask_members(server, certificate);
         let why = Why::new(Rule::FoldAsks, format!("asking {} for its members", server.name), next);
         return RuleResult::plan(acts(Phase::Degraded, why, vec![ask], WAITING_TICK));
     };
     if is_server(&seen.record) && !matches!(seen.record.data, Data::Provisional { .. }) {
         // The two are separate clusters only if this server's own list lacks the other server.
-        let lists_me = lists(theirs, &seen.node.name);
-        let are_separate =
-            seen.k3s.members.yes().is_some_and(|mine| !mine.is_empty() && !lists(mine, &server.name));
+        let lists_me = lists(their_members, &seen.node.name);
+        let own_members = seen.own_members();
+        let are_separate = !own_members.is_empty() && !lists(own_members, &server.name);
         if lists_me && !are_separate {
             return refused(format!(
                 "{} lists this machine among its members, and no list of this machine's own shows another cluster: muster leave \
@@ -122,9 +117,9 @@ fn into_same(
     RuleResult::plan(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next))
 }
 
-/// Moves this machine to a cluster of a later era (generation) that replaced its own, such as a restored one.
-fn into_later(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Option<RuleResult> {
-    if let Some(refusal) = unproven(seen, server, theirs, "its", "it must show the certificate's CA") {
+/// Moves this machine to a cluster of a later era that replaced its own, such as a restored one.
+fn join_later_era(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Option<RuleResult> {
+    if let Some(refusal) = verify_server(seen, server, theirs, "its", "it must show the certificate's CA") {
         return Some(refusal);
     }
     let reason =

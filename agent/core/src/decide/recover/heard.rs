@@ -1,6 +1,5 @@
-//! Whether this machine accepts a recovery that peers announce in their claims (the state that they gossip). A
-//! recovery is a numbered decision that one server, the survivor, continues the cluster alone. The cluster is
-//! identified by its `Certificate`, which is its founding record and not a TLS certificate.
+//! Whether this machine accepts a recovery that peers announce in their claims. A recovery is a numbered decision
+//! that one server, the survivor, continues the cluster alone. A decision with `keeps` instead voids earlier ones.
 //!
 //! Anyone with the cluster token can gossip anything. So a server discards its data only if the survivor
 //! signed or announces the decision, the local ledger lists that survivor as a voter, and the local etcd has
@@ -39,9 +38,10 @@ fn announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announ
     // After `muster fold --into SERVER`, a machine listens only to that server.
     let is_relevant = |claim: &Claim| claim.is_of(&certificate.cluster_id) && seen.may_join_through(claim);
     for (claim, live) in seen.claims() {
-        let Some(recovery) = claim.recovery.as_ref().filter(|_| is_relevant(claim)) else { continue };
+        let Some(recovery) = &claim.recovery else { continue };
+        let is_valid = recovery.cluster == certificate.cluster_id && recovery.number < MAX_RECOVERY_NUMBER;
         let is_news = recovery.number >= number(own).max(1) && own.is_none_or(|own| !own.is(recovery));
-        if recovery.cluster != certificate.cluster_id || !is_news || recovery.number >= MAX_RECOVERY_NUMBER {
+        if !is_relevant(claim) || !is_valid || !is_news {
             continue;
         }
         match found.iter_mut().find(|announced| announced.recovery.is(recovery)) {
@@ -78,7 +78,7 @@ pub(in crate::decide) fn against<'a>(
 }
 
 /// Live servers of the cluster that claim to vote.
-fn voting<'a>(seen: &'a Observed, certificate: &'a Certificate) -> impl Iterator<Item = &'a Claim> {
+fn voting_servers<'a>(seen: &'a Observed, certificate: &'a Certificate) -> impl Iterator<Item = &'a Claim> {
     seen.live_in(certificate).filter(|claim| claim.votes())
 }
 
@@ -86,14 +86,15 @@ fn voting<'a>(seen: &'a Observed, certificate: &'a Certificate) -> impl Iterator
 /// the voters do not know it.
 fn drops_decision(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let own = seen.record.recovery.as_ref()?;
-    // For an unsigned decision, trust the survivor's own claim over second-hand reports: the copy of its disk
-    // that decided is gone.
+    // If the survivor votes and does not know its own unsigned decision, believe the survivor: the decision was
+    // made on a copy of its disk that is gone.
     let denies = |claim: &Claim| claim.owner == own.survivor && number(claim.recovery.as_ref()) < own.number;
-    let denied = own.signature.is_empty() && voting(seen, certificate).any(denies);
-    if seen.holds_data() || !denied && knew(&seen.record, certificate, own) {
+    let denied = own.signature.is_empty() && voting_servers(seen, certificate).any(denies);
+    let is_trusted = !denied && knew_survivor_as_voter(&seen.record, certificate, own);
+    if seen.holds_data() || is_trusted {
         return None;
     }
-    let known = voting(seen, certificate).map(|claim| claim.recovery.as_ref());
+    let known = voting_servers(seen, certificate).map(|claim| claim.recovery.as_ref());
     let latest = known.max_by_key(|known| number(*known))?;
     if number(latest) >= own.number {
         return None;
@@ -101,19 +102,19 @@ fn drops_decision(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let detail = format!("no server that votes knows of recovery {} of {}", own.number, own.name);
     let why = Why::new(Rule::RecoveryUnproven, detail, "it is dropped here");
     let record = Record { recovery: latest.cloned(), ..Record::clone(&seen.record) };
-    Some(commits(seen_phase(seen), why, record))
+    Some(commits(unchanged_phase(seen), why, record))
 }
 
 /// Acts on the announced decisions. Returns a plan, a note on why a decision is not accepted, or `None` if there
 /// is nothing to do.
 pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
-    if let Some(plan) = drops_decision(seen, certificate).or_else(|| completes(seen, certificate)) {
+    if let Some(plan) = drops_decision(seen, certificate).or_else(|| add_signature(seen, certificate)) {
         return RuleResult::plan(plan);
     }
     let own = seen.record.recovery.as_ref();
     let (mut credible, mut doubt) = (Vec::new(), None);
     for announced in announced(seen, certificate) {
-        match credit(seen, certificate, &announced) {
+        match check_trust(seen, certificate, &announced) {
             Ok(()) => credible.push(announced),
             // Ignore an invalid decision that has this node's own number.
             Err(why) if announced.recovery.number > number(own) => doubt = doubt.or(Some(why)),
@@ -124,12 +125,12 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
     let highest = first.recovery.number;
     let is_live = |announced: &&Announced<'_>| announced.by.iter().any(|(_, live)| *live);
     // Different decisions with the highest number are rivals, and only one of them can be followed.
-    let rivals = credible.iter().filter(|one| one.recovery.number == highest).filter(is_live);
+    let rivals = credible.iter().filter(|announced| announced.recovery.number == highest).filter(is_live);
     let own_if_highest = own.filter(|own| own.number == highest);
     let rivals: Vec<&Recovery> = rivals.map(|announced| announced.recovery).chain(own_if_highest).collect();
     let mut chosen = first.recovery;
     if let [one, other, ..] = rivals.as_slice() {
-        match outranks(seen, certificate, &rivals) {
+        match pick_winner(seen, certificate, &rivals) {
             Some(winner) => chosen = winner,
             // This survivor finishes its recovery. Once its cluster serves, an operator can keep it or give it up.
             None if matches!(seen.record.data, Data::Recovering { .. }) && !has_not_started(seen) => {
@@ -155,11 +156,10 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
     RuleResult::plan(adopt_recovery(seen, chosen))
 }
 
-/// The progress of a decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RecoveryStage {
     /// It is only announced: its survivor is unreachable, or has accepted another decision.
-    Spoken,
+    OnlyAnnounced,
     /// Its survivor has changed nothing yet.
     Decided,
     /// Its cluster serves, or is about to.
@@ -170,20 +170,19 @@ enum RecoveryStage {
 /// one whose survivor has the lowest identity. `None` if two clusters serve, or no survivor is live.
 ///
 /// Two survivors never both yield: a decision only advances, and identities do not change.
-fn outranks<'a>(seen: &Observed, certificate: &Certificate, rivals: &[&'a Recovery]) -> Option<&'a Recovery> {
-    let ranked = rivals.iter().map(|one| (stand(seen, certificate, one), Reverse(&one.survivor), *one));
-    let mut ranked: Vec<_> = ranked.collect();
-    ranked.sort_by(|one, other| (other.0, &other.1).cmp(&(one.0, &one.1)));
-    match ranked.as_slice() {
-        [(RecoveryStage::Serves, ..), (RecoveryStage::Serves, ..), ..]
-        | []
-        | [(RecoveryStage::Spoken, ..), ..] => None,
-        [(_, _, first), ..] => Some(first),
-    }
+fn pick_winner<'a>(
+    seen: &Observed,
+    certificate: &Certificate,
+    rivals: &[&'a Recovery],
+) -> Option<&'a Recovery> {
+    let stage = |rival: &Recovery| find_stage(seen, certificate, rival);
+    let best = rivals.iter().copied().min_by_key(|&rival| (Reverse(stage(rival)), &rival.survivor))?;
+    let serving = rivals.iter().filter(|&&rival| stage(rival) == RecoveryStage::Serves).count();
+    (serving < 2 && stage(best) != RecoveryStage::OnlyAnnounced).then_some(best)
 }
 
 /// How far a decision has come, judged by the ledger and the live machines that announce it.
-fn stand(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> RecoveryStage {
+fn find_stage(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> RecoveryStage {
     let record = &seen.record;
     if seen.holds_data() && record.recovery.as_ref().is_some_and(|own| own.is(recovery)) {
         return if has_not_started(seen) { RecoveryStage::Decided } else { RecoveryStage::Serves };
@@ -193,9 +192,9 @@ fn stand(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> Rec
     let stages = announcers.map(|claim| match claim.role {
         Role::Server => RecoveryStage::Serves,
         _ if claim.is_recovering() => RecoveryStage::Decided,
-        _ => RecoveryStage::Spoken,
+        _ => RecoveryStage::OnlyAnnounced,
     });
-    stages.max().unwrap_or(RecoveryStage::Spoken)
+    stages.max().unwrap_or(RecoveryStage::OnlyAnnounced)
 }
 
 /// Whether this survivor has decided, and changed nothing yet.
@@ -207,7 +206,7 @@ fn has_not_started(seen: &Observed) -> bool {
 
 /// Adds the survivor's signature to a stored decision once a peer has it. If the survivor is lost, nothing
 /// else proves the decision to a returning server.
-fn completes(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
+fn add_signature(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let own = seen.record.recovery.as_ref().filter(|own| own.signature.is_empty())?;
     let heard = seen.of_cluster(certificate).filter_map(|(claim, _)| claim.recovery.as_ref());
     let mut same = heard.filter(|heard| heard.is(own) && heard.keeps == own.keeps);
@@ -215,17 +214,17 @@ fn completes(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let detail = format!("recovery {}: {} survives, and has signed that", signed.number, signed.name);
     let record = Record { recovery: Some(signed.clone()), ..Record::clone(&seen.record) };
     let why = Why::new(Rule::RecoveryHeard, detail, "kept; nothing else changes here");
-    Some(commits(seen_phase(seen), why, record))
+    Some(commits(unchanged_phase(seen), why, record))
 }
 
 /// Checks that an announced decision can be trusted. The error says why it cannot.
-fn credit(seen: &Observed, certificate: &Certificate, announced: &Announced<'_>) -> Result<(), Why> {
+fn check_trust(seen: &Observed, certificate: &Certificate, announced: &Announced<'_>) -> Result<(), Why> {
     let Announced { recovery, by } = announced;
     let (record, name) = (&seen.record, &recovery.name);
     let signed = is_signed(recovery, &record.cluster);
     // A claim is signed by its owner, so the survivor's own announcement needs no other signature.
     let from_survivor = by.iter().any(|(claim, live)| *live && claim.owner == recovery.survivor);
-    let doubted = |cause: &str, next: &str| {
+    let reject = |cause: &str, next: &str| {
         let speaker =
             by.iter().max_by_key(|(_, live)| *live).map_or("somebody", |(claim, _)| claim.name.as_str());
         let detail = format!(
@@ -235,7 +234,7 @@ fn credit(seen: &Observed, certificate: &Certificate, announced: &Announced<'_>)
         Err(Why::new(Rule::RecoveryUnproven, detail, next.to_owned()))
     };
     if recovery.survivor == seen.node.id {
-        return if signed { Ok(()) } else { doubted("This server never decided that", "nothing is changed") };
+        return if signed { Ok(()) } else { reject("This server never decided that", "nothing is changed") };
     }
     let unsigned = format!("{name} has neither signed nor confirmed that");
     let fold =
@@ -243,39 +242,45 @@ fn credit(seen: &Observed, certificate: &Certificate, announced: &Announced<'_>)
     // A server whose data is gone has as little to lose as one that never had any.
     if seen.holds_data() && !seen.k3s.server_data.is_absent() {
         if !signed && !from_survivor {
-            return doubted(&unsigned, &fold);
+            return reject(&unsigned, &fold);
         }
-        if !knew(record, certificate, recovery) {
+        if !knew_survivor_as_voter(record, certificate, recovery) {
             let cause = format!("This server never knew {name} ({}) as a voter", recovery.survivor.short());
-            return doubted(&cause, &fold);
+            return reject(&cause, &fold);
         }
         return Ok(());
     }
-    let servers = || voting(seen, certificate);
+    let servers = || voting_servers(seen, certificate);
     if let Some(server) = servers().find(|claim| number(claim.recovery.as_ref()) < recovery.number) {
-        return doubted(&format!("{} votes, and does not know of it", server.name), "nothing is changed");
+        return reject(&format!("{} votes, and does not know of it", server.name), "nothing is changed");
     }
     if signed || from_survivor || servers().next().is_some() {
         return Ok(());
     }
-    doubted(&unsigned, "continues when a server votes")
+    reject(&unsigned, "continues when a server votes")
 }
 
 /// Whether this node's ledger knew the survivor as a voter of this cluster.
-fn knew(record: &Record, certificate: &Certificate, recovery: &Recovery) -> bool {
+fn knew_survivor_as_voter(record: &Record, certificate: &Certificate, recovery: &Recovery) -> bool {
     let (survivor, name) = (&recovery.survivor, &recovery.name);
     if record.peers.get(survivor).is_some_and(|peer| peer.voter) {
         return true;
     }
-    let noted = || record.peers.values().filter(|peer| peer.voter);
-    // etcd lists only names. A name means the machine on the certificate until another identity is recorded
-    // for it, because the power may fail before all are recorded.
-    let founded = certificate.founder == *survivor || certificate.first_servers.contains(survivor);
-    let listed = record.voters.contains_key(name) && noted().all(|peer| peer.name != *name);
+    let saved_voters = || record.peers.values().filter(|peer| peer.voter);
+    // The ledger gets the voters' names from etcd, and their identities later, so a power failure may leave a name
+    // without an identity. Such a name is trusted if the survivor is one of the certificate's first servers.
+    let is_first_server = certificate.founder == *survivor || certificate.first_servers.contains(survivor);
+    let is_name_without_identity =
+        record.voters.contains_key(name) && saved_voters().all(|peer| peer.name != *name);
     // An older agent's ledger records no identities of voters.
-    let met =
-        || noted().next().is_none() && record.peers.get(survivor).is_some_and(|peer| peer.name == *name);
-    if record.voters.is_empty() { founded && noted().next().is_none() } else { listed && (founded || met()) }
+    let is_known_by_old_ledger = || {
+        saved_voters().next().is_none() && record.peers.get(survivor).is_some_and(|peer| peer.name == *name)
+    };
+    if record.voters.is_empty() {
+        is_first_server && saved_voters().next().is_none()
+    } else {
+        is_name_without_identity && (is_first_server || is_known_by_old_ledger())
+    }
 }
 
 /// The plan for a trusted decision: save it, and discard a server's data unless that server still has a quorum.
@@ -291,7 +296,7 @@ fn adopt_recovery(seen: &Observed, recovery: &Recovery) -> Plan {
     let is_server = is_server(&seen.record);
     let mut next = Record::clone(&seen.record);
     next.recovery = Some(Recovery::clone(recovery));
-    if is_server && let Some(plan) = has_quorum(seen, recovery) {
+    if is_server && let Some(plan) = park_if_quorum(seen, recovery) {
         return plan;
     }
     if recovery.keeps {
@@ -302,7 +307,7 @@ fn adopt_recovery(seen: &Observed, recovery: &Recovery) -> Plan {
             next.data = Data::Member { role: Role::Server, cluster: recovery.cluster.clone() };
         }
         let why = Why::new(Rule::RecoveryHeard, detail, "kept; nothing else changes here");
-        return commits(seen_phase(seen), why, next);
+        return commits(unchanged_phase(seen), why, next);
     }
     next.voters.clear();
     let detail = format!("recovery {highest}: {name} survives ({})", recovery.reason);
@@ -316,13 +321,13 @@ fn adopt_recovery(seen: &Observed, recovery: &Recovery) -> Plan {
     commits(Phase::Joining, Why::new(Rule::RecoveryHeard, detail, then), next)
 }
 
-fn seen_phase(seen: &Observed) -> Phase {
+fn unchanged_phase(seen: &Observed) -> Phase {
     if seen.record.served { Phase::Serving } else { Phase::Joining }
 }
 
 /// The plan that parks a server whose etcd has, had or may have a quorum. Such a server keeps its data, because
 /// its cluster may be in use regardless of decisions elsewhere.
-fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
+fn park_if_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     // An operator who restores a backup intends to discard all later writes, everywhere.
     if recovery.restores.is_some() {
         return None;
@@ -332,12 +337,14 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
         Some(waits(Phase::Parked, Why::new(Rule::RecoveryAgainstQuorum, detail, next), WAITING_TICK))
     };
     let votes_now = seen.k3s.votes();
+    // `kept_against` is the recovery that an earlier tick found in conflict with this server's quorum.
     let was_recorded =
         seen.record.kept_against.is_some_and(|kept| kept > number(seen.record.recovery.as_ref()));
     // The survivor's cluster stops the etcd of a removed member while k3s keeps running. So use the last
     // known state.
     let was_removed = seen.k3s.voter.is_unknown() && seen.k3s.has_fault(Rule::K3sRemoved);
-    let voted_before = !recovery.keeps && (was_recorded || was_removed && seen.watch.voted);
+    let voted_until_removal = was_removed && seen.watch.voted;
+    let voted_before = !recovery.keeps && (was_recorded || voted_until_removal);
     match &seen.k3s.voter {
         _ if votes_now || voted_before => {}
         Known::Yes(_) | Known::Absent => return None,
@@ -389,8 +396,11 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
 /// Reports servers that vote outside the survivor's cluster and do not know of its recovery.
 pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let recovery = seen.record.recovery.as_ref()?;
-    let members = seen.k3s.members.yes().filter(|_| seen.k3s.votes())?;
-    let others: Vec<&str> = voting(seen, certificate)
+    if !seen.k3s.votes() {
+        return None;
+    }
+    let members = seen.k3s.members.yes()?;
+    let others: Vec<&str> = voting_servers(seen, certificate)
         .filter(|claim| compare(&seen.record, claim) == Precedence::Ours && !lists(members, &claim.name))
         .map(|claim| claim.name.as_str())
         .collect();

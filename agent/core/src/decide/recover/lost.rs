@@ -1,5 +1,5 @@
 //! Decides whether etcd's quorum is lost, and whether this server may be the survivor: the one server from whose
-//! data `muster recover` rebuilds the cluster. A voter is a voting member of etcd.
+//! data `muster recover` rebuilds the cluster. Also holds the requests and the states of a recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -86,14 +86,15 @@ pub fn moved<'a>(
     voters: &BTreeMap<String, IpAddr>,
     others: &'a [Witness],
 ) -> BTreeMap<&'a str, (IpAddr, IpAddr)> {
-    let living = others.iter().filter(|one| one.holds_data()).chain([own]);
+    let living = others.iter().filter(|witness| witness.holds_data()).chain([own]);
     let mut found = BTreeMap::new();
-    for (one, was) in living.filter_map(|one| Some((one, *voters.get(&one.name)?))) {
+    for witness in living {
+        let Some(&was) = voters.get(&witness.name) else { continue };
         // Of two machines with one name, the one at the voter's address is the voter.
-        if one.address == was {
-            found.insert(one.name.as_str(), (was, was));
+        if witness.address == was {
+            found.insert(witness.name.as_str(), (was, was));
         } else {
-            found.entry(one.name.as_str()).or_insert((was, one.address));
+            found.entry(witness.name.as_str()).or_insert((was, witness.address));
         }
     }
     found.retain(|_, (was, now)| was != now);
@@ -107,12 +108,12 @@ pub fn newest<'a>(
     voters: &BTreeMap<String, IpAddr>,
     others: &'a [Witness],
 ) -> Option<&'a Witness> {
-    let living = || others.iter().filter(|one| one.holds_data()).chain([own]);
-    let voters = || living().filter(|one| voters.contains_key(&one.name) || one.log.is_some());
-    if voters().any(|one| one.log.is_none()) {
+    let living = || others.iter().filter(|witness| witness.holds_data()).chain([own]);
+    let voters = || living().filter(|witness| voters.contains_key(&witness.name) || witness.log.is_some());
+    if voters().any(|witness| witness.log.is_none()) {
         return None;
     }
-    voters().max_by_key(|one| (one.log, std::cmp::Reverse(&one.name)))
+    voters().max_by_key(|witness| (witness.log, std::cmp::Reverse(&witness.name)))
 }
 
 /// The voters that a recovery gives up.
@@ -198,6 +199,7 @@ pub struct RecoveryPreview {
 impl RecoveryPreview {
     /// Evaluates the known facts about the voters.
     pub fn of(own: &Witness, voters: &BTreeMap<String, IpAddr>, others: &[Witness]) -> Self {
+        // Assume that the operator gives up every voter, so that the lists are known even before any declaration.
         let all = voters.keys().cloned().collect();
         let Lost { silent, living } = lost(own, voters, others, &all, true).unwrap_or_default();
         let moved = moved(own, voters, others).into_iter().map(|(name, both)| (name.to_owned(), both));
@@ -225,7 +227,8 @@ impl RecoveryPreview {
 }
 
 /// Checks that the quorum is lost and that this server may be the survivor. Returns the voters to give up.
-/// `voters` is the last known list, with the address under which each one votes.
+/// `voters` is the last known list, with the address under which each one votes. `destroyed` and `may_return` are
+/// the operator's declarations in [`RecoverRequest`].
 pub fn lost(
     own: &Witness,
     voters: &BTreeMap<String, IpAddr>,
@@ -257,7 +260,7 @@ pub fn lost(
     };
     let (live, silent): (Vec<String>, Vec<String>) = voters.keys().cloned().partition(lives);
     // etcd cannot reach a live voter whose address has changed, so only the others could form a quorum.
-    let (living, startable): (Vec<String>, Vec<String>) =
+    let (readdressed, startable): (Vec<String>, Vec<String>) =
         live.into_iter().partition(|name| moved.contains_key(name.as_str()));
     if startable.len() >= majority(voters.len()) {
         return Err(NotLost::Startable { live: startable, voters: voters.len() });
@@ -268,26 +271,27 @@ pub fn lost(
         return Err(NotLost::Newer { name: newest.name.clone(), theirs, own: own_log });
     }
     // A voter that was removed, or whose place an agent has taken, cannot come back.
-    let gave_up = |name: &String| {
-        others
-            .iter()
-            .any(|one| one.live && one.out && one.name == *name && voters.get(name) == Some(&one.address))
+    let cannot_vote_again = |name: &String| {
+        others.iter().any(|witness| {
+            witness.live && witness.out && witness.name == *name && voters.get(name) == Some(&witness.address)
+        })
     };
-    let may_come_back = |name: &&String| !destroyed.contains(*name) && !gave_up(name);
+    let may_come_back = |name: &&String| !destroyed.contains(*name) && !cannot_vote_again(name);
     let unconfirmed: Vec<String> = silent.iter().filter(may_come_back).cloned().collect();
     if !may_return && !unconfirmed.is_empty() {
         return Err(NotLost::Unconfirmed(unconfirmed));
     }
-    // An acknowledged entry is in the logs of a majority. The operator has given up the silent voters.
-    let may_be_ahead = |one: &&Witness| {
-        let is_covered = one.log.zip(own.log).is_some_and(|(theirs, own)| theirs <= own);
-        one.live && one.is_damaged && voters.contains_key(&one.name) && !is_covered
+    // An acknowledged entry is in the logs of a majority. The silent voters are given up by now, so this server
+    // can lack such an entry unnoticed only if a majority has damaged logs that may be ahead of its own.
+    let may_be_ahead = |witness: &&Witness| {
+        let is_covered = witness.log.zip(own.log).is_some_and(|(theirs, own)| theirs <= own);
+        witness.live && witness.is_damaged && voters.contains_key(&witness.name) && !is_covered
     };
-    let ahead: Vec<String> = others.iter().filter(may_be_ahead).map(|one| one.name.clone()).collect();
+    let ahead: Vec<String> = others.iter().filter(may_be_ahead).map(|witness| witness.name.clone()).collect();
     if ahead.len() >= majority(voters.len()) && !ahead.iter().all(|name| destroyed.contains(name)) {
         return Err(NotLost::Behind(ahead));
     }
-    let living = living.into_iter().chain(startable).filter(|name| *name != own.name).collect();
+    let living = readdressed.into_iter().chain(startable).filter(|name| *name != own.name).collect();
     Ok(Lost { silent, living })
 }
 
@@ -313,7 +317,7 @@ mod tests {
     /// `b!` votes, `c-` is silent, `d~` is live but no server, `d~~` is an agent or removed, `e@` is live at
     /// a new address, `f~~#` is damaged, and `b7` has a log of 7 entries.
     fn witnesses(text: &str) -> Vec<Witness> {
-        let one = |word: &str| Witness {
+        let witness = |word: &str| Witness {
             name: word[..1].to_owned(),
             address: if word.contains('@') { [10, 0, 1, word.as_bytes()[0]].into() } else { place(word) },
             live: !word.contains('-'),
@@ -323,7 +327,7 @@ mod tests {
             votes: word.contains('!') || word.contains('-'),
             log: word.chars().last().and_then(|last| last.to_digit(10)).map(log),
         };
-        text.split_whitespace().map(one).collect()
+        text.split_whitespace().map(witness).collect()
     }
 
     fn log(index: u32) -> LogEnd {
@@ -423,14 +427,14 @@ mod tests {
         ) {
             let name = |n: usize| format!("s{n}");
             let at = |n: usize, moved: bool| IpAddr::from([10, 0, u8::from(moved), n as u8]);
-            let one = |n: usize, live: bool, moved: bool, end: u32| Witness {
+            let witness = |n: usize, live: bool, moved: bool, end: u32| Witness {
                 name: name(n), address: at(n, moved), live, server: true, out: false, is_damaged: false, votes: false, log: Some(log(end)),
             };
             let voters: BTreeMap<String, IpAddr> = (0..=others.len()).map(|n| (name(n), at(n, false))).collect();
             let all: BTreeSet<String> = voters.keys().cloned().collect();
-            let own = one(0, true, own_moved, own_log);
+            let own = witness(0, true, own_moved, own_log);
             let witnesses: Vec<Witness> =
-                others.iter().enumerate().map(|(n, (live, moved, end))| one(n + 1, *live, *moved, *end)).collect();
+                others.iter().enumerate().map(|(n, (live, moved, end))| witness(n + 1, *live, *moved, *end)).collect();
             let found = lost(&own, &voters, &witnesses, &all, may_return);
             let startable =
                 usize::from(!own_moved) + others.iter().filter(|(live, moved, _)| *live && !moved).count();

@@ -1,6 +1,6 @@
 //! Recovers from a lost etcd quorum. A recovery is a numbered decision that one server, the survivor, continues
 //! the cluster alone. The survivor carries it out in steps that resume after a crash. Other machines learn of it
-//! from claims (gossiped state). The `Certificate` is the cluster's founding record.
+//! from claims.
 //!
 //! ```text
 //!  request --> ledger: decision, Recovering(Fencing) --> every live server gave up its data
@@ -42,8 +42,7 @@ const EXPIRES: &str = "nothing was changed; the request expires after 5 minutes"
 
 type RecoveryRule = fn(&Observed, &Certificate) -> Option<RuleResult>;
 
-/// These rules also apply on a parked machine (one that otherwise does nothing), because it must not keep serving
-/// an abandoned cluster. The first match decides.
+/// These rules also apply on a parked machine, which must not keep serving an abandoned cluster. The first wins.
 const URGENT: &[RecoveryRule] = &[
     // An operator's choice between two clusters takes precedence over other machines' announcements.
     |seen, certificate| fold::decide(seen, certificate).filter(RuleResult::is_plan),
@@ -57,7 +56,7 @@ const URGENT: &[RecoveryRule] = &[
 const RECOVERING: &[RecoveryRule] = &[
     survivor::survives,
     was_asked_to_recover,
-    moved_alone,
+    recovers_readdressed_only_voter,
     // A plan of `judge` was taken in `URGENT`, so the remaining rules only return notes.
     heard::judge,
     heard::disputed,
@@ -102,8 +101,11 @@ fn refused(cause: String) -> Option<RuleResult> {
     RuleResult::note(Why::new(Rule::RecoveryRefused, cause, EXPIRES))
 }
 
-fn names_another(seen: &Observed, request: &RecoverRequest) -> Option<RuleResult> {
-    let named = Some(&request.survivor).filter(|named| **named != seen.node.name)?;
+fn refuse_other_survivor(seen: &Observed, request: &RecoverRequest) -> Option<RuleResult> {
+    let named = &request.survivor;
+    if *named == seen.node.name {
+        return None;
+    }
     refused(format!("--survivor names {named}, and this machine is {}", seen.node.name))
 }
 
@@ -125,13 +127,16 @@ fn decision(seen: &Observed, certificate: &Certificate, reason: &str) -> Recover
 /// Keeps the cluster that serves here and voids the decision made elsewhere, so that no machine gives up data
 /// for it.
 fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
-    let request = request(seen).filter(|_| is_member(seen, certificate) && seen.k3s.votes())?;
+    let request = request(seen)?;
+    if !is_member(seen, certificate) || !seen.k3s.votes() {
+        return None;
+    }
     // An order to go back to a backup overrules the other decision by itself.
     if request.restores.is_some() {
         return None;
     }
     let against = heard::against(seen, certificate)?;
-    if let Some(refusal) = names_another(seen, request) {
+    if let Some(refusal) = refuse_other_survivor(seen, request) {
         return Some(refusal);
     }
     let recovery = Recovery { keeps: true, ..decision(seen, certificate, &request.reason) };
@@ -146,34 +151,34 @@ fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<RuleR
 
 /// Whether another server holds data of this cluster, or has begun to join it. The local list of voters is not
 /// enough, because a disk that was copied before that join lists only its own member.
-fn is_shared(seen: &Observed, certificate: &Certificate) -> bool {
+fn has_other_server(seen: &Observed, certificate: &Certificate) -> bool {
     let shares =
         |claim: &Claim| claim.role == Role::Server && (has_data_in_use(claim) || has_begun_joining(claim));
     seen.of_cluster(certificate).any(|(claim, _)| shares(claim))
 }
 
-/// Probes this machine's old address, `was`, and parks if the cluster still serves there: this machine may be a
+/// Probes this machine's old address, `old_address`, and parks if the cluster still serves there: this machine may be a
 /// copy of the original. No probe is needed if a live peer has that address now.
 pub(super) fn may_be_a_copy(
     seen: &Observed,
     certificate: &Certificate,
-    was: IpAddr,
+    old_address: IpAddr,
     rule: Rule,
     detail: &str,
 ) -> Option<Plan> {
-    if seen.live().any(|claim| claim.address == was) {
+    if seen.live().any(|claim| claim.address == old_address) {
         return None;
     }
-    match seen.checks.get(&was) {
+    match seen.checks.get(&old_address) {
         None => {
             let why =
                 Why::new(rule, detail.to_owned(), "asks the old address first: this disk may be a copy");
-            Some(acts(Phase::Degraded, why, vec![Act::Check { address: was }], FAST_TICK))
+            Some(acts(Phase::Degraded, why, vec![Act::Check { address: old_address }], FAST_TICK))
         }
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => {
-            let now = seen.node.address;
+            let new_address = seen.node.address;
             let detail = format!(
-                "this cluster serves at {was}, and this machine, at {now}, has its data, too: one of them is a copy"
+                "this cluster serves at {old_address}, and this machine, at {new_address}, has its data, too: one of them is a copy"
             );
             let next = "if this machine is the copy, make it a new node: muster reset. If the other one is, \
                         power it off, and this one continues by itself";
@@ -185,31 +190,34 @@ pub(super) fn may_be_a_copy(
 
 /// Begins a recovery when the cluster's only voter has a new address. Its etcd must be updated, and no operator is
 /// needed because no other machine's data can be lost.
-fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
+fn recovers_readdressed_only_voter(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let voters = &*seen.voters();
-    let alone = voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();
-    let listened = seen.age(seen.watch.started) >= LISTEN_PERIOD;
-    if !alone || !listened || !seen.is_out() || is_shared(seen, certificate) {
+    let is_only_voter =
+        voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();
+    let has_listened = seen.age(seen.watch.started) >= LISTEN_PERIOD;
+    let is_only_server = is_only_voter && has_listened && !has_other_server(seen, certificate);
+    if !is_only_server || !seen.is_out() {
         return None;
     }
     let (own, others) = (this(seen), witnesses(seen, certificate));
-    let (was, now) = *moved(&own, voters, &others).get(own.name.as_str())?;
-    lost(&own, voters, &others, &Default::default(), false).ok()?;
+    let (old_address, new_address) = *moved(&own, voters, &others).get(own.name.as_str())?;
+    let accepts_return = false;
+    lost(&own, voters, &others, &Default::default(), accepts_return).ok()?;
     if let Err(refusal) = admit_now(seen, Operation::Recover) {
         return refused(refusal.to_string());
     }
 
-    let reason = format!("its address was {was} and is {now}");
-    let detail = format!("the address of the only server was {was} and is {now}");
-    let copied = may_be_a_copy(seen, certificate, was, Rule::RecoveryWaitsForGossip, &detail);
+    let reason = format!("its address was {old_address} and is {new_address}");
+    let detail = format!("the address of the only server was {old_address} and is {new_address}");
+    let copy_check = may_be_a_copy(seen, certificate, old_address, Rule::RecoveryWaitsForGossip, &detail);
     RuleResult::plan(
-        copied.unwrap_or_else(|| begins(seen, certificate, decision(seen, certificate, &reason), detail)),
+        copy_check.unwrap_or_else(|| begins(seen, certificate, decision(seen, certificate, &reason), detail)),
     )
 }
 
 fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let request = request(seen)?;
-    if let Some(refusal) = names_another(seen, request) {
+    if let Some(refusal) = refuse_other_survivor(seen, request) {
         return Some(refusal);
     }
     if !is_member(seen, certificate) || seen.k3s.server_data.yes().is_none() {
@@ -237,11 +245,11 @@ fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Ru
         return RuleResult::note(Why::new(Rule::RecoveryWaitsForGossip, detail, next));
     }
     let recovery = decision(seen, certificate, &request.reason);
-    let given_up: Vec<String> = silent.into_iter().chain(living).collect();
+    let given_up_names: Vec<String> = silent.into_iter().chain(living).collect();
     let detail = format!(
         "recovery {}: this server survives, {} given up",
         recovery.number,
-        if given_up.is_empty() { "the others are".to_owned() } else { given_up.join(", ") }
+        if given_up_names.is_empty() { "the others are".to_owned() } else { given_up_names.join(", ") }
     );
     let destroyed = seen.record.peers.iter().filter(|(_, peer)| request.destroyed.contains(&peer.name));
     let given_up = GivenUp {
@@ -269,7 +277,6 @@ fn begins(seen: &Observed, certificate: &Certificate, recovery: Recovery, detail
     commits(Phase::Degraded, Why::new(Rule::Recovering, detail, then), next)
 }
 
-/// This server, as a witness.
 fn this(seen: &Observed) -> Witness {
     Witness {
         name: seen.node.name.clone(),
@@ -310,32 +317,30 @@ pub(super) fn renumbered(seen: &Observed, certificate: &Certificate) -> Option<W
     if voters.len() < 2 || serves || voters.len() - moved.len() >= majority(voters.len()) {
         return None;
     }
-    let list: Vec<String> =
-        moved.iter().map(|(name, (was, now))| format!("{name} was {was} and is {now}")).collect();
+    let list =
+        Vec::from_iter(moved.iter().map(|(name, (old, new))| format!("{name} was {old} and is {new}")));
     let who = if moved.len() == voters.len() {
         "All servers have new addresses".to_owned()
     } else {
         format!("{} of {} servers have new addresses", moved.len(), voters.len())
     };
     let detail = format!("{who}, and etcd looks for them at the old ones: {}", list.join(", "));
-    let silent: Vec<&str> = voters
-        .keys()
-        .filter(|name| {
-            **name != own.name && !others.iter().any(|one| one.live && one.server && one.name == **name)
-        })
-        .map(String::as_str)
-        .collect();
-    let back = "give them their old addresses back, or keep the new ones";
+    let is_live_server = |name: &str| others.iter().any(|peer| peer.live && peer.server && peer.name == name);
+    let is_silent = |name: &&str| *name != own.name && !is_live_server(name);
+    let silent: Vec<&str> = voters.keys().map(String::as_str).filter(is_silent).collect();
+    let choice = "give them their old addresses back, or keep the new ones";
     let next = if !silent.is_empty() {
         let them = silent.join(", ");
         format!(
-            "{back}: start {them} first; if that is impossible, muster recover shows what is lost without them"
+            "{choice}: start {them} first; if that is impossible, muster recover shows what is lost without them"
         )
     } else if let Some(best) = newest(&own, voters, &others) {
         let place = if best.name == own.name { "here".to_owned() } else { format!("on {}", best.name) };
-        format!("{back}: {place}, where the newest data is, muster recover --survivor {} --yes", best.name)
+        format!("{choice}: {place}, where the newest data is, muster recover --survivor {} --yes", best.name)
     } else {
-        format!("{back}: muster recover shows on each server how new its data is; then run it on the newest")
+        format!(
+            "{choice}: muster recover shows on each server how new its data is; then run it on the newest"
+        )
     };
     Some(Why::new(Rule::ServersRenumbered, detail, next))
 }

@@ -15,7 +15,6 @@ use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, RecoveryStep};
 use crate::types::{Known, Phase, Rule, Why};
 
-/// The delay before a failed reset is retried.
 const RESET_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// How many resets may fail to give a cluster of one before an operator is needed.
@@ -33,8 +32,8 @@ fn survive(
     attempt: u32,
     step: RecoveryStep,
 ) -> Plan {
-    let describe_step = |part: u8, doing: &str| {
-        let detail = format!("recovery {number}, step {part} of 3: {doing}");
+    let describe_step = |step_number: u8, doing: &str| {
+        let detail = format!("recovery {number}, step {step_number} of 3: {doing}");
         Why::new(Rule::Recovering, detail, "continues by itself, also after a crash or a reboot")
     };
     let go_to_step = |attempt: u32, step: RecoveryStep, why: Why| {
@@ -43,13 +42,8 @@ fn survive(
         commits(Phase::Degraded, why, seen.record.with_data(data))
     };
     if step == RecoveryStep::Starting {
-        return starts(
-            seen,
-            certificate,
-            attempt,
-            &describe_step(3, "k3s starts as a cluster of one"),
-            go_to_step,
-        );
+        let why = describe_step(3, "k3s starts as a cluster of one");
+        return start_as_only_member(seen, certificate, attempt, &why, go_to_step);
     }
     match &seen.k3s.server_unit {
         Known::Yes(UnitSeen::Inactive | UnitSeen::Failed) => {}
@@ -58,16 +52,13 @@ fn survive(
             return acts(Phase::Degraded, describe_step(1, "k3s is stopped"), vec![stop], FAST_TICK);
         }
         Known::Absent | Known::Unknown(_) => {
-            return waits(
-                Phase::Degraded,
-                describe_step(1, "Muster cannot tell whether k3s runs"),
-                WAITING_TICK,
-            );
+            let why = describe_step(1, "Muster cannot tell whether k3s runs");
+            return waits(Phase::Degraded, why, WAITING_TICK);
         }
     }
     // Finish a reset that has begun. A machine that arrives now learns of the decision, which came first.
-    let begun = step == RecoveryStep::Resetting && seen.heal.restore.reset != ResetSeen::NotRun;
-    if !begun && let Some(other) = unfenced(seen, certificate) {
+    let has_reset_begun = step == RecoveryStep::Resetting && seen.heal.restore.reset != ResetSeen::NotRun;
+    if !has_reset_begun && let Some(other) = find_unfenced_server(seen, certificate) {
         let detail = format!(
             "{} at {} is live and has not moved its data aside yet (it reports: {})",
             other.name,
@@ -89,7 +80,7 @@ fn survive(
     {
         return waits(Phase::Degraded, why, WAITING_TICK);
     }
-    if !begun && seen.age(seen.watch.started) < LISTEN_PERIOD {
+    if !has_reset_begun && seen.age(seen.watch.started) < LISTEN_PERIOD {
         let why = describe_step(1, "listening for other servers first");
         return waits(Phase::Degraded, why, WAITING_TICK);
     }
@@ -104,13 +95,13 @@ fn survive(
         ResetSeen::Succeeded => {
             go_to_step(attempt, RecoveryStep::Starting, describe_step(3, "the membership has been reset"))
         }
-        ResetSeen::Failed(cause, since) => {
+        ResetSeen::Failed(cause, reset_age) => {
             let next = format!(
                 "tried again every {} s; its log is in the state directory",
                 RESET_RETRY_DELAY.as_secs()
             );
             let why = Why::new(Rule::RecoveryResetFailed, cause.clone(), next);
-            let due = since.is_none_or(|since| since >= RESET_RETRY_DELAY);
+            let due = reset_age.is_none_or(|age| age >= RESET_RETRY_DELAY);
             acts(Phase::Degraded, why, due.then_some(reset), WAITING_TICK)
         }
         ResetSeen::Unknown(cause) => {
@@ -122,7 +113,7 @@ fn survive(
 }
 
 /// The last step: waits until this server is the only member, votes, and has a ready API.
-fn starts(
+fn start_as_only_member(
     seen: &Observed,
     certificate: &Certificate,
     attempt: u32,
@@ -132,11 +123,8 @@ fn starts(
     if let Known::Yes(members) = &seen.k3s.members
         && !members.is_empty()
     {
-        let others: Vec<&str> = members
-            .iter()
-            .filter(|member| member.node != seen.node.name)
-            .map(|member| member.node.as_str())
-            .collect();
+        let names = members.iter().map(|member| member.node.as_str());
+        let others: Vec<&str> = names.filter(|name| *name != seen.node.name).collect();
         if !others.is_empty() {
             let detail = format!("etcd still lists {} after the reset", others.join(", "));
             if attempt >= MAX_RESET_ATTEMPTS {
@@ -162,12 +150,12 @@ fn starts(
     plan
 }
 
-/// The advice while a live server has not moved its data aside. The others may have replaced this server before
-/// they heard of its restore. They then never follow it, so the restore must be repeated on one of them.
+/// The advice while a live server has not moved its data aside. If this recovery restores a backup, the others
+/// may have replaced this server before they heard of it. They then never follow, so one of them must restore instead.
 fn advise_on_fence(seen: &Observed, certificate: &Certificate) -> String {
     let backup = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.as_ref());
     let servers = seen.live_in(certificate).filter(|claim| claim.could_vote() && !seen.is_current(claim));
-    // This server follows only a machine that it has known as a voter.
+    // Prefer a known voter, because this server accepts a new recovery only from such a machine.
     let server = servers.max_by_key(|claim| seen.record.voters.contains_key(&claim.name));
 
     match backup.zip(server) {
@@ -181,7 +169,7 @@ fn advise_on_fence(seen: &Observed, certificate: &Certificate) -> String {
 }
 
 /// A live machine that may still run a server from before the recovery.
-fn unfenced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Option<&'a Claim> {
+fn find_unfenced_server<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Option<&'a Claim> {
     let recovery = seen.record.recovery.as_ref();
     seen.live_in(certificate).filter(|claim| claim.role != Role::Agent).find(|claim| {
         let has_accepted =

@@ -24,7 +24,7 @@ pub struct Since {
     /// Nodes whose kubelet and Muster are both unreachable, by uid. Only the server that does the healing knows
     /// them.
     pub abandoned: BTreeMap<String, Instant>,
-    /// There are too many or too few servers.
+    /// Since when there are too many or too few servers. The next four timers also hold the start of their condition.
     pub wrong_count: Option<Instant>,
     /// This machine should leave, and cannot read its own Node.
     pub own_node_unreadable: Option<Instant>,
@@ -32,10 +32,10 @@ pub struct Since {
     pub nodeless: Option<Instant>,
     /// k3s is not ready with a release that is new on this machine.
     pub tried: Option<Instant>,
-    /// Whether no server had unrelated keys for encrypting Secrets when the Nodes were last read.
-    pub keys_agreed: bool,
-    /// k3s runs with an expired certificate, and is not Ready.
+    /// k3s runs with an expired TLS certificate, and is not Ready.
     pub expired: Option<Instant>,
+    /// Whether the servers agreed on the keys for encrypting Secrets when the Nodes were last read.
+    pub keys_agreed: bool,
     pub departure: DepartureTimer,
     /// The cloud has given notice that it will stop or terminate this machine.
     pub(super) notice: Option<Instant>,
@@ -52,7 +52,7 @@ pub struct DepartureTimer {
     /// When the machine is stopped or terminated, whether or not it has left.
     pub deadline: Option<Instant>,
     /// Whether a lifecycle hook keeps the machine running. It then has no deadline, and may take up to
-    /// `HOOK_PERIOD`.
+    /// `HOOK_PERIOD` to leave.
     pub is_held: bool,
     /// Whether its shutdown has begun.
     pub is_powering_off: bool,

@@ -1,4 +1,5 @@
-//! Updates `Since`, which records when each fact about the cluster became true.
+//! Updates `Since`, which records when each fact about the cluster became true. Also turns a cloud's termination
+//! notice into a request to leave, because that depends on the notice's age.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,8 +40,8 @@ impl Since {
         track_since(&mut self.tried, now, is_tried(seen, &heal.restart));
         track_since(&mut self.expired, now, expired::is_stuck(seen, heal));
         if let Known::Yes(nodes) = &heal.nodes {
-            let going = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
-            track_each(&mut self.deleting, now, going);
+            let deleting_uids = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
+            track_each(&mut self.deleting, now, deleting_uids);
             let freed = nodes.iter().filter(|node| node.held.freed).map(|node| node.uid.clone());
             track_each(&mut self.freed, now, freed);
         }
@@ -49,15 +50,14 @@ impl Since {
         track_each(&mut self.abandoned, now, abandoned.map(|node| node.uid.clone()));
         track_since(&mut self.notice, now, heal.requests.notice.is_some());
         // Turn the cloud's termination notice into a request to leave, once the notice can be trusted.
-        if !heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended)
-            && let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice)
-        {
+        let is_notice_followed = heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended);
+        if !is_notice_followed && let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice) {
             // A machine without data follows the notice at once.
             let notice_age = match seen.record.data {
                 Data::None => Duration::MAX,
                 _ => now - since,
             };
-            let follows = match &seen.record.certificate {
+            let notice_check = match &seen.record.certificate {
                 // The cloud's API has confirmed the notice.
                 Some(_) if seen.discovery.group.hook_holds => notice::await_delay(notice, notice_age),
                 // A server loses nothing by a false alarm if another machine keeps the cluster.
@@ -67,9 +67,10 @@ impl Since {
                 Some(certificate) => notice::follow(notice, notice_age, &certificate.cluster_id, peers),
                 None => Ok(()),
             };
-            match follows {
+            match notice_check {
                 Ok(()) => {
-                    let ignores_budgets = heal.requests.leave.as_ref().is_some_and(|one| one.ignores_budgets);
+                    let ignores_budgets =
+                        heal.requests.leave.as_ref().is_some_and(|leave| leave.ignores_budgets);
                     heal.requests.leave =
                         Some(LeaveRequest { ignores_budgets, ..LeaveRequest::unattended(notice) });
                 }
@@ -83,26 +84,25 @@ impl Since {
         if let Some(certificate) = &seen.record.certificate {
             let recovery = number(seen.record.recovery.as_ref());
             let strangers = members.map(|list| strangers(list, peers, &certificate.cluster_id, recovery));
-            self.strangers(now, strangers);
+            self.update_strangers(now, strangers);
             if let (Some(members), Known::Yes(nodes)) = (members, &heal.nodes) {
                 let own = OwnServer { id: &seen.node.id, name: &seen.node.name };
                 let judged = judge(own, members, peers, heal);
-                let ordered = nodes.iter().filter(|node| node.order == Some(Order::Server));
+                let promoted_nodes = nodes.iter().filter(|node| node.order == Some(Order::Server));
 
                 let keeps_its_place = |peer: &Peer| keeps_place(peer, &self.silent, now, grace);
                 let coming = on_their_way(seen, certificate, members, keeps_its_place);
-                let joining: BTreeSet<&str> = ordered
+                let joining: BTreeSet<&str> = promoted_nodes
                     .map(|node| node.name.as_str())
                     .chain(coming.map(|claim| claim.name.as_str()))
                     .collect();
                 let voters = voters(members).count();
-                let named = judged.iter().map(|one| (one.name.as_str(), one.verdict));
-                self.update_verdicts(now, named, joining, Some(voters.cmp(&target)));
+                let verdict_by_name = judged.iter().map(|server| (server.name.as_str(), server.verdict));
+                self.update_verdicts(now, verdict_by_name, joining, Some(voters.cmp(&target)));
                 heal.judged = Some(judged);
             }
         }
-        // The cause may be common to all servers, so the others get a full grace period once this server serves
-        // again.
+        // If this server fails, too, the cause may be common to all, so the others' grace period starts again.
         if !seen.serves() {
             self.failing.clear();
         }
@@ -129,8 +129,11 @@ impl Since {
         self.update_failing(now);
         track_each(&mut self.joining, now, joining.into_iter().map(str::to_owned));
         if let Some(order) = wrong_count {
-            let has_flipped = std::mem::replace(&mut self.too_many, order.is_gt()) != order.is_gt();
-            self.wrong_count.take_if(|_| has_flipped);
+            // Restart the timer when "too few" turns into "too many", or the reverse.
+            if self.too_many != order.is_gt() {
+                self.too_many = order.is_gt();
+                self.wrong_count = None;
+            }
             track_since(&mut self.wrong_count, now, order.is_ne());
         }
     }
@@ -151,10 +154,10 @@ impl Since {
     /// Updates the ages of live voters that this server does not list. The ages are frozen while the list cannot
     /// be read, because a server that joined just before the quorum was lost stays unlisted until the quorum is
     /// back.
-    fn strangers<'a>(&mut self, now: Instant, strangers: Option<impl IntoIterator<Item = &'a str>>) {
-        let passed = now - std::mem::replace(&mut self.at, now);
+    fn update_strangers<'a>(&mut self, now: Instant, strangers: Option<impl IntoIterator<Item = &'a str>>) {
+        let elapsed = now - std::mem::replace(&mut self.at, now);
         let Some(strangers) = strangers else {
-            self.strangers.values_mut().for_each(|since| *since += passed);
+            self.strangers.values_mut().for_each(|since| *since += elapsed);
             return;
         };
         track_each(&mut self.strangers, now, strangers.into_iter().map(str::to_owned));
@@ -188,7 +191,7 @@ mod tests {
     fn a_stranger_gets_no_older_while_the_list_of_members_cannot_be_read() {
         let mut watch = Since::default();
         let mut age = |now: u64, strangers: Option<[&str; 1]>| {
-            watch.strangers(Instant::from_secs(now), strangers);
+            watch.update_strangers(Instant::from_secs(now), strangers);
             now - watch.strangers["d"].since_origin().as_secs()
         };
         assert_eq!(age(100, Some(["d"])), 0);

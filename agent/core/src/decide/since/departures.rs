@@ -1,4 +1,4 @@
-//! Drops the claims (gossiped state) of machines that are gone, so that they cause no warning and hold no place.
+//! Drops the claims of machines that are gone, so that they cause no warning and hold no place.
 //!
 //! Only the healer (the server that holds the healing Lease) lists all Nodes, so it announces these machines to
 //! the others. A claim counts again as soon as its machine answers.
@@ -40,7 +40,7 @@ impl Departures {
         }
     }
 
-    /// On the healer, finds further machines that are gone, and returns the latest ones.
+    /// On the healer, finds further machines that are gone, and returns the latest departures for its claim.
     pub fn announce(&mut self, seen: &Observed, heal: &HealSeen) -> Vec<NodeId> {
         let (Some(census), Some(members)) = (&heal.census, seen.k3s.members.yes()) else { return Vec::new() };
         let has_departed = |peer: &&Peer| {

@@ -18,16 +18,15 @@ pub struct Watcher {
     live: BTreeSet<NodeId>,
     /// The highest ballot that a live peer proposes.
     nominee: Option<Ballot>,
-    /// The ballot that this machine proposes.
-    own: Option<Ballot>,
-    last: Instant,
+    own_ballot: Option<Ballot>,
+    last_tick_at: Instant,
     progress: super::progress::Progress,
 }
 
 impl Watcher {
     pub fn new(now: Instant) -> Self {
         let watch = Watch { settled_since: now, nominee_since: now, started: now, ..Watch::default() };
-        Self { watch, last: now, ..Self::default() }
+        Self { watch, last_tick_at: now, ..Self::default() }
     }
 
     /// Resets the timer of how long this server has not served.
@@ -51,7 +50,7 @@ impl Watcher {
         let voteless = running && wal.yes().is_some() && !k3s.votes();
         track_since(&mut self.watch.voteless_since, now, voteless);
         self.watch.voted = k3s.voter.yes().copied().unwrap_or(self.watch.voted);
-        self.tries(now, view, record, k3s);
+        self.count_time_trying(now, view, record, k3s);
         self.progress.update(&mut self.watch, now, view, record, k3s);
         let live =
             || view.peers.iter().filter(|(_, peer)| peer.live && peer.claim.eligible).map(|(owner, _)| owner);
@@ -65,21 +64,21 @@ impl Watcher {
             self.nominee = nominee.cloned();
             self.watch.nominee_since = now;
         }
-        // If this machine's proposal vanished and no cluster exists, it was overtaken, so back off for 0.5 to 2.5
-        // s.
-        let own = record.proposal.as_ref().map(|proposal| &proposal.ballot);
-        if self.own.is_some() && own.is_none() && record.certificate.is_none() {
+        // A proposal that vanished without creating a cluster was overtaken, so back off for 0.5 to 2.5 s.
+        let own_ballot = record.proposal.as_ref().map(|proposal| &proposal.ballot);
+        if self.own_ballot.is_some() && own_ballot.is_none() && record.certificate.is_none() {
             self.watch.retry_at = now + Duration::from_millis(500 + dice % 2_000);
         }
-        if own != self.own.as_ref() {
-            self.own = own.cloned();
+        if own_ballot != self.own_ballot.as_ref() {
+            self.own_ballot = own_ballot.cloned();
         }
         self.watch
     }
 
-    /// Counts the time spent trying to become a server, across discarded data such as a removed learner's.
-    fn tries(&mut self, now: Instant, view: &PeerView, record: &Record, k3s: &K3sSeen) {
-        let passed = now - std::mem::replace(&mut self.last, now);
+    /// Counts the time spent trying to become a server. The count continues when data is discarded, as after the
+    /// removal of a learner. Time without a serving server, or behind another learner, is not counted.
+    fn count_time_trying(&mut self, now: Instant, view: &PeerView, record: &Record, k3s: &K3sSeen) {
+        let elapsed = now - std::mem::replace(&mut self.last_tick_at, now);
         let votes = k3s.votes();
         match &record.data {
             Data::Joining { role: Role::Server, .. } if !votes => {
@@ -88,9 +87,10 @@ impl Watcher {
                     k3s.server_unit,
                     Known::Yes(UnitSeen::Active | UnitSeen::Starting | UnitSeen::Failed)
                 );
-                let is_queued = k3s.faults.first().is_some_and(|last| last.rule() == Rule::K3sAnotherLearner);
+                let is_queued =
+                    k3s.faults.first().is_some_and(|fault| fault.rule() == Rule::K3sAnotherLearner);
                 if serves && runs && !is_queued {
-                    self.watch.trying_for += passed;
+                    self.watch.trying_for += elapsed;
                 }
             }
             Data::Discarding { .. } if record.gave_up == Some(record.next_discarded()) => {
@@ -262,7 +262,7 @@ mod tests {
     fn an_own_ballot_that_was_overtaken_is_followed_by_a_pause() {
         use crate::founding::Proposal;
         use crate::founding::testing::{ballot, certificate};
-        let own = |counter| Some(Proposal { ballot: ballot(counter, 1), certificate: None });
+        let own_ballot = |counter| Some(Proposal { ballot: ballot(counter, 1), certificate: None });
         let (view, seen) = (PeerView::default(), crate::decide::tests::quiet());
         let look = |watcher: &mut Watcher, seconds, record: &Record, dice| {
             let now = Instant::from_secs(seconds);
@@ -271,15 +271,15 @@ mod tests {
         for (dice, pause) in [(0, 500), (1_999, 2_499), (2_000, 500)] {
             let mut watcher = Watcher::new(Instant::ZERO);
             let mut record = Record::new("lab");
-            record.proposal = own(1);
+            record.proposal = own_ballot(1);
             assert_eq!(look(&mut watcher, 1, &record, dice), Instant::ZERO);
-            record.proposal = own(2);
+            record.proposal = own_ballot(2);
             assert_eq!(look(&mut watcher, 2, &record, dice), Instant::ZERO);
             record.proposal = None;
             let until = Instant::from_millis(3_000 + pause);
             assert_eq!(look(&mut watcher, 3, &record, dice), until);
             assert_eq!(look(&mut watcher, 4, &record, dice), until, "once");
-            record.proposal = own(3);
+            record.proposal = own_ballot(3);
             look(&mut watcher, 5, &record, dice);
             (record.proposal, record.certificate) = (None, Some(certificate(1)));
             assert_eq!(look(&mut watcher, 6, &record, dice), until, "it was not overtaken, it was chosen");

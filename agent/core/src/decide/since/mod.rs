@@ -17,12 +17,12 @@ pub use joining::Watcher;
 pub use terminated::TerminatedPollers;
 
 /// Records when each key first appeared, and forgets the keys that are gone.
-fn track_each<K: Ord>(known: &mut BTreeMap<K, Instant>, now: Instant, there: impl IntoIterator<Item = K>) {
-    let aged = there.into_iter().map(|key| {
-        let since = known.get(&key).copied().unwrap_or(now);
+fn track_each<K: Ord>(began: &mut BTreeMap<K, Instant>, now: Instant, keys: impl IntoIterator<Item = K>) {
+    let aged = keys.into_iter().map(|key| {
+        let since = began.get(&key).copied().unwrap_or(now);
         (key, since)
     });
-    *known = aged.collect();
+    *began = aged.collect();
 }
 
 /// Records since when a fact has held.

@@ -16,7 +16,7 @@ const SETTLE_PERIOD: Duration = Duration::from_secs(60);
 /// The facts of the previous tick.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Progress {
-    discarded: Option<u64>,
+    discard_count: Option<u64>,
     ready_since: Option<Instant>,
     /// The state of the data, and whether another server serves. A change of either begins a new wait.
     stage: Option<(Discriminant<Data>, bool)>,
@@ -34,7 +34,7 @@ impl Loading {
     /// Progress is counted in steps of this size. A smaller database loads within the usual time on any disk.
     const STEP_BYTES: u64 = 64 << 20;
     /// A start needs up to three copies. A k3s that writes many more is in a restart loop, which is no progress.
-    const MOST_COPIES: u64 = 4;
+    const MAX_COPIES: u64 = 4;
 
     fn detect_progress(&mut self, files: &DamageSeen) -> bool {
         let steps = files.copied_bytes / Self::STEP_BYTES;
@@ -42,7 +42,7 @@ impl Loading {
         self.last_steps = steps;
         self.total_steps += new_steps;
 
-        new_steps > 0 && self.total_steps <= Self::MOST_COPIES * (files.etcd_bytes / Self::STEP_BYTES)
+        new_steps > 0 && self.total_steps <= Self::MAX_COPIES * (files.etcd_bytes / Self::STEP_BYTES)
     }
 }
 
@@ -55,37 +55,39 @@ impl Progress {
         record: &Record,
         k3s: &K3sSeen,
     ) {
-        if self.discarded.replace(record.discarded).is_some_and(|before| before < record.discarded) {
+        // Each time that data is moved aside counts as a failed join.
+        if self.discard_count.replace(record.discarded).is_some_and(|before| before < record.discarded) {
             watch.failed_joins += 1;
             watch.discarded_at = now;
         }
         let ready = k3s.ready == Known::Yes(true) && k3s.voter != Known::Yes(false);
-        let joins = record.certificate.is_some() && !ready;
+        let should_become_ready = record.certificate.is_some() && !ready;
         track_since(&mut self.ready_since, now, ready);
         if record.certificate.is_none() || self.ready_since.is_some_and(|since| now >= since + SETTLE_PERIOD)
         {
             watch.failed_joins = 0;
         }
-        let stage = (discriminant(&record.data), view.live().any(|claim| claim.serves()));
+        let another_serves = view.live().any(|claim| claim.serves());
+        let stage = (discriminant(&record.data), another_serves);
         let same_stage = self.stage.replace(stage) == Some(stage);
         let is_excused = matches!(k3s.binary, Binary::Fetching { .. })
             || k3s.stopped_by_hand
             || k3s.missing_mount.is_some();
-        track_since(&mut watch.stalled_since, now, joins && same_stage && !is_excused);
+        track_since(&mut watch.stalled_since, now, should_become_ready && same_stage && !is_excused);
         let is_started = |unit: &Known<UnitSeen>| unit.yes().is_some_and(|unit| *unit != UnitSeen::Inactive);
-        let is_mute = k3s.served_ca.is_unknown() && !ready && !k3s.votes();
+        let shows_no_life = k3s.served_ca.is_unknown() && !ready && !k3s.votes();
         track_since(
             &mut watch.hung_since,
             now,
-            is_mute && (is_started(&k3s.server_unit) || is_started(&k3s.agent_unit)),
+            shows_no_life && (is_started(&k3s.server_unit) || is_started(&k3s.agent_unit)),
         );
         let fails_to_serve = record.is_member_server() && is_started(&k3s.server_unit) && !k3s.serves();
-        // `stage.1` says whether another server serves.
-        track_since(&mut watch.not_serving_since, now, fails_to_serve && stage.1 && !is_excused);
+        track_since(&mut watch.not_serving_since, now, fails_to_serve && another_serves && !is_excused);
 
         if watch.hung_since.is_none() && !fails_to_serve {
             self.loading = Loading::default();
         } else if self.loading.detect_progress(&k3s.damage) {
+            // Restart the timers that are running, because k3s is slow, not hung.
             watch.loaded_at = Some(now);
             watch.hung_since = watch.hung_since.and(Some(now));
             watch.not_serving_since = watch.not_serving_since.and(Some(now));

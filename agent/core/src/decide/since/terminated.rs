@@ -1,5 +1,5 @@
-//! Counts a machine that polls as silent once its cloud has terminated it. Its next poll would be overdue only
-//! after several minutes.
+//! Some machines poll the servers instead of gossiping, so their silence shows only after minutes. This marks such a
+//! machine as unreachable as soon as its cloud reports it as terminated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,7 +7,8 @@ use std::sync::Arc;
 use crate::gossip::PeerView;
 use crate::types::{Instance, InstancesSeen};
 
-/// The terminated instances that still count as live in gossip. The lookups forget an instance sooner.
+/// The terminated instances that still count as live in gossip. They are remembered here, because `InstancesSeen`
+/// may forget an instance before gossip notices its silence.
 #[derive(Debug, Default)]
 pub struct TerminatedPollers(BTreeSet<Instance>);
 
@@ -15,14 +16,14 @@ impl TerminatedPollers {
     pub fn mark_as_silent(&mut self, instances: &InstancesSeen, view: &mut Arc<PeerView>) {
         let pollers = view.peers.values().filter(|peer| peer.live && peer.quiet);
         let recorded = pollers.filter_map(|peer| peer.claim.instance.as_ref());
-        self.0 =
-            recorded.filter(|one| self.0.contains(one) || instances.is_terminated(one)).cloned().collect();
+        let gone = recorded.filter(|instance| self.0.contains(instance) || instances.is_terminated(instance));
+        self.0 = gone.cloned().collect();
         if self.0.is_empty() {
             return;
         }
 
         for peer in Arc::make_mut(view).peers.values_mut() {
-            if peer.quiet && peer.claim.instance.as_ref().is_some_and(|one| self.0.contains(one)) {
+            if peer.quiet && peer.claim.instance.as_ref().is_some_and(|instance| self.0.contains(instance)) {
                 peer.live = false;
             }
         }

@@ -1,4 +1,5 @@
-//! Checks the other machines before a command gives its order. An error is the message that refuses the command.
+//! Checks the other machines before a command orders reboots or cancels an upgrade. An error is the message that
+//! refuses the command.
 
 use std::collections::BTreeMap;
 
@@ -8,58 +9,62 @@ use crate::k3s::step::Release;
 use crate::status::{Status, StatusPeer};
 use crate::types::{MusterProgress, MusterStage, Upgrade};
 
-/// Checks `muster reboot` for these Nodes, each with its boot id. With `all`, returns the skipped Nodes and why.
+/// Checks `muster reboot` for these Nodes, each with its boot id. A Node that cannot be rebooted
+/// fails the command, unless `--all` was given: then it is skipped, and returned with the reason.
 pub fn reboots(
     status: &Status,
     nodes: &[(&str, Option<&str>)],
-    all: bool,
+    has_all_flag: bool,
 ) -> Result<BTreeMap<String, String>, String> {
     if !status.wanted.heals {
         return Err("With healing.mode = \"off\", no server gives the machines their turns".into());
     }
     let machines = status.machines();
-    let left_out = BTreeMap::from_iter(nodes.iter().filter_map(|&(name, boot_id)| {
-        let cause = never_reboots(&machines, name, boot_id)?;
+    let skipped = BTreeMap::from_iter(nodes.iter().filter_map(|&(name, boot_id)| {
+        let cause = find_reboot_obstacle(&machines, name, boot_id)?;
         Some((name.to_owned(), format!("Muster cannot reboot {name}: {cause}.")))
     }));
-    if left_out.len() == nodes.len() || !all && !left_out.is_empty() {
-        return Err(Vec::from_iter(left_out.into_values()).join(" "));
+    let lacks_named_node = !has_all_flag && !skipped.is_empty();
+    if skipped.len() == nodes.len() || lacks_named_node {
+        return Err(Vec::from_iter(skipped.into_values()).join(" "));
     }
-    Ok(left_out)
+    Ok(skipped)
 }
 
 /// Why an order to reboot the machine of this Node would never be carried out.
-fn never_reboots(machines: &[StatusPeer], node: &str, boot_id: Option<&str>) -> Option<&'static str> {
-    let servers = machines.iter().filter(|one| one.role == Role::Server).count();
-    match machines.iter().filter(|one| one.live && one.name == node).collect::<Vec<_>>()[..] {
+fn find_reboot_obstacle(machines: &[StatusPeer], node: &str, boot_id: Option<&str>) -> Option<&'static str> {
+    let servers = machines.iter().filter(|machine| machine.role == Role::Server).count();
+    match machines.iter().filter(|machine| machine.live && machine.name == node).collect::<Vec<_>>()[..] {
         [] => Some("Muster does not answer there"),
         [_, _, ..] => Some("several machines have this name"),
-        [one] if !matches!(one.role, Role::Server | Role::Agent) => Some("it is not a member"),
+        [machine] if !matches!(machine.role, Role::Server | Role::Agent) => Some("it is not a member"),
         [_] if boot_id.is_none() => Some("its kubelet has not reported yet"),
-        [one] => too_few_servers(one.role, servers),
+        [machine] => too_few_servers(machine.role, servers),
     }
 }
 
-/// The request that withdraws an upgrade of k3s: one for the release that the servers run. `named` is `k3s.version`.
+/// Builds the request that cancels the `wanted` upgrade of k3s, by asking for the newest release that a server runs.
+/// `None` if there is nothing to cancel. `configured` is the setting `k3s.version`.
 pub fn cancel_k3s(
     machines: &[StatusPeer],
     wanted: Option<&Upgrade>,
-    named: Option<&str>,
+    configured: Option<&str>,
 ) -> Result<Option<Upgrade>, String> {
-    let servers = machines.iter().filter(|one| one.role == Role::Server);
-    let runs = servers.filter_map(|one| Some((one.k3s_version.as_deref()?, &one.name)));
-    let Some((newest, server)) = runs.max_by_key(|(release, _)| Release::parse(release)) else {
+    let servers = machines.iter().filter(|machine| machine.role == Role::Server);
+    let releases = servers.filter_map(|machine| Some((machine.k3s_version.as_deref()?, &machine.name)));
+    let Some((newest, server)) = releases.max_by_key(|(release, _)| Release::parse(release)) else {
         return Ok(None);
     };
-    if let Some(named) = named.filter(|named| Release::parse(named) > Release::parse(newest)) {
+    if let Some(configured) = configured.filter(|text| Release::parse(text) > Release::parse(newest)) {
         return Err(format!(
-            "k3s.version asks for {named}. Set it to {newest} on all servers, and restart Muster there"
+            "k3s.version asks for {configured}. Set it to {newest} on all servers, and restart Muster there"
         ));
     }
     let Some(wanted) = wanted else { return Ok(None) };
-    // A request for an older release is a patch rollback, unless `k3s.version` is newer and so overrides it.
-    let is_overtaken = named.is_some_and(|named| Release::parse(named) > Release::parse(&wanted.release));
-    if is_overtaken || machines.iter().all(|one| one.k3s_version.as_deref() == Some(&*wanted.release)) {
+    // A newer `k3s.version` overrides the request, which then needs no cancelling.
+    let is_overridden = configured.is_some_and(|text| Release::parse(text) > Release::parse(&wanted.release));
+    let is_done = machines.iter().all(|machine| machine.k3s_version.as_deref() == Some(&*wanted.release));
+    if is_overridden || is_done {
         return Ok(None);
     }
     if newest == wanted.release {
@@ -71,7 +76,7 @@ pub fn cancel_k3s(
     Ok(Some(Upgrade { outage: wanted.outage, ..instead }))
 }
 
-/// The request that withdraws an upgrade of Muster.
+/// Builds the request that cancels an upgrade of Muster; `None` if none is under way. `own` is this server's progress.
 pub fn cancel_muster(
     machines: &[StatusPeer],
     own: Option<&MusterProgress>,
@@ -84,6 +89,7 @@ pub fn cancel_muster(
         progress.release.number >= own.release.number
             && matches!(progress.stage, MusterStage::Done | MusterStage::Skipped)
     };
-    let all_over = is_over(own) && machines.iter().all(|one| one.muster.as_deref().is_some_and(is_over));
+    let all_over =
+        is_over(own) && machines.iter().all(|machine| machine.muster.as_deref().is_some_and(is_over));
     Ok((!all_over).then(|| own.release.cancellation().at(MusterStage::Done, "")))
 }

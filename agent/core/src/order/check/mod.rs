@@ -9,7 +9,7 @@ use crate::status::Status;
 use crate::types::version::{is_supported, too_old};
 use crate::types::{Rule, Why};
 
-/// Admits a request by the refusals that the agent lists in its status.
+/// Fails if the Muster service lists `operation` in its status as one that it would refuse now.
 pub fn admit_by_status(operation: Operation, status: &Status) -> Result<(), Why> {
     require_supported(status)?;
     let Some(refusals) = status.against.as_ref().and_then(|against| against.refusals.as_ref()) else {

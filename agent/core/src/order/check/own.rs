@@ -13,7 +13,7 @@ use crate::types::{ClusterId, Phase, Rule};
 
 const NOT_RUNNING: &str =
     "Muster is stopped or hung here. Nothing was changed. Run the command on another server";
-const NO_SERVER: &str =
+const NOT_A_SERVER: &str =
     "this machine is not a server of a cluster. Nothing was changed. To find one: muster status";
 
 /// Checks that this machine is a healthy server, as commands that change the whole cluster require.
@@ -31,7 +31,7 @@ pub fn serving_server<'a>(
 pub fn pause(status: Option<&Status>) -> Result<(), String> {
     let status = status.ok_or(NOT_RUNNING)?;
     if !matches!(status.phase, Phase::Serving | Phase::Degraded) || status.node.role != Role::Server {
-        return Err(NO_SERVER.into());
+        return Err(NOT_A_SERVER.into());
     }
     require_supported(status)
         .map_err(|why| format!("{}. Nothing was changed. Next: {}", why.detail, why.next))
@@ -69,7 +69,7 @@ pub fn address_drill(status: &Status, api_address: Option<&String>) -> Option<St
 /// Checks that `muster secrets repair` can run here.
 pub fn key_repair(record: &Record, settings: &Settings) -> Result<(), &'static str> {
     if !record.is_member_server() {
-        Err(NO_SERVER)
+        Err(NOT_A_SERVER)
     } else if settings.k3s.datastore.is_some() {
         Err(
             "this repair needs k3s's own etcd, and the cluster is in an external database. Nothing was changed",
@@ -100,14 +100,15 @@ pub fn opening(record: &Record, settings: &Settings) -> Result<(), String> {
     })
 }
 
-/// The machines that object to `muster founding annul` (abandoning the cluster), without those declared destroyed.
+/// The machines that object to `muster founding annul`, without those declared destroyed.
 /// `None` if the service could not start; the service then judges the request once it runs.
 pub fn annulment(
     record: &Record,
     status: Option<&Status>,
     destroyed: &BTreeSet<String>,
 ) -> Result<Option<Objectors>, &'static str> {
-    if record.is_member() && record.served || matches!(record.data, Data::Recovering { .. }) {
+    let has_served = record.is_member() && record.served;
+    if has_served || matches!(record.data, Data::Recovering { .. }) {
         return Ok(Some(Objectors { own: true, ..Objectors::default() }));
     }
     let status = status.ok_or(
@@ -141,15 +142,15 @@ impl<'a> RecoverySource<'a> {
             )?));
         }
         let servers = || status.peers.iter().filter(|peer| peer.role == Role::Server);
-        let serves = servers().any(|peer| peer.live && peer.voter == Some(true));
+        let has_live_voter = servers().any(|peer| peer.live && peer.voter == Some(true));
         let names = Vec::from_iter(BTreeSet::from_iter(servers().map(|peer| &*peer.name)));
         let next = match (&record.data, backup) {
             (Data::Recovering { number, .. }, _) => return Ok(Self::UnderWay(*number)),
             (Data::Member { role: Role::Server, .. }, _) => {
                 return Ok(backup.map_or(Self::OwnData, Self::Backup));
             }
-            // Neither the lost cluster's agents nor the new machines that know it have any of its data.
-            (Data::None | Data::Joining { .. } | Data::Member { .. }, Some(backup)) if !serves => {
+            // This machine is an agent or is new, so it has no server's data, and no voter is left.
+            (Data::None | Data::Joining { .. } | Data::Member { .. }, Some(backup)) if !has_live_voter => {
                 return Ok(Self::AllLost(backup));
             }
             _ if names.is_empty() => {
@@ -163,20 +164,21 @@ impl<'a> RecoverySource<'a> {
     }
 }
 
-/// Whether `muster recover` here only keeps the serving cluster against another one that claims its place.
+/// Whether this server still votes, but disputes another server's recovery. `muster recover` here then only
+/// confirms that this side of the cluster is the one to keep.
 pub fn keeps_cluster(status: &Status) -> bool {
     let disputes = [Rule::RecoveryAgainstQuorum, Rule::RecoveryUnproven, Rule::RecoveryDisputed];
     status.k3s.voter == Some(true) && status.why.iter().any(|why| why.is_any(&disputes))
 }
 
-/// How this machine gets out of its cluster.
+/// How `muster uninstall` takes this machine out of its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
     /// It is in no cluster, or that cluster is given up.
     None,
-    /// Muster leaves. It is started for that, if it is only stopped.
+    /// The Muster service leaves the cluster cleanly. If it is stopped but enabled, it is started for that.
     Leave,
-    /// Muster is disabled or parked (it waits for an operator), so the machine just disappears.
+    /// Muster is disabled or parked and cannot leave, so the machine is stopped without telling the cluster.
     Stop,
 }
 

@@ -21,13 +21,14 @@ pub enum Removal {
 
 /// The machine with this name or address. A live one is preferred to unreachable predecessors of the same name.
 pub fn machine<'a>(known: &'a [StatusPeer], wanted: &str) -> Result<Option<&'a StatusPeer>, String> {
-    let mut named: Vec<&StatusPeer> =
-        known.iter().filter(|one| one.name == wanted || wanted.parse() == Ok(one.address)).collect();
-    named.sort_by_key(|one| (!one.live, !one.serves(), one.silent_seconds.unwrap_or(u64::MAX)));
-    let live = || named.iter().filter(|one| one.live);
-    if live().any(|one| one.address != named[0].address) {
-        let line = |one: &&StatusPeer| {
-            format!("\n  muster remove {}    {}, {}", one.address, one.role_word(), one.state())
+    let mut candidates: Vec<&StatusPeer> =
+        known.iter().filter(|peer| peer.name == wanted || wanted.parse() == Ok(peer.address)).collect();
+    // Live machines come first, then serving ones, then the most recently heard.
+    candidates.sort_by_key(|peer| (!peer.live, !peer.serves(), peer.silent_seconds.unwrap_or(u64::MAX)));
+    let live = || candidates.iter().filter(|peer| peer.live);
+    if live().any(|peer| peer.address != candidates[0].address) {
+        let line = |peer: &&StatusPeer| {
+            format!("\n  muster remove {}    {}, {}", peer.address, peer.role_word(), peer.state())
         };
         return Err(format!(
             "{} have the name {wanted}. Choose one by its address:{}",
@@ -35,7 +36,7 @@ pub fn machine<'a>(known: &'a [StatusPeer], wanted: &str) -> Result<Option<&'a S
             live().map(line).collect::<String>()
         ));
     }
-    Ok(named.first().copied())
+    Ok(candidates.first().copied())
 }
 
 /// Decides how to remove the machine, or refuses. `addresses` are those of its Node.
@@ -50,20 +51,22 @@ pub fn plan(
     let is_node_address = |address: IpAddr| addresses.contains(&address.to_string());
     let node_has_known_owner = status.node.address.is_some_and(is_node_address)
         || status.peers.iter().any(|peer| peer.name == name && is_node_address(peer.address));
+    let is_another_machines_node = |peer: &StatusPeer| node_has_known_owner && !is_node_address(peer.address);
+    let only_node_remains =
+        |peer: &StatusPeer| peer.has_left() && !node.is_voter && is_node_address(peer.address);
+    let may_miss_request = |peer: &StatusPeer| peer.phase != Phase::Serving && peer.why != Rule::Leaving;
     match machine {
-        Some(one) if node_has_known_owner && !is_node_address(one.address) => Err(format!(
+        Some(peer) if is_another_machines_node(peer) => Err(format!(
             "the Node {name} belongs to the machine at {}, not to the one at {1}. To take that one out, on {1}: muster uninstall",
             addresses.join(", "),
-            one.address
+            peer.address
         )),
-        Some(one) if one.has_left() && !node.is_voter && is_node_address(one.address) => {
-            Ok(Removal::DeleteNode)
-        }
-        Some(one) if one.live && one.phase != Phase::Serving && one.why != Rule::Leaving => Err(format!(
+        Some(peer) if only_node_remains(peer) => Ok(Removal::DeleteNode),
+        Some(peer) if peer.live && may_miss_request(peer) => Err(format!(
             "{name} is {}, and may not see the request. First, on {name}: muster leave --yes",
-            one.phase
+            peer.phase
         )),
-        Some(one) if one.live => Ok(Removal::Leave(one.id.clone())),
+        Some(peer) if peer.live => Ok(Removal::Leave(peer.id.clone())),
         _ => node
             .admit_deletion(record)
             .map(|_| Removal::DeleteSilentNode)
@@ -71,7 +74,7 @@ pub fn plan(
     }
 }
 
-/// The Node of a machine whose Muster does not answer.
+/// The Node to remove, with the facts that decide whether it may be deleted while its Muster does not answer.
 #[derive(Debug, Clone, Copy)]
 pub struct SilentNode<'a> {
     pub name: &'a str,
@@ -93,14 +96,15 @@ pub fn sign_of_life(ready: &Known<NodeReady>, muster_answers: bool) -> Option<&'
 impl SilentNode<'_> {
     /// Whether the server with this ledger may delete the Node.
     pub fn admit_deletion(&self, record: &Record) -> Result<Admitted<to::DeleteNode>, Refusal> {
-        admit_removal(record, self.may_run().as_ref())
+        admit_removal(record, self.find_objection().as_ref())
     }
 
     /// Why the Node must not be deleted, if its machine may still run.
-    fn may_run(&self) -> Option<Why> {
+    fn find_objection(&self) -> Option<Why> {
         let name = self.name;
-        let declare = format!("only if it is destroyed: muster recover --destroyed {name}");
-        let (detail, next) = match sign_of_life(self.ready, false) {
+        let declare_destroyed = format!("only if it is destroyed: muster recover --destroyed {name}");
+        let muster_answers = false;
+        let (detail, next) = match sign_of_life(self.ready, muster_answers) {
             Some(sign) => (
                 format!("Muster on {name} does not answer, but {sign}"),
                 "start Muster there, or power the machine off".to_owned(),
@@ -109,11 +113,13 @@ impl SilentNode<'_> {
                 format!(
                     "{name} is a server that does not answer. Muster replaces it when another machine can take its place"
                 ),
-                declare,
+                declare_destroyed,
             ),
             // Kubernetes frees the volumes of a deleted Node, and a machine that is only cut off still writes to
             // them.
-            None if self.holds_volumes => (format!("{name} does not answer, and has volumes"), declare),
+            None if self.holds_volumes => {
+                (format!("{name} does not answer, and has volumes"), declare_destroyed)
+            }
             None => return None,
         };
         Some(Why::new(Rule::RemovalRefused, detail, next))

@@ -25,38 +25,41 @@ const MAX_MINOR_SKEW: u32 = 3;
 pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>) {
     let seen = &status.vitals;
     if let Some(etcd) = &seen.etcd {
-        of_etcd(etcd, found);
+        add_etcd_findings(etcd, found);
     }
-    for one in seen.lacking.iter().filter(|one| one.seconds >= MISSING_POD_GRACE_SECONDS) {
-        let cause = one.cause.as_ref().map_or_else(String::new, |cause| format!(" ({cause})"));
-        let detail = format!("{} lacks {} of its pods{cause}", one.name, one.pods);
-        let next = format!("run kubectl -n kube-system describe {}", one.name);
-        found.push(finding(FixedBy::You, Some(one.seconds), Why::new(Rule::SystemPodsMissing, detail, next)));
+    for workload in seen.lacking.iter().filter(|workload| workload.seconds >= MISSING_POD_GRACE_SECONDS) {
+        let cause = workload.cause.as_ref().map_or_else(String::new, |cause| format!(" ({cause})"));
+        let detail = format!("{} lacks {} of its pods{cause}", workload.name, workload.pods);
+        let next = format!("run kubectl -n kube-system describe {}", workload.name);
+        let why = Why::new(Rule::SystemPodsMissing, detail, next);
+        found.push(finding(FixedBy::You, Some(workload.seconds), why));
     }
     // While etcd has an alarm, no Lease can be renewed or taken, so idle components are only a symptom.
     let has_alarm = seen.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty());
-    for (part, seconds) in seen.idle.iter().filter(|_| !has_alarm) {
-        let detail = format!("{part} has stopped working");
-        let next = format!(
-            "run kubectl -n kube-system delete lease {part}: a server that works takes it; if none does, restart k3s on the servers, one after the other"
-        );
-        found.push(finding(FixedBy::You, Some(*seconds), Why::new(Rule::KubernetesIdle, detail, next)));
+    if !has_alarm {
+        for (part, seconds) in &seen.idle {
+            let detail = format!("{part} has stopped working");
+            let next = format!(
+                "run kubectl -n kube-system delete lease {part}: a server that works takes it; if none does, restart k3s on the servers, one after the other"
+            );
+            found.push(finding(FixedBy::You, Some(*seconds), Why::new(Rule::KubernetesIdle, detail, next)));
+        }
     }
-    found.extend(of_certificates(&seen.certificates, now_unix));
+    found.extend(find_expiring_certificates(&seen.certificates, now_unix));
     if seen.api_certificate_bytes.is_some_and(|bytes| bytes > API_CERTIFICATE_WARNING_BYTES) {
         let detail =
             "the API's certificate names hundreds of former servers, and will grow too large for clients";
         let next = "replace it, without a restart: docs/ageing.md#replace-the-apis-certificate";
         found.push(finding(FixedBy::You, None, Why::new(Rule::ApiCertificateLarge, detail, next)));
     }
-    found.extend(seen.out_of_memory.as_ref().map(of_memory));
+    found.extend(seen.out_of_memory.as_ref().map(describe_oom));
     found.extend(
         seen.upgrade_plans.map(|plans| finding(FixedBy::Nobody, None, plans.why(Rule::UpgradePlans))),
     );
-    versions(status, found);
+    add_version_skew(status, found);
 }
 
-fn of_memory(event: &StatusOutOfMemory) -> Finding {
+fn describe_oom(event: &StatusOutOfMemory) -> Finding {
     let killed = event.victim.as_ref().map(|victim| format!("the kernel OOM-killed the process {victim}"));
     let results: Vec<String> =
         killed.into_iter().chain(event.has_k3s_died.then(|| "k3s died".to_owned())).collect();
@@ -67,12 +70,12 @@ fn of_memory(event: &StatusOutOfMemory) -> Finding {
 }
 
 /// Reports the CA and the leaf certificate that expire first, if they expire soon. `all` maps files to expiries.
-fn of_certificates(all: &BTreeMap<String, i64>, now_unix: i64) -> impl Iterator<Item = Finding> {
-    let describe_first = |of_ca: bool, within: i64| {
-        let (file, ends) =
-            all.iter().filter(|(file, _)| is_ca(file) == of_ca).min_by_key(|(_, ends)| **ends)?;
+fn find_expiring_certificates(all: &BTreeMap<String, i64>, now_unix: i64) -> impl Iterator<Item = Finding> {
+    let describe_first = |is_wanted: fn(&str) -> bool, within: i64| {
+        let (file, ends) = all.iter().filter(|(file, _)| is_wanted(file)).min_by_key(|(_, ends)| **ends)?;
         let left = ends - now_unix;
-        if now_unix <= 0 || left >= within {
+        let is_clock_unset = now_unix <= 0;
+        if is_clock_unset || left >= within {
             return None;
         }
         let time = span(left.unsigned_abs());
@@ -84,20 +87,21 @@ fn of_certificates(all: &BTreeMap<String, i64>, now_unix: i64) -> impl Iterator<
     };
 
     let restart = "restart k3s here, which renews it: systemctl restart k3s, or k3s-agent on an agent";
-    let ca = describe_first(true, CA_WARNING_SECONDS).map(|detail| Why::new(Rule::CaEnds, detail, CA_ADVICE));
-    let leaf = describe_first(false, CERTIFICATE_WARNING_SECONDS)
+    let ca =
+        describe_first(is_ca, CA_WARNING_SECONDS).map(|detail| Why::new(Rule::CaEnds, detail, CA_ADVICE));
+    let leaf = describe_first(|file| !is_ca(file), CERTIFICATE_WARNING_SECONDS)
         .map(|detail| Why::new(Rule::CertificateEnds, detail, restart));
     ca.into_iter().chain(leaf).map(|why| finding(FixedBy::You, None, why))
 }
 
 /// Reports an etcd database that is full, or above 80% of its quota.
-fn of_space(etcd: &StatusEtcd) -> Option<Finding> {
-    let room = etcd.bytes.zip(etcd.quota_bytes);
-    let size = room.map(|(bytes, quota)| format!("{} of {}", mebibytes(bytes), mebibytes(quota)));
+fn find_space_problem(etcd: &StatusEtcd) -> Option<Finding> {
+    let bytes_and_quota = etcd.bytes.zip(etcd.quota_bytes);
+    let size = bytes_and_quota.map(|(bytes, quota)| format!("{} of {}", mebibytes(bytes), mebibytes(quota)));
     let (rule, mut detail) = if etcd.alarms.iter().any(|alarm| alarm == "NOSPACE") {
         let size = size.map_or_else(String::new, |size| format!(" ({size})"));
         (Rule::EtcdFull, format!("etcd's database is full{size}: the cluster rejects all changes"))
-    } else if room.is_some_and(|(bytes, quota)| bytes > quota / 5 * 4) {
+    } else if bytes_and_quota.is_some_and(|(bytes, quota)| bytes > quota / 5 * 4) {
         (Rule::EtcdNearlyFull, format!("etcd uses {}", size?))
     } else {
         return None;
@@ -108,7 +112,7 @@ fn of_space(etcd: &StatusEtcd) -> Option<Finding> {
     }
 
     let kinds: Vec<String> =
-        etcd.largest.iter().map(|one| format!("{} ({})", one.kind, mebibytes(one.bytes))).collect();
+        etcd.largest.iter().map(|size| format!("{} ({})", size.kind, mebibytes(size.bytes))).collect();
     if !kinds.is_empty() {
         detail += &format!(". The largest kinds of object: {}", kinds.join(", "));
     }
@@ -126,11 +130,11 @@ fn of_space(etcd: &StatusEtcd) -> Option<Finding> {
     Some(finding(FixedBy::You, None, Why::new(rule, detail, next)))
 }
 
-fn of_etcd(etcd: &StatusEtcd, found: &mut Vec<Finding>) {
-    found.extend(of_space(etcd));
-    let mut put = |fixed_by, why| found.push(finding(fixed_by, None, why));
+fn add_etcd_findings(etcd: &StatusEtcd, found: &mut Vec<Finding>) {
+    found.extend(find_space_problem(etcd));
+    let mut add = |fixed_by, why| found.push(finding(fixed_by, None, why));
     if let Some(alarm) = etcd.alarms.iter().find(|alarm| *alarm != "NOSPACE") {
-        let (of, next) = match etcd.damaged.first() {
+        let (damaged_servers, next) = match etcd.damaged.first() {
             // The advice names only one server, because resetting two at once may break the quorum.
             Some(server) => (
                 etcd.damaged.join(", "),
@@ -140,8 +144,8 @@ fn of_etcd(etcd: &StatusEtcd, found: &mut Vec<Finding>) {
             ),
             None => ("a server".to_owned(), "change no server before it is known which one it is".to_owned()),
         };
-        let detail = format!("etcd raised the alarm {alarm}: the data of {of} are damaged");
-        put(FixedBy::You, Why::new(Rule::EtcdDamaged, detail, next));
+        let detail = format!("etcd raised the alarm {alarm}: the data of {damaged_servers} are damaged");
+        add(FixedBy::You, Why::new(Rule::EtcdDamaged, detail, next));
     }
     if let Some((took, limit)) = etcd.write_p99_seconds.zip(etcd.write_limit_seconds)
         && took > limit
@@ -152,7 +156,7 @@ fn of_etcd(etcd: &StatusEtcd, found: &mut Vec<Finding>) {
             limit * 1e3
         );
         let next = "move /var/lib/rancher to a faster disk, or let a machine with a better one be the server";
-        put(FixedBy::Nobody, Why::new(Rule::EtcdDiskSlow, detail, next));
+        add(FixedBy::Nobody, Why::new(Rule::EtcdDiskSlow, detail, next));
     }
 }
 
@@ -161,33 +165,48 @@ fn minor(version: &str) -> Option<u32> {
     version.strip_prefix("v1.")?.split('.').next()?.parse().ok()
 }
 
+/// A machine and its k3s version. It sorts by the minor release first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct MachineVersion<'a> {
+    minor: u32,
+    name: &'a str,
+    role: Role,
+    version: &'a str,
+}
+
 /// Reports an unsupported version skew: servers more than one minor release apart, an agent that is newer than a
-/// server, or an agent that is too old. Machines are compared as tuples that begin with the minor release.
-fn versions(status: &Status, found: &mut Vec<Finding>) {
+/// server, or an agent that is too old.
+fn add_version_skew(status: &Status, found: &mut Vec<Finding>) {
     let own = (status.node.name.as_str(), status.node.role, status.k3s.version.as_str());
     let peers = status.peers.iter().filter(|peer| peer.live);
     let peers = peers.filter_map(|peer| Some((peer.name.as_str(), peer.role, peer.k3s_version.as_deref()?)));
-    let all =
-        peers.chain([own]).filter_map(|(name, role, version)| Some((minor(version)?, name, role, version)));
-    let (servers, agents): (Vec<_>, Vec<_>) = all.partition(|(_, _, role, _)| *role == Role::Server);
-    let (Some(oldest), Some(newest)) = (servers.iter().min(), servers.iter().max()) else { return };
-    let skewed_pair = if newest.0 > oldest.0 + 1 {
-        Some((newest, oldest))
+    let machines = Vec::from_iter(peers.chain([own]).filter_map(|(name, role, version)| {
+        Some(MachineVersion { minor: minor(version)?, name, role, version })
+    }));
+    let servers = || machines.iter().filter(|machine| machine.role == Role::Server);
+    let agents = || machines.iter().filter(|machine| machine.role == Role::Agent);
+    let (Some(oldest_server), Some(newest_server)) = (servers().min(), servers().max()) else { return };
+
+    let (newer, older) = if newest_server.minor > oldest_server.minor + 1 {
+        (newest_server, oldest_server)
+    } else if let Some(agent) = agents().max().filter(|agent| agent.minor > oldest_server.minor) {
+        (agent, oldest_server)
+    } else if let Some(agent) =
+        agents().min().filter(|agent| agent.minor + MAX_MINOR_SKEW < newest_server.minor)
+    {
+        (newest_server, agent)
     } else {
-        let newer = agents.iter().filter(|(_, _, role, _)| *role == Role::Agent).max();
-        let older = agents.iter().filter(|(_, _, role, _)| *role == Role::Agent).min();
-        newer.filter(|agent| agent.0 > oldest.0).map(|agent| (agent, oldest)).or_else(|| {
-            older.filter(|agent| agent.0 + MAX_MINOR_SKEW < newest.0).map(|agent| (newest, agent))
-        })
+        return;
     };
-    if let Some(((_, newer, _, its), (_, older, _, theirs))) = skewed_pair {
-        let detail =
-            format!("{newer} runs k3s {its}, and {older} runs {theirs}: Kubernetes does not support that");
-        let next = format!(
-            "{older} is behind. On a server, one minor release at a time: muster upgrade k3s RELEASE"
-        );
-        found.push(finding(FixedBy::You, None, Why::new(Rule::K3sVersionsApart, detail, next)));
-    }
+    let detail = format!(
+        "{} runs k3s {}, and {} runs {}: Kubernetes does not support that",
+        newer.name, newer.version, older.name, older.version
+    );
+    let next = format!(
+        "{} is behind. On a server, one minor release at a time: muster upgrade k3s RELEASE",
+        older.name
+    );
+    found.push(finding(FixedBy::You, None, Why::new(Rule::K3sVersionsApart, detail, next)));
 }
 
 #[cfg(test)]
@@ -203,7 +222,7 @@ mod tests {
         status.vitals = serde_json::from_value(vitals).unwrap();
         let mut found = Vec::new();
         findings(&status, NOW, &mut found);
-        found.into_iter().map(|one| one.why.rule.into_owned()).collect()
+        found.into_iter().map(|finding| finding.why.rule.into_owned()).collect()
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Serves Muster's two lifecycle hooks of an AWS autoscaling group, which delay an instance's launch until it has
 //! joined, and its termination until it has left the cluster.
 //!
-//! The caller's `Answers` say whether the machine is ready. Until then this code sends heartbeats. Afterwards it
-//! offers a `Consent`, the request that completes the hook, for the caller to approve. The instance ID identifies
-//! a lifecycle action, so no queue is needed.
+//! The caller's `Answers` say whether the machine has joined ("arrived") or may be terminated. Until then this code
+//! sends heartbeats. Afterwards it offers a `Consent`, the request that completes the hook, for the caller to
+//! approve. The instance ID identifies a lifecycle action, so no SQS queue is needed to receive the action's token.
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ const LONGEST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 const SHORTEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// If heartbeats fail, this last part of the hook's timeout counts as a termination notice, so that a server still
 /// leaves etcd in time.
-const LAST_CALL: Duration = Duration::from_secs(90);
-const SPOT_NOTICE: Duration = Duration::from_secs(120);
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(90);
+const SPOT_NOTICE_PERIOD: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HookKind {
@@ -75,17 +75,17 @@ struct Membership {
 /// The state of this instance's move to one target lifecycle state, such as `InService` or `Terminated`.
 pub(super) struct Transition {
     target: String,
-    began: Instant,
+    began_at: Instant,
     answers: Answers,
     /// Muster's hooks; `None` until the group has listed them.
     hooks: Option<Vec<Hook>>,
-    /// When to call the API again; `None` once nothing is left to answer.
-    due: Option<Instant>,
+    /// `None` once no hook is left to serve.
+    next_call_at: Option<Instant>,
     back_off: Duration,
     awaits_arrival: bool,
     due_consent: Option<Consent>,
     /// When the termination hook runs out without another heartbeat.
-    held_until: Option<Instant>,
+    termination_held_until: Option<Instant>,
     failure: Option<GroupFailure>,
 }
 
@@ -93,21 +93,22 @@ impl Transition {
     fn begin(target: String, now: Instant) -> Self {
         Self {
             target,
-            began: now,
+            began_at: now,
             answers: Answers::default(),
             hooks: None,
-            due: Some(now),
+            next_call_at: Some(now),
             back_off: POLL_INTERVAL,
             awaits_arrival: false,
             due_consent: None,
-            held_until: None,
+            termination_held_until: None,
             failure: None,
         }
     }
 
     fn consent_to(&mut self, hook: HookKind, group: &str) {
         if let Some(Consent::CompleteHooks { hooks, .. }) = &mut self.due_consent {
-            return hooks.push(hook.name());
+            hooks.push(hook.name());
+            return;
         }
         self.due_consent = Some(Consent::CompleteHooks {
             group: group.to_owned(),
@@ -119,12 +120,12 @@ impl Transition {
     fn schedule(&mut self, outcome: Result<Option<Duration>, GroupFailure>, now: Instant) {
         match outcome {
             Ok(pause) => {
-                self.due = pause.map(|pause| now + pause);
+                self.next_call_at = pause.map(|pause| now + pause);
                 self.back_off = POLL_INTERVAL;
                 self.failure = None;
             }
             Err(failure) => {
-                self.due = Some(now + self.back_off);
+                self.next_call_at = Some(now + self.back_off);
                 self.back_off = SHORTEST_TIMEOUT.min(self.back_off * 2);
                 self.failure = Some(failure);
             }
@@ -134,11 +135,11 @@ impl Transition {
 
 impl SpotNotice {
     fn count_time_left(&self, now_unix: i64) -> Duration {
-        let Some(end) = &self.time else { return SPOT_NOTICE };
+        let Some(end) = &self.time else { return SPOT_NOTICE_PERIOD };
 
-        // Count up to the end instead of parsing it: these timestamps compare correctly as text.
+        // Instead of parsing `end`, try each second from now until it is reached: these timestamps sort as text.
         let has_ended = |seconds: &u64| clock::utc(now_unix.saturating_add_unsigned(*seconds)) + "Z" >= *end;
-        (0..SPOT_NOTICE.as_secs()).find(has_ended).map_or(SPOT_NOTICE, Duration::from_secs)
+        (0..SPOT_NOTICE_PERIOD.as_secs()).find(has_ended).map_or(SPOT_NOTICE_PERIOD, Duration::from_secs)
     }
 }
 
@@ -169,9 +170,10 @@ impl Aws {
 
         let ongoing = self.transition.take().filter(|transition| transition.target == target);
         let mut transition = ongoing.unwrap_or_else(|| Transition::begin(target, now));
-        if transition.due.is_some_and(|due| now >= due || answers != transition.answers) {
+        let have_answers_changed = answers != transition.answers;
+        if transition.next_call_at.is_some_and(|at| now >= at || have_answers_changed) {
             // Withdraw a consent that was based on the earlier answers, even if the following call fails.
-            if answers != transition.answers {
+            if have_answers_changed {
                 transition.due_consent = None;
             }
             transition.answers = answers;
@@ -182,11 +184,11 @@ impl Aws {
         seen.id.clone_from(&self.group_id);
         seen.awaits_arrival = transition.awaits_arrival;
         seen.due_consent.clone_from(&transition.due_consent);
-        seen.hook_holds = !is_reclaimed && transition.held_until.is_some_and(|until| now < until);
+        seen.hook_holds = !is_reclaimed && transition.termination_held_until.is_some_and(|until| now < until);
         seen.failure.clone_from(&transition.failure);
         if seen.hook_holds && seen.failure.is_some() {
-            seen.hook_expires_in =
-                transition.held_until.map(|until| until - now).filter(|left| *left <= LAST_CALL);
+            let time_left = transition.termination_held_until.map(|until| until - now);
+            seen.hook_expires_in = time_left.filter(|left| *left <= EXPIRY_WARNING_PERIOD);
         }
         self.transition = Some(transition);
         Ok(seen)
@@ -201,7 +203,7 @@ impl Aws {
         now: Instant,
     ) -> Result<Option<Duration>, GroupFailure> {
         let Some(member) = self.describe_membership(api).await? else {
-            // A new instance may not be listed yet.
+            // Keep polling, because a new instance may not be listed yet. A detached instance never will be.
             return Ok((transition.target != "Detached").then_some(POLL_INTERVAL));
         };
         self.group_id = Some(identify_group(&member.group));
@@ -219,19 +221,20 @@ impl Aws {
         let mut pause = POLL_INTERVAL;
         for hook in hooks {
             if hook.kind.may_wait_in(&member.state) {
-                self.service_hook(api, &member, hook, transition, now).await?;
+                self.serve_hook(api, &member, hook, transition, now).await?;
                 pause = LONGEST_HEARTBEAT_INTERVAL.min(hook.timeout / 3);
             } else if hook.kind == HookKind::Terminate {
                 // The termination hook has not begun yet, because the group first deregisters the instance from
-                // its load balancers.
-                transition.held_until = (member.state == "Terminating").then(|| now + hook.timeout);
+                // its load balancers. The instance then still has the hook's whole timeout ahead of it.
+                transition.termination_held_until =
+                    (member.state == "Terminating").then(|| now + hook.timeout);
             }
         }
         Ok(Some(pause))
     }
 
     /// Offers to complete the hook if the machine is ready, or else sends a heartbeat if it needs more time.
-    async fn service_hook(
+    async fn serve_hook(
         &mut self,
         api: &Api,
         member: &Membership,
@@ -249,13 +252,15 @@ impl Aws {
         }
 
         transition.awaits_arrival |= is_launch;
-        let is_leaving = answers.is_ending && now < transition.began + HOOK_PERIOD;
+        // A machine that cannot leave the cluster delays its termination for `HOOK_PERIOD` at most.
+        let is_leaving = answers.is_ending && now < transition.began_at + HOOK_PERIOD;
         let needs_time = if is_launch { answers.needs_time } else { is_leaving };
         if needs_time {
-            let parameters = name_action(&member.group, hook.kind.name(), member.instance.clone());
-            let accepted = self.call_group(api, "RecordLifecycleActionHeartbeat", &parameters).await?;
+            let parameters =
+                lifecycle_action_parameters(&member.group, hook.kind.name(), member.instance.clone());
+            let accepted = self.call_autoscaling(api, "RecordLifecycleActionHeartbeat", &parameters).await?;
             if !is_launch {
-                transition.held_until = accepted.map(|_| now + hook.timeout);
+                transition.termination_held_until = accepted.is_some().then(|| now + hook.timeout);
             }
         }
         Ok(())
@@ -267,10 +272,10 @@ impl Aws {
         group: &str,
         hook: &str,
     ) -> Result<(), GroupFailure> {
-        let mut parameters = name_action(group, hook, self.identity(api).await?.instance);
+        let mut parameters = lifecycle_action_parameters(group, hook, self.identity(api).await?.instance);
         parameters.push(("LifecycleActionResult", "CONTINUE".to_owned()));
 
-        if self.call_group(api, "CompleteLifecycleAction", &parameters).await?.is_some() {
+        if self.call_autoscaling(api, "CompleteLifecycleAction", &parameters).await?.is_some() {
             tracing::info!(hook, "the lifecycle hook is completed");
         }
         Ok(())
@@ -279,7 +284,7 @@ impl Aws {
     async fn describe_membership(&mut self, api: &Api) -> Result<Option<Membership>, GroupFailure> {
         let action = "DescribeAutoScalingInstances";
         let instance = self.identity(api).await?.instance;
-        let xml = self.call_group(api, action, &[("InstanceIds.member.1", instance.clone())]).await?;
+        let xml = self.call_autoscaling(api, action, &[("InstanceIds.member.1", instance.clone())]).await?;
 
         let document = parse(action, xml.as_deref().unwrap_or_default())?;
         let group = find_text(&document, "AutoScalingGroupName");
@@ -289,14 +294,14 @@ impl Aws {
 
     async fn describe_hooks(&mut self, api: &Api, group: &str) -> Result<Vec<Hook>, GroupFailure> {
         let action = "DescribeLifecycleHooks";
-        let xml = self.call_group(api, action, &[("AutoScalingGroupName", group.to_owned())]).await?;
+        let xml = self.call_autoscaling(api, action, &[("AutoScalingGroupName", group.to_owned())]).await?;
 
         let document = parse(action, xml.as_deref().unwrap_or_default())?;
-        Ok(document.descendants().filter_map(read_own_hook).collect())
+        Ok(document.descendants().filter_map(parse_muster_hook).collect())
     }
 
     /// Calls the autoscaling API. `None` if the hook in the request does not wait for this instance.
-    async fn call_group(
+    async fn call_autoscaling(
         &mut self,
         api: &Api,
         action: &str,
@@ -317,7 +322,7 @@ impl Aws {
     }
 }
 
-fn name_action(group: &str, hook: &str, instance: String) -> Vec<(&'static str, String)> {
+fn lifecycle_action_parameters(group: &str, hook: &str, instance: String) -> Vec<(&'static str, String)> {
     vec![
         ("AutoScalingGroupName", group.to_owned()),
         ("LifecycleHookName", hook.to_owned()),
@@ -325,7 +330,7 @@ fn name_action(group: &str, hook: &str, instance: String) -> Vec<(&'static str, 
     ]
 }
 
-fn read_own_hook(node: roxmltree::Node<'_, '_>) -> Option<Hook> {
+fn parse_muster_hook(node: roxmltree::Node<'_, '_>) -> Option<Hook> {
     let name = child_text(node, "LifecycleHookName")?;
     let transition = child_text(node, "LifecycleTransition")?;
     let kind = [HookKind::Launch, HookKind::Terminate]
@@ -348,7 +353,7 @@ mod tests {
 
         let pauses = [(); 6].map(|()| {
             transition.schedule(Err(GroupFailure::Request("Throttling".to_owned())), now);
-            (transition.due.unwrap() - now).as_secs()
+            (transition.next_call_at.unwrap() - now).as_secs()
         });
 
         assert_eq!(pauses, [5, 10, 20, 30, 30, 30]);

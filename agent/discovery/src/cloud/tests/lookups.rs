@@ -127,7 +127,7 @@ async fn notice_zone_and_largest_size_stand_while_the_questions_for_them_fail_an
     // A service that hangs counts as failed.
     script.lock().unwrap().own_instance = None;
     script.lock().unwrap().list = None;
-    cloud.list_state.at = None;
+    cloud.list_state.requested_at = None;
     let failure = ask(&mut cloud, &context()).await.unwrap_err();
     assert_eq!(failure.cause, "the list did not come to its end in time");
     assert_eq!(facts(failure.facts.as_ref().unwrap()), all);

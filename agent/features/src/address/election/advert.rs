@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use super::Rank;
 
-/// The address of a network interface.
 pub type MacAddress = [u8; 6];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +19,7 @@ pub struct Identity {
     pub is_delegated: bool,
 }
 
-/// Whether a machine can connect to the address on this holder.
+/// Whether the advert's sender can connect to the floating address while `holder` has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     pub holder: IpAddr,
@@ -33,9 +32,11 @@ pub struct Advert {
     pub from: Identity,
     /// The sender's priority. `None` if it does not want the address.
     pub rank: Option<Rank>,
+    /// Whether the sender has the floating address on its interface.
     pub holds: bool,
     /// The machine to which the sender has just released the address.
     pub successor: Option<IpAddr>,
+    /// Whether the sender believes that some machine has the address, so that it is not free.
     pub sees_holder: bool,
     /// The machines whose adverts it receives.
     pub hears: Vec<IpAddr>,
@@ -51,8 +52,8 @@ impl Advert {
 
     /// Parses an advert. `None` if it is about another floating address, as happens while the setting changes.
     pub fn decode(bytes: &[u8], address: IpAddr) -> Option<Self> {
-        let (about, advert): (IpAddr, Self) = serde_json::from_slice(bytes).ok()?;
-        (about == address).then_some(advert)
+        let (advertised_address, advert): (IpAddr, Self) = serde_json::from_slice(bytes).ok()?;
+        (advertised_address == address).then_some(advert)
     }
 
     /// The sort key among candidates for a free address: the highest rank wins, then the lowest node address.
@@ -67,7 +68,8 @@ impl Advert {
         if self.from.is_delegated && other.from.is_delegated {
             return self.rank < other.rank;
         }
-        let order = |one: &Self| (one.rank, !one.was_alone, Reverse((one.from.mac, one.from.node)));
+        let order =
+            |advert: &Self| (advert.rank, !advert.was_alone, Reverse((advert.from.mac, advert.from.node)));
         order(self) < order(other)
     }
 }

@@ -12,11 +12,11 @@ use super::{ADVERT_INTERVAL, DOWN_INTERVAL, MacAddress, Verdict};
 
 pub const CHECK_TIMEOUT: Duration = Duration::from_millis(400);
 /// The time between checks while adverts arrive and the checks pass.
-const REST_INTERVAL: Duration = Duration::from_secs(2);
+const HEALTHY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// After this silence, checks take the place of the holder's adverts.
-const LATE_TIME: Duration = Duration::from_millis(750);
-/// How long a holder's Muster may hang. It is short enough for a successor to take the address before the hung
-/// holder's kernel removes it.
+const ADVERT_OVERDUE_AFTER: Duration = Duration::from_millis(750);
+/// How long a holder's Muster may hang. Its kernel removes the address a few seconds after Muster's last renewal,
+/// and this time is short enough for a successor to take the address before that.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long all checks must fail before the holder counts as unreachable.
 const UNREACHABLE_TIME: Duration = Duration::from_secs(5);
@@ -26,8 +26,8 @@ const MISDIRECTED_TIME: Duration = Duration::from_millis(1_400);
 /// How long a check may use the kernel's cached MAC address: while checks pass, and while they fail.
 const CACHE_LIFETIME: Duration = Duration::from_secs(30);
 const FAILED_CACHE_LIFETIME: Duration = Duration::from_secs(3);
-/// A machine with two MAC addresses in one network answers on both within this time.
-const ECHO_TIME: Duration = Duration::from_secs(1);
+/// A machine with two interfaces in one network answers ARP on both within this time. That is no change of holder.
+const DUPLICATE_ANSWER_WINDOW: Duration = Duration::from_secs(1);
 
 /// A connection to the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,15 +69,15 @@ impl Holder {
 
 #[derive(Debug, Default)]
 pub(super) struct HolderMonitor {
-    began: Instant,
+    began_at: Instant,
     /// The last sign of a living holder.
     alive_at: Option<Instant>,
     /// The last such sign other than ARP, which may come from a cache.
     proven_at: Option<Instant>,
-    /// The holder that sends adverts.
-    peer: Option<IpAddr>,
-    /// The MAC address that had the address last, and when ARP showed that after its last advert.
+    advertised_holder: Option<IpAddr>,
+    /// The MAC address of the last known holder.
     mac: Option<MacAddress>,
+    /// When ARP last confirmed `mac`. Each advert of the holder resets it to `None`.
     mac_shown_at: Option<Instant>,
     checked_at: Option<Instant>,
     answer: Option<(Instant, Answer)>,
@@ -86,7 +86,8 @@ pub(super) struct HolderMonitor {
     /// Whether the holder has changed since the last answered check. The kernel's cache may then be stale, because
     /// some switches do not pass announcements on.
     has_moved: bool,
-    /// The holder at the last lookup. A former holder may forward the checks, and so hide a filter.
+    /// The holder at the last MAC lookup. A new holder needs a new lookup, because the former one may forward the
+    /// checks, and so hide that a network filter blocks new clients.
     looked_up_for: Option<IpAddr>,
     failing_since: Option<Instant>,
     is_reached: Option<bool>,
@@ -94,14 +95,14 @@ pub(super) struct HolderMonitor {
 
 impl HolderMonitor {
     pub(super) fn new(now: Instant) -> Self {
-        // A check in the middle of a hand-over would only fail.
-        Self { began: now, checked_at: Some(now), looked_up_at: Some(now), ..Self::default() }
+        // Delay the first check as if one had just run, because a check in the middle of a hand-over would fail.
+        Self { began_at: now, checked_at: Some(now), looked_up_at: Some(now), ..Self::default() }
     }
 
     /// Updates the monitor with the peer whose adverts say that it holds the address, if there is one.
     pub(super) fn follow(&mut self, holder: Option<&Peer>) {
         let node = holder.map(|peer| peer.advert.from.node);
-        if std::mem::replace(&mut self.peer, node) != node {
+        if std::mem::replace(&mut self.advertised_holder, node) != node {
             self.failing_since = None;
             self.is_reached = None;
         }
@@ -140,13 +141,13 @@ impl HolderMonitor {
     /// answer a check. A repeated one proves nothing, because caches repeat it.
     pub(super) fn record_mac(&mut self, now: Instant, mac: MacAddress) {
         if self.mac != Some(mac) {
-            if self.peer.is_some() || self.mac_shown_at.is_some_and(|at| now < at + ECHO_TIME) {
+            let is_second_interface = self.mac_shown_at.is_some_and(|at| now < at + DUPLICATE_ANSWER_WINDOW);
+            if self.advertised_holder.is_some() || is_second_interface {
                 return;
             }
-            // If no MAC address was known before, the failed checks already went to this one, so it gets no more
-            // time.
-            let has_had_its_time = self.mac.is_none() && self.failing_since.is_some();
-            if !has_had_its_time {
+            // If no MAC address was known before, the failed checks already went to `mac`, so it gets no more time.
+            let has_already_failed_checks = self.mac.is_none() && self.failing_since.is_some();
+            if !has_already_failed_checks {
                 self.alive_at = Some(now);
             }
             self.mac = Some(mac);
@@ -161,7 +162,7 @@ impl HolderMonitor {
     }
 
     pub(super) fn holder(&self, now: Instant) -> Option<Holder> {
-        if self.peer.is_some() {
+        if self.advertised_holder.is_some() {
             return self.mac.map(Holder::Peer);
         }
         (now < self.alive_at? + self.timeout()).then_some(Holder::Unadvertised(self.mac))
@@ -174,11 +175,11 @@ impl HolderMonitor {
     }
 
     pub(super) fn verdict(&self) -> Option<Verdict> {
-        Some(Verdict { holder: self.peer?, is_reached: self.is_reached? })
+        Some(Verdict { holder: self.advertised_holder?, is_reached: self.is_reached? })
     }
 
     pub(super) fn silent_since(&self) -> Instant {
-        self.alive_at.unwrap_or(self.began)
+        self.alive_at.unwrap_or(self.began_at)
     }
 
     pub(super) fn has_checked_since(&self, since: Instant) -> bool {
@@ -200,23 +201,25 @@ impl HolderMonitor {
 
     /// Returns the check to start now, if one is due. While adverts arrive, only a few machines (judges) check.
     pub(super) fn take_check(&mut self, now: Instant, is_judge: bool) -> Option<Check> {
-        let is_advertised = self.peer.is_some() && now < self.silent_since() + LATE_TIME;
+        let is_advertised =
+            self.advertised_holder.is_some() && now < self.silent_since() + ADVERT_OVERDUE_AFTER;
         let is_failing = self.failing_since.is_some();
-        let is_at_rest = is_advertised && !is_failing && self.is_reached.is_some();
-        let interval = if is_at_rest { REST_INTERVAL } else { ADVERT_INTERVAL };
-        if (is_advertised && !is_judge) || self.checked_at.is_some_and(|at| now < at + interval) {
+        let is_healthy = is_advertised && !is_failing && self.is_reached.is_some();
+        let interval = if is_healthy { HEALTHY_CHECK_INTERVAL } else { ADVERT_INTERVAL };
+        let is_left_to_judges = is_advertised && !is_judge;
+        if is_left_to_judges || self.checked_at.is_some_and(|at| now < at + interval) {
             return None;
         }
         self.checked_at = Some(now);
 
         // Without adverts, use the cache, because a lost lookup would make a living holder seem dead.
         let lifetime = if is_failing { FAILED_CACHE_LIFETIME } else { CACHE_LIFETIME };
-        let is_current = |at: Instant| now < at + lifetime && self.looked_up_for == self.peer;
+        let is_current = |at: Instant| now < at + lifetime && self.looked_up_for == self.advertised_holder;
         if self.looked_up_at.is_some_and(|at| !is_advertised || is_current(at)) {
             return Some(Check::Cached);
         }
         self.looked_up_at = Some(now);
-        self.looked_up_for = self.peer;
+        self.looked_up_for = self.advertised_holder;
         Some(Check::Fresh)
     }
 
@@ -224,7 +227,7 @@ impl HolderMonitor {
         let next_check = self.checked_at.unwrap_or_default() + ADVERT_INTERVAL;
         [
             next_check,
-            self.silent_since() + LATE_TIME,
+            self.silent_since() + ADVERT_OVERDUE_AFTER,
             self.vouches_until(),
             self.silent_since() + self.timeout(),
         ]

@@ -2,7 +2,9 @@
 //! point clients to its holder, and probes that ask who has it. Probes reveal a rival: a machine outside the
 //! election that has the address, too. A "partner" is a peer with which election messages pass in both directions.
 //!
-//! A switch's cache learns from an announcement, so a MAC address that still answers afterwards is a real rival.
+//! Some switches answer probes from a cache, so a rival may in fact be dead. A machine that takes the address from a
+//! rival therefore starts with a "rival test": one announcement corrects such a cache, so a MAC address that still
+//! answers afterwards belongs to a live rival.
 
 use std::time::Duration;
 
@@ -14,21 +16,20 @@ pub(super) const FAST_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(1);
 const ANNOUNCEMENT_COUNT: u32 = 4;
-/// A machine without partners sends fewer announcements, so that the other side wins if it is merely cut off.
+/// A machine without partners may merely be cut off. It sends fewer announcements, so that the other side's win.
 const LONE_ANNOUNCEMENT_COUNT: u32 = 2;
-/// The holder announces again this long after losing a partner, if it has an API. After a partition, only the side
-/// with the quorum has one by then.
+/// The holder announces again this long after losing a partner, if its Kubernetes API works. After a partition, that
+/// is by then true only on the side with the quorum.
 const REMINDER_DELAY: Duration = Duration::from_secs(15);
 /// A rival that is silent for this time is gone.
 const RIVAL_LIFETIME: Duration = Duration::from_millis(3_500);
-/// How long a holder tolerates a rival. Steps are added for the better right, so that the other gives way first.
+/// How long a holder tolerates a rival. `is_outlasted` adds steps, so that two holders do not give way together.
 const RIVAL_TIMEOUT: Duration = Duration::from_secs(4);
 const RIVAL_TIMEOUT_STEP: Duration = Duration::from_secs(2);
-/// How long a trial lasts (see `begin_holding`). Behind a caching switch, a live rival needs one probe to notice
-/// the trial, and this machine needs another to notice the rival's defence.
-const TRIAL_TIME: Duration = Duration::from_secs(2 * SLOW_PROBE_INTERVAL.as_secs() + 1);
+/// Behind a caching switch, a live rival needs one probe to notice the rival test, and this machine needs another to
+/// notice the rival's defence.
+const RIVAL_TEST_DURATION: Duration = Duration::from_secs(2 * SLOW_PROBE_INTERVAL.as_secs() + 1);
 
-/// A machine outside the election that has the address, too.
 #[derive(Debug, Clone, Copy)]
 struct Rival {
     mac: MacAddress,
@@ -43,34 +44,33 @@ pub(super) struct Neighbours {
     rival: Option<Rival>,
     /// The last sign of a rival, also of one that is gone.
     rival_heard_at: Instant,
-    /// The end of the trial, if this machine has taken the address from a rival that may still live.
-    trial_until: Option<Instant>,
+    rival_test_until: Option<Instant>,
     next_probe: Option<Instant>,
     probed_at: Instant,
     /// Since when the link may be down: since an unanswered probe of the gateway, a start, or a hang.
-    unanswered_since: Option<Instant>,
+    link_in_doubt_since: Option<Instant>,
     next_announcement: Instant,
     announcements_left: u32,
-    partners: usize,
+    partner_count: usize,
     is_reached: bool,
     reminder_at: Option<Instant>,
 }
 
 impl Neighbours {
     pub(super) fn new(now: Instant) -> Self {
-        // Wait one interval, because the switch still counts the frames of Muster's previous run.
+        // Wait one interval, because a switch's rate limit still counts the frames of Muster's previous run.
         let first = now + ANNOUNCEMENT_INTERVAL;
         Self {
             next_probe: Some(first),
             probed_at: now,
-            unanswered_since: Some(now),
+            link_in_doubt_since: Some(now),
             next_announcement: first,
             ..Self::default()
         }
     }
 
     pub(super) fn doubt_link(&mut self, since: Instant) {
-        self.unanswered_since.get_or_insert(since);
+        self.link_in_doubt_since.get_or_insert(since);
     }
 
     pub(super) fn note_router(&mut self, now: Instant, mac: MacAddress) {
@@ -79,7 +79,7 @@ impl Neighbours {
 
         // The link is back. Announce, because another machine may meanwhile have drawn the clients to itself, and
         // died. If that machine lives, its election messages arrive before the announcements begin.
-        if self.unanswered_since.take().is_some_and(|since| now >= since + FAST_PROBE_INTERVAL) {
+        if self.link_in_doubt_since.take().is_some_and(|since| now >= since + FAST_PROBE_INTERVAL) {
             self.announce_from(now + ANNOUNCEMENT_INTERVAL);
         }
     }
@@ -101,7 +101,7 @@ impl Neighbours {
         self.rival_heard_at = now;
         if self.rival.is_none() {
             self.rival = Some(Rival { mac, since: now });
-            // RFC 5227 defends an address once.
+            // Defend the address with one announcement, as in RFC 5227.
             self.announcements_left = self.announcements_left.max(1);
         }
     }
@@ -110,7 +110,7 @@ impl Neighbours {
         if now >= self.rival_heard_at + RIVAL_LIFETIME && self.rival.take().is_some() {
             self.announce_from(now);
         }
-        if self.trial_until.take_if(|end| now >= *end).is_some() {
+        if self.rival_test_until.take_if(|end| now >= *end).is_some() {
             self.announce_from(now);
         }
     }
@@ -123,24 +123,25 @@ impl Neighbours {
         self.rival_heard_at
     }
 
-    /// Whether this holder must give way, because a rival has answered during a trial or for too long. Having
+    /// Whether this holder must give way, because a rival has answered during the rival test or for too long. Having
     /// partners, and then having the lower MAC address, each let a holder wait longer.
     pub(super) fn is_outlasted(&self, own: MacAddress, is_alone: bool) -> bool {
         let Some(rival) = self.rival else { return false };
         let steps = 2 * u32::from(!is_alone) + u32::from(own < rival.mac);
 
-        self.trial_until.is_some()
+        self.rival_test_until.is_some()
             || self.rival_heard_at >= rival.since + RIVAL_TIMEOUT + steps * RIVAL_TIMEOUT_STEP
     }
 
-    /// Schedules a new holder's announcements. If a rival is known, a trial begins with a single announcement:
-    /// that corrects a stale cache, while a live rival defends the address and gets its clients back at once.
+    /// Schedules a new holder's announcements. If a rival is known, the rival test begins. It has only one
+    /// announcement, so that a live rival, which defends the address, gets its clients back at once.
     pub(super) fn begin_holding(&mut self, now: Instant) {
-        self.trial_until = self.rival.take().map(|_| now + TRIAL_TIME);
+        let had_rival = self.rival.take().is_some();
+        self.rival_test_until = had_rival.then(|| now + RIVAL_TEST_DURATION);
         self.next_announcement = now;
-        self.announcements_left = if self.trial_until.is_some() {
+        self.announcements_left = if had_rival {
             1
-        } else if self.partners == 0 {
+        } else if self.partner_count == 0 {
             LONE_ANNOUNCEMENT_COUNT
         } else {
             ANNOUNCEMENT_COUNT
@@ -149,18 +150,18 @@ impl Neighbours {
 
     /// Announces again when the number of partners changes, because a machine on the other side of a partition may
     /// draw the clients to itself.
-    pub(super) fn follow_partners(&mut self, now: Instant, partners: usize, has_api: bool) {
-        let before = std::mem::replace(&mut self.partners, partners);
-        if partners < before {
+    pub(super) fn follow_partners(&mut self, now: Instant, partner_count: usize, has_api: bool) {
+        let previous_count = std::mem::replace(&mut self.partner_count, partner_count);
+        if partner_count < previous_count {
             self.reminder_at = Some(now + REMINDER_DELAY);
             self.announcements_left = 0;
         }
-        if partners == 0 {
+        if partner_count == 0 {
             return;
         }
 
-        let reminds = self.reminder_at.take_if(|at| now >= *at).is_some() && has_api;
-        if partners != before || reminds {
+        let is_reminder_due = self.reminder_at.take_if(|at| now >= *at).is_some() && has_api;
+        if partner_count != previous_count || is_reminder_due {
             self.announce_from(now + ANNOUNCEMENT_INTERVAL);
         }
     }

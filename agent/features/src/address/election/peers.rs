@@ -1,5 +1,6 @@
 //! The other machines in the election for the floating address (a virtual IP), each with its latest advert (its
-//! periodic election message). A peer is a "partner" if it receives this machine's adverts too, and "deaf" if not.
+//! periodic election message). A peer "hears" the machines whose adverts it receives. It is a "partner" if it hears
+//! this machine.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,20 +24,18 @@ pub(super) struct Peer {
 pub(super) struct Peers {
     own: IpAddr,
     all: Vec<Peer>,
-    /// When this machine last had no partner.
-    alone_at: Instant,
-    /// When the last advert of any machine arrived.
-    heard_at: Instant,
+    last_without_partner_at: Instant,
+    last_advert_at: Instant,
 }
 
 impl Peers {
     pub(super) fn new(own: IpAddr) -> Self {
-        Self { own, all: Vec::new(), alone_at: Instant::ZERO, heard_at: Instant::ZERO }
+        Self { own, all: Vec::new(), last_without_partner_at: Instant::ZERO, last_advert_at: Instant::ZERO }
     }
 
     /// Stores an advert, and returns the sender's previous one.
     pub(super) fn insert(&mut self, now: Instant, advert: Advert) -> Option<Advert> {
-        self.heard_at = now;
+        self.last_advert_at = now;
         let node = advert.from.node;
         let peer = Peer { advert, heard_at: now };
         if let Some(known) = self.all.iter_mut().find(|known| known.advert.from.node == node) {
@@ -56,7 +55,7 @@ impl Peers {
     pub(super) fn expire(&mut self, now: Instant) {
         self.all.retain(|peer| now < peer.heard_at + DOWN_INTERVAL);
         if self.partners().next().is_none() {
-            self.alone_at = now;
+            self.last_without_partner_at = now;
         }
     }
 
@@ -64,12 +63,13 @@ impl Peers {
         self.all.iter().map(|peer| peer.heard_at + DOWN_INTERVAL).min()
     }
 
+    /// Whether this machine has no partner, or had none a moment ago.
     pub(super) fn was_alone(&self, now: Instant) -> bool {
-        now < self.alone_at + 2 * DOWN_INTERVAL
+        now < self.last_without_partner_at + 2 * DOWN_INTERVAL
     }
 
     pub(super) fn silent_since(&self) -> Instant {
-        self.heard_at
+        self.last_advert_at
     }
 
     pub(super) fn list_heard(&self) -> Vec<IpAddr> {
@@ -86,7 +86,6 @@ impl Peers {
         self.adverts().any(|peer| peer.from.mac == mac)
     }
 
-    /// The peers that hear this machine, too.
     pub(super) fn partners(&self) -> impl Iterator<Item = &Advert> {
         self.adverts().filter(|peer| peer.hears.contains(&self.own))
     }
@@ -102,19 +101,20 @@ impl Peers {
     }
 
     pub(super) fn holder(&self) -> Option<&Peer> {
-        self.hearing().find(|peer| peer.advert.holds)
+        self.peers_that_hear_anyone().find(|peer| peer.advert.holds)
     }
 
     pub(super) fn count_holders(&self) -> usize {
         self.adverts().filter(|peer| peer.holds).count()
     }
 
+    /// Whether a peer has the address, but hears no machine at all.
     pub(super) fn has_deaf_holder(&self) -> bool {
         self.adverts().any(|peer| peer.holds && peer.hears.is_empty())
     }
 
     pub(super) fn see_holder(&self) -> bool {
-        self.hearing().any(|peer| peer.advert.sees_holder)
+        self.peers_that_hear_anyone().any(|peer| peer.advert.sees_holder)
     }
 
     /// Whether the address was released for this machine, and is still free.
@@ -138,7 +138,7 @@ impl Peers {
     }
 
     /// The peers that hear anybody. One that hears nobody may not hear clients either, so it is no working holder.
-    fn hearing(&self) -> impl Iterator<Item = &Peer> {
+    fn peers_that_hear_anyone(&self) -> impl Iterator<Item = &Peer> {
         self.all.iter().filter(|peer| !peer.advert.hears.is_empty())
     }
 }

@@ -1,5 +1,4 @@
-//! Computes a machine's priority in the election for the floating address (a virtual IP), from what it can offer
-//! to the clients of that address.
+//! Computes a machine's rank (its priority) in the election for the floating address, from what it offers clients.
 
 use std::time::Duration;
 
@@ -8,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// How long a holder keeps its rank after its API has failed. This outlasts most leader elections of etcd.
 const API_GRACE: Duration = Duration::from_secs(8);
-/// How long a machine on which the address was unreachable ranks last. Each further failure doubles that.
+/// How long a machine ranks last after others could not reach the address on it. Each further failure doubles that.
 const FIRST_DEMOTION: Duration = Duration::from_secs(60);
 const MAX_DEMOTION: Duration = Duration::from_secs(16 * 60);
 
@@ -31,7 +30,7 @@ pub struct Fitness {
 pub struct Rank(pub u8);
 
 impl Rank {
-    /// The highest bit. A machine has it unless the address was unreachable there.
+    /// The highest of the six bits. It is set unless the machine is demoted.
     pub const REACHABLE: u8 = 1 << 5;
 
     pub(super) fn is_demoted(self) -> bool {
@@ -53,7 +52,8 @@ impl Ranking {
     }
 
     pub(super) fn update(&mut self, now: Instant, fitness: Option<Fitness>) {
-        if [self.fitness, fitness].iter().flatten().any(|fitness| fitness.has_api) {
+        let had_api_until_now = self.fitness.is_some_and(|previous| previous.has_api);
+        if had_api_until_now || fitness.is_some_and(|current| current.has_api) {
             self.had_api_at = Some(now);
         }
         self.fitness = fitness;

@@ -1,4 +1,4 @@
-//! A simulated network for testing the election of the floating address (a virtual IP): machines and one client on
+//! A simulated network for testing the election of the floating address: machines and one client on
 //! a managed switch, in virtual time. Kernels, the client and the switch all cache MAC addresses. A machine's
 //! index is the last byte of its MAC address, so `mac[5]` finds the machine.
 
@@ -15,9 +15,9 @@ pub const SERVING: Fitness =
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arp {
     Floods,
-    /// ARP suppression: the switch answers from a cache that never ages. Only it and the client get announcements.
+    /// The switch answers ARP requests itself, from a cache that never ages, and hides announcements from machines.
     Suppresses,
-    /// The router answers every probe, too.
+    /// Like `Floods`, but the router also answers every ARP probe (proxy ARP).
     Proxies,
 }
 
@@ -45,20 +45,21 @@ pub struct Machine {
     pub fitness: Fitness,
     pub port: Port,
     pub hangs: bool,
+    /// Whether the floating address is on its interface.
     pub is_held: bool,
+    /// Whether it is outside the cluster.
     pub is_stranger: bool,
     conditions: Conditions,
     last_round: Instant,
     inbox: Vec<Heard>,
-    answer: Option<(Instant, Answer)>,
+    /// The result of its running check (a connection to the floating address), and when that result arrives.
+    pending_answer: Option<(Instant, Answer)>,
     /// The machine that this kernel's ARP cache has for the floating address.
     pub cache: Option<usize>,
     looked_up_at: Instant,
-    /// When it sent ARP in the last second.
-    frames: VecDeque<Instant>,
+    recent_arp_times: VecDeque<Instant>,
 }
 
-/// The measurements of one run.
 #[derive(Debug, Default)]
 pub struct Watched {
     /// How long the client got no answer.
@@ -77,9 +78,9 @@ pub struct Switch {
     /// Every n-th advert (election message) is lost.
     pub loses_every: usize,
     pub arp: Arp,
-    adverts: usize,
+    advert_count: usize,
     now: Instant,
-    watched: Watched,
+    measurements: Watched,
 }
 
 pub fn identity(index: usize) -> Identity {
@@ -93,10 +94,10 @@ impl Switch {
             machines: (0..count).map(|_| Machine { fitness: SERVING, ..Machine::default() }).collect(),
             announced: None,
             loses_every: usize::MAX,
-            adverts: 0,
+            advert_count: 0,
             arp,
             now: Instant::from_secs(100),
-            watched: Watched::default(),
+            measurements: Watched::default(),
         };
         for index in 0..count {
             switch.start(identity(index));
@@ -135,34 +136,37 @@ impl Switch {
             self.now += TICK_INTERVAL;
             (0..self.machines.len()).for_each(|index| self.run_round(index));
 
-            let serves = |one: &Machine| one.is_held && matches!(one.port, Port::Works | Port::Split);
+            let serves =
+                |machine: &Machine| machine.is_held && matches!(machine.port, Port::Works | Port::Split);
             if !self.announced.is_some_and(|index| serves(&self.machines[index])) {
-                self.watched.outage += TICK_INTERVAL;
+                self.measurements.outage += TICK_INTERVAL;
             }
             if self.holders().len() > 1 {
-                self.watched.with_two_holders += TICK_INTERVAL;
+                self.measurements.with_two_holders += TICK_INTERVAL;
             }
         }
-        std::mem::take(&mut self.watched)
+        std::mem::take(&mut self.measurements)
     }
 
     fn run_round(&mut self, index: usize) {
         let now = self.now;
-        let is_hidden = |one: &Machine| matches!(one.port, Port::Split | Port::OnlyArp);
-        let misses_server = self.machines.iter().any(|one| one.election.is_none() || is_hidden(one));
+        let is_hidden = |machine: &Machine| matches!(machine.port, Port::Split | Port::OnlyArp);
+        let misses_server =
+            self.machines.iter().any(|machine| machine.election.is_none() || is_hidden(machine));
         let holder = self.machines[index].election.as_ref().and_then(|election| election.holder()?.mac());
         let holder_may_be_member =
             holder.is_some_and(|mac| mac != ROUTER && !self.machines[usize::from(mac[5])].is_stranger);
         let machine = &mut self.machines[index];
         if machine.hangs {
+            // The kernel removes the address when a hung Muster stops renewing its lifetime.
             machine.is_held &= now < machine.last_round + ADDRESS_LIFETIME - SECOND;
             return;
         }
         let Some(election) = &mut machine.election else { return };
 
-        machine
-            .inbox
-            .extend(machine.answer.take_if(|(at, _)| now >= *at).map(|(_, answer)| Heard::Checked(answer)));
+        if let Some((_, answer)) = machine.pending_answer.take_if(|(arrives_at, _)| now >= *arrives_at) {
+            machine.inbox.push(Heard::Checked(answer));
+        }
         let lacks_carrier = machine.port == Port::NoCarrier;
         let conditions = Conditions {
             fitness: Some(machine.fitness),
@@ -196,17 +200,17 @@ impl Switch {
         }
     }
 
-    fn sends(&self, index: usize) -> bool {
+    fn can_send(&self, index: usize) -> bool {
         !matches!(self.machines[index].port, Port::NoCarrier | Port::Dead | Port::Mute)
     }
 
-    fn receives(&self, index: usize) -> bool {
+    fn can_receive(&self, index: usize) -> bool {
         !matches!(self.machines[index].port, Port::NoCarrier | Port::Dead | Port::Deaf)
     }
 
     fn passes_arp(&self, from: usize, to: usize) -> bool {
         let is_split = [from, to].iter().any(|end| self.machines[*end].port == Port::Split);
-        from != to && self.sends(from) && self.receives(to) && !is_split
+        from != to && self.can_send(from) && self.can_receive(to) && !is_split
     }
 
     fn passes_ip(&self, from: usize, to: usize) -> bool {
@@ -214,26 +218,27 @@ impl Switch {
     }
 
     /// Records that a machine has sent `count` ARP frames, and updates the peak rate.
-    fn count(&mut self, index: usize, count: usize) {
-        let frames = &mut self.machines[index].frames;
-        frames.retain(|at| self.now < *at + SECOND);
-        frames.extend(std::iter::repeat_n(self.now, count));
-        self.watched.peak_rate = self.watched.peak_rate.max(frames.len());
+    fn count_arp_frames(&mut self, index: usize, count: usize) {
+        let recent_arp_times = &mut self.machines[index].recent_arp_times;
+        recent_arp_times.retain(|at| self.now < *at + SECOND);
+        recent_arp_times.extend(std::iter::repeat_n(self.now, count));
+        self.measurements.peak_rate = self.measurements.peak_rate.max(recent_arp_times.len());
     }
 
     fn advertise(&mut self, from: usize, advert: &Advert) {
         for to in 0..self.machines.len() {
-            self.adverts += 1;
-            if self.passes_ip(from, to) && !self.adverts.is_multiple_of(self.loses_every) {
+            self.advert_count += 1;
+            if self.passes_ip(from, to) && !self.advert_count.is_multiple_of(self.loses_every) {
                 self.machines[to].inbox.push(Heard::Advert(advert.clone()));
             }
         }
     }
 
     pub fn announce(&mut self, from: usize, holder: usize) {
-        self.count(from, 2);
-        self.watched.broadcasts += 1;
-        if !self.sends(from) || self.machines[from].port == Port::Filters {
+        // An announcement is two frames.
+        self.count_arp_frames(from, 2);
+        self.measurements.broadcasts += 1;
+        if !self.can_send(from) || self.machines[from].port == Port::Filters {
             return;
         }
 
@@ -247,38 +252,41 @@ impl Switch {
     }
 
     fn probe(&mut self, from: usize) {
-        self.count(from, 1);
-        self.watched.broadcasts += 1;
-        if self.sends(from) && self.receives(from) {
+        self.count_arp_frames(from, 1);
+        self.measurements.broadcasts += 1;
+        if self.can_send(from) && self.can_receive(from) {
             self.machines[from].inbox.push(Heard::Router(ROUTER));
             self.machines[from].inbox.extend((self.arp == Arp::Proxies).then_some(Heard::InUse(ROUTER)));
         }
-        self.ask(from);
+        self.request_arp(from);
     }
 
     /// Sends an ARP request for the floating address, and returns the machine that the first answer names.
-    fn ask(&mut self, from: usize) -> Option<usize> {
-        self.count(from, 1);
-        let mut named = Vec::new();
+    fn request_arp(&mut self, from: usize) -> Option<usize> {
+        self.count_arp_frames(from, 1);
+        let mut arp_holders = Vec::new();
         if self.arp != Arp::Suppresses {
-            named = self.holders();
-            named.retain(|holder| self.passes_arp(from, *holder));
-            named.iter().for_each(|holder| self.count(*holder, 1));
-            named.retain(|holder| {
+            arp_holders = self.holders();
+            arp_holders.retain(|holder| self.passes_arp(from, *holder));
+            arp_holders.iter().for_each(|holder| self.count_arp_frames(*holder, 1));
+            arp_holders.retain(|holder| {
                 self.passes_arp(*holder, from) && self.machines[*holder].port != Port::Filters
             });
-        } else if self.sends(from) && self.receives(from) {
-            named.extend(self.announced.filter(|holder| *holder != from));
+        } else if self.can_send(from) && self.can_receive(from) {
+            arp_holders.extend(self.announced.filter(|holder| *holder != from));
         }
 
-        self.machines[from].inbox.extend(named.iter().map(|holder| Heard::InUse(identity(*holder).mac)));
-        named.first().copied()
+        self.machines[from]
+            .inbox
+            .extend(arp_holders.iter().map(|holder| Heard::InUse(identity(*holder).mac)));
+        arp_holders.first().copied()
     }
 
     fn check(&mut self, from: usize, check: Check) {
         let machine = &self.machines[from];
-        if check == Check::Fresh || (machine.cache.is_none() && self.now >= machine.looked_up_at + SECOND) {
-            self.machines[from].cache = self.ask(from);
+        let kernel_retries_arp = machine.cache.is_none() && self.now >= machine.looked_up_at + SECOND;
+        if check == Check::Fresh || kernel_retries_arp {
+            self.machines[from].cache = self.request_arp(from);
             self.machines[from].looked_up_at = self.now;
         }
 
@@ -289,6 +297,6 @@ impl Switch {
             Some(_) => (self.now, Answer::Given),
             None => (self.now + CHECK_TIMEOUT, Answer::Missing),
         };
-        self.machines[from].answer = Some(answer);
+        self.machines[from].pending_answer = Some(answer);
     }
 }

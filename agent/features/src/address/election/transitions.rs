@@ -1,7 +1,7 @@
-//! The state machine of the VRRP-like election for the floating address (a virtual IP). Machines exchange adverts
-//! (messages with their state and rank). A "partner" is a peer with which adverts pass in both directions, and a
-//! "rival" is a machine outside the election that has the address, too. "Delegated" means that Keepalived adds and
-//! removes the address for Muster.
+//! The state machine of the VRRP-like election for the floating address. Machines exchange adverts (messages with
+//! their state and rank). A "partner" is a peer with which adverts pass in both directions, and a "rival" is a
+//! machine outside the election that has the address, too. The monitor checks the address by connecting to it.
+//! "Delegated" means that Keepalived adds and removes the address for Muster.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,35 +14,37 @@ use super::{
 };
 
 impl Election {
-    /// The next state. `is_held` says whether the address is on the interface now, and `self.is_held` whether it
-    /// was there at the end of the last round.
-    pub(super) fn next_state(&mut self, is_held: bool) -> State {
+    /// The next state. The first matching arm decides.
+    pub(super) fn next_state(&mut self, is_held_now: bool) -> State {
         let now = self.now;
+        let was_held = self.is_held;
         let partners = self.peers.partners().count();
 
         match self.state {
-            State::Active if is_held => self.keep_or_release(),
+            State::Active if is_held_now => self.keep_or_release(),
             // Keepalived has not added the address yet.
-            State::Active if !self.is_held && self.competes() && self.holder().is_none() => State::Active,
+            State::Active if !was_held && self.is_candidate() && self.holder().is_none() => State::Active,
             State::HandingOver { to } => self.await_successor(to),
 
             _ if self.is_unplugged() => State::Isolated,
-            _ if self.competes() && (self.peers.is_successor() || self.preempts()) => State::Active,
+            _ if self.is_candidate() && (self.peers.is_successor() || self.preempts()) => State::Active,
             State::Isolated if self.received_at == Some(now) || self.holder().is_some() => {
                 State::Initialize { until: now + DOWN_INTERVAL }
             }
             State::Isolated => State::Isolated,
             State::Initialize { until } if now < until => self.state,
-            // Deferring ends early if partners return, because after a partition the rival may be a holder that
-            // has died, and that only a switch's cache still names.
-            State::Deferring { since, partners: fewest }
-                if now < since + self.deferral() && partners <= fewest && self.has_silent_rival() =>
+            // This machine has left the address to a rival. It stops deferring early if partners return: after a
+            // partition, the rival may be a dead holder for which a switch still answers ARP from its cache.
+            State::Deferring { since, partners: previous_partners }
+                if now < since + self.deferral()
+                    && partners <= previous_partners
+                    && self.has_silent_rival() =>
             {
                 State::Deferring { since, partners }
             }
 
-            _ if !self.competes() || !self.is_vacant() => State::Backup,
-            // The wait can only shrink, because a machine that has just started listens before it competes.
+            _ if !self.is_candidate() || !self.is_vacant() => State::Backup,
+            // A new candidate never lengthens the wait, because a new machine listens before it competes.
             State::Waiting { since, skew } => self.await_turn(since, skew.min(self.skew())),
             State::Probing { since } => self.finish_probe(since),
             State::Initialize { .. } | State::Backup | State::Active | State::Deferring { .. } => {
@@ -58,12 +60,12 @@ impl Election {
     /// How long to wait before taking a free address: one `SKEW_TIME` for each candidate that comes first.
     pub(super) fn skew(&self) -> Duration {
         // A machine that has just joined listens first, so the others do not wait for it.
-        let order = |one: &Advert| (!one.was_alone, one.order_as_candidate());
-        let own = order(&self.advert());
-        SKEW_TIME * self.peers.candidates().filter(|peer| order(peer) > own).count() as u32
+        let priority = |advert: &Advert| (!advert.was_alone, advert.order_as_candidate());
+        let own_priority = priority(&self.advert());
+        SKEW_TIME * self.peers.candidates().filter(|peer| priority(peer) > own_priority).count() as u32
     }
 
-    fn competes(&self) -> bool {
+    fn is_candidate(&self) -> bool {
         self.ranking.proven(self.now).is_some()
     }
 
@@ -77,15 +79,14 @@ impl Election {
 
     /// Whether a rival answers ARP, but does not answer connections.
     fn has_silent_rival(&self) -> bool {
-        let answers = self.now < self.neighbours.rival_heard_at() + DOWN_INTERVAL + ADVERT_INTERVAL;
-        answers && self.neighbours.rival().is_some() && self.monitor.holder(self.now).is_none()
+        let answers_arp = self.now < self.neighbours.rival_heard_at() + DOWN_INTERVAL + ADVERT_INTERVAL;
+        answers_arp && self.neighbours.rival().is_some() && self.monitor.holder(self.now).is_none()
     }
 
-    /// Whether to take the address before a lower-ranked holder releases it, as Keepalived needs seconds to add
-    /// it.
+    /// Whether to take the address before a lower-ranked holder releases it, as Keepalived takes seconds to add it.
     fn preempts(&self) -> bool {
-        let own = self.ranking.proven(self.now);
-        self.own.is_delegated && self.peers.holder().is_some_and(|holder| holder.advert.rank < own)
+        let own_rank = self.ranking.proven(self.now);
+        self.own.is_delegated && self.peers.holder().is_some_and(|holder| holder.advert.rank < own_rank)
     }
 
     fn await_turn(&mut self, since: Instant, skew: Duration) -> State {
@@ -103,12 +104,12 @@ impl Election {
             return self.state;
         }
 
-        if self.receives() || !self.conditions.has_peers { State::Active } else { State::Isolated }
+        if self.has_working_link() || !self.conditions.has_peers { State::Active } else { State::Isolated }
     }
 
     /// Whether this machine's link works: it has received something just now, or well after the holder and the
     /// peers fell silent. If everything fell silent at once, the fault is probably here.
-    fn receives(&self) -> bool {
+    fn has_working_link(&self) -> bool {
         let Some(received_at) = self.received_at else { return false };
         let holder_left_at = self.monitor.silent_since().max(self.neighbours.rival_heard_at());
         let silent_since = holder_left_at.max(self.peers.silent_since());
@@ -126,26 +127,28 @@ impl Election {
             return State::Deferring { since: self.now, partners };
         }
 
+        // A delegated peer preempts a holder that is not delegated, and so needs no handover.
         let needs_release = |peer: &&Advert| self.own.is_delegated || !peer.from.is_delegated;
         match self.peers.candidates().filter(needs_release).max_by_key(|peer| peer.order_as_candidate()) {
             Some(best) if best.rank > own.rank => State::HandingOver { to: best.from.node },
-            _ if self.competes() => State::Active,
+            _ if self.is_candidate() => State::Active,
             _ => State::Backup,
         }
     }
 
-    /// Waits for `to` to take the released address. If it does not, this machine drops it and may take it back.
+    /// Waits for `to` to take the released address. If it does not, this machine forgets that peer, and may take
+    /// the address back.
     fn await_successor(&mut self, to: IpAddr) -> State {
         if self.peers.holder().is_some() {
             return State::Backup;
         }
-        let is_early = self.is_held || self.now < self.released_at + HANDOVER_TIMEOUT;
-        if is_early && self.peers.candidates().any(|peer| peer.from.node == to) {
+        let may_still_wait = self.is_held || self.now < self.released_at + HANDOVER_TIMEOUT;
+        if may_still_wait && self.peers.candidates().any(|peer| peer.from.node == to) {
             return self.state;
         }
 
         self.peers.remove(to);
         let is_free = self.monitor.holder(self.now).is_none();
-        if is_free && self.competes() && !self.own.is_delegated { State::Active } else { State::Backup }
+        if is_free && self.is_candidate() && !self.own.is_delegated { State::Active } else { State::Backup }
     }
 }

@@ -40,9 +40,9 @@ fn holders(all: &[Machine]) -> Vec<Holder<'_>> {
             id,
             address: address(0),
             zone,
-            server: *server,
+            is_server: *server,
             serves: *server,
-            has,
+            backups: has,
         })
         .collect()
 }
@@ -53,7 +53,8 @@ fn one_server_makes_it_and_the_next_one_steps_in() {
         let mut all: Vec<Machine> = (1..=3).map(|n| machine(n, "", true, None)).collect();
         all.push(machine(4, "", false, None));
         let overdue = Duration::from_secs(overdue);
-        let mut due: Vec<u8> = (1..=4).filter(|n| has_turn(&id(*n), &holders(&all), overdue)).collect();
+        let mut due: Vec<u8> =
+            (1..=4).filter(|n| has_turn_to_make(&id(*n), &holders(&all), overdue)).collect();
         due.sort_by_key(|n| id(*n));
         due
     };
@@ -106,13 +107,13 @@ fn two_others_fetch_it_first_those_of_other_zones_without_a_servers_work() {
     ];
     let all = holders(&all);
     let fetching = |copies: usize| -> Vec<u8> {
-        (1..=5).filter(|n| fetches(&id(*n), &all, copies, NOW).is_some()).collect()
+        (1..=5).filter(|n| find_backup_to_copy(&id(*n), &all, copies, NOW).is_some()).collect()
     };
     assert_eq!(fetching(0), [0_u8; 0]);
     assert_eq!(fetching(1), [4]);
     assert_eq!(fetching(2).len(), 2);
     assert_eq!(fetching(9), [2, 3, 4, 5]);
-    assert_eq!(fetches(&id(4), &all, 2, NOW), Some(named(10).as_str()));
+    assert_eq!(find_backup_to_copy(&id(4), &all, 2, NOW), Some(named(10).as_str()));
 }
 
 #[test]
@@ -121,14 +122,17 @@ fn one_machine_tries_a_backup_every_week_and_the_next_one_steps_in() {
         let mut all =
             [machine(1, "", true, Some(10)), machine(2, "", false, None), machine(3, "", true, None)];
         all[0].has.drilled = drilled.map(|ago| NOW - ago);
-        (1..=3).filter(|n| drills(&id(*n), &holders(&all), NOW - since, NOW)).collect()
+        (1..=3).filter(|n| has_turn_to_test(&id(*n), &holders(&all), NOW - since, NOW)).collect()
     };
     assert_eq!(drilling(None, 60), [0_u8; 0], "a machine that has just begun");
     assert_eq!(drilling(None, HOUR), [2]);
     assert_eq!(drilling(None, 20 * HOUR), [1, 2, 3]);
     assert_eq!(drilling(Some(6 * DAY), 30 * DAY), [0_u8; 0]);
     assert_eq!(drilling(Some(7 * DAY), 30 * DAY), [2]);
-    assert!(!drills(&id(2), &holders(&[machine(2, "", false, None)]), 0, NOW), "there is no backup");
+    assert!(
+        !has_turn_to_test(&id(2), &holders(&[machine(2, "", false, None)]), 0, NOW),
+        "there is no backup"
+    );
 }
 
 /// The only server of its cluster. It has served for long, and has a backup of this age.

@@ -1,5 +1,6 @@
 //! For a firewall that Muster does not open itself: finds the rules that the cluster needs and the firewall lacks,
-//! and writes them in the firewall's syntax for the operator to add.
+//! and writes them in the firewall's syntax for the operator to add. A "closed" chain ends by dropping or rejecting
+//! whatever its rules have not accepted.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ use crate::{LiveFacts, OpenPorts};
 
 /// Traffic that a chain must accept.
 enum Allow {
-    /// From a network, or from everybody.
+    /// To these ports, from a network or, with `None`, from everybody.
     Ports(Protocol, Vec<u16>, Option<IpNet>),
     From(IpNet),
     To(IpNet),
@@ -31,41 +32,44 @@ pub(super) fn judge(
     wanted: &HostWanted,
 ) -> Option<RowResult> {
     let closed: Vec<&ClosedChain> = rules.closed.iter().filter(|chain| wanted.ipv6 || !chain.ipv6).collect();
-    let (first, place) = (closed.first()?, &rules.place);
-    let (mut ends, mut lines) = (Vec::new(), Vec::new());
+    let first_chain = closed.first()?;
+    let place = &rules.place;
+    let (mut blocking_chains, mut rule_lines) = (Vec::new(), Vec::new());
     for chain in &closed {
         let missing = opening.map(|opening| list_missing(chain, opening, live, wanted));
-        if missing.as_ref().is_none_or(|missing| !missing.is_empty()) {
-            ends.push(format!("{} with {}", chain.name, chain.end));
+        // While the needed ports are unknown, every closed chain is reported.
+        let admits_cluster = missing.as_ref().is_some_and(Vec::is_empty);
+        if !admits_cluster {
+            blocking_chains.push(format!("{} with {}", chain.name, chain.end));
         }
-        for line in missing.iter().flatten().flat_map(|allow| write(rules.firewall, chain, allow)) {
-            if !lines.contains(&line) {
-                lines.push(line);
+        for line in missing.iter().flatten().flat_map(|allow| render_rule(rules.firewall, chain, allow)) {
+            if !rule_lines.contains(&line) {
+                rule_lines.push(line);
             }
         }
     }
-    if ends.is_empty() {
+    if blocking_chains.is_empty() {
         return report_exposed(place, &closed, opening?);
     }
-    ends.dedup();
+    blocking_chains.dedup();
 
     let detail = match rules.firewall {
         Firewall::Ufw | Firewall::Firewalld => format!("{place} starts at boot"),
         _ if wanted.open_firewall => {
             format!(
                 "{place} ends {} (host.firewall = \"open\" opens only ufw and firewalld)",
-                ends.join(" and ")
+                blocking_chains.join(" and ")
             )
         }
-        _ => format!("{place} ends {}", ends.join(" and ")),
+        _ => format!("{place} ends {}", blocking_chains.join(" and ")),
     };
-    if lines.is_empty() {
+    if rule_lines.is_empty() {
         return Some(RowResult::missing(
             detail,
             "allow the ports of docs/host.md and the networks of pods and services",
         ));
     }
-    lines.extend((rules.firewall == Firewall::Firewalld).then(|| "firewall-cmd --reload".to_owned()));
+    rule_lines.extend((rules.firewall == Firewall::Firewalld).then(|| "firewall-cmd --reload".to_owned()));
     // Do not advise reloading the whole file while k3s runs: that flushes k3s's rules until its next start.
     let how = match rules.firewall {
         Firewall::Ufw | Firewall::Firewalld => {
@@ -76,13 +80,13 @@ pub(super) fn judge(
             "add these lines to that file, above its other rules, then reboot".to_owned()
         }
         Firewall::Iptables => {
-            let program = if first.ipv6 { "ip6tables" } else { "iptables" };
+            let program = if first_chain.ipv6 { "ip6tables" } else { "iptables" };
             format!(
                 "add these lines to that file, above its other rules, then run {program}-restore < {place}"
             )
         }
     };
-    Some(RowResult::missing(detail, format!("{how}: {}", lines.join("; "))))
+    Some(RowResult::missing(detail, format!("{how}: {}", rule_lines.join("; "))))
 }
 
 /// Reports the ports that only nodes may reach, and that a rule opens to everybody.
@@ -111,14 +115,16 @@ fn list_missing(
     let mut missing = Vec::new();
     if chain.name == "INPUT" {
         let nodes = of_family(&opening.nodes);
-        let mut all: Vec<Sender<'_>> =
+        let mut senders: Vec<Sender<'_>> =
             nodes.iter().flat_map(|nodes| list_senders(*nodes, live, wanted)).collect();
-        if all.is_empty() {
-            all.extend(parse_network(if chain.ipv6 { "::/0" } else { "0.0.0.0/0" }).map(|any| (any, None)));
+        // If no node is known, test whether the ports are open to everybody.
+        if senders.is_empty() {
+            senders
+                .extend(parse_network(if chain.ipv6 { "::/0" } else { "0.0.0.0/0" }).map(|any| (any, None)));
         }
-        missing.extend(list_closed(chain, &opening.ports, &all, None));
+        missing.extend(list_missing_port_rules(chain, &opening.ports, &senders, None));
         for nodes in nodes {
-            missing.extend(list_closed(
+            missing.extend(list_missing_port_rules(
                 chain,
                 &opening.node_ports,
                 &list_senders(nodes, live, wanted),
@@ -139,15 +145,15 @@ fn list_missing(
 /// The senders to test for one network of nodes: each known machine in it, because rules may name single machines,
 /// or the whole network if none is known.
 fn list_senders<'a>(nodes: IpNet, live: Option<&'a LiveFacts>, wanted: &'a HostWanted) -> Vec<Sender<'a>> {
-    let own = live.and_then(|live| live.addresses.yes()?.iter().find(|own| nodes.contains(&own.ip)));
-    let interface = own.map(|own| own.interface.as_str()).or_else(|| interface_name(live?, wanted));
+    let address = live.and_then(|live| live.addresses.yes()?.iter().find(|local| nodes.contains(&local.ip)));
+    let interface = address.map(|local| local.interface.as_str()).or_else(|| interface_name(live?, wanted));
     let peers = wanted.peers.yes().into_iter().flatten().filter(|peer| nodes.contains(*peer));
     let peers: Vec<Sender<'a>> = peers.map(|peer| (IpNet::from(*peer), interface)).collect();
     if peers.is_empty() { vec![(nodes, interface)] } else { peers }
 }
 
-/// One rule for each protocol with a port that some sender cannot reach.
-fn list_closed(
+/// One rule for each protocol with a port that some sender cannot reach. The rule admits `source`, or everybody.
+fn list_missing_port_rules(
     chain: &ClosedChain,
     ranges: &BTreeSet<(Protocol, u16, u16)>,
     senders: &[Sender<'_>],
@@ -156,16 +162,17 @@ fn list_closed(
     let mut missing = Vec::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         let ports =
-            ranges.iter().filter(|(of, ..)| *of == protocol).flat_map(|(_, first, last)| *first..=*last);
-        let is_closed =
-            |port: &u16| senders.iter().any(|(from, by)| !chain.accepts_port(protocol, *port, from, *by));
+            ranges.iter().filter(|(kind, ..)| *kind == protocol).flat_map(|(_, first, last)| *first..=*last);
+        let is_closed = |port: &u16| {
+            senders.iter().any(|(from, interface)| !chain.accepts_port(protocol, *port, from, *interface))
+        };
         let closed: Vec<u16> = ports.filter(is_closed).collect();
         missing.extend((!closed.is_empty()).then_some(Allow::Ports(protocol, closed, source)));
     }
     missing
 }
 
-fn write(firewall: Firewall, chain: &ClosedChain, allow: &Allow) -> Vec<String> {
+fn render_rule(firewall: Firewall, chain: &ClosedChain, allow: &Allow) -> Vec<String> {
     let (source, destination, ports) = match allow {
         Allow::Ports(protocol, ports, source) => (*source, None, Some((protocol.word(), ports))),
         Allow::From(source) => (Some(*source), None, None),
@@ -199,12 +206,12 @@ fn write(firewall: Firewall, chain: &ClosedChain, allow: &Allow) -> Vec<String> 
             ));
             words.extend(list.map(|(protocol, list)| format!("port {list} proto {protocol}")));
         }
-        Firewall::Firewalld => return write_for_firewalld(allow),
+        Firewall::Firewalld => return render_for_firewalld(allow),
     }
     vec![words.join(" ")]
 }
 
-fn write_for_firewalld(allow: &Allow) -> Vec<String> {
+fn render_for_firewalld(allow: &Allow) -> Vec<String> {
     let mut options = Vec::new();
     match allow {
         Allow::Ports(protocol, ports, None) => {

@@ -40,6 +40,7 @@ impl Store {
         if whole.body != key.as_bytes() || part != key.as_bytes()[1..5] {
             return Err(failed("the bucket returns other bytes than it was given"));
         }
+        // Muster needs the bucket's clock for the heartbeat's age: when the object was written, and when it was read.
         if whole.written.is_none() || whole.read.is_none() {
             return Err(failed("the bucket does not say what time it is"));
         }
@@ -56,16 +57,16 @@ impl Store {
 
     /// Tests conditional writes: a false condition must stop a write, and a true one must not.
     async fn try_conditions(&self, key: &str, read: Option<WholeObject>) -> Result<(), StoreError> {
-        let mut trials = vec![(WriteIf::Absent, PutResult::Unmet)];
+        let mut cases = vec![(WriteIf::Absent, PutResult::Unmet)];
         if let Some(WholeObject { version, .. }) = &read {
-            trials.push((WriteIf::Same(version), PutResult::Done));
+            cases.push((WriteIf::Same(version), PutResult::Done));
             // The previous write has changed the object, so the same version is stale now.
-            trials.push((WriteIf::Same(version), PutResult::Unmet));
+            cases.push((WriteIf::Same(version), PutResult::Unmet));
         }
 
-        for (condition, wanted) in trials {
+        for (condition, expected) in cases {
             let fault = match self.bucket.put(key, b"changed", condition).await? {
-                result if result == wanted => continue,
+                result if result == expected => continue,
                 PutResult::Done => "the bucket ignores the condition, and overwrites the object",
                 PutResult::Unmet => "the bucket refuses a write whose condition is true",
                 PutResult::Unconditional => "the bucket does not support conditions",

@@ -28,13 +28,13 @@ impl AccessProvider for CredentialSource {
             return read_key_file(path.clone()).await.map(Access::S3);
         }
 
-        let lack = match self.service {
+        let failure_context = match self.service {
             StoreService::S3 => "no backup.credentials-file, and this machine has no role on AWS",
             StoreService::Google => "this machine gets no token for a service account of Google",
             StoreService::Azure { .. } => "this machine gets no token for a managed identity of Azure",
         };
         let access = store_access(&self.service, &self.clouds, &self.web).await;
-        access.map_err(|cause| failed(format!("{lack}: {cause}")))
+        access.map_err(|cause| failed(format!("{failure_context}: {cause}")))
     }
 }
 
@@ -43,7 +43,7 @@ async fn read_key_file(path: PathBuf) -> Result<AccessKey, StoreError> {
     let read = tokio::task::spawn_blocking(move || read_token(&path)).await.map_err(failed)?;
     match read {
         TokenText::Text(text) => {
-            let keys = credentials(&text).ok_or_else(|| {
+            let keys = parse_access_key(&text).ok_or_else(|| {
                 failed(format!("{shown} has no aws_access_key_id and aws_secret_access_key"))
             })?;
             if is_variable(&keys.id) || is_variable(keys.secret.expose()) {
@@ -61,10 +61,11 @@ async fn read_key_file(path: PathBuf) -> Result<AccessKey, StoreError> {
 
 /// Parses the first access key in a file, in the format of AWS's tools or with the names of the environment
 /// variables.
-fn credentials(text: &str) -> Option<AccessKey> {
+fn parse_access_key(text: &str) -> Option<AccessKey> {
     let (mut id, mut secret, mut session) = (None, None, None);
     for line in text.lines().map(str::trim) {
-        if line.starts_with('[') && id.is_some() && secret.is_some() {
+        let starts_profile = line.starts_with('[');
+        if starts_profile && id.is_some() && secret.is_some() {
             break;
         }
         let line = line.strip_prefix("export ").unwrap_or(line);
@@ -78,10 +79,9 @@ fn credentials(text: &str) -> Option<AccessKey> {
             _ => {}
         }
     }
-    let filled = |text: &String| !text.is_empty();
     Some(AccessKey {
-        id: id.filter(filled)?,
-        secret: secret.filter(|one| !one.expose().is_empty())?,
+        id: id.filter(|id| !id.is_empty())?,
+        secret: secret.filter(|secret| !secret.expose().is_empty())?,
         session,
         region: None,
         domain: None,
@@ -110,13 +110,13 @@ mod tests {
             "access-key: AKID\nsecret-key: s/e+c",
             "aws_access_key_id = AKID  # backups\naws_secret_access_key = 's/e+c' ; until May\n",
         ] {
-            let keys = credentials(text).unwrap();
+            let keys = parse_access_key(text).unwrap();
             assert_eq!((keys.id.as_str(), keys.secret.expose()), ("AKID", "s/e+c"), "{text}");
         }
         for text in
             ["", "AKID:s/e+c", "aws_access_key_id = AKID", "aws_access_key_id=\naws_secret_access_key=x"]
         {
-            assert!(credentials(text).is_none(), "{text}");
+            assert!(parse_access_key(text).is_none(), "{text}");
         }
     }
 }

@@ -25,13 +25,14 @@ pub(super) fn list_copies(paths: &Paths, flags: &KubeletFlags) -> Vec<K3sCopy> {
 
     let mut copies = Vec::new();
     for (flag, name) in [("config", CONFIG_COPY), ("config-dir", DIRECTORY_COPY)] {
-        // Without a value k3s does not start.
-        let named = flags.last_value(flag).filter(|path| !path.is_empty());
-        match named.map(|path| paths.root.join(path.trim_start_matches('/'))) {
+        // An empty value counts as no flag. k3s does not start with it, and so copies nothing.
+        let flag_value = flags.last_value(flag).filter(|path| !path.is_empty());
+        match flag_value.map(|path| paths.root.join(path.trim_start_matches('/'))) {
             Some(source) if source.starts_with(directory.join(name)) => {}
             Some(source) if !source.starts_with(&directory) => {
                 copies.push(K3sCopy { name, source: Some(source) })
             }
+            // No flag, or a source that is already in the kubelet's directory.
             _ => copies.push(K3sCopy { name, source: None }),
         }
     }
@@ -46,6 +47,7 @@ pub fn remove_stale_copies(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
     let mut unused = Vec::new();
     for K3sCopy { name, source } in list_copies(paths, &KubeletFlags::read(paths)?) {
         let copy = directory.join(name);
+        // k3s overwrites the single file. It only adds to the directory, so that is always moved aside.
         let is_overwritten = name == CONFIG_COPY && source.is_some();
         if is_overwritten || fs::known_there(&copy).into_result()?.is_none() {
             continue;

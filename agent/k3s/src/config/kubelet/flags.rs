@@ -69,7 +69,7 @@ impl KubeletFlags {
                 Some((_, value)) => value,
                 None if name == "config" || name == "config-dir" => arguments.next().unwrap_or_default(),
                 None => {
-                    // k3s takes the next argument for a value, and then drops it.
+                    // A flag without `=` is a switch. k3s nevertheless consumes the next argument, and drops it.
                     arguments.next();
                     "true"
                 }

@@ -1,8 +1,8 @@
 //! Computes the configuration that the kubelet starts with, so that Muster's defaults can give way to whatever the
 //! machine's owner has set.
 //!
-//! k3s writes its defaults into `kubelet.conf.d`, and copies the sources of `config` and `config-dir` there. The
-//! kubelet merges all `*.conf` below that directory in the order of their paths, and applies its flags last.
+//! k3s writes its defaults into `kubelet.conf.d`, and copies there what the kubelet's flags `config` and `config-dir`
+//! refer to. The kubelet merges all `*.conf` below that directory in the order of their paths, and then its flags.
 
 mod copies;
 mod flags;
@@ -27,7 +27,7 @@ pub const HEAD: &str = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: Kubelet
 pub const MEMORY_FILE: &str = "00-muster-memory.conf";
 pub const PROVIDER_ID_FILE: &str = "00-muster-provider-id.conf";
 pub const SHUTDOWN_FILE: &str = "05-muster.conf";
-const DEFAULTS: [&str; 4] = ["00-k3s-defaults.conf", MEMORY_FILE, PROVIDER_ID_FILE, SHUTDOWN_FILE];
+const DEFAULTS_FILES: [&str; 4] = ["00-k3s-defaults.conf", MEMORY_FILE, PROVIDER_ID_FILE, SHUTDOWN_FILE];
 
 pub fn directory(paths: &Paths) -> PathBuf {
     paths.data_dir.join("agent/etc/kubelet.conf.d")
@@ -65,7 +65,7 @@ impl KubeletConfig {
     pub fn compute(paths: &Paths, flags: KubeletFlags, layers: Layers) -> anyhow::Result<Self> {
         let mut fields = json!({});
         for (name, source) in list_files(paths, &flags)? {
-            if layers == Layers::Owners && DEFAULTS.iter().any(|default| name == Path::new(default)) {
+            if layers == Layers::Owners && DEFAULTS_FILES.iter().any(|default| name == Path::new(default)) {
                 continue;
             }
             let text = text_for_k3s(&source).into_result()?.unwrap_or_default();
@@ -100,6 +100,7 @@ fn list_files(paths: &Paths, flags: &KubeletFlags) -> anyhow::Result<BTreeMap<Pa
     let mut files = BTreeMap::new();
     collect_files(&directory(paths), Path::new(""), &mut files)?;
 
+    // k3s's copies are renewed at the next start, so read their sources instead.
     for copy in copies::list_copies(paths, flags) {
         files.retain(|name, _| !name.starts_with(copy.name));
         match copy.source {

@@ -187,10 +187,10 @@ fn a_program_must_be_as_long_as_its_segments() {
     let (own, cut) = (std::env::current_exe().unwrap(), root.path().join("k3s"));
     let mut beginning = Vec::new();
     File::open(&own).unwrap().take(65_536).read_to_end(&mut beginning).unwrap();
-    assert_eq!((is_cut_program(&own), is_cut_program(&cut)), (Ok(false), Ok(false)));
+    assert_eq!((is_damaged_program(&own), is_damaged_program(&cut)), (Ok(false), Ok(false)));
     for length in [0, 100, beginning.len()] {
         put(&cut, &beginning[..length]);
-        assert_eq!(is_cut_program(&cut), Ok(true), "{length}");
+        assert_eq!(is_damaged_program(&cut), Ok(true), "{length}");
     }
 }
 

@@ -252,7 +252,7 @@ fn a_failure_is_tried_more_and_more_seldom_and_leaves_no_directory() {
     let mut pauses = Vec::new();
     for _ in 0..8 {
         assert!(aside.waits(now).is_none());
-        assert!(aside.note(Err(anyhow::anyhow!("Invalid cross-device link")), now).is_err());
+        assert!(aside.update_backoff(Err(anyhow::anyhow!("Invalid cross-device link")), now).is_err());
         assert_eq!(aside.waits(now).as_deref(), Some("Invalid cross-device link"));
         let from = now;
         while aside.waits(now).is_some() {
@@ -261,7 +261,7 @@ fn a_failure_is_tried_more_and_more_seldom_and_leaves_no_directory() {
         pauses.push((now - from).as_secs());
     }
     assert_eq!(pauses, [2, 4, 8, 16, 32, 64, 120, 120]);
-    aside.note(Ok(1), now).unwrap();
+    aside.update_backoff(Ok(1), now).unwrap();
     assert!(aside.waits(now).is_none());
 }
 

@@ -14,9 +14,9 @@ use super::DONE;
 use crate::secrets::key_file::backdate;
 
 /// The log line that shows that etcd has committed an entry as its only member.
-const IS_ALONE: &str = "published local member to cluster";
+const SOLE_MEMBER_LINE: &str = "published local member to cluster";
 /// Log lines that each show that the etcd member has the machine's current address.
-const HAS_ADDRESS: [&str; 3] = [
+const ADDRESS_LINES: [&str; 3] = [
     "updated member",
     "Connection to etcd is ready",
     "Reconciling bootstrap data between datastore and disk",
@@ -45,15 +45,17 @@ fn finish_files(data_dir: &Path, log_file: &Path) -> Result<bool, FsError> {
         }
     }
 
+    // Append k3s's own success message, because the reset is judged by its log.
     fs::write_atomic(log_file, format!("{log}\nmuster: {DONE}\n").as_bytes(), 0o600)?;
     tracing::warn!("k3s failed after it had reset etcd; its next start does the rest");
     Ok(true)
 }
 
+/// Whether etcd was reset and then got the machine's address, but k3s did not report success.
 fn lacks_only_files(log: &str) -> bool {
-    let Some((_, rest)) = log.rsplit_once(IS_ALONE) else { return false };
+    let Some((_, rest)) = log.rsplit_once(SOLE_MEMBER_LINE) else { return false };
 
-    !log.contains(DONE) && HAS_ADDRESS.iter().any(|line| rest.contains(line))
+    !log.contains(DONE) && ADDRESS_LINES.iter().any(|line| rest.contains(line))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! Reads etcd's write-ahead log directly from disk, for when etcd has no quorum or does not run. It finds the last
-//! entry, and whether the member that wrote the log is a voter.
+//! entry, gaps in the log, and whether the member that wrote the log is a voter. It also checks `.snap` files.
 //!
 //! The files consist of frames, each an eight-byte length and a record, with zeros after the last one. Each
 //! record has the checksum of everything so far. An incomplete record was never acknowledged, and etcd cuts
@@ -19,13 +19,12 @@ const MAX_RECORD_BYTES: u64 = 256 << 20;
 const METADATA: u64 = 1;
 const ENTRY: u64 = 2;
 const STATE: u64 = 3;
-const SUM: u64 = 4;
+const CHECKSUM: u64 = 4;
 const SNAPSHOT: u64 = 5;
-/// `CHANGE` is raft's entry type for a membership change. `ADDED` (a voter) and `UPDATED` (an address) are its
-/// kinds.
-const CHANGE: u64 = 1;
-const ADDED: u64 = 0;
-const UPDATED: u64 = 2;
+/// Raft's entry type for a membership change, and two kinds of that change.
+const MEMBERSHIP_CHANGE: u64 = 1;
+const VOTER_ADDED: u64 = 0;
+const ADDRESS_UPDATED: u64 = 2;
 
 /// The term and index of the last entry in the log in `directory`.
 pub fn end(directory: &Path) -> Known<LogEnd> {
@@ -38,8 +37,10 @@ pub fn end(directory: &Path) -> Known<LogEnd> {
 /// Like `end`, but returns `None` for a log that was read and has no complete entry.
 pub fn last_entry(directory: &Path) -> std::io::Result<Option<LogEnd>> {
     // The newest file may have no entry yet, so search backwards.
-    for name in listed(directory)?.iter().rev() {
-        if let Some(end) = end_of(BufReader::with_capacity(1 << 20, File::open(directory.join(name))?))? {
+    for name in list_files_or_fail(directory)?.iter().rev() {
+        if let Some(end) =
+            last_entry_of_file(BufReader::with_capacity(1 << 20, File::open(directory.join(name))?))?
+        {
             return Ok(Some(end));
         }
     }
@@ -48,42 +49,55 @@ pub fn last_entry(directory: &Path) -> std::io::Result<Option<LogEnd>> {
 
 /// etcd's id of the member that wrote this log. Each file begins with it.
 pub fn own_id(directory: &Path) -> std::io::Result<Option<u64>> {
-    let Some(last) = listed(directory)?.pop() else { return Ok(None) };
+    let Some(last) = list_files_or_fail(directory)?.pop() else { return Ok(None) };
     let mut membership = Membership::default();
-    records(File::open(directory.join(last))?.take(4096), |kind, bytes| membership.apply(kind, bytes))?;
-    Ok(Some(membership.own).filter(|id| *id != 0))
+    for_each_record(File::open(directory.join(last))?.take(4096), |kind, bytes| {
+        membership.apply(kind, bytes)
+    })?;
+    Ok(Some(membership.member_id).filter(|id| *id != 0))
 }
 
 /// The index after which the log has every entry. etcd needs a snapshot that is at least as new.
 pub fn gapless_after(directory: &Path) -> std::io::Result<u64> {
-    let (mut after, mut last) = (0, 0);
-    all_records(directory, |kind, bytes| {
-        // Field 1 is a snapshot's index, and field 3 an entry's.
-        let Some(Fields { numbers: [_, first, _, third, _], .. }) = fields(bytes) else { return };
-        let (before, index) = match kind {
-            ENTRY => (third.saturating_sub(1), third),
-            SNAPSHOT if first > last => (first, first),
-            _ => return,
+    let mut gap_end = 0;
+    let mut last_index = 0;
+    for_each_record_in_log(directory, |kind, bytes| {
+        let Some(Fields { numbers: [_, snapshot_index, _, entry_index, _], .. }) = fields(bytes) else {
+            return;
         };
-        (after, last) = (if before > last { before } else { after }, index);
+        match kind {
+            ENTRY => {
+                let previous_index = entry_index.saturating_sub(1);
+                if previous_index > last_index {
+                    gap_end = previous_index;
+                }
+                last_index = entry_index;
+            }
+            // A snapshot beyond the last entry stands for entries that the log never had.
+            SNAPSHOT if snapshot_index > last_index => {
+                gap_end = snapshot_index;
+                last_index = snapshot_index;
+            }
+            _ => {}
+        }
     })?;
-    Ok(after)
+    Ok(gap_end)
 }
 
 /// Whether the content of a `.snap` file has its checksum (`server/etcdserver/api/snap/snapshotter.go`).
 pub fn is_whole_snapshot(content: &[u8]) -> bool {
     fields(content).is_some_and(|Fields { numbers, bytes }| {
-        !bytes.is_empty() && numbers[1] == u64::from(sum_of(0, bytes))
+        !bytes.is_empty() && numbers[1] == u64::from(crc32c(0, bytes))
     })
 }
 
-fn all_records(directory: &Path, mut each: impl FnMut(u64, &[u8])) -> std::io::Result<()> {
-    listed(directory)?.iter().try_for_each(|name| {
-        records(BufReader::with_capacity(1 << 20, File::open(directory.join(name))?), &mut each)
+fn for_each_record_in_log(directory: &Path, mut each: impl FnMut(u64, &[u8])) -> std::io::Result<()> {
+    list_files_or_fail(directory)?.iter().try_for_each(|name| {
+        for_each_record(BufReader::with_capacity(1 << 20, File::open(directory.join(name))?), &mut each)
     })
 }
 
-fn listed(directory: &Path) -> std::io::Result<Vec<String>> {
+fn list_files_or_fail(directory: &Path) -> std::io::Result<Vec<String>> {
     Ok(files(directory).into_result().map_err(std::io::Error::other)?.unwrap_or_default())
 }
 
@@ -93,15 +107,16 @@ fn files(directory: &Path) -> Known<Vec<String>> {
 }
 
 /// The last entry of one file.
-fn end_of(file: impl Read) -> std::io::Result<Option<LogEnd>> {
+fn last_entry_of_file(file: impl Read) -> std::io::Result<Option<LogEnd>> {
     let mut end = None;
-    records(file, |kind, bytes| {
-        // An entry has its term and index in fields 2 and 3. A snapshot has its index and term in fields 1 and 2.
-        let Some(Fields { numbers: [_, first, second, third, ..], .. }) = fields(bytes) else { return };
+    for_each_record(file, |kind, bytes| {
+        let Some(Fields { numbers: [_, snapshot_index, term, entry_index, ..], .. }) = fields(bytes) else {
+            return;
+        };
         match kind {
-            ENTRY => end = Some(LogEnd { term: second, index: third }),
+            ENTRY => end = Some(LogEnd { term, index: entry_index }),
             // A snapshot from the leader replaces everything before it.
-            SNAPSHOT => end = end.max(Some(LogEnd { term: second, index: first })),
+            SNAPSHOT => end = end.max(Some(LogEnd { term, index: snapshot_index })),
             _ => {}
         }
     })?;
@@ -113,40 +128,39 @@ fn end_of(file: impl Read) -> std::io::Result<Option<LogEnd>> {
 pub fn votes(directory: &Path) -> Known<bool> {
     try_yes!(files(directory));
     let mut membership = Membership::default();
-    let read = all_records(directory, |kind, bytes| membership.apply(kind, bytes));
+    let read = for_each_record_in_log(directory, |kind, bytes| membership.apply(kind, bytes));
     Known::of_result(directory.display().to_string(), read.map(|()| membership.votes()))
 }
 
 /// The membership of the member that wrote a log.
 #[derive(Default)]
 struct Membership {
-    own: u64,
-    committed: u64,
+    member_id: u64,
+    commit_index: u64,
     /// (index, is a voter from then on) for each entry that changed this member's status.
     changes: Vec<(u64, bool)>,
 }
 
 impl Membership {
-    /// Applies one record. Field 1 is the member id (metadata), the index (snapshot) or the type (entry). Field 3
-    /// is the commit index (state) or the index (entry).
+    /// Applies one record. The meaning of its protobuf fields depends on its kind.
     fn apply(&mut self, kind: u64, bytes: &[u8]) {
-        let Some(Fields { numbers: [_, first, _, third, _], bytes }) = fields(bytes) else { return };
-        match kind {
-            METADATA => self.own = first,
-            STATE => self.committed = third,
-            SNAPSHOT if first > 0 => {
-                self.committed = self.committed.max(first);
-                self.changes = vec![(first, voters(bytes).contains(&self.own))];
+        let Some(Fields { numbers, bytes }) = fields(bytes) else { return };
+        match (kind, numbers) {
+            (METADATA, [_, member_id, ..]) => self.member_id = member_id,
+            (STATE, [_, _, _, commit_index, _]) => self.commit_index = commit_index,
+            (SNAPSHOT, [_, index, ..]) if index > 0 => {
+                self.commit_index = self.commit_index.max(index);
+                self.changes = vec![(index, voters(bytes).contains(&self.member_id))];
             }
-            ENTRY => {
+            (ENTRY, [_, entry_type, _, index, _]) => {
                 // A later leader overwrites uncommitted entries.
-                self.changes.retain(|(at, _)| *at < third);
-                if first == CHANGE
+                self.changes.retain(|(at, _)| *at < index);
+                if entry_type == MEMBERSHIP_CHANGE
                     && let Some(Fields { numbers: [_, _, change, member, _], .. }) = fields(bytes)
-                    && member == self.own
-                    && change != UPDATED
+                    && member == self.member_id
+                    && change != ADDRESS_UPDATED
                 {
-                    self.changes.push((third, change == ADDED));
+                    self.changes.push((index, change == VOTER_ADDED));
                 }
             }
             _ => {}
@@ -154,7 +168,7 @@ impl Membership {
     }
 
     fn votes(&self) -> bool {
-        self.changes.iter().rev().find(|(at, _)| *at <= self.committed).is_some_and(|(_, votes)| *votes)
+        self.changes.iter().rev().find(|(at, _)| *at <= self.commit_index).is_some_and(|(_, votes)| *votes)
     }
 }
 
@@ -168,16 +182,16 @@ fn voters(mut state: &[u8]) -> Vec<u64> {
 }
 
 /// Calls `each` for every record of one file. Anything after an incomplete record is ignored.
-fn records(mut file: impl Read, mut each: impl FnMut(u64, &[u8])) -> std::io::Result<()> {
+fn for_each_record(mut file: impl Read, mut each: impl FnMut(u64, &[u8])) -> std::io::Result<()> {
     let mut sum = 0;
-    while let Some(record) = next(&mut file)? {
-        let Some(Fields { numbers: [_, kind, recorded, ..], bytes }) = fields(&record) else { break };
-        if kind == SUM {
-            sum = recorded;
+    while let Some(record) = read_frame(&mut file)? {
+        let Some(Fields { numbers: [_, kind, recorded_sum, ..], bytes }) = fields(&record) else { break };
+        if kind == CHECKSUM {
+            sum = recorded_sum;
             continue;
         }
-        sum = u64::from(sum_of(sum as u32, bytes));
-        if sum != recorded {
+        sum = u64::from(crc32c(sum as u32, bytes));
+        if sum != recorded_sum {
             break;
         }
         each(kind, bytes);
@@ -186,7 +200,7 @@ fn records(mut file: impl Read, mut each: impl FnMut(u64, &[u8])) -> std::io::Re
 }
 
 /// The next frame's record. `None` at the end of the log, or if the file ends within the frame.
-fn next(file: &mut impl Read) -> std::io::Result<Option<Vec<u8>>> {
+fn read_frame(file: &mut impl Read) -> std::io::Result<Option<Vec<u8>>> {
     let mut field = [0; 8];
     match file.read_exact(&mut field) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
@@ -227,11 +241,11 @@ fn fields(mut message: &[u8]) -> Option<Fields<'_>> {
 }
 
 /// CRC-32C (Castagnoli), continuing from an earlier sum.
-fn sum_of(before: u32, bytes: &[u8]) -> u32 {
-    !bytes.iter().fold(!before, |sum, byte| (sum >> 8) ^ TABLE[usize::from(sum.to_le_bytes()[0] ^ byte)])
+fn crc32c(before: u32, bytes: &[u8]) -> u32 {
+    !bytes.iter().fold(!before, |sum, byte| (sum >> 8) ^ CRC_TABLE[usize::from(sum.to_le_bytes()[0] ^ byte)])
 }
 
-const TABLE: [u32; 256] = {
+const CRC_TABLE: [u32; 256] = {
     let mut table = [0; 256];
     let mut at = 0;
     while at < 256 {
@@ -260,14 +274,14 @@ mod tests {
     const VOTER: &[u8] = include_bytes!("voter.wal");
 
     fn ends(bytes: &[u8]) -> Option<LogEnd> {
-        end_of(bytes).unwrap()
+        last_entry_of_file(bytes).unwrap()
     }
 
     #[test]
     fn the_last_entry_of_etcds_own_file_is_found() {
         assert_eq!(ends(ENTRIES), Some(LogEnd { term: 3, index: 5 }));
         assert_eq!(ends(RECEIVED), Some(LogEnd { term: 3, index: 40 }));
-        assert_eq!(sum_of(0, b"123456789"), 0xe306_9283);
+        assert_eq!(crc32c(0, b"123456789"), 0xe306_9283);
     }
 
     #[test]
@@ -290,14 +304,14 @@ mod tests {
     fn a_log_tells_whether_its_member_votes() {
         let votes = |bytes: &[u8]| {
             let mut membership = Membership::default();
-            records(bytes, |kind, bytes| membership.apply(kind, bytes)).unwrap();
+            for_each_record(bytes, |kind, bytes| membership.apply(kind, bytes)).unwrap();
             membership.votes()
         };
         assert!(!votes(LEARNER) && votes(VOTER));
         // Only its last record shows that the promotion is committed.
         assert!((0..VOTER.len()).all(|cut| !votes(&VOTER[..cut])));
         // The leader's snapshot counts: field 1 of its state has the voters.
-        let mut membership = Membership { own: 7, ..Membership::default() };
+        let mut membership = Membership { member_id: 7, ..Membership::default() };
         membership.apply(SNAPSHOT, &[8, 40, 16, 3, 26, 6, 8, 5, 8, 7, 16, 9]);
         assert!(membership.votes());
         membership.apply(SNAPSHOT, &[8, 41, 16, 3, 26, 4, 8, 5, 16, 7]);

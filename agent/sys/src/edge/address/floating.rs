@@ -21,10 +21,10 @@ use crate::edge::net::netif;
 use crate::edge::net::netlink::{ask, encode};
 
 /// The message and the advice for an address that a machine outside the cluster has.
-pub fn address_in_use(address: IpAddr, by: Option<MacAddress>) -> (String, &'static str) {
-    let by = by.map_or_else(|| "unknown".to_owned(), neighbour::written);
+pub fn address_in_use(address: IpAddr, mac: Option<MacAddress>) -> (String, &'static str) {
+    let mac = mac.map_or_else(|| "unknown".to_owned(), neighbour::written);
     (
-        format!("another machine answers at {address} (api.floating-address); its hardware address is {by}"),
+        format!("another machine answers at {address} (api.floating-address); its hardware address is {mac}"),
         "if that is a server whose Muster is stopped, start Muster there. Otherwise take the address from that \
          machine, or set a free one: muster config set api.floating-address ADDRESS",
     )
@@ -42,10 +42,10 @@ impl Interface {
     /// The interface whose network contains the address; otherwise the interface of the node's own address.
     pub fn of(address: IpAddr, node: IpAddr) -> io::Result<Self> {
         let interfaces = if_addrs::get_if_addrs()?;
-        let others = || interfaces.iter().filter(|one| one.ip() != address && !one.is_loopback());
-        // A full-length prefix matches no other address.
-        let near = others().find(|one| netif::shares(address, one.ip(), netif::prefix_of(one)));
-        let found = near.or_else(|| others().find(|one| one.ip() == node));
+        let others = || interfaces.iter().filter(|entry| entry.ip() != address && !entry.is_loopback());
+        let in_same_network =
+            others().find(|entry| netif::shares(address, entry.ip(), netif::prefix_of(entry)));
+        let found = in_same_network.or_else(|| others().find(|entry| entry.ip() == node));
         let found = found.ok_or_else(|| io::Error::other("no interface has a network for it"))?;
 
         Self::named(found.name.clone())
@@ -54,10 +54,9 @@ impl Interface {
     pub fn named(name: String) -> io::Result<Self> {
         #[cfg(feature = "testing")]
         crate::edge::seam::refuse_network()?;
-        let links = nix::ifaddrs::getifaddrs()?.filter(|one| one.interface_name == name);
-        let link = links.filter_map(|one| one.address?.as_link_addr().copied()).next();
-        let hardware =
-            link.and_then(|link| link.addr()).filter(|hardware| *hardware != MacAddress::default());
+        let links = nix::ifaddrs::getifaddrs()?.filter(|entry| entry.interface_name == name);
+        let link = links.filter_map(|entry| entry.address?.as_link_addr().copied()).next();
+        let hardware = link.and_then(|link| link.addr()).filter(|mac| *mac != MacAddress::default());
         let (link, hardware) =
             link.zip(hardware).ok_or_else(|| io::Error::other(format!("{name} has no hardware address")))?;
         Ok(Self { name, link, hardware })
@@ -67,7 +66,8 @@ impl Interface {
         self.link.ifindex() as u32
     }
 
-    /// Adds the address for `seconds`. This machine's own connections do not use it.
+    /// Adds the address for `seconds`. Its preferred lifetime stays zero, so that this machine's own connections do not
+    /// use it as their source.
     pub fn add_address(&self, address: IpAddr, seconds: u32) -> io::Result<()> {
         let mut message = self.message(address);
         let mut lifetime = CacheInfo::default();
@@ -123,11 +123,11 @@ impl Interface {
         let socket = unsafe {
             // SAFETY: the call takes numbers alone; what it returns is a new descriptor that nobody else
             // owns, or -1.
-            let made = libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, kind);
-            if made < 0 {
+            let descriptor = libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, kind);
+            if descriptor < 0 {
                 return Err(io::Error::last_os_error());
             }
-            OwnedFd::from_raw_fd(made)
+            OwnedFd::from_raw_fd(descriptor)
         };
         if address.is_ipv6() {
             receive_only_icmp(&socket)?;
@@ -139,18 +139,19 @@ impl Interface {
 
 /// Neighbour discovery has no Ethernet type of its own. Without this filter, all IPv6 traffic would fill the socket.
 fn receive_only_icmp(socket: &OwnedFd) -> io::Result<()> {
-    let step = |code: u32, jf: u8, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf, k };
-    let mut steps = [
-        step(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, neighbour::NEXT as u32),
-        step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, neighbour::ICMPV6.into()),
-        step(libc::BPF_RET | libc::BPF_K, 0, u32::MAX),
-        step(libc::BPF_RET | libc::BPF_K, 0, 0),
+    let instruction = |code: u32, jf: u8, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf, k };
+    // Load IPv6's "next header" byte. If it is ICMPv6, accept the whole frame. Otherwise skip to the end and drop it.
+    let mut instructions = [
+        instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, neighbour::NEXT as u32),
+        instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, neighbour::ICMPV6.into()),
+        instruction(libc::BPF_RET | libc::BPF_K, 0, u32::MAX),
+        instruction(libc::BPF_RET | libc::BPF_K, 0, 0),
     ];
-    let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
+    let program = libc::sock_fprog { len: instructions.len() as u16, filter: instructions.as_mut_ptr() };
     let size = size_of_val(&program) as libc::socklen_t;
 
     #[expect(unsafe_code, reason = "no safe wrapper attaches a filter")]
-    // SAFETY: the kernel copies `program` and `steps` during the call, and both outlive it.
+    // SAFETY: the kernel copies `program` and `instructions` during the call, and both outlive it.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),

@@ -28,6 +28,7 @@ pub enum Frame {
     InUse(MacAddress),
     /// The default gateway has this MAC address.
     Router(MacAddress),
+    /// Any other frame, unparsed.
     Other(Vec<u8>),
 }
 
@@ -44,7 +45,7 @@ pub struct Lan {
     gateway: Option<IpAddr>,
     socket: AsyncFd<File>,
     /// This machine's own MAC addresses. They are ignored, because a second interface on the LAN answers too.
-    own: Vec<MacAddress>,
+    own_macs: Vec<MacAddress>,
     /// Membership of the solicited-node multicast group, without which solicitations for an IPv6 address do not
     /// arrive.
     _membership: Option<UdpSocket>,
@@ -58,7 +59,8 @@ impl Lan {
     pub fn open(interface: Interface, address: IpAddr) -> io::Result<Self> {
         let socket = interface.frames(address)?;
         fcntl(&socket, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-        let own = nix::ifaddrs::getifaddrs()?.filter_map(|one| one.address?.as_link_addr()?.addr()).collect();
+        let own_macs =
+            nix::ifaddrs::getifaddrs()?.filter_map(|entry| entry.address?.as_link_addr()?.addr()).collect();
 
         let membership = match address {
             IpAddr::V4(_) => None,
@@ -72,10 +74,10 @@ impl Lan {
         #[expect(unsafe_code, reason = "tokio has no safe way to register a descriptor with the kernel")]
         // SAFETY: the file owns its descriptor, and nothing replaces it while it is registered.
         let socket = unsafe { AsyncFd::register(socket) }.map_err(|error| error.into_parts().1)?;
-        Ok(Self { interface, address, gateway: None, socket, own, _membership: membership })
+        Ok(Self { interface, address, gateway: None, socket, own_macs, _membership: membership })
     }
 
-    /// Asks for the default gateway's MAC address, and then probes for the address.
+    /// Probes for the floating address. It first asks for the gateway's MAC address, to recognise a proxy's answer.
     pub fn probe(&mut self) -> io::Result<()> {
         self.ask_for_gateway()?;
         self.send(&neighbour::question(self.interface.hardware, self.address))
@@ -119,14 +121,16 @@ impl Lan {
     /// The interface's own address of the same family.
     fn find_source(&self) -> Option<IpAddr> {
         let assigned =
-            netif::addresses().ok()?.into_iter().filter(|one| one.interface == self.interface.name);
-        assigned.map(|one| one.ip).find(|ip| *ip != self.address && ip.is_ipv4() == self.address.is_ipv4())
+            netif::addresses().ok()?.into_iter().filter(|entry| entry.interface == self.interface.name);
+        assigned
+            .map(|entry| entry.ip)
+            .find(|ip| *ip != self.address && ip.is_ipv4() == self.address.is_ipv4())
     }
 
     fn find_gateway(&self) -> Option<IpAddr> {
         let table = if self.address.is_ipv4() { RouteTable::V4 } else { RouteTable::V6 };
-        let text =
-            fs::known_text(Path::new(table.path())).assume_absent("the election works without a gateway")?;
+        let text = fs::known_text(Path::new(table.path()))
+            .assume_absent("the floating address's holder can be chosen without a gateway")?;
         let routes = table.parse(&text).ok()?;
 
         routes.iter().find(|route| route.is_default() && route.interface == self.interface.name)?.gateway
@@ -157,7 +161,8 @@ impl Lan {
 
     /// The frames that have arrived, without waiting.
     pub fn read(&self) -> io::Result<Vec<Frame>> {
-        let (mut frames, mut buffer) = (Vec::new(), [0; 128]);
+        let mut frames = Vec::new();
+        let mut buffer = [0; 128];
         for _ in 0..MAX_FRAMES_PER_READ {
             match self.socket.get_ref().read(&mut buffer) {
                 Ok(length) => frames.extend(self.parse(&buffer[..length])),
@@ -171,13 +176,13 @@ impl Lan {
     fn parse(&self, bytes: &[u8]) -> Option<Frame> {
         let mac_of = |address| neighbour::holder(bytes, self.interface.hardware, address);
         if let Some(mac) = mac_of(self.address) {
-            return (!self.own.contains(&mac)).then_some(Frame::InUse(mac));
+            return (!self.own_macs.contains(&mac)).then_some(Frame::InUse(mac));
         }
         if let Some(mac) = self.gateway.and_then(mac_of) {
             return Some(Frame::Router(mac));
         }
 
         let sender: &MacAddress = bytes.get(6..)?.first_chunk()?;
-        (!self.own.contains(sender)).then(|| Frame::Other(bytes.to_vec()))
+        (!self.own_macs.contains(sender)).then(|| Frame::Other(bytes.to_vec()))
     }
 }

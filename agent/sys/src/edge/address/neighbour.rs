@@ -1,11 +1,10 @@
 //! Builds and parses the Ethernet frames that ask who has an IP address, and that announce a new holder: ARP (RFC
-//! 5227) for IPv4, and neighbour discovery (RFC 4861) for IPv6.
+//! 5227) for IPv4, and neighbour discovery (NDP, RFC 4861) for IPv6.
 //!
 //! A frame begins with the destination MAC address (bytes 0..6), the source (6..12) and the type (12..14).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The address of a network interface.
 pub type MacAddress = [u8; 6];
 
 const BROADCAST: MacAddress = [0xff; 6];
@@ -18,10 +17,9 @@ pub const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 /// The flag that makes an advertisement replace a neighbour's cache entry.
 const OVERRIDE: u32 = 0x2000_0000;
-/// The headers of two options of neighbour discovery, the target's and the source's MAC address: a type, and a
-/// length in units of eight bytes.
-const TARGET: [u8; 2] = [2, 1];
-const SOURCE: [u8; 2] = [1, 1];
+/// The headers of two options of neighbour discovery: a type, and a length in units of eight bytes.
+const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
+const SOURCE_MAC_OPTION: [u8; 2] = [1, 1];
 /// The offset of the IPv6 header's "next header" field, after 14 bytes of Ethernet header.
 pub const NEXT: usize = 14 + 6;
 /// The offset of the ICMPv6 type, after 40 bytes of IPv6 header. The target address begins 8 bytes later.
@@ -34,22 +32,22 @@ pub fn ether_type(address: IpAddr) -> u16 {
 
 /// Builds a probe that asks who has the address. It has no sender IP address, so that no neighbour links the
 /// address to this machine.
-pub fn question(own: MacAddress, address: IpAddr) -> Vec<u8> {
+pub fn question(own_mac: MacAddress, address: IpAddr) -> Vec<u8> {
     match address {
-        IpAddr::V4(address) => arp(own, REQUEST, Ipv4Addr::UNSPECIFIED, [0; 6], address),
+        IpAddr::V4(address) => build_arp(own_mac, REQUEST, Ipv4Addr::UNSPECIFIED, [0; 6], address),
         IpAddr::V6(address) => {
-            discovery(own, Ipv6Addr::UNSPECIFIED, solicited_group(address), SOLICITATION, 0, address, &[])
+            build_ndp(own_mac, Ipv6Addr::UNSPECIFIED, solicited_group(address), SOLICITATION, 0, address, &[])
         }
     }
 }
 
 /// Builds an ordinary request for a neighbour's MAC address. `None` if the addresses are of different families.
-pub fn lookup(own: MacAddress, from: IpAddr, about: IpAddr) -> Option<Vec<u8>> {
-    match (from, about) {
-        (IpAddr::V4(from), IpAddr::V4(about)) => Some(arp(own, REQUEST, from, [0; 6], about)),
-        (IpAddr::V6(from), IpAddr::V6(about)) => {
-            let option = [&SOURCE[..], &own].concat();
-            Some(discovery(own, from, solicited_group(about), SOLICITATION, 0, about, &option))
+pub fn lookup(own_mac: MacAddress, from: IpAddr, target: IpAddr) -> Option<Vec<u8>> {
+    match (from, target) {
+        (IpAddr::V4(from), IpAddr::V4(target)) => Some(build_arp(own_mac, REQUEST, from, [0; 6], target)),
+        (IpAddr::V6(from), IpAddr::V6(target)) => {
+            let option = [&SOURCE_MAC_OPTION[..], &own_mac].concat();
+            Some(build_ndp(own_mac, from, solicited_group(target), SOLICITATION, 0, target, &option))
         }
         _ => None,
     }
@@ -63,39 +61,42 @@ pub fn solicited_group(address: Ipv6Addr) -> Ipv6Addr {
 
 /// Announces to all neighbours that the address is here now. For IPv4 it sends a request and a reply, because
 /// devices differ in which one they accept.
-pub fn announcement(own: MacAddress, address: IpAddr) -> Vec<Vec<u8>> {
+pub fn announcement(own_mac: MacAddress, address: IpAddr) -> Vec<Vec<u8>> {
     match address {
         IpAddr::V4(address) => {
-            vec![arp(own, REQUEST, address, [0; 6], address), arp(own, REPLY, address, own, address)]
+            vec![
+                build_arp(own_mac, REQUEST, address, [0; 6], address),
+                build_arp(own_mac, REPLY, address, own_mac, address),
+            ]
         }
         IpAddr::V6(address) => {
-            let option = [&TARGET[..], &own].concat();
-            let all = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-            vec![discovery(own, address, all, ADVERTISEMENT, OVERRIDE, address, &option)]
+            let option = [&TARGET_MAC_OPTION[..], &own_mac].concat();
+            let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+            vec![build_ndp(own_mac, address, all_nodes, ADVERTISEMENT, OVERRIDE, address, &option)]
         }
     }
 }
 
 /// The hardware address of another machine, if this frame shows that it has the address.
-pub fn holder(frame: &[u8], own: MacAddress, address: IpAddr) -> Option<MacAddress> {
-    let hardware = |at: usize| frame.get(at..at + 6).and_then(|bytes| MacAddress::try_from(bytes).ok());
+pub fn holder(frame: &[u8], own_mac: MacAddress, address: IpAddr) -> Option<MacAddress> {
+    let mac_at = |at: usize| frame.get(at..at + 6).and_then(|bytes| MacAddress::try_from(bytes).ok());
     if frame.get(12..14)? != ether_type(address).to_be_bytes() {
         return None;
     }
     // An ARP frame has the sender's MAC address at 22..28, and its IP address at 28..32.
     let found = match address {
-        IpAddr::V4(address) if frame.get(28..32)? == address.octets() => hardware(22)?,
+        IpAddr::V4(address) if frame.get(28..32)? == address.octets() => mac_at(22)?,
         IpAddr::V6(address)
             if *frame.get(NEXT)? == ICMPV6
                 && *frame.get(TYPE)? == ADVERTISEMENT
                 && frame.get(TYPE + 8..TYPE + 24)? == address.octets() =>
         {
-            let has_mac_option = frame.get(TYPE + 24..TYPE + 26) == Some(&TARGET[..]);
-            hardware(if has_mac_option { TYPE + 26 } else { 6 })?
+            let has_mac_option = frame.get(TYPE + 24..TYPE + 26) == Some(&TARGET_MAC_OPTION[..]);
+            mac_at(if has_mac_option { TYPE + 26 } else { 6 })?
         }
         IpAddr::V4(_) | IpAddr::V6(_) => return None,
     };
-    (found != own).then_some(found)
+    (found != own_mac).then_some(found)
 }
 
 /// Whether a frame is ARP, or a neighbour solicitation or advertisement with a source address (bytes 22..38). Only
@@ -113,43 +114,45 @@ pub fn written(hardware: MacAddress) -> String {
     hardware.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-fn ethernet(to: MacAddress, own: MacAddress, kind: u16) -> Vec<u8> {
-    [&to[..], &own, &kind.to_be_bytes()].concat()
+fn build_ethernet_header(to: MacAddress, own_mac: MacAddress, kind: u16) -> Vec<u8> {
+    [&to[..], &own_mac, &kind.to_be_bytes()].concat()
 }
 
-fn arp(own: MacAddress, kind: u16, from: Ipv4Addr, to: MacAddress, about: Ipv4Addr) -> Vec<u8> {
-    let mut frame = ethernet(BROADCAST, own, ARP);
+fn build_arp(own_mac: MacAddress, kind: u16, from: Ipv4Addr, to: MacAddress, target: Ipv4Addr) -> Vec<u8> {
+    let mut frame = build_ethernet_header(BROADCAST, own_mac, ARP);
     // Ethernet and IPv4, with addresses of 6 and 4 bytes.
     frame.extend([0, 1, 8, 0, 6, 4]);
     frame.extend(kind.to_be_bytes());
-    frame.extend(own);
+    frame.extend(own_mac);
     frame.extend(from.octets());
     frame.extend(to);
-    frame.extend(about.octets());
+    frame.extend(target.octets());
     frame
 }
 
-/// Builds an ICMPv6 neighbour discovery frame of this `kind` about the address `about`, for the multicast group
-/// `to`.
-fn discovery(
-    own: MacAddress,
+/// Builds an ICMPv6 neighbour discovery frame of this `kind` about `target`, for the multicast group `to`.
+fn build_ndp(
+    own_mac: MacAddress,
     from: Ipv6Addr,
     to: Ipv6Addr,
     kind: u8,
     flags: u32,
-    about: Ipv6Addr,
+    target: Ipv6Addr,
     option: &[u8],
 ) -> Vec<u8> {
     let mut message = vec![kind, 0, 0, 0];
     message.extend(flags.to_be_bytes());
-    message.extend(about.octets());
+    message.extend(target.octets());
     message.extend(option);
     let length = message.len() as u32;
-    let pseudo = [&from.octets()[..], &to.octets(), &length.to_be_bytes(), &[0, 0, 0, ICMPV6]].concat();
-    let sum = checksum(pseudo.iter().chain(&message));
+    let pseudo_header =
+        [&from.octets()[..], &to.octets(), &length.to_be_bytes(), &[0, 0, 0, ICMPV6]].concat();
+    let sum = checksum(pseudo_header.iter().chain(&message));
     message[2..4].copy_from_slice(&sum.to_be_bytes());
+    // A multicast group's MAC address is 33:33 and the last four bytes of its IP address.
     let [.., a, b, c, d] = to.octets();
-    let mut frame = ethernet([0x33, 0x33, a, b, c, d], own, IPV6);
+    let mut frame = build_ethernet_header([0x33, 0x33, a, b, c, d], own_mac, IPV6);
+    // IP version 6, without a traffic class or a flow label.
     frame.extend([0x60, 0, 0, 0]);
     frame.extend((length as u16).to_be_bytes());
     // The hop limit must be 255, or receivers take the packet for one from another network and drop it.

@@ -18,24 +18,24 @@ pub struct LineFile {
     length: u64,
     mode: u32,
     /// A failed write may have left bytes behind `length`.
-    dirty: bool,
+    has_partial_write: bool,
 }
 
 impl LineFile {
     /// Opens the file, or makes an empty one with this mode; a new one's directory is synced.
     pub fn open(path: &Path, mode: u32) -> Result<Self, FsError> {
         let fail = |doing| FsError::changing(path, doing);
-        let fresh = fs::known_there(path).is_absent();
+        let is_new = fs::known_there(path).is_absent();
         let file =
             OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(mode).open(path);
         let file = file.map_err(fail("open"))?;
-        if fresh {
+        if is_new {
             // The mode of a new file passes through the umask.
             os::set_mode(&file, mode).map_err(fail("set the mode of"))?;
             fs::sync_directory(fs::directory_of(path)).map_err(fail("sync the directory of"))?;
         }
         let length = file.metadata().map_err(fail("look at"))?.len();
-        Ok(Self { path: path.to_owned(), file, length, mode, dirty: false })
+        Ok(Self { path: path.to_owned(), file, length, mode, has_partial_write: false })
     }
 
     /// The file's length in bytes, without the remains of a failed write.
@@ -44,8 +44,8 @@ impl LineFile {
     }
 
     /// Its last bytes, at most this many.
-    pub fn tail(&self, most: u64) -> Result<Vec<u8>, FsError> {
-        let size = self.length.min(most);
+    pub fn tail(&self, max_bytes: u64) -> Result<Vec<u8>, FsError> {
+        let size = self.length.min(max_bytes);
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];
         self.file.read_exact_at(&mut bytes, self.length - size).map_err(self.fail("read the end of"))?;
         Ok(bytes)
@@ -56,12 +56,12 @@ impl LineFile {
     /// # Errors
     /// When it could not be written completely. The file is restored, now or before the next write.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), FsError> {
-        if self.dirty {
+        if self.has_partial_write {
             self.file.set_len(self.length).map_err(self.fail("take back the half-written end of"))?;
-            self.dirty = false;
+            self.has_partial_write = false;
         }
         if let Err(source) = self.file.write_all_at(bytes, self.length) {
-            self.dirty = self.file.set_len(self.length).is_err();
+            self.has_partial_write = self.file.set_len(self.length).is_err();
             return Err(FsError::Change { path: self.path.clone(), doing: "append to", source });
         }
         self.length += bytes.len() as u64;
@@ -72,7 +72,7 @@ impl LineFile {
     /// are complete, or the end is still an incomplete line.
     ///
     /// # Errors
-    /// When any part fails; the file may then end in either.
+    /// When any part fails; the file may then have its old end or the new one.
     pub fn replace_end(&mut self, from: u64, bytes: &[u8]) -> Result<(), FsError> {
         self.file.write_all_at(bytes, from).map_err(self.fail("write"))?;
         self.sync()?;
@@ -86,13 +86,13 @@ impl LineFile {
         self.file.sync_data().map_err(self.fail("sync"))
     }
 
-    /// Catches up with changes by other programs. A file that was removed or replaced is opened again. If somebody
-    /// else has written to it, that stays, and a missing line end is added.
+    /// Catches up with changes by other programs. A file that was removed or replaced is opened again. Bytes that
+    /// another program has appended stay, and a missing line end is added.
     pub fn settle(&mut self) -> Result<(), FsError> {
         let meta = self.file.metadata().map_err(self.fail("look at"))?;
         if meta.nlink() == 0 {
             *self = Self::open(&self.path, self.mode)?;
-        } else if self.dirty || meta.len() == self.length {
+        } else if self.has_partial_write || meta.len() == self.length {
             return Ok(());
         } else {
             self.length = meta.len();
@@ -118,11 +118,11 @@ pub fn read_pair(older: &Path, newer: &Path) -> Result<[Option<Vec<u8>>; 2], FsE
         if let Some(file) = &mut file {
             file.read_to_end(&mut bytes).map_err(fail)?;
         }
-        let before = fs::read(older)?;
-        let now = std::fs::metadata(newer).ok().map(|meta| meta.ino());
-        let then = file.as_ref().map(File::metadata).transpose().map_err(fail)?.map(|meta| meta.ino());
-        if now == then {
-            return Ok([before, file.map(|_| bytes)]);
+        let older_bytes = fs::read(older)?;
+        let inode_at_path = std::fs::metadata(newer).ok().map(|meta| meta.ino());
+        let inode_read = file.as_ref().map(File::metadata).transpose().map_err(fail)?.map(|meta| meta.ino());
+        if inode_at_path == inode_read {
+            return Ok([older_bytes, file.map(|_| bytes)]);
         }
     }
     Err(fail(std::io::Error::other("it was renamed again and again while it was read")))

@@ -77,7 +77,7 @@ pub fn if_found<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
     }
 }
 
-/// The place of one of the host's fixed paths. It differs only in a test that has a root directory of its own.
+/// Returns the absolute path unchanged, except in a test, where it is moved below the test's root directory.
 pub fn on_host(path: &str) -> PathBuf {
     #[cfg(feature = "testing")]
     if let Some(seam) = crate::edge::seam::current() {
@@ -137,12 +137,10 @@ pub fn write_json(path: &Path, value: &impl serde::Serialize) -> Result<(), FsEr
     write_atomic(path, &text, 0o600)
 }
 
-/// Reads a file.
 pub fn known_bytes(path: &Path) -> Known<Vec<u8>> {
     known(path, read(path))
 }
 
-/// Reads a text file.
 pub fn known_text(path: &Path) -> Known<String> {
     known(path, read_text(path))
 }
@@ -236,11 +234,11 @@ pub fn known_names(path: &Path) -> Known<Vec<String>> {
 }
 
 /// The prefix of a temporary file or link. Six letters and digits follow.
-const TEMPORARY: &str = ".muster-";
+const TEMPORARY_PREFIX: &str = ".muster-";
 
 /// Whether a name is that of one of Muster's temporary files or links. After a crash one may remain.
 pub fn is_temporary(name: &str) -> bool {
-    let random = name.strip_prefix(TEMPORARY).unwrap_or_default();
+    let random = name.strip_prefix(TEMPORARY_PREFIX).unwrap_or_default();
     random.len() == 6 && random.bytes().all(|byte| byte.is_ascii_alphanumeric())
 }
 
@@ -270,7 +268,7 @@ fn replace(
         |doing| move |source| FsError::Write { path: path.to_owned(), doing, source: add_advice(source) };
     let directory = directory_of(path);
     let mut temporary = tempfile::Builder::new()
-        .prefix(TEMPORARY)
+        .prefix(TEMPORARY_PREFIX)
         .tempfile_in(directory)
         .map_err(fail("making a temporary file beside it"))?;
     if let Some((uid, gid)) = owner {
@@ -299,7 +297,7 @@ pub fn write_volatile(path: &Path, content: &[u8], mode: u32) -> Result<(), FsEr
 }
 
 /// Overwrites an existing file without needing more space: the rest of its old length becomes spaces. This is
-/// for a file of this boot on a full file system. A reader may see a part of the old content for a moment.
+/// the fallback for [`write_volatile`] on a full disk. A reader may see a part of the old content for a moment.
 /// False if the content does not fit, or there is no file.
 pub fn overwrite_volatile(path: &Path, content: &[u8]) -> Result<bool, FsError> {
     begin_change("write", path)?;
@@ -332,9 +330,9 @@ pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
         begin_change("create", path)?;
     }
     std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(fail)?;
-    // The last parent of a relative path is empty.
+    // Skip the empty path with which the ancestors of a relative path end.
     for made in path.ancestors().take(missing).filter(|at| !at.as_os_str().is_empty()) {
-        // Set the mode again, because the umask may have narrowed it. It does not affect 0700.
+        // Set the mode again, because the umask may have narrowed it. A umask leaves 0700 as it is.
         if cfg!(unix) && mode != 0o700 {
             set_mode(made, mode)?;
         }
@@ -380,16 +378,16 @@ pub fn rename(from: &Path, to: &Path) -> Result<(), FsError> {
 /// is not a regular file.
 pub fn copy_atomic(from: &Path, to: &Path, mode: u32) -> Result<bool, FsError> {
     begin_change("write", to)?;
-    let unread = FsError::reading(from);
+    let fail_read = FsError::reading(from);
     let fail =
         |doing| move |source| FsError::Write { path: to.to_owned(), doing, source: add_advice(source) };
-    let mut source = File::open(from).map_err(unread)?;
-    if !source.metadata().map_err(unread)?.is_file() {
+    let mut source = File::open(from).map_err(fail_read)?;
+    if !source.metadata().map_err(fail_read)?.is_file() {
         return Ok(false);
     }
     let directory = directory_of(to);
     let mut temporary = tempfile::Builder::new()
-        .prefix(TEMPORARY)
+        .prefix(TEMPORARY_PREFIX)
         .tempfile_in(directory)
         .map_err(fail("making a temporary file beside it"))?;
     os::set_mode(temporary.as_file(), mode).map_err(fail("setting its mode"))?;
@@ -453,16 +451,19 @@ pub fn write_atomic_owned(path: &Path, content: &[u8], mode: u32, owner: (u32, u
 }
 
 /// The space that a directory takes on the disk, without following links. Entries that cannot be read, or that
-/// `counts` refuses, are left out with everything in them.
-pub fn disk_usage(path: &Path, mut counts: impl FnMut(&std::fs::Metadata) -> bool) -> u64 {
-    let (mut bytes, mut open) = (0, vec![path.to_owned()]);
-    while let Some(path) = open.pop() {
-        let Some(metadata) = std::fs::symlink_metadata(&path).ok().filter(&mut counts) else { continue };
+/// `includes` refuses, are left out with everything in them.
+pub fn disk_usage(path: &Path, mut includes: impl FnMut(&std::fs::Metadata) -> bool) -> u64 {
+    let mut bytes = 0;
+    let mut to_visit = vec![path.to_owned()];
+    while let Some(path) = to_visit.pop() {
+        let Some(metadata) = std::fs::symlink_metadata(&path).ok().filter(&mut includes) else {
+            continue;
+        };
         bytes += metadata.blocks() * 512;
         if metadata.is_dir()
             && let Ok(entries) = std::fs::read_dir(&path)
         {
-            open.extend(entries.flatten().map(|entry| entry.path()));
+            to_visit.extend(entries.flatten().map(|entry| entry.path()));
         }
     }
     bytes
@@ -475,7 +476,7 @@ pub fn link_atomic(target: &Path, link: &Path) -> Result<(), FsError> {
     let fail = |doing| move |source| FsError::Write { path: link.to_owned(), doing, source };
     let directory = directory_of(link);
     let temporary = tempfile::Builder::new()
-        .prefix(TEMPORARY)
+        .prefix(TEMPORARY_PREFIX)
         .make_in(directory, |name| std::os::unix::fs::symlink(target, name))
         .map_err(fail("making a temporary link beside it"))?;
     temporary.persist(link).map_err(|error| fail("renaming it into place")(error.error))?;
@@ -506,15 +507,15 @@ pub fn remove_synced(path: &Path) -> Result<(), FsError> {
 /// When any part fails; a part of the bytes may then be in the file.
 pub fn append_synced(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsError> {
     let fail = |doing| FsError::changing(path, doing);
-    let fresh = known_there(path).is_absent();
+    let is_new = known_there(path).is_absent();
     let mut file = open_append(path, mode)?;
-    if fresh {
+    if is_new {
         // The umask changes the mode of a new file, so it is set again.
         os::set_mode(&file, mode).map_err(fail("set the mode of"))?;
     }
     file.write_all(bytes).map_err(fail("append to"))?;
     file.sync_data().map_err(fail("sync"))?;
-    if fresh {
+    if is_new {
         sync_directory(directory_of(path)).map_err(fail("sync the directory of"))?;
     }
     Ok(())

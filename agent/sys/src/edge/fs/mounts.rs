@@ -38,7 +38,7 @@ impl Mount {
         Some(Self { device, point, kind, options })
     }
 
-    /// The mount that holds a path without links: the deepest, and among equals the last.
+    /// The mount that holds `path`, which must have no symbolic links: the deepest mount, and among equals the last.
     pub fn covering<'a>(mounts: &'a [Self], path: &Path) -> Option<&'a Self> {
         let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
         above.max_by_key(|mount| mount.point.as_os_str().len())
@@ -46,7 +46,7 @@ impl Mount {
 
     /// Whether the file system is mounted with an option, such as `ro` or `noexec`.
     pub fn has_option(&self, option: &str) -> bool {
-        self.options.split(',').any(|one| one == option)
+        self.options.split(',').any(|set_option| set_option == option)
     }
 }
 
@@ -74,14 +74,14 @@ impl Mounts {
     /// a subvolume of btrfs. Its content cannot be renamed to a place outside it.
     pub fn begins(&self, directory: &Path) -> bool {
         let device = |path: &Path| std::fs::symlink_metadata(path).map(|metadata| metadata.dev()).ok();
-        let other = match (device(directory), directory.parent().and_then(device)) {
+        let is_on_other_device = match (device(directory), directory.parent().and_then(device)) {
             (Some(own), Some(parent)) => own != parent,
             _ => false,
         };
-        other || self.0.contains(directory)
+        is_on_other_device || self.0.contains(directory)
     }
 
-    /// All mount points, each after those that it lies in.
+    /// All mount points, parents before their children.
     pub fn points(&self) -> impl DoubleEndedIterator<Item = &Path> {
         self.0.iter().map(PathBuf::as_path)
     }
@@ -92,15 +92,14 @@ impl Mounts {
     }
 }
 
-/// Decodes a path from `mountinfo`, where the kernel writes spaces, tabs, line ends and backslashes as three
-/// octal digits.
+/// Decodes a path from `mountinfo`, where the kernel writes spaces, tabs, line ends and backslashes as a backslash
+/// and three octal digits.
 pub fn unescaped(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;
     while let Some((&byte, after)) = rest.split_first() {
-        let digits =
-            after.get(..3).filter(|_| byte == b'\\').and_then(|digits| std::str::from_utf8(digits).ok());
-        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
+        let digits = if byte == b'\\' { after.get(..3) } else { None };
+        match digits.and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok()) {
             Some(number) => {
                 out.push(number);
                 rest = &after[3..];

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use super::FsError;
 
-/// The advice for a file whose content Muster finds out again.
+/// The `advice` for a file that is safe to delete, because Muster can rebuild its content.
 pub const LEARNED_AGAIN: &str = "Muster learns its content again";
 
 pub struct StateFile<T> {
@@ -54,9 +54,10 @@ impl<T> StateFile<T> {
     /// [`FsError::Read`] if the file is there and cannot be read. It stays as it is.
     pub fn write(&self, directory: &Path, value: &T) -> Result<(), FsError> {
         let path = self.path(directory);
+        // Fail on a damaged file, so that it is not overwritten.
         self.read(directory).into_result()?;
-        let unfit = || FsError::changing(&path, "encode")(std::io::ErrorKind::InvalidData.into());
-        super::write_atomic(&path, &(self.encode)(value).ok_or_else(unfit)?, 0o600)
+        let encoding_failed = || FsError::changing(&path, "encode")(std::io::ErrorKind::InvalidData.into());
+        super::write_atomic(&path, &(self.encode)(value).ok_or_else(encoding_failed)?, 0o600)
     }
 
     /// Writes a value that makes the old one obsolete. A damaged file is kept as `NAME.damaged`.

@@ -39,7 +39,7 @@ impl From<NotText> for Error {
 /// Decodes UTF-8, or UTF-16 with its byte order mark. The mark is dropped, and every line ends in `\n`.
 pub fn decode(bytes: &[u8]) -> std::result::Result<String, NotText> {
     let (decoded, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
-    let text = with_plain_ends(&Zeroizing::new(decoded.into_owned()));
+    let text = normalize_line_ends(&Zeroizing::new(decoded.into_owned()));
     if text.contains('\0') {
         return Err(NotText::Binary);
     }
@@ -55,7 +55,7 @@ pub fn decode(bytes: &[u8]) -> std::result::Result<String, NotText> {
 
 /// Converts CR and CRLF to LF. The string is allocated at its full size, so that growing it leaves no copy of a
 /// secret in memory.
-fn with_plain_ends(original: &str) -> String {
+fn normalize_line_ends(original: &str) -> String {
     let mut text = String::with_capacity(original.len());
     let mut after_return = false;
     for c in original.chars() {
@@ -70,54 +70,69 @@ fn with_plain_ends(original: &str) -> String {
 }
 
 /// Reads a text file up to this length; `None` if there is none. A link to `/dev/null` is an empty file.
-pub fn read(path: &Path, most: usize) -> Result<Option<String>> {
-    read_if(path, most, |_| true)
+pub fn read(path: &Path, max_bytes: usize) -> Result<Option<String>> {
+    read_if(path, max_bytes, |_| true)
 }
 
-/// As [`read`], if `may` accepts the metadata of the open file; otherwise `None`.
-pub fn read_if(path: &Path, most: usize, may: impl FnOnce(&Metadata) -> bool) -> Result<Option<String>> {
-    let Some((bytes, more)) = start(path, most, may)? else { return Ok(None) };
-    if more {
+/// As [`read`], if `accepts` accepts the metadata of the open file; otherwise `None`.
+pub fn read_if(
+    path: &Path,
+    max_bytes: usize,
+    accepts: impl FnOnce(&Metadata) -> bool,
+) -> Result<Option<String>> {
+    let Some((bytes, has_more)) = read_bytes(path, max_bytes, accepts)? else {
+        return Ok(None);
+    };
+    if has_more {
         return Err(Error::new(
             ErrorKind::FileTooLarge,
-            format!("it is longer than {most} bytes. Is this the right file?"),
+            format!("it is longer than {max_bytes} bytes. Is this the right file?"),
         ));
     }
     Ok(Some(decode(&bytes)?))
 }
 
 /// As [`read`], but returns the first complete lines of a longer file, and whether there is more.
-pub fn read_beginning(path: &Path, most: usize) -> Result<Option<(String, bool)>> {
-    let Some((mut bytes, more)) = start(path, most, |_| true)? else { return Ok(None) };
-    if more {
-        // In UTF-16, the zero that may follow a line end belongs to it.
-        let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-        let whole =
-            if bytes.get(whole) == Some(&0) && !bytes.starts_with(&[0xfe, 0xff]) { whole + 1 } else { whole };
-        bytes.truncate(whole);
+pub fn read_beginning(path: &Path, max_bytes: usize) -> Result<Option<(String, bool)>> {
+    let Some((mut bytes, has_more)) = read_bytes(path, max_bytes, |_| true)? else {
+        return Ok(None);
+    };
+    if has_more {
+        let mut end = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        // In little-endian UTF-16, a line end is `\n` followed by a zero byte.
+        let is_big_endian = bytes.starts_with(&[0xfe, 0xff]);
+        if bytes.get(end) == Some(&0) && !is_big_endian {
+            end += 1;
+        }
+        bytes.truncate(end);
     }
-    Ok(Some((decode(&bytes)?, more)))
+    Ok(Some((decode(&bytes)?, has_more)))
 }
 
-fn start(path: &Path, most: usize, may: impl FnOnce(&Metadata) -> bool) -> Result<Option<(Vec<u8>, bool)>> {
+/// The file's first bytes, and whether it has more. `None` if the file is missing or not acceptable.
+fn read_bytes(
+    path: &Path,
+    max_bytes: usize,
+    accepts: impl FnOnce(&Metadata) -> bool,
+) -> Result<Option<(Vec<u8>, bool)>> {
     // Without O_NONBLOCK a pipe in the place of the file would block the reader.
     let opened = OpenOptions::new().read(true).custom_flags(os::O_NONBLOCK).open(path);
     let Some(file) = super::if_found(opened)? else { return Ok(None) };
-    let at = file.metadata()?;
-    if at.is_dir() {
+    let metadata = file.metadata()?;
+    if metadata.is_dir() {
         return Err(Error::from_raw_os_error(libc::EISDIR));
     }
-    if !at.is_file() && !os::is_null(&at) {
+    if !metadata.is_file() && !os::is_null(&metadata) {
         return Err(Error::other("it is not a regular file"));
     }
-    if !may(&at) {
+    if !accepts(&metadata) {
         return Ok(None);
     }
     let mut bytes = Vec::new();
-    file.take(most as u64 + 1).read_to_end(&mut bytes)?;
-    let more = bytes.len() > most;
-    bytes.truncate(most);
-    Ok(Some((bytes, more)))
+    file.take(max_bytes as u64 + 1).read_to_end(&mut bytes)?;
+    let has_more = bytes.len() > max_bytes;
+    bytes.truncate(max_bytes);
+    Ok(Some((bytes, has_more)))
 }
 
 #[cfg(test)]

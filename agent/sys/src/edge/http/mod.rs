@@ -46,7 +46,6 @@ pub enum Trust {
 pub struct ClientCertificate(Secret);
 
 impl ClientCertificate {
-    /// Joins the two files.
     pub fn new(certificate: &str, key: &Secret) -> Self {
         Self(Secret::new(format!("{certificate}\n{}", key.expose())))
     }
@@ -136,8 +135,8 @@ impl HttpResponse {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// How long the server asks for no more requests: `Retry-After`, in seconds or as a date, which counts
-    /// from the server's own.
+    /// How long the server asks for no more requests: `Retry-After`, in seconds or as a date. A date is
+    /// compared with the response's `Date` header, not with this machine's clock.
     pub fn retry_after(&self) -> Option<Duration> {
         let value = self.header("retry-after")?.trim();
         if let Ok(seconds) = value.parse() {
@@ -181,8 +180,8 @@ pub enum HttpError {
 
 impl HttpError {
     /// Whether the error still proves that the server's process is alive: the connection, with TLS, was
-    /// established. Merely reaching the machine proves less, because its processes may be stopped, and so does a
-    /// connection that ended before the certificate was checked.
+    /// established. A connection that ended before the certificate was checked is no proof, because the kernel
+    /// accepts connections even for a stopped process.
     pub fn shows_life(&self) -> bool {
         matches!(self, HttpError::Other { connected: true, .. } | HttpError::TooLong { .. })
     }
@@ -191,12 +190,11 @@ impl HttpError {
 /// The cached clients, by trust and credentials.
 #[derive(Default)]
 pub struct Http {
-    kept: Mutex<HashMap<[u8; 32], Client>>,
+    clients: Mutex<HashMap<[u8; 32], Client>>,
     user_agent: Option<&'static str>,
 }
 
 impl Http {
-    /// Creates an empty cache. Each client is made by the first request that needs it.
     pub fn new() -> Self {
         Self::default()
     }
@@ -224,13 +222,13 @@ impl Http {
         request: &HttpRequest<'_>,
         body: Vec<u8>,
     ) -> Result<HttpResponse, HttpError> {
-        let (method, kind) = match write {
+        let (method, content_type) = match write {
             WriteMode::Create => (Method::POST, JSON),
             WriteMode::Replace => (Method::PUT, JSON),
             WriteMode::Merge => (Method::PATCH, "application/merge-patch+json"),
             WriteMode::StrategicMerge => (Method::PATCH, "application/strategic-merge-patch+json"),
         };
-        self.send(method, request, Some((kind, body)), None).await
+        self.send(method, request, Some((content_type, body)), None).await
     }
 
     /// Sends a DELETE with a JSON body.
@@ -259,32 +257,32 @@ impl Http {
         body: Option<(&'static str, Vec<u8>)>,
         sink: Option<BodySink<'_>>,
     ) -> Result<HttpResponse, HttpError> {
-        let mut sent = self.client(request)?.request(method, request.url);
+        let mut builder = self.client(request)?.request(method, request.url);
         match request.credentials {
             Credentials::Password { user, password } => {
-                sent = sent.basic_auth(user, Some(password.expose()));
+                builder = builder.basic_auth(user, Some(password.expose()));
             }
-            Credentials::Proof(proof) => sent = sent.header("authorization", proof),
+            Credentials::Proof(proof) => builder = builder.header("authorization", proof),
             Credentials::Nothing | Credentials::Certificate(_) => {}
         }
-        if let Some((kind, body)) = body {
-            sent = sent.header("content-type", kind).body(body);
+        if let Some((content_type, body)) = body {
+            builder = builder.header("content-type", content_type).body(body);
         }
-        exchange(sent, request.url, request.timeout, request.most_bytes, sink).await
+        exchange(builder, request.url, request.timeout, request.most_bytes, sink).await
     }
 
     fn client(&self, request: &HttpRequest<'_>) -> Result<Client, HttpError> {
-        let prepare = |cause: String| HttpError::Prepare { url: request.url.to_owned(), cause };
+        let cannot_prepare = |cause: String| HttpError::Prepare { url: request.url.to_owned(), cause };
         if matches!((request.trust, request.credentials), (Trust::Anyone, Credentials::Password { .. })) {
-            return Err(prepare("a password is not shown to a server that was not verified".into()));
+            return Err(cannot_prepare("a password is not shown to a server that was not verified".into()));
         }
         #[cfg(feature = "testing")]
         if crate::edge::seam::current().is_some() {
             return Ok(testing::idle_client());
         }
         let key = client_key(request);
-        let mut kept = lock(&self.kept);
-        if let Some(client) = kept.get(&key) {
+        let mut clients = lock(&self.clients);
+        if let Some(client) = clients.get(&key) {
             return Ok(client.clone());
         }
         let mut builder =
@@ -296,22 +294,22 @@ impl Http {
             Trust::Anyone => builder.tls_danger_accept_invalid_certs(true),
             Trust::Named { authorities, name } => {
                 let tls = server_name::configure(authorities, name, request.credentials);
-                builder.tls_backend_preconfigured(tls.map_err(|error| prepare(error.to_string()))?)
+                builder.tls_backend_preconfigured(tls.map_err(|error| cannot_prepare(error.to_string()))?)
             }
             Trust::Only(pem) => {
-                builder.tls_certs_only(authorities(pem).map_err(|error| prepare(error.to_string()))?)
+                builder.tls_certs_only(authorities(pem).map_err(|error| cannot_prepare(error.to_string()))?)
             }
         };
         if let Credentials::Certificate(ClientCertificate(pem)) = request.credentials {
-            let identity =
-                Identity::from_pem(pem.expose().as_bytes()).map_err(|error| prepare(first_cause(&error)))?;
+            let identity = Identity::from_pem(pem.expose().as_bytes())
+                .map_err(|error| cannot_prepare(first_cause(&error)))?;
             builder = builder.identity(identity);
         }
-        let client = builder.build().map_err(|error| prepare(first_cause(&error)))?;
-        if kept.len() >= MOST_CLIENTS {
-            kept.clear();
+        let client = builder.build().map_err(|error| cannot_prepare(first_cause(&error)))?;
+        if clients.len() >= MOST_CLIENTS {
+            clients.clear();
         }
-        kept.insert(key, client.clone());
+        clients.insert(key, client.clone());
         Ok(client)
     }
 }
@@ -333,8 +331,12 @@ async fn exchange(
     }
     let fail = |error: reqwest::Error| why_failed(url, timeout, &error);
     let mut response = request.timeout(timeout).send().await.map_err(fail)?;
-    let (status, headers, mut body) = (response.status().as_u16(), response.headers().clone(), Vec::new());
-    if let Some(sink) = sink.filter(|_| status == 200) {
+    let status = response.status().as_u16();
+    let headers = response.headers().clone();
+    let mut body = Vec::new();
+    if status == 200
+        && let Some(sink) = sink
+    {
         let failed = |cause: String| HttpError::Other { url: url.to_owned(), cause, connected: true };
         while let Some(chunk) = response.chunk().await.map_err(fail)? {
             let pause = sink(&chunk).map_err(|error| failed(error.to_string()))?;
@@ -379,6 +381,7 @@ fn plain_builder() -> ClientBuilder {
     Client::builder().user_agent(USER_AGENT).connect_timeout(Duration::from_secs(10))
 }
 
+/// The key of the cache of clients: a hash of the request's trust and its client certificate.
 fn client_key(request: &HttpRequest<'_>) -> [u8; 32] {
     let mut context = ring::digest::Context::new(&ring::digest::SHA256);
     match request.trust {

@@ -20,10 +20,9 @@ use crate::edge::task::{Task, spawn};
 
 /// Pause before a port that is in use is tried again.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// The longest time for a connection that reads a page.
+/// The usual `timeout` for [`HttpServer::start`], which is enough for a small response.
 pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a client may take to send its request.
-const ASKS_WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most connections at one time. Others wait in the kernel.
 const MAX_CONNECTIONS: usize = 32;
 
@@ -59,14 +58,14 @@ impl HttpServer {
     /// `timeout`.
     pub fn start(listen: SocketAddr, handler: Handler, timeout: Duration) -> Self {
         let failure = Arc::new(Mutex::new(None));
-        let (at, address) = watch::channel(None);
+        let (address_sender, address) = watch::channel(None);
         let last_failure = Arc::clone(&failure);
         let task = spawn(async move {
             loop {
                 let error = match TcpListener::bind(listen).await {
                     Ok(listener) => {
                         *lock(&last_failure) = None;
-                        at.send_replace(listener.local_addr().ok());
+                        address_sender.send_replace(listener.local_addr().ok());
                         accept(&listener, &handler, timeout).await
                     }
                     Err(error) => error,
@@ -80,8 +79,9 @@ impl HttpServer {
 
     /// A server that serves nothing and reports this cause.
     pub fn failed(cause: String) -> Self {
-        let (at, address) = watch::channel(None);
-        let task = spawn(async move { at.closed().await });
+        let (address_sender, address) = watch::channel(None);
+        // The task only keeps the channel open, so that `address` waits instead of panicking.
+        let task = spawn(async move { address_sender.closed().await });
         Self { failure: Arc::new(Mutex::new(Some(cause))), address, _task: Task(task) }
     }
 
@@ -103,9 +103,9 @@ impl HttpServer {
 
 /// Serves connections until the listener fails.
 async fn accept(listener: &TcpListener, handler: &Handler, timeout: Duration) -> std::io::Error {
-    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        let Ok(place) = Arc::clone(&room).acquire_owned().await else {
+        let Ok(slot) = Arc::clone(&slots).acquire_owned().await else {
             return std::io::Error::other("no more connections are taken");
         };
         match listener.accept().await {
@@ -114,7 +114,7 @@ async fn accept(listener: &TcpListener, handler: &Handler, timeout: Duration) ->
                 spawn(async move {
                     // A connection that ends early needs no handling.
                     let _ = tokio::time::timeout(timeout, serve(stream, from, handler)).await;
-                    drop(place);
+                    drop(slot);
                 });
             }
             // The connection was closed before it was accepted.
@@ -133,7 +133,7 @@ async fn serve(stream: TcpStream, from: SocketAddr, handler: Handler) {
     let io = TokioIo::new(stream);
     let mut server = http1::Builder::new();
     // Limit the wait for the request separately, so that a silent client cannot hold a slot for a long `timeout`.
-    server.timer(TokioTimer::new()).header_read_timeout(ASKS_WITHIN);
+    server.timer(TokioTimer::new()).header_read_timeout(REQUEST_HEADER_TIMEOUT);
     let _ = server.keep_alive(false).max_buf_size(16 * 1024).serve_connection(io, service).await;
 }
 

@@ -28,12 +28,13 @@ pub struct WebRequest<'a> {
 /// Two clients: a direct one, and one that uses the environment's proxies.
 pub struct Web {
     direct: Client,
+    /// An error if the machine has no certificate authorities. It is reported only when this client is needed.
     proxied: reqwest::Result<Client>,
 }
 
 impl Web {
     /// Clients that use the proxies of the environment (`HTTPS_PROXY`, `NO_PROXY` and so on), except for
-    /// link-local addresses. On a machine without certificate authorities, they reach only those.
+    /// link-local addresses. On a machine without certificate authorities, they reach only link-local addresses.
     pub fn new() -> anyhow::Result<Self> {
         Self::build(None, None)
     }
@@ -52,13 +53,13 @@ impl Web {
             return Ok(Self { proxied: Ok(direct.clone()), direct });
         }
         let builder = || plain_builder().redirect(redirect::Policy::none()).pool_max_idle_per_host(1);
-        let more = authorities.map(super::authorities).transpose()?.unwrap_or_default();
+        let extra_authorities = authorities.map(super::authorities).transpose()?.unwrap_or_default();
         // The direct client loads no CAs, so that it works on a machine without any. Metadata services use plain
         // HTTP.
         let no_authority = Vec::<reqwest::Certificate>::new();
         let direct = builder().no_proxy().tls_certs_only(no_authority).build();
         let proxied = match proxy {
-            None => builder().tls_certs_merge(more),
+            None => builder().tls_certs_merge(extra_authorities),
             Some(url) => builder().proxy(Proxy::all(url)?),
         };
         Ok(Self { direct: direct?, proxied: proxied.build() })
@@ -106,11 +107,12 @@ impl Web {
     }
 
     fn client_for(&self, url: &str) -> Result<&Client, HttpError> {
-        match (&self.proxied, is_on_link(url)) {
-            (_, true) => Ok(&self.direct),
-            (Ok(proxied), false) => Ok(proxied),
-            (Err(error), false) => Err(HttpError::Prepare { url: url.to_owned(), cause: error.to_string() }),
+        if must_bypass_proxy(url) {
+            return Ok(&self.direct);
         }
+        self.proxied
+            .as_ref()
+            .map_err(|error| HttpError::Prepare { url: url.to_owned(), cause: error.to_string() })
     }
 }
 
@@ -145,7 +147,7 @@ pub async fn download(url: &str, from: u64, stall_timeout: Duration) -> reqwest:
 
 /// Whether a URL's host is a loopback or link-local address, as those of metadata services are. These must bypass
 /// a proxy, which would ask its own metadata service.
-fn is_on_link(url: &str) -> bool {
+fn must_bypass_proxy(url: &str) -> bool {
     let Ok(url) = reqwest::Url::parse(url) else { return false };
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     match host.parse::<IpAddr>() {
@@ -204,7 +206,7 @@ mod tests {
             ("https://10.0.0.1/", false),
             ("https://ec2.eu-west-1.amazonaws.com", false),
         ] {
-            assert_eq!(is_on_link(url), on_link, "{url}");
+            assert_eq!(must_bypass_proxy(url), on_link, "{url}");
         }
     }
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 pub enum LinkKind {
     /// An interface of the machine itself: a card, a bond, an operator's bridge, a VLAN.
     Machine,
-    /// The loopback, or one that carries nothing.
+    /// The loopback, or another interface that carries nothing between machines.
     Loopback,
     /// An interface of a container engine, a CNI plugin or a hypervisor on this machine.
     Container,
@@ -42,17 +42,17 @@ const VPN: [&str; 10] =
 const LOOPBACK: [&str; 5] = ["lo", "dummy*", "ifb*", "sit0", "ip6tnl0"];
 
 pub fn kind_of(name: &str) -> LinkKind {
-    let among = |patterns: &[&str]| {
+    let matches_any = |patterns: &[&str]| {
         patterns.iter().any(|pattern| match pattern.strip_suffix('*') {
             Some(start) => name.starts_with(start),
             None => name == *pattern,
         })
     };
-    if among(&LOOPBACK) {
+    if matches_any(&LOOPBACK) {
         LinkKind::Loopback
-    } else if among(&CONTAINER) {
+    } else if matches_any(&CONTAINER) {
         LinkKind::Container
-    } else if among(&VPN) {
+    } else if matches_any(&VPN) {
         LinkKind::Vpn
     } else {
         LinkKind::Machine

@@ -19,8 +19,8 @@ use netlink_packet_route::{AddressFamily, IpProtocol};
 
 use super::netlink::{ask, encode};
 
-/// The rules of CNI plugins and VPNs that route pods' packets begin at 100. A rule that is added without a
-/// priority goes before the first one, so lower numbers stay free.
+/// The block must come before the rules of CNI plugins and VPNs, which begin at priority 100. It leaves the numbers
+/// below 80 free, because the kernel puts a rule that is added without a priority before the lowest existing one.
 const SKIP_PRIORITY: u32 = 80;
 const BLOCK_PRIORITY: u32 = 81;
 const END_PRIORITY: u32 = 82;
@@ -47,10 +47,10 @@ const PRIVILEGED_PORTS: RulePortRange = RulePortRange { start: 1, end: 1_023 };
 /// nor the ephemeral ports from which some of these addresses send a load balancer's health checks.
 const SERVICE_PORTS: RulePortRange = RulePortRange { start: 54, end: 32_767 };
 
-/// The size of the kernel's `fib_rule_hdr`, and the places of two of its fields.
-const HEADER: usize = 12;
-const FAMILY: usize = 0;
-const ACTION: usize = 7;
+/// The size of the kernel's `fib_rule_hdr`, and the offsets of two of its fields.
+const HEADER_BYTES: usize = 12;
+const FAMILY_OFFSET: usize = 0;
+const ACTION_OFFSET: usize = 7;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetadataBlock {
@@ -96,7 +96,7 @@ fn list_installed() -> io::Result<Vec<Vec<u8>>> {
 
 /// Whether the kernel supports this address family, which shows in its having default rules for it.
 fn has_family(installed: &[Vec<u8>], family: AddressFamily) -> bool {
-    installed.iter().any(|rule| rule.get(FAMILY) == Some(&u8::from(family)))
+    installed.iter().any(|rule| rule.get(FAMILY_OFFSET) == Some(&u8::from(family)))
 }
 
 fn compare(installed: &[Vec<u8>]) -> MetadataBlock {
@@ -114,13 +114,13 @@ fn is_among(wanted: &[u8], installed: &[Vec<u8>]) -> bool {
 
 /// Whether an installed rule has the wanted rule's header and attributes. The kernel adds attributes of its own.
 fn is_same(wanted: &[u8], installed: &[u8]) -> bool {
-    if installed.len() < HEADER || installed[..=ACTION] != wanted[..=ACTION] {
+    if installed.len() < HEADER_BYTES || installed[..=ACTION_OFFSET] != wanted[..=ACTION_OFFSET] {
         return false;
     }
-    let listed: Vec<_> = NlasIterator::new(&installed[HEADER..]).flatten().collect();
-    NlasIterator::new(&wanted[HEADER..])
-        .flatten()
-        .all(|one| listed.iter().any(|other| other.kind() == one.kind() && other.value() == one.value()))
+    let listed: Vec<_> = NlasIterator::new(&installed[HEADER_BYTES..]).flatten().collect();
+    NlasIterator::new(&wanted[HEADER_BYTES..]).flatten().all(|attribute| {
+        listed.iter().any(|other| other.kind() == attribute.kind() && other.value() == attribute.value())
+    })
 }
 
 /// The encoded rules of the block. The exemption comes first, so the machine itself is never blocked while they

@@ -92,9 +92,9 @@ impl std::fmt::Display for Choice {
             write!(f, " and {second}")?;
         }
         write!(f, " on {}: {}", self.interface, self.because.join(", "))?;
-        for (at, (other, against)) in self.passed_over.iter().enumerate() {
+        for (at, (other, reason)) in self.passed_over.iter().enumerate() {
             let lead = if at == 0 { "; passed over " } else { ", " };
-            write!(f, "{lead}{} on {} ({against})", other.ip, other.interface)?;
+            write!(f, "{lead}{} on {} ({reason})", other.ip, other.interface)?;
         }
         Ok(())
     }
@@ -131,11 +131,11 @@ pub enum AddressError {
     Unreadable(String),
 }
 
-/// The points that an address scores, from the most important criterion down:
+/// The points that an address scores. The family counts most, because a node must be reachable in the family
+/// of its pods. Next is the route to the peers, and then an interface without any public address, because etcd and
+/// the pods' packets should stay off public networks.
 ///
-/// The family counts most, because a node must be reachable in the family of its pods. Next is the route to the
-/// peers, and then an interface without any public address, because etcd and the pods' packets should stay off
-/// public networks. A wired interface beats the default route if that is only Wi-Fi or a hypervisor's NAT. A
+/// A wired interface beats the default route if that is only Wi-Fi or a hypervisor's NAT. A
 /// private address next to a public one counts little, because it may be for the cloud's own use.
 const FAMILY_POINTS: u32 = 2_000;
 const PEER_ROUTE_POINTS: u32 = 800;
@@ -149,80 +149,81 @@ const SUBNET_POINTS: u32 = 20;
 /// up with one, it chooses among the machine's own interfaces. An interface of a container or a tunnel counts
 /// only if there is nothing else, or if the default route uses it.
 pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<Choice, AddressError> {
-    let points = |address: &Address| score(address, facts, settings);
     // Break ties by the interface's name, which does not depend on the order of drivers. Then take its first
     // address: the kernel lists an interface's own address before those that were added.
     let best = |candidates: Vec<&Address>| {
         let rank = |(at, address): &(usize, &Address)| {
-            (points(address).0, std::cmp::Reverse(address.interface.clone()), std::cmp::Reverse(*at))
+            let (points, _) = score(address, facts, settings);
+            (points, std::cmp::Reverse(address.interface.clone()), std::cmp::Reverse(*at))
         };
         candidates.into_iter().enumerate().max_by_key(rank).map(|(_, address)| address.clone())
     };
     let usable = facts.addresses.iter().filter(|address| is_usable(address.ip));
-    let here = |ip: IpAddr| {
-        let there = || facts.addresses.iter().map(|a| a.ip.to_string()).collect::<Vec<_>>().join(", ");
+    let require_address = |ip: IpAddr| {
+        let list_all = || facts.addresses.iter().map(|a| a.ip.to_string()).collect::<Vec<_>>().join(", ");
         let found = facts.addresses.iter().find(|address| address.ip == ip);
-        found.cloned().ok_or_else(|| AddressError::NotHere(ip, there()))
+        found.cloned().ok_or_else(|| AddressError::NotHere(ip, list_all()))
     };
-    let is_listed = |address: &&Address| settings.founders.contains(&address.ip);
+    let is_founder_address = |address: &&Address| settings.founders.contains(&address.ip);
     let chosen = if let Some(ip) = settings.ips.first() {
-        here(*ip)?
+        require_address(*ip)?
     } else if let Some(interface) = settings.interface {
         best(usable.filter(|address| address.interface == interface).collect())
             .ok_or_else(|| AddressError::Interface(interface.to_owned()))?
-    } else if let Some(kept) = still_here(facts.addresses, settings.kept.first()) {
+    } else if let Some(kept) = find_address(facts.addresses, settings.kept.first()) {
         kept.clone()
-    } else if let Some(listed) = best(usable.clone().filter(is_listed).collect()) {
+    } else if let Some(listed) = best(usable.clone().filter(is_founder_address).collect()) {
         listed
-    } else if let Some(configured) = still_here(facts.addresses, settings.for_k3s.first()) {
+    } else if let Some(configured) = find_address(facts.addresses, settings.for_k3s.first()) {
         configured.clone()
     } else {
         let route = facts.route.ok_or(AddressError::NoRoute)?;
-        let leads =
+        // "Routed" addresses are on the default route's interface, or are the source addresses for the peers.
+        let is_routed =
             |address: &&Address| address.interface == route || facts.toward_peers.contains(&address.ip);
-        let leading: Vec<&Address> = usable.clone().filter(leads).collect();
-        let mut own = candidates(facts.addresses);
+        let routed: Vec<&Address> = usable.clone().filter(is_routed).collect();
+        let mut eligible = candidates(facts.addresses);
         // etcd refuses a member that connects from another address than it announces. So if the servers are
         // in a VPN, this machine uses the VPN, too.
-        let beside_founders = |address: &&Address| {
+        let is_vpn_to_peers = |address: &&Address| {
             kind_of(&address.interface) == LinkKind::Vpn && facts.toward_peers.contains(&address.ip)
         };
         if settings.is_invited || !settings.founders.is_empty() {
-            own.extend(usable.filter(beside_founders));
+            eligible.extend(usable.filter(is_vpn_to_peers));
         }
         // If the default route uses a tunnel, the peers are behind it.
         if matches!(kind_of(route), LinkKind::Vpn | LinkKind::Container) {
-            own.retain(|address| leading.contains(address));
+            eligible.retain(|address| routed.contains(address));
         }
-        best(own).or_else(|| best(leading)).ok_or_else(|| AddressError::Interface(route.to_owned()))?
+        best(eligible).or_else(|| best(routed)).ok_or_else(|| AddressError::Interface(route.to_owned()))?
     };
     let is_kept = settings.kept.first() == Some(&chosen.ip);
-    let kept_second = still_here(facts.addresses, settings.kept.get(1)).filter(|_| is_kept);
+    let kept_second = if is_kept { find_address(facts.addresses, settings.kept.get(1)) } else { None };
     let second = match settings.ips.get(1) {
-        Some(ip) => Some(here(*ip)?),
+        Some(ip) => Some(require_address(*ip)?),
         None if settings.both && kept_second.is_some() => kept_second.cloned(),
         // flannel takes both addresses from one interface.
         None if settings.both => {
-            let other = |address: &&Address| {
+            let is_of_other_family = |address: &&Address| {
                 address.interface == chosen.interface
                     && address.ip.is_ipv4() != chosen.ip.is_ipv4()
                     && is_usable(address.ip)
             };
             let family = if chosen.ip.is_ipv4() { "IPv6" } else { "IPv4" };
-            let found = best(facts.addresses.iter().filter(other).collect());
+            let found = best(facts.addresses.iter().filter(is_of_other_family).collect());
             let lacks = || AddressError::OneFamily { interface: chosen.interface.clone(), family };
             Some(found.ok_or_else(lacks)?)
         }
         None => None,
     };
-    let mut because = points(&chosen).1;
+    let (_, mut because) = score(&chosen, facts, settings);
     if !settings.ips.is_empty() {
         because.insert(0, "configured");
     } else if settings.interface.is_some() {
         because.insert(0, "the configured interface");
     } else if is_kept {
         because.insert(0, "k3s is set up with it");
-    } else if is_listed(&&chosen) {
+    } else if is_founder_address(&&chosen) {
         because.insert(0, "founders lists it");
     } else if settings.for_k3s.first() == Some(&chosen.ip) {
         because.insert(0, "k3s's own configuration names it");
@@ -230,10 +231,10 @@ pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<
     if because.is_empty() {
         because.push("there is no other");
     }
-    let taken = |other: &Address| *other == chosen || second.as_ref() == Some(other);
-    let others = facts.addresses.iter().filter(|other| is_usable(other.ip) && !taken(other));
+    let is_chosen = |other: &Address| *other == chosen || second.as_ref() == Some(other);
+    let others = facts.addresses.iter().filter(|other| is_usable(other.ip) && !is_chosen(other));
     Ok(Choice {
-        passed_over: others.map(|other| (other.clone(), against(other, facts, settings))).collect(),
+        passed_over: others.map(|other| (other.clone(), reason_against(other, facts, settings))).collect(),
         ip: chosen.ip,
         second: second.as_ref().map(|second| second.ip),
         interface: chosen.interface,
@@ -241,7 +242,7 @@ pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<
     })
 }
 
-fn still_here<'a>(addresses: &'a [Address], ip: Option<&IpAddr>) -> Option<&'a Address> {
+fn find_address<'a>(addresses: &'a [Address], ip: Option<&IpAddr>) -> Option<&'a Address> {
     addresses.iter().find(|address| Some(&address.ip) == ip)
 }
 
@@ -251,20 +252,21 @@ fn candidates(addresses: &[Address]) -> Vec<&Address> {
     addresses.iter().filter(own).collect()
 }
 
+/// The address's points, and the reasons in its favour that are shown to the operator.
 fn score(
     address: &Address,
     facts: AddressFacts<'_>,
     settings: AddressSettings<'_>,
 ) -> (u32, Vec<&'static str>) {
-    let is_hidden = is_private(address.ip) && !has_public_neighbour(address, facts.addresses);
+    let is_on_private_interface = is_private(address.ip) && !has_public_neighbour(address, facts.addresses);
     let has_route = facts.route == Some(address.interface.as_str());
     let is_cable = address.interface.starts_with("en") || address.interface.starts_with("eth");
-    let beats_uplink = is_cable && is_hidden && !has_route && has_mere_uplink(facts);
+    let beats_uplink = is_cable && is_on_private_interface && !has_route && has_wifi_or_nat_uplink(facts);
     let criteria = [
         (address.ip.is_ipv6() == settings.v6_first, FAMILY_POINTS, None),
         (facts.toward_peers.contains(&address.ip), PEER_ROUTE_POINTS, Some("the way to the peers")),
         (is_private(address.ip), PRIVATE_ADDRESS_POINTS, Some("a private address")),
-        (is_hidden, PRIVATE_INTERFACE_POINTS, None),
+        (is_on_private_interface, PRIVATE_INTERFACE_POINTS, None),
         (beats_uplink, CABLE_POINTS, Some("a wired network beside the uplink")),
         (has_route, DEFAULT_ROUTE_POINTS, Some("the default route's interface")),
         (!has_no_network(address), SUBNET_POINTS, None),
@@ -274,14 +276,14 @@ fn score(
 }
 
 /// Whether the default route uses Wi-Fi, or the NAT in which VirtualBox and QEMU give every machine the same address.
-fn has_mere_uplink(facts: AddressFacts<'_>) -> bool {
+fn has_wifi_or_nat_uplink(facts: AddressFacts<'_>) -> bool {
     let Some(route) = facts.route else { return false };
     let is_nat = |address: &Address| address.interface == route && address.ip == Ipv4Addr::new(10, 0, 2, 15);
     route.starts_with("wl") || facts.addresses.iter().any(is_nat)
 }
 
 /// The main reason against an address that was not chosen.
-fn against(address: &Address, facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> &'static str {
+fn reason_against(address: &Address, facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> &'static str {
     match kind_of(&address.interface) {
         LinkKind::Container => return "made by a container engine or hypervisor",
         LinkKind::Vpn => return "a tunnel",
@@ -365,25 +367,29 @@ pub fn node_address(
     let mut addresses = addresses()?;
     addresses.retain(|address| Some(address.ip) != settings.floating);
     let route = default_route()?;
-    let toward_peers = toward(peers, &addresses, source_toward);
+    let toward_peers = sources_for_peers(peers, &addresses, source_toward);
     let facts = AddressFacts { addresses: &addresses, route: route.as_deref(), toward_peers: &toward_peers };
-    if let Some(late) = booting.then(|| late(peers, facts, settings, source_toward)).flatten() {
-        return Err(late);
+    if booting && let Some(error) = wait_for_late_address(peers, facts, settings, source_toward) {
+        return Err(error);
     }
     let choice = choose(facts, settings)?;
-    undecided(peers, facts, settings)
-        .or_else(|| only_public(peers, &choice, settings))
+    wait_for_seed_names(peers, facts, settings)
+        .or_else(|| refuse_public(peers, &choice, settings))
         .map_or(Ok(choice), Err)
 }
 
 /// Refuses a public address that nobody has asked for, if all given peers have private ones.
-fn only_public(peers: &PeerHints, choice: &Choice, settings: AddressSettings<'_>) -> Option<AddressError> {
+fn refuse_public(peers: &PeerHints, choice: &Choice, settings: AddressSettings<'_>) -> Option<AddressError> {
     let own = choice.ip;
-    let is_named = settings.interface.is_some()
+    let was_requested = settings.interface.is_some()
         || [settings.ips, settings.kept, settings.founders, settings.for_k3s]
             .iter()
             .any(|list| list.contains(&own));
-    if is_named || is_private(own) || is_shared(own) || kind_of(&choice.interface) != LinkKind::Machine {
+    if was_requested
+        || is_private(own)
+        || is_in_vpn_range(own)
+        || kind_of(&choice.interface) != LinkKind::Machine
+    {
         return None;
     }
 
@@ -393,13 +399,13 @@ fn only_public(peers: &PeerHints, choice: &Choice, settings: AddressSettings<'_>
 }
 
 /// Whether an address is in 100.64.0.0/10, which VPNs such as Tailscale use.
-fn is_shared(ip: IpAddr) -> bool {
+fn is_in_vpn_range(ip: IpAddr) -> bool {
     shares(ip, Ipv4Addr::new(100, 64, 0, 0).into(), 10)
 }
 
 /// While the machine boots: an error if an address is probably still to come, such as the one that k3s is set up
 /// with, or a private or VPN address like those of the peers.
-fn late(
+fn wait_for_late_address(
     peers: &PeerHints,
     facts: AddressFacts<'_>,
     settings: AddressSettings<'_>,
@@ -409,26 +415,26 @@ fn late(
         return None;
     }
     if let Some(kept) = settings.kept.first() {
-        let gone = still_here(facts.addresses, Some(kept)).is_none();
+        let gone = find_address(facts.addresses, Some(kept)).is_none();
         return gone
             .then(|| AddressError::Late(format!("k3s is set up with {kept}, which no interface has")));
     }
-    let here = |ip: &IpAddr| still_here(facts.addresses, Some(ip)).is_some();
+    let here = |ip: &IpAddr| find_address(facts.addresses, Some(ip)).is_some();
     if settings.founders.iter().any(here) {
         return None;
     }
     // A founder in 100.64.0.0/10 is reachable only over a VPN, so wait for the VPN's interface.
-    if let Some(founder) = settings.founders.iter().find(|ip| is_shared(**ip))
-        && !facts.addresses.iter().any(|address| is_shared(address.ip))
+    if let Some(founder) = settings.founders.iter().find(|ip| is_in_vpn_range(**ip))
+        && !facts.addresses.iter().any(|address| is_in_vpn_range(address.ip))
     {
         return Some(AddressError::Late(format!(
             "the founder {founder} has the address of a VPN such as Tailscale, and no interface has one"
         )));
     }
-    let by_public = |peer: &&SocketAddr| {
+    let is_reached_from_public_address = |peer: &&SocketAddr| {
         is_private(peer.ip()) && source(**peer).is_some_and(|ip| is_usable(ip) && !is_private(ip))
     };
-    let peer = peers.addresses.iter().find(by_public)?;
+    let peer = peers.addresses.iter().find(is_reached_from_public_address)?;
     Some(AddressError::Late(format!(
         "the peer {} has a private address, and the way there leaves by a public one",
         peer.ip()
@@ -436,30 +442,31 @@ fn late(
 }
 
 /// The local addresses by which peers are reached. `source` returns the kernel's source address for a peer.
-fn toward(
+fn sources_for_peers(
     peers: &PeerHints,
     addresses: &[Address],
     source: impl Fn(SocketAddr) -> Option<IpAddr>,
 ) -> Vec<IpAddr> {
     let own = |peer: &SocketAddr| addresses.iter().any(|address| address.ip == peer.ip());
     let others = peers.addresses.iter().chain(&peers.resolved).filter(|peer| !own(peer));
-    let mut toward: Vec<IpAddr> = others.filter_map(|peer| source(*peer)).collect();
-    if toward.is_empty() {
+    let mut sources: Vec<IpAddr> = others.filter_map(|peer| source(*peer)).collect();
+    if sources.is_empty() {
         // The list names no other machine, so take this machine's own entry. Resolved names do not count for that,
         // because many resolvers return all of a machine's addresses for its own name.
-        toward.extend(peers.addresses.iter().filter(|peer| own(peer)).map(|peer| peer.ip()));
+        sources.extend(peers.addresses.iter().filter(|peer| own(peer)).map(|peer| peer.ip()));
     }
     for (first, prefix) in &peers.networks {
         let within = addresses.iter().map(|address| address.ip).filter(|ip| shares(*ip, *first, *prefix));
         let within: Vec<IpAddr> = within.collect();
         if within.is_empty() {
-            toward.extend(source(SocketAddr::new(*first, 9)));
+            // Only the route is looked up, so any port will do.
+            sources.extend(source(SocketAddr::new(*first, 9)));
         }
-        toward.extend(within);
+        sources.extend(within);
     }
     // A name may lead to the loopback: Debian has the machine's own name there.
-    toward.retain(|ip| is_usable(*ip));
-    toward
+    sources.retain(|ip| is_usable(*ip));
+    sources
 }
 
 /// Whether two addresses agree in their first `prefix` bits.
@@ -469,14 +476,15 @@ pub fn shares(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
 
 /// An error if several interfaces could lead to the peers and no seed's name resolves yet. Otherwise the choice
 /// would depend on how soon after the boot DNS works.
-fn undecided(
+fn wait_for_seed_names(
     peers: &PeerHints,
     facts: AddressFacts<'_>,
     settings: AddressSettings<'_>,
 ) -> Option<AddressError> {
-    let set = !settings.ips.is_empty() || settings.interface.is_some();
-    let kept = still_here(facts.addresses, settings.kept.first()).is_some();
-    if set || kept || peers.names.is_empty() || !facts.toward_peers.is_empty() {
+    let is_configured = !settings.ips.is_empty() || settings.interface.is_some();
+    let keeps_address = find_address(facts.addresses, settings.kept.first()).is_some();
+    let are_names_unresolved = !peers.names.is_empty() && facts.toward_peers.is_empty();
+    if is_configured || keeps_address || !are_names_unresolved {
         return None;
     }
     let mut interfaces: Vec<&str> = candidates(facts.addresses)
@@ -628,8 +636,11 @@ mod tests {
         let founders = ips(&["100.64.0.1", "100.64.0.2"]);
         let settings = AddressSettings { founders: &founders, ..AddressSettings::default() };
         let nowhere = |_| None;
-        assert!(matches!(late(&PeerHints::default(), early, settings, nowhere), Some(AddressError::Late(_))));
-        assert_eq!(late(&PeerHints::default(), facts, settings, nowhere), None);
+        assert!(matches!(
+            wait_for_late_address(&PeerHints::default(), early, settings, nowhere),
+            Some(AddressError::Late(_))
+        ));
+        assert_eq!(wait_for_late_address(&PeerHints::default(), facts, settings, nowhere), None);
     }
 
     #[test]
@@ -843,7 +854,7 @@ mod tests {
             // Many distributions resolve the machine's own name to its loopback.
             let source =
                 |to: SocketAddr| if to.ip().is_loopback() { Some(to.ip()) } else { source_towards(&all)(to) };
-            let toward_peers = toward(&peers, &all, source);
+            let toward_peers = sources_for_peers(&peers, &all, source);
             let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &toward_peers };
             assert_eq!(choose(facts, AddressSettings::default()).unwrap().ip, ip(wanted), "{what}");
         }
@@ -879,7 +890,7 @@ mod tests {
         let all = addresses(&NAT);
         let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] };
         let names = PeerHints { names: vec!["k1".into(), "k2".into()], ..PeerHints::default() };
-        let message = undecided(&names, facts, AddressSettings::default()).unwrap().to_string();
+        let message = wait_for_seed_names(&names, facts, AddressSettings::default()).unwrap().to_string();
         assert!(message.contains("eth0 and eth1") && message.contains("k1, k2"), "{message}");
         let one_card = addresses(&NAT[..1]);
         let (configured, kept) = (Some("eth1"), [ip("10.0.2.15")]);
@@ -897,7 +908,7 @@ mod tests {
             ),
             ("a member", facts, AddressSettings { kept: &kept, ..AddressSettings::default() }),
         ] {
-            assert_eq!(undecided(&names, facts, settings), None, "{what}");
+            assert_eq!(wait_for_seed_names(&names, facts, settings), None, "{what}");
         }
         // The private card comes after the boot.
         let early = addresses(&CLOUD[..1]);
@@ -905,7 +916,9 @@ mod tests {
         let (near, far) = (peers(&["10.0.1.6"], &[], &[]), peers(&["203.0.113.10"], &[], &[]));
         let kept = [ip("10.0.1.5")];
         let member = AddressSettings { kept: &kept, ..AddressSettings::default() };
-        let late = |peers, facts, settings| late(peers, facts, settings, source_towards(&early)).is_some();
+        let late = |peers, facts, settings| {
+            wait_for_late_address(peers, facts, settings, source_towards(&early)).is_some()
+        };
         assert!(
             late(&near, facts, AddressSettings::default()) && !late(&far, facts, AddressSettings::default())
         );
@@ -922,9 +935,9 @@ mod tests {
         let waits = |all: &[(&str, &str, u8)], seeds: &[&str], settings: AddressSettings<'_>| {
             let all = addresses(all);
             let peers = peers(seeds, &[], &[]);
-            let toward_peers = toward(&peers, &all, source_towards(&all));
+            let toward_peers = sources_for_peers(&peers, &all, source_towards(&all));
             let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &toward_peers };
-            only_public(&peers, &choose(facts, settings).unwrap(), settings).is_some()
+            refuse_public(&peers, &choose(facts, settings).unwrap(), settings).is_some()
         };
         let plain = AddressSettings::default();
         let public = &CLOUD[..1];

@@ -14,9 +14,9 @@ use crate::edge::clock;
 /// The first port of traceroute: closed on nearly every machine, and allowed by many firewalls.
 const PORT: u16 = 33_434;
 /// A packet size that every link must carry: for IPv4, and for IPv6.
-const SMALL: [u32; 2] = [576, 1_280];
+const MINIMUM_MTU: [u32; 2] = [576, 1_280];
 /// The size of the IP and UDP headers: for IPv4, and for IPv6.
-const HEADERS: [u32; 2] = [28, 48];
+const HEADER_BYTES: [u32; 2] = [28, 48];
 /// Common sizes, the largest first. If packets are lost without an answer, the result is one of them.
 const USUAL_SIZES: [u32; 17] = [
     8_951, 8_942, 1_500, 1_492, 1_480, 1_472, 1_460, 1_450, 1_440, 1_420, 1_400, 1_380, 1_350, 1_320, 1_300,
@@ -24,7 +24,7 @@ const USUAL_SIZES: [u32; 17] = [
 ];
 /// The timeouts of the two tries of one size. The first is over a second, because the peer rate-limits its ICMP
 /// answers to one a second (`net.ipv4.icmp_ratelimit`), and an unanswered datagram looks like a lost one.
-const TRIES: [Duration; 2] = [Duration::from_millis(1_100), Duration::from_millis(400)];
+const TRY_TIMEOUTS: [Duration; 2] = [Duration::from_millis(1_100), Duration::from_millis(400)];
 /// No new size is tried after this time.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 const INT_BYTES: libc::socklen_t = size_of::<libc::c_int>() as libc::socklen_t;
@@ -65,51 +65,51 @@ trait PathProbe {
     /// Sends a packet of this many bytes and waits.
     fn send(&mut self, bytes: u32) -> std::io::Result<ProbeResult>;
     /// Whether the time is up.
-    fn is_late(&self) -> bool;
+    fn is_out_of_time(&self) -> bool;
 }
 
 /// Measures the path to an address. Blocks for about 8 s at most.
 pub fn measure(to: IpAddr) -> PathMtu {
     match Socket::connect(SocketAddr::new(to, PORT)) {
-        Ok(mut socket) => find(&mut socket, SMALL[usize::from(to.is_ipv6())]),
+        Ok(mut socket) => find(&mut socket, MINIMUM_MTU[usize::from(to.is_ipv6())]),
         Err(error) => PathMtu::unknown(None, error.to_string()),
     }
 }
 
-fn find(probe: &mut impl PathProbe, small: u32) -> PathMtu {
+fn find(probe: &mut impl PathProbe, minimum_mtu: u32) -> PathMtu {
     let own = match probe.kernel_mtu() {
         Ok(own) => own,
         Err(error) => return PathMtu::unknown(None, error.to_string()),
     };
-    search(probe, small, own).unwrap_or_else(|error| PathMtu::unknown(Some(own), error.to_string()))
+    search(probe, minimum_mtu, own).unwrap_or_else(|error| PathMtu::unknown(Some(own), error.to_string()))
 }
 
-fn search(probe: &mut impl PathProbe, small: u32, own: u32) -> std::io::Result<PathMtu> {
+fn search(probe: &mut impl PathProbe, minimum_mtu: u32, own: u32) -> std::io::Result<PathMtu> {
     let unknown = |cause: &'static str| Ok(PathMtu::unknown(Some(own), cause));
-    if probe.send(small.min(own))? != ProbeResult::Arrived {
+    if probe.send(minimum_mtu.min(own))? != ProbeResult::Arrived {
         return unknown("the machine does not say when a datagram arrives");
     }
-    let known = |bytes, silent| PathMtu { bytes: Known::Yes(bytes), own: Some(own), silent };
-    // If a router reports a size, it is used at once: each report lowers the kernel's assumption.
-    let mut most = own;
+    let measured = |bytes| PathMtu { bytes: Known::Yes(bytes), own: Some(own), silent: false };
+    // Start at the interface's MTU. A router that reports "too large" lowers the kernel's MTU, which is tried next.
+    let mut upper_bound = own;
     loop {
-        match probe.send(most)? {
-            ProbeResult::Arrived => return Ok(known(most, false)),
+        match probe.send(upper_bound)? {
+            ProbeResult::Arrived => return Ok(measured(upper_bound)),
             ProbeResult::TooLarge => match probe.kernel_mtu()? {
-                less if less < most => most = less,
+                lowered if lowered < upper_bound => upper_bound = lowered,
                 _ => return unknown("the kernel refuses packets of the size it names"),
             },
             ProbeResult::Silence => break,
         }
     }
     // No answer: a binary search finds the largest common size that arrives.
-    let mut arrived = small.min(own);
+    let mut largest_arrived = minimum_mtu.min(own);
     let mut sizes: Vec<u32> =
-        USUAL_SIZES.into_iter().filter(|size| *size < most && *size > arrived).collect();
-    while !sizes.is_empty() && !probe.is_late() {
+        USUAL_SIZES.into_iter().filter(|size| *size < upper_bound && *size > largest_arrived).collect();
+    while !sizes.is_empty() && !probe.is_out_of_time() {
         let middle = sizes.len() / 2;
         if probe.send(sizes[middle])? == ProbeResult::Arrived {
-            arrived = sizes[middle];
+            largest_arrived = sizes[middle];
             sizes.truncate(middle);
         } else {
             sizes.drain(..=middle);
@@ -117,20 +117,20 @@ fn search(probe: &mut impl PathProbe, small: u32, own: u32) -> std::io::Result<P
     }
 
     // Confirm the result, because a busy or rate-limited peer also leaves packets unanswered.
-    if probe.send(most)? == ProbeResult::Arrived {
-        return Ok(known(most, false));
+    if probe.send(upper_bound)? == ProbeResult::Arrived {
+        return Ok(measured(upper_bound));
     }
-    if probe.send(arrived)? != ProbeResult::Arrived {
+    if probe.send(largest_arrived)? != ProbeResult::Arrived {
         return unknown("the machine has stopped answering");
     }
-    Ok(known(arrived, true))
+    Ok(PathMtu { silent: true, ..measured(largest_arrived) })
 }
 
 /// A connected UDP socket whose datagrams are not fragmented.
 struct Socket {
     socket: UdpSocket,
     v6: bool,
-    begun: Instant,
+    started_at: Instant,
 }
 
 impl Socket {
@@ -138,23 +138,24 @@ impl Socket {
         let v6 = to.is_ipv6();
         let any: IpAddr = if v6 { [0_u16; 8].into() } else { [0_u8; 4].into() };
         let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
-        let (level, option) = Self::names(v6, libc::IP_MTU_DISCOVER, libc::IPV6_MTU_DISCOVER);
+        let (level, option) = Self::select_option(v6, libc::IP_MTU_DISCOVER, libc::IPV6_MTU_DISCOVER);
         // The value is the same for both families.
-        let whole: libc::c_int = libc::IP_PMTUDISC_DO;
+        let dont_fragment: libc::c_int = libc::IP_PMTUDISC_DO;
         // SAFETY: the pointer is to an int that outlives the call, and the length is its own.
         #[expect(unsafe_code, reason = "no safe wrapper of this option exists")]
         let set = unsafe {
-            libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const whole).cast(), INT_BYTES)
+            libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const dont_fragment).cast(), INT_BYTES)
         };
         if set < 0 {
             return Err(std::io::Error::last_os_error());
         }
         socket.connect(to)?;
-        Ok(Self { socket, v6, begun: clock::now() })
+        Ok(Self { socket, v6, started_at: clock::now() })
     }
 
-    fn names(v6: bool, four: libc::c_int, six: libc::c_int) -> (libc::c_int, libc::c_int) {
-        if v6 { (libc::IPPROTO_IPV6, six) } else { (libc::IPPROTO_IP, four) }
+    /// The level and the name of a socket option, for this address family.
+    fn select_option(v6: bool, v4_option: libc::c_int, v6_option: libc::c_int) -> (libc::c_int, libc::c_int) {
+        if v6 { (libc::IPPROTO_IPV6, v6_option) } else { (libc::IPPROTO_IP, v4_option) }
     }
 }
 
@@ -164,7 +165,7 @@ fn too_large_or(error: std::io::Error) -> std::io::Result<ProbeResult> {
 
 impl PathProbe for Socket {
     fn kernel_mtu(&mut self) -> std::io::Result<u32> {
-        let (level, option) = Self::names(self.v6, libc::IP_MTU, libc::IPV6_MTU);
+        let (level, option) = Self::select_option(self.v6, libc::IP_MTU, libc::IPV6_MTU);
         let mut mtu: libc::c_int = 0;
         let mut length = INT_BYTES;
         // SAFETY: both pointers are to values that outlive the call; the kernel writes no more than the given
@@ -181,9 +182,9 @@ impl PathProbe for Socket {
     }
 
     fn send(&mut self, bytes: u32) -> std::io::Result<ProbeResult> {
-        let payload = vec![0_u8; (bytes.saturating_sub(HEADERS[usize::from(self.v6)])) as usize];
+        let payload = vec![0_u8; (bytes.saturating_sub(HEADER_BYTES[usize::from(self.v6)])) as usize];
         let mut answer = [0_u8; 16];
-        for wait in TRIES {
+        for wait in TRY_TIMEOUTS {
             // A late answer to an earlier datagram makes this call fail. Then it is sent again.
             let sent = match self.socket.send(&payload) {
                 Err(error) if error.kind() == ErrorKind::ConnectionRefused => self.socket.send(&payload),
@@ -196,17 +197,18 @@ impl PathProbe for Socket {
             match self.socket.recv(&mut answer) {
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
                 Err(error) if error.kind() != ErrorKind::ConnectionRefused => return too_large_or(error),
+                // "Port unreachable" shows as `ConnectionRefused`. Real data proves the arrival, too.
                 _ => return Ok(ProbeResult::Arrived),
             }
-            if self.is_late() {
+            if self.is_out_of_time() {
                 break;
             }
         }
         Ok(ProbeResult::Silence)
     }
 
-    fn is_late(&self) -> bool {
-        clock::now() - self.begun > SEARCH_TIMEOUT
+    fn is_out_of_time(&self) -> bool {
+        clock::now() - self.started_at > SEARCH_TIMEOUT
     }
 }
 
@@ -250,7 +252,7 @@ mod tests {
             Ok(if is_answered && bytes <= self.carried { ProbeResult::Arrived } else { ProbeResult::Silence })
         }
 
-        fn is_late(&self) -> bool {
+        fn is_out_of_time(&self) -> bool {
             self.sent > 20
         }
     }

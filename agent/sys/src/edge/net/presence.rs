@@ -24,7 +24,7 @@ pub enum Presence {
     Unknown,
 }
 
-/// Probes all addresses at once, at these TCP ports in turn. A machine that answers gets one connection.
+/// Probes all addresses at once, alternating between the two TCP ports. A probe ends at its first answer.
 pub async fn probe_all(addresses: Vec<IpAddr>, ports: [u16; 2]) -> BTreeMap<IpAddr, Presence> {
     let mut probes = JoinSet::new();
     for address in addresses {

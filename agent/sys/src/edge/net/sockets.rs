@@ -24,7 +24,7 @@ use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 /// A listening TCP socket, or an unconnected UDP socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ListeningSocket {
-    /// TCP, and not UDP.
+    /// False for UDP.
     pub tcp: bool,
     /// The address it is bound to.
     pub address: IpAddr,
@@ -43,14 +43,16 @@ pub struct Activity {
 pub fn listening() -> io::Result<Vec<ListeningSocket>> {
     let mut all = Vec::new();
     for (family, socket_id) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
+        // The kernel gives an unconnected UDP socket the state `CLOSE`.
         for (tcp, protocol, states) in
             [(true, IPPROTO_TCP, StateFlags::LISTEN), (false, IPPROTO_UDP, StateFlags::CLOSE)]
         {
-            let (socket_id, extensions) = (socket_id.clone(), ExtensionFlags::empty());
+            let socket_id = socket_id.clone();
+            let extensions = ExtensionFlags::empty();
             let request = InetRequest { family, protocol, extensions, states, socket_id };
-            for InetResponse { header: one, .. } in ask(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, request)? {
-                let SocketId { source_address: address, source_port: port, .. } = one.socket_id;
-                all.push(ListeningSocket { tcp, address, port, inode: one.inode.into() });
+            for InetResponse { header: entry, .. } in query(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, request)? {
+                let SocketId { source_address: address, source_port: port, .. } = entry.socket_id;
+                all.push(ListeningSocket { tcp, address, port, inode: entry.inode.into() });
             }
         }
     }
@@ -64,14 +66,14 @@ pub fn list_stalled(port: u16) -> io::Result<BTreeSet<IpAddr>> {
         return Ok(seam.run_command("ss --stalled")?.lines().filter_map(|line| line.parse().ok()).collect());
     }
     let mut connections = list_outgoing(port)?;
-    connections.retain(|one| matches!(one.header.timer, Some(Timer::Retransmit(_, 1..))));
-    Ok(connections.iter().map(|one| one.header.socket_id.destination_address.to_canonical()).collect())
+    connections.retain(|entry| matches!(entry.header.timer, Some(Timer::Retransmit(_, 1..))));
+    Ok(connections.iter().map(|entry| entry.header.socket_id.destination_address.to_canonical()).collect())
 }
 
 /// The activity of each TCP connection that any program has accepted at this address.
 pub fn list_activity(at: SocketAddr) -> io::Result<Vec<Activity>> {
     let unknown = || io::Error::other("the kernel gives no details of a connection");
-    list_incoming(at)?.iter().map(|one| read_activity(one).ok_or_else(unknown)).collect()
+    list_incoming(at)?.iter().map(|entry| read_activity(entry).ok_or_else(unknown)).collect()
 }
 
 /// Aborts the TCP connections of every program to this port of another machine, and the attempts to connect.
@@ -84,7 +86,7 @@ pub fn abort_outgoing(address: IpAddr, port: u16) -> io::Result<()> {
         return seam.run_command(&format!("ss --kill {address}")).map(drop);
     }
     let mut connections = list_outgoing(port)?;
-    connections.retain(|one| one.header.socket_id.destination_address.to_canonical() == address);
+    connections.retain(|entry| entry.header.socket_id.destination_address.to_canonical() == address);
     connections.into_iter().try_for_each(abort)
 }
 
@@ -99,7 +101,7 @@ pub fn abort_incoming(at: SocketAddr) -> io::Result<()> {
 }
 
 fn abort(InetResponse { header, .. }: InetResponse) -> io::Result<()> {
-    match ask(SOCK_DESTROY, NLM_F_ACK, request_connections(header.family, header.socket_id)) {
+    match query(SOCK_DESTROY, NLM_F_ACK, request_connections(header.family, header.socket_id)) {
         // It has ended meanwhile.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result.map(drop),
@@ -107,26 +109,26 @@ fn abort(InetResponse { header, .. }: InetResponse) -> io::Result<()> {
 }
 
 fn list_outgoing(destination_port: u16) -> io::Result<Vec<InetResponse>> {
-    let mut all = list_connections(|any| SocketId { destination_port, ..any })?;
-    all.retain(|one| one.header.socket_id.destination_port == destination_port);
+    let mut all = list_connections(|wildcard| SocketId { destination_port, ..wildcard })?;
+    all.retain(|entry| entry.header.socket_id.destination_port == destination_port);
     Ok(all)
 }
 
 fn list_incoming(at: SocketAddr) -> io::Result<Vec<InetResponse>> {
-    let mut all = list_connections(|any| SocketId { source_port: at.port(), ..any })?;
-    all.retain(|one| {
-        let SocketId { source_address, source_port, .. } = one.header.socket_id;
+    let mut all = list_connections(|wildcard| SocketId { source_port: at.port(), ..wildcard })?;
+    all.retain(|entry| {
+        let SocketId { source_address, source_port, .. } = entry.header.socket_id;
         SocketAddr::new(source_address.to_canonical(), source_port) == at
     });
     Ok(all)
 }
 
-/// Lists TCP connections. Callers must filter the result again, because Linux's own filtering by port is
-/// undocumented.
+/// Lists TCP connections. `with_port` adds a port to the wildcard ID, so that the kernel filters by it. Callers must
+/// filter the result again, because that behaviour is undocumented.
 fn list_connections(with_port: impl Fn(SocketId) -> SocketId) -> io::Result<Vec<InetResponse>> {
     let mut all = Vec::new();
-    for (family, any) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
-        all.extend(ask(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, request_connections(family, with_port(any)))?);
+    for (family, wildcard) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
+        all.extend(query(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, request_connections(family, with_port(wildcard)))?);
     }
     Ok(all)
 }
@@ -153,7 +155,7 @@ fn read_activity(connection: &InetResponse) -> Option<Activity> {
     })
 }
 
-fn ask(message_type: u16, flags: u16, request: InetRequest) -> io::Result<Vec<InetResponse>> {
+fn query(message_type: u16, flags: u16, request: InetRequest) -> io::Result<Vec<InetResponse>> {
     let mut socket = Socket::new(NETLINK_SOCK_DIAG)?;
     socket.bind_auto()?;
     socket.connect(&netlink_sys::SocketAddr::new(0, 0))?;
@@ -172,7 +174,7 @@ fn ask(message_type: u16, flags: u16, request: InetRequest) -> io::Result<Vec<In
         while !rest.is_empty() {
             let message = NetlinkMessage::<SockDiagMessage>::deserialize(rest).map_err(io::Error::other)?;
             match message.payload {
-                NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(one)) => all.push(*one),
+                NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(entry)) => all.push(*entry),
                 NetlinkPayload::Done(_) => return Ok(all),
                 // An acknowledgement.
                 NetlinkPayload::Error(error) if error.code.is_none() => return Ok(all),
@@ -202,9 +204,9 @@ mod tests {
         connected.connect("127.0.0.1:9").unwrap();
         let found = listening().unwrap();
         let has = |tcp: bool, at: SocketAddr| {
-            found
-                .iter()
-                .any(|one| (one.tcp, one.address, one.port) == (tcp, at.ip(), at.port()) && one.inode > 0)
+            found.iter().any(|entry| {
+                (entry.tcp, entry.address, entry.port) == (tcp, at.ip(), at.port()) && entry.inode > 0
+            })
         };
         assert!(has(true, at), "{found:?}");
         assert!(has(false, udp.local_addr().unwrap()), "{found:?}");

@@ -1,4 +1,4 @@
-//! Clocks, random bytes and tasks on a system that has no agent.
+//! Clocks, random bytes and tasks on systems other than Linux, where Muster is only a command-line client.
 
 #![expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use ring::rand::{SecureRandom, SystemRandom};
 pub use tokio::spawn;
 
-/// It counts from the first call. The client compares this clock with no other process's.
+/// Counts from the first call instead of the boot. That is enough, because no other process sees this clock.
 pub fn since_boot() -> Duration {
     static FIRST_CALL: LazyLock<Instant> = LazyLock::new(Instant::now);
     FIRST_CALL.elapsed()

@@ -56,7 +56,8 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// `body` is the content, if the operation writes one.
+    /// A client for one object. `body` is the content to write, if any. An odd folder in the key (see
+    /// `split_odd_folder`) goes into the endpoint's URL, so that the library does not parse it.
     pub(super) async fn for_object(
         bucket: &Bucket,
         key: &str,
@@ -117,7 +118,7 @@ fn connect(
         Access::S3(key) => {
             let region = bucket.region.as_deref().or(key.region.as_deref()).unwrap_or("us-east-1");
             // The domain that came with the credentials applies only in the machine's own region.
-            let domain = key.domain.as_deref().filter(|_| key.region.as_deref() == Some(region));
+            let domain = if key.region.as_deref() == Some(region) { key.domain.as_deref() } else { None };
             let base = s3_url(&bucket.name, endpoint.as_deref(), region, domain);
             let url = format!("{base}/{odd_folder}");
 

@@ -62,9 +62,10 @@ fn interpret(answer: &Answer, code: &str) -> Option<String> {
 /// Masks the secrets in a store's message, which may quote the request.
 pub(super) fn without_secrets(text: &str, secrets: &[&Secret]) -> String {
     /// Anything shorter would also match the message's own words.
-    const LEAST_BYTES: usize = 8;
+    const MIN_SECRET_BYTES: usize = 8;
 
-    let secrets = secrets.iter().map(|secret| secret.expose()).filter(|secret| secret.len() >= LEAST_BYTES);
+    let secrets =
+        secrets.iter().map(|secret| secret.expose()).filter(|secret| secret.len() >= MIN_SECRET_BYTES);
     secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "***"))
 }
 

@@ -23,7 +23,7 @@ use super::http::web::Web;
 /// S3 and Google accept up to 10,000 parts of at least 5 MiB.
 const PART_BYTES: usize = 16 << 20;
 /// The most pages of one list, with 1,000 names each. A store whose list never ends is broken.
-const MOST_PAGES: usize = 10_000;
+const MAX_PAGES: usize = 10_000;
 
 /// An object's ETag and version when it was read, for a conditional write.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct Object {
     pub bytes: u64,
 }
 
-/// A small object. Both times are by the store's clock, if it tells them.
+/// A small object, with the times when it was last written and when it was read, by the store's clock.
 pub struct WholeObject {
     pub body: Bytes,
     pub version: Version,
@@ -129,16 +129,16 @@ impl Bucket {
         to.sync_all().map_err(failed)
     }
 
-    pub async fn put(&self, key: &str, body: &[u8], when: WriteIf<'_>) -> Result<PutResult, StoreError> {
+    pub async fn put(&self, key: &str, body: &[u8], condition: WriteIf<'_>) -> Result<PutResult, StoreError> {
         let body = Bytes::copy_from_slice(body);
-        let result = self.put_bytes(key, body.clone(), when).await?;
-        let (WriteIf::Same(version), PutResult::Unmet) = (when, result) else { return Ok(result) };
-        if !self.has_version(key, version).await? {
-            return Ok(PutResult::Unmet);
+        let result = self.put_bytes(key, body.clone(), condition).await?;
+        let WriteIf::Same(version) = condition else { return Ok(result) };
+        if result != PutResult::Unmet || !self.has_version(key, version).await? {
+            return Ok(result);
         }
 
         // The version is current, yet the write was refused. Ceph does that unless the ETag has no quotes:
-        // tracker.ceph.com/issues/64439.
+        // tracker.ceph.com/issues/64439. If the store refuses that form too, it does not support the condition.
         match self.put_bytes(key, body, WriteIf::Same(&version.without_quotes())).await? {
             PutResult::Unmet if self.has_version(key, version).await? => Ok(PutResult::Unconditional),
             result => Ok(result),
@@ -149,8 +149,13 @@ impl Bucket {
         Ok(self.get_whole(key).await?.is_some_and(|found| found.version == *version))
     }
 
-    async fn put_bytes(&self, key: &str, body: Bytes, when: WriteIf<'_>) -> Result<PutResult, StoreError> {
-        let mode = match when {
+    async fn put_bytes(
+        &self,
+        key: &str,
+        body: Bytes,
+        condition: WriteIf<'_>,
+    ) -> Result<PutResult, StoreError> {
+        let mode = match condition {
             WriteIf::Always => PutMode::Overwrite,
             WriteIf::Absent => PutMode::Create,
             WriteIf::Same(version) => PutMode::Update(version.0.clone()),
@@ -160,7 +165,7 @@ impl Bucket {
             return Ok(PutResult::Done);
         };
 
-        let is_conditional = when != WriteIf::Always;
+        let is_conditional = condition != WriteIf::Always;
         match client.transport.last_answer() {
             // The library fails if the response has no ETag, although the write succeeded.
             Some(answer) if (200..=204).contains(&answer.status) => Ok(PutResult::Done),
@@ -221,12 +226,14 @@ impl Bucket {
 
     /// Lists the objects with this key prefix, in the order of their keys.
     pub async fn list(&self, prefix: &str) -> Result<Vec<Object>, StoreError> {
+        // The library cannot parse names with an empty segment (`a//b`). The client strips that leading part, the "odd
+        // folder", and it is put back below.
         let (odd_folder, _) = split_odd_folder(prefix);
         let client = Client::for_list(self, odd_folder).await?;
         let mut found = Vec::new();
         let mut options = PaginatedListOptions::default();
 
-        for _ in 0..MOST_PAGES {
+        for _ in 0..MAX_PAGES {
             let page = client.store.list_paginated(Some(prefix), options.clone()).await;
             let page = page.map_err(|error| client.explain(&error))?;
             for object in page.result.objects {

@@ -20,10 +20,10 @@ use super::PART_BYTES;
 use crate::edge::http::HttpError;
 use crate::edge::http::web::Web;
 
-/// Longest time for a part.
+/// The timeout of one request, which carries at most one part of an object.
 const PART_TIMEOUT: Duration = Duration::from_secs(120);
 /// A longer body is no error document.
-const MOST_ERROR_BYTES: usize = 64 << 10;
+const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// A store's answer. It has no `Debug`, because a refusal may repeat the request.
 #[derive(Clone)]
@@ -42,9 +42,9 @@ impl Answer {
         httpdate::parse_http_date(self.header(header)?).ok()
     }
 
-    /// An element of the error document, which has the same form in all three protocols.
+    /// An element of the error document, which has the same form in S3, Google's storage and Azure's.
     pub(super) fn error_field(&self, name: &str) -> Option<String> {
-        if self.body.len() > MOST_ERROR_BYTES {
+        if self.body.len() > MAX_ERROR_BYTES {
             return None;
         }
         let text = String::from_utf8_lossy(&self.body);
@@ -82,6 +82,7 @@ impl Answer {
         match self.status {
             // Worth a retry: the connection stalled, or corrupted a byte.
             400 if matches!(&*self.code(), "RequestTimeout" | "BadDigest") => StatusCode::REQUEST_TIMEOUT,
+            // Not worth a retry, although the library retries every 5xx: the store lacks the feature.
             501 => StatusCode::BAD_REQUEST,
             status => StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY),
         }
@@ -91,20 +92,24 @@ impl Answer {
 #[derive(Clone)]
 pub(super) struct Transport {
     web: Arc<Web>,
-    /// A key prefix with an empty segment. It is removed from the names in a list, because the library would
-    /// refuse it.
-    odd_folder: String,
-    last: Arc<Mutex<Option<Result<Answer, String>>>>,
+    /// A key prefix with an empty segment, such as `a//`. It is removed from the names in a list, because the library
+    /// would refuse it.
+    prefix_to_strip: String,
+    last_result: Arc<Mutex<Option<Result<Answer, String>>>>,
 }
 
 impl Transport {
-    pub(super) fn new(web: &Arc<Web>, odd_folder: &str) -> Self {
-        Self { web: Arc::clone(web), odd_folder: odd_folder.to_owned(), last: Arc::default() }
+    pub(super) fn new(web: &Arc<Web>, prefix_to_strip: &str) -> Self {
+        Self {
+            web: Arc::clone(web),
+            prefix_to_strip: prefix_to_strip.to_owned(),
+            last_result: Arc::default(),
+        }
     }
 
     /// The last answer, or why there was none. `None` before the first request.
     pub(super) fn last_result(&self) -> Option<Result<Answer, String>> {
-        lock(&self.last).clone()
+        lock(&self.last_result).clone()
     }
 
     pub(super) fn last_answer(&self) -> Option<Answer> {
@@ -114,9 +119,10 @@ impl Transport {
     fn prepare_for_library(&self, answer: Answer) -> HttpResponse {
         let status = answer.status_for_library();
         let Answer { mut headers, mut body, .. } = answer;
-        if !self.odd_folder.is_empty() {
-            body =
-                String::from_utf8_lossy(&body).replace(&format!("<Key>{}", self.odd_folder), "<Key>").into();
+        if !self.prefix_to_strip.is_empty() {
+            body = String::from_utf8_lossy(&body)
+                .replace(&format!("<Key>{}", self.prefix_to_strip), "<Key>")
+                .into();
         }
         // The library needs a length, and an answer in chunks has none.
         headers.insert(CONTENT_LENGTH, body.len().into());
@@ -150,11 +156,11 @@ impl HttpService for Transport {
             Ok(response) => {
                 let answer =
                     Answer { status: response.status, headers: response.headers, body: response.body.into() };
-                *lock(&self.last) = Some(Ok(answer.clone()));
+                *lock(&self.last_result) = Some(Ok(answer.clone()));
                 Ok(self.prepare_for_library(answer))
             }
             Err(error) => {
-                *lock(&self.last) = Some(Err(error.to_string()));
+                *lock(&self.last_result) = Some(Err(error.to_string()));
                 Err(LibraryError::new(classify(&error), error))
             }
         }

@@ -12,7 +12,7 @@ const MAX_MESSAGE: usize = 1 << 20;
 const METHOD_CALL: u8 = 1;
 const METHOD_RETURN: u8 = 2;
 const SIGNAL: u8 = 4;
-/// A service whose state has never changed. All its numbers are 0.
+/// The properties of a service whose state has never changed. The numeric ones are left out, and so read as 0.
 const NEVER_STARTED: &str = "ActiveState=inactive\nSubState=dead\nResult=success\n";
 
 /// An interface and the name of a property.
@@ -39,7 +39,7 @@ pub(super) async fn show(units: &[String]) -> Option<String> {
     let mut bus = Bus::open(UnixStream::connect(SOCKET).await.ok()?).await?;
     let mut blocks = Vec::new();
     for unit in units {
-        blocks.push(bus.block(unit).await?);
+        blocks.push(bus.show_unit(unit).await?);
     }
     Some(blocks.join("\n"))
 }
@@ -59,7 +59,7 @@ impl Bus {
         line.starts_with("OK ").then_some(Self { stream, serial: 0 })
     }
 
-    async fn block(&mut self, unit: &str) -> Option<String> {
+    async fn show_unit(&mut self, unit: &str) -> Option<String> {
         // Ask as little as possible about an unused unit, because systemd reads it from the disk again for each
         // property.
         let loaded = self.get(unit, &[LOADED]).await?.pop()?;
@@ -82,13 +82,13 @@ impl Bus {
         let mut calls = Vec::new();
         for property in properties {
             self.serial += 1;
-            calls.extend(call(self.serial, unit, *property)?);
+            calls.extend(encode_get_call(self.serial, unit, *property)?);
         }
         self.stream.write_all(&calls).await.ok()?;
         let mut values = Vec::new();
         while values.len() < properties.len() {
             match self.receive().await? {
-                (METHOD_RETURN, body) => values.push(variant(&body)?),
+                (METHOD_RETURN, body) => values.push(decode_variant(&body)?),
                 (SIGNAL, _) => {}
                 _ => return None,
             }
@@ -102,20 +102,23 @@ impl Bus {
         let mut head = [0; 16];
         self.stream.read_exact(&mut head).await.ok()?;
         let [b'l', kind, ..] = head else { return None };
-        let (body, fields) = (length(&head, 4)?, length(&head, 12)?.next_multiple_of(8));
-        let mut rest = vec![0; fields + body];
+        let body_length = length(&head, 4)?;
+        let fields_length = length(&head, 12)?.next_multiple_of(8);
+        let mut rest = vec![0; fields_length + body_length];
         self.stream.read_exact(&mut rest).await.ok()?;
-        Some((kind, rest.split_off(fields)))
+        Some((kind, rest.split_off(fields_length)))
     }
 }
 
 /// The message that calls `Properties.Get`.
-fn call(serial: u32, unit: &str, (interface, name): Property) -> Option<Vec<u8>> {
+fn encode_get_call(serial: u32, unit: &str, (interface, name): Property) -> Option<Vec<u8>> {
     let escape = |byte: u8| {
         if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("_{byte:02x}") }
     };
     let path = format!("/org/freedesktop/systemd1/unit/{}", unit.bytes().map(escape).collect::<String>());
     let mut fields = Vec::new();
+    // The header fields 1 to 3 are the object's path, the interface and the method. Each is a variant: a signature of
+    // one letter (`o` for a path, `s` for a string), then the value, padded to eight bytes.
     for (code, kind, text) in
         [(1, b'o', path.as_str()), (2, b's', "org.freedesktop.DBus.Properties"), (3, b's', "Get")]
     {
@@ -123,12 +126,13 @@ fn call(serial: u32, unit: &str, (interface, name): Property) -> Option<Vec<u8>>
         put_string(&mut fields, text)?;
         fields.resize(fields.len().next_multiple_of(8), 0);
     }
-    // The signature of the body: two strings.
+    // Header field 8 is the signature of the body: two strings.
     fields.extend(b"\x08\x01g\0\x02ss\0");
     let mut body = Vec::new();
     put_string(&mut body, &format!("org.freedesktop.systemd1.{interface}"))?;
     put_string(&mut body, name)?;
     let numbers = [body.len().try_into().ok()?, serial, fields.len().try_into().ok()?].map(u32::to_le_bytes);
+    // Little-endian, the message's type, no flags, protocol version 1.
     Some([&[b'l', METHOD_CALL, 0, 1], numbers.as_flattened(), &fields, &body].concat())
 }
 
@@ -140,7 +144,7 @@ fn put_string(to: &mut Vec<u8>, text: &str) -> Option<()> {
 }
 
 /// Decodes a D-Bus variant with a string (`s`), a `u32` (`u`) or a `u64` (`t`) as text.
-fn variant(body: &[u8]) -> Option<String> {
+fn decode_variant(body: &[u8]) -> Option<String> {
     Some(match body.get(..3)? {
         b"\x01s\0" => String::from_utf8(body.get(8..8 + length(body, 4)?)?.to_vec()).ok()?,
         b"\x01u\0" => u32::from_le_bytes(bytes(body, 4)?).to_string(),
@@ -184,30 +188,30 @@ mod tests {
             .concat()
     }
 
-    async fn block(answers: &[u8]) -> Option<String> {
+    async fn show_unit(answers: &[u8]) -> Option<String> {
         let (ours, mut systemd) = UnixStream::pair().unwrap();
         systemd.write_all(&[b"OK 1234\r\n", answers].concat()).await.unwrap();
         systemd.shutdown().await.unwrap();
-        Bus::open(ours).await?.block("k3s.service").await
+        Bus::open(ours).await?.show_unit("k3s.service").await
     }
 
     #[tokio::test]
     async fn answers_read_like_the_output_of_systemctl() {
         let shown = "StateChangeTimestampMonotonic=9\nLoadState=loaded\nActiveState=active\nSubState=running\n\
                      UnitFileState=enabled\nResult=success\nNRestarts=2\nMainPID=77\n";
-        assert_eq!(block(&answers(9)).await.unwrap(), shown);
-        let unused = block(&[text("loaded"), time(0), text("disabled")].concat()).await.unwrap();
+        assert_eq!(show_unit(&answers(9)).await.unwrap(), shown);
+        let unused = show_unit(&[text("loaded"), time(0), text("disabled")].concat()).await.unwrap();
         assert_eq!(unused, format!("LoadState=loaded\nUnitFileState=disabled\n{NEVER_STARTED}"));
-        assert_eq!(block(&text("not-found")).await.unwrap(), "LoadState=not-found\n");
+        assert_eq!(show_unit(&text("not-found")).await.unwrap(), "LoadState=not-found\n");
     }
 
     #[tokio::test]
     async fn a_change_of_state_an_error_or_an_early_end_gives_no_answer() {
-        assert_eq!(block(&answers(10)).await, None);
+        assert_eq!(show_unit(&answers(10)).await, None);
         let whole = answers(9);
-        assert_eq!(block(&[message(3, b""), whole.clone()].concat()).await, None);
+        assert_eq!(show_unit(&[message(3, b""), whole.clone()].concat()).await, None);
         for end in 0..whole.len() {
-            assert_eq!(block(&whole[..end]).await, None);
+            assert_eq!(show_unit(&whole[..end]).await, None);
         }
     }
 }

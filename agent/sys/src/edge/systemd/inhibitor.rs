@@ -9,8 +9,8 @@ use nix::fcntl::{FcntlArg, fcntl};
 
 use crate::edge::fs;
 
-/// The files that dpkg, APT and RPM lock while they change packages. An update may request a reboot before it
-/// ends.
+/// The files that dpkg, APT and RPM lock while they change packages. They are checked because an update may
+/// request a reboot before it has finished.
 const PACKAGE_LOCKS: [&str; 4] = [
     "var/lib/dpkg/lock-frontend",
     "var/lib/dpkg/lock",
@@ -30,7 +30,7 @@ pub fn of_reboot(root: &Path) -> Option<String> {
 
 fn blocking_inhibitor(directory: &Path) -> Result<Option<String>, Unread> {
     let names = fs::known_names(directory).into_result()?.unwrap_or_default();
-    // The other entries are pipes. Opening one would block.
+    // An inhibitor's file is named by a number. The other entries are pipes, and opening a pipe would block.
     for name in names.iter().filter(|name| name.parse::<u64>().is_ok()) {
         let bytes = fs::known_bytes(&directory.join(name)).into_result()?.unwrap_or_default();
         if let Some(obstacle) = blocks_shutdown(&String::from_utf8_lossy(&bytes)) {
@@ -43,8 +43,9 @@ fn blocking_inhibitor(directory: &Path) -> Result<Option<String>, Unread> {
 /// Tests the lock without taking it, so that no package manager finds it busy.
 fn is_locked(path: &Path) -> bool {
     let mut lock = whole_file();
-    let asked = File::open(path).is_ok_and(|file| fcntl(&file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok());
-    asked && i32::from(lock.l_type) != libc::F_UNLCK
+    let was_queried =
+        File::open(path).is_ok_and(|file| fcntl(&file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok());
+    was_queried && i32::from(lock.l_type) != libc::F_UNLCK
 }
 
 fn whole_file() -> libc::flock {

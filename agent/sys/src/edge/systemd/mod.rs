@@ -23,7 +23,7 @@ use crate::edge::{clock, fs};
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an aborted service may take to end by itself.
 const ABORT_GRACE: Duration = Duration::from_secs(2);
-/// How long systemd's socket may take before `systemctl` is used instead.
+/// How long systemd's socket may take before `run` is used instead.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the init system may take to accept a command. Muster does not wait for the work itself.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
@@ -31,7 +31,8 @@ pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 /// The links to the services that systemd starts at boot.
 const WANTS: &str = "/etc/systemd/system/multi-user.target.wants";
 
-/// Makes the choice of services for the next boot survive a power cut. Neither init system syncs it.
+/// Syncs the directory of links that enable services at boot, so that a power cut cannot undo a change. Neither init
+/// system does that.
 fn sync_links(directory: impl AsRef<Path>) {
     if let Err(error) = fs::sync_file(directory.as_ref()) {
         tracing::warn!(error = %muster_core::types::chain(&error), "a power cut may undo what starts at boot");
@@ -45,7 +46,7 @@ pub enum InitKind {
     OpenRc,
 }
 
-/// A command to the init system that failed. Read the unit's state again.
+/// A command to the init system that failed. It may still have had an effect, so read the unit's state again.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {doing} {service}")]
 pub struct InitError {
@@ -77,17 +78,17 @@ pub struct UnitState {
 impl UnitState {
     /// Whether a process of the unit runs or is about to, so that its endpoints are worth probing.
     pub fn is_up(&self) -> bool {
-        matches!(self.active.as_str(), "active" | "activating" | "reloading") && !self.is_held()
+        matches!(self.active.as_str(), "active" | "activating" | "reloading") && !self.is_held_by_gate()
     }
 
     /// Whether nothing runs, and nothing will start unless the gate allows it.
     pub fn is_down(&self) -> bool {
-        matches!(self.active.as_str(), "inactive" | "failed") || self.is_held()
+        matches!(self.active.as_str(), "inactive" | "failed") || self.is_held_by_gate()
     }
 
     /// Whether the gate is holding the unit. Before release 251, systemd reruns a gate that refused every few
     /// seconds, and shows the unit as starting in the meantime.
-    fn is_held(&self) -> bool {
+    fn is_held_by_gate(&self) -> bool {
         self.sub == "auto-restart" && self.was_gated()
     }
 
@@ -102,10 +103,10 @@ impl UnitState {
     }
 }
 
-/// Parses the blocks that `systemctl show` prints, one for each requested unit, in that order.
-pub fn parse_show(text: &str, asked: usize) -> Vec<Known<UnitState>> {
+/// Parses the blocks that `run show` prints, one for each requested unit, in that order.
+pub fn parse_show(text: &str, unit_count: usize) -> Vec<Known<UnitState>> {
     let mut blocks = text.split("\n\n").filter(|block| !block.trim().is_empty());
-    (0..asked).map(|_| blocks.next().map_or_else(|| unread("no block for it"), parse_block)).collect()
+    (0..unit_count).map(|_| blocks.next().map_or_else(|| unread("no block for it"), parse_block)).collect()
 }
 
 fn unread<T>(cause: &'static str) -> Known<T> {
@@ -144,7 +145,6 @@ pub trait Init: Send + Sync {
     /// The states of the services, in the given order; absent if there is no such service.
     async fn states(&self, services: &[&str]) -> Vec<Known<UnitState>>;
 
-    /// The state of one service.
     async fn state(&self, service: &str) -> Known<UnitState> {
         self.states(&[service]).await.pop().unwrap_or_default()
     }
@@ -197,12 +197,12 @@ pub fn detect() -> Known<Arc<dyn Init>> {
     }
 }
 
-/// systemd, by its socket, `systemctl` and `journalctl`.
+/// systemd, by its socket, `run` and `journalctl`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Systemd;
 
 impl Systemd {
-    async fn order(&self, doing: &'static str, args: &[&str], timeout: Duration) -> Result<(), InitError> {
+    async fn run(&self, doing: &'static str, args: &[&str], timeout: Duration) -> Result<(), InitError> {
         let service = args.last().copied().unwrap_or("systemd").to_owned();
         let result = exec::run("systemctl", args, timeout).await;
         result.map(drop).map_err(|source| InitError { doing, service, source })
@@ -237,7 +237,7 @@ impl Init for Systemd {
     }
 
     async fn reload(&self) -> Result<(), InitError> {
-        self.order("reload units with", &["daemon-reload"], COMMAND_TIMEOUT).await
+        self.run("reload units with", &["daemon-reload"], COMMAND_TIMEOUT).await
     }
 
     async fn has_read_files(&self, service: &str) -> bool {
@@ -250,19 +250,20 @@ impl Init for Systemd {
     async fn start(&self, service: &str) -> Result<(), InitError> {
         // A unit that failed too often refuses to start.
         self.forget_failure(service).await;
-        self.order("start", &["start", "--no-block", &unit(service)], COMMAND_TIMEOUT).await
+        self.run("start", &["start", "--no-block", &unit(service)], COMMAND_TIMEOUT).await
     }
 
     async fn stop(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
-        self.order("stop", &["stop", &unit(service)], timeout).await
+        self.run("stop", &["stop", &unit(service)], timeout).await
     }
 
     async fn stop_out_of_turn(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
-        self.order("stop", &["stop", "--job-mode=ignore-dependencies", &unit(service)], timeout).await
+        self.run("stop", &["stop", "--job-mode=ignore-dependencies", &unit(service)], timeout).await
     }
 
     async fn abort(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
-        let (mut stop, unit) = (self.stop(service, timeout), unit(service));
+        let mut stop = self.stop(service, timeout);
+        let unit = unit(service);
         if let Ok(stopped) = tokio::time::timeout(ABORT_GRACE, &mut stop).await {
             return stopped;
         }
@@ -280,15 +281,15 @@ impl Init for Systemd {
     }
 
     async fn reread(&self, service: &str) -> Result<(), InitError> {
-        self.order("reload", &["reload", &unit(service)], COMMAND_TIMEOUT).await
+        self.run("reload", &["reload", &unit(service)], COMMAND_TIMEOUT).await
     }
 
     async fn enable(&self, service: &str) -> Result<(), InitError> {
-        self.order("enable", &["enable", &unit(service)], COMMAND_TIMEOUT).await.map(|()| sync_links(WANTS))
+        self.run("enable", &["enable", &unit(service)], COMMAND_TIMEOUT).await.map(|()| sync_links(WANTS))
     }
 
     async fn disable(&self, service: &str) -> Result<(), InitError> {
-        self.order("disable", &["disable", &unit(service)], COMMAND_TIMEOUT).await.map(|()| sync_links(WANTS))
+        self.run("disable", &["disable", &unit(service)], COMMAND_TIMEOUT).await.map(|()| sync_links(WANTS))
     }
 
     async fn tail(&self, service: &str, lines: usize) -> Known<String> {

@@ -22,8 +22,7 @@ pub struct OpenRc {
     logs: PathBuf,
     /// The values that supervise-daemon keeps for each service.
     values: PathBuf,
-    /// `rc-service`.
-    service: String,
+    rc_service_program: String,
 }
 
 impl Default for OpenRc {
@@ -40,11 +39,11 @@ impl OpenRc {
             runlevel: root.join("etc/runlevels/default"),
             logs: root.join("var/log"),
             values: root.join("run/openrc/options"),
-            service: "rc-service".to_owned(),
+            rc_service_program: "rc-service".to_owned(),
         }
     }
 
-    async fn order(
+    async fn run_command(
         &self,
         doing: &'static str,
         program: &str,
@@ -60,7 +59,7 @@ impl OpenRc {
         try_yes!(fs::known_there(&self.scripts.join(service)));
         let enabled = muster_core::types::try_known!(fs::known_there(&self.runlevel.join(service))).is_some();
         let what = format!("service {service}");
-        let out = exec::output(&self.service, &[service, "status"], QUERY_TIMEOUT).await;
+        let out = exec::output(&self.rc_service_program, &[service, "status"], QUERY_TIMEOUT).await;
         let code = try_yes!(Known::of_result(what.clone(), out)).code;
         let Some((active, sub)) = rc_status(code) else {
             return Known::unknown(what, format!("rc-service status: {code:?}"));
@@ -77,10 +76,10 @@ impl OpenRc {
     }
 }
 
-/// Started, and its process has ended.
+/// The sub-state of a service that OpenRC counts as started, although its process has ended.
 const CRASHED: &str = "crashed";
 
-/// Maps the exit code of `rc-service NAME status` (OpenRC's `runscript` codes) to systemd's states.
+/// Maps the exit code of `rc-service NAME status` (OpenRC's `runscript` codes) to systemd's state and sub-state.
 fn rc_status(code: Option<i32>) -> Option<(&'static str, &'static str)> {
     match code? {
         0 => Some(("active", "running")),
@@ -116,22 +115,23 @@ impl Init for OpenRc {
         // OpenRC keeps a service whose process has ended as `started`, and starting it does nothing. So its
         // state is cleared first.
         if self.state(service).await.yes().is_some_and(|state| state.sub == CRASHED) {
-            self.order("clear", &self.service, &[service, "zap"], COMMAND_TIMEOUT).await?;
+            self.run_command("clear", &self.rc_service_program, &[service, "zap"], COMMAND_TIMEOUT).await?;
         }
         // Our script runs k3s under supervise-daemon, so that the start returns at once.
-        self.order("start", &self.service, &["--nodeps", service, "start"], COMMAND_TIMEOUT).await
+        self.run_command("start", &self.rc_service_program, &["--nodeps", service, "start"], COMMAND_TIMEOUT)
+            .await
     }
 
     async fn stop(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
-        self.order("stop", &self.service, &["--nodeps", service, "stop"], timeout).await
+        self.run_command("stop", &self.rc_service_program, &["--nodeps", service, "stop"], timeout).await
     }
 
     async fn reread(&self, service: &str) -> Result<(), InitError> {
-        self.order("reload", &self.service, &[service, "reload"], COMMAND_TIMEOUT).await
+        self.run_command("reload", &self.rc_service_program, &[service, "reload"], COMMAND_TIMEOUT).await
     }
 
     async fn enable(&self, service: &str) -> Result<(), InitError> {
-        self.order("enable", "rc-update", &["add", service, "default"], COMMAND_TIMEOUT).await?;
+        self.run_command("enable", "rc-update", &["add", service, "default"], COMMAND_TIMEOUT).await?;
         sync_links(&self.runlevel);
         Ok(())
     }
@@ -140,7 +140,7 @@ impl Init for OpenRc {
         if fs::known_there(&self.runlevel.join(service)).is_absent() {
             return Ok(());
         }
-        self.order("disable", "rc-update", &["del", service, "default"], COMMAND_TIMEOUT).await?;
+        self.run_command("disable", "rc-update", &["del", service, "default"], COMMAND_TIMEOUT).await?;
         sync_links(&self.runlevel);
         Ok(())
     }
@@ -199,7 +199,7 @@ mod tests {
         );
         fs::write_atomic(&program, script.as_bytes(), 0o755).unwrap();
         let mut init = OpenRc::at(root.path());
-        init.service = program.display().to_string();
+        init.rc_service_program = program.display().to_string();
         fs::create_directory(&init.scripts, 0o755).unwrap();
         fs::write_atomic(&init.scripts.join("muster-reset"), b"", 0o755).unwrap();
         for times in 1..=2 {

@@ -38,7 +38,7 @@ pub(super) fn show_log(ctx: &Invocation, args: &LogArgs, remote: &Remote) -> any
 }
 
 /// Prints new entries as they appear, also through an outage of the API and when another server starts to publish.
-fn follow_log(ctx: &Invocation, args: &LogArgs, remote: &Remote, mut printed: PublishedReport) {
+fn follow_log(ctx: &Invocation, args: &LogArgs, remote: &Remote, mut previous_log: PublishedReport) {
     let mut last_warning = String::new();
 
     while output::lost().is_none() {
@@ -56,21 +56,21 @@ fn follow_log(ctx: &Invocation, args: &LogArgs, remote: &Remote, mut printed: Pu
         };
         last_warning.clear();
 
-        let is_same_server = log.server == printed.server;
+        let is_same_server = log.server == previous_log.server;
         if !is_same_server {
             eprintln!("The following entries are from {}.", log.server);
         }
 
         // Sequence numbers are per server, so entries of different servers are compared only by time.
-        let last = parse_entries(&printed).next_back();
+        let last = parse_entries(&previous_log).next_back();
         let is_new = |entry: &Entry| {
             last.as_ref()
                 .is_none_or(|last| entry.unix_ms > last.unix_ms || is_same_server && entry.n > last.n)
         };
         let (shown, _) =
             select(None, as_chain(&log), 0, |entry| is_new(entry) && args.selects(entry, ctx.json));
-        shown.iter().for_each(|one| one.print(args.form(ctx.json)));
-        printed = log;
+        shown.iter().for_each(|decision| decision.print(args.form(ctx.json)));
+        previous_log = log;
     }
 }
 

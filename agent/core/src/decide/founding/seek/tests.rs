@@ -239,7 +239,7 @@ fn a_restored_copy_rests_while_another_machine_has_the_turn_unless_it_may_have_v
 }
 
 fn own_of(seen: &Observed) -> Known<CaHash> {
-    own(seen, &settings(&[])).provisional
+    describe_own_node(seen, &settings(&[])).provisional
 }
 
 #[test]
@@ -306,7 +306,7 @@ fn each_ballot_of_a_restore_gets_more_time() {
     let mut find_required_servers = |counter, backup: Option<&str>| {
         record(&mut seen).register.promised = Some(ballot(counter, 2));
         record(&mut seen).restores = backup.map(str::to_owned);
-        terms(&seen, &ours).nominee_timeout.as_secs()
+        collect_inputs(&seen, &ours).nominee_timeout.as_secs()
     };
 
     assert_eq!(find_required_servers(3, None), 240);

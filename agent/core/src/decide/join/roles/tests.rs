@@ -26,7 +26,7 @@ fn chosen(first_servers: [u8; 3], facts: &[Fact]) -> (&'static str, String) {
         Arc::new(Certificate { first_servers: first_servers.map(id).to_vec(), ..(*certificate(2)).clone() });
     let mut seen = alone(&ours);
     hears(&mut seen, server(2, &born, &ours), &ours);
-    seen.watch.settled_since = seen.now - PLACE_KEPT;
+    seen.watch.settled_since = seen.now - RESERVATION_PERIOD;
     for fact in facts {
         match *fact {
             Fact::MovedAside => record(&mut seen).discarded = 1,

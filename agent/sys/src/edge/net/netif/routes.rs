@@ -57,8 +57,9 @@ impl RouteTable {
             };
             let (route, flags) = parsed.ok_or_else(|| MalformedRoute(self.path(), line.to_owned()))?;
             // A blackhole route has no flag of its own, only this name for its interface.
-            let nowhere = if self == Self::V4 { "*" } else { "lo" };
-            if flags & (RTF_UP | RTF_REJECT) == RTF_UP && route.interface != nowhere {
+            let blackhole_interface = if self == Self::V4 { "*" } else { "lo" };
+            let is_usable = flags & RTF_UP != 0 && flags & RTF_REJECT == 0;
+            if is_usable && route.interface != blackhole_interface {
                 routes.push(route);
             }
         }
@@ -73,6 +74,7 @@ pub fn default_interface(routes: &[Route]) -> Option<&str> {
     Some(&best.interface)
 }
 
+/// Parses one line into its route and its `RTF_*` flags.
 fn parse_v4(fields: &[&str]) -> Option<(Route, u32)> {
     let [interface, destination, gateway, flags, _, _, metric, mask, ..] = fields else { return None };
     // The kernel prints these addresses in the machine's byte order.
