@@ -14,7 +14,10 @@ use std::process::{Child, Command, Stdio};
 
 use muster_core::database::{DatabaseKind, DatabaseSeen, DatabaseTrust, Fault, Founder, Keys};
 use muster_core::types::{Known, Secret};
-use muster_database::{DatabaseAddress, free, hold, inspect, is_restored, note_backup, raise};
+use muster_database::{
+    DatabaseAddress, claim_founder_row, inspect, is_restored, raise_revision, record_backup_time,
+    release_founder_row,
+};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
@@ -216,7 +219,7 @@ impl Server {
             user: "k3s".to_owned(),
             password: Secret::new(PASSWORD.to_owned()),
             trust: DatabaseTrust::Authorities(Some(self.directory.path().join("ca.pem"))),
-            client: None,
+            client_certificate: None,
         }
     }
 
@@ -289,13 +292,15 @@ async fn founders(server: &Server) {
     let place = server.place("founding");
     let empty = seen(&place).await;
     assert_eq!((empty.keys, empty.cluster, empty.founder, empty.faults), (Keys::None, None, None, vec![]));
-    assert!(!known(free(&place, &Founder { node: "n0".to_owned(), name: "node0".to_owned() }).await));
+    assert!(!known(
+        release_founder_row(&place, &Founder { node: "n0".to_owned(), name: "node0".to_owned() }).await
+    ));
 
     let asking: Vec<_> = (0..20)
         .map(|number| {
             let me = Founder { node: format!("n{number}"), name: format!("node{number} ü") };
             let place = place.clone();
-            tokio::spawn(async move { asked(|| hold(&place, &me)).await })
+            tokio::spawn(async move { asked(|| claim_founder_row(&place, &me)).await })
         })
         .collect();
     let mut answers = Vec::new();
@@ -308,13 +313,13 @@ async fn founders(server: &Server) {
     assert_eq!(seen(&place).await.founder.as_ref(), Some(&founder));
 
     let stranger = Founder { node: "stranger".to_owned(), name: founder.name.clone() };
-    assert_eq!(known(hold(&place, &stranger).await), founder);
-    assert!(!known(free(&place, &stranger).await));
-    assert_eq!(known(hold(&place, &founder).await), founder);
-    assert!(known(free(&place, &founder).await));
-    assert!(!known(free(&place, &founder).await));
+    assert_eq!(known(claim_founder_row(&place, &stranger).await), founder);
+    assert!(!known(release_founder_row(&place, &stranger).await));
+    assert_eq!(known(claim_founder_row(&place, &founder).await), founder);
+    assert!(known(release_founder_row(&place, &founder).await));
+    assert!(!known(release_founder_row(&place, &founder).await));
     assert_eq!(seen(&place).await.founder, None);
-    assert_eq!(known(hold(&place, &stranger).await), stranger);
+    assert_eq!(known(claim_founder_row(&place, &stranger).await), stranger);
 }
 
 /// A backup job records its backup, and the newest record counts.
@@ -323,13 +328,13 @@ async fn backups(server: &Server) {
     assert_eq!(seen(&place).await.backed_up_unix, None);
     let noting = [1_800_000_000, 1_800_000_000].map(|at| {
         let place = place.clone();
-        tokio::spawn(async move { asked(|| note_backup(&place, at)).await })
+        tokio::spawn(async move { asked(|| record_backup_time(&place, at)).await })
     });
     for noted in noting {
         noted.await.unwrap();
     }
     assert_eq!(seen(&place).await.backed_up_unix, Some(1_800_000_000));
-    known(note_backup(&place, 1_800_000_060).await);
+    known(record_backup_time(&place, 1_800_000_060).await);
     assert_eq!(seen(&place).await.backed_up_unix, Some(1_800_000_060));
 }
 
@@ -376,15 +381,15 @@ async fn restored(server: &Server) {
     }
     let before = seen(&place).await.revision;
     assert_eq!(before, 6);
-    let is_other = |known: i64, seen: &DatabaseSeen| is_restored(known, seen.revision, seen.raised);
-    assert_eq!(known(raise(&place, before).await), before, "nothing was lost");
+    let is_other = |known: i64, seen: &DatabaseSeen| is_restored(known, seen.revision, seen.raised_revision);
+    assert_eq!(known(raise_revision(&place, before).await), before, "nothing was lost");
     server.sql("restored", "DELETE FROM kine WHERE id > 3");
     let now = seen(&place).await;
     assert!(now.revision == 3 && is_other(before, &now));
 
     let servers = [6, 8, 7, 9, 6, 8, 7, 9].map(|seen| {
         let place = place.clone();
-        tokio::spawn(async move { asked(|| raise(&place, seen)).await })
+        tokio::spawn(async move { asked(|| raise_revision(&place, seen)).await })
     });
     for server in servers {
         server.await.unwrap();
@@ -393,7 +398,7 @@ async fn restored(server: &Server) {
     let raised = now.revision;
     assert!(is_other(before, &now), "a server that did not raise it sees that, too: {raised}");
     assert!(!is_other(raised, &now), "one that raised it does not");
-    assert_eq!(known(raise(&place, before).await), raised, "once is enough");
+    assert_eq!(known(raise_revision(&place, before).await), raised, "once is enough");
     // The next row has a higher revision, and k3s may start from the existing one.
     server.put("restored", "/registry/one", 0, "y");
     assert!(seen(&place).await.revision > raised);
@@ -550,11 +555,13 @@ async fn postgresql() {
     // Since PostgreSQL 15 nobody but its owner may make tables in a database.
     server.sql("", "CREATE DATABASE other; CREATE DATABASE \"Other\"");
     let seen = seen(&server.place("other")).await;
-    let faults =
-        vec![Fault::Rights("create tables in the schema public".to_owned()), Fault::Case("Other".to_owned())];
+    let faults = vec![
+        Fault::Rights("create tables in the schema public".to_owned()),
+        Fault::NameDiffersInCase("Other".to_owned()),
+    ];
     assert_eq!(seen.faults, faults);
     let me = Founder { node: "n1".to_owned(), name: "node1".to_owned() };
-    assert!(cause(hold(&server.place("other"), &me).await).contains("permission denied"));
+    assert!(cause(claim_founder_row(&server.place("other"), &me).await).contains("permission denied"));
 
     server.sql("", "ALTER ROLE k3s CONNECTION LIMIT 30; ALTER ROLE k3s NOCREATEDB");
     let seen = self::seen(&server.place("cluster")).await;
@@ -575,7 +582,10 @@ async fn mariadb() {
     assert!(seen(&server.place("cluster")).await.release.starts_with("MariaDB "));
     server.sql("", "SET GLOBAL auto_increment_increment = 3; SET GLOBAL read_only = 1");
     let read_only = "write: the server takes no writes, as a replica does".to_owned();
-    assert_eq!(seen(&server.place("cluster")).await.faults, vec![Fault::Steps(3), Fault::Rights(read_only)]);
+    assert_eq!(
+        seen(&server.place("cluster")).await.faults,
+        vec![Fault::AutoIncrementStep(3), Fault::Rights(read_only)]
+    );
     server.sql("", "SET GLOBAL auto_increment_increment = 1; SET GLOBAL read_only = 0");
 
     server.kine("other");
@@ -586,7 +596,10 @@ async fn mariadb() {
     server
         .sql("", "GRANT ALL ON other.* TO k3s; GRANT ALL ON Other.* TO k3s; SET GLOBAL max_connections = 30");
     let seen = self::seen(&server.place("other")).await;
-    assert_eq!(seen.faults, vec![Fault::Connections { takes: 30 }, Fault::Case("Other".to_owned())]);
+    assert_eq!(
+        seen.faults,
+        vec![Fault::Connections { takes: 30 }, Fault::NameDiffersInCase("Other".to_owned())]
+    );
 }
 
 /// A server that accepts the connection and never answers. The test's clock skips ahead while all tasks wait.
@@ -602,7 +615,7 @@ async fn a_silent_server_is_given_up() {
             user: "k3s".to_owned(),
             password: Secret::new(PASSWORD.to_owned()),
             trust: DatabaseTrust::Plain,
-            client: None,
+            client_certificate: None,
         };
         assert!(cause(inspect(&place, TOKEN).await).contains("it gave no answer for 5 s"));
     }

@@ -53,12 +53,12 @@ impl ConfigWatcher {
             env: env.with_revision(loaded.revision.clone()),
             flags: flags.clone(),
             started_with: loaded.shown.clone(),
-            warnings: loaded.why(),
+            warnings: loaded.list_warnings(),
             fingerprint: loaded.fingerprint.clone(),
             checked_at: None,
             change_warning: None,
             is_invalid: false,
-            uses_cluster_values: loaded.kept.is_some(),
+            uses_cluster_values: loaded.permanent_warning.is_some(),
         }
     }
 
@@ -80,14 +80,14 @@ impl ConfigWatcher {
 
     fn check(&mut self) {
         // Reload if a file has changed. Also reload after an error, because a read error may be temporary.
-        if self.fingerprint.holds() && !self.is_invalid {
+        if self.fingerprint.is_unchanged() && !self.is_invalid {
             return;
         }
         let loaded = load_with(self.k3s, &self.root, &self.env, &self.flags);
         self.is_invalid = loaded.is_err();
         match loaded {
             Ok(reloaded) => {
-                self.warnings = reloaded.why();
+                self.warnings = reloaded.list_warnings();
                 self.change_warning = describe_change(&self.started_with, &reloaded.shown);
                 self.fingerprint = reloaded.fingerprint;
             }

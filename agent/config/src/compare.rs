@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use muster_core::config::compared::{Compared, DIGEST_LENGTH, REGISTRIES, SERVER_CONFIG, list_parts};
+use muster_core::config::compared::{DIGEST_LENGTH, REGISTRIES, SERVER_CONFIG, SettingsSummary, list_parts};
 use muster_core::config::k3s_flags::{plain_key, procedures};
 use muster_core::config::revisions::{PRUNE, Revision};
 use muster_core::founding::Parameters;
@@ -149,10 +149,10 @@ impl PublishedSettings {
         }
     }
 
-    pub fn compared(&self) -> Compared<'_> {
+    pub fn for_comparison(&self) -> SettingsSummary<'_> {
         let only_reports = self.values.get("healing.mode").is_some_and(|mode| mode == "off");
 
-        Compared { parameters: &self.parameters, digests: &self.digests, only_reports }
+        SettingsSummary { parameters: &self.parameters, digests: &self.digests, only_reports }
     }
 
     /// A value, or else its default.
@@ -175,7 +175,7 @@ impl PublishedSettings {
 
 #[cfg(test)]
 mod tests {
-    use muster_core::config::compared::list_other_parts;
+    use muster_core::config::compared::list_differing_parts;
 
     use super::*;
     use crate::{Env, Flags, load};
@@ -186,7 +186,7 @@ mod tests {
 
         assert_eq!(of(serde_json::json!({})), digests(&[], ""));
         let with_pool = of(serde_json::json!({ "gpu.labels": ["a=b"] }));
-        assert_eq!(list_other_parts(&with_pool, &digests(&[], ""), true), ["labels"]);
+        assert_eq!(list_differing_parts(&with_pool, &digests(&[], ""), true), ["labels"]);
     }
 
     #[test]
@@ -202,9 +202,9 @@ mod tests {
             )
         };
         let ours = of(&[], "");
-        assert!(list_other_parts(&ours, &of(&[("MUSTER_ZONE", "b")], ""), false).is_empty());
+        assert!(list_differing_parts(&ours, &of(&[("MUSTER_ZONE", "b")], ""), false).is_empty());
         let theirs = of(&[("MUSTER_HEALING_MODE", "off"), ("MUSTER_BACKUP_EVERY_MIN", "77")], "mirrors: {}");
-        assert_eq!(list_other_parts(&ours, &theirs, false), ["backup", "healing", REGISTRIES]);
-        assert_eq!(list_other_parts(&ours, &theirs, true), ["healing", REGISTRIES]);
+        assert_eq!(list_differing_parts(&ours, &theirs, false), ["backup", "healing", REGISTRIES]);
+        assert_eq!(list_differing_parts(&ours, &theirs, true), ["healing", REGISTRIES]);
     }
 }

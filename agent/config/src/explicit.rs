@@ -6,9 +6,9 @@ use std::path::Path;
 use serde_json::Value as Json;
 
 use super::keys::{Key, Scope};
-use super::load::unchecked;
+use super::load::load_unchecked;
 use super::merge::SetBy;
-use super::show::shown;
+use super::show::list_masked_settings;
 use super::sources::Env;
 use super::sources::flags::Flags;
 use super::sources::k3s_files::K3sFiles;
@@ -29,8 +29,8 @@ pub fn explicit_settings_with(
     env: &Env,
     flags: &Flags,
 ) -> Vec<ExplicitSetting> {
-    let merged = unchecked(k3s, root, env, flags).merged;
-    let masked_rows = shown(&merged);
+    let merged = load_unchecked(k3s, root, env, flags).merged;
+    let masked_rows = list_masked_settings(&merged);
     let explicit = |key: &Key| {
         let value = merged.get(*key).filter(|set| set.origin != SetBy::Default)?.value.json();
         let masked = masked_rows.iter().find(|row| row.key == key.name())?.value.clone();
@@ -40,11 +40,11 @@ pub fn explicit_settings_with(
 }
 
 impl ExplicitSetting {
-    pub fn is_of_cluster(&self) -> bool {
+    pub fn is_cluster_wide(&self) -> bool {
         Key::named(self.key).is_some_and(|key| key.scope() == Scope::Cluster)
     }
 
-    pub fn is_of_one_machine(&self) -> bool {
+    pub fn is_per_machine(&self) -> bool {
         Key::named(self.key).is_some_and(|key| key.scope() == Scope::Machine)
     }
 

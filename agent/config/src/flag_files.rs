@@ -33,7 +33,7 @@ impl NamedFile {
     }
 
     /// Whether the file usually differs between machines, as a certificate and its key do.
-    pub fn is_personal(&self) -> bool {
+    pub fn is_per_machine(&self) -> bool {
         ["cert", "key", "kubeconfig", "vpn-auth"].iter().any(|word| self.setting.contains(word))
     }
 }
@@ -86,7 +86,7 @@ impl<'a, D: Directories> NamedFiles<'a, D> {
         // k3s creates the files in its data directory, except those that operators put directly into `server`.
         let is_k3s_data = path.starts_with(data) && path.parent() != Some(&data.join("server"));
         let is_made_by_k3s = is_k3s_data || value == "/etc/rancher/k3s/k3s.yaml";
-        let is_optional = path == FileKind::Registries.place(self.paths);
+        let is_optional = path == FileKind::Registries.base_path(self.paths);
         // Muster cannot check these, because its service has private temporary directories.
         let is_hidden = ["tmp", "var/tmp"].iter().any(|directory| Path::new(relative).starts_with(directory));
         if is_made_by_k3s || is_optional || is_hidden {

@@ -64,8 +64,8 @@ pub fn configuration(data: &[u8]) {
     assert_eq!(values(&again), values(&fragment), "{rendered}");
 
     let mut merged = Merged::default();
-    merged.lay_file(path, fragment);
-    let table = show::table(&show::shown(&merged));
+    merged.apply_file(path, fragment);
+    let table = show::table(&show::list_masked_settings(&merged));
     assert_eq!(table.lines().count(), Key::ALL.len() + 1, "{table}");
     assert!(!table.contains(CANARY), "{table}");
     let token = GroupToken::Cluster(Secret::new(CANARY.to_owned()));

@@ -47,11 +47,11 @@ mod tests;
 pub mod token;
 
 pub use changes::ConfigWatcher;
-pub use check::HELD_BY_K3S;
+pub use check::K3S_TCP_PORTS;
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub use check::k3s_keys::can_be_flag;
 pub use check::k3s_keys::{
-    argument_name, deciding_argument, misspelt as misspelt_k3s_keys, refused as refused_k3s_keys,
+    argument_name, deciding_argument, find_misspelt_flags as misspelt_k3s_keys, refused as refused_k3s_keys,
 };
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub use check::names::is_flag;
@@ -59,16 +59,16 @@ pub use check::names::{k3s_version, node_name, node_name_of_host};
 pub use check::words::nearest_row;
 pub use effective::{Effective, Overridden, Setting, Sources, find_setting};
 pub use explicit::{ExplicitSetting, explicit_settings_with};
-pub use keys::describe::{all_keys, key_of_flag, with_texts};
+pub use keys::describe::{all_keys, key_of_flag, with_key_help};
 pub use keys::group_keys::{
-    ConflictingKey, is_for_group, is_permanent, list_conflicting_keys, networks, texts,
+    ConflictingKey, is_cluster_wide_flag, is_permanent, list_conflicting_keys, networks, texts,
 };
 #[cfg(test)]
 use load::load;
 pub use load::{Loaded, TokenSource, load_making_token_with, load_with, load_without_token_with};
 pub use merge::SetBy;
 pub use problem::{ConfigError, ConfigErrors, Remark};
-pub use show::{ShownSetting, key_of, table};
+pub use show::{ShownSetting, displayable_key, table};
 pub use sources::fingerprint::SourceStamps;
 pub use sources::flags::Flags;
 pub use sources::k3s_files::{DATABASE_FLAG, K3sFiles, NoK3sFiles, OperatorsFile, PermanentFlags, items};

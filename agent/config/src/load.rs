@@ -18,7 +18,7 @@ use super::effective::{Effective, Overridden, SettingsByName, Sources};
 use super::keys::{Key, Value};
 use super::merge::{Merged, SetBy};
 use super::problem::{ConfigError, ConfigErrors, Remark, shortened};
-use super::show::{ShownSetting, masked_text, shown, token_row};
+use super::show::{ShownSetting, list_masked_settings, masked_text, token_row};
 use super::sources::fingerprint::SourceStamps;
 use super::sources::flags::Flags;
 use super::sources::inherited::{self, Inherited};
@@ -26,7 +26,7 @@ use super::sources::k3s_files::{DATABASE_FLAG, K3sFiles, OperatorsFile, Permanen
 use super::sources::trust::InsecurePermissions;
 use super::sources::{CREDENTIAL, Env, Places, SourceValues};
 use super::token::next_token_file;
-use super::token::token_file::{self, TokenUnread, around};
+use super::token::token_file::{self, TokenUnread, detect_surrounding_text};
 
 /// The keys that can change without a restart of Muster, because its loop reads them again in every tick.
 const READ_IN_EVERY_TICK: [&str; 6] = [
@@ -45,7 +45,7 @@ pub enum TokenSource {
     Credential,
     Environment,
     /// The file in the state directory that a single machine made for itself.
-    Kept(PathBuf),
+    Generated(PathBuf),
 }
 
 impl fmt::Display for TokenSource {
@@ -54,7 +54,7 @@ impl fmt::Display for TokenSource {
             TokenSource::File(path) => write!(f, "file {}", path.display()),
             TokenSource::Credential => write!(f, "systemd credential {CREDENTIAL}"),
             TokenSource::Environment => f.write_str("environment MUSTER_TOKEN"),
-            TokenSource::Kept(path) => write!(f, "state file {}", path.display()),
+            TokenSource::Generated(path) => write!(f, "state file {}", path.display()),
         }
     }
 }
@@ -73,15 +73,15 @@ pub struct Loaded {
     /// Probable mistakes, one line each. The agent accepts them.
     pub notes: Vec<String>,
     /// The probable mistakes that concern the value of a key.
-    pub doubted: Vec<Remark>,
+    pub doubtful_values: Vec<Remark>,
     /// Lines that a later source overrides. They are not reported as mistakes, because that may be intended.
     pub overridden: Vec<Overridden>,
     /// A warning if the files differ from the values that the cluster keeps for life. The loaded settings have the
     /// cluster's values.
-    pub kept: Option<Why>,
+    pub permanent_warning: Option<Why>,
     /// For each file with insecure permissions: the problem, and the command that fixes it. Only a machine that has
     /// run before accepts such files.
-    pub unprotected: Vec<(String, String)>,
+    pub insecure_files: Vec<(String, String)>,
     /// The revision of the cluster-wide settings that was merged in.
     pub revision: revisions::Revision,
     /// This machine's own sources, with which another revision can be merged later.
@@ -103,7 +103,7 @@ impl Loaded {
         self.sources.k3s_file = file;
 
         let effective = self.sources.resolve(&self.revision);
-        effective.put_flags(&mut self.settings.k3s);
+        effective.write_flags_into(&mut self.settings.k3s);
         self.values = effective.values;
         true
     }
@@ -122,10 +122,10 @@ impl Loaded {
     }
 
     /// The warnings that an agent shows for as long as it runs with this configuration.
-    pub fn why(&self) -> Vec<Why> {
-        let mut warnings = Vec::from_iter(self.kept.clone());
-        if !self.unprotected.is_empty() {
-            let (what, commands): (Vec<String>, Vec<String>) = self.unprotected.iter().cloned().unzip();
+    pub fn list_warnings(&self) -> Vec<Why> {
+        let mut warnings = Vec::from_iter(self.permanent_warning.clone());
+        if !self.insecure_files.is_empty() {
+            let (what, commands): (Vec<String>, Vec<String>) = self.insecure_files.iter().cloned().unzip();
             let next = format!(
                 "run: {}. This machine keeps running; a new one would not start with such files",
                 commands.join(" && ")
@@ -160,7 +160,7 @@ pub fn load_with(
         mut problems,
         mut doubts,
         mut notes,
-        emptied,
+        empty_list_variables: emptied,
         revision,
         imported,
         overrides,
@@ -186,8 +186,14 @@ pub fn load_with(
     let permanent =
         if history == MachineHistory::HasRun { read_permanent(k3s_files, &places, &own) } else { None };
     let has_database = permanent.as_ref().is_some_and(|flags| flags.contains_key(DATABASE_FLAG));
-    let sources =
-        Sources { own, inherited, imported, overrides, k3s_file: read_k3s_file(k3s_files, root), permanent };
+    let sources = Sources {
+        local: own,
+        inherited,
+        imported,
+        overrides,
+        k3s_file: read_k3s_file(k3s_files, root),
+        permanent,
+    };
     let effective = sources.resolve(&revision);
     let merged = &effective.merged;
 
@@ -196,7 +202,7 @@ pub fn load_with(
         |doubt: &ConfigError| matches!(doubt, ConfigError::NoDirectory { .. }) && !history.tolerates(doubt);
     if !problems.is_empty() || doubts.iter().any(is_missing_directory) {
         problems.extend(doubts.into_iter().filter(|doubt| !history.tolerates(doubt)));
-        return Err(ConfigErrors { problems, shown: shown(merged), fingerprint });
+        return Err(ConfigErrors { problems, shown: list_masked_settings(merged), fingerprint });
     }
     let mut tokens = TokenReader {
         places: &places,
@@ -239,7 +245,7 @@ pub fn load_with(
             doubts.push(ConfigError::unfit(&with_node_name, Key::NodeName, value, reason.to_string()));
         }
     }
-    rows.extend(shown(&with_node_name));
+    rows.extend(list_masked_settings(&with_node_name));
     let mut remarks: Vec<Remark> = check::remarks::all(merged).collect();
     notes.extend(remarks.iter().map(|remark| remark.text.clone()));
     let (checked, doubted) = check::settings(merged, secrets);
@@ -247,8 +253,10 @@ pub fn load_with(
     let (tolerated, refused): (Vec<_>, Vec<_>) =
         doubts.into_iter().partition(|doubt| history.tolerates(doubt));
     other_problems.extend(refused);
-    let unprotected: Vec<_> = tolerated.iter().filter_map(ConfigError::unprotected).collect();
-    notes.extend(tolerated.iter().filter(|doubt| doubt.unprotected().is_none()).map(ConfigError::note));
+    let unprotected: Vec<_> = tolerated.iter().filter_map(ConfigError::describe_insecure_file).collect();
+    notes.extend(
+        tolerated.iter().filter(|doubt| doubt.describe_insecure_file().is_none()).map(ConfigError::note),
+    );
     remarks.extend(tolerated.iter().filter_map(Remark::of_doubt));
     match (checked, source) {
         (Ok(mut settings), Some(token_source)) if other_problems.is_empty() => {
@@ -258,8 +266,8 @@ pub fn load_with(
                 let problem = ConfigError::refused(merged, Key::DatastoreKind, "\"\"".into(), reason);
                 return Err(ConfigErrors { problems: vec![problem], shown: rows, fingerprint });
             }
-            effective.put_flags(&mut settings.k3s);
-            let Effective { values, overridden, kept, .. } = effective;
+            effective.write_flags_into(&mut settings.k3s);
+            let Effective { values, overridden, permanent_warning: kept, .. } = effective;
             Ok(Loaded {
                 settings,
                 values,
@@ -267,10 +275,10 @@ pub fn load_with(
                 token_source,
                 fingerprint,
                 notes,
-                doubted: remarks,
+                doubtful_values: remarks,
                 overridden,
-                kept,
-                unprotected,
+                permanent_warning: kept,
+                insecure_files: unprotected,
                 revision,
                 sources,
             })
@@ -292,7 +300,7 @@ fn follow_rotation(
 ) -> (Option<(GroupToken, TokenSource)>, Option<Secret>) {
     match cluster {
         Some((GroupToken::Cluster(token), source)) => {
-            let next = read_next_token(tokens, &next_token_file::FILE).filter(|next| next.follows(&token));
+            let next = read_next_token(tokens, &next_token_file::FILE).filter(|next| next.supersedes(&token));
             let (token, other) = next.map_or((token, None), |next| next.tokens());
             (Some((GroupToken::Cluster(token), source)), previous.or(other))
         }
@@ -306,7 +314,7 @@ fn follow_rotation(
 }
 
 fn read_next_token<T>(tokens: &mut TokenReader<'_>, file: &fs::state::StateFile<T>) -> Option<T> {
-    let state = tokens.places.beneath(tokens.merged.state_dir());
+    let state = tokens.places.under_root(tokens.merged.state_dir());
     file.read(&state).into_result().unwrap_or_else(|unread| {
         // Report the error only if the file is known to exist, so that users who cannot read the state directory
         // can still run commands.
@@ -320,9 +328,9 @@ fn read_next_token<T>(tokens: &mut TokenReader<'_>, file: &fs::state::StateFile<
 
 /// The k3s flags that this machine's cluster keeps for life, or `None` if it has no cluster yet.
 fn read_permanent(k3s_files: &dyn K3sFiles, places: &Places, own: &Merged) -> Option<PermanentFlags> {
-    let state = places.beneath(own.state_dir());
+    let state = places.under_root(own.state_dir());
     let record = muster_sys::ledger::known(&state).assume_absent("the agent parks for an unreadable ledger");
-    k3s_files.permanent_flags(&places.beneath(Path::new("/")), &state, &record?.certificate?.ca_hash)
+    k3s_files.permanent_flags(&places.under_root(Path::new("/")), &state, &record?.certificate?.ca_hash)
 }
 
 /// Reads the operator's main `config.yaml`. Drop-ins are left out, because k3s applies them itself.
@@ -348,7 +356,7 @@ enum MachineHistory {
 
 impl MachineHistory {
     fn of(places: &Places, merged: &Merged) -> Self {
-        let ledger = places.beneath(&merged.state_dir().join("ledger.json"));
+        let ledger = places.under_root(&merged.state_dir().join("ledger.json"));
         // Another user's file could name any state directory, so a ledger with insecure permissions does not count.
         let metadata =
             fs::known_metadata(&ledger).assume_absent("unknown permissions are not held against the ledger");
@@ -356,7 +364,7 @@ impl MachineHistory {
         let may_exist = !fs::known_there(&ledger).is_absent();
         if may_exist && !is_insecure {
             Self::HasRun
-        } else if merged.text(Key::Founding) == Some("never") || merged.never_serves() {
+        } else if merged.text(Key::Founding) == Some("never") || merged.is_never_server() {
             Self::NewJoiner
         } else {
             Self::NewFounder
@@ -367,7 +375,7 @@ impl MachineHistory {
     fn tolerates(self, doubt: &ConfigError) -> bool {
         match self {
             Self::HasRun => true,
-            Self::NewJoiner => !doubt.only_if_ran_before(),
+            Self::NewJoiner => !doubt.is_tolerated_only_after_first_run(),
             Self::NewFounder => false,
         }
     }
@@ -384,11 +392,11 @@ pub fn load_making_token_with(
     random_bytes: impl FnOnce() -> io::Result<[u8; 32]>,
 ) -> Result<Loaded, ConfigErrors> {
     let save_inherited = |loaded: Loaded| {
-        let state = Places::of(root, env, flags).beneath(&loaded.settings.state_dir);
+        let state = Places::of(root, env, flags).under_root(&loaded.settings.state_dir);
         match loaded.sources.inherited.save(&state) {
             Ok(()) => Ok(loaded),
             Err(source) => {
-                let problems = vec![ConfigError::KeepInherited { source }];
+                let problems = vec![ConfigError::SaveInherited { source }];
                 Err(ConfigErrors { problems, shown: loaded.shown, fingerprint: loaded.fingerprint })
             }
         }
@@ -397,12 +405,12 @@ pub fn load_making_token_with(
         Ok(loaded) => return save_inherited(loaded),
         Err(errors) => errors,
     };
-    let Some(path) = errors.lone_token().cloned() else { return Err(errors) };
-    let real_path = Places::of(root, env, flags).beneath(&path);
-    match random_bytes().and_then(|bytes| token_file::keep(&real_path, &token::generate(bytes))) {
+    let Some(path) = errors.path_for_generated_token().cloned() else { return Err(errors) };
+    let real_path = Places::of(root, env, flags).under_root(&path);
+    match random_bytes().and_then(|bytes| token_file::save_new(&real_path, &token::generate(bytes))) {
         Ok(()) => load_with(k3s_files, root, env, flags).and_then(save_inherited),
         Err(source) => {
-            Err(ConfigErrors { problems: vec![ConfigError::KeepToken { path, source }], ..errors })
+            Err(ConfigErrors { problems: vec![ConfigError::SaveToken { path, source }], ..errors })
         }
     }
 }
@@ -425,7 +433,7 @@ pub fn load_without_token_with(
             ConfigError::NoToken { .. }
                 | ConfigError::TokenAbsent { .. }
                 | ConfigError::TokenUnreadable { .. }
-                | ConfigError::TokenAround { .. }
+                | ConfigError::TextAroundToken { .. }
                 | ConfigError::Token { .. }
                 | ConfigError::NextToken { .. }
         )
@@ -434,24 +442,24 @@ pub fn load_without_token_with(
     if !errors.problems.is_empty() {
         return Err(errors);
     }
-    let effective = unchecked(k3s_files, root, env, flags);
+    let effective = load_unchecked(k3s_files, root, env, flags);
     let token = GroupToken::Cluster(Secret::new(String::new()));
     let secrets = Secrets { token, previous: None, k3s: None, k3s_agent: None };
     let (checked, _doubts) = check::settings(&effective.merged, Some(secrets));
     let mut settings = checked.map_err(|problems| ConfigErrors { problems, ..errors })?;
-    effective.put_flags(&mut settings.k3s);
+    effective.write_flags_into(&mut settings.k3s);
     Ok(settings)
 }
 
 /// The values before any check. A source that cannot be read is left out.
-pub(super) fn unchecked(k3s_files: &dyn K3sFiles, root: &Path, env: &Env, flags: &Flags) -> Effective {
+pub(super) fn load_unchecked(k3s_files: &dyn K3sFiles, root: &Path, env: &Env, flags: &Flags) -> Effective {
     let places = Places::of(root, env, flags);
     let mut stamps = SourceStamps::default();
     let SourceValues { merged: own, revision, imported, overrides, .. } =
         places.merge(env, flags, &mut stamps);
     let inherited = Inherited::read(k3s_files, &places, &own, &mut stamps).unwrap_or_default();
     let k3s_file = read_k3s_file(k3s_files, root);
-    Sources { own, inherited, imported, overrides, k3s_file, permanent: None }.resolve(&revision)
+    Sources { local: own, inherited, imported, overrides, k3s_file, permanent: None }.resolve(&revision)
 }
 
 /// Reads the tokens, and collects what is wrong with them.
@@ -467,7 +475,7 @@ impl TokenReader<'_> {
     /// Reads the cluster token, or the worker token of an agent, from the first source that is given. A
     /// source that is given but wrong is never skipped.
     fn read_cluster_token(&mut self, env: &Env) -> Option<(GroupToken, TokenSource)> {
-        let allows_worker_token = self.merged.never_serves();
+        let allows_worker_token = self.merged.is_never_server();
         let parse = |text: &str| GroupToken::parse(text, allows_worker_token);
         if let Some(path) = self.merged.text(Key::TokenFile) {
             return Some((self.read_from_key(Key::TokenFile, parse)?, TokenSource::File(path.into())));
@@ -486,9 +494,10 @@ impl TokenReader<'_> {
             return Some((self.accept(token)?, TokenSource::Environment));
         }
         let path = self.merged.state_dir().join("token");
-        let absent = ConfigError::NoToken { kept: path.clone(), lone: check::is_lone(self.merged) };
+        let absent =
+            ConfigError::NoToken { kept: path.clone(), lone: check::is_standalone_machine(self.merged) };
         let token = self.read(&path, format!("the token in {}", path.display()), parse);
-        Some((self.accept(token.unwrap_or(Err(absent)))?, TokenSource::Kept(path)))
+        Some((self.accept(token.unwrap_or(Err(absent)))?, TokenSource::Generated(path)))
     }
 
     /// Rejects the secrets of servers on a machine with a worker token: no worker needs them.
@@ -519,7 +528,7 @@ impl TokenReader<'_> {
         let Some(path) = self.merged.text(key).map(Path::new).filter(|path| path.has_root()) else {
             return;
         };
-        let beneath = self.places.beneath(path);
+        let beneath = self.places.under_root(path);
         self.fingerprint.watch(&beneath);
         if let Ok((_, Some(insecure))) = token_file::read(&beneath, self.places.trusted()) {
             let what = format!("the token in {} ({})", path.display(), key.name());
@@ -534,7 +543,7 @@ impl TokenReader<'_> {
         what: String,
         parse: impl FnOnce(&str) -> Result<T, TokenError>,
     ) -> Option<Result<T, ConfigError>> {
-        let beneath = self.places.beneath(path);
+        let beneath = self.places.under_root(path);
         self.fingerprint.watch(&beneath);
         match token_file::read(&beneath, self.places.trusted()) {
             Ok((text, insecure)) => {
@@ -558,16 +567,16 @@ impl TokenReader<'_> {
         what: String,
         parse: impl FnOnce(&str) -> Result<T, TokenError>,
     ) -> Result<T, ConfigError> {
-        match (parse(text.trim()), around(text)) {
+        match (parse(text.trim()), detect_surrounding_text(text)) {
             (Ok(token), around) => {
-                self.doubts.extend(around.map(|around| ConfigError::TokenAround { what, around }));
+                self.doubts.extend(around.map(|around| ConfigError::TextAroundToken { what, around }));
                 Ok(token)
             }
             // The wrong kind of token is a more useful error than the characters around it.
             (Err(source @ (TokenError::Worker | TokenError::NotWorker)), _) | (Err(source), None) => {
                 Err(ConfigError::Token { what, source })
             }
-            (Err(_), Some(around)) => Err(ConfigError::TokenAround { what, around }),
+            (Err(_), Some(around)) => Err(ConfigError::TextAroundToken { what, around }),
         }
     }
 

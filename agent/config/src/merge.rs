@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::check::words::spelt;
+use super::check::words::canonical_spelling;
 use super::keys::{Key, Value};
 
 /// The values that one file sets, each with its line.
@@ -61,28 +61,28 @@ impl fmt::Display for SetBy {
 }
 
 #[derive(Clone, PartialEq)]
-pub(super) struct Set {
+pub(super) struct SourcedValue {
     pub(super) value: Value,
     pub(super) origin: SetBy,
 }
 
 #[derive(Clone, PartialEq)]
 pub struct Merged {
-    values: BTreeMap<Key, Set>,
+    values: BTreeMap<Key, SourcedValue>,
     /// The values that later sources have replaced, the first source first.
-    replaced: BTreeMap<Key, Vec<Set>>,
+    replaced: BTreeMap<Key, Vec<SourcedValue>>,
 }
 
 impl Default for Merged {
     fn default() -> Self {
-        let set = |key: &Key| Some((*key, Set { value: key.default()?, origin: SetBy::Default }));
+        let set = |key: &Key| Some((*key, SourcedValue { value: key.default()?, origin: SetBy::Default }));
         Self { values: Key::ALL.iter().filter_map(set).collect(), replaced: BTreeMap::new() }
     }
 }
 
 impl Merged {
     /// Whether this machine never becomes a server: the worker token is enough for it.
-    pub(super) fn never_serves(&self) -> bool {
+    pub(super) fn is_never_server(&self) -> bool {
         matches!(self.text(Key::Role), Some("agent" | "balancer"))
     }
 
@@ -92,7 +92,7 @@ impl Merged {
 
     /// Applies a file. Each key replaces the earlier value completely, even a list or table, so every value
     /// has one source.
-    pub(super) fn lay_file(&mut self, path: &Path, fragment: Fragment) {
+    pub(super) fn apply_file(&mut self, path: &Path, fragment: Fragment) {
         for (key, (value, line)) in fragment {
             self.set(key, value, SetBy::File { path: path.to_owned(), line });
         }
@@ -101,19 +101,19 @@ impl Merged {
     /// Sets one value, trims it, and normalises the case of keywords.
     pub(super) fn set(&mut self, key: Key, value: Value, origin: SetBy) {
         let value = match value {
-            Value::Text(text) => Value::Text(spelt(key, trimmed(text))),
+            Value::Text(text) => Value::Text(canonical_spelling(key, trimmed(text))),
             // A program's arguments stay unchanged.
             Value::List(items) if key != Key::DiscoveryExecCommand => {
-                Value::List(items.into_iter().map(|item| spelt(key, trimmed(item))).collect())
+                Value::List(items.into_iter().map(|item| canonical_spelling(key, trimmed(item))).collect())
             }
             value => value,
         };
-        let earlier = self.values.insert(key, Set { value, origin });
+        let earlier = self.values.insert(key, SourcedValue { value, origin });
         self.replaced.entry(key).or_default().extend(earlier);
     }
 
     /// Replaces or removes a key's value. Unlike [`Self::set`], it does not remember the old value as a layer.
-    pub(super) fn reset(&mut self, key: Key, replacement: Option<Set>) {
+    pub(super) fn reset(&mut self, key: Key, replacement: Option<SourcedValue>) {
         match replacement {
             Some(set) => self.values.insert(key, set),
             None => self.values.remove(&key),
@@ -121,24 +121,24 @@ impl Merged {
     }
 
     /// Every value that a key was given. The last one counts.
-    pub(super) fn list_layers(&self, key: Key) -> Vec<&Set> {
+    pub(super) fn list_layers(&self, key: Key) -> Vec<&SourcedValue> {
         self.replaced.get(&key).into_iter().flatten().chain(self.get(key)).collect()
     }
 
-    pub(super) fn get(&self, key: Key) -> Option<&Set> {
+    pub(super) fn get(&self, key: Key) -> Option<&SourcedValue> {
         self.values.get(&key)
     }
 
     pub(super) fn text(&self, key: Key) -> Option<&str> {
         match self.values.get(&key) {
-            Some(Set { value: Value::Text(text), .. }) => Some(text),
+            Some(SourcedValue { value: Value::Text(text), .. }) => Some(text),
             _ => None,
         }
     }
 
     pub(super) fn whole(&self, key: Key) -> Option<u64> {
         match self.values.get(&key) {
-            Some(Set { value: Value::Whole(number), .. }) => Some(*number),
+            Some(SourcedValue { value: Value::Whole(number), .. }) => Some(*number),
             _ => None,
         }
     }
@@ -146,7 +146,7 @@ impl Merged {
     /// A list, empty if unset.
     pub(super) fn list(&self, key: Key) -> &[String] {
         match self.values.get(&key) {
-            Some(Set { value: Value::List(items), .. }) => items,
+            Some(SourcedValue { value: Value::List(items), .. }) => items,
             _ => &[],
         }
     }
@@ -154,7 +154,7 @@ impl Merged {
     /// A table, empty if unset.
     pub(super) fn table(&self, key: Key) -> BTreeMap<String, serde_json::Value> {
         match self.values.get(&key) {
-            Some(Set { value: Value::Table(table), .. }) => table.clone(),
+            Some(SourcedValue { value: Value::Table(table), .. }) => table.clone(),
             _ => BTreeMap::new(),
         }
     }

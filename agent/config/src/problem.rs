@@ -99,11 +99,11 @@ pub enum ConfigError {
     )]
     NextToken { unread: muster_core::types::Unread, advice: &'static str },
     /// A token with surrounding characters that are probably not part of it.
-    #[error("{what} {}", around.words())]
-    TokenAround { what: String, around: SurroundingText },
+    #[error("{what} {}", around.advice_for_new_machine())]
+    TextAroundToken { what: String, around: SurroundingText },
     /// A pod network that is too small for the wanted servers.
     #[error("k3s.cluster-cidr = \"{value}\" ({place}): {fact}. Take a larger network, such as {larger}")]
-    NoRoom { value: String, place: SetBy, fact: String, larger: &'static str },
+    PodNetworkTooSmall { value: String, place: SetBy, fact: String, larger: &'static str },
     #[error(
         "there is no cluster token. Copy that of the other machines into a file of mode 0600, and name the file as `token-file`. For a new \
          cluster, `muster token new` makes one: once, for all machines. Looked for `token-file`, the systemd credential `muster.token`, the environment variable MUSTER_TOKEN and {}",
@@ -116,10 +116,10 @@ pub enum ConfigError {
         lone: bool,
     },
     #[error("cannot save the settings that come from k3s's own files")]
-    KeepInherited { source: muster_sys::edge::fs::FsError },
+    SaveInherited { source: muster_sys::edge::fs::FsError },
     /// The token of a single machine could not be put in place; no token file was left behind.
     #[error("cannot keep a new token as {}", path.display())]
-    KeepToken { path: PathBuf, source: std::io::Error },
+    SaveToken { path: PathBuf, source: std::io::Error },
 }
 
 impl ConfigError {
@@ -133,12 +133,12 @@ impl ConfigError {
 
     /// Whether this mistake is tolerated only on a machine that has run before. On a new machine it would stop
     /// k3s, or let other users control root.
-    pub(super) fn only_if_ran_before(&self) -> bool {
+    pub(super) fn is_tolerated_only_after_first_run(&self) -> bool {
         matches!(self, Self::InsecurePermissions { .. } | Self::NoDirectory { .. } | Self::Unfit { .. })
     }
 
     /// The problem with a file's owner or mode, and the command that fixes it.
-    pub(super) fn unprotected(&self) -> Option<(String, String)> {
+    pub(super) fn describe_insecure_file(&self) -> Option<(String, String)> {
         match self {
             Self::InsecurePermissions { what, path, wanted, insecure, .. } => {
                 Some((escaped(&format!("{what} {insecure}")), escaped(&insecure.remedy(path, *wanted))))
@@ -151,8 +151,10 @@ impl ConfigError {
     /// harm there.
     pub fn note(&self) -> String {
         match self {
-            Self::TokenAround { what, around } => escaped(&format!("{what} {}", around.kept())),
-            Self::NoRoom { fact, .. } => {
+            Self::TextAroundToken { what, around } => {
+                escaped(&format!("{what} {}", around.warning_for_running_machine()))
+            }
+            Self::PodNetworkTooSmall { fact, .. } => {
                 escaped(&format!("k3s.cluster-cidr: {fact}. A running cluster keeps its networks"))
             }
             _ => self.line(),
@@ -168,7 +170,7 @@ impl ConfigError {
 
 /// The most errors of one kind that are collected from one source. A file with more is probably not a
 /// configuration at all.
-pub(super) const MOST_PROBLEMS: usize = 20;
+pub(super) const MAX_PROBLEMS: usize = 20;
 
 /// Shortens a value for an error message.
 pub(super) fn shortened(value: &str) -> String {
@@ -202,7 +204,7 @@ impl ConfigErrors {
     }
 
     /// Where a single machine without a token may make its own: set only when nothing else is wrong.
-    pub fn lone_token(&self) -> Option<&PathBuf> {
+    pub fn path_for_generated_token(&self) -> Option<&PathBuf> {
         match self.problems.as_slice() {
             [ConfigError::NoToken { kept, lone: true }] => Some(kept),
             _ => None,

@@ -6,7 +6,7 @@ use muster_core::identity::GroupToken;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::check::names::{flag_begin, is_flag, masked_url};
+use super::check::names::{is_flag, masked_url, printable_flag_prefix};
 use super::keys::{Key, Value};
 use super::merge::Merged;
 
@@ -25,12 +25,12 @@ pub struct ShownSetting {
 }
 
 /// Every key, in the order of the table of keys.
-pub(super) fn shown(merged: &Merged) -> Vec<ShownSetting> {
+pub(super) fn list_masked_settings(merged: &Merged) -> Vec<ShownSetting> {
     Key::ALL
         .iter()
         .map(|&key| {
             let (value, origin) = match merged.get(key) {
-                Some(set) => (json(key, &set.value), set.origin.to_string()),
+                Some(set) => (masked_json(key, &set.value), set.origin.to_string()),
                 None if key == Key::Founders => {
                     let (votes, why) = default_votes(merged);
                     (votes.into(), format!("default, {why}"))
@@ -72,23 +72,23 @@ fn default_votes(merged: &Merged) -> (Option<u64>, &'static str) {
     }
 }
 
-pub(super) fn json(key: Key, value: &Value) -> Json {
+pub(super) fn masked_json(key: Key, value: &Value) -> Json {
     match value {
         Value::Text(text) => masked_text(key, text).into(),
         Value::Whole(number) => (*number).into(),
         Value::List(items) => items.iter().map(|item| masked_text(key, item)).collect(),
-        Value::Table(table) => {
-            Json::Object(table.iter().map(|(name, value)| (key_of(name), masked(name, value))).collect())
-        }
+        Value::Table(table) => Json::Object(
+            table.iter().map(|(name, value)| (displayable_key(name), masked(name, value))).collect(),
+        ),
     }
 }
 
 /// A k3s key for display. An invalid one is cut before anything that could be a value.
-pub fn key_of(name: &str) -> String {
+pub fn displayable_key(name: &str) -> String {
     // A pool's entry is `<pool>.labels`, `<pool>.taints` or `<pool>.<agent flag>`.
     let is_pool_key = |key: &str| is_applied_through_api(key) || is_for_agents(plain_key(key));
     let is_pool_entry = name.split_once('.').is_some_and(|(pool, key)| is_flag(pool) && is_pool_key(key));
-    if is_flag(plain_key(name)) || is_pool_entry { name.to_owned() } else { flag_begin(name) }
+    if is_flag(plain_key(name)) || is_pool_entry { name.to_owned() } else { printable_flag_prefix(name) }
 }
 
 /// Masks the value of a k3s flag that may hold a secret (`etcd-s3-secret-key`, a VPN's join key, a proxy's

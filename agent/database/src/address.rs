@@ -19,7 +19,7 @@ pub struct DatabaseAddress {
     /// How the database's certificate is checked.
     pub trust: DatabaseTrust,
     /// This machine's client certificate and key, if the database requires them.
-    pub client: Option<(PathBuf, PathBuf)>,
+    pub client_certificate: Option<(PathBuf, PathBuf)>,
 }
 
 impl fmt::Display for DatabaseAddress {

@@ -9,7 +9,7 @@ use super::session::{Session, with_deadline};
 use super::sql::SqlError;
 
 /// Records that the database was backed up at this time, in seconds since 1970.
-pub async fn note_backup(address: &DatabaseAddress, at_unix: i64) -> Known<()> {
+pub async fn record_backup_time(address: &DatabaseAddress, at_unix: i64) -> Known<()> {
     with_deadline(address, async {
         let mut session = Session::open(address).await?;
         let result = write_backup_time(&mut session, address.kind, at_unix).await;

@@ -20,7 +20,7 @@ const SYSTEM_CA_BUNDLES: [&str; 6] = [
 ];
 
 impl DatabaseAddress {
-    /// The value of k3s's `datastore-endpoint`. It is valid only if `problem` returns `None`.
+    /// The value of k3s's `datastore-endpoint`. It is valid only if `find_problem` returns `None`.
     pub fn endpoint(&self) -> Secret {
         let DatabaseAddress { database, user, password, .. } = self;
         let (password, authority) = (password.expose(), self.authority());
@@ -54,7 +54,7 @@ impl DatabaseAddress {
     }
 
     /// Why k3s could not connect with these values, and how to fix them.
-    pub fn problem(&self) -> Option<String> {
+    pub fn find_problem(&self) -> Option<String> {
         let DatabaseAddress { kind, host, database, user, password, .. } = self;
         let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         let is_host_name = !host.is_empty() && host.chars().all(is_name_char);
@@ -108,7 +108,7 @@ mod tests {
             user: "k3s".to_owned(),
             password: Secret::new("a@b/c:d#e%f?g".to_owned()),
             trust: DatabaseTrust::Authorities(None),
-            client: None,
+            client_certificate: None,
         }
     }
 
@@ -133,7 +133,7 @@ mod tests {
             let place =
                 DatabaseAddress { host: "fd00::1".to_owned(), trust: DatabaseTrust::Plain, ..place(kind) };
             assert!(place.endpoint().expose().ends_with(part));
-            assert_eq!(place.problem(), None);
+            assert_eq!(place.find_problem(), None);
             assert_eq!(place.ca_file(), None);
         }
     }
@@ -154,7 +154,7 @@ mod tests {
         let with = |kind, change: fn(&mut DatabaseAddress)| {
             let mut place = place(kind);
             change(&mut place);
-            let problem = place.problem();
+            let problem = place.find_problem();
             assert!(
                 problem.as_ref().is_none_or(|text| !text.contains("a@b")),
                 "the password is in {problem:?}"

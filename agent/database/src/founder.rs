@@ -14,7 +14,7 @@ const MAX_ATTEMPTS: u32 = 20;
 
 /// Claims the right to create the cluster, and returns its holder: this machine or a faster one. Creates a
 /// missing database first, if the database user has that privilege.
-pub async fn hold(address: &DatabaseAddress, me: &Founder) -> Known<Founder> {
+pub async fn claim_founder_row(address: &DatabaseAddress, me: &Founder) -> Known<Founder> {
     with_deadline(address, async {
         let mut session = open_or_create_database(address).await?;
         let holder = try_claim(&mut session, address.kind, me).await;
@@ -25,7 +25,7 @@ pub async fn hold(address: &DatabaseAddress, me: &Founder) -> Known<Founder> {
 }
 
 /// Releases the right to create the cluster. Returns whether `holder` had it.
-pub async fn free(address: &DatabaseAddress, holder: &Founder) -> Known<bool> {
+pub async fn release_founder_row(address: &DatabaseAddress, holder: &Founder) -> Known<bool> {
     with_deadline(address, async {
         let mut session = match Session::open(address).await {
             Err(sql_error) if sql_error.kind == SqlErrorKind::NoDatabase => return Ok(false),

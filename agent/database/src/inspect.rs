@@ -58,7 +58,7 @@ async fn inspect_missing_database(address: &DatabaseAddress) -> Result<DatabaseS
         faults,
         release,
         revision: 0,
-        raised: 0,
+        raised_revision: 0,
         encrypts: None,
         restored: false,
     };
@@ -123,7 +123,7 @@ async fn inspect_existing_database(session: &mut Session, token: &str) -> Result
         faults,
         release,
         revision,
-        raised,
+        raised_revision: raised,
         restored: false,
     })
 }

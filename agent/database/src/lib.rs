@@ -24,8 +24,8 @@ mod sql;
 mod tls;
 
 pub use address::DatabaseAddress;
-pub use backup::note_backup;
-pub use founder::{free, hold};
+pub use backup::record_backup_time;
+pub use founder::{claim_founder_row, release_founder_row};
 pub use inspect::inspect;
-pub use revision::{is_restored, raise};
+pub use revision::{is_restored, raise_revision};
 pub use settings::database_address;

@@ -42,7 +42,7 @@ impl MysqlSession {
             None => None,
             Some(authorities) => {
                 let roots = authorities.iter().map(|ca| ca.to_vec().into()).collect();
-                let identity = match &address.client {
+                let identity = match &address.client_certificate {
                     None => None,
                     Some((certificate, key)) => Some(ClientIdentity::new(
                         tls::read_file(certificate)?.into(),
@@ -121,7 +121,9 @@ impl MysqlSession {
         server.has_founder_table = tables.contains("muster_founder");
         server.has_backup_table = tables.contains("muster_backup");
         let differs_only_in_case = |name: &&String| name.eq_ignore_ascii_case("kine") && *name != "kine";
-        server.faults.extend(tables.iter().filter(differs_only_in_case).cloned().map(Fault::Case));
+        server
+            .faults
+            .extend(tables.iter().filter(differs_only_in_case).cloned().map(Fault::NameDiffersInCase));
         let writes: &[&str] = if server.has_kine_table { &KINE_WRITES } else { &[] };
         for statement in writes {
             if !self.is_permitted(statement).await? {
@@ -148,7 +150,7 @@ impl MysqlSession {
         let is_on =
             |name: &str| settings.get(name).is_some_and(|value| !matches!(value.as_str(), "OFF" | "0"));
         let id_step = settings.get("auto_increment_increment").and_then(|step| step.parse().ok());
-        faults.extend(id_step.filter(|step| *step > 1).map(Fault::Steps));
+        faults.extend(id_step.filter(|step| *step > 1).map(Fault::AutoIncrementStep));
         faults.extend(is_on("innodb_snapshot_isolation").then_some(Fault::Isolation));
         if is_on("read_only") {
             faults.push(Fault::Rights("write: the server takes no writes, as a replica does".to_owned()));
@@ -157,7 +159,11 @@ impl MysqlSession {
         if !row.is_true(3) {
             let names = self.query(DATABASES_QUERY, &[&database]).await?;
             faults.extend(
-                names.iter().map(|row| row.text(0)).filter(|name| *name != database).map(Fault::Case),
+                names
+                    .iter()
+                    .map(|row| row.text(0))
+                    .filter(|name| *name != database)
+                    .map(Fault::NameDiffersInCase),
             );
         }
         let name = database.replace('`', "``");

@@ -209,7 +209,11 @@ impl PostgresSession {
             faults.push(Fault::Rights("change the table kine: it belongs to another user".to_owned()));
         }
         faults.extend(
-            [7, 8].map(|at| row.text(at)).into_iter().filter(|name| !name.is_empty()).map(Fault::Case),
+            [7, 8]
+                .map(|at| row.text(at))
+                .into_iter()
+                .filter(|name| !name.is_empty())
+                .map(Fault::NameDiffersInCase),
         );
         let (has_kine_table, has_founder_table, has_backup_table) =
             (row.is_true(5), row.is_true(10), row.is_true(11));
@@ -273,7 +277,7 @@ impl PostgresSession {
         if !row.is_true(2) {
             faults.push(Fault::Rights(format!("create the database {database}")));
         }
-        faults.extend(Some(row.text(3)).filter(|name| !name.is_empty()).map(Fault::Case));
+        faults.extend(Some(row.text(3)).filter(|name| !name.is_empty()).map(Fault::NameDiffersInCase));
         Ok(ServerInfo { release: release(row), faults, ..ServerInfo::default() })
     }
 }

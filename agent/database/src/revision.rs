@@ -20,7 +20,7 @@ pub fn is_restored(last_seen: i64, current: i64, last_raised_to: i64) -> bool {
 }
 
 /// Raises the revision if it is below `last_seen`, and returns the new revision. This machine's k3s must be stopped.
-pub async fn raise(address: &DatabaseAddress, last_seen: i64) -> Known<i64> {
+pub async fn raise_revision(address: &DatabaseAddress, last_seen: i64) -> Known<i64> {
     with_deadline(address, async {
         let mut session = Session::open(address).await?;
         let raised = match raise_in_session(&mut session, address.kind, last_seen).await {

@@ -16,7 +16,7 @@ pub fn database_address(settings: &DatastoreSettings) -> anyhow::Result<Database
         TokenText::Unreadable(error) => {
             bail!("the password file {file} cannot be read: {error}");
         }
-        TokenText::Open(_) => bail!("every user can read the password: chmod 600 {file}"),
+        TokenText::InsecureMode(_) => bail!("every user can read the password: chmod 600 {file}"),
     };
     if password.is_empty() || password.contains(['\r', '\n']) {
         bail!("{file} must hold the password alone, on one line");
@@ -29,8 +29,8 @@ pub fn database_address(settings: &DatastoreSettings) -> anyhow::Result<Database
         user: settings.user.clone(),
         password: Secret::new(password),
         trust: settings.trust.clone(),
-        client: settings.client.clone(),
+        client_certificate: settings.client.clone(),
     };
     // Refuse values that k3s's endpoint cannot express.
-    address.problem().map_or(Ok(address), |problem| Err(anyhow!(problem)))
+    address.find_problem().map_or(Ok(address), |problem| Err(anyhow!(problem)))
 }

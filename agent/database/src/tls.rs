@@ -53,7 +53,7 @@ impl Connector {
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .with_root_certificates(roots);
-        let config = match &address.client {
+        let config = match &address.client_certificate {
             None => config.with_no_client_auth(),
             Some((certificate, key)) => {
                 let chain =

@@ -24,7 +24,7 @@ pub struct AnswerCache(Mutex<BTreeMap<String, CachedAnswer>>);
 
 impl AnswerCache {
     /// Stores a good answer. If it includes cached addresses, `answered_at` is when the oldest of them was received.
-    pub fn keep(&self, name: &str, addresses: &[SocketAddr], answered_at: Instant) {
+    pub fn store(&self, name: &str, addresses: &[SocketAddr], answered_at: Instant) {
         let mut answers = lock(&self.0);
         if answers.len() >= MAX_NAMES && !answers.contains_key(name) {
             let oldest = answers.iter().min_by_key(|(_, (_, at))| *at).map(|(name, _)| name.clone());
@@ -36,14 +36,14 @@ impl AnswerCache {
     }
 
     /// The last good answer, if it is not too old and has addresses.
-    pub fn last(&self, name: &str) -> Option<CachedAnswer> {
+    pub fn last_answer(&self, name: &str) -> Option<CachedAnswer> {
         let answers = lock(&self.0);
         answers.get(name).filter(|(found, at)| !found.is_empty() && at.elapsed() <= MAX_ANSWER_AGE).cloned()
     }
 }
 
 /// The note for an earlier answer that is used because the new one failed.
-pub fn note(cause: &str, answered_at: Instant) -> String {
+pub fn stale_answer_note(cause: &str, answered_at: Instant) -> String {
     format!("{cause}; its answer of {} s ago is still used", answered_at.elapsed().as_secs())
 }
 
@@ -54,18 +54,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_answer_is_kept_for_a_day_and_names_are_bounded() {
         let (answers, one) = (AnswerCache::default(), [SocketAddr::from(([10, 0, 0, 1], 1))]);
-        answers.keep("a", &one, Instant::now());
-        answers.keep("nobody", &[], Instant::now());
+        answers.store("a", &one, Instant::now());
+        answers.store("nobody", &[], Instant::now());
         tokio::time::sleep(MAX_ANSWER_AGE).await;
-        assert_eq!(answers.last("a").unwrap().0, one);
-        assert_eq!((answers.last("b"), answers.last("nobody")), (None, None));
+        assert_eq!(answers.last_answer("a").unwrap().0, one);
+        assert_eq!((answers.last_answer("b"), answers.last_answer("nobody")), (None, None));
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(answers.last("a"), None);
+        assert_eq!(answers.last_answer("a"), None);
         for n in 0..1_000 {
             tokio::time::sleep(Duration::from_millis(1)).await;
-            answers.keep(&n.to_string(), &one, Instant::now());
+            answers.store(&n.to_string(), &one, Instant::now());
         }
         assert_eq!(answers.0.lock().unwrap().len(), MAX_NAMES);
-        assert!(answers.last("999").is_some() && answers.last("0").is_none(), "the oldest make room");
+        assert!(
+            answers.last_answer("999").is_some() && answers.last_answer("0").is_none(),
+            "the oldest make room"
+        );
     }
 }

@@ -62,7 +62,7 @@ impl Source for Dns {
         let mut lookups = tokio::task::JoinSet::new();
         for name in &self.settings.names {
             let name = name.clone();
-            let is_ipv6 = context.own.is_ipv6();
+            let is_ipv6 = context.own_address.is_ipv6();
             let query = DnsQuery { resolver: resolver.clone(), cache: Arc::clone(&self.cache), is_ipv6 };
             let port = self.port;
             lookups.spawn(async move { query.resolve(&name, port).await });
@@ -92,7 +92,7 @@ impl Source for Dns {
         found.addresses.sort_unstable();
         found.addresses.dedup();
         found.addresses.truncate(MAX_PER_SOURCE);
-        found.good_for = valid_until.map(|at| at.saturating_duration_since(Instant::now()).min(MAX_TTL));
+        found.valid_for = valid_until.map(|at| at.saturating_duration_since(Instant::now()).min(MAX_TTL));
         found.note = (!errors.is_empty()).then_some(errors);
         Ok(found)
     }
@@ -213,13 +213,13 @@ impl DnsQuery {
     ) -> Result<DnsAnswer, Failure> {
         let cause = match answer {
             Ok(answer) => {
-                self.cache.keep(key, &answer.addresses, answer.answered_at);
+                self.cache.store(key, &answer.addresses, answer.answered_at);
                 return Ok(answer);
             }
             Err(cause) => format!("{name}: {cause}"),
         };
-        let (addresses, answered_at) = self.cache.last(key).ok_or_else(|| Failure::new(&cause))?;
-        let errors = vec![answer_cache::note(&cause, answered_at)];
+        let (addresses, answered_at) = self.cache.last_answer(key).ok_or_else(|| Failure::new(&cause))?;
+        let errors = vec![answer_cache::stale_answer_note(&cause, answered_at)];
         Ok(DnsAnswer { addresses, valid_until: Instant::now(), answered_at, is_fresh: false, errors })
     }
 

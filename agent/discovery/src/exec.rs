@@ -32,12 +32,12 @@ impl Source for Exec {
         };
         let environment = [
             ("MUSTER_CLUSTER", self.cluster.clone()),
-            ("MUSTER_NODE_ADDRESS", context.own.ip().to_string()),
+            ("MUSTER_NODE_ADDRESS", context.own_address.ip().to_string()),
             ("MUSTER_GOSSIP_PORT", self.port.to_string()),
         ];
-        let bounds = exec::Bounds { timeout: self.timeout, most_bytes: lines::MOST_BYTES };
+        let bounds = exec::Bounds { timeout: self.timeout, most_bytes: lines::MAX_LIST_BYTES };
         // Errors name the program, but not its arguments, because they may contain a secret.
-        let output = exec::bounded(program, args, &environment, bounds)
+        let output = exec::run_bounded(program, args, &environment, bounds)
             .await
             .map_err(|error| Failure::new(format!("{program}: {error}")))?;
         lines::parse(&output, self.port).map_err(|failure| Failure::new(format!("{program}: {failure}")))
@@ -56,9 +56,9 @@ mod tests {
         let timeout = Duration::from_millis(timeout);
         let mut source = Exec { command, timeout, cluster: "lab".to_owned(), port: 7846 };
         let context = LookupContext {
-            own: "10.0.0.1:7846".parse().unwrap(),
-            enough: watch::channel(false).1,
-            tell: mpsc::unbounded_channel().0,
+            own_address: "10.0.0.1:7846".parse().unwrap(),
+            has_enough_peers: watch::channel(false).1,
+            address_sender: mpsc::unbounded_channel().0,
         };
         source.lookup(&context).await
     }
@@ -95,7 +95,8 @@ mod tests {
             port: 1,
         };
         let bounds = exec::Bounds { timeout: missing.timeout, most_bytes: 10 };
-        let error = exec::bounded(&missing.command[0], &missing.command[1..], &[], bounds).await.unwrap_err();
+        let error =
+            exec::run_bounded(&missing.command[0], &missing.command[1..], &[], bounds).await.unwrap_err();
         assert!(!error.to_string().contains("canary"), "{error}");
     }
 

@@ -23,7 +23,8 @@ impl Source for File {
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
         let path = self.path.clone();
         let shown = self.path.display().to_string();
-        let read = tokio::task::spawn_blocking(move || text::read_beginning(&path, lines::MOST_BYTES)).await;
+        let read =
+            tokio::task::spawn_blocking(move || text::read_beginning(&path, lines::MAX_LIST_BYTES)).await;
         let (text, is_truncated) = match read {
             Ok(Ok(Some(read))) => read,
             // Fail, because an empty answer would mean that there are no peers.
@@ -35,7 +36,7 @@ impl Source for File {
             lines::parse(&text, self.port).map_err(|failure| Failure::new(format!("{shown}: {failure}")))?;
         // A note from the parser is more important than this one.
         if is_truncated && found.note.is_none() {
-            found.note = Some(format!("only the first {} bytes of the file are read", lines::MOST_BYTES));
+            found.note = Some(format!("only the first {} bytes of the file are read", lines::MAX_LIST_BYTES));
         }
         Ok(found)
     }
@@ -54,9 +55,9 @@ mod tests {
         let path = directory.path().join("peers");
         let mut source = File { path: path.clone(), port: 7846 };
         let context = LookupContext {
-            own: "10.0.0.1:7846".parse().unwrap(),
-            enough: watch::channel(false).1,
-            tell: mpsc::unbounded_channel().0,
+            own_address: "10.0.0.1:7846".parse().unwrap(),
+            has_enough_peers: watch::channel(false).1,
+            address_sender: mpsc::unbounded_channel().0,
         };
         let shown = path.display();
         let cause = source.lookup(&context).await.unwrap_err().cause;
@@ -80,7 +81,7 @@ mod tests {
         fs::write_atomic(&path, b"\xff\xfe1\x000\0.\x000\0.\x000\0.\x004\0\r\0\n\0", 0o644).unwrap();
         assert_eq!(source.lookup(&context).await.unwrap().addresses, ["10.0.0.4:7846".parse().unwrap()]);
         // If a list is too long, its beginning counts.
-        write(&"10.0.0.5\n".repeat(lines::MOST_BYTES / 9 + 1));
+        write(&"10.0.0.5\n".repeat(lines::MAX_LIST_BYTES / 9 + 1));
         let found = source.lookup(&context).await.unwrap();
         assert_eq!(found.addresses[0], "10.0.0.5:7846".parse().unwrap());
         assert!(found.note.unwrap().contains("left out"));

@@ -49,13 +49,13 @@ impl Source for Static {
         while let Some(resolved) = lookups.join_next().await {
             match resolved {
                 Ok((name, Ok(found))) => {
-                    self.cache.keep(&name, &found, Instant::now());
+                    self.cache.store(&name, &found, Instant::now());
                     addresses.extend(found);
                 }
-                Ok((name, Err(cause))) => match self.cache.last(&name) {
+                Ok((name, Err(cause))) => match self.cache.last_answer(&name) {
                     Some((found, answered_at)) => {
                         cached_addresses.extend(found);
-                        errors.push(answer_cache::note(&cause, answered_at));
+                        errors.push(answer_cache::stale_answer_note(&cause, answered_at));
                     }
                     None => errors.push(cause),
                 },
@@ -84,7 +84,7 @@ pub type LedgerSource = dyn Fn() -> Result<Vec<SocketAddr>, Failure> + Send + Sy
 
 /// The peers in the ledger. With them a cold start works even if every other source fails.
 pub(super) struct LedgerPeers {
-    pub(super) memory: Box<LedgerSource>,
+    pub(super) read_ledger_peers: Box<LedgerSource>,
 }
 
 #[async_trait]
@@ -95,7 +95,7 @@ impl Source for LedgerPeers {
     }
 
     async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
-        Ok(Found { addresses: (self.memory)()?, ..Found::default() })
+        Ok(Found { addresses: (self.read_ledger_peers)()?, ..Found::default() })
     }
 }
 
@@ -108,9 +108,9 @@ mod tests {
     #[tokio::test]
     async fn a_seed_that_does_not_resolve_any_more_keeps_the_addresses_it_had() {
         let context = LookupContext {
-            own: "10.0.0.1:7846".parse().unwrap(),
-            enough: watch::channel(false).1,
-            tell: mpsc::unbounded_channel().0,
+            own_address: "10.0.0.1:7846".parse().unwrap(),
+            has_enough_peers: watch::channel(false).1,
+            address_sender: mpsc::unbounded_channel().0,
         };
         let (literal, earlier): (SocketAddr, SocketAddr) =
             ("10.0.0.2:1".parse().unwrap(), "10.0.0.3:7846".parse().unwrap());
@@ -120,7 +120,7 @@ mod tests {
         let found = source.lookup(&context).await.unwrap();
         assert_eq!(found.addresses, [literal]);
         assert!(found.note.unwrap().starts_with(&format!("{name}: ")));
-        source.cache.keep(&format!("{name}:7846"), &[earlier], Instant::now());
+        source.cache.store(&format!("{name}:7846"), &[earlier], Instant::now());
         let found = source.lookup(&context).await.unwrap();
         assert_eq!(found.addresses, [literal, earlier]);
         assert!(found.note.as_ref().unwrap().ends_with("; its answer of 0 s ago is still used"), "{found:?}");

@@ -46,11 +46,11 @@ pub struct Found {
     pub addresses: Vec<SocketAddr>,
     pub facts: Facts,
     /// How long the answer is valid. The source is not queried again before then.
-    pub good_for: Option<Duration>,
+    pub valid_for: Option<Duration>,
     /// A note to show with the answer, such as omitted entries or the progress of the search.
     pub note: Option<String>,
     /// Whether the answer is partial: it adds addresses, and removes none.
-    pub part: bool,
+    pub is_partial: bool,
 }
 
 /// Facts in addition to addresses, such as from a cloud.
@@ -61,11 +61,11 @@ pub struct Facts {
     /// The maximum size of this machine's autoscaling group.
     pub group_max: Option<u32>,
     /// Addresses in use by existing machines, running or stopped.
-    pub held: Vec<IpAddr>,
+    pub addresses_in_use: Vec<IpAddr>,
     /// Addresses of machines that no longer exist, and the source that reported it.
     pub terminated: BTreeMap<IpAddr, String>,
     /// The notice that this machine will be taken away.
-    pub ending: Option<String>,
+    pub termination_notice: Option<String>,
 }
 
 /// A failed request. It proves nothing about peers.
@@ -75,7 +75,7 @@ pub struct Failure {
     /// The request, and the error. Never a secret.
     pub cause: String,
     /// The pause that the source requested.
-    pub again: Option<Duration>,
+    pub retry_after: Option<Duration>,
     /// Facts that are known in spite of the failure. With `None`, the source's earlier facts stay in use.
     pub facts: Option<Box<Facts>>,
 }
@@ -89,18 +89,18 @@ impl Failure {
 /// The inputs of a lookup.
 pub struct LookupContext {
     /// This node's gossip address.
-    pub own: SocketAddr,
+    pub own_address: SocketAddr,
     /// Whether enough peers are known: a long search may then end.
-    pub enough: watch::Receiver<bool>,
+    pub has_enough_peers: watch::Receiver<bool>,
     /// A long search sends each address here as it finds it, so that the greeting need not wait for the answer.
-    pub tell: mpsc::UnboundedSender<SocketAddr>,
+    pub address_sender: mpsc::UnboundedSender<SocketAddr>,
 }
 
 /// Where a source gets its addresses, the most trusted first. It decides between answers of the same age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Origin {
     /// The address answered with this cluster's key.
-    Sealed,
+    Authenticated,
     /// A cloud's list of its own machines.
     Cloud,
     /// A name server, a program or a list that somebody maintains.

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{Failure, Found, MAX_PER_SOURCE};
 
 /// The longest list that is read, in bytes.
-pub const MOST_BYTES: usize = 1 << 20;
+pub const MAX_LIST_BYTES: usize = 1 << 20;
 
 /// Parses a list. An entry is `address`, `address:port`, `[v6]:port`, the same as a JSON string, or a JSON
 /// object with `address` and an optional `port`. A line may have several, separated by commas or spaces. A

@@ -55,27 +55,29 @@ impl Source for Mdns {
     fn kind(&self) -> SourceKind {
         // A timeout of 4 s. Pauses grow from 1 s to 5 s while peers are missing, and are 60 s otherwise. They can be
         // short, because a lookup only reads the announcements that a background thread has received.
-        SourceKind { name: "mdns", origin: Origin::Sealed, pace: Pace::of(4_000, 1_000, 5, 60) }
+        SourceKind { name: "mdns", origin: Origin::Authenticated, pace: Pace::of(4_000, 1_000, 5, 60) }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         // Restart the daemon if this node's address has changed.
-        if self.running.as_ref().is_some_and(|running| running.own != context.own) {
+        if self.running.as_ref().is_some_and(|running| running.own != context.own_address) {
             self.running = None;
         }
         let running = match self.running.take() {
             Some(running) => self.running.insert(running),
             None => {
-                let started = self.start_daemon(context.own).map_err(Failure::new)?;
+                let started = self.start_daemon(context.own_address).map_err(Failure::new)?;
                 let running = self.running.insert(started);
                 let deadline = tokio::time::Instant::now() + FIRST_LOOKUP_TIMEOUT;
-                while tokio::time::Instant::now() < deadline && running.addresses(context.own).is_empty() {
+                while tokio::time::Instant::now() < deadline
+                    && running.addresses(context.own_address).is_empty()
+                {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 running
             }
         };
-        Ok(Found { addresses: running.addresses(context.own), ..Found::default() })
+        Ok(Found { addresses: running.addresses(context.own_address), ..Found::default() })
     }
 }
 

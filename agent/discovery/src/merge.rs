@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Facts, Origin};
 
-pub const MOST: usize = 256;
+pub const MAX_CANDIDATES: usize = 256;
 
 /// The last answer of one source.
 #[derive(Debug, Clone)]
@@ -39,7 +39,7 @@ struct Mentions<'a> {
     lowest_age: Duration,
 }
 
-/// The result has each possible peer of this node's address family once, at most [`MOST`] in all.
+/// The result has each possible peer of this node's address family once, at most [`MAX_CANDIDATES`] in all.
 /// The newest answers come first (by the minute), then those with the more trusted origin. If there are too many,
 /// each source first gets an equal share, so that one source's long list cannot crowd out the others.
 pub fn merge(answers: &[SourceAnswer<'_>], own: SocketAddr) -> Vec<Candidate> {
@@ -68,15 +68,15 @@ pub fn merge(answers: &[SourceAnswer<'_>], own: SocketAddr) -> Vec<Candidate> {
     }
     let mut ranked: Vec<_> = by_address.into_iter().collect();
     ranked.sort_by_key(|(address, mentions)| (mentions.best_rank, *address));
-    if ranked.len() > MOST {
-        let share = MOST / source_lists.len().max(1);
+    if ranked.len() > MAX_CANDIDATES {
+        let share = MAX_CANDIDATES / source_lists.len().max(1);
         let within_share: BTreeSet<SocketAddr> = source_lists
             .iter()
             .flat_map(|list| {
                 ranked.iter().map(|(address, _)| *address).filter(|a| list.contains(a)).take(share)
             })
             .collect();
-        let mut room = MOST.saturating_sub(within_share.len());
+        let mut room = MAX_CANDIDATES.saturating_sub(within_share.len());
         ranked.retain(|(address, _)| {
             let is_within_share = within_share.contains(address);
             let takes_spare_room = !is_within_share && room > 0;
@@ -113,17 +113,17 @@ pub fn is_peer(address: SocketAddr, own: SocketAddr) -> bool {
 
 /// The facts of all sources together. An address counts as a dead machine's only if no source lists it as in
 /// use, and it is not this node's own.
-pub fn facts<'a>(all: impl IntoIterator<Item = &'a Facts>, own: IpAddr) -> Facts {
+pub fn merge_facts<'a>(all: impl IntoIterator<Item = &'a Facts>, own: IpAddr) -> Facts {
     let mut merged = Facts::default();
     for facts in all {
         merged.zone = merged.zone.or_else(|| facts.zone.clone());
-        merged.ending = merged.ending.or_else(|| facts.ending.clone());
+        merged.termination_notice = merged.termination_notice.or_else(|| facts.termination_notice.clone());
         // If a machine is in two groups, the larger size counts.
         merged.group_max = merged.group_max.max(facts.group_max);
-        merged.held.extend(&facts.held);
+        merged.addresses_in_use.extend(&facts.addresses_in_use);
         merged.terminated.extend(facts.terminated.clone());
     }
-    merged.terminated.retain(|ip, _| *ip != own && !merged.held.contains(ip));
+    merged.terminated.retain(|ip, _| *ip != own && !merged.addresses_in_use.contains(ip));
     merged
 }
 
@@ -190,10 +190,13 @@ mod tests {
             (0..10_000_u16).map(|n| SocketAddr::from(([10, 1, (n >> 8) as u8, n as u8], 7846))).collect();
         let sealed = [at("10.200.0.1:7846")];
         let merged = merge(
-            &[answer("dns", Origin::Maintained, 0, &many), answer("sweep", Origin::Sealed, 0, &sealed)],
+            &[
+                answer("dns", Origin::Maintained, 0, &many),
+                answer("sweep", Origin::Authenticated, 0, &sealed),
+            ],
             at("10.0.0.1:7846"),
         );
-        assert_eq!((merged.len(), merged[0].address), (MOST, sealed[0]));
+        assert_eq!((merged.len(), merged[0].address), (MAX_CANDIDATES, sealed[0]));
     }
 
     #[test]
@@ -220,8 +223,8 @@ mod tests {
         let ip = |n: u8| IpAddr::from([10, 0, 0, n]);
         let dead = |n| (ip(n), format!("i-{n} is terminated"));
         let one = Facts { terminated: [dead(1), dead(2), dead(3)].into(), ..Facts::default() };
-        let two = Facts { held: vec![ip(2)], group_max: Some(5), ..Facts::default() };
-        let merged = facts([&one, &two], ip(1));
+        let two = Facts { addresses_in_use: vec![ip(2)], group_max: Some(5), ..Facts::default() };
+        let merged = merge_facts([&one, &two], ip(1));
         assert_eq!(merged.terminated.keys().copied().collect::<Vec<_>>(), [ip(3)]);
         assert_eq!(merged.group_max, Some(5));
     }
@@ -235,7 +238,7 @@ mod tests {
 
     fn origin() -> impl Strategy<Value = Origin> {
         prop::sample::select(vec![
-            Origin::Sealed,
+            Origin::Authenticated,
             Origin::Cloud,
             Origin::Maintained,
             Origin::Configured,
@@ -256,7 +259,7 @@ mod tests {
                 .map(|((origin, age, addresses), name)| answer(name, *origin, *age, addresses))
                 .collect();
             let merged = merge(&all, own);
-            prop_assert!(merged.len() <= MOST);
+            prop_assert!(merged.len() <= MAX_CANDIDATES);
             for (n, candidate) in merged.iter().enumerate() {
                 prop_assert!(is_peer(candidate.address, own));
                 prop_assert!(candidate.address.ip().is_ipv4());
@@ -275,7 +278,7 @@ mod tests {
                 let plain = |a: &SocketAddr| SocketAddr::new(a.ip().to_canonical(), a.port());
                 let fitting: BTreeSet<_> = one.addresses.iter().map(plain).filter(|a| is_peer(*a, own)).collect();
                 let named = merged.iter().filter(|c| c.sources.iter().any(|name| name == one.source)).count();
-                prop_assert!(named >= fitting.len().min(MOST / all.len().max(1)));
+                prop_assert!(named >= fitting.len().min(MAX_CANDIDATES / all.len().max(1)));
             }
             // No suitable address is lost.
             let fitting = all.iter().flat_map(|one| one.addresses).filter(|address| {
@@ -284,7 +287,7 @@ mod tests {
             for address in fitting {
                 let ip = address.ip().to_canonical();
                 let found = merged.iter().any(|c| c.address.ip() == ip && c.address.port() == address.port());
-                prop_assert!(found || merged.len() == MOST);
+                prop_assert!(found || merged.len() == MAX_CANDIDATES);
             }
             all.reverse();
             prop_assert_eq!(merge(&all, own), merged);

@@ -28,7 +28,7 @@ pub struct GroupSize {
     /// How many machines must agree to create a cluster.
     pub founders: usize,
     /// Whether the founders are listed by address. An autoscaling group of any size is then safe.
-    pub listed: bool,
+    pub are_founders_listed: bool,
     /// How many servers the cluster should have.
     pub servers: usize,
 }
@@ -40,8 +40,8 @@ pub struct DiscoveryInputs {
     /// The peers that gossip sees.
     pub view: watch::Receiver<Arc<PeerView>>,
     /// Greets an address.
-    pub meet: Box<dyn Fn(SocketAddr) + Send + Sync>,
-    pub dice: Arc<dyn Fn() -> u64 + Send + Sync>,
+    pub greet: Box<dyn Fn(SocketAddr) + Send + Sync>,
+    pub random: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// Notified after a change that may affect a decision.
     pub changed: Arc<Notify>,
 }
@@ -86,10 +86,14 @@ impl Discovery {
             let poller = Poller {
                 index,
                 states: Arc::clone(&states),
-                context: LookupContext { own, enough: settled.clone(), tell: address_sender.clone() },
+                context: LookupContext {
+                    own_address: own,
+                    has_enough_peers: settled.clone(),
+                    address_sender: address_sender.clone(),
+                },
                 settled: settled.clone(),
                 answer_stored: Arc::clone(&answer_stored),
-                dice: Arc::clone(&inputs.dice),
+                random: Arc::clone(&inputs.random),
                 changed: Arc::clone(&inputs.changed),
             };
             tasks.spawn(poller.poll(source));
@@ -108,7 +112,7 @@ impl Discovery {
 
     pub fn seen(&self) -> DiscoverySeen {
         let states = lock(&self.states);
-        let facts = merge::facts(states.iter().map(|state| &state.facts), self.own.ip());
+        let facts = merge::merge_facts(states.iter().map(|state| &state.facts), self.own.ip());
         let age = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let sources = states.iter().map(|state| SourceSeen {
             source: state.name.clone(),
@@ -121,7 +125,7 @@ impl Discovery {
             zone: facts.zone,
             group_max: facts.group_max,
             terminated: facts.terminated,
-            ending: facts.ending,
+            termination_notice: facts.termination_notice,
             sources: sources.collect(),
         }
     }
@@ -142,7 +146,7 @@ struct Poller {
     context: LookupContext,
     settled: watch::Receiver<bool>,
     answer_stored: Arc<Notify>,
-    dice: Arc<dyn Fn() -> u64 + Send + Sync>,
+    random: Arc<dyn Fn() -> u64 + Send + Sync>,
     changed: Arc<Notify>,
 }
 
@@ -150,14 +154,15 @@ impl Poller {
     async fn poll(mut self, mut source: Box<dyn Source>) {
         let mut backoff_steps = 0;
         loop {
-            let answer = ask(source.as_mut(), &self.context).await;
+            let answer = lookup_with_timeout(source.as_mut(), &self.context).await;
             let retry_after = match &answer {
-                Ok(found) => found.good_for,
-                Err(failure) => failure.again,
+                Ok(found) => found.valid_for,
+                Err(failure) => failure.retry_after,
             };
             self.record_answer(answer);
             let settled = *self.settled.borrow_and_update();
-            let pause = pace::pause(&source.kind().pace, backoff_steps, settled, retry_after, (self.dice)());
+            let pause =
+                pace::pause(&source.kind().pace, backoff_steps, settled, retry_after, (self.random)());
             backoff_steps = if settled { 0 } else { backoff_steps.saturating_add(1) };
             let next_lookup_at = Instant::now() + pause;
             // If peers are lost, the search begins at once, unless the source asked for a pause.
@@ -186,10 +191,10 @@ impl Poller {
         match answer {
             Ok(mut found) => {
                 // A partial answer without addresses does not make the earlier answer any younger.
-                if !found.part || !found.addresses.is_empty() {
+                if !found.is_partial || !found.addresses.is_empty() {
                     state.answered_at = Some(Instant::now());
                 }
-                if found.part {
+                if found.is_partial {
                     state.addresses.retain(|address| !found.addresses.contains(address));
                     found.addresses.append(&mut state.addresses);
                 }
@@ -223,7 +228,10 @@ impl Poller {
     }
 }
 
-pub(super) async fn ask(source: &mut dyn Source, context: &LookupContext) -> Result<Found, Failure> {
+pub(super) async fn lookup_with_timeout(
+    source: &mut dyn Source,
+    context: &LookupContext,
+) -> Result<Found, Failure> {
     let timeout = source.kind().pace.timeout;
     match tokio::time::timeout(timeout, source.lookup(context)).await {
         Ok(answer) => answer,
@@ -259,7 +267,11 @@ impl Greeter {
             if Instant::now() >= next_round_at {
                 self.greet_candidates(Greet::All);
                 next_round_at = Instant::now()
-                    + if settled { pace::GREETING_SETTLED } else { pace::greeting(backoff_steps) };
+                    + if settled {
+                        pace::SETTLED_GREETING_PAUSE
+                    } else {
+                        pace::greeting_pause(backoff_steps)
+                    };
                 // While no peer at all is live, the backoff stops growing after three steps.
                 backoff_steps =
                     if counts.live == 0 { backoff_steps.min(2) + 1 } else { backoff_steps.saturating_add(1) };
@@ -273,7 +285,7 @@ impl Greeter {
                 Some(address) = self.found_addresses.recv() => {
                     if merge::is_peer(address, self.inputs.own) && !self.greeting_counts.contains_key(&address) {
                         self.greeting_counts.insert(address, 1);
-                        (self.inputs.meet)(address);
+                        (self.inputs.greet)(address);
                     }
                 }
                 changed = self.inputs.view.changed() => {
@@ -322,7 +334,7 @@ impl Greeter {
         due.truncate(MAX_GREETINGS_PER_ROUND);
         for address in due {
             *self.greeting_counts.entry(address).or_default() += 1;
-            (self.inputs.meet)(address);
+            (self.inputs.greet)(address);
         }
     }
 
@@ -337,7 +349,7 @@ impl Greeter {
         }
         drop(view);
         last_live_at.retain(|_, at| now.duration_since(*at) <= LOST_PEER_LIFETIME);
-        let GroupSize { founders, listed, servers } = self.inputs.size;
+        let GroupSize { founders, are_founders_listed: listed, servers } = self.inputs.size;
         // A single listed founder could create the cluster alone, but keeps searching because the others need it.
         let founders = if listed { founders.max(2) } else { founders };
         PeerCounts { live, lost: last_live_at.len() - live, founders, servers }
@@ -347,8 +359,8 @@ impl Greeter {
     /// whether it warned.
     fn warn_of_a_large_group(&self) -> bool {
         let states = lock(&self.states);
-        let most = muster_core::founding::quorum::most_voters(self.inputs.size.founders);
-        let is_large = |max: &u32| !self.inputs.size.listed && *max as usize > most;
+        let most = muster_core::founding::quorum::voter_limit_for(self.inputs.size.founders);
+        let is_large = |max: &u32| !self.inputs.size.are_founders_listed && *max as usize > most;
         let large = states.iter().find_map(|state| state.facts.group_max.filter(is_large));
         if let Some(max) = large {
             tracing::warn!(max, most, "the group may grow beyond what founders is safe for");

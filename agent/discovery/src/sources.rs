@@ -16,7 +16,7 @@ pub struct SourceInputs {
     pub keys: GossipKeys,
     /// Sends the probes of the sweep, which scans the network for peers.
     pub prober: Prober,
-    pub memory: Box<LedgerSource>,
+    pub read_ledger_peers: Box<LedgerSource>,
     /// Whether this node announces itself by mDNS. `muster discover` does not.
     pub announce: bool,
 }
@@ -24,12 +24,12 @@ pub struct SourceInputs {
 /// The sources that the settings enable, and the peers in the ledger.
 pub fn sources(settings: &Settings, inputs: SourceInputs) -> Vec<Box<dyn Source>> {
     let discovery = &settings.discovery;
-    let SourceInputs { port, keys, prober, memory, announce } = inputs;
+    let SourceInputs { port, keys, prober, read_ledger_peers: memory, announce } = inputs;
     let mut sources: Vec<Box<dyn Source>> = Vec::new();
     if !settings.seeds.is_empty() {
         sources.push(Box::new(fixed::Static::new(settings.seeds.clone())));
     }
-    sources.push(Box::new(fixed::LedgerPeers { memory }));
+    sources.push(Box::new(fixed::LedgerPeers { read_ledger_peers: memory }));
     if let Some(settings) = &discovery.dns {
         sources.push(Box::new(dns::Dns::new(settings.clone(), port)));
     }
@@ -41,9 +41,9 @@ pub fn sources(settings: &Settings, inputs: SourceInputs) -> Vec<Box<dyn Source>
             port,
             prober,
             routes: Box::new(sweep::KernelRoutes),
-            dice: Box::new(dice),
+            random: Box::new(dice),
             order: None,
-            met: Vec::new(),
+            responders: Vec::new(),
         }));
     }
     if discovery.mdns {

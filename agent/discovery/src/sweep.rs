@@ -26,20 +26,20 @@ const MULTICAST_PROBES: u32 = 3;
 /// The machine's routing information. Tests replace it.
 pub trait Routes: Send + Sync {
     /// The network of this node's address, and the index of its interface.
-    fn local(&self, own: IpAddr) -> Result<(Cidr, u32), Failure>;
+    fn local_network(&self, own: IpAddr) -> Result<(Cidr, u32), Failure>;
     /// The source address of a datagram to this address.
-    fn source(&self, to: SocketAddr) -> Option<IpAddr>;
+    fn source_address(&self, to: SocketAddr) -> Option<IpAddr>;
 }
 
 pub struct KernelRoutes;
 
 impl Routes for KernelRoutes {
-    fn local(&self, own: IpAddr) -> Result<(Cidr, u32), Failure> {
+    fn local_network(&self, own: IpAddr) -> Result<(Cidr, u32), Failure> {
         let (prefix, index) = netif::network_of(own).map_err(Failure::new)?;
         Ok((Cidr::around(own, prefix), index))
     }
 
-    fn source(&self, to: SocketAddr) -> Option<IpAddr> {
+    fn source_address(&self, to: SocketAddr) -> Option<IpAddr> {
         netif::source_toward(to)
     }
 }
@@ -50,11 +50,11 @@ pub(super) struct Sweep {
     pub(super) prober: Prober,
     pub(super) routes: Box<dyn Routes>,
     /// Random numbers for the order of the addresses.
-    pub(super) dice: Box<dyn FnMut() -> u64 + Send>,
+    pub(super) random: Box<dyn FnMut() -> u64 + Send>,
     /// The unfinished pass, if there is one.
     pub(super) order: Option<SweepOrder>,
     /// The machines that have answered in this pass.
-    pub(super) met: Vec<SocketAddr>,
+    pub(super) responders: Vec<SocketAddr>,
 }
 
 /// One pass over all addresses, in an order that differs from machine to machine and from pass to pass. The n-th
@@ -116,11 +116,11 @@ impl Source for Sweep {
             (1 << 16) * self.settings.networks.len().max(1) as u64 / u64::from(self.settings.rate.max(1));
         let pace =
             Pace { timeout: Duration::from_secs(longest_pass_secs + 5), ..Pace::of(0, 2_000, 60, 1_800) };
-        SourceKind { name: "sweep", origin: Origin::Sealed, pace }
+        SourceKind { name: "sweep", origin: Origin::Authenticated, pace }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
-        if context.own.is_ipv6() {
+        if context.own_address.is_ipv6() {
             self.probe_by_multicast(context).await
         } else {
             self.probe_each_address(context).await
@@ -130,12 +130,12 @@ impl Source for Sweep {
 
 impl Sweep {
     async fn probe_by_multicast(&mut self, context: &LookupContext) -> Result<Found, Failure> {
-        let (_, interface) = self.routes.local(context.own.ip())?;
+        let (_, interface) = self.routes.local_network(context.own_address.ip())?;
         let group = SocketAddr::V6(SocketAddrV6::new(GROUP, self.port, 0, interface));
-        let source = self.routes.source(group).ok_or_else(|| {
+        let source = self.routes.source_address(group).ok_or_else(|| {
             Failure::new(format!("no link-local address on interface {interface} to send from"))
         })?;
-        let mut answers = self.prober.answers();
+        let mut answers = self.prober.subscribe_to_answers();
         let mut found = Found::default();
         for _ in 0..MULTICAST_PROBES {
             let sent = self.prober.probe(source, group).await;
@@ -151,21 +151,21 @@ impl Sweep {
     /// Probes every IPv4 address. A pass stops once enough peers are known, and the next lookup continues it.
     async fn probe_each_address(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         if self.order.is_none() {
-            self.order = Some(SweepOrder::over(self.networks(context.own.ip())?, (self.dice)()));
-            self.met.clear();
+            self.order = Some(SweepOrder::over(self.networks(context.own_address.ip())?, (self.random)()));
+            self.responders.clear();
         }
         // If enough peers are known at the start, this is the periodic check for a separated half of the group.
         // That pass must not end early, or it would never find the other half.
-        let is_full_pass = *context.enough.borrow();
+        let is_full_pass = *context.has_enough_peers.borrow();
         let Some(order) = &mut self.order else { return Err(Failure::new("no pass")) };
-        let mut answers = self.prober.answers();
+        let mut answers = self.prober.subscribe_to_answers();
         let burst_interval =
             Duration::from_secs(1) * PROBES_PER_BURST / self.settings.rate.max(PROBES_PER_BURST);
         let mut next_burst = Instant::now();
         let mut last_error = None;
         let mut sent = 0_u64;
         let mut is_pass_complete = false;
-        while !is_pass_complete && (is_full_pass || !*context.enough.borrow()) {
+        while !is_pass_complete && (is_full_pass || !*context.has_enough_peers.borrow()) {
             tokio::time::sleep_until(next_burst).await;
             // Catch up after short delays, or a /20 would take too long on a busy machine. Do not after a long
             // pause, because a flood of probes would follow.
@@ -177,10 +177,10 @@ impl Sweep {
                     break;
                 };
                 let to = SocketAddr::from((ip, self.port));
-                if to.ip() == context.own.ip() {
+                if to.ip() == context.own_address.ip() {
                     continue;
                 }
-                let Some(source) = self.routes.source(to) else {
+                let Some(source) = self.routes.source_address(to) else {
                     last_error = Some(format!("no way to {ip}"));
                     continue;
                 };
@@ -190,22 +190,27 @@ impl Sweep {
                 }
             }
             while let Ok(answer) = answers.try_recv() {
-                record_answer(Ok(answer), &mut self.met, context);
+                record_answer(Ok(answer), &mut self.responders, context);
             }
         }
         let end = Instant::now() + ANSWER_TIMEOUT;
         while let Ok(answer) = tokio::time::timeout_at(end, answers.recv()).await {
-            record_answer(answer, &mut self.met, context);
+            record_answer(answer, &mut self.responders, context);
         }
         let (tried, total) = order.progress();
         if !is_pass_complete {
             let note = Some(format!("stopped after {tried} of {total} addresses: enough peers are known"));
-            return Ok(Found { addresses: self.met.clone(), note, part: true, ..Found::default() });
+            return Ok(Found {
+                addresses: self.responders.clone(),
+                note,
+                is_partial: true,
+                ..Found::default()
+            });
         }
         self.order = None;
         match last_error {
             Some(cause) if sent == 0 => Err(Failure::new(cause)),
-            _ => Ok(Found { addresses: std::mem::take(&mut self.met), ..Found::default() }),
+            _ => Ok(Found { addresses: std::mem::take(&mut self.responders), ..Found::default() }),
         }
     }
 
@@ -218,8 +223,8 @@ impl Sweep {
                         "{own} is a public address, so its network is not scanned; name other machines in seeds"
                     )));
                 }
-                SweepNetwork::Local | SweepNetwork::LocalIfPrivate => self.routes.local(own)?.0,
-                SweepNetwork::Of(network) => *network,
+                SweepNetwork::Local | SweepNetwork::LocalIfPrivate => self.routes.local_network(own)?.0,
+                SweepNetwork::Explicit(network) => *network,
             };
             if let Some(reason) = network.unfit_for_sweep() {
                 return Err(Failure::new(format!("{network}: {reason}")));
@@ -239,10 +244,10 @@ fn record_answer(
     context: &LookupContext,
 ) {
     let Ok(address) = answer else { return };
-    if address != context.own && !met.contains(&address) && met.len() < MAX_PER_SOURCE {
+    if address != context.own_address && !met.contains(&address) && met.len() < MAX_PER_SOURCE {
         met.push(address);
         // If the receiver is gone, the search is about to be dropped.
-        let _ = context.tell.send(address);
+        let _ = context.address_sender.send(address);
     }
 }
 

@@ -64,8 +64,8 @@ pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> Disc
         addresses: lookup.report.addresses.as_deref().unwrap_or_default(),
     });
     let candidates = merge::merge(&answers.collect::<Vec<_>>(), own);
-    let Facts { zone, group_max, terminated, ending, .. } =
-        merge::facts(lookups.iter().map(|lookup| &lookup.facts), own.ip());
+    let Facts { zone, group_max, terminated, termination_notice: ending, .. } =
+        merge::merge_facts(lookups.iter().map(|lookup| &lookup.facts), own.ip());
     let sources = lookups.into_iter().map(|lookup| lookup.report).collect();
     DiscoveryReport { sources, candidates, zone, group_max, terminated, ending }
 }
@@ -90,7 +90,11 @@ async fn lookup(mut source: Box<dyn Source>, own: SocketAddr, enough: watch::Rec
         }
         (streamed, first_ms)
     });
-    let answer = run::ask(source.as_mut(), &LookupContext { own, enough, tell }).await;
+    let answer = run::lookup_with_timeout(
+        source.as_mut(),
+        &LookupContext { own_address: own, has_enough_peers: enough, address_sender: tell },
+    )
+    .await;
     let ended_at = Instant::now();
     let (streamed, first_ms) = collector.await.unwrap_or_default();
     let (addresses, error, facts) = match answer {

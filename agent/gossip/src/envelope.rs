@@ -11,12 +11,12 @@ pub const MAX_DATAGRAM: usize = 1_200;
 
 pub(super) const VERSION: u8 = 1;
 /// The length of the cleartext header: version, key ID, session and counter.
-pub(super) const HEADER: usize = 1 + 4 + 16 + 8;
-pub(super) const TAG: usize = 16;
-pub(super) const COOKIE: usize = 16;
+pub(super) const HEADER_LENGTH: usize = 1 + 4 + 16 + 8;
+pub(super) const TAG_LENGTH: usize = 16;
+pub(super) const COOKIE_LENGTH: usize = 16;
 /// Room for a message or a fragment, after the kind (1 byte) and a fragment's header (6). Space for a cookie is
 /// always reserved, so that a resend with a cookie splits the same way as the first send.
-pub(super) const PIECE: usize = MAX_DATAGRAM - HEADER - TAG - 1 - COOKIE - 6;
+pub(super) const MAX_PAYLOAD: usize = MAX_DATAGRAM - HEADER_LENGTH - TAG_LENGTH - 1 - COOKIE_LENGTH - 6;
 
 /// The low bits of a counter are a keyed hash of the plaintext, so that a machine that resumes from a snapshot does
 /// not reuse a nonce for other content. The high bits count the session's datagrams.
@@ -41,7 +41,7 @@ pub(super) const WITH_COOKIE: u8 = 0x80;
 pub(super) type SessionRef = (RingKeyId, SessionId);
 
 pub(super) struct Unsealed<'a> {
-    pub(super) known: SessionRef,
+    pub(super) sender: SessionRef,
     pub(super) counter: u64,
     pub(super) kind: u8,
     pub(super) cookie: Option<&'a [u8]>,
@@ -70,7 +70,10 @@ pub(super) fn unseal<'a>(
 
 /// Parses the cleartext header into the sender's session and the counter. `None` for a wrong size or version.
 pub(super) fn read_header(datagram: &[u8]) -> Option<(SessionRef, u64)> {
-    if datagram.len() < HEADER + TAG + 1 || datagram.len() > MAX_DATAGRAM || datagram[0] != VERSION {
+    if datagram.len() < HEADER_LENGTH + TAG_LENGTH + 1
+        || datagram.len() > MAX_DATAGRAM
+        || datagram[0] != VERSION
+    {
         return None;
     }
     let (key_id, rest) = datagram[1..].split_first_chunk::<4>()?;
@@ -86,9 +89,9 @@ pub(super) fn read_plain(session: SessionRef, counter: u64, plain: &[u8]) -> Opt
     let (cookie, body) = if first & WITH_COOKIE == 0 {
         (None, rest)
     } else {
-        let (cookie, body) = rest.split_at_checked(COOKIE)?;
+        let (cookie, body) = rest.split_at_checked(COOKIE_LENGTH)?;
         (Some(cookie), body)
     };
-    let unsealed = Unsealed { known: session, counter, kind, cookie, body };
+    let unsealed = Unsealed { sender: session, counter, kind, cookie, body };
     matches!(kind, KIND_WHOLE..=KIND_RETIRED_BY_ORPHAN).then_some(unsealed)
 }

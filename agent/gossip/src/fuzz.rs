@@ -262,7 +262,7 @@ pub fn claims(data: &[u8]) {
 
 /// Checks that any value that opens is exactly one that a signer would produce.
 fn check_opening(signers: &[Signer], key: &str, value: &str) {
-    if let Ok((owner, text)) = signed::open("lab", key, value) {
+    if let Ok((owner, text)) = signed::verify_signed("lab", key, value) {
         let signer = signers.iter().find(|signer| *signer.node_id() == owner).expect("nobody's signature");
         assert_eq!(signer.sign("lab", key, text), value);
     }

@@ -8,11 +8,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use muster_core::founding::Parameters;
-use muster_core::gossip::{Claim, Echo, MOST_MEMBERS, Peer, PeerView, Role, signed};
+use muster_core::gossip::{Claim, MAX_GOSSIP_MEMBERS, OwnClaimEcho, Peer, PeerView, Role, signed};
 use muster_core::types::NodeId;
 use ring::digest::{SHA256, digest};
 
-use super::quiet::messages::{Listed, name_of};
+use super::quiet::messages::{Listed, digest_of_value};
 
 /// Key of the claim in a node's gossip state.
 pub(super) const CLAIM: &str = "c";
@@ -24,7 +24,7 @@ pub const MAX_VALUE: usize = 16 * 1024;
 const MAX_PEERS: usize = 5_000;
 /// Silent nodes to remember. This is the largest group size, so no node is forgotten while gossip still
 /// mentions it.
-const MAX_SILENT: usize = MOST_MEMBERS as usize;
+const MAX_SILENT: usize = MAX_GOSSIP_MEMBERS as usize;
 /// How many unreachable etcd voters are protected from being forgotten: several generations of servers.
 const MAX_SILENT_VOTERS: usize = 32;
 /// Maximum number of one node's parameter values that wait for the claim with their hash.
@@ -44,13 +44,13 @@ pub(super) enum OfferResult {
 pub(super) struct SignedMember {
     pub(super) claim: Arc<Claim>,
     pub(super) value: Arc<str>,
-    pub(super) at: SocketAddr,
+    pub(super) address: SocketAddr,
     /// Whether the machine polls the servers instead of gossiping.
-    pub(super) quiet: bool,
+    pub(super) polls: bool,
 }
 
 impl SignedMember {
-    pub(super) fn serves(&self) -> bool {
+    pub(super) fn is_server(&self) -> bool {
         self.claim.role == Role::Server
     }
 }
@@ -77,7 +77,7 @@ pub(super) struct Knowledge {
     own: NodeId,
     entries: BTreeMap<NodeId, KnownPeer>,
     /// The newest claim in this node's name that this process does not remember publishing.
-    echo: Option<Echo>,
+    echo: Option<OwnClaimEcho>,
     /// Whether another process is known to use this node's identity, as a cloned machine does.
     twin: bool,
     /// The hashes of this node's own claims, by generation and counter.
@@ -100,7 +100,7 @@ impl Knowledge {
     }
 
     /// Call this before the claim is published.
-    pub(super) fn say(&mut self, claim: &Claim, text: &str) {
+    pub(super) fn record_own_claim(&mut self, claim: &Claim, text: &str) {
         self.published.insert((claim.generation, claim.counter), hash(text));
         while self.published.len() > MAX_PUBLISHED {
             self.published.pop_first();
@@ -112,7 +112,9 @@ impl Knowledge {
         if value.len() > MAX_VALUE {
             return OfferResult::Ignored;
         }
-        let Ok((owner, text)) = signed::open(&self.cluster, key, value) else { return OfferResult::Ignored };
+        let Ok((owner, text)) = signed::verify_signed(&self.cluster, key, value) else {
+            return OfferResult::Ignored;
+        };
         if owner.as_str() != node {
             return OfferResult::Ignored;
         }
@@ -135,15 +137,15 @@ impl Knowledge {
         if value.len() > MAX_VALUE {
             return false;
         }
-        let Ok((owner, text)) = signed::open(&self.cluster, key, value) else { return false };
+        let Ok((owner, text)) = signed::verify_signed(&self.cluster, key, value) else { return false };
         self.offer_signed(owner, key, text, value) == OfferResult::New
     }
 
     /// Adopts the list of live machines from a member that this node has polled. Returns whether anything changed.
-    pub(super) fn list(&mut self, listed: &[Listed]) -> bool {
+    pub(super) fn set_live_members(&mut self, listed: &[Listed]) -> bool {
         let mut changed = false;
         for entry in self.entries.values_mut() {
-            let digest = name_of(&entry.value);
+            let digest = digest_of_value(&entry.value);
             let found = listed.iter().find(|machine| machine.digest == digest);
             let live = found.is_some();
             let quiet = found.map_or(entry.quiet, |machine| machine.quiet);
@@ -162,7 +164,7 @@ impl Knowledge {
         let live = self.entries.values().filter(|entry| entry.live);
         let member = |entry: &KnownPeer| {
             let (claim, value) = (Arc::clone(entry.claim.as_ref()?), Arc::clone(&entry.value));
-            Some(SignedMember { claim, value, at: entry.address?, quiet: entry.quiet })
+            Some(SignedMember { claim, value, address: entry.address?, polls: entry.quiet })
         };
         live.filter_map(member).collect()
     }
@@ -185,8 +187,8 @@ impl Knowledge {
         self.entries.get(&node.parse::<NodeId>().ok()?)
     }
 
-    pub(super) fn names(&self) -> Vec<u64> {
-        self.entries.values().filter(|entry| entry.live).map(|entry| name_of(&entry.value)).collect()
+    pub(super) fn claim_digests(&self) -> Vec<u64> {
+        self.entries.values().filter(|entry| entry.live).map(|entry| digest_of_value(&entry.value)).collect()
     }
 
     fn offer_claim(&mut self, owner: NodeId, text: &str, value: &str) -> OfferResult {
@@ -219,7 +221,8 @@ impl Knowledge {
             return OfferResult::Known;
         }
         let mut verdict = OfferResult::Known;
-        let echo = Echo { generation: claim.generation, counter: claim.counter, address: claim.address };
+        let echo =
+            OwnClaimEcho { generation: claim.generation, counter: claim.counter, address: claim.address };
         if self.echo.is_none_or(|known| echo > known) {
             self.echo = Some(echo);
             verdict = OfferResult::New;
@@ -324,7 +327,7 @@ impl Knowledge {
 
     /// The peers that have both a claim and an address. The view's traffic counters are left at zero.
     pub(super) fn view(&self) -> PeerView {
-        let mut view = PeerView { echo: self.echo, twin: self.twin, ..PeerView::default() };
+        let mut view = PeerView { echo: self.echo, has_twin: self.twin, ..PeerView::default() };
         for (id, entry) in &self.entries {
             let (Some(claim), Some(address)) = (&entry.claim, entry.address) else { continue };
             let matching = entry.candidates.iter().find(|candidate| candidate.hash() == claim.parameters);
@@ -333,7 +336,7 @@ impl Knowledge {
                 parameters: matching.cloned(),
                 live: entry.live,
                 gossip_address: address,
-                quiet: entry.quiet,
+                is_polling: entry.quiet,
             };
             view.peers.insert(id.clone(), peer);
         }

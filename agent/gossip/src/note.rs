@@ -9,12 +9,12 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use crate::GossipKeys;
 
 /// The salt and the label from which the key for one purpose is derived.
-pub(crate) struct Purpose {
+pub(crate) struct KeyPurpose {
     pub(crate) salt: &'static [u8],
     pub(crate) label: &'static [u8],
 }
 
-impl Purpose {
+impl KeyPurpose {
     fn key(&self, raw: &[u8; 32], cluster: &str) -> Option<LessSafeKey> {
         let prk = Salt::new(HKDF_SHA256, self.salt).extract(raw);
         let info = [self.label, cluster.as_bytes()];
@@ -55,7 +55,7 @@ impl Purpose {
     }
 }
 
-const NOTE: Purpose = Purpose { salt: b"muster note v1", label: b"address" };
+const NOTE: KeyPurpose = KeyPurpose { salt: b"muster note v1", label: b"address" };
 
 /// Seals an address. The nonce must be fresh random bytes.
 pub fn seal_note(

@@ -17,10 +17,10 @@ const REFILL_PER_INTERVAL: f64 = 4.0;
 /// Shortest time between two rounds, so that news that arrives together is sent together.
 const MIN_ROUND_GAP: Duration = Duration::from_millis(10);
 /// How many unresponsive peers are pinged at a time. A ping and its answer are one small datagram each.
-pub(super) const QUESTIONS: usize = 16;
+pub(super) const MAX_CONCURRENT_PINGS: usize = 16;
 
 /// Schedules extra rounds. News makes a round due, and a token bucket limits their rate.
-pub(super) struct Rounds {
+pub(super) struct ExtraRounds {
     interval: Duration,
     tokens: f64,
     refilled_at: Instant,
@@ -28,13 +28,13 @@ pub(super) struct Rounds {
     due: Option<Instant>,
 }
 
-impl Rounds {
+impl ExtraRounds {
     pub(super) fn new(now: Instant, interval: Duration) -> Self {
         Self { interval, tokens: BURST, refilled_at: now, last: None, due: None }
     }
 
     /// Schedules a round after a delay, unless one is already due earlier.
-    pub(super) fn want(&mut self, now: Instant, delay: Duration) {
+    pub(super) fn schedule(&mut self, now: Instant, delay: Duration) {
         let at = self.last.map_or(now + delay, |last| (now + delay).max(last + MIN_ROUND_GAP));
         self.due = Some(self.due.map_or(at, |due| due.min(at)));
     }
@@ -70,7 +70,7 @@ pub(super) fn successor(own: SocketAddr, live: &HashSet<SocketAddr>) -> Option<S
 /// Decides when this node starts a new encryption session. A virtual machine that was restored from a memory
 /// snapshot repeats its session's counters, so peers drop its datagrams as replays. A restore shows as a jump of the
 /// wall clock, but only once something corrects that clock, so sessions also have an age limit.
-pub(super) struct Renewal {
+pub(super) struct SessionRenewal {
     clock_offset: i64,
     session_started_at: types::Instant,
 }
@@ -79,7 +79,7 @@ pub(super) struct Renewal {
 const MAX_CLOCK_JUMP_MS: u64 = 1_000;
 const SESSION_LIFETIME: Duration = Duration::from_secs(4 * 3_600);
 
-impl Renewal {
+impl SessionRenewal {
     pub(super) fn new(now: types::Instant, wall_ms: i64) -> Self {
         Self { clock_offset: clock_offset(now, wall_ms), session_started_at: now }
     }
@@ -110,7 +110,7 @@ type LostOrder = u64;
 
 /// The unreachable members from which to pick one to greet. Every second round these are only the most recently
 /// lost, which include the other side of a partition.
-pub(super) fn worth_greeting(mut silent: Vec<(LostOrder, SocketAddr)>, round: u64) -> Vec<SocketAddr> {
+pub(super) fn candidates_to_greet(mut silent: Vec<(LostOrder, SocketAddr)>, round: u64) -> Vec<SocketAddr> {
     if round.is_multiple_of(2) {
         silent.sort_by_key(|(lost_order, _)| std::cmp::Reverse(*lost_order));
         silent.truncate(RECENTLY_SILENT_PEERS);
@@ -152,12 +152,12 @@ mod tests {
     #[test]
     fn news_goes_out_at_once_and_news_that_comes_together_goes_together() {
         let start = Instant::now();
-        let mut rounds = Rounds::new(start, SECOND);
+        let mut rounds = ExtraRounds::new(start, SECOND);
         assert!(!rounds.try_start(start), "nothing to tell");
-        rounds.want(start, Duration::ZERO);
+        rounds.schedule(start, Duration::ZERO);
         assert!(rounds.try_start(start));
-        rounds.want(start, MS);
-        rounds.want(start + 2 * MS, MS);
+        rounds.schedule(start, MS);
+        rounds.schedule(start + 2 * MS, MS);
         assert_eq!(rounds.due(), Some(start + MIN_ROUND_GAP));
         assert!(!rounds.try_start(start + 9 * MS));
         assert!(rounds.try_start(start + 10 * MS) && !rounds.try_start(start + 11 * MS));
@@ -166,11 +166,11 @@ mod tests {
     #[test]
     fn rounds_are_bounded_however_much_news_there_is() {
         let start = Instant::now();
-        let mut rounds = Rounds::new(start, SECOND);
+        let mut rounds = ExtraRounds::new(start, SECOND);
         let mut taken = 0;
         for n in 0..10_000 {
             let now = start + n * MS;
-            rounds.want(now, Duration::ZERO);
+            rounds.schedule(now, Duration::ZERO);
             taken += usize::from(rounds.try_start(now));
         }
         assert!((70..=81).contains(&taken), "{taken} rounds in 10 s: a burst of 40, then 4 a second");
@@ -180,7 +180,7 @@ mod tests {
     fn a_session_ends_when_the_clock_leaps_and_after_some_hours() {
         let at = types::Instant::from_secs;
         let wall_ms = 1_790_000_000_000;
-        let mut renewal = Renewal::new(at(100), wall_ms);
+        let mut renewal = SessionRenewal::new(at(100), wall_ms);
         assert!(
             (1..1_000_i64).all(|n| !renewal.is_due(at(100 + n.unsigned_abs()), wall_ms + 1_001 * n)),
             "corrected bit by bit"
@@ -198,7 +198,7 @@ mod tests {
     fn who_fell_silent_last_is_greeted_most() {
         let silent: Vec<_> = (0..500_u16).map(|n| (u64::from(n), ([10, 0, 0, 1], n).into())).collect();
         let mut dice = Dice(3);
-        let mut greeted = |turn| dice.choose(worth_greeting(silent.clone(), turn), 1)[0].port();
+        let mut greeted = |turn| dice.choose(candidates_to_greet(silent.clone(), turn), 1)[0].port();
         let all: Vec<u16> = (0..200).map(&mut greeted).collect();
         assert!(all.iter().filter(|port| **port >= 492).count() >= 100, "every other time");
         assert!(all.iter().filter(|port| **port < 492).count() > 80, "nobody is given up");

@@ -7,9 +7,9 @@ use ring::aead::NONCE_LEN;
 use ring::hmac;
 
 use super::GossipKeys;
-use super::note::Purpose;
+use super::note::KeyPurpose;
 
-const PAST: Purpose = Purpose { salt: b"muster past v1", label: b"key" };
+const PAST: KeyPurpose = KeyPurpose { salt: b"muster past v1", label: b"key" };
 
 pub type KeyBytes = [u8; 32];
 

@@ -23,15 +23,15 @@ struct SentMessage {
 }
 
 #[derive(Default)]
-pub(super) struct Pending {
+pub(super) struct PendingMessages {
     by_address: HashMap<SocketAddr, SentMessage>,
     bytes: usize,
 }
 
-impl Pending {
+impl PendingMessages {
     /// Remembers a message that was just sent. It replaces a pending one but extends its range of counters, so a
     /// challenge to either message gets the latest one resent.
-    pub(super) fn sent(
+    pub(super) fn record_sent(
         &mut self,
         now: Instant,
         to: SocketAddr,
@@ -46,12 +46,12 @@ impl Pending {
     }
 
     /// Takes the message to resend for a challenged counter, if it was sent recently and has resends left.
-    pub(super) fn resend(&mut self, now: Instant, from: SocketAddr, counter: u64) -> Option<Repeat> {
+    pub(super) fn take_for_resend(&mut self, now: Instant, from: SocketAddr, counter: u64) -> Option<Resend> {
         let last = self.by_address.get(&from)?;
         if !is_recent(last, now) || !last.counters.contains(&counter) || last.resends >= MAX_RESENDS {
             return None;
         }
-        self.remove(&from).map(|last| Repeat { message: last.message, resends: last.resends + 1 })
+        self.remove(&from).map(|last| Resend { message: last.message, resends: last.resends + 1 })
     }
 
     /// Whether anything was sent to an address recently.
@@ -60,14 +60,14 @@ impl Pending {
     }
 
     /// Remembers a resent message under its new counters. Older challenges no longer count.
-    pub(super) fn resent(
+    pub(super) fn record_resent(
         &mut self,
         now: Instant,
         to: SocketAddr,
         counters: RangeInclusive<u64>,
-        repeat: Repeat,
+        repeat: Resend,
     ) {
-        let Repeat { message, resends } = repeat;
+        let Resend { message, resends } = repeat;
         self.insert(now, to, SentMessage { counters, message, at: now, resends });
     }
 
@@ -93,12 +93,12 @@ impl Pending {
     }
 }
 
-pub(super) struct Repeat {
+pub(super) struct Resend {
     message: Vec<u8>,
     resends: u8,
 }
 
-impl std::ops::Deref for Repeat {
+impl std::ops::Deref for Resend {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
         &self.message
@@ -121,42 +121,42 @@ mod tests {
 
     #[test]
     fn only_what_was_sent_there_a_moment_ago_is_said_again() {
-        let mut pending = Pending::default();
-        pending.sent(NOW, address(1), 5..=7, b"hello");
-        assert!(pending.resend(NOW, address(2), 6).is_none(), "another address");
-        assert!(pending.resend(NOW, address(1), 8).is_none(), "a counter never sent there");
-        assert!(pending.resend(NOW + Duration::from_secs(4), address(1), 6).is_none(), "long ago");
-        assert_eq!(&*pending.resend(NOW, address(1), 6).unwrap(), b"hello");
+        let mut pending = PendingMessages::default();
+        pending.record_sent(NOW, address(1), 5..=7, b"hello");
+        assert!(pending.take_for_resend(NOW, address(2), 6).is_none(), "another address");
+        assert!(pending.take_for_resend(NOW, address(1), 8).is_none(), "a counter never sent there");
+        assert!(pending.take_for_resend(NOW + Duration::from_secs(4), address(1), 6).is_none(), "long ago");
+        assert_eq!(&*pending.take_for_resend(NOW, address(1), 6).unwrap(), b"hello");
     }
 
     #[test]
     fn a_challenge_to_the_message_before_asks_for_the_latest() {
-        let mut pending = Pending::default();
-        pending.sent(NOW, address(1), 1..=1, b"one");
-        pending.sent(NOW, address(1), 4..=4, b"two");
-        assert_eq!(&*pending.resend(NOW, address(1), 1).unwrap(), b"two");
+        let mut pending = PendingMessages::default();
+        pending.record_sent(NOW, address(1), 1..=1, b"one");
+        pending.record_sent(NOW, address(1), 4..=4, b"two");
+        assert_eq!(&*pending.take_for_resend(NOW, address(1), 1).unwrap(), b"two");
     }
 
     #[test]
     fn a_message_is_said_again_three_times_and_no_more() {
-        let mut pending = Pending::default();
-        pending.sent(NOW, address(1), 1..=1, b"one");
+        let mut pending = PendingMessages::default();
+        pending.record_sent(NOW, address(1), 1..=1, b"one");
         for counter in 2..5 {
-            let repeat = pending.resend(NOW, address(1), counter - 1).unwrap();
-            pending.resent(NOW, address(1), counter..=counter, repeat);
+            let repeat = pending.take_for_resend(NOW, address(1), counter - 1).unwrap();
+            pending.record_resent(NOW, address(1), counter..=counter, repeat);
         }
-        assert!(pending.resend(NOW, address(1), 4).is_none());
+        assert!(pending.take_for_resend(NOW, address(1), 4).is_none());
     }
 
     #[test]
     fn memory_is_bounded_in_addresses_and_bytes() {
-        let mut pending = Pending::default();
+        let mut pending = PendingMessages::default();
         for n in 0..3_000_u16 {
-            pending.sent(NOW + Duration::from_millis(n.into()), address(n), 1..=1, &[0; 10]);
+            pending.record_sent(NOW + Duration::from_millis(n.into()), address(n), 1..=1, &[0; 10]);
         }
         assert_eq!((pending.by_address.len(), pending.bytes), (MAX_ADDRESSES, MAX_ADDRESSES * 10));
         for n in 0..100_u16 {
-            pending.sent(NOW + Duration::from_secs(5), address(n), 1..=1, &[0; 65_000]);
+            pending.record_sent(NOW + Duration::from_secs(5), address(n), 1..=1, &[0; 65_000]);
         }
         assert!(pending.bytes <= MAX_BYTES, "{}", pending.bytes);
     }

@@ -22,12 +22,16 @@ pub struct Prober {
 }
 
 impl Prober {
-    pub(super) fn of(link: Arc<TransportState>) -> Self {
+    pub(super) fn on_gossip_socket(link: Arc<TransportState>) -> Self {
         Self { link, _receiver_task: None }
     }
 
     /// A prober on its own free port, for a command that runs next to the agent.
-    pub async fn alone(keys: &GossipKeys, cluster: &str, listen: SocketAddr) -> Result<Self, StartError> {
+    pub async fn on_own_socket(
+        keys: &GossipKeys,
+        cluster: &str,
+        listen: SocketAddr,
+    ) -> Result<Self, StartError> {
         let bound = UdpNetwork.bind(listen).await;
         let wire = bound.map_err(|source| StartError::Bind { address: listen, source })?;
         let sealer = new_sealer(keys, cluster)?;
@@ -53,7 +57,7 @@ impl Prober {
     }
 
     /// Subscribes to the addresses that answer from now on.
-    pub fn answers(&self) -> broadcast::Receiver<SocketAddr> {
-        self.link.here()
+    pub fn subscribe_to_answers(&self) -> broadcast::Receiver<SocketAddr> {
+        self.link.subscribe_to_probe_answers()
     }
 }

@@ -18,7 +18,7 @@ pub(super) const MAX_FRAGMENTS: u8 = 64;
 /// the round trip may be longer.
 const REQUEST_AFTER: Duration = Duration::from_millis(30);
 /// How many times the missing fragments of one message are requested.
-pub(super) const QUESTIONS: u8 = 10;
+pub(super) const MAX_RESEND_REQUESTS: u8 = 10;
 /// Completed messages to remember. On a slow path fragments arrive twice, and a late one must not start the
 /// message again.
 const MAX_COMPLETED_MESSAGES: usize = 256;
@@ -136,17 +136,17 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
     pub(super) fn due(&self) -> Option<Instant> {
         self.partials
             .values()
-            .filter(|partial| partial.requests_sent < QUESTIONS)
+            .filter(|partial| partial.requests_sent < MAX_RESEND_REQUESTS)
             .map(|partial| partial.next_request_at)
             .min()
     }
 
     /// The requests that are due, with their sessions. Each counts as sent.
-    pub(super) fn missing(&mut self, now: Instant) -> Vec<(K, Missing)> {
+    pub(super) fn take_due_requests(&mut self, now: Instant) -> Vec<(K, Missing)> {
         self.expire(now);
         let mut missing = Vec::new();
         for ((from, message), partial) in &mut self.partials {
-            if partial.requests_sent >= QUESTIONS || partial.next_request_at > now {
+            if partial.requests_sent >= MAX_RESEND_REQUESTS || partial.next_request_at > now {
                 continue;
             }
             partial.requests_sent += 1;
@@ -239,19 +239,19 @@ mod tests {
         reassembly.add(NOW + ms(20), 1, place(9, 3, 64), b"d");
         reassembly.add(NOW + ms(25), 1, place(9, 3, 64), b"d");
         assert_eq!(reassembly.due(), Some(NOW + ms(50)), "30 ms after the last that was new");
-        assert_eq!(reassembly.missing(NOW + ms(49)), []);
+        assert_eq!(reassembly.take_due_requests(NOW + ms(49)), []);
         let missing = Missing { message: 9, fragments: !0b1010 };
-        assert_eq!(reassembly.missing(NOW + ms(50)), [(1, missing)]);
+        assert_eq!(reassembly.take_due_requests(NOW + ms(50)), [(1, missing)]);
         assert_eq!(reassembly.due(), Some(NOW + ms(110)), "twice as long after a question");
         reassembly.add(NOW + ms(60), 1, place(9, 0, 64), b"a");
         assert_eq!(reassembly.due(), Some(NOW + ms(90)), "an answer has come");
         let mut requests_sent = 1;
         while let Some(due) = reassembly.due() {
-            assert_eq!(reassembly.missing(due).len(), 1);
+            assert_eq!(reassembly.take_due_requests(due).len(), 1);
             requests_sent += 1;
             reassembly.add(due + ms(1), 1, place(9, 4 + requests_sent, 64), b"x");
         }
-        assert_eq!(requests_sent, QUESTIONS);
+        assert_eq!(requests_sent, MAX_RESEND_REQUESTS);
     }
 
     #[test]
@@ -270,7 +270,7 @@ mod tests {
         reassembly.add(NOW, 1, place(2, 0, 2), b"a");
         let late = NOW + REASSEMBLY_TIMEOUT + Duration::from_millis(1);
         assert_eq!(
-            (reassembly.missing(late), reassembly.due(), reassembly.bytes),
+            (reassembly.take_due_requests(late), reassembly.due(), reassembly.bytes),
             (Vec::new(), None, 0),
             "too late"
         );

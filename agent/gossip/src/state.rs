@@ -14,13 +14,13 @@ use crate::chitchat::transport::{PollMessage, TransportState};
 use crate::knowledge::Knowledge;
 use crate::quiet::DirectoryKeys;
 use crate::quiet::clients::Clients;
-use crate::quiet::invited::Invited;
+use crate::quiet::invited::Invitations;
 
 /// What this node has published. `values` has the signed claim and the signed parameters, each with its key.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Published {
     /// The claim's generation, which grows with every start, and its counter within that generation.
-    pub(super) number: (u64, u64),
+    pub(super) version: (u64, u64),
     pub(super) claim: Arc<Claim>,
     pub(super) values: [(&'static str, String); 2],
 }
@@ -44,7 +44,7 @@ pub(super) struct GossipState {
     pub(super) node: NodeId,
     pub(super) interval: Duration,
     pub(super) signer: Signer,
-    pub(super) link: Arc<TransportState>,
+    pub(super) transport: Arc<TransportState>,
     pub(super) view: watch::Sender<Arc<PeerView>>,
     pub(super) republished: Notify,
     /// The keys for polls and their replies.
@@ -52,10 +52,10 @@ pub(super) struct GossipState {
     pub(super) address: SocketAddr,
     /// Whether this node gossips. Otherwise it polls members.
     pub(super) gossips: watch::Sender<bool>,
-    pub(super) post: tokio::sync::Mutex<mpsc::Receiver<PollMessage>>,
+    pub(super) poll_queue: tokio::sync::Mutex<mpsc::Receiver<PollMessage>>,
     /// The machines that poll this node.
     pub(super) clients: Mutex<Clients>,
-    pub(super) invited: Mutex<Invited>,
+    pub(super) invited: Mutex<Invitations>,
     /// Whether members invite this node to gossip, or do not answer its polls.
     pub(super) poll_results: Mutex<PollResults>,
     /// The verified claims of the members.
@@ -76,7 +76,7 @@ impl GossipState {
         lock(&self.clients)
     }
 
-    pub(super) fn invited(&self) -> MutexGuard<'_, Invited> {
+    pub(super) fn invited(&self) -> MutexGuard<'_, Invitations> {
         lock(&self.invited)
     }
 
@@ -91,7 +91,7 @@ impl GossipState {
     }
 
     /// Rebuilds the view of the peers, and notifies readers if more than the traffic counters has changed.
-    pub(super) fn show(&self) {
+    pub(super) fn refresh_view(&self) {
         // Take one lock at a time, because `publish` takes them in the other order.
         let own_claim = self.published().map(|published| published.claim);
         let (mut view, members) = {
@@ -101,18 +101,19 @@ impl GossipState {
         let is_no_server = own_claim.as_ref().is_some_and(|own| own.role != Role::Server);
         let members: Vec<Arc<Claim>> =
             members.into_iter().map(|member| member.claim).chain(own_claim).collect();
-        self.clients().join(&mut view, &self.node, &members);
+        self.clients().add_to_view(&mut view, &self.node, &members);
         let poll_results = *lock(&self.poll_results);
-        view.invited = poll_results.invited;
-        view.unanswered = poll_results.unanswered;
-        view.asks = !*self.gossips.borrow();
-        (view.retired, view.orphan) = self.link.read_refusals();
-        self.link.sealer().is_orphan = is_no_server && view.live().all(|claim| claim.role != Role::Server);
+        view.is_invited = poll_results.invited;
+        view.are_polls_unanswered = poll_results.unanswered;
+        view.is_polling = !*self.gossips.borrow();
+        (view.is_token_retired, view.orphan) = self.transport.read_refusals();
+        self.transport.sealer().is_orphan =
+            is_no_server && view.live().all(|claim| claim.role != Role::Server);
         self.view.send_if_modified(|shown| {
             view.counters = shown.counters;
             let same = **shown == view;
             if !same {
-                view.counters = *self.link.counters();
+                view.counters = *self.transport.counters();
                 *shown = Arc::new(std::mem::take(&mut view));
             }
             !same
@@ -130,7 +131,7 @@ pub(crate) struct Run {
     pub(crate) shared: Arc<GossipState>,
     pub(crate) listen: SocketAddr,
     pub(crate) generation: u64,
-    pub(crate) dice: u64,
+    pub(crate) seed: u64,
 }
 
 /// Why a run ended.
@@ -141,11 +142,11 @@ pub(crate) enum Ended {
     #[error("chitchat ended: {0:#}")]
     Chitchat(anyhow::Error),
     #[error("chitchat ended")]
-    Silently,
+    WithoutError,
     #[error("it was asked to end")]
-    Asked,
+    ShutdownRequested,
     #[error("it switches between gossiping and polling")]
-    Turned,
+    ModeSwitched,
     #[error("a member has exhausted this node's version counter")]
-    Poisoned,
+    VersionsExhausted,
 }

@@ -70,7 +70,7 @@ pub struct GossipConfig {
 pub enum PublishError {
     /// The claim belongs to another node, so peers would ignore it.
     #[error("the claim's owner {0} is not this node")]
-    Foreign(NodeId),
+    WrongOwner(NodeId),
     /// The claim differs from the last one but has no later version, so peers would ignore it.
     #[error("claim {generation}.{counter} is not later than the published one")]
     NotLater { generation: u64, counter: u64 },
@@ -82,7 +82,7 @@ pub enum PublishError {
         bytes: usize,
     },
     #[error("{0} cannot be written as JSON")]
-    Text(&'static str),
+    NotSerialisable(&'static str),
 }
 
 /// A running gossip, which stops when this handle is dropped.
@@ -110,7 +110,7 @@ impl Gossip {
         };
         let group_sealer = sealer(&config.keys)?;
         let seed = u64::from_be_bytes(system::random().map_err(StartError::Random)?);
-        let workers_keys = config.directory.as_ref().and_then(|directory| directory.seal.as_ref());
+        let workers_keys = config.directory.as_ref().and_then(|directory| directory.workers_keys.as_ref());
         let workers_sealer = workers_keys.map(sealer).transpose()?;
         let (sender, post) = mpsc::channel(POLL_QUEUE);
         let node = config.signer.node_id().clone();
@@ -120,11 +120,11 @@ impl Gossip {
             node,
             interval: config.interval,
             signer: config.signer,
-            link: Arc::new(TransportState::new(group_sealer, workers_sealer, sender, config.interval)),
+            transport: Arc::new(TransportState::new(group_sealer, workers_sealer, sender, config.interval)),
             directory: config.directory,
             address: advertise,
             gossips: watch::Sender::new(config.gossips),
-            post: tokio::sync::Mutex::new(post),
+            poll_queue: tokio::sync::Mutex::new(post),
             clients: Mutex::default(),
             invited: Mutex::default(),
             poll_results: Mutex::default(),
@@ -162,11 +162,11 @@ impl Gossip {
     pub fn publish(&self, claim: &Claim, parameters: &Parameters) -> Result<(), PublishError> {
         let shared = &self.shared;
         if claim.owner != shared.node {
-            return Err(PublishError::Foreign(claim.owner.clone()));
+            return Err(PublishError::WrongOwner(claim.owner.clone()));
         }
-        let text = serde_json::to_string(claim).map_err(|_| PublishError::Text("the claim"))?;
+        let text = serde_json::to_string(claim).map_err(|_| PublishError::NotSerialisable("the claim"))?;
         let parameters_json =
-            serde_json::to_string(parameters).map_err(|_| PublishError::Text("the parameters"))?;
+            serde_json::to_string(parameters).map_err(|_| PublishError::NotSerialisable("the parameters"))?;
         let number = (claim.generation, claim.counter);
         let values = [
             (CLAIM, shared.signer.sign(&shared.cluster, CLAIM, &text)),
@@ -177,31 +177,31 @@ impl Gossip {
                 return Err(PublishError::TooLarge { what, bytes: value.len() });
             }
         }
-        let next = Published { number, claim: Arc::new(claim.clone()), values };
+        let next = Published { version: number, claim: Arc::new(claim.clone()), values };
         let mut published = lock(&shared.published);
         if published.as_ref() == Some(&next) {
             return Ok(());
         }
         let claim_differs = |last: &Published| last.values[0] != next.values[0];
-        if published.as_ref().is_some_and(|last| number <= last.number && claim_differs(last)) {
+        if published.as_ref().is_some_and(|last| number <= last.version && claim_differs(last)) {
             let (generation, counter) = number;
             return Err(PublishError::NotLater { generation, counter });
         }
-        shared.knowledge().say(claim, &text);
+        shared.knowledge().record_own_claim(claim, &text);
         let last = published.replace(next);
         drop(published);
         if last.is_some_and(|last| responder::has_news_for_agents(&last.claim, claim)) {
-            shared.clients().note_news();
+            shared.clients().schedule_prompts();
         }
         shared.republished.notify_one();
         Ok(())
     }
 
     /// Switches between gossiping (`true`) and polling. A switch to gossiping starts a new generation.
-    pub fn speak(&self, gossips: bool) {
+    pub fn set_gossiping(&self, gossips: bool) {
         if self.shared.gossips.send_if_modified(|current| std::mem::replace(current, gossips) != gossips) {
             *lock(&self.shared.poll_results) = PollResults::default();
-            self.shared.show();
+            self.shared.refresh_view();
         }
     }
 
@@ -211,12 +211,12 @@ impl Gossip {
     }
 
     pub fn counters(&self) -> GossipCounters {
-        *self.shared.link.counters()
+        *self.shared.transport.counters()
     }
 
     /// Addresses from which members have sent in the last half minute. Each has completed a handshake there.
     pub fn recent_senders(&self) -> BTreeSet<IpAddr> {
-        self.shared.link.recent_senders()
+        self.shared.transport.recent_senders()
     }
 
     /// Contacts an address now, unless it is this node's own.
@@ -234,16 +234,16 @@ impl Gossip {
     }
 
     pub fn prober(&self) -> Prober {
-        Prober::of(Arc::clone(&self.shared.link))
+        Prober::on_gossip_socket(Arc::clone(&self.shared.transport))
     }
 
     pub fn mailbox(&self) -> Mailbox {
-        Mailbox(Arc::clone(&self.shared.link))
+        Mailbox(Arc::clone(&self.shared.transport))
     }
 
     /// Switches to other encryption keys without a restart.
     pub fn rotate(&self, keys: &GossipKeys) {
-        self.shared.link.rotate(keys);
+        self.shared.transport.rotate(keys);
     }
 
     /// Stops the gossip and waits until its socket is closed. It is aborted after `SHUTDOWN_TIMEOUT`.
@@ -282,8 +282,8 @@ impl Supervisor {
             let mut is_mode_switch = false;
             let cause = match bound {
                 Ok(wire) => match self.run_once(generation, wire).await {
-                    Some(Ended::Asked) => return,
-                    Some(Ended::Turned) => {
+                    Some(Ended::ShutdownRequested) => return,
+                    Some(Ended::ModeSwitched) => {
                         is_mode_switch = true;
                         String::new()
                     }
@@ -301,7 +301,7 @@ impl Supervisor {
             }
             if !is_mode_switch {
                 tracing::warn!(cause, generation, wait = ?backoff, "gossip ended and starts again");
-                self.shared.link.counters().restarts += 1;
+                self.shared.transport.counters().restarts += 1;
             }
             // Get a later generation, with backoff. Only the first attempt after a switch of mode does not wait.
             loop {
@@ -327,7 +327,7 @@ impl Supervisor {
     /// it panicked.
     async fn run_once(&mut self, generation: u64, wire: Arc<dyn Wire>) -> Option<Ended> {
         self.seed = self.seed.wrapping_add(generation).rotate_left(17);
-        let run = Run { shared: Arc::clone(&self.shared), listen: self.listen, generation, dice: self.seed };
+        let run = Run { shared: Arc::clone(&self.shared), listen: self.listen, generation, seed: self.seed };
         let mut tasks = JoinSet::new();
         let commands = Arc::clone(&self.commands);
         if *self.shared.gossips.borrow() {
@@ -336,7 +336,7 @@ impl Supervisor {
             tasks.spawn(poller::run(run, wire, commands));
         }
         let ended = tasks.join_next().await;
-        self.shared.link.forget_asked();
+        self.shared.transport.forget_requested_greetings();
         ended.and_then(Result::ok)
     }
 }

@@ -12,9 +12,10 @@ use serde::Serialize;
 use crate::change_state::{ChangeState, change_state};
 use crate::facts::kernel;
 use crate::journal_file::JournalFile;
-use crate::probe::{effect_seen, probe_again, probe_with, read_data_dir};
+use crate::probe::{probe_again, probe_module_effect, probe_with, read_data_dir};
 use crate::{
-    Change, HostAct, HostError, HostPlan, HostStep, HostWanted, JournalRecord, Machine, Reload, Tree, plan,
+    Change, HostAct, HostError, HostPlan, HostRequirements, HostStep, JournalRecord, Machine, Reload, Tree,
+    plan,
 };
 
 /// The outcome of one step.
@@ -49,7 +50,7 @@ impl StepReport {
 /// The host after [`prepare`]: the last plan, whose steps are those that failed, and everything that was
 /// tried.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Prepared {
+pub struct PreparationResult {
     /// The plan after the last change.
     pub plan: HostPlan,
     /// Every step of every round.
@@ -63,7 +64,10 @@ const ROUND_LIMIT: usize = 4;
 const LISTENERS_MAX_AGE: Duration = Duration::from_secs(1);
 
 /// Checks, plans and applies until nothing is left to do, or nothing more succeeds.
-pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result<Prepared, HostError> {
+pub async fn prepare<M: Machine>(
+    machine: &mut M,
+    wanted: &HostRequirements,
+) -> Result<PreparationResult, HostError> {
     let mut reports = Vec::new();
     let data_dir = wanted.data_dir.as_deref();
     let mut fully_probed_at = clock::now();
@@ -74,7 +78,7 @@ pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result
         let changed = round.iter().any(|report| report.outcome == StepOutcome::Done);
         reports.extend(round);
         if !changed {
-            return Ok(Prepared { plan: round_plan, reports });
+            return Ok(PreparationResult { plan: round_plan, reports });
         }
         // Reuse the list of listening ports if the round was quick. Most are, but turning swap off may take
         // minutes.
@@ -87,7 +91,7 @@ pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result
         };
         read_data_dir(machine.tree(), &mut facts, data_dir);
     }
-    Ok(Prepared { plan: plan(&facts, wanted), reports })
+    Ok(PreparationResult { plan: plan(&facts, wanted), reports })
 }
 
 /// Does the steps of a plan in order. First finishes the incomplete changes of an earlier run. Without steps
@@ -268,7 +272,7 @@ async fn perform_group<M: Machine>(
     let mut numbered_changes = Vec::new();
     let mut intents = Vec::new();
     for step in steps {
-        let n = journal.journal.next() + intents.len() as u64;
+        let n = journal.journal.next_number() + intents.len() as u64;
         let change = change_to_journal(machine, journal, &step.act).await;
         if let Ok(change) = &change {
             intents.push(JournalRecord::Intent { n, row: step.row.to_owned(), change: change.clone() });
@@ -297,7 +301,7 @@ async fn perform_one<M: Machine>(
     row: &str,
     change: Change,
 ) -> Result<StepOutcome, HostError> {
-    let n = journal.journal.next();
+    let n = journal.journal.next_number();
     journal.write(machine, JournalRecord::Intent { n, row: row.to_owned(), change: change.clone() })?;
     make_and_check(machine, journal, n, change).await
 }
@@ -325,7 +329,7 @@ async fn make_and_check<M: Machine>(
         (ChangeState::Before, Err(error)) => {
             journal.write(machine, JournalRecord::Undone { n })?;
             let cause = chain(&error);
-            Ok(StepOutcome::Failed(match (&change, kernel::refusal(&cause)) {
+            Ok(StepOutcome::Failed(match (&change, kernel::explain_modprobe_error(&cause)) {
                 (Change::Module { .. }, Some(meaning)) => format!("{cause}; {meaning}"),
                 _ => cause,
             }))
@@ -354,8 +358,8 @@ fn has_module_feature(tree: &Tree, change: &Change) -> bool {
         RowKind::Module(module, effect) if module == name => Some(effect),
         _ => None,
     });
-    let file_systems = tree.text("/proc/filesystems").map(|text| kernel::parse_filesystems(&text));
-    effect.is_some_and(|effect| effect_seen(tree, effect, &file_systems) == Known::Yes(()))
+    let file_systems = tree.read_text("/proc/filesystems").map(|text| kernel::parse_filesystems(&text));
+    effect.is_some_and(|effect| probe_module_effect(tree, effect, &file_systems) == Known::Yes(()))
 }
 
 async fn make<M: Machine>(machine: &mut M, change: &Change) -> Result<(), HostError> {
@@ -379,7 +383,7 @@ fn missing_parents(tree: &Tree, path: &str) -> Vec<String> {
         .ancestors()
         .skip(1)
         .map(|parent| parent.to_string_lossy().into_owned())
-        .take_while(|parent| tree.there(parent).is_absent())
+        .take_while(|parent| tree.exists(parent).is_absent())
         .collect();
     missing.reverse();
     missing

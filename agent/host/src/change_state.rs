@@ -4,7 +4,7 @@
 use muster_core::types::{Known, chain};
 
 use crate::facts::firewall::parse_ufw;
-use crate::facts::sysctl::plain;
+use crate::facts::sysctl::collapse_whitespace;
 use crate::facts::{kernel, swap};
 use crate::probe::{package_there, sysctl_value};
 use crate::{Change, Tree};
@@ -28,8 +28,8 @@ pub(super) fn change_state(tree: &Tree, change: &Change) -> ChangeState {
             Ok(_) => Foreign,
             Err(error) => Unknown(chain(&error)),
         }),
-        Change::Directory { path } => tree.there(path).map(|()| After),
-        Change::Swap { path, .. } => match tree.text("/proc/swaps") {
+        Change::Directory { path } => tree.exists(path).map(|()| After),
+        Change::Swap { path, .. } => match tree.read_text("/proc/swaps") {
             Known::Absent => Known::Yes(After),
             text => text.map(|text| match swap::parse_swaps(&text) {
                 Ok(swaps) if swaps.iter().any(|swap| swap.path == *path) => Before,
@@ -38,13 +38,13 @@ pub(super) fn change_state(tree: &Tree, change: &Change) -> ChangeState {
             }),
         },
         Change::Module { name } => {
-            let loaded = tree.text("/proc/modules").map(|text| kernel::parse_modules(&text));
+            let loaded = tree.read_text("/proc/modules").map(|text| kernel::parse_modules(&text));
             loaded.map(|loaded| if loaded.contains(name) { After } else { Before })
         }
         Change::Package { package, .. } => package_there(tree, *package).map(|()| After),
         Change::Ufw { rule } => {
             // Each rule is in the file of its address family, or in both.
-            let has_rule = |path| tree.text(path).map(|text| parse_ufw(&text).contains(rule));
+            let has_rule = |path| tree.read_text(path).map(|text| parse_ufw(&text).contains(rule));
             match (has_rule("/etc/ufw/user.rules"), has_rule("/etc/ufw/user6.rules")) {
                 (Known::Yes(true), _) | (_, Known::Yes(true)) => Known::Yes(After),
                 (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
@@ -52,11 +52,13 @@ pub(super) fn change_state(tree: &Tree, change: &Change) -> ChangeState {
             }
         }
         // If the key disappeared with its module, the change is gone, too.
-        Change::Sysctl { key, before, after } => sysctl_value(tree, key).map(|value| match plain(&value) {
-            value if value == plain(after) => After,
-            value if value == plain(before) => Before,
-            _ => Foreign,
-        }),
+        Change::Sysctl { key, before, after } => {
+            sysctl_value(tree, key).map(|value| match collapse_whitespace(&value) {
+                value if value == collapse_whitespace(after) => After,
+                value if value == collapse_whitespace(before) => Before,
+                _ => Foreign,
+            })
+        }
     };
     match state {
         Known::Yes(state) => state,

@@ -10,7 +10,10 @@ use muster_sys::wrap::wrap;
 use serde::Serialize;
 
 use crate::table::finding_line;
-use crate::{Examined, HostFacts, HostFinding, HostPlan, HostVerdict, HostWanted, RowState, fitness, plan};
+use crate::{
+    HostFacts, HostFinding, HostPlan, HostRequirements, HostVerdict, RowState, SlowCheckResults, fitness,
+    plan,
+};
 
 /// The roles that a machine can take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -78,7 +81,7 @@ pub struct Diagnosis {
     /// The node's address, and how it was chosen.
     pub address: String,
     /// The results of the slower checks.
-    pub examined: Option<Examined>,
+    pub examined: Option<SlowCheckResults>,
     /// Identifiers that must differ between machines.
     pub identity: Identity,
     pub rows: Vec<RowState>,
@@ -86,7 +89,7 @@ pub struct Diagnosis {
 
 impl Diagnosis {
     /// Whether the machine can have its configured role: server, unless it is configured as an agent.
-    pub fn suffices(&self) -> bool {
+    pub fn fits_configured_role(&self) -> bool {
         match self.fit {
             SuitableRole::Server => true,
             SuitableRole::Agent => self.asked == WantedRole::Agent,
@@ -96,18 +99,18 @@ impl Diagnosis {
 
     /// Whether the verdict is undecided, because the machine fails only on facts that this user cannot read
     /// without root.
-    pub fn is_open(&self) -> bool {
+    pub fn is_undecided(&self) -> bool {
         let worst_block = self.findings.iter().map(|finding| finding.blocks).max();
         let is_proven_blocker = |finding: &HostFinding| {
             Some(finding.blocks) == worst_block && finding.verdict == HostVerdict::Missing
         };
-        self.unprivileged && !self.suffices() && !self.findings.iter().any(is_proven_blocker)
+        self.unprivileged && !self.fits_configured_role() && !self.findings.iter().any(is_proven_blocker)
     }
 }
 
 /// Judges a machine for both roles, whatever its configuration asks for.
-pub fn diagnose(facts: &HostFacts, wanted: &HostWanted, address: String) -> Diagnosis {
-    let for_both_roles = HostWanted { role: WantedRole::Auto, ..wanted.clone() };
+pub fn diagnose(facts: &HostFacts, wanted: &HostRequirements, address: String) -> Diagnosis {
+    let for_both_roles = HostRequirements { role: WantedRole::Auto, ..wanted.clone() };
     let mut host_plan: HostPlan = plan(facts, &for_both_roles);
     if wanted.k3s_runs {
         host_plan.findings.extend(wrong_sysctl_findings(&host_plan));
@@ -147,7 +150,7 @@ fn wrong_sysctl_findings(host_plan: &HostPlan) -> Vec<HostFinding> {
         level: row.level,
         verdict: row.verdict,
         blocks: Blocks::Nothing,
-        why: Why::named(
+        why: Why::with_rule_name(
             format!("host.{}", row.row),
             format!("{}, and k3s runs here", row.detail),
             "muster apply sets it at once, Muster's service within a minute",
@@ -200,7 +203,7 @@ fn push_advice(text: &mut String, advice: &str) {
 pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
     let mut text = String::new();
     let verdict = match diagnosis.fit {
-        _ if diagnosis.is_open() => {
+        _ if diagnosis.is_undecided() => {
             "An unprivileged user cannot check whether this machine can run k3s. Run it as root: sudo muster doctor"
         }
         SuitableRole::Neither if diagnosis.balances => {
@@ -273,12 +276,12 @@ mod tests {
 
     use super::*;
     use crate::testing::{copy_of, put};
-    use crate::{Measured, PeerAnswer, PortAnswer, Scope, Tree, probe_as};
+    use crate::{MachineMeasurements, PeerAnswer, PortAnswer, Scope, Tree, probe_as};
 
     fn seen(root: &std::path::Path) -> HostFacts {
         let mut facts = probe_as(&Tree::new(root), Scope::Live);
-        let measured = Measured::GOOD;
-        facts.examined = Some(Examined {
+        let measured = MachineMeasurements::GOOD;
+        facts.examined = Some(SlowCheckResults {
             measured: Known::Yes(measured),
             disk_free_mib: Known::Yes(20_000),
             largest: vec![],
@@ -290,30 +293,30 @@ mod tests {
         facts
     }
 
-    fn with(facts: &HostFacts, edit: impl FnOnce(&mut Examined)) -> HostFacts {
+    fn with(facts: &HostFacts, edit: impl FnOnce(&mut SlowCheckResults)) -> HostFacts {
         let mut facts = facts.clone();
         edit(facts.examined.as_mut().unwrap());
         facts
     }
 
-    fn summary_of(facts: &HostFacts, wanted: &HostWanted) -> (SuitableRole, bool, Option<String>) {
+    fn summary_of(facts: &HostFacts, wanted: &HostRequirements) -> (SuitableRole, bool, Option<String>) {
         let diagnosis = diagnose(facts, wanted, "10.0.0.5 on eth0".into());
-        (diagnosis.fit, diagnosis.suffices(), diagnosis.worst.map(|finding| finding.row))
+        (diagnosis.fit, diagnosis.fits_configured_role(), diagnosis.worst.map(|finding| finding.row))
     }
 
     #[test]
     fn the_verdict_follows_the_worst_finding_and_the_role_that_was_asked_for() {
         let tree = copy_of("debian-12.cloud-vm.by-hand");
         let facts = seen(tree.path());
-        let auto = HostWanted::default();
-        let agent = HostWanted { role: WantedRole::Agent, ..HostWanted::default() };
-        let copied = HostWanted {
+        let auto = HostRequirements::default();
+        let agent = HostRequirements { role: WantedRole::Agent, ..HostRequirements::default() };
+        let copied = HostRequirements {
             shared: vec![Why::new(Rule::MachineIdShared, "node2 has the machine-id of this machine", "")],
-            ..HostWanted::default()
+            ..HostRequirements::default()
         };
-        let broken = |token_only| HostWanted {
+        let broken = |token_only| HostRequirements {
             misconfigured: Some(("servers = 4: valid values are odd numbers".into(), token_only)),
-            ..HostWanted::default()
+            ..HostRequirements::default()
         };
         let answer = |port| PeerAnswer { peer: "10.0.0.6".into(), port, answer: PortAnswer::Silent };
         let silent = |port| with(&facts, |seen| seen.peers = vec![answer(port)]);
@@ -325,10 +328,10 @@ mod tests {
         let small = copy_of("debian-12.cloud-vm.by-hand");
         put(small.path(), "/proc/meminfo", "MemTotal: 600000 kB\n");
         let small = seen(small.path());
-        let cardless = HostWanted {
+        let cardless = HostRequirements {
             node_address_given: true,
             no_address: Some(("there is no interface eth9".into(), "set interface")),
-            ..HostWanted::default()
+            ..HostRequirements::default()
         };
         for (name, facts, wanted, fit, suffices, worst) in [
             (
@@ -375,7 +378,7 @@ mod tests {
         let tree = copy_of("debian-12.cloud-vm.by-hand");
         put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "0\n");
         let facts = seen(tree.path());
-        let rows = |wanted: &HostWanted| -> Vec<String> {
+        let rows = |wanted: &HostRequirements| -> Vec<String> {
             let found = diagnose(&facts, wanted, String::new()).findings;
             found
                 .into_iter()
@@ -383,14 +386,14 @@ mod tests {
                 .map(|f| f.why.detail.into_owned())
                 .collect()
         };
-        assert!(rows(&HostWanted::default()).is_empty());
-        let serving = HostWanted { k3s_runs: true, ..HostWanted::default() };
+        assert!(rows(&HostRequirements::default()).is_empty());
+        let serving = HostRequirements { k3s_runs: true, ..HostRequirements::default() };
         assert_eq!(rows(&serving), ["net.ipv4.ip_forward is 0, wanted 1, and k3s runs here"]);
         // The sysctl was set again in the meantime, and the agent's finding is still shown.
         put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "1\n");
         let facts = seen(tree.path());
         let why = Why::new(Rule::HostSysctlNetIpv4IpForward, "it was 0, and was set again", "find who");
-        let with_shared = HostWanted { shared: vec![why], ..serving };
+        let with_shared = HostRequirements { shared: vec![why], ..serving };
         let diagnosis = diagnose(&facts, &with_shared, String::new());
         assert_eq!(
             (diagnosis.fit, diagnosis.findings.len()),
@@ -406,17 +409,17 @@ mod tests {
         let listens = "sl\n 0: 00000000:192B 00000000:0000 0A 0:0 0:0 0 0 0 77 1\n";
         put(tree.path(), "/proc/net/tcp", listens);
         let facts = seen(tree.path());
-        let wanted = HostWanted { unprivileged: true, ..HostWanted::default() };
+        let wanted = HostRequirements { unprivileged: true, ..HostRequirements::default() };
         let diagnosis = diagnose(&facts, &wanted, String::new());
         let text = render_diagnosis(&diagnosis, false);
         assert!(text.starts_with("An unprivileged user cannot check"), "{text}");
         assert!(text.contains("port.6443") && !text.contains("stop it"), "{text}");
-        let root = render_diagnosis(&diagnose(&facts, &HostWanted::default(), String::new()), false);
+        let root = render_diagnosis(&diagnose(&facts, &HostRequirements::default(), String::new()), false);
         assert!(!root.contains("unprivileged user"), "{root}");
         // A fact that needs no root gives a verdict.
         put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", "cpu pids\n");
         let diagnosis = diagnose(&seen(tree.path()), &wanted, String::new());
-        assert!(!diagnosis.is_open() && diagnosis.fit == SuitableRole::Neither);
+        assert!(!diagnosis.is_undecided() && diagnosis.fit == SuitableRole::Neither);
     }
 
     #[test]
@@ -430,7 +433,7 @@ mod tests {
         put(tree.path(), "/proc/1/limits", "Max open files  1024  20000  files\n");
         put(tree.path(), "/proc/1/status", "CapEff:\t000001fffeffffff\n");
         let facts = seen(tree.path());
-        let diagnosis = diagnose(&facts, &HostWanted::default(), "10.0.0.5 on eth0".into());
+        let diagnosis = diagnose(&facts, &HostRequirements::default(), "10.0.0.5 on eth0".into());
         let text = render_diagnosis(&diagnosis, false);
         assert!(text.starts_with("This machine can run k3s as an agent, but not as a server.\n"), "{text}");
         let text = text.replace("\n     ", " ");
@@ -461,7 +464,7 @@ mod tests {
     #[test]
     fn rows_that_pass_are_counted_and_listed_only_on_request() {
         let facts = seen(copy_of("debian-12.cloud-vm.by-hand").path());
-        let diagnosis = diagnose(&facts, &HostWanted::default(), "10.0.0.5 on eth0".into());
+        let diagnosis = diagnose(&facts, &HostRequirements::default(), "10.0.0.5 on eth0".into());
         let (short, verbose) = (render_diagnosis(&diagnosis, false), render_diagnosis(&diagnosis, true));
         assert!(short.lines().count() <= 5 && short.contains("checks passed"), "{short}");
         assert!(verbose.contains("port.6443") && !verbose.contains("--verbose"), "{verbose}");
@@ -472,7 +475,7 @@ mod tests {
         let answer = PeerAnswer { peer: "10.0.0.6".into(), port: 6443, answer: PortAnswer::Open };
         let facts =
             with(&seen(copy_of("debian-12.cloud-vm.by-hand").path()), |seen| seen.peers = vec![answer]);
-        let text = render_diagnosis(&diagnose(&facts, &HostWanted::default(), String::new()), false);
+        let text = render_diagnosis(&diagnose(&facts, &HostRequirements::default(), String::new()), false);
         assert!(text.contains("10.0.0.6 TCP 6443: open"), "{text}");
     }
 
@@ -480,8 +483,10 @@ mod tests {
     fn findings_fit_80_columns_and_commands_keep_a_line_each() {
         let tree = copy_of("debian-12.cloud-vm.by-hand");
         put(tree.path(), "/proc/net/route", "Iface\n");
-        let text =
-            render_diagnosis(&diagnose(&seen(tree.path()), &HostWanted::default(), String::new()), false);
+        let text = render_diagnosis(
+            &diagnose(&seen(tree.path()), &HostRequirements::default(), String::new()),
+            false,
+        );
         assert!(text.lines().all(|line| line.chars().count() <= LINE_WIDTH), "{text}");
         assert!(text.lines().any(|line| line.trim() == "ip link set dummy0 up"), "{text}");
     }

@@ -14,9 +14,11 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::facts::examined::{CertificateSeen, Examined, PathSeen, PeerAnswer, PortAnswer, parse_validity};
+use crate::facts::examined::{
+    CertificateValidity, PeerAnswer, PeerPathMtu, PortAnswer, SlowCheckResults, parse_validity,
+};
 use crate::{
-    HostFacts, HostFinding, HostVerdict, HostWanted, PEER_PORTS, Scope, Tree, measure, plan, probe_with,
+    HostFacts, HostFinding, HostRequirements, HostVerdict, PEER_PORTS, Scope, Tree, measure, plan, probe_with,
 };
 
 /// A peer to probe.
@@ -57,8 +59,8 @@ impl std::str::FromStr for ProbeTarget {
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks everything except peers. Writes for at most about 3 s below `data_dir`, and leaves nothing there.
-pub fn examine(data_dir: &Path) -> Examined {
-    Examined {
+pub fn examine(data_dir: &Path) -> SlowCheckResults {
+    SlowCheckResults {
         measured: measure(data_dir),
         disk_free_mib: disk_free(data_dir),
         largest: Vec::new(),
@@ -79,11 +81,11 @@ pub struct Obstacles {
 }
 
 /// The obstacles for `muster config check`, which may run before the agent starts.
-pub fn before_start(wanted: &HostWanted) -> Obstacles {
+pub fn find_start_obstacles(wanted: &HostRequirements) -> Obstacles {
     obstacles(&probe_with(&Tree::new(Path::new("/")), Scope::Live, wanted.data_dir.as_deref()), wanted)
 }
 
-fn obstacles(facts: &HostFacts, wanted: &HostWanted) -> Obstacles {
+fn obstacles(facts: &HostFacts, wanted: &HostRequirements) -> Obstacles {
     let name = facts.live.as_ref().and_then(|live| live.host_name.yes());
     // An invalid host name is permanent. A missing one is not, because on a first boot the network may supply it.
     let lacks_host_name =
@@ -120,14 +122,14 @@ pub async fn check_ports(peers: &[ProbeTarget]) -> Vec<PeerAnswer> {
 }
 
 /// Measures the largest packet that reaches each peer, in parallel. Takes about 5 s at most.
-pub async fn paths(peers: &[String]) -> Vec<PathSeen> {
+pub async fn paths(peers: &[String]) -> Vec<PeerPathMtu> {
     let measure = |peer: String| async move {
         let mtu = path_mtu(&peer).await.unwrap_or_else(|error| PathMtu {
             bytes: Known::unknown("the packets that get there", error.to_string()),
             own: None,
             silent: false,
         });
-        PathSeen { peer, mtu }
+        PeerPathMtu { peer, mtu }
     };
     in_parallel(peers.iter().cloned().map(measure).collect()).await
 }
@@ -176,7 +178,7 @@ pub fn disk_free(dir: &Path) -> Known<u64> {
 }
 
 /// The validity periods of k3s's certificates, including its CAs. Absent if k3s has none yet.
-pub fn certificates(data_dir: &Path) -> Known<Vec<CertificateSeen>> {
+pub fn certificates(data_dir: &Path) -> Known<Vec<CertificateValidity>> {
     let mut found = Vec::new();
     for part in ["server/tls", "server/tls/etcd", "agent"] {
         let directory = data_dir.join(part);
@@ -187,7 +189,7 @@ pub fn certificates(data_dir: &Path) -> Known<Vec<CertificateSeen>> {
             match fs::read(&path) {
                 Ok(Some(bytes)) => match parse_validity(&bytes) {
                     Ok((begins, ends)) => {
-                        found.push(CertificateSeen { path: path.display().to_string(), begins, ends });
+                        found.push(CertificateValidity { path: path.display().to_string(), begins, ends });
                     }
                     Err(error) => return unknown(error.to_string()),
                 },
@@ -251,7 +253,8 @@ mod tests {
         let controllers = ["cpu", "cpuset", "memory", "pids"].map(str::to_owned).into();
         facts.live.as_mut().unwrap().cgroups = Known::Yes(crate::Cgroups::V1(controllers));
         let found = |release: &str, k3s_runs| {
-            let wanted = HostWanted { k3s_version: release.into(), k3s_runs, ..HostWanted::default() };
+            let wanted =
+                HostRequirements { k3s_version: release.into(), k3s_runs, ..HostRequirements::default() };
             rules(obstacles(&facts, &wanted).permanent)
         };
         assert_eq!(found("v1.36.3+k3s1", false), ["host.cgroup.version"]);
@@ -264,7 +267,7 @@ mod tests {
         let tree = copy_of("debian-12.cloud-vm.by-hand");
         put(tree.path(), "/proc/net/route", "Iface\n");
         let found =
-            obstacles(&probe_with(&Tree::new(tree.path()), Scope::Live, None), &HostWanted::default());
+            obstacles(&probe_with(&Tree::new(tree.path()), Scope::Live, None), &HostRequirements::default());
         assert!(found.permanent.is_empty());
         assert_eq!(rules(found.others), ["host.default-route"]);
     }
@@ -277,7 +280,7 @@ mod tests {
             put(tree.path(), "/proc/net/route", "Iface\n");
             fs::create_directory(&tree.path().join("var/lib/rancher/k3s/data"), 0o755).unwrap();
             put(tree.path(), "/proc/self/mountinfo", mount);
-            let wanted = HostWanted { node_name_given, ..HostWanted::default() };
+            let wanted = HostRequirements { node_name_given, ..HostRequirements::default() };
             let facts = probe_with(&Tree::new(tree.path()), Scope::Live, None);
             rules(obstacles(&facts, &wanted).permanent)
         };

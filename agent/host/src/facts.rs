@@ -24,7 +24,7 @@ use muster_sys::edge::net::metadata_block::MetadataBlock;
 use muster_sys::edge::net::netif::Address;
 use muster_sys::edge::net::netif::routes::Route;
 
-pub use self::examined::{CertificateSeen, Examined, PathSeen, PeerAnswer, PortAnswer};
+pub use self::examined::{CertificateValidity, PeerAnswer, PeerPathMtu, PortAnswer, SlowCheckResults};
 pub use self::kernel::{Cgroups, OsRelease};
 pub use self::links::{InitLimits, Link};
 pub use self::network::Listener;
@@ -51,7 +51,7 @@ pub struct HostFacts {
     /// Facts of the running kernel; none for an image.
     pub live: Option<LiveFacts>,
     /// Results of the slower checks; none if they were not made.
-    pub examined: Option<Examined>,
+    pub examined: Option<SlowCheckResults>,
 }
 
 impl HostFacts {
@@ -81,7 +81,7 @@ pub struct FileFacts {
     /// Swap units and services that turn swap on, by name.
     pub units: Known<BTreeMap<String, HostUnit>>,
     /// The units that start at boot, through a link in `/etc/systemd/system/*.wants` or an OpenRC runlevel.
-    pub enabled: Known<BTreeSet<String>>,
+    pub enabled_units: Known<BTreeSet<String>>,
     /// Effective configuration files of the zram generator, and the state of their override paths in `/etc`.
     pub zram: Known<Vec<ZramConfig>>,
     /// Modules built into every installed kernel (the running one, on a live host).
@@ -93,7 +93,7 @@ pub struct FileFacts {
     /// Muster's sysctl file.
     pub sysctl_file: Known<FileState>,
     /// Every other sysctl file, in the order in which they are read at boot.
-    pub sysctl_others: Known<Vec<SysctlFile>>,
+    pub other_sysctl_files: Known<Vec<SysctlFile>>,
     /// Whether NetworkManager's configuration directory exists.
     pub network_manager: Known<()>,
     /// Muster's NetworkManager file.
@@ -103,7 +103,7 @@ pub struct FileFacts {
     /// Muster's logind file.
     pub logind_file: Known<FileState>,
     /// The file in which an operator has set their own limit for logind's shutdown delay.
-    pub logind_own: Known<String>,
+    pub operators_logind_file: Known<String>,
     /// The file that lets unattended-upgrades reboot the machine.
     pub automatic_reboot: Known<String>,
     /// Whether ufw is switched on in its configuration.
@@ -111,7 +111,7 @@ pub struct FileFacts {
     /// The rules that ufw has, as `ufw allow` takes them.
     pub ufw_rules: Known<BTreeSet<String>>,
     /// The ufw rules that Muster added.
-    pub ufw_own_rules: Known<BTreeSet<String>>,
+    pub ufw_muster_rules: Known<BTreeSet<String>>,
     /// Muster's two firewalld policies.
     pub firewalld_policies: [Known<FileState>; 2],
     /// The rules of every firewall that starts at boot.
@@ -121,8 +121,8 @@ pub struct FileFacts {
     /// The program that the host's `iptables` links to, such as `xtables-nft-multi`.
     pub iptables_program: Known<String>,
     /// Whether multipathd's configuration excludes some disks; absent if it has none.
-    pub multipath_spares_disks: Known<bool>,
-    pub manager: Known<Manager>,
+    pub multipath_excludes_disks: Known<bool>,
+    pub package_manager: Known<Manager>,
     /// Whether each package of the table is present, judged by what it provides.
     pub packages: BTreeMap<Package, Known<()>>,
     /// Whether k3s's SELinux policy is installed.
@@ -150,15 +150,15 @@ pub struct LiveFacts {
     pub container: Known<String>,
     pub swaps: Known<Vec<ActiveSwap>>,
     /// Loaded modules; absent on a kernel without loadable modules.
-    pub loaded: Known<BTreeSet<String>>,
+    pub loaded_modules: Known<BTreeSet<String>>,
     /// For each module of the table, whether its feature is available, loaded or built in.
-    pub effects: BTreeMap<&'static str, Known<()>>,
+    pub module_features: BTreeMap<&'static str, Known<()>>,
     /// Values of the sysctls of the table.
     pub sysctls: BTreeMap<&'static str, Known<String>>,
     /// The mounts at or below `/proc`.
     pub proc_mounts: Known<Vec<Mount>>,
     /// Interfaces that learned a default route by router advertisement, with their `accept_ra`.
-    pub advertised: Known<Vec<(String, String)>>,
+    pub ra_interfaces: Known<Vec<(String, String)>>,
     /// `accept_ra` of the interface of the IPv4 default route.
     pub uplink_accept_ra: Known<String>,
     pub host_name: Known<String>,
@@ -173,7 +173,7 @@ pub struct LiveFacts {
     /// The operator's template for containerd's configuration.
     pub containerd_template: Known<template::ContainerdTemplate>,
     /// If `/usr/local/bin` is read-only: the directory for k3s's binary instead, and whether that is writable.
-    pub programs: Known<(String, bool)>,
+    pub fallback_bin_dir: Known<(String, bool)>,
     /// Whether `/dev/kmsg` exists.
     pub kmsg: Known<()>,
     pub memory_kib: Known<u64>,

@@ -12,10 +12,10 @@ pub fn host_journal(data: &[u8]) {
         Err(error) => return check_line(&error.to_string(), 300),
     };
     let before = journal.clone();
-    let rewritten = journal.rewritten().expect("a journal has a text");
-    assert!(!journal.wants_rewriting() || journal.entries().next().is_some());
+    let rewritten = journal.compact().expect("a journal has a text");
+    assert!(!journal.needs_compacting() || journal.entries().next().is_some());
     let again = Journal::parse(&rewritten).unwrap_or_else(|error| panic!("{error}: {rewritten}"));
     assert!(again.entries().eq(before.entries()));
     assert_eq!(again.pending_reloads(), before.pending_reloads(), "{rewritten}");
-    assert!(again.next() > 0);
+    assert!(again.next_number() > 0);
 }

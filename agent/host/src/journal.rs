@@ -295,7 +295,7 @@ impl Journal {
         &self.pending_reloads
     }
 
-    pub fn next(&self) -> u64 {
+    pub fn next_number(&self) -> u64 {
         self.highest_number + 1
     }
 
@@ -306,21 +306,21 @@ impl Journal {
 
     /// Whether the text must be rewritten before anything is added: its last line is torn, or it has grown
     /// far beyond its content because a change fails repeatedly.
-    pub fn wants_rewriting(&self) -> bool {
+    pub fn needs_compacting(&self) -> bool {
         self.torn || self.record_count > 64 + 4 * self.entries.len()
     }
 
     /// Compacts the journal: returns the shortest text with the same meaning.
-    pub fn rewritten(&mut self) -> Result<String, serde_json::Error> {
+    pub fn compact(&mut self) -> Result<String, serde_json::Error> {
         let mut text: String = self.newer.iter().map(|line| format!("{line}\n")).collect();
         for entry in self.entries.values() {
             let JournalEntry { n, row, change, done } = entry.clone();
             text += &match self.original_lines.get(&n) {
                 Some(written) => format!("{written}\n"),
-                None => line(&JournalRecord::Intent { n, row, change })?,
+                None => to_json_line(&JournalRecord::Intent { n, row, change })?,
             };
             if done {
-                text += &line(&JournalRecord::Done { n })?;
+                text += &to_json_line(&JournalRecord::Done { n })?;
             }
         }
         // When the new text is parsed, each `Done` makes its reload pending. Add records that restore the real set.
@@ -331,10 +331,10 @@ impl Journal {
             .filter_map(|entry| entry.change.reload())
             .collect();
         for what in implied_reloads.difference(&self.pending_reloads) {
-            text += &line(&JournalRecord::Reloaded { what: *what })?;
+            text += &to_json_line(&JournalRecord::Reloaded { what: *what })?;
         }
         for what in self.pending_reloads.difference(&implied_reloads) {
-            text += &line(&JournalRecord::Owed { what: *what })?;
+            text += &to_json_line(&JournalRecord::Owed { what: *what })?;
         }
         self.torn = false;
         self.record_count = text.matches('\n').count() - self.newer.len();
@@ -342,7 +342,7 @@ impl Journal {
     }
 }
 
-pub fn line(record: &JournalRecord) -> Result<String, serde_json::Error> {
+pub fn to_json_line(record: &JournalRecord) -> Result<String, serde_json::Error> {
     serde_json::to_string(record).map(|text| text + "\n")
 }
 
@@ -356,7 +356,7 @@ mod tests {
     }
 
     fn text(records: &[JournalRecord]) -> String {
-        records.iter().map(|record| line(record).unwrap()).collect()
+        records.iter().map(|record| to_json_line(record).unwrap()).collect()
     }
 
     #[test]
@@ -371,7 +371,7 @@ mod tests {
         .unwrap();
         let seen: Vec<_> = journal.entries().map(|entry| (entry.n, entry.done)).collect();
         assert_eq!(seen, [(1, true), (2, false)]);
-        assert_eq!(journal.next(), 4);
+        assert_eq!(journal.next_number(), 4);
         assert!(journal.has_unfinished_work());
     }
 
@@ -379,9 +379,9 @@ mod tests {
     fn a_torn_last_line_was_never_done_and_a_torn_middle_line_is_refused() {
         let whole = text(&[intent(1), JournalRecord::Done { n: 1 }]);
         let mut journal = Journal::parse(&(whole.clone() + "{\"record\":\"int")).unwrap();
-        assert!(journal.wants_rewriting());
-        assert_eq!(journal.rewritten().unwrap(), whole);
-        assert!(!journal.wants_rewriting());
+        assert!(journal.needs_compacting());
+        assert_eq!(journal.compact().unwrap(), whole);
+        assert!(!journal.needs_compacting());
         let error = Journal::parse("{\"rec\n{\"record\":\"done\",\"n\":1}\n").unwrap_err();
         assert!(error.to_string().starts_with("line 1 of the host journal is damaged"), "{error}");
         assert!(matches!(
@@ -398,13 +398,13 @@ mod tests {
         let mut journal = Journal::parse(&text(&records)).unwrap();
         assert!(journal.pending_reloads().contains(&Reload::Units));
         assert_eq!(
-            Journal::parse(&journal.rewritten().unwrap()).unwrap().pending_reloads(),
+            Journal::parse(&journal.compact().unwrap()).unwrap().pending_reloads(),
             journal.pending_reloads()
         );
         records.push(JournalRecord::Reloaded { what: Reload::Units });
         let mut journal = Journal::parse(&text(&records)).unwrap();
         assert!(journal.pending_reloads().is_empty() && !journal.has_unfinished_work());
-        assert!(Journal::parse(&journal.rewritten().unwrap()).unwrap().pending_reloads().is_empty());
+        assert!(Journal::parse(&journal.compact().unwrap()).unwrap().pending_reloads().is_empty());
     }
 
     #[test]
@@ -418,11 +418,11 @@ mod tests {
         ]);
         let mut journal = Journal::parse(&(undone + "{\"record\":")).unwrap();
         assert!(journal.pending_reloads().contains(&Reload::Units));
-        let rewritten = journal.rewritten().unwrap();
+        let rewritten = journal.compact().unwrap();
         let again = Journal::parse(&rewritten).unwrap();
         assert_eq!(again.pending_reloads(), journal.pending_reloads(), "{rewritten}");
         assert_eq!(again.entries().count(), 0);
-        let done = rewritten + &line(&JournalRecord::Reloaded { what: Reload::Units }).unwrap();
+        let done = rewritten + &to_json_line(&JournalRecord::Reloaded { what: Reload::Units }).unwrap();
         assert!(Journal::parse(&done).unwrap().pending_reloads().is_empty());
     }
 
@@ -440,10 +440,10 @@ mod tests {
         let more = text(&[intent(3)]).replace("\"n\":3", "\"n\":3,\"cause\":\"x\"");
         let mut journal = Journal::parse(&format!("{known}{newer}{more}")).unwrap();
         assert_eq!(journal.entries().map(|entry| entry.n).collect::<Vec<_>>(), [1, 3]);
-        assert_eq!((journal.next(), journal.newer()), (4, 3));
-        assert_eq!(journal.rewritten().unwrap(), format!("{newer}{known}{more}"));
+        assert_eq!((journal.next_number(), journal.newer()), (4, 3));
+        assert_eq!(journal.compact().unwrap(), format!("{newer}{known}{more}"));
         let again = Journal::parse(&format!("{newer}{known}{more}")).unwrap();
-        assert_eq!((again.next(), again.newer(), again.entries().count()), (4, 3, 2));
+        assert_eq!((again.next_number(), again.newer(), again.entries().count()), (4, 3, 2));
         for n in [1, 3] {
             journal.add(JournalRecord::Undone { n }).unwrap();
         }
@@ -458,10 +458,10 @@ mod tests {
         let mut journal = Journal::default();
         let mut longest = 0;
         for n in 1..2_000 {
-            if journal.wants_rewriting() {
+            if journal.needs_compacting() {
                 longest = longest.max(journal.record_count);
-                let again = Journal::parse(&journal.rewritten().unwrap()).unwrap();
-                assert_eq!((again.pending_reloads(), again.next()), (journal.pending_reloads(), 1));
+                let again = Journal::parse(&journal.compact().unwrap()).unwrap();
+                assert_eq!((again.pending_reloads(), again.next_number()), (journal.pending_reloads(), 1));
             }
             journal.add(JournalRecord::Intent { n, row: "swap".into(), change: change.clone() }).unwrap();
             journal.add(JournalRecord::Undone { n }).unwrap();
@@ -477,7 +477,7 @@ mod tests {
             assert!(matches!(error, JournalError::Number { line: 2, .. }), "{error}");
         }
         assert_eq!(
-            Journal::parse(&text(&[intent(ENTRY_NUMBER_LIMIT - 1)])).unwrap().next(),
+            Journal::parse(&text(&[intent(ENTRY_NUMBER_LIMIT - 1)])).unwrap().next_number(),
             ENTRY_NUMBER_LIMIT
         );
     }

@@ -4,7 +4,7 @@
 use muster_core::types::{Known, chain};
 
 use crate::change_state::{ChangeState, change_state};
-use crate::journal::line;
+use crate::journal::to_json_line;
 use crate::{Change, HostError, Journal, JournalRecord, Machine, Scope};
 
 pub(super) struct JournalFile {
@@ -41,11 +41,11 @@ impl JournalFile {
         records: Vec<JournalRecord>,
         synced: bool,
     ) -> Result<(), HostError> {
-        if self.journal.wants_rewriting() {
-            let text = self.journal.rewritten().map_err(unwritable)?;
+        if self.journal.needs_compacting() {
+            let text = self.journal.compact().map_err(unwritable)?;
             machine.journal_replace(Some(&text))?;
         }
-        let lines: Result<String, _> = records.iter().map(line).collect();
+        let lines: Result<String, _> = records.iter().map(to_json_line).collect();
         machine.journal_append(&lines.map_err(unwritable)?, synced)?;
         for record in records {
             // This cannot fail, because the records' numbers come from this journal.
@@ -59,7 +59,7 @@ impl JournalFile {
         let open: Vec<_> = self.journal.entries().filter(|entry| !entry.done).cloned().collect();
         for entry in open {
             if let Change::File { path, .. } = &entry.change
-                && let Err(error) = machine.sweep(path)
+                && let Err(error) = machine.remove_temporary_file(path)
             {
                 // Its entry stays open, so that the next run tries again.
                 tracing::warn!("what an interrupted change left beside {path} stays: {}", chain(&error));

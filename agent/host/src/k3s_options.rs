@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_machine_without_a_file_that_the_api_reads_is_no_server() {
-        use crate::{HostWanted, Scope, Tree, plan, probe_as};
+        use crate::{HostRequirements, Scope, Tree, plan, probe_as};
         let root = crate::testing::copy_of("debian-12.cloud-vm.by-hand");
         let (paths, mut settings) = (Paths::under(root.path()), settings(&[]));
         let (policy, data) = (root.path().join("policy.yaml"), paths.data_dir.display());
@@ -156,7 +156,7 @@ mod tests {
         put(root.path(), "/etc/rancher/k3s/config.yaml.d/10-own.yaml", "kube-apiserver-arg+: [v=2]\n");
         let finding = || {
             let lacking_files = K3sOptions::read(&settings, &settings.k3s, &paths).lacking_files(&paths);
-            let wanted = HostWanted { lacking_files, k3s_runs: true, ..HostWanted::default() };
+            let wanted = HostRequirements { lacking_files, k3s_runs: true, ..HostRequirements::default() };
             let all = plan(&probe_as(&Tree::new(root.path()), Scope::Live), &wanted).findings;
             all.into_iter().find(|one| one.row == "server-files")
         };

@@ -51,34 +51,38 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use apply::{Prepared, StepOutcome, StepReport, apply, prepare};
+pub use apply::{PreparationResult, StepOutcome, StepReport, apply, prepare};
 pub use clock::clock;
 pub use content::{Content, FileState};
 pub use doctor::{Diagnosis, Identity, SuitableRole, diagnose, render_diagnosis};
 pub use error::HostError;
 pub use examine::{
-    Obstacles, ProbeTarget, before_start, certificates, check_ports, disk_free, examine, paths,
+    Obstacles, ProbeTarget, certificates, check_ports, disk_free, examine, find_start_obstacles, paths,
 };
 pub use facts::examined::{fitness, shortcomings};
 pub use facts::{
-    ActiveSwap, CertificateSeen, Cgroups, Examined, FileFacts, HostFacts, HostUnit, InitLimits, Link,
-    Listener, LiveFacts, OsRelease, PathSeen, PeerAnswer, PortAnswer, Scope, SysctlFile, ZramConfig,
+    ActiveSwap, CertificateValidity, Cgroups, FileFacts, HostFacts, HostUnit, InitLimits, Link, Listener,
+    LiveFacts, OsRelease, PeerAnswer, PeerPathMtu, PortAnswer, Scope, SlowCheckResults, SysctlFile,
+    ZramConfig,
 };
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub use fuzz::host_journal as fuzz;
 pub use journal::{Change, Journal, JournalEntry, JournalError, JournalRecord, Reload};
 pub use k3s_options::K3sOptions;
 pub use machine::{LocalMachine, Machine};
-pub use measure::{Measured, class, measure};
-pub use plan::{HostAct, HostFinding, HostPlan, HostStep, HostVerdict, HostWanted, RowState, narrow, plan};
+pub use measure::{MachineMeasurements, class, measure};
+pub use plan::{
+    HostAct, HostFinding, HostPlan, HostRequirements, HostStep, HostVerdict, RowState, plan,
+    warn_of_small_mtu,
+};
 pub use ports::{OpenPorts, PEER_PORTS, PORTS, Port, document_ports};
-pub use probe::{container, k3s_process, name_owners, probe_as, probe_with, upstream_name_servers};
+pub use probe::{container, find_socket_owners, k3s_process, probe_as, probe_with, upstream_name_servers};
 pub use release::release_to_install;
 pub use revert::revert;
 pub use space::measure_space;
 pub use table::{document_table, render_reports, render_table};
 pub use tree::Tree;
-pub use upkeep::{Checked, UPKEEP_INTERVAL, Upkeep, repair, switched_off};
+pub use upkeep::{UPKEEP_INTERVAL, Upkeep, UpkeepCheck, list_drifted_rows, repair};
 
 /// Muster's firewalld policies: for traffic to the host, and through it.
 pub const FIREWALLD_FILES: [&str; 2] =

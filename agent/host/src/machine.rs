@@ -40,7 +40,7 @@ pub trait Machine: Send {
     /// Writes or removes a file or link.
     fn put(&mut self, path: &str, state: Option<&FileState>) -> Result<(), HostError>;
     /// Removes the temporary file that an interrupted [`Machine::put`] to this path left behind.
-    fn sweep(&mut self, path: &str) -> Result<(), HostError>;
+    fn remove_temporary_file(&mut self, path: &str) -> Result<(), HostError>;
     /// Makes one directory, mode 0755.
     fn make_directory(&mut self, path: &str) -> Result<(), HostError>;
     fn remove_directory(&mut self, path: &str) -> Result<(), HostError>;
@@ -109,7 +109,7 @@ impl LocalMachine {
         timeout: Duration,
     ) -> Result<(), exec::ExecError> {
         let words: Vec<&str> = command.iter().map(String::as_str).collect();
-        if self.tree.there("/run/systemd/system").yes().is_some() {
+        if self.tree.exists("/run/systemd/system").yes().is_some() {
             return transient::run(&[], &words, timeout).await.map(drop);
         }
         let (program, arguments) = words.split_first().unwrap_or((&"true", &[]));
@@ -179,21 +179,21 @@ impl Machine for LocalMachine {
         self.tree.put(path, state)
     }
 
-    fn sweep(&mut self, path: &str) -> Result<(), HostError> {
-        self.tree.sweep(path)
+    fn remove_temporary_file(&mut self, path: &str) -> Result<(), HostError> {
+        self.tree.remove_leftovers(path)
     }
 
     fn make_directory(&mut self, path: &str) -> Result<(), HostError> {
-        Ok(fs::create_directory(&self.tree.at(path)?, 0o755)?)
+        Ok(fs::create_directory(&self.tree.locate(path)?, 0o755)?)
     }
 
     fn remove_directory(&mut self, path: &str) -> Result<(), HostError> {
-        Ok(fs::remove_directory(&self.tree.at(path)?)?)
+        Ok(fs::remove_directory(&self.tree.locate(path)?)?)
     }
 
     fn set_sysctl(&mut self, key: &str, value: &str) -> Result<(), HostError> {
         let fail = |source| HostError::Sysctl { key: key.to_owned(), value: value.to_owned(), source };
-        let path = self.tree.at(&format!("/proc/sys/{}", key_path(key)))?;
+        let path = self.tree.locate(&format!("/proc/sys/{}", key_path(key)))?;
         let mut file = File::options().write(true).open(path).map_err(fail)?;
         file.write_all(value.as_bytes()).map_err(fail)
     }
@@ -244,7 +244,7 @@ impl Machine for LocalMachine {
 
     async fn install(&mut self, manager: Manager, name: &str) -> Result<(), HostError> {
         // The last command installs, and the earlier ones update the package lists.
-        let mut commands = manager.install(name);
+        let mut commands = manager.install_commands(name);
         let Some(last) = commands.pop() else { return Ok(()) };
         for command in commands {
             // A failed update of the package lists matters only if the package is not in the old ones.
@@ -255,7 +255,7 @@ impl Machine for LocalMachine {
     }
 
     async fn uninstall(&mut self, manager: Manager, name: &str) -> Result<(), HostError> {
-        let result = self.run_outside_sandbox(&manager.remove(name), PACKAGE_TIMEOUT).await;
+        let result = self.run_outside_sandbox(&manager.remove_command(name), PACKAGE_TIMEOUT).await;
         result.map_err(|source| HostError::Tool { what: format!("remove {name}"), source })
     }
 
@@ -272,7 +272,7 @@ impl Machine for LocalMachine {
 
     async fn reload(&mut self, what: Reload) -> Result<(), HostError> {
         // systemd's own sd_booted(3) checks for this directory. Nothing runs in an image.
-        if self.scope == Scope::Image || self.tree.there("/run/systemd/system").is_absent() {
+        if self.scope == Scope::Image || self.tree.exists("/run/systemd/system").is_absent() {
             return Ok(());
         }
         let arguments: &[&str] = match what {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::facts::kernel::{parse_cpu_list, parse_memory_kib};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Measured {
+pub struct MachineMeasurements {
     /// 99th percentile of one `fdatasync` after a 4 KiB append, in microseconds. Of 30 writes this is the
     /// slowest.
     pub fdatasync_p99_micros: u64,
@@ -31,7 +31,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(3);
 
 /// Measures in a directory, or in its nearest existing parent. Blocks during the writes, for at most about 3
 /// s plus the last write. The file has no name, or loses it at once, so nothing is ever left behind.
-pub fn measure(dir: &Path) -> Known<Measured> {
+pub fn measure(dir: &Path) -> Known<MachineMeasurements> {
     let Some(directory) = dir.ancestors().find(|directory| !fs::known_there(directory).is_absent()) else {
         return Known::unknown(dir.display().to_string(), "no directory above it exists");
     };
@@ -52,7 +52,7 @@ pub fn measure(dir: &Path) -> Known<Measured> {
     let Some(cores) = cores else {
         return Known::unknown("/sys/devices/system/cpu/online", "it is not a list of processors");
     };
-    Known::Yes(Measured {
+    Known::Yes(MachineMeasurements {
         fdatasync_p99_micros: percentile(&micros, 99),
         fdatasync_median_micros: percentile(&micros, 50),
         writes: u32::try_from(micros.len()).unwrap_or(u32::MAX),
@@ -97,7 +97,7 @@ fn percentile(sorted: &[u64], percent: usize) -> u64 {
 /// | 2 | under 30 ms | 900 MiB or more | 1 |
 /// | 1 | under 100 ms (etcd's heartbeat interval) | 450 MiB or more | |
 /// | 0 | slower: heartbeats are missed | less | |
-pub fn class(measured: &Measured) -> u8 {
+pub fn class(measured: &MachineMeasurements) -> u8 {
     let disk = match measured.fdatasync_p99_micros {
         ..=9_999 => 3,
         10_000..=29_999 => 2,
@@ -120,15 +120,15 @@ mod tests {
 
     #[test]
     fn the_worst_part_makes_the_class() {
-        let good = Measured::GOOD;
+        let good = MachineMeasurements::GOOD;
         for (measured, wanted) in [
             (good, 3),
-            (Measured { fdatasync_p99_micros: 10_000, ..good }, 2),
-            (Measured { fdatasync_p99_micros: 40_000, ..good }, 1),
-            (Measured { fdatasync_p99_micros: 100_000, ..good }, 0),
-            (Measured { cores: 1, ..good }, 2),
-            (Measured { memory_mib: 1_000, ..good }, 2),
-            (Measured { memory_mib: 300, ..good }, 0),
+            (MachineMeasurements { fdatasync_p99_micros: 10_000, ..good }, 2),
+            (MachineMeasurements { fdatasync_p99_micros: 40_000, ..good }, 1),
+            (MachineMeasurements { fdatasync_p99_micros: 100_000, ..good }, 0),
+            (MachineMeasurements { cores: 1, ..good }, 2),
+            (MachineMeasurements { memory_mib: 1_000, ..good }, 2),
+            (MachineMeasurements { memory_mib: 300, ..good }, 0),
         ] {
             assert_eq!(class(&measured), wanted, "{measured:?}");
         }

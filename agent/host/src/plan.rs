@@ -43,19 +43,19 @@ use std::time::Duration;
 use muster_config::nearest_row;
 use muster_core::config::{Engine, Limits, Reboots, Settings};
 use muster_core::gossip::WantedRole;
-use muster_core::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, Row, RowKind, row};
+use muster_core::profile::{Blocks, IPV6_FORWARDING, Level, Package, ROWS, RequiredBy, Row, RowKind, row};
 use muster_core::types::{Known, Rule, Why};
 use muster_k3s::Paths;
 use muster_k3s::config::config_file::is_false;
 use muster_k3s::config::memory_reserve::MissingReserve;
-use muster_k3s::config::own::users_config;
-use muster_k3s::config::render::GRACE;
+use muster_k3s::config::own::parse_operators_config;
+use muster_k3s::config::render::DEFAULT_SHUTDOWN_GRACE;
 use muster_k3s::config::shutdown;
 use muster_sys::ledger;
 use serde::Serialize;
 
-pub(crate) use self::forwarding::closed_among;
-pub use self::measured::narrow;
+pub(crate) use self::forwarding::list_disabled_among;
+pub use self::measured::warn_of_small_mtu;
 use self::networks::ClusterNetworks;
 pub use self::step::{HostAct, HostStep};
 use crate::facts::Scope;
@@ -64,7 +64,7 @@ use crate::{HostFacts, K3sOptions, OpenPorts};
 
 /// The wanted state of the host, and facts that the caller knows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct HostWanted {
+pub struct HostRequirements {
     /// Rows switched off by name.
     pub skip: BTreeSet<String>,
     /// The configured role. With `agent`, the rows that only servers need do not apply.
@@ -136,9 +136,9 @@ pub struct HostWanted {
 /// Modules that are loaded only on request.
 const ON_REQUEST: [&str; 2] = ["wireguard", "ip_vs"];
 
-impl HostWanted {
+impl HostRequirements {
     /// Whether a row applies: all do, except modules, packages and the sysctl that are only on request.
-    pub fn asks(&self, row: &Row) -> bool {
+    pub fn requires(&self, row: &Row) -> bool {
         match row.kind {
             RowKind::Module(name, _) => !ON_REQUEST.contains(&name) || self.modules.contains(name),
             RowKind::Package(package) => self.packages.contains(package.word()),
@@ -162,7 +162,8 @@ impl HostWanted {
         if kubelets.iter().all(|kubelet| kubelet.feature_gate("KubeletInUserNamespace") == Some(true)) {
             skip.insert("kmsg".to_owned());
         }
-        let shutdown_periods = kubelets.iter().map(|kubelet| shutdown::total_period(kubelet, GRACE));
+        let shutdown_periods =
+            kubelets.iter().map(|kubelet| shutdown::total_period(kubelet, DEFAULT_SHUTDOWN_GRACE));
         // A server's `embedded-registry` flag turns the registry on for workers, too.
         let has_registry = options.is_set("embedded-registry")
             || k3s.server_config.get("embedded-registry").is_some_and(|value| !is_false(value));
@@ -176,12 +177,12 @@ impl HostWanted {
         }
         let mut packages = settings.host.packages.clone();
         // A balancer that still runs k3s has k3s's requirements.
-        let balances = settings.balances && !k3s_runs;
+        let balances = settings.is_balancer && !k3s_runs;
         if balances {
-            if settings.engine != Engine::Muster {
+            if settings.balancer_engine != Engine::Muster {
                 packages.insert(Package::Haproxy.word().to_owned());
             }
-            if settings.engine == Engine::HaproxyKeepalived {
+            if settings.balancer_engine == Engine::HaproxyKeepalived {
                 packages.insert(Package::Keepalived.word().to_owned());
             }
         }
@@ -198,13 +199,13 @@ impl HostWanted {
             node_address_given: !settings.node_ips.is_empty() || settings.interface.is_some(),
             data_dir: Some(settings.k3s.data_dir.clone()),
             node_name_given: settings.node_name.is_some()
-                || users_config(&paths).is_some_and(|file| file.node_name.is_some()),
+                || parse_operators_config(&paths).is_some_and(|file| file.node_name.is_some()),
             k3s_version: settings.k3s.version.clone(),
             flannel_backend: settings.k3s.flannel_backend.clone(),
             has_ingress: shadowed_ports::has_ingress(&k3s.disable, &options),
             lacking_files: options.lacking_files(&paths),
             options,
-            shutdown_period: shutdown_periods.max().unwrap_or(GRACE),
+            shutdown_period: shutdown_periods.max().unwrap_or(DEFAULT_SHUTDOWN_GRACE),
             reboots_in_turn: settings.healing.reboots != Reboots::ByHand,
             limits: settings.host.limits,
             interface: settings.interface.clone(),
@@ -233,7 +234,7 @@ pub enum HostVerdict {
 pub struct RowState {
     pub row: String,
     pub level: Level,
-    pub need: Need,
+    pub need: RequiredBy,
     pub verdict: HostVerdict,
     /// Whether steps of this plan work on it.
     pub planned: bool,
@@ -302,7 +303,7 @@ fn minor(version: &str) -> Option<u32> {
 }
 
 /// A list in a sentence: four names, and how many more there are.
-fn few<T: AsRef<str>>(names: &[T]) -> String {
+fn abbreviate_list<T: AsRef<str>>(names: &[T]) -> String {
     const NAME_LIMIT: usize = 4;
     let named = names.iter().take(NAME_LIMIT).map(AsRef::as_ref).collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(NAME_LIMIT) {
@@ -350,17 +351,22 @@ impl RowResult {
     }
 
     fn with_finding(verdict: HostVerdict, detail: String, next: impl Into<String>) -> Self {
-        Self { verdict, ..Self::ok(&detail) }.also(verdict, detail, next)
+        Self { verdict, ..Self::ok(&detail) }.add_finding(verdict, detail, next)
     }
 
     /// Adds a further finding, and leaves the row's verdict as it is.
-    fn also(mut self, verdict: HostVerdict, detail: impl Into<String>, next: impl Into<String>) -> Self {
+    fn add_finding(
+        mut self,
+        verdict: HostVerdict,
+        detail: impl Into<String>,
+        next: impl Into<String>,
+    ) -> Self {
         self.findings.push((verdict, detail.into(), next.into()));
         self
     }
 
     /// Makes the findings mere warnings, which do not keep the machine from running k3s in any role.
-    fn harmless(mut self) -> Self {
+    fn only_warn(mut self) -> Self {
         self.blocks = false;
         self
     }
@@ -371,7 +377,7 @@ const AS_ROOT: &str = "run this as root, with sudo for one";
 
 /// Judges every row that applies and is not switched off. A machine with a k3s that Muster did not install is
 /// not changed.
-pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
+pub fn plan(facts: &HostFacts, wanted: &HostRequirements) -> HostPlan {
     let mut plan = HostPlan {
         scope: facts.scope(),
         rows: Vec::new(),
@@ -394,8 +400,8 @@ pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
     }
     let applies_here = |row: &&Row| {
         let is_for_balancers_too =
-            row.need == Need::Muster || matches!(row.kind, RowKind::Firewall | RowKind::Package(_));
-        row.applies.to(wanted.role) && wanted.asks(row) && (is_for_balancers_too || !wanted.balances)
+            row.need == RequiredBy::Muster || matches!(row.kind, RowKind::Firewall | RowKind::Package(_));
+        row.applies.to(wanted.role) && wanted.requires(row) && (is_for_balancers_too || !wanted.balances)
     };
     for row in ROWS.iter().filter(applies_here) {
         let is_skipped = wanted.skip.contains(row.name);
@@ -414,16 +420,16 @@ pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
 /// The row that reports a k3s that Muster did not install. It is in a plan only if such a k3s runs, or may run.
 const OTHER_K3S: &str = "other-k3s";
 
-fn judge(row: &Row, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
+fn judge(row: &Row, facts: &HostFacts, wanted: &HostRequirements) -> Option<RowResult> {
     match row.kind {
         RowKind::Swap => Some(swap::judge(facts)),
-        RowKind::Module(name, _) => kernel::module(name, &facts.files, facts.live.as_ref()?),
-        RowKind::KeepModules => Some(kernel::keep_modules(facts, wanted)),
-        RowKind::Sysctl(key, wanted_value) => kernel::sysctl(key, wanted_value, facts, wanted),
-        RowKind::KeepSysctls => Some(kernel::keep_sysctls(facts, wanted)),
-        RowKind::NetworkManager => kernel::network_manager(facts),
-        RowKind::Logind => machine::logind(facts, wanted.shutdown_period),
-        RowKind::Package(package) => Some(machine::package(package, facts)),
+        RowKind::Module(name, _) => kernel::judge_module(name, &facts.files, facts.live.as_ref()?),
+        RowKind::PersistModules => Some(kernel::plan_modules_file(facts, wanted)),
+        RowKind::Sysctl(key, wanted_value) => kernel::judge_sysctl(key, wanted_value, facts, wanted),
+        RowKind::PersistSysctls => Some(kernel::plan_sysctl_file(facts, wanted)),
+        RowKind::NetworkManager => kernel::plan_network_manager(facts),
+        RowKind::Logind => machine::plan_logind(facts, wanted.shutdown_period),
+        RowKind::Package(package) => Some(machine::plan_package(package, facts)),
         RowKind::Firewall => firewall::judge(facts, wanted),
         RowKind::Metadata => metadata::judge(facts),
         RowKind::Check(check) => checks::judge(check, facts, wanted),
@@ -436,7 +442,7 @@ fn judge_skipped(row: &Row, facts: &HostFacts) -> RowResult {
     RowResult { verdict: HostVerdict::Skipped, steps, ..RowResult::ok("switched off by host.skip") }
 }
 
-fn add_row(plan: &mut HostPlan, row: &'static Row, result: RowResult, wanted: &HostWanted) {
+fn add_row(plan: &mut HostPlan, row: &'static Row, result: RowResult, wanted: &HostRequirements) {
     let rule = format!("host.{}", row.name);
     let planned = !result.steps.is_empty();
     // Once k3s runs here, a finding that would block everything blocks nothing, because a stopped Muster could not
@@ -451,11 +457,11 @@ fn add_row(plan: &mut HostPlan, row: &'static Row, result: RowResult, wanted: &H
             level: row.level,
             verdict,
             blocks: if result.blocks { effective_blocks(row.blocks) } else { Blocks::Nothing },
-            why: Why::named(rule.clone(), detail, next),
+            why: Why::with_rule_name(rule.clone(), detail, next),
         });
     }
     for act in result.steps {
-        let why = Why::named(rule.clone(), result.detail.clone(), row.reason);
+        let why = Why::with_rule_name(rule.clone(), result.detail.clone(), row.reason);
         plan.steps.push(HostStep { row: row.name, level: row.level, act, why });
     }
     let RowResult { verdict, detail, .. } = result;

@@ -15,14 +15,14 @@ pub struct Port {
     pub first: Option<u16>,
     pub last: u16,
     /// The roles that need it.
-    pub on: Applies,
+    pub roles: Applies,
     /// Who connects to it, as the docs say it.
     pub from: &'static str,
     /// Whether a firewall must keep everybody else out.
     pub is_only_for_nodes: bool,
     /// The flannel backend that needs it; none when it is always needed.
     pub backend: Option<&'static str>,
-    pub what: &'static str,
+    pub purpose: &'static str,
 }
 
 const fn port(
@@ -33,7 +33,16 @@ const fn port(
     from: &'static str,
     what: &'static str,
 ) -> Port {
-    Port { protocol, first: Some(first), last, on, from, is_only_for_nodes: false, backend: None, what }
+    Port {
+        protocol,
+        first: Some(first),
+        last,
+        roles: on,
+        from,
+        is_only_for_nodes: false,
+        backend: None,
+        purpose: what,
+    }
 }
 
 impl Port {
@@ -69,11 +78,11 @@ const fn gossip(protocol: Protocol, what: &'static str) -> Port {
         protocol,
         first: None,
         last: 0,
-        on: Applies::Every,
+        roles: Applies::Every,
         from: "all nodes",
         is_only_for_nodes: false,
         backend: None,
-        what,
+        purpose: what,
     }
 }
 
@@ -83,11 +92,11 @@ pub struct OpenPorts {
     /// Protocol, first and last port.
     pub ports: BTreeSet<(Protocol, u16, u16)>,
     /// The same for the ports that only `nodes` may reach.
-    pub node_ports: BTreeSet<(Protocol, u16, u16)>,
+    pub node_only_ports: BTreeSet<(Protocol, u16, u16)>,
     /// The networks and single addresses of the nodes. The plan fills them in.
     pub nodes: BTreeSet<String>,
     /// Networks that are trusted: those of pods and services.
-    pub networks: BTreeSet<String>,
+    pub cluster_networks: BTreeSet<String>,
     /// Whether Keepalived needs VRRP, an IP protocol of its own, between machines.
     pub vrrp: bool,
 }
@@ -102,7 +111,7 @@ impl OpenPorts {
                 (Protocol::Tcp, gossip, gossip),
                 (Protocol::Udp, gossip, gossip),
             ];
-            let vrrp = settings.engine == Engine::HaproxyKeepalived;
+            let vrrp = settings.balancer_engine == Engine::HaproxyKeepalived;
             return Self { ports: ports.into(), vrrp, ..Self::default() };
         }
         let networks = [&settings.k3s.cluster_cidr, &settings.k3s.service_cidr];
@@ -122,15 +131,18 @@ impl OpenPorts {
         self
     }
 
-    /// The ports for a role. Each of `networks` is a comma-separated list.
+    /// The ports for a role. Each of `cluster_networks` is a comma-separated list.
     pub fn new(role: WantedRole, backend: &str, gossip: u16, networks: &[&str]) -> Self {
         let networks = networks.iter().flat_map(|list| list.split(','));
-        let mut opening =
-            Self { networks: networks.map(|cidr| cidr.trim().to_owned()).collect(), ..Self::default() };
-        let is_needed = |port: &&Port| port.on.to(role) && port.backend.is_none_or(|name| name == backend);
+        let mut opening = Self {
+            cluster_networks: networks.map(|cidr| cidr.trim().to_owned()).collect(),
+            ..Self::default()
+        };
+        let is_needed = |port: &&Port| port.roles.to(role) && port.backend.is_none_or(|name| name == backend);
         for port in PORTS.iter().filter(is_needed) {
             let (first, last) = port.first.map_or((gossip, gossip), |first| (first, port.last));
-            let ports = if port.is_only_for_nodes { &mut opening.node_ports } else { &mut opening.ports };
+            let ports =
+                if port.is_only_for_nodes { &mut opening.node_only_ports } else { &mut opening.ports };
             ports.insert((port.protocol, first, last));
         }
         opening
@@ -146,8 +158,8 @@ impl OpenPorts {
             nodes => format!("the nodes ({nodes})"),
         };
         let mut parts: Vec<String> = self.ports.iter().map(name).collect();
-        parts.extend(self.node_ports.iter().map(|port| format!("{} only from {nodes}", name(port))));
-        parts.extend(self.networks.iter().map(|network| format!("all from {network}")));
+        parts.extend(self.node_only_ports.iter().map(|port| format!("{} only from {nodes}", name(port))));
+        parts.extend(self.cluster_networks.iter().map(|network| format!("all from {network}")));
         parts.extend(self.vrrp.then(|| "VRRP (IP protocol 112)".to_owned()));
         parts.join(", ")
     }
@@ -158,13 +170,13 @@ impl OpenPorts {
         for (protocol, first, last) in &self.ports {
             rules.push(format!("{}/{}", port_range(*first, *last, ':'), protocol.word()));
         }
-        for (protocol, first, last) in &self.node_ports {
+        for (protocol, first, last) in &self.node_only_ports {
             let (protocol, range) = (protocol.word(), port_range(*first, *last, ':'));
             rules.extend(
                 self.nodes.iter().map(|nodes| format!("proto {protocol} from {nodes} to any port {range}")),
             );
         }
-        rules.extend(self.networks.iter().map(|network| format!("from {network}")));
+        rules.extend(self.cluster_networks.iter().map(|network| format!("from {network}")));
         rules
     }
 }
@@ -186,20 +198,20 @@ pub fn document_ports() -> String {
     let mut text = String::from("| port | on | from | what |\n|---|---|---|---|\n");
     for port in PORTS {
         let number = port.first.map_or("7846".to_owned(), |first| port_range(first, port.last, '-'));
-        let on = match port.on {
+        let on = match port.roles {
             Applies::Every => "every node",
             Applies::Server => "servers",
         };
         let backend = port.backend.map(|backend| format!(", with `{backend}`")).unwrap_or_default();
         let protocol = port.protocol.word().to_uppercase();
-        let _ = writeln!(text, "| {protocol} {number} | {on} | {} | {}{backend} |", port.from, port.what);
+        let _ = writeln!(text, "| {protocol} {number} | {on} | {} | {}{backend} |", port.from, port.purpose);
     }
     text
 }
 
 #[cfg(test)]
 mod tests {
-    use muster_config::HELD_BY_K3S;
+    use muster_config::K3S_TCP_PORTS;
     use muster_core::config::testing::settings;
 
     use super::*;
@@ -213,8 +225,9 @@ mod tests {
     #[test]
     fn a_worker_opens_the_ports_of_the_servers_registry() {
         let mut worker = settings(&[("MUSTER_ROLE", "agent")]);
-        let ports =
-            |settings: &Settings| crate::HostWanted::of(settings, false, true).opening.unwrap().describe();
+        let ports = |settings: &Settings| {
+            crate::HostRequirements::of(settings, false, true).opening.unwrap().describe()
+        };
         assert!(ports(&worker).starts_with("TCP 7846"));
         worker.k3s.server_config.insert("embedded-registry".into(), true.into());
         assert!(ports(&worker).starts_with("TCP 5001, TCP 6443"));
@@ -251,9 +264,9 @@ mod tests {
         use muster_core::profile::{Check, ROWS, RowKind};
         for row in ROWS {
             if let RowKind::Check(Check::Port(Protocol::Tcp, port)) = row.kind {
-                assert!(HELD_BY_K3S.contains(&port), "{port}");
+                assert!(K3S_TCP_PORTS.contains(&port), "{port}");
             }
         }
-        assert!(!HELD_BY_K3S.contains(&7846));
+        assert!(!K3S_TCP_PORTS.contains(&7846));
     }
 }

@@ -14,10 +14,10 @@ use muster_core::types::{Known, try_known};
 pub use self::live::upstream_name_servers;
 pub use self::live::{container, k3s_process};
 pub(super) use self::live::{
-    default_route, effect_seen, forwarding as switches, is_bridge_of_pods, read_metadata_block, routes,
-    sysctl_value,
+    default_route, forwarding as switches, is_bridge_of_pods, probe_module_effect, read_metadata_block,
+    routes, sysctl_value,
 };
-use self::services::{enabled, firewalls, is_openrc, multipath_spares_disks};
+use self::services::{is_openrc, multipath_spares_disks, read_enabled_units, read_firewalls};
 use crate::facts::{firewall, kernel, swap, sysctl};
 use crate::{
     FIREWALLD_FILES, FSTAB, FileFacts, FileState, HostFacts, HostUnit, Listener, LiveFacts, Scope,
@@ -78,49 +78,49 @@ const SWAP_SERVICES: [&str; 4] =
 fn iptables_program(tree: &Tree) -> Known<String> {
     let places = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin"];
     let found =
-        places.iter().map(|place| format!("{place}/iptables")).find(|path| !tree.there(path).is_absent());
-    let real = found.map_or(Known::Absent, |path| tree.real(std::path::Path::new(&path)));
+        places.iter().map(|place| format!("{place}/iptables")).find(|path| !tree.exists(path).is_absent());
+    let real = found.map_or(Known::Absent, |path| tree.real_path(std::path::Path::new(&path)));
     real.map(|path| path.rsplit('/').next().unwrap_or_default().to_owned())
 }
 
 fn files(tree: &Tree, scope: Scope) -> FileFacts {
-    let os = tree.text("/etc/os-release").or_else(|| tree.text("/usr/lib/os-release"));
-    let enabled = enabled(tree);
+    let os = tree.read_text("/etc/os-release").or_else(|| tree.read_text("/usr/lib/os-release"));
+    let enabled = read_enabled_units(tree);
     let (builtin, loadable) = module_files(tree, scope);
-    let ufw = tree.text("/etc/ufw/ufw.conf").and_then(|text| {
+    let ufw = tree.read_text("/etc/ufw/ufw.conf").and_then(|text| {
         let is_enabled = text.lines().any(|line| line.trim().eq_ignore_ascii_case("enabled=yes"));
         if is_enabled { Known::Yes(()) } else { Known::Absent }
     });
     FileFacts {
         os: os.map(|text| kernel::parse_os_release(&text)),
-        fstab: tree.known(FSTAB),
+        fstab: tree.file_state(FSTAB),
         systemd: any_there(tree, &["/usr/lib/systemd/system", "/lib/systemd/system"]),
         units: units(tree, scope, &enabled),
-        firewalls: firewalls(tree, &enabled, &ufw),
+        firewalls: read_firewalls(tree, &enabled, &ufw),
         iptables_program: iptables_program(tree),
-        enabled,
+        enabled_units: enabled,
         zram: zram(tree, scope),
         builtin,
         loadable,
-        modules_file: tree.known(MODULES_FILE),
-        sysctl_file: tree.known(SYSCTL_FILE),
-        sysctl_others: sysctl_others(tree, scope),
+        modules_file: tree.file_state(MODULES_FILE),
+        sysctl_file: tree.file_state(SYSCTL_FILE),
+        other_sysctl_files: sysctl_others(tree, scope),
         network_manager: any_there(
             tree,
             &["/usr/lib/NetworkManager", "/usr/sbin/NetworkManager", "/usr/bin/NetworkManager"],
         ),
-        network_manager_file: tree.known(NETWORK_MANAGER_FILE),
+        network_manager_file: tree.file_state(NETWORK_MANAGER_FILE),
         logind: any_there(tree, &["/usr/lib/systemd/systemd-logind", "/lib/systemd/systemd-logind"]),
-        logind_file: tree.known(LOGIND_FILE),
-        logind_own: logind_own(tree),
+        logind_file: tree.file_state(LOGIND_FILE),
+        operators_logind_file: logind_own(tree),
         automatic_reboot: automatic_reboot(tree),
         ufw,
         ufw_rules: ufw_rules(tree, firewall::parse_ufw),
-        ufw_own_rules: ufw_rules(tree, firewall::parse_own_ufw),
-        firewalld_policies: FIREWALLD_FILES.map(|path| tree.known(path)),
+        ufw_muster_rules: ufw_rules(tree, firewall::parse_own_ufw),
+        firewalld_policies: FIREWALLD_FILES.map(|path| tree.file_state(path)),
         sudo_path_file: sudo_path_file(tree),
-        multipath_spares_disks: multipath_spares_disks(tree),
-        manager: manager(tree),
+        multipath_excludes_disks: multipath_spares_disks(tree),
+        package_manager: manager(tree),
         packages: Package::ALL.map(|package| (package, package_there(tree, package))).into(),
         selinux_policy: any_there(
             tree,
@@ -132,12 +132,12 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
             ],
         ),
         apparmor_parser: any_there(tree, &["/usr/sbin/apparmor_parser", "/sbin/apparmor_parser"]),
-        machine_id: tree.text("/etc/machine-id").map(|id| id.trim().to_owned()),
+        machine_id: tree.read_text("/etc/machine-id").map(|id| id.trim().to_owned()),
     }
 }
 
 fn ufw_rules(tree: &Tree, parse: fn(&str) -> BTreeSet<String>) -> Known<BTreeSet<String>> {
-    match (tree.text("/etc/ufw/user.rules"), tree.text("/etc/ufw/user6.rules")) {
+    match (tree.read_text("/etc/ufw/user.rules"), tree.read_text("/etc/ufw/user6.rules")) {
         (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
         (Known::Absent, Known::Absent) => Known::Absent,
         (v4, v6) => Known::Yes(v4.yes().into_iter().chain(v6.yes()).flat_map(|text| parse(text)).collect()),
@@ -151,7 +151,7 @@ pub(super) fn package_there(tree: &Tree, package: Package) -> Known<()> {
 fn manager(tree: &Tree) -> Known<Manager> {
     for (manager, programs) in Manager::ALL {
         for program in programs {
-            if try_known!(tree.there(program)).is_some() {
+            if try_known!(tree.exists(program)).is_some() {
                 return Known::Yes(manager);
             }
         }
@@ -160,7 +160,7 @@ fn manager(tree: &Tree) -> Known<Manager> {
 }
 
 fn any_there(tree: &Tree, paths: &[&str]) -> Known<()> {
-    muster_sys::edge::fs::any_there(paths.iter().map(|path| tree.there(path)))
+    muster_sys::edge::fs::any_there(paths.iter().map(|path| tree.exists(path)))
 }
 
 /// Reads and parses a file. An error of the parser makes the fact unknown.
@@ -169,7 +169,7 @@ fn parsed<T, E: Display>(
     path: &'static str,
     parse: impl FnOnce(&str) -> Result<T, E>,
 ) -> Known<T> {
-    tree.text(path).and_then(|text| Known::of_result(path, parse(&text)))
+    tree.read_text(path).and_then(|text| Known::of_result(path, parse(&text)))
 }
 
 /// Whether a directory must be searched. An image's `/run` is unused, and if `/lib` is a link to `/usr/lib`,
@@ -185,14 +185,14 @@ fn is_searched(tree: &Tree, scope: Scope, path: &str) -> bool {
 fn units(tree: &Tree, scope: Scope, enabled: &Known<BTreeSet<String>>) -> Known<BTreeMap<String, HostUnit>> {
     let mut found = BTreeSet::new();
     for directory in UNIT_DIRECTORIES.iter().filter(|path| is_searched(tree, scope, path)) {
-        let names = try_known!(tree.names(directory)).into_iter().flatten();
+        let names = try_known!(tree.list_names(directory)).into_iter().flatten();
         found.extend(names.filter(|name| name.ends_with(".swap") || SWAP_SERVICES.contains(&name.as_str())));
     }
     let mut units = BTreeMap::new();
     for name in found {
         let is_enabled = try_known!(enabled.as_ref()).is_some_and(|enabled| enabled.contains(&name));
         let wanted = name.ends_with(".swap") || is_enabled;
-        let in_etc = tree.known(&format!("{}/{name}", FileFacts::UNITS));
+        let in_etc = tree.file_state(&format!("{}/{name}", FileFacts::UNITS));
         units.insert(name, HostUnit { in_etc, wanted });
     }
     Known::Yes(units)
@@ -204,10 +204,10 @@ fn zram(tree: &Tree, scope: Scope) -> Known<Vec<ZramConfig>> {
     let bases = ["/etc/systemd", "/run/systemd", "/usr/local/lib/systemd", "/usr/lib/systemd"];
     let mut effective: BTreeMap<String, String> = BTreeMap::new();
     for base in bases.into_iter().filter(|base| scope == Scope::Live || !base.starts_with("/run")) {
-        if tree.known(&format!("{base}/{BASE}")).yes().is_some() {
+        if tree.file_state(&format!("{base}/{BASE}")).yes().is_some() {
             effective.entry(BASE.into()).or_insert(format!("{base}/{BASE}"));
         }
-        let names = try_known!(tree.names(&format!("{base}/{BASE}.d"))).unwrap_or_default();
+        let names = try_known!(tree.list_names(&format!("{base}/{BASE}.d"))).unwrap_or_default();
         for name in names.into_iter().filter(|name| name.ends_with(".conf")) {
             let relative = format!("{BASE}.d/{name}");
             effective.entry(relative.clone()).or_insert(format!("{base}/{relative}"));
@@ -215,9 +215,9 @@ fn zram(tree: &Tree, scope: Scope) -> Known<Vec<ZramConfig>> {
     }
     let mut configs = Vec::new();
     for (relative, path) in effective {
-        let Some(text) = try_known!(tree.text(&path)) else { continue };
+        let Some(text) = try_known!(tree.read_text(&path)) else { continue };
         let override_path = format!("/etc/systemd/{relative}");
-        let in_etc = tree.known(&override_path);
+        let in_etc = tree.file_state(&override_path);
         configs.push(ZramConfig { devices: swap::parse_zram(&text), path, override_path, in_etc });
     }
     Known::Yes(configs)
@@ -227,8 +227,10 @@ fn zram(tree: &Tree, scope: Scope) -> Known<Vec<ZramConfig>> {
 /// image.
 fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BTreeSet<String>>) {
     let kernels = match scope {
-        Scope::Live => tree.text("/proc/sys/kernel/osrelease").map(|release| vec![release.trim().to_owned()]),
-        Scope::Image => tree.names("/usr/lib/modules").or_else(|| tree.names("/lib/modules")),
+        Scope::Live => {
+            tree.read_text("/proc/sys/kernel/osrelease").map(|release| vec![release.trim().to_owned()])
+        }
+        Scope::Image => tree.list_names("/usr/lib/modules").or_else(|| tree.list_names("/lib/modules")),
     };
     let kernels = match kernels {
         Known::Yes(kernels) => kernels,
@@ -239,8 +241,8 @@ fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BT
         let mut sets: Option<BTreeSet<String>> = None;
         for release in &kernels {
             let text = tree
-                .text(&format!("/lib/modules/{release}/{file}"))
-                .or_else(|| tree.text(&format!("/usr/lib/modules/{release}/{file}")));
+                .read_text(&format!("/lib/modules/{release}/{file}"))
+                .or_else(|| tree.read_text(&format!("/usr/lib/modules/{release}/{file}")));
             let Some(text) = try_known!(text) else { continue };
             let set = kernel::parse_module_paths(&text);
             sets = Some(sets.map_or(set.clone(), |before| before.intersection(&set).cloned().collect()));
@@ -256,11 +258,11 @@ fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BT
 /// not count.
 fn logind_own(tree: &Tree) -> Known<String> {
     const DIRECTORY: &str = "/etc/systemd/logind.conf.d";
-    let names = try_known!(tree.names(DIRECTORY)).unwrap_or_default();
+    let names = try_known!(tree.list_names(DIRECTORY)).unwrap_or_default();
     let others = names.iter().filter(|name| name.ends_with(".conf") && *name != "99-kubelet.conf");
     let paths = others.map(|name| format!("{DIRECTORY}/{name}")).filter(|path| path != LOGIND_FILE);
     for path in paths.chain(["/etc/systemd/logind.conf".to_owned()]) {
-        let text = try_known!(tree.text(&path)).unwrap_or_default();
+        let text = try_known!(tree.read_text(&path)).unwrap_or_default();
         if text.lines().any(|line| line.trim().starts_with("InhibitDelayMaxSec")) {
             return Known::Yes(path);
         }
@@ -271,12 +273,12 @@ fn logind_own(tree: &Tree) -> Known<String> {
 /// The apt file that makes unattended-upgrades reboot by itself, if any. The last line with that setting wins.
 fn automatic_reboot(tree: &Tree) -> Known<String> {
     const DIRECTORY: &str = "/etc/apt/apt.conf.d";
-    let names = try_known!(tree.names(DIRECTORY)).unwrap_or_default();
+    let names = try_known!(tree.list_names(DIRECTORY)).unwrap_or_default();
     let is_read = |name: &&String| name.ends_with(".conf") || !name.contains(['.', '~']);
 
     let mut found = Known::Absent;
     for path in names.iter().filter(is_read).map(|name| format!("{DIRECTORY}/{name}")) {
-        let text = try_known!(tree.text(&path)).unwrap_or_default().to_ascii_lowercase();
+        let text = try_known!(tree.read_text(&path)).unwrap_or_default().to_ascii_lowercase();
         for line in text.lines() {
             let mut words = line.split([' ', '\t', '"', ';']).filter(|word| !word.is_empty());
             if words.next() == Some("unattended-upgrade::automatic-reboot") {
@@ -291,13 +293,13 @@ fn automatic_reboot(tree: &Tree) -> Known<String> {
 /// The sudoers file whose `secure_path` lacks `/usr/local/bin`, if any. The last line with that setting wins, and
 /// `/etc/sudoers.d` is read after `/etc/sudoers`.
 fn sudo_path_file(tree: &Tree) -> Known<String> {
-    let names = try_known!(tree.names("/etc/sudoers.d")).unwrap_or_default();
+    let names = try_known!(tree.list_names("/etc/sudoers.d")).unwrap_or_default();
     let included =
         names.iter().filter(|name| !name.contains(['.', '~'])).map(|name| format!("/etc/sudoers.d/{name}"));
 
     let mut found = Known::Absent;
     for path in ["/etc/sudoers".to_owned()].into_iter().chain(included) {
-        for line in try_known!(tree.text(&path)).unwrap_or_default().lines() {
+        for line in try_known!(tree.read_text(&path)).unwrap_or_default().lines() {
             if line.split_whitespace().next() == Some("Defaults") && line.contains("secure_path") {
                 let finds_muster = line.contains("/usr/local/bin") || line.contains("!secure_path");
                 found = if finds_muster { Known::Absent } else { Known::Yes(path.clone()) };
@@ -310,27 +312,27 @@ fn sudo_path_file(tree: &Tree) -> Known<String> {
 fn sysctl_others(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> {
     let mut files = Vec::new();
     for directory in sysctl::DIRECTORIES.iter().filter(|path| is_searched(tree, scope, path)) {
-        let Some(names) = try_known!(tree.names(directory)) else { continue };
+        let Some(names) = try_known!(tree.list_names(directory)) else { continue };
         for name in names.into_iter().filter(|name| name.ends_with(".conf")) {
             let path = format!("{directory}/{name}");
             if path == SYSCTL_FILE {
                 continue;
             }
-            if let Some(text) = try_known!(tree.text(&path)) {
-                files.push(SysctlFile { sets: sysctl::parse_file(&text), path, name });
+            if let Some(text) = try_known!(tree.read_text(&path)) {
+                files.push(SysctlFile { assignments: sysctl::parse_file(&text), path, name });
             }
         }
     }
     let mut files = sysctl::in_order(files);
     // Only OpenRC reads this file itself. systemd does not, though Debian links to it from sysctl.d.
     if is_openrc(tree)
-        && let Known::Yes(text) = tree.text("/etc/sysctl.conf")
+        && let Known::Yes(text) = tree.read_text("/etc/sysctl.conf")
     {
         let sets = sysctl::parse_file(&text);
         // The plan compares names to tell which files are read after Muster's: "0" is first, and "" means last.
         let (at, name) =
             if reads_sysctl_conf_first(tree) { (0, "0".to_owned()) } else { (files.len(), String::new()) };
-        files.insert(at, SysctlFile { path: "/etc/sysctl.conf".into(), name, sets });
+        files.insert(at, SysctlFile { path: "/etc/sysctl.conf".into(), name, assignments: sets });
     }
     Known::Yes(files)
 }
@@ -339,7 +341,7 @@ fn sysctl_others(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> {
 /// is busybox's. procps reads the file last, and so does the script with which Alpine replaced the original.
 fn reads_sysctl_conf_first(tree: &Tree) -> bool {
     let has_original_script =
-        tree.text("/etc/init.d/sysctl").yes().is_some_and(|text| text.contains("BSD_sysctl"));
+        tree.read_text("/etc/init.d/sysctl").yes().is_some_and(|text| text.contains("BSD_sysctl"));
     has_original_script && ["/sbin/sysctl", "/usr/sbin/sysctl", "/bin/sysctl"].into_iter().any(
         |path| matches!(tree.read(path), Ok(Some(FileState::Link { target })) if target.ends_with("/busybox")),
     )
@@ -347,18 +349,18 @@ fn reads_sysctl_conf_first(tree: &Tree) -> bool {
 
 /// Finds the names of the processes that hold the listening sockets on these ports. It walks `/proc/*/fd`, so
 /// call it only when a port is in use, not on every pass. A name that cannot be found stays unknown.
-pub fn name_owners(tree: &Tree, facts: &mut HostFacts, ports: &[u16]) {
+pub fn find_socket_owners(tree: &Tree, facts: &mut HostFacts, ports: &[u16]) {
     let Some(LiveFacts { listeners: Known::Yes(listeners), .. }) = &mut facts.live else { return };
     let mut to_name: Vec<&mut Listener> = listeners
         .iter_mut()
         .filter(|listener| ports.contains(&listener.port) && listener.inode != 0)
         .collect();
-    let Known::Yes(processes) = tree.names("/proc") else { return };
+    let Known::Yes(processes) = tree.list_names("/proc") else { return };
     for pid in processes.iter().filter(|name| name.bytes().all(|byte| byte.is_ascii_digit())) {
         if to_name.iter().all(|listener| listener.owner.is_some()) {
             return;
         }
-        let Known::Yes(descriptors) = tree.names(&format!("/proc/{pid}/fd")) else { continue };
+        let Known::Yes(descriptors) = tree.list_names(&format!("/proc/{pid}/fd")) else { continue };
         for descriptor in descriptors {
             let Ok(Some(FileState::Link { target })) = tree.read(&format!("/proc/{pid}/fd/{descriptor}"))
             else {
@@ -366,7 +368,7 @@ pub fn name_owners(tree: &Tree, facts: &mut HostFacts, ports: &[u16]) {
             };
             for listener in &mut to_name {
                 if target == format!("socket:[{}]", listener.inode) {
-                    let name = tree.text(&format!("/proc/{pid}/comm"));
+                    let name = tree.read_text(&format!("/proc/{pid}/comm"));
                     listener.owner = name.yes().map(|name| format!("{} (pid {pid})", name.trim()));
                 }
             }

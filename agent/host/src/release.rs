@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 
 use muster_core::config::{BinarySource, K3sSettings};
 use muster_k3s::facts::parse_version;
-use muster_k3s::release::fetch::{AskVersion, RunBinary, sum_of_file, wanted_sum};
-use muster_k3s::release::{Arch, Location, candidate};
+use muster_k3s::release::fetch::{BinaryRunner, RunBinary, sum_of_file, wanted_sum};
+use muster_k3s::release::{Arch, Location, plan_download};
 use muster_sys::edge::fs;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
 /// The configured release. If none is configured, the first usable source decides, as it does in the agent: a local
 /// binary is asked for its release, and a download has Muster's default release, which `settings.version` then holds.
 pub async fn release_to_install(settings: &K3sSettings) -> String {
-    if !settings.version_named {
+    if !settings.is_version_explicit {
         for source in &settings.sources {
             let BinarySource::Path(path) = source else { break };
             if let Some(release) = local_release(source, path, settings).await {
@@ -28,7 +28,7 @@ pub async fn release_to_install(settings: &K3sSettings) -> String {
 /// The release of a local binary. It is run only if its checksum is right.
 async fn local_release(source: &BinarySource, path: &Path, settings: &K3sSettings) -> Option<String> {
     let is_directory = fs::known_directory(path).into_result().ok()?.is_some();
-    let download = candidate(source, is_directory, settings, Arch::here()?).ok()?;
+    let download = plan_download(source, is_directory, settings, Arch::here()?).ok()?;
     let Location::File(binary) = &download.artefact else { return None };
     fs::known_file(binary).assume_absent("an unreadable binary is skipped like a missing one")?;
     let expected_checksum = wanted_sum(&download).await.ok()?;
@@ -62,7 +62,7 @@ mod tests {
         let sources =
             vec![BinarySource::Path(directory.join("absent")), BinarySource::Path(directory.into())];
         let defaults = muster_core::config::testing::settings(&[]).k3s;
-        K3sSettings { sources, version: DEFAULT.into(), version_named: false, ..defaults }
+        K3sSettings { sources, version: DEFAULT.into(), is_version_explicit: false, ..defaults }
     }
 
     #[tokio::test]
@@ -74,7 +74,7 @@ mod tests {
     #[tokio::test]
     async fn a_configured_release_wins_over_a_local_file() {
         let directory = tempfile::tempdir().unwrap();
-        let settings = K3sSettings { version_named: true, ..with_local_k3s(directory.path()).await };
+        let settings = K3sSettings { is_version_explicit: true, ..with_local_k3s(directory.path()).await };
         assert_eq!(release_to_install(&settings).await, DEFAULT);
     }
 

@@ -48,7 +48,7 @@ pub fn network_manager_file() -> String {
 pub fn logind_file(period: std::time::Duration) -> String {
     format!(
         "{HEADER}[Login]\nInhibitDelayMaxSec={}\n",
-        muster_k3s::config::render::GRACE.max(period).as_secs()
+        muster_k3s::config::render::DEFAULT_SHUTDOWN_GRACE.max(period).as_secs()
     )
 }
 
@@ -73,12 +73,13 @@ pub fn firewalld_policies(opening: &OpenPorts) -> [String; 2] {
         format!("  <port port=\"{}\" protocol=\"{}\"/>\n", port_range(*first, *last, '-'), protocol.word())
     };
     let mut ports: String = opening.ports.iter().map(port_element).collect();
-    for port in opening.node_ports.iter().map(|port| format!("  {}", port_element(port))) {
+    for port in opening.node_only_ports.iter().map(|port| format!("  {}", port_element(port))) {
         ports.extend(opening.nodes.iter().map(|nodes| rule("source", nodes, &port)));
     }
     let vrrp = if opening.vrrp { "  <protocol value=\"vrrp\"/>\n" } else { "" };
-    let from: String = opening.networks.iter().map(|network| rule("source", network, "")).collect();
-    let to: String = opening.networks.iter().map(|network| rule("destination", network, "")).collect();
+    let from: String = opening.cluster_networks.iter().map(|network| rule("source", network, "")).collect();
+    let to: String =
+        opening.cluster_networks.iter().map(|network| rule("destination", network, "")).collect();
     [policy("HOST", ports + vrrp + &from), policy("ANY", from + &to)]
 }
 

@@ -72,7 +72,7 @@ async fn undo_journal<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, Ho
 async fn undo_if_untouched<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
     // First remove temporary files that an interrupted apply or revert left next to the file.
     if let Change::File { path, .. } = change
-        && let Err(error) = machine.sweep(path)
+        && let Err(error) = machine.remove_temporary_file(path)
     {
         return StepOutcome::Failed(chain(&error));
     }

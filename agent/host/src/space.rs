@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use muster_core::config::Limits;
 use muster_sys::edge::fs;
 
-use super::Examined;
+use super::SlowCheckResults;
 use super::examine::disk_free;
 
 /// The directories that usually grow on a machine with k3s: images and containers, volumes, the database,
@@ -20,7 +20,7 @@ const DIRECTORY_LIMIT: usize = 3;
 /// The most files to count in one directory, because a warning must not take minutes.
 const FILE_LIMIT: u32 = 300_000;
 
-pub fn measure_space(examined: &mut Examined, data_dir: &Path, limits: &Limits) {
+pub fn measure_space(examined: &mut SlowCheckResults, data_dir: &Path, limits: &Limits) {
     examined.disk_free_mib = disk_free(data_dir);
     let is_low = examined.disk_free_mib.yes().is_some_and(|free| *free < limits.min_disk_free_mib);
     examined.largest = if is_low { largest(data_dir, &ELSEWHERE.map(PathBuf::from)) } else { Vec::new() };

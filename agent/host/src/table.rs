@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use muster_core::profile::{Applies, Blocks, Level, Need, ROWS};
+use muster_core::profile::{Applies, Blocks, Level, ROWS, RequiredBy};
 use muster_core::types::columns;
 
 use crate::{HostAct, HostFinding, HostPlan, HostVerdict, Scope, StepOutcome, StepReport};
@@ -124,11 +124,11 @@ pub fn document_table() -> String {
     );
     for row in ROWS {
         let need = match row.need {
-            Need::K3s => "k3s",
-            Need::K3sDoesIt => "k3s, which does it itself",
-            Need::Kubelet => "kubelet, which does it itself",
-            Need::Muster => "Muster",
-            Need::Advice => "advice",
+            RequiredBy::K3s => "k3s",
+            RequiredBy::K3sDoesIt => "k3s, which does it itself",
+            RequiredBy::Kubelet => "kubelet, which does it itself",
+            RequiredBy::Muster => "Muster",
+            RequiredBy::Advice => "advice",
         };
         let applies = match row.applies {
             Applies::Every => "every node",
@@ -140,9 +140,9 @@ pub fn document_table() -> String {
             row.name,
             level(row.level),
             row.reason,
-            row.probed(),
-            row.changed(),
-            row.undone(),
+            row.describe_probe(),
+            row.describe_change(),
+            row.describe_undo(),
             blocks(row.blocks),
         );
     }

@@ -12,9 +12,9 @@ use tempfile::TempDir;
 
 use crate::facts::swap::{FstabLine, fstab_line, parse_swaps, swap_unit};
 use crate::facts::sysctl::key_path;
-use crate::{FSTAB, FileState, HostError, JOURNAL_NAME, Machine, Measured, Reload, Scope, Tree};
+use crate::{FSTAB, FileState, HostError, JOURNAL_NAME, Machine, MachineMeasurements, Reload, Scope, Tree};
 
-impl Measured {
+impl MachineMeasurements {
     pub const GOOD: Self = Self {
         fdatasync_p99_micros: 900,
         fdatasync_median_micros: 500,
@@ -335,7 +335,7 @@ impl Machine for PlayedMachine {
         self.change(
             |machine| machine.tree.put(path, state),
             |machine| {
-                let left = machine.tree.at(path).unwrap().with_file_name(".muster-h4LfWr");
+                let left = machine.tree.locate(path).unwrap().with_file_name(".muster-h4LfWr");
                 match state {
                     Some(FileState::File { content, .. }) => {
                         let half = &content.bytes()[..content.bytes().len() / 2];
@@ -348,17 +348,17 @@ impl Machine for PlayedMachine {
         )
     }
 
-    fn sweep(&mut self, path: &str) -> Result<(), HostError> {
-        self.plain(|machine| machine.tree.sweep(path))
+    fn remove_temporary_file(&mut self, path: &str) -> Result<(), HostError> {
+        self.plain(|machine| machine.tree.remove_leftovers(path))
     }
 
     fn make_directory(&mut self, path: &str) -> Result<(), HostError> {
         self.writable(path)?;
-        self.plain(|machine| Ok(fs::create_directory(&machine.tree.at(path)?, 0o755)?))
+        self.plain(|machine| Ok(fs::create_directory(&machine.tree.locate(path)?, 0o755)?))
     }
 
     fn remove_directory(&mut self, path: &str) -> Result<(), HostError> {
-        self.plain(|machine| Ok(fs::remove_directory(&machine.tree.at(path)?)?))
+        self.plain(|machine| Ok(fs::remove_directory(&machine.tree.locate(path)?)?))
     }
 
     /// A captured machine has no routing rules.

@@ -18,8 +18,12 @@ use super::*;
 pub(super) const NONE: Vec<String> = Vec::new();
 pub(super) const VM: &str = "debian-12.cloud-vm.by-hand";
 
-pub(super) fn wanted() -> HostWanted {
-    HostWanted { k3s_version: "v1.33.1+k3s1".into(), gossip_port: Some(7846), ..HostWanted::default() }
+pub(super) fn wanted() -> HostRequirements {
+    HostRequirements {
+        k3s_version: "v1.33.1+k3s1".into(),
+        gossip_port: Some(7846),
+        ..HostRequirements::default()
+    }
 }
 
 pub(super) fn plan_of(root: &Path) -> HostPlan {
@@ -54,7 +58,7 @@ fn captured_hosts_have_their_golden_plans() {
         let scope = if name.contains("image") { Scope::Image } else { Scope::Live };
         let tree = copy_of(name);
         let mut facts = probe_as(&Tree::new(tree.path()), scope);
-        name_owners(&Tree::new(tree.path()), &mut facts, &[6443]);
+        find_socket_owners(&Tree::new(tree.path()), &mut facts, &[6443]);
         let judged = plan(&facts, &wanted());
         let json = serde_json::to_string_pretty(&judged).unwrap() + "\n";
         golden(&format!("plans/{name}.json"), &json);
@@ -126,7 +130,7 @@ fn units_are_masked_after_systemd_forgot_the_fstab_and_what_its_generators_bring
 }
 
 /// Requests everything optional: two modules, two packages, both firewalls.
-fn greedy(tree: &Path) -> HostWanted {
+fn greedy(tree: &Path) -> HostRequirements {
     put(tree, "/usr/bin/apt-get", "");
     put(tree, "/usr/sbin/.keep", "");
     put(tree, "/sys/.keep", "");
@@ -137,7 +141,7 @@ fn greedy(tree: &Path) -> HostWanted {
     let modules = fs::read_text(&tree.join("lib/modules/6.1.0-56-cloud-amd64/modules.dep")).unwrap().unwrap();
     let more = "kernel/drivers/net/wireguard/wireguard.ko.xz:\nkernel/net/netfilter/ipvs/ip_vs.ko.zst:\n";
     put(tree, "/lib/modules/6.1.0-56-cloud-amd64/modules.dep", &(modules + more));
-    HostWanted {
+    HostRequirements {
         modules: ["wireguard".to_owned(), "ip_vs".to_owned()].into(),
         packages: ["iscsi".to_owned(), "nfs".to_owned()].into(),
         opening: Some(OpenPorts::new(WantedRole::Auto, "vxlan", 7846, &["10.42.0.0/16", "10.43.0.0/16"])),
@@ -306,13 +310,13 @@ fn a_damaged_journal_stops_every_change() {
 fn rows_can_be_switched_off_one_by_one_and_a_wrong_name_is_told() {
     let facts = probe_as(&Tree::new(copy_of(VM).path()), Scope::Live);
     for row in ROWS {
-        let one = HostWanted { skip: [row.name.to_owned()].into(), ..wanted() };
+        let one = HostRequirements { skip: [row.name.to_owned()].into(), ..wanted() };
         assert!(plan(&facts, &one).steps.iter().all(|step| step.row != row.name), "{}", row.name);
     }
-    let all = HostWanted { skip: ROWS.iter().map(|row| row.name.to_owned()).collect(), ..wanted() };
+    let all = HostRequirements { skip: ROWS.iter().map(|row| row.name.to_owned()).collect(), ..wanted() };
     let judged = plan(&facts, &all);
     assert_eq!((judged.steps, judged.findings), (vec![], vec![]));
-    let wrong = plan(&facts, &HostWanted { skip: ["swapp".to_owned()].into(), ..wanted() });
+    let wrong = plan(&facts, &HostRequirements { skip: ["swapp".to_owned()].into(), ..wanted() });
     let finding = wrong.findings.first().unwrap();
     assert_eq!((finding.row.as_str(), finding.blocks), ("host.skip", Blocks::Nothing));
     assert!(finding.why.next.contains("\"swap\""), "{finding:?}");
@@ -338,11 +342,11 @@ fn what_blocks_whom() {
         assert_eq!(finding.blocks, blocks, "{row}");
         assert_eq!(judged.blocks(), blocks, "{row}: {:#?}", judged.findings);
     }
-    let agent = HostWanted { role: WantedRole::Agent, ..wanted() };
+    let agent = HostRequirements { role: WantedRole::Agent, ..wanted() };
     let tree = copy_of(VM);
     put(tree.path(), "/proc/meminfo", "MemTotal: 600000 kB\n");
     assert_eq!(plan(&probe_as(&Tree::new(tree.path()), Scope::Live), &agent).blocks(), Blocks::Nothing);
-    let given = HostWanted { node_address_given: true, node_name_given: true, ..wanted() };
+    let given = HostRequirements { node_address_given: true, node_name_given: true, ..wanted() };
     put(tree.path(), "/proc/meminfo", "MemTotal: 4000000 kB\n");
     put(tree.path(), "/proc/net/route", "Iface\n");
     put(tree.path(), "/proc/sys/kernel/hostname", "localhost\n");
@@ -365,11 +369,11 @@ fn a_left_over_docker_file_makes_no_container_of_a_machine() {
 fn a_foreign_process_on_6443_is_named_and_ours_is_not_a_finding() {
     let tree = copy_of("raspbian-12.dphys.by-hand");
     let mut facts = probe_as(&Tree::new(tree.path()), Scope::Live);
-    name_owners(&Tree::new(tree.path()), &mut facts, &[6443]);
+    find_socket_owners(&Tree::new(tree.path()), &mut facts, &[6443]);
     let judged = plan(&facts, &wanted());
     let finding = judged.findings.iter().find(|finding| finding.row == "port.6443").unwrap();
     assert!(finding.why.detail.contains("haproxy (pid 512)"), "{finding:?}");
-    let ours = plan(&facts, &HostWanted { k3s_runs: true, ..wanted() });
+    let ours = plan(&facts, &HostRequirements { k3s_runs: true, ..wanted() });
     assert!(ours.rows.iter().all(|row| row.row != "port.6443"));
 }
 
@@ -460,8 +464,10 @@ fn a_machine_of_somebody_elses_k3s_is_named_as_one_and_not_changed() {
         worst.why.detail.contains("k3s-server, process 47") && worst.why.detail.contains("Do not stop it")
     );
     assert!(judged.findings.iter().all(|finding| !finding.row.starts_with("port.")), "one cause, one reason");
-    let ours =
-        plan(&probe_as(&Tree::new(tree.path()), Scope::Live), &HostWanted { k3s_runs: true, ..wanted() });
+    let ours = plan(
+        &probe_as(&Tree::new(tree.path()), Scope::Live),
+        &HostRequirements { k3s_runs: true, ..wanted() },
+    );
     assert!(ours.rows.iter().all(|row| row.row != "other-k3s") && !ours.steps.is_empty());
     // A process in a container has a second PID there.
     put(tree.path(), "/proc/47/status", "Name:\tk3s-server\nNSpid:\t47\t1\n");
@@ -506,9 +512,9 @@ fn two_at_once_is_refused() {
 #[ignore = "needs root"]
 fn a_sysctl_of_this_kernel_is_set_and_restored_in_a_namespace_of_its_own() {
     let key = "sysctl.net.ipv4.ip_forward";
-    let only = HostWanted {
+    let only = HostRequirements {
         skip: ROWS.iter().map(|row| row.name.to_owned()).filter(|name| name != key).collect(),
-        ..HostWanted::default()
+        ..HostRequirements::default()
     };
     // `/proc/sys/net` shows the namespace of the thread that reads it.
     let outcome = std::thread::spawn(move || {
@@ -556,13 +562,13 @@ fn blinded(facts: &HostFacts) -> Vec<(&'static str, HostFacts)> {
             all.push((stringify!($field), one));
         })* };
     }
-    blind!(files: os, fstab, systemd, units, enabled, zram, builtin, loadable, modules_file, sysctl_file, sysctl_others,
-        network_manager, network_manager_file, logind, logind_file, logind_own, ufw, ufw_rules, ufw_own_rules, firewalls, multipath_spares_disks, manager, selinux_policy, apparmor_parser, machine_id);
-    blind!(live: container, swaps, loaded, proc_mounts, advertised, k3s, forwarding, noexec, images_mount, containerd_template, programs, kmsg, host_name, memory_kib, cpus, clock, cgroups, route4,
+    blind!(files: os, fstab, systemd, units, enabled_units, zram, builtin, loadable, modules_file, sysctl_file, other_sysctl_files,
+        network_manager, network_manager_file, logind, logind_file, operators_logind_file, ufw, ufw_rules, ufw_muster_rules, firewalls, multipath_excludes_disks, package_manager, selinux_policy, apparmor_parser, machine_id);
+    blind!(live: container, swaps, loaded_modules, proc_mounts, ra_interfaces, k3s, forwarding, noexec, images_mount, containerd_template, fallback_bin_dir, kmsg, host_name, memory_kib, cpus, clock, cgroups, route4,
         route6, routes, addresses, metadata_block, vxlan_peers, listeners, name_servers, selinux, apparmor, init_limits, links, product_uuid;);
-    for name in facts.live.iter().flat_map(|live| live.effects.keys().copied()) {
+    for name in facts.live.iter().flat_map(|live| live.module_features.keys().copied()) {
         let mut one = facts.clone();
-        one.live.as_mut().unwrap().effects.insert(name, Known::Unknown(unread.clone()));
+        one.live.as_mut().unwrap().module_features.insert(name, Known::Unknown(unread.clone()));
         all.push((name, one));
     }
     for key in facts.live.iter().flat_map(|live| live.sysctls.keys().copied()) {
@@ -654,7 +660,7 @@ fn no_check_keeps_a_machine_with_k3s_from_running_it() {
     let facts = probe_as(&Tree::new(tree.path()), Scope::Live);
     let fresh = plan(&facts, &wanted());
     assert!(!fresh.may_run(), "{:?}", fresh.findings);
-    let member = plan(&facts, &HostWanted { k3s_runs: true, ..wanted() });
+    let member = plan(&facts, &HostRequirements { k3s_runs: true, ..wanted() });
     assert_eq!(member.blocks(), Blocks::Nothing, "{:?}", member.findings);
     let rows = |plan: &HostPlan| plan.findings.iter().map(|finding| finding.row.clone()).collect::<Vec<_>>();
     let kept_out = fresh.findings.iter().filter(|finding| finding.blocks == Blocks::Everything);
@@ -674,7 +680,7 @@ fn reboots_by_unattended_upgrades_are_reported_next_to_musters() {
     ] {
         let root = crate::testing::copy_of("debian-12.cloud-vm.by-hand");
         crate::testing::put(root.path(), "/etc/apt/apt.conf.d/50unattended-upgrades", &text);
-        let wanted = HostWanted { reboots_in_turn, ..HostWanted::default() };
+        let wanted = HostRequirements { reboots_in_turn, ..HostRequirements::default() };
 
         let findings = plan(&probe_as(&Tree::new(root.path()), Scope::Live), &wanted).findings;
         assert_eq!(findings.iter().any(|one| one.row == "automatic-reboot"), is_reported, "{text}");

@@ -29,7 +29,7 @@ impl Tree {
     /// The location of an absolute path of the host. The last component is not followed. In an image, a link
     /// on the way that leads outside is refused, so that preparing an image can never touch the machine that
     /// prepares it.
-    pub fn at(&self, path: &str) -> Result<PathBuf, HostError> {
+    pub fn locate(&self, path: &str) -> Result<PathBuf, HostError> {
         let inner = self.root.join(path.trim_start_matches('/'));
         if self.root == Path::new("/") {
             return Ok(inner);
@@ -55,7 +55,7 @@ impl Tree {
     /// Reads the file or link at a path, if there is one. Links are not followed.
     #[expect(clippy::disallowed_methods, reason = "it returns every error")]
     pub fn read(&self, path: &str) -> Result<Option<FileState>, HostError> {
-        let at = self.at(path)?;
+        let at = self.locate(path)?;
         let fail = |source| fs::FsError::Read { path: at.clone(), source };
         let metadata = match std::fs::symlink_metadata(&at) {
             Ok(metadata) => metadata,
@@ -81,14 +81,14 @@ impl Tree {
     }
 
     /// [`Tree::read`] as a [`Known`] value.
-    pub fn known(&self, path: &str) -> Known<FileState> {
+    pub fn file_state(&self, path: &str) -> Known<FileState> {
         to_known(path, self.read(path))
     }
 
     /// Reads the text at a path, following links that stay inside. A link to `/dev/null` is an empty text. A
     /// byte that is not UTF-8 becomes U+FFFD, so one Latin-1 letter in a comment does not make a file
     /// unreadable.
-    pub fn text(&self, path: &str) -> Known<String> {
+    pub fn read_text(&self, path: &str) -> Known<String> {
         match self.resolve_inside(path) {
             Err(HostError::Outside { .. }) if matches!(self.read(path), Ok(Some(state)) if state.masks()) => {
                 Known::Yes(String::new())
@@ -102,12 +102,12 @@ impl Tree {
     }
 
     /// Whether a path exists, with links followed as far as they stay inside.
-    pub fn there(&self, path: &str) -> Known<()> {
+    pub fn exists(&self, path: &str) -> Known<()> {
         to_known(path, self.resolve_inside(path)).and_then(|at| fs::known_there(&at))
     }
 
     /// Names in a directory, links to it followed as far as they stay inside.
-    pub fn names(&self, path: &str) -> Known<Vec<String>> {
+    pub fn list_names(&self, path: &str) -> Known<Vec<String>> {
         to_known(path, self.resolve_inside(path)).and_then(|at| match fs::known_names(&at) {
             Known::Unknown(unread) => Known::unknown(path.to_owned(), unread.cause),
             known => known,
@@ -116,7 +116,7 @@ impl Tree {
 
     /// Follows all links of a path within the tree. For a missing path, follows those of its nearest existing
     /// directory.
-    pub fn real(&self, path: &Path) -> Known<String> {
+    pub fn real_path(&self, path: &Path) -> Known<String> {
         for ancestor in path.ancestors() {
             let Some(name) = ancestor.to_str() else { continue };
             let at = match self.resolve_inside(name) {
@@ -163,7 +163,7 @@ impl Tree {
     /// # Errors
     /// When it fails. The old content is then untouched, except that a directory may not be synced.
     pub fn put(&self, path: &str, state: Option<&FileState>) -> Result<(), HostError> {
-        let at = self.at(path)?;
+        let at = self.locate(path)?;
         match state {
             None => fs::remove_synced(&at)?,
             Some(FileState::Link { target }) => fs::link_atomic(Path::new(target), &at)?,
@@ -176,8 +176,8 @@ impl Tree {
 
     /// Removes the temporary file that [`Tree::put`] left next to this path when its process died. The lock
     /// of the host ensures that no other process writes there.
-    pub fn sweep(&self, path: &str) -> Result<(), HostError> {
-        let at = self.at(path)?;
+    pub fn remove_leftovers(&self, path: &str) -> Result<(), HostError> {
+        let at = self.locate(path)?;
         let Some(directory) = at.parent() else { return Ok(()) };
         let names = match fs::known_names(directory) {
             Known::Yes(names) => names,
@@ -219,8 +219,8 @@ mod tests {
         let tree = Tree::new(image.path());
         let file = FileState::File { content: Content::new("x"), mode: 0o644, uid: 0, gid: 0 };
         assert!(matches!(tree.put("/etc/fstab", Some(&file)), Err(HostError::Outside { .. })));
-        assert!(tree.known("/etc/fstab").is_unknown());
-        assert!(tree.names("/etc").is_unknown());
+        assert!(tree.file_state("/etc/fstab").is_unknown());
+        assert!(tree.list_names("/etc").is_unknown());
         assert_eq!(std::fs::read_dir(outside.path()).unwrap().count(), 0);
     }
 
@@ -235,9 +235,9 @@ mod tests {
         }
         std::os::unix::fs::symlink("/dev/null", etc.join(".muster-xyzXYZ")).unwrap();
         let tree = Tree::new(image.path());
-        tree.sweep("/etc/fstab").unwrap();
-        tree.sweep("/not/there/at/all").unwrap();
-        let left = tree.names("/etc");
+        tree.remove_leftovers("/etc/fstab").unwrap();
+        tree.remove_leftovers("/not/there/at/all").unwrap();
+        let left = tree.list_names("/etc");
         let left = left.yes().unwrap();
         assert_eq!(left, &[".muster-abc", ".muster-dIrect", ".muster-notes.txt", "fstab", "muster-Ab12Cd"]);
     }
@@ -251,9 +251,9 @@ mod tests {
         std::os::unix::fs::symlink("sysctl.conf", etc.join("99.conf")).unwrap();
         std::os::unix::fs::symlink("/dev/null", etc.join("off.conf")).unwrap();
         let tree = Tree::new(image.path());
-        assert_eq!(tree.text("/etc/99.conf"), Known::Yes("a=1".into()));
-        assert_eq!(tree.text("/etc/off.conf"), Known::Yes(String::new()));
-        assert_eq!(tree.known("/etc/off.conf"), Known::Yes(FileState::null_link()));
-        assert_eq!(tree.text("/etc/none/at/all"), Known::Absent);
+        assert_eq!(tree.read_text("/etc/99.conf"), Known::Yes("a=1".into()));
+        assert_eq!(tree.read_text("/etc/off.conf"), Known::Yes(String::new()));
+        assert_eq!(tree.file_state("/etc/off.conf"), Known::Yes(FileState::null_link()));
+        assert_eq!(tree.read_text("/etc/none/at/all"), Known::Absent);
     }
 }

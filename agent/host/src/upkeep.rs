@@ -11,9 +11,9 @@ use muster_sys::edge::net::metadata_block::MetadataBlock;
 use muster_sys::edge::net::netif::routes::RouteTable;
 
 use crate::facts::swap::parse_swaps;
-use crate::facts::sysctl::plain;
+use crate::facts::sysctl::collapse_whitespace;
 use crate::probe::{default_route, read_metadata_block, routes, switches, sysctl_value};
-use crate::{HostError, HostWanted, Machine, StepOutcome, StepReport, Tree, apply, plan, probe_with};
+use crate::{HostError, HostRequirements, Machine, StepOutcome, StepReport, Tree, apply, plan, probe_with};
 
 /// The pause between checks. Each reads some twenty small files of the kernel.
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(20);
@@ -24,7 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// The result of one check.
 #[derive(Debug, Default)]
-pub struct Checked {
+pub struct UpkeepCheck {
     /// Rows that were not in the state that k3s needs, and whose repair was tried.
     drifted: BTreeSet<&'static str>,
     /// Rows that are still wrong, but were left alone because their last repair failed a short time ago.
@@ -32,7 +32,7 @@ pub struct Checked {
     reports: Vec<StepReport>,
 }
 
-impl Checked {
+impl UpkeepCheck {
     pub fn without_repairs(in_backoff: BTreeSet<&'static str>) -> Self {
         Self { in_backoff, ..Self::default() }
     }
@@ -54,14 +54,14 @@ struct RepairRecord {
 
 impl Upkeep {
     /// The rows whose repair failed within `RETRY_DELAY`, and is not tried again yet.
-    pub fn resting(&self, now: Instant) -> BTreeSet<&'static str> {
+    pub fn rows_in_backoff(&self, now: Instant) -> BTreeSet<&'static str> {
         let is_in_backoff =
             |repaired: &RepairRecord| repaired.failure.is_some() && now - repaired.tried_at < RETRY_DELAY;
         self.repaired.iter().filter(|(_, repaired)| is_in_backoff(repaired)).map(|(row, _)| *row).collect()
     }
 
     /// Records the result of a check. True if there is anything new to report.
-    pub fn record(&mut self, now: Instant, found: &Checked) -> bool {
+    pub fn record(&mut self, now: Instant, found: &UpkeepCheck) -> bool {
         let count_before = self.repaired.len();
         self.repaired.retain(|_, repaired| now - repaired.tried_at < REPORT_DURATION);
         // Forget a failed repair once its row is no longer wrong.
@@ -109,7 +109,7 @@ fn fault(row: &Row, repaired: &RepairRecord) -> Option<Why> {
         "find what changes it: a hardening run, a file in /etc/sysctl.d, a restart of the network. To leave it to others: \
          host.skip = [\"{name}\"]"
     );
-    Some(Why::named(format!("host.{name}"), detail, next))
+    Some(Why::with_rule_name(format!("host.{name}"), detail, next))
 }
 
 /// The subject of a row, for use in a sentence.
@@ -125,13 +125,13 @@ fn subject(row: &Row) -> &'static str {
 /// writes nothing and starts no process.
 pub async fn repair<M: Machine>(
     machine: &mut M,
-    wanted: &HostWanted,
+    wanted: &HostRequirements,
     resting: &BTreeSet<&'static str>,
-) -> Result<Checked, HostError> {
+) -> Result<UpkeepCheck, HostError> {
     let (in_backoff, mut drifted): (BTreeSet<_>, BTreeSet<_>) =
-        switched_off(machine.tree(), wanted).into_iter().partition(|row| resting.contains(row));
+        list_drifted_rows(machine.tree(), wanted).into_iter().partition(|row| resting.contains(row));
     if drifted.is_empty() {
-        return Ok(Checked::without_repairs(in_backoff));
+        return Ok(UpkeepCheck::without_repairs(in_backoff));
     }
     let facts = probe_with(machine.tree(), machine.scope(), wanted.data_dir.as_deref());
     let mut repair_plan = plan(&facts, wanted);
@@ -144,7 +144,7 @@ pub async fn repair<M: Machine>(
     for report in &reports {
         tracing::warn!(row = %report.row, outcome = ?report.outcome, "changed while k3s runs: {}", report.what);
     }
-    Ok(Checked { drifted, in_backoff, reports })
+    Ok(UpkeepCheck { drifted, in_backoff, reports })
 }
 
 /// Rows that are watched: sysctls without which pods lose their network, swap, and the metadata block.
@@ -156,15 +156,15 @@ fn is_watched(row: &Row) -> bool {
 }
 
 /// The watched rows that are not met. An unreadable value does not count as changed.
-pub fn switched_off(tree: &Tree, wanted: &HostWanted) -> BTreeSet<&'static str> {
-    let asked = |row: &&Row| is_watched(row) && wanted.asks(row) && !wanted.skip.contains(row.name);
+pub fn list_drifted_rows(tree: &Tree, wanted: &HostRequirements) -> BTreeSet<&'static str> {
+    let asked = |row: &&Row| is_watched(row) && wanted.requires(row) && !wanted.skip.contains(row.name);
     let has_drifted = |row: &&Row| match row.kind {
         RowKind::Sysctl(key, SysctlValue::Exactly(wanted_value)) => {
-            sysctl_value(tree, key).yes().is_some_and(|value| plain(value) != wanted_value)
+            sysctl_value(tree, key).yes().is_some_and(|value| collapse_whitespace(value) != wanted_value)
                 || is_interface_forwarding_off(key, tree, wanted)
         }
         RowKind::Swap => tree
-            .text("/proc/swaps")
+            .read_text("/proc/swaps")
             .yes()
             .is_some_and(|text| parse_swaps(text).is_ok_and(|all| !all.is_empty())),
         RowKind::Metadata => {
@@ -176,14 +176,14 @@ pub fn switched_off(tree: &Tree, wanted: &HostWanted) -> BTreeSet<&'static str> 
 }
 
 /// Whether forwarding is off for an interface by which packets of pods come in.
-fn is_interface_forwarding_off(key: &str, tree: &Tree, wanted: &HostWanted) -> bool {
+fn is_interface_forwarding_off(key: &str, tree: &Tree, wanted: &HostRequirements) -> bool {
     if !matches!(key, FORWARDING | IPV6_FORWARDING) {
         return false;
     }
     let Known::Yes(all) = switches(tree) else { return false };
     let [v4, v6] = [RouteTable::V4, RouteTable::V6].map(|table| default_route(&routes(tree, table)));
     let node = wanted.interface.as_ref().or(v4.yes()).or(v6.yes()).map(String::as_str);
-    !super::plan::closed_among(key, &all, node).is_empty()
+    !super::plan::list_disabled_among(key, &all, node).is_empty()
 }
 
 #[cfg(test)]
@@ -202,8 +202,8 @@ mod tests {
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
     }
 
-    fn serving() -> HostWanted {
-        HostWanted { k3s_version: "v1.33.1+k3s1".into(), k3s_runs: true, ..HostWanted::default() }
+    fn serving() -> HostRequirements {
+        HostRequirements { k3s_version: "v1.33.1+k3s1".into(), k3s_runs: true, ..HostRequirements::default() }
     }
 
     fn value(root: &Path, path: &str) -> String {
@@ -220,7 +220,7 @@ mod tests {
         let mut upkeep = Upkeep::default();
         let mut now = Instant::from_secs(100);
         let look = |machine: &mut PlayedMachine, upkeep: &mut Upkeep, now| {
-            let found = run(repair(machine, &serving(), &upkeep.resting(now))).unwrap();
+            let found = run(repair(machine, &serving(), &upkeep.rows_in_backoff(now))).unwrap();
             upkeep.record(now, &found)
         };
         let changes = machine.changes;
@@ -267,17 +267,17 @@ mod tests {
         put(tree.path(), "/proc/self/mountinfo", "30 22 0:5 / /proc/sys ro - proc proc rw\n");
         let mut upkeep = Upkeep::default();
         let now = Instant::from_secs(100);
-        let found = run(repair(&mut machine, &serving(), &upkeep.resting(now))).unwrap();
+        let found = run(repair(&mut machine, &serving(), &upkeep.rows_in_backoff(now))).unwrap();
         assert!(upkeep.record(now, &found));
         let why = upkeep.faults();
         assert!(why[0].detail.starts_with("net.ipv4.ip_forward is not as k3s needs it"), "{why:?}");
         let soon = now + UPKEEP_INTERVAL;
-        assert_eq!(upkeep.resting(soon), ["sysctl.net.ipv4.ip_forward"].into());
-        let found = run(repair(&mut machine, &serving(), &upkeep.resting(soon))).unwrap();
+        assert_eq!(upkeep.rows_in_backoff(soon), ["sysctl.net.ipv4.ip_forward"].into());
+        let found = run(repair(&mut machine, &serving(), &upkeep.rows_in_backoff(soon))).unwrap();
         assert!(!upkeep.record(soon, &found) && upkeep.faults() == why);
-        assert!(upkeep.resting(now + RETRY_DELAY).is_empty());
+        assert!(upkeep.rows_in_backoff(now + RETRY_DELAY).is_empty());
         put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "1\n");
-        let found = run(repair(&mut machine, &serving(), &upkeep.resting(soon))).unwrap();
+        let found = run(repair(&mut machine, &serving(), &upkeep.rows_in_backoff(soon))).unwrap();
         assert!(upkeep.record(soon, &found) && upkeep.faults().is_empty(), "a person has set it");
     }
 
@@ -303,10 +303,10 @@ mod tests {
         put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "0\n");
         put(tree.path(), "/proc/swaps", "Filename Type Size Used Priority\n/swapfile file 1 0 -2\n");
         let names = ["sysctl.net.ipv4.ip_forward", "swap"];
-        let all = switched_off(&Tree::new(tree.path()), &serving());
+        let all = list_drifted_rows(&Tree::new(tree.path()), &serving());
         assert!(names.iter().all(|name| all.contains(name)), "{all:?}");
         let skip = names.map(ToOwned::to_owned).into();
-        let left = switched_off(&Tree::new(tree.path()), &HostWanted { skip, ..serving() });
+        let left = list_drifted_rows(&Tree::new(tree.path()), &HostRequirements { skip, ..serving() });
         assert!(names.iter().all(|name| !left.contains(name)), "{left:?}");
     }
 }

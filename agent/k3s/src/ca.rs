@@ -52,7 +52,7 @@ impl CaBundle {
         Ok(Self { pem, hash, root })
     }
 
-    /// The bundle as it came. To verify another machine, use [`CaBundle::pinned`].
+    /// The bundle as it came. To verify another machine, use [`CaBundle::pinned_pem`].
     pub fn pem(&self) -> &[u8] {
         &self.pem
     }
@@ -60,7 +60,7 @@ impl CaBundle {
     /// The certificates that the hash vouches for, as PEM: the root and the CAs below it, or all of a bundle that
     /// is hashed byte for byte. Others are dropped, because anyone can add a CA next to a root without changing
     /// the hash.
-    pub fn pinned(&self) -> Vec<u8> {
+    pub fn pinned_pem(&self) -> Vec<u8> {
         let Some(root) = &self.root else { return self.pem.clone() };
         let blocks = blocks(&self.pem);
         let below = follow_signatures(&blocks, |der, _| der == root, Direction::ToChildren);
@@ -76,7 +76,7 @@ impl CaBundle {
     ///
     /// A signature on the first certificate is not enough: anyone can give that one a second chain, to a
     /// root of their own.
-    pub fn signers(&self) -> Vec<CaHash> {
+    pub fn signer_hashes(&self) -> Vec<CaHash> {
         let Some(Ok((_, root))) = self.root.as_deref().map(X509Certificate::from_der) else {
             return Vec::new();
         };
@@ -316,9 +316,9 @@ pub(super) mod tests {
     #[test]
     fn a_ca_that_the_old_one_has_signed_names_it() {
         let (old, new) = rotated();
-        assert!(new.hash() != old.hash() && new.signers().contains(old.hash()));
+        assert!(new.hash() != old.hash() && new.signer_hashes().contains(old.hash()));
         let (old, forged) = rotation(Some(&root("k3s-server-ca@1750000000")));
-        assert!(!forged.signers().contains(old.hash()), "its name and its presence prove nothing");
+        assert!(!forged.signer_hashes().contains(old.hash()), "its name and its presence prove nothing");
     }
 
     fn bundle(certificates: &[&str]) -> CaBundle {
@@ -326,7 +326,7 @@ pub(super) mod tests {
     }
 
     fn pinned(bundle: &CaBundle) -> Vec<Vec<u8>> {
-        blocks(&bundle.pinned()).into_iter().map(|(_, der)| der).collect()
+        blocks(&bundle.pinned_pem()).into_iter().map(|(_, der)| der).collect()
     }
 
     #[test]
@@ -343,7 +343,7 @@ pub(super) mod tests {
     #[test]
     fn a_bundle_that_is_hashed_byte_for_byte_is_pinned_whole() {
         let shown = bundle(&[&root("new").pem(), &root("old").pem()]);
-        assert_eq!(shown.pinned(), shown.pem());
+        assert_eq!(shown.pinned_pem(), shown.pem());
     }
 
     #[test]
@@ -355,14 +355,14 @@ pub(super) mod tests {
         let crossed = params("ca").signed_by(ca.key(), &stranger).unwrap();
         let shown = bundle(&[&serving.pem(), &crossed.pem(), &stranger.pem(), &ca.pem(), &anchor.pem()]);
         assert_eq!(shown.hash().to_string(), sha(stranger.der()));
-        assert!(!shown.signers().contains(bundle(&[&ca.pem(), &anchor.pem()]).hash()));
+        assert!(!shown.signer_hashes().contains(bundle(&[&ca.pem(), &anchor.pem()]).hash()));
     }
 
     #[test]
     fn a_ca_directly_below_the_old_one_names_it() {
         let old = root("old");
         let new = bundle(&[&under("new", &old).pem(), &old.pem()]);
-        assert!(new.signers().contains(bundle(&[&old.pem()]).hash()));
+        assert!(new.signer_hashes().contains(bundle(&[&old.pem()]).hash()));
     }
 
     #[test]

@@ -15,8 +15,8 @@ use muster_sys::edge::systemd::UnitState;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use super::config::config_file::{deciding, read_mapping};
-use super::config::render::UNSET;
+use super::config::config_file::{find_deciding_argument, read_mapping};
+use super::config::render::UNSET_VARIABLES;
 use super::service::logtext::JournalFinding;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub fn critical_keys_of(text: &str) -> Vec<String> {
 }
 
 fn describe_if_critical(key: &str, value: &Value) -> Option<String> {
-    if decides_cluster(key) { Some(brief(key)) } else { deciding(key, value) }
+    if decides_cluster(key) { Some(brief(key)) } else { find_deciding_argument(key, value) }
 }
 
 /// Lists the settings in an environment file or unit drop-in that conflict with Muster's: certain `K3S_` variables, and
@@ -63,7 +63,7 @@ pub fn variables_of(text: &str) -> Vec<String> {
                 .take_while(|c| c.is_ascii_uppercase() || *c == '_' || c.is_ascii_digit())
                 .collect();
             rest = &rest[at + name.len()..];
-            if rest.starts_with('=') && UNSET.split(' ').any(|unset| unset == name) {
+            if rest.starts_with('=') && UNSET_VARIABLES.split(' ').any(|unset| unset == name) {
                 found.push(name);
             }
         }
@@ -172,13 +172,13 @@ pub struct K3sFacts {
     /// The agent's unit; absent when it is not installed.
     pub agent_unit: Known<UnitState>,
     /// The roles whose service file was not written by Muster.
-    pub strangers: Vec<K3sRole>,
+    pub foreign_services: Vec<K3sRole>,
     /// The role whose foreign service is in use next to Muster's service of the other role. The unit of that role is
     /// reported as absent above.
-    pub intruder: Option<K3sRole>,
+    pub competing_service: Option<K3sRole>,
     /// Whether k3s has issued a certificate with its CA. If not, a CA on disk was placed there by an operator
     /// before the first start.
-    pub issued: Known<()>,
+    pub has_issued_certificate: Known<()>,
     pub config: Known<ConfigFile>,
     /// The token file that config.yaml names.
     pub token: Known<TokenFile>,
@@ -187,7 +187,7 @@ pub struct K3sFacts {
     /// The data directory.
     pub disk: DiskFacts,
     /// The endpoints; absent when no unit runs.
-    pub live: Known<EndpointFacts>,
+    pub endpoints: Known<EndpointFacts>,
     /// The findings from the journal, newest last. Absent when the unit is healthy or logs nothing that is
     /// recognised.
     pub findings: Known<Vec<JournalFinding>>,
@@ -195,7 +195,7 @@ pub struct K3sFacts {
 
 impl K3sFacts {
     /// The role whose unit is up. If both are up, neither counts.
-    pub fn running(&self) -> Known<K3sRole> {
+    pub fn running_role(&self) -> Known<K3sRole> {
         let up = |unit: &Known<UnitState>| unit.as_ref().map(UnitState::is_up);
         match (up(&self.server_unit), up(&self.agent_unit)) {
             (Known::Yes(true), Known::Yes(true)) => {
@@ -221,7 +221,7 @@ impl K3sFacts {
     }
 
     /// Whether this machine has a server's data: etcd's log or, with an external database, the CA on its disk.
-    pub fn kept(&self) -> Known<()> {
+    pub fn server_data(&self) -> Known<()> {
         let wal = &self.disk.wal;
         let ca = self.disk.ca.as_ref().map(|_| ());
         match self.config.yes().map(|config| config.datastore) {
@@ -238,15 +238,15 @@ impl K3sFacts {
     /// Whether a server has run here. A CA of the operator's own, put there before the first start, is not
     /// cluster data.
     pub fn left_by_a_server(&self) -> Known<()> {
-        any_there([&self.disk.wal, &self.disk.sqlite, &self.issued].map(Known::clone))
+        any_there([&self.disk.wal, &self.disk.sqlite, &self.has_issued_certificate].map(Known::clone))
     }
 
     /// Describes a k3s in use that Muster did not install: it has data, and its service runs or is enabled.
     /// Leftovers do not count.
-    pub fn stranger(&self) -> Option<String> {
+    pub fn describe_foreign_k3s(&self) -> Option<String> {
         let is_in_use =
             |role: &&K3sRole| self.unit(**role).yes().is_some_and(|unit| unit.is_up() || unit.enabled);
-        let role = self.strangers.iter().find(is_in_use)?;
+        let role = self.foreign_services.iter().find(is_in_use)?;
         let exists = |fact: &Known<()>| fact.yes().is_some();
         let data = match role {
             K3sRole::Server if exists(&self.disk.wal) => "data of an etcd member",
@@ -262,7 +262,7 @@ impl K3sFacts {
     /// Whether this node's etcd member votes; absent when nothing runs or the node is not in the list.
     pub fn voter(&self) -> Known<bool> {
         let etcd_name = self.disk.etcd_name.yes().map(String::as_str);
-        self.live.as_ref().and_then(|live| live.members.as_ref()).and_then(|members| {
+        self.endpoints.as_ref().and_then(|live| live.members.as_ref()).and_then(|members| {
             let member = own_member(members, etcd_name, &self.node_name);
             member.map_or(Known::Absent, |member| Known::Yes(!member.is_learner))
         })
@@ -270,12 +270,12 @@ impl K3sFacts {
 
     /// Whether the API is ready, as this node sees it.
     pub fn api_ready(&self) -> Known<bool> {
-        self.live.as_ref().and_then(|live| live.api_ready.clone())
+        self.endpoints.as_ref().and_then(|live| live.api_ready.clone())
     }
 
     /// Whether this node's object is Ready; absent when there is none.
     pub fn node_ready(&self) -> Known<bool> {
-        let node = self.live.as_ref().and_then(|live| live.node.as_ref());
+        let node = self.endpoints.as_ref().and_then(|live| live.node.as_ref());
         let has_just_booted = clock::since_boot() < STALE_READY_PERIOD;
         node.and_then(|node| {
             let required_boot_id = if has_just_booted { clock::boot_id() } else { Known::Absent };
@@ -297,7 +297,7 @@ fn ready_in(node: &NodeInfo, boot_id: Option<&String>) -> Known<bool> {
 
 /// Marks a Ready condition as unknown if it predates the start of k3s, `k3s_age_secs` seconds ago. Some kubelets do not
 /// update an unchanged condition, so it counts again once Kubernetes would have noticed a dead kubelet.
-pub fn since_start(mut node: NodeInfo, k3s_age_secs: Option<i64>, now_unix: i64) -> NodeInfo {
+pub fn discount_stale_ready(mut node: NodeInfo, k3s_age_secs: Option<i64>, now_unix: i64) -> NodeInfo {
     const KUBELET_TIMEOUT_SECS: i64 = 60;
     let started =
         k3s_age_secs.filter(|age| *age < KUBELET_TIMEOUT_SECS).map(|age| clock::utc(now_unix - age));

@@ -88,7 +88,7 @@ fn config(first: &str, text: &str) {
     let text = first.replace("CANARY", CANARY) + text;
     match crate::parse_config(&text) {
         Ok(file) => {
-            assert!(file.is(&text));
+            assert!(file.has_text(&text));
             let map = read_mapping(&text).expect("it was read a moment ago");
             assert_eq!(file.keys, map.keys().cloned().collect::<Vec<_>>());
             if first == FIRST[1] && map.get("token").is_some_and(|token| token == CANARY) {

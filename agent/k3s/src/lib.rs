@@ -93,12 +93,12 @@ pub fn is_read_only(directory: &Path) -> bool {
 }
 
 /// The directory of programs on a system whose usual one is read-only.
-pub fn other_programs() -> Option<&'static str> {
+pub fn fallback_bin_dir() -> Option<&'static str> {
     is_read_only(Path::new(BIN_DIRS[0])).then_some(BIN_DIRS[1])
 }
 
 /// Where Muster's package puts its binary.
-pub const PACKAGED: &str = "/usr/bin/muster";
+pub const PACKAGED_MUSTER: &str = "/usr/bin/muster";
 
 impl muster_kube::DataDirectory for Paths {
     fn data_dir(&self) -> &Path {
@@ -136,7 +136,9 @@ impl Paths {
     /// ignored, because it may be a temporary copy, and the units outlive this process.
     pub fn with_muster_run_from(self, program: Option<&Path>) -> Self {
         match program {
-            Some(program) if program == Path::new(PACKAGED) => Self { muster: program.to_owned(), ..self },
+            Some(program) if program == Path::new(PACKAGED_MUSTER) => {
+                Self { muster: program.to_owned(), ..self }
+            }
             _ => self,
         }
     }

@@ -27,11 +27,11 @@ use super::config::render::is_musters_service;
 use super::data::{data_mounts, discard};
 use super::etcd::learner;
 use super::facts::{
-    EndpointFacts, InstalledBinary, K3sFacts, ListedMember, critical_keys_of, parse_health, parse_version,
-    since_start, variables_of,
+    EndpointFacts, InstalledBinary, K3sFacts, ListedMember, critical_keys_of, discount_stale_ready,
+    parse_health, parse_version, variables_of,
 };
-use super::release::fetch::{AskVersion, sum_of_file};
-use super::service::exits::Exits;
+use super::release::fetch::{BinaryRunner, sum_of_file};
+use super::service::exits::CrashLoopDetector;
 use super::service::logtext::{self, JournalFinding};
 use super::service::{foreign_service, permit};
 use super::supervisor::{SupervisorApi, TIMEOUT};
@@ -74,11 +74,11 @@ pub struct Probe {
     /// k3s releases before April 2024 require it for `/db/info`, even on loopback.
     server_password: Option<Secret>,
     init: Arc<dyn Init>,
-    version: Arc<dyn AskVersion>,
+    version: Arc<dyn BinaryRunner>,
     http: Arc<Http>,
     binary: Mutex<Option<(FileIdentity, InstalledBinary)>>,
     journal: Mutex<Option<JournalCache>>,
-    exits: Mutex<Exits>,
+    exits: Mutex<CrashLoopDetector>,
 }
 
 /// The cached findings of the journal. They are valid only while the role and the unit's state stay the same.
@@ -105,7 +105,7 @@ impl Probe {
         node_name: String,
         server_password: Option<Secret>,
         init: Arc<dyn Init>,
-        version: Arc<dyn AskVersion>,
+        version: Arc<dyn BinaryRunner>,
         http: Arc<Http>,
     ) -> Self {
         let ports = Ports::default();
@@ -141,7 +141,7 @@ impl Probe {
         let mut agent_unit = next_unit();
         let strangers = list_foreign_services(&self.paths);
         // A foreign service next to Muster's own is reported separately, and must not count as this node's k3s.
-        let intruder = foreign_service::beside_ours(&strangers, &server_unit, &agent_unit);
+        let intruder = foreign_service::find_competing_role(&strangers, &server_unit, &agent_unit);
         match intruder {
             Some(K3sRole::Server) => server_unit = Known::Absent,
             Some(K3sRole::Agent) => agent_unit = Known::Absent,
@@ -157,13 +157,13 @@ impl Probe {
             disk: disk(&self.paths),
             server_unit,
             agent_unit,
-            strangers,
-            intruder,
-            issued: exists(&self.paths.data_dir.join("server/tls/client-admin.crt")),
-            live: Known::Absent,
+            foreign_services: strangers,
+            competing_service: intruder,
+            has_issued_certificate: exists(&self.paths.data_dir.join("server/tls/client-admin.crt")),
+            endpoints: Known::Absent,
             findings: Known::Absent,
         };
-        facts.live = match facts.running() {
+        facts.endpoints = match facts.running_role() {
             Known::Yes(role) => Known::Yes(self.probe_endpoints(role, &facts).await),
             Known::Absent => Known::Absent,
             Known::Unknown(unread) => Known::Unknown(unread),
@@ -283,7 +283,7 @@ impl Probe {
             (K3sRole::Server, Datastore::Etcd) | (K3sRole::Agent, _) => etcd_healthy,
         };
         let age = facts.unit(role).yes().and_then(|unit| clock::process_seconds(unit.main_pid));
-        let node = node.map(|node| since_start(node, age, clock::wall_seconds()));
+        let node = node.map(|node| discount_stale_ready(node, age, clock::wall_seconds()));
         EndpointFacts { ping, ca, members, etcd_healthy, api_ready, node, learner: None }
     }
 
@@ -310,7 +310,9 @@ impl Probe {
     async fn find_learner(&self, facts: &K3sFacts) -> Option<Learner> {
         let unit = facts.server_unit.yes().filter(|unit| unit.active != "active" && unit.is_up())?;
         let member =
-            tokio::time::timeout(LEARNER_TIMEOUT, learner::own_id(&self.http, &self.paths)).await.ok()??;
+            tokio::time::timeout(LEARNER_TIMEOUT, learner::find_own_learner_id(&self.http, &self.paths))
+                .await
+                .ok()??;
         let runtime_is_up =
             tokio::net::UnixStream::connect(self.paths.root.join(CONTAINERD_SOCKET)).await.is_ok();
         Some(Learner { member, runtime_is_up, has_crashed: unit.restarts > 0 })
@@ -355,7 +357,7 @@ impl Probe {
         let findings = self.init.tail(role.service(), TAIL_LINES).await.and_then(|tail| {
             let mut findings = logtext::read_runs(&tail, unit.restarts > 0);
             if keeps_exiting {
-                logtext::add_exits(&tail, &mut findings);
+                logtext::add_crash_loop(&tail, &mut findings);
             }
             if findings.is_empty() { Known::Absent } else { Known::Yes(findings) }
         });
@@ -368,13 +370,13 @@ impl Probe {
 /// The servers of a cluster in an external database. No etcd lists them, so their Nodes count.
 async fn list_servers(api: &KubeReader<'_>) -> Known<Vec<ListedMember>> {
     match api.nodes(&format!("{}=true", muster_kube::CONTROL_PLANE)).await {
-        Ok(nodes) => Known::Yes(nodes.iter().filter(|node| !node.deleting).map(server).collect()),
+        Ok(nodes) => Known::Yes(nodes.iter().filter(|node| !node.deleting).map(server_as_member).collect()),
         Err(error) => Known::unknown("the servers of the cluster", error.to_string()),
     }
 }
 
 /// Describes a server on an external database as if it were an etcd member.
-pub fn server(node: &NodeInfo) -> ListedMember {
+pub fn server_as_member(node: &NodeInfo) -> ListedMember {
     let addresses = node.addresses.iter().filter_map(|address| address.parse().ok());
     ListedMember {
         id: 0,
@@ -458,7 +460,7 @@ pub fn disk(paths: &Paths) -> DiskFacts {
 /// an empty one.
 fn exists(path: &Path) -> Known<()> {
     fs::known_there(path).or_else(|| {
-        let Some(link) = discard::leads_nowhere(path) else { return Known::Absent };
+        let Some(link) = discard::find_dangling_link(path) else { return Known::Absent };
         let cause = format!("{} leads nowhere: is its disk mounted?", link.display());
         Known::unknown(path.display().to_string(), cause)
     })
@@ -498,10 +500,10 @@ pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
         // is accepted if a known CA has signed it.
         let mut permanent = Permanent::read(&paths.state_dir, certificate);
         if let Known::Yes(bundle) = ca_of_servers(paths) {
-            permanent.learn(&bundle);
+            permanent.learn_rotated_ca(&bundle);
         }
-        disk.ca = disk.ca.map(|ca| permanent.certified(ca));
-        token = token.map(|token| token.with_ca(|ca| permanent.certified(ca)));
+        disk.ca = disk.ca.map(|ca| permanent.to_first_ca(ca));
+        token = token.map(|token| token.with_ca(|ca| permanent.to_first_ca(ca)));
     }
     GateFacts {
         ledger,

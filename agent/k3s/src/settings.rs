@@ -32,7 +32,7 @@ impl K3sFiles for K3sOnDisk {
         if permanent::FILE.read(state_dir).is_unknown() {
             // The state file is unreadable, so take the permanent values from k3s's own files.
             let no_pod_cidrs_to_check = &[];
-            values.keep(&Paths::under(root), no_pod_cidrs_to_check);
+            values.record_keys(&Paths::under(root), no_pod_cidrs_to_check);
         }
         values.into_keys()
     }

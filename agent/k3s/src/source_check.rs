@@ -7,8 +7,8 @@ use muster_core::config::{BinarySource, K3sSettings};
 use muster_sys::edge::fs;
 
 use super::facts::parse_version;
-use super::release::fetch::{AskVersion, RunBinary, sum_of_file, wanted_sum};
-use super::release::{Arch, Download, Location, candidate, transfer};
+use super::release::fetch::{BinaryRunner, RunBinary, sum_of_file, wanted_sum};
+use super::release::{Arch, Download, Location, plan_download, transfer};
 
 /// Succeeds if a source offers `release` with the same checksum as the binary at `installed`.
 pub async fn check_sources(configured: &K3sSettings, release: &str, installed: &Path) -> Result<()> {
@@ -78,7 +78,7 @@ fn locate(source: &BinarySource, settings: &K3sSettings) -> Result<Download> {
         BinarySource::Path(path) => fs::known_directory(path).into_result()?.is_some(),
         BinarySource::Url(_) => false,
     };
-    Ok(candidate(source, is_directory, settings, arch)?)
+    Ok(plan_download(source, is_directory, settings, arch)?)
 }
 
 async fn check_source(source: &BinarySource, settings: &K3sSettings, sum: &str) -> Result<()> {

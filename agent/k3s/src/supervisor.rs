@@ -54,7 +54,7 @@ impl<'a> SupervisorApi<'a> {
             answer.and_then(|answer| Known::of_result(url.clone(), CaBundle::from_pem(answer.body)))
         };
         let first = try_yes!(fetch(&Trust::Anyone).await);
-        let second = try_yes!(fetch(&Trust::Only(first.pinned())).await);
+        let second = try_yes!(fetch(&Trust::Only(first.pinned_pem())).await);
         if second == first {
             Known::Yes(first)
         } else {
@@ -72,7 +72,7 @@ impl<'a> SupervisorApi<'a> {
         let url = format!("{base}/db/info");
         let request = HttpRequest {
             url: &url,
-            trust: &Trust::Only(ca.pinned()),
+            trust: &Trust::Only(ca.pinned_pem()),
             credentials: Credentials::Password { user: "server", password },
             timeout: TIMEOUT,
             most_bytes: 1024 * 1024,
@@ -98,7 +98,7 @@ impl<'a> SupervisorApi<'a> {
             Some(password) => Credentials::Password { user: "server", password },
             None => Credentials::Nothing,
         };
-        let trust = Trust::Only(ca.pinned());
+        let trust = Trust::Only(ca.pinned_pem());
         let mut answer = self.get(&url, &trust, credentials).await;
         // etcd refuses requests while its leader changes. That proves nothing about its members.
         for _ in 0..3 {

@@ -6,7 +6,7 @@ use muster_core::config::K3sSettings;
 pub fn settings() -> K3sSettings {
     K3sSettings {
         version: "v1.33.1+k3s1".into(),
-        version_named: true,
+        is_version_explicit: true,
         sources: Vec::new(),
         checksums: None,
         sha256: None,
@@ -16,7 +16,7 @@ pub fn settings() -> K3sSettings {
         cluster_dns: None,
         cluster_domain: "cluster.local".into(),
         flannel_backend: "vxlan".into(),
-        flannel_backend_named: false,
+        is_flannel_backend_explicit: false,
         disable: Vec::new(),
         tls_san: Vec::new(),
         token: None,
@@ -24,8 +24,8 @@ pub fn settings() -> K3sSettings {
         datastore: None,
         server_config: std::collections::BTreeMap::new(),
         agent_config: std::collections::BTreeMap::new(),
-        own_flags: Default::default(),
-        own_tls_san: Vec::new(),
+        local_flags: Default::default(),
+        local_tls_san: Vec::new(),
         allow_change: Vec::new(),
     }
 }

@@ -30,7 +30,7 @@ pub struct EtcdMetrics {
     /// The minor version of the cluster, which is that of its oldest member.
     pub cluster_version: Option<u32>,
     /// The histogram of WAL fsync latency: (upper bound in seconds, cumulative count).
-    pub writes: Vec<(f64, u64)>,
+    pub fsync_buckets: Vec<(f64, u64)>,
 }
 
 impl EtcdMetrics {
@@ -54,7 +54,7 @@ impl EtcdMetrics {
                 _ => {
                     let upper_bound = name.strip_prefix(WRITE).and_then(|rest| rest.strip_suffix("\"}"));
                     let upper_bound = upper_bound.and_then(|text| text.parse::<f64>().ok());
-                    metrics.writes.extend(upper_bound.zip(number));
+                    metrics.fsync_buckets.extend(upper_bound.zip(number));
                 }
             }
         }
@@ -63,15 +63,15 @@ impl EtcdMetrics {
 
     /// Whether etcd's counters were reset since an earlier sample.
     pub fn was_reset(&self, before: &Self) -> bool {
-        self.writes.iter().zip(&before.writes).any(|((_, now), (_, then))| now < then)
+        self.fsync_buckets.iter().zip(&before.fsync_buckets).any(|((_, now), (_, then))| now < then)
     }
 
     /// The 99th percentile of log write latency since an earlier sample; `None` with too few writes.
-    pub fn slowest_since(&self, before: &Self) -> Option<Duration> {
-        if self.writes.len() != before.writes.len() {
+    pub fn p99_latency_since(&self, before: &Self) -> Option<Duration> {
+        if self.fsync_buckets.len() != before.fsync_buckets.len() {
             return None;
         }
-        let pairs = self.writes.iter().zip(&before.writes);
+        let pairs = self.fsync_buckets.iter().zip(&before.fsync_buckets);
         let buckets: Vec<(f64, u64)> = pairs
             .map(|((upper_bound, now), (_, then))| now.checked_sub(*then).map(|new| (*upper_bound, new)))
             .collect::<Option<_>>()?;
@@ -127,7 +127,7 @@ impl EtcdState {
 
 /// A workload that lacks pods.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Lacking {
+pub struct UnreadyWorkload {
     /// Its name for kubectl, such as `deployment/coredns`.
     pub name: String,
     /// How many pods are not there or not ready.
@@ -138,7 +138,7 @@ pub struct Lacking {
 
 /// The workloads in a list response that lack pods. A running `helm-install-` Job counts, too, because an add-on
 /// such as Traefik has no other workload until it is installed.
-pub fn lacking(kind: &str, body: &[u8]) -> Result<Vec<Lacking>, serde_json::Error> {
+pub fn parse_unready_workloads(kind: &str, body: &[u8]) -> Result<Vec<UnreadyWorkload>, serde_json::Error> {
     #[derive(Default, Deserialize)]
     #[serde(default, rename_all = "camelCase")]
     struct Status {
@@ -148,12 +148,17 @@ pub fn lacking(kind: &str, body: &[u8]) -> Result<Vec<Lacking>, serde_json::Erro
     }
     let list: List<Object<IgnoredAny, Status>> = serde_json::from_slice(body)?;
     let is_relevant = |name: &str| kind != "job" || name.starts_with("helm-install-");
-    let found = list.items.into_iter().filter(|item| is_relevant(&item.metadata.name)).map(|item| Lacking {
-        name: format!("{kind}/{}", item.metadata.name),
-        // Each kind has only one of these three fields, and the others are 0.
-        pods: item.status.unavailable_replicas.max(item.status.number_unavailable).max(item.status.active),
-        cause: None,
-    });
+    let found =
+        list.items.into_iter().filter(|item| is_relevant(&item.metadata.name)).map(|item| UnreadyWorkload {
+            name: format!("{kind}/{}", item.metadata.name),
+            // Each kind has only one of these three fields, and the others are 0.
+            pods: item
+                .status
+                .unavailable_replicas
+                .max(item.status.number_unavailable)
+                .max(item.status.active),
+            cause: None,
+        });
     Ok(found.filter(|workload| workload.pods > 0).collect())
 }
 
@@ -171,13 +176,14 @@ pub async fn etcd_metrics(http: &Http, loopback: IpAddr) -> Known<EtcdMetrics> {
 }
 
 /// The workloads of `kube-system` that lack pods.
-pub async fn system(api: &KubeReader<'_>) -> Known<Vec<Lacking>> {
+pub async fn list_unready_system_workloads(api: &KubeReader<'_>) -> Known<Vec<UnreadyWorkload>> {
     let mut workloads = Vec::new();
     for (group, kind) in [("apps", "deployment"), ("apps", "daemonset"), ("batch", "job")] {
         let path = format!("/apis/{group}/v1/namespaces/kube-system/{kind}s?limit=500");
         let answer = try_yes!(Known::of_result(path.clone(), api.get(&path, MAX_METRICS_BYTES).await));
         match answer.status {
-            200 => workloads.extend(try_yes!(Known::of_result(path, lacking(kind, &answer.body)))),
+            200 => workloads
+                .extend(try_yes!(Known::of_result(path, parse_unready_workloads(kind, &answer.body)))),
             404 => {}
             other => return Known::unknown(path, other.to_string()),
         }
@@ -250,14 +256,14 @@ go_goroutines 99
     fn etcds_metrics_are_read_as_go_prints_them() {
         let seen = EtcdMetrics::parse(METRICS);
         assert_eq!((seen.bytes, seen.in_use, seen.quota), (Some(16 << 20), Some(4096), Some(2 << 30)));
-        assert_eq!((seen.writes.len(), seen.cluster_version), (4, Some(6)));
+        assert_eq!((seen.fsync_buckets.len(), seen.cluster_version), (4, Some(6)));
         assert_eq!(EtcdMetrics::parse("<html>"), EtcdMetrics::default());
     }
 
     #[test]
     fn a_disk_is_judged_by_the_writes_since_the_last_look() {
         let at = |counts: [u64; 4]| EtcdMetrics {
-            writes: [0.001, 0.002, 8.192, f64::INFINITY].into_iter().zip(counts).collect(),
+            fsync_buckets: [0.001, 0.002, 8.192, f64::INFINITY].into_iter().zip(counts).collect(),
             ..EtcdMetrics::default()
         };
         let before = at([900, 980, 1_000, 1_000]);
@@ -271,9 +277,9 @@ go_goroutines 99
             // etcd was started again.
             ([10, 10, 10, 10], None),
         ] {
-            assert_eq!(at(now).slowest_since(&before).map(|took| took.as_secs_f64()), seconds, "{now:?}");
+            assert_eq!(at(now).p99_latency_since(&before).map(|took| took.as_secs_f64()), seconds, "{now:?}");
         }
-        assert_eq!(before.slowest_since(&EtcdMetrics::default()), None);
+        assert_eq!(before.p99_latency_since(&EtcdMetrics::default()), None);
     }
 
     #[test]
@@ -299,15 +305,19 @@ go_goroutines 99
             {"metadata":{"name":"metrics-server","uid":"u","resourceVersion":"1"},"status":{"replicas":1}},
             {"metadata":{"name":"svclb","uid":"u","resourceVersion":"1"},"status":{"numberUnavailable":2}},
             {"metadata":{"name":"new","uid":"u","resourceVersion":"1"}}]}"#;
-        let names: Vec<_> =
-            lacking("deployment", list).unwrap().into_iter().map(|one| (one.name, one.pods)).collect();
+        let names: Vec<_> = parse_unready_workloads("deployment", list)
+            .unwrap()
+            .into_iter()
+            .map(|one| (one.name, one.pods))
+            .collect();
         assert_eq!(names, [("deployment/coredns".to_owned(), 1), ("deployment/svclb".to_owned(), 2)]);
-        assert!(lacking("deployment", b"{}").is_err());
+        assert!(parse_unready_workloads("deployment", b"{}").is_err());
         let jobs = br#"{"items":[
             {"metadata":{"name":"helm-install-traefik","uid":"u","resourceVersion":"1"},"status":{"active":1}},
             {"metadata":{"name":"helm-install-traefik-crd","uid":"u","resourceVersion":"1"},"status":{"succeeded":1}},
             {"metadata":{"name":"backup","uid":"u","resourceVersion":"1"},"status":{"active":1}}]}"#;
-        let names: Vec<_> = lacking("job", jobs).unwrap().into_iter().map(|one| one.name).collect();
+        let names: Vec<_> =
+            parse_unready_workloads("job", jobs).unwrap().into_iter().map(|one| one.name).collect();
         assert_eq!(names, ["job/helm-install-traefik"]);
     }
 }

@@ -28,7 +28,7 @@ use super::{KubeApi, KubeError, KubeReader};
 
 /// The annotation with which k3s names the manifest of an object.
 const MANIFEST_ANNOTATION: &str = "objectset.rio.cattle.io/owner-name";
-pub(crate) const NAMESPACE: &str = "/api/v1/namespaces/kube-system";
+pub(crate) const KUBE_SYSTEM_PATH: &str = "/api/v1/namespaces/kube-system";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/kube-system/deployments";
 const BUDGETS: &str = "/apis/policy/v1/namespaces/kube-system/poddisruptionbudgets";
 const AUTOSCALERS: &str = "/apis/autoscaling/v1/namespaces/kube-system/horizontalpodautoscalers";
@@ -201,8 +201,8 @@ impl AddOnObjects {
             has_budget: self.find_budget(add_on).is_some(),
             has_users_budget: users_budgets.any(|budget| selects_pods(budget, template)),
             pods: pods.iter().filter_map(read_pod).collect(),
-            machines: machines.map(|node| node.metadata.name.clone()).collect(),
-            has_more_machines: nodes.metadata.next_page().is_some(),
+            eligible_nodes: machines.map(|node| node.metadata.name.clone()).collect(),
+            has_unread_nodes: nodes.metadata.next_page().is_some(),
         })
     }
 }
@@ -247,7 +247,7 @@ impl KubeReader<'_> {
             return Ok(found);
         }
 
-        let namespace: Object = self.read_object(NAMESPACE).await?;
+        let namespace: Object = self.read_object(KUBE_SYSTEM_PATH).await?;
         found.seen.is_young = is_young(&namespace);
         found.seen.is_marked_for_failover = namespace.metadata.annotation(FAST_FAILOVER).is_some();
         found.seen.is_marked_as_new = namespace.metadata.annotation(MARK).is_some();
@@ -257,7 +257,7 @@ impl KubeReader<'_> {
         found.supports_sleep_hook = nodes.items.iter().all(supports_sleep_hook);
         for add_on in deployed {
             let selector = encode_selector(found.deployment_of(add_on)?);
-            let pods = self.read_items(&format!("{NAMESPACE}/pods?labelSelector={selector}")).await?;
+            let pods = self.read_items(&format!("{KUBE_SYSTEM_PATH}/pods?labelSelector={selector}")).await?;
             let seen = found.describe(add_on, &pods, &nodes, &autoscalers)?;
             found.seen.add_ons.push(seen);
         }
@@ -273,7 +273,7 @@ impl KubeApi<'_> {
         match step {
             AddOnStep::MarkAsNew => {
                 let patch = json!({ "metadata": { "annotations": { MARK: "true" } } });
-                self.put(WriteMode::Merge, NAMESPACE, &patch, WHAT).await
+                self.put(WriteMode::Merge, KUBE_SYSTEM_PATH, &patch, WHAT).await
             }
             AddOnStep::Double(AddOn::CoreDns) => {
                 let mut patch = build_coredns_patch(found.deployment_of(AddOn::CoreDns)?);
@@ -328,8 +328,13 @@ impl KubeApi<'_> {
             AddOnStep::Move { pod, .. } => {
                 let eviction =
                     json!({ "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "name": pod } });
-                self.put(WriteMode::Create, &format!("{NAMESPACE}/pods/{pod}/eviction"), &eviction, WHAT)
-                    .await
+                self.put(
+                    WriteMode::Create,
+                    &format!("{KUBE_SYSTEM_PATH}/pods/{pod}/eviction"),
+                    &eviction,
+                    WHAT,
+                )
+                .await
             }
         }
     }

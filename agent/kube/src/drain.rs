@@ -66,7 +66,7 @@ pub fn stopping_pods(remaining: &[Pod], now_unix: i64) -> Option<String> {
 }
 
 /// Why the pods that a drain has left block the machine's reboot; `None` if they do not.
-pub fn holds_reboot(remaining: &[Pod]) -> Option<String> {
+pub fn find_reboot_blocker(remaining: &[Pod]) -> Option<String> {
     // A pod without a controller would be lost, because the kubelet marks all pods as ended at a shutdown.
     let lost = name_first_and_count(remaining.iter().filter(|pod| !pod.controlled && !pod.terminating));
     lost.map(|(pods, _)| format!("no controller would start the pod {pods} again"))
@@ -129,7 +129,7 @@ impl KubeApi<'_> {
         timeout: Duration,
     ) -> Result<Vec<Pod>, KubeError> {
         let pods = dry_run_all(self, node, timeout).await?;
-        if holds_reboot(&pods).is_some() {
+        if find_reboot_blocker(&pods).is_some() {
             return Ok(pods);
         }
         let leaves_cluster = false;
@@ -158,13 +158,13 @@ async fn dry_run_all(api: &impl Evictions, node: &str, timeout: Duration) -> Res
     let deadline = Instant::now() + timeout;
     loop {
         let mut pods = api.movable_pods(node).await?;
-        if holds_reboot(&pods).is_some() {
+        if find_reboot_blocker(&pods).is_some() {
             return Ok(pods);
         }
         for pod in pods.iter_mut().filter(|pod| !pod.terminating) {
             pod.refusal = api.evict(pod, EvictionMode::DryRun).await.err();
         }
-        if holds_reboot(&pods).is_none() || Instant::now() >= deadline {
+        if find_reboot_blocker(&pods).is_none() || Instant::now() >= deadline {
             return Ok(pods);
         }
         sleep(DRY_RUN_INTERVAL).await;
@@ -344,7 +344,7 @@ mod tests {
     async fn drained(pods: &[Pod]) -> (Option<String>, Vec<String>) {
         let machine = Machine { pods: RefCell::new(pods.to_vec()), ..Machine::default() };
         let remaining = evict_all(&machine, "node4", false, &[], Duration::from_secs(60)).await.unwrap();
-        (holds_reboot(&remaining), machine.evicted.into_inner())
+        (find_reboot_blocker(&remaining), machine.evicted.into_inner())
     }
 
     #[tokio::test(start_paused = true)]
@@ -381,7 +381,7 @@ mod tests {
 
             let pods = dry_run_all(&machine, "node4", Duration::from_secs(60)).await.unwrap();
 
-            assert_eq!(holds_reboot(&pods).is_some(), is_held, "{pods:?}");
+            assert_eq!(find_reboot_blocker(&pods).is_some(), is_held, "{pods:?}");
             assert!(machine.evicted.into_inner().is_empty());
         }
     }

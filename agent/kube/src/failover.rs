@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::add_ons::{NAMESPACE, is_young};
+use super::add_ons::{KUBE_SYSTEM_PATH, is_young};
 use super::objects::pod::Pod;
 use super::objects::{Namespaced, Object};
 use super::{KubeApi, KubeError, KubeReader, NodeInfo};
@@ -68,7 +68,7 @@ fn describe_pod(pod: &Pod) -> PodSeen {
         name: full_name(&pod.metadata),
         uid: pod.metadata.uid.clone(),
         is_ready: pod.status.conditions.is_ready(),
-        has_claim: has_ephemeral_claim || pod.list_claims().next().is_some(),
+        has_volume_claim: has_ephemeral_claim || pod.list_claims().next().is_some(),
     }
 }
 
@@ -131,9 +131,9 @@ fn build_slice_patch(slice: &EndpointSlice, marks: &Marks, unmarked_pod_uids: &[
 impl KubeReader<'_> {
     /// Whether the cluster was created with fast failover. An annotation on the namespace `kube-system` records it.
     pub async fn read_origin(&self) -> Result<Origin, KubeError> {
-        let namespace: Object = self.read_object(NAMESPACE).await?;
+        let namespace: Object = self.read_object(KUBE_SYSTEM_PATH).await?;
         Ok(match namespace.metadata.annotation(FAST_FAILOVER) {
-            Some(_) => Origin::Marked,
+            Some(_) => Origin::Annotated,
             None if is_young(&namespace) => Origin::Young,
             None => Origin::Older,
         })
@@ -158,7 +158,11 @@ impl KubeReader<'_> {
             let version = lease.map(|lease| lease.metadata.resource_version);
             let selector = url_encoded(&format!("spec.nodeName={}", node.name));
             found.pods.extend(self.read_items(&format!("/api/v1/pods?fieldSelector={selector}")).await?);
-            found.seen.machines.push(MachineSeen { name: node.name, address: *address, lease: version });
+            found.seen.machines.push(MachineSeen {
+                name: node.name,
+                address: *address,
+                lease_version: version,
+            });
         }
         if found.seen.machines.is_empty() {
             return Ok(found);
@@ -192,7 +196,7 @@ impl KubeReader<'_> {
 impl KubeApi<'_> {
     pub async fn mark_origin(&self) -> Result<(), KubeError> {
         let patch = json!({ "metadata": { "annotations": { FAST_FAILOVER: "true" } } });
-        self.put(WriteMode::Merge, NAMESPACE, &patch, "the mark of a new cluster").await
+        self.put(WriteMode::Merge, KUBE_SYSTEM_PATH, &patch, "the mark of a new cluster").await
     }
 
     /// Sets the pods and endpoints in `marks` to not ready. The API's own endpoints come first, because a webhook

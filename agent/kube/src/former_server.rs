@@ -17,7 +17,7 @@ pub fn belongs_to(node: &NodeInfo, machine: &NodeId) -> bool {
 }
 
 /// The patch that removes everything that marks a Node as a server's. An agent's labels are added later.
-pub fn for_an_agent(machine: &NodeId) -> Value {
+pub fn build_agent_patch(machine: &NodeId) -> Value {
     let mut patch = json!({});
     for role in ["etcd", "control-plane", "master"] {
         patch["metadata"]["labels"][format!("{ROLE_PREFIX}{role}")] = Value::Null;

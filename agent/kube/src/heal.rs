@@ -158,7 +158,7 @@ impl KubeApi<'_> {
 
     /// Adds (if `gone`) or removes the out-of-service taint, together with Muster's label `DESTROYED`. It fails if
     /// the Node changes meanwhile, because others write the list of taints too.
-    pub async fn tell_gone(&self, name: &str, uid: &str, gone: bool) -> Result<(), KubeError> {
+    pub async fn set_out_of_service(&self, name: &str, uid: &str, gone: bool) -> Result<(), KubeError> {
         self.edit_node(name, uid, |node| build_out_of_service_patch(node, gone)).await
     }
 

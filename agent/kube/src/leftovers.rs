@@ -7,7 +7,7 @@ use muster_features::leftovers::{Leftover, LeftoverKind};
 use muster_sys::edge::http::{HttpError, HttpResponse, WriteMode};
 use serde_json::json;
 
-use crate::add_ons::NAMESPACE;
+use crate::add_ons::KUBE_SYSTEM_PATH;
 use crate::objects::Object;
 use crate::orders::{REBOOT, has_open_reboot};
 use crate::test_pod::TEST_POD_PREFIX;
@@ -17,7 +17,7 @@ use crate::{KubeApi, KubeError, KubeReader, NodeInfo, PAGE_BYTES, refused};
 pub const REPAIR_SECRET_PREFIX: &str = "muster-repair-";
 
 fn repair_secret_path(node: &str) -> String {
-    format!("{NAMESPACE}/secrets/{REPAIR_SECRET_PREFIX}{node}")
+    format!("{KUBE_SYSTEM_PATH}/secrets/{REPAIR_SECRET_PREFIX}{node}")
 }
 
 /// The kinds of Muster's temporary annotations on a Node. A reboot order counts only once it is no longer pending.
@@ -40,7 +40,7 @@ impl KubeReader<'_> {
             found.push(Leftover { kind, node: node.to_owned(), version: version.to_owned() });
         };
 
-        let test_pods_path = format!("{NAMESPACE}/pods?labelSelector={}", url_encoded(POD_TEST));
+        let test_pods_path = format!("{KUBE_SYSTEM_PATH}/pods?labelSelector={}", url_encoded(POD_TEST));
         for pod in self.read_items::<Object>(&test_pods_path).await? {
             if let Some(node) = pod.metadata.name.strip_prefix(TEST_POD_PREFIX) {
                 add(LeftoverKind::TestPod, node, &pod.metadata.resource_version);
@@ -78,7 +78,7 @@ impl KubeApi<'_> {
         });
         let answer = match leftover.kind {
             LeftoverKind::TestPod => {
-                let path = format!("{NAMESPACE}/pods/{TEST_POD_PREFIX}{node}");
+                let path = format!("{KUBE_SYSTEM_PATH}/pods/{TEST_POD_PREFIX}{node}");
                 self.send_delete(&path, &options, PAGE_BYTES).await?
             }
             LeftoverKind::RepairSecret => {

@@ -33,7 +33,7 @@ const PROVISIONER: &str = "pv.kubernetes.io/provisioned-by";
 const LONGHORN: &str = "driver.longhorn.io";
 
 /// The claims that would be lost with a machine, as recorded in an annotation of its Node.
-pub fn read_named_claims(node: &NodeInfo) -> Vec<String> {
+pub fn read_recorded_claims(node: &NodeInfo) -> Vec<String> {
     node.annotations
         .get(LOCAL_CLAIMS)
         .into_iter()
@@ -66,7 +66,7 @@ impl KubeReader<'_> {
     pub async fn list_local_claims(&self) -> Result<ClaimList, KubeError> {
         let mut list = self.summarise_volumes().await?;
         list.interrupted = self.list_interrupted_rebinds().await?;
-        self.add_mounts(&mut list.claims).await?;
+        self.check_directories(&mut list.claims).await?;
         Ok(list)
     }
 
@@ -108,7 +108,7 @@ impl KubeReader<'_> {
 
     /// The scheduled pods that use the claim, and that a controller would recreate.
     async fn list_waiting_pods(&self, namespace: &str, claim: &str) -> Result<Vec<Pod>, KubeError> {
-        let mut pods = self.list_users(namespace, claim).await?;
+        let mut pods = self.list_claim_users(namespace, claim).await?;
         pods.retain(|pod| is_replaceable_user(pod, claim));
         Ok(pods)
     }
@@ -116,7 +116,7 @@ impl KubeReader<'_> {
 
 impl KubeApi<'_> {
     /// Records on a Node which claims would be lost with its machine. `None` removes the record.
-    pub async fn name_local_claims(&self, node: &str, claims: Option<&[String]>) -> Result<(), KubeError> {
+    pub async fn record_local_claims(&self, node: &str, claims: Option<&[String]>) -> Result<(), KubeError> {
         let text = claims.map(|claims| claims.join(" "));
         let label = text.as_ref().map(|_| "true");
 
@@ -129,7 +129,7 @@ impl KubeApi<'_> {
     }
 
     /// Records on a volume which machine instance holds its data.
-    pub async fn tie_volume(&self, volume: &str, instance: &Instance) -> Result<(), KubeError> {
+    pub async fn record_volume_instance(&self, volume: &str, instance: &Instance) -> Result<(), KubeError> {
         let patch = json!({ "metadata": { "annotations": { INSTANCE: instance } } });
 
         self.put(WriteMode::Merge, &format!("{VOLUMES}/{volume}"), &patch, "the change of the volume").await
@@ -297,7 +297,9 @@ fn summarise(
     ClaimList {
         replicated: volumes.iter().filter(has_needed_replicas).filter_map(full_claim_name).collect(),
         claims: volumes.iter().filter_map(describe).collect(),
-        named: annotated_nodes.map(|node| (node.name.clone(), read_named_claims(node))).collect(),
+        listed_on_nodes: annotated_nodes
+            .map(|node| (node.name.clone(), read_recorded_claims(node)))
+            .collect(),
         ..ClaimList::default()
     }
 }

@@ -10,7 +10,7 @@ use super::{KubeError, KubeReader, PAGE_BYTES};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
     /// When it was taken, in Kubernetes's format: `2026-07-29T12:34:56Z`.
-    pub taken: String,
+    pub taken_at: String,
     pub in_s3: bool,
 }
 
@@ -33,7 +33,7 @@ fn parse_usable_snapshots(body: &[u8]) -> serde_json::Result<Vec<Snapshot>> {
     let list: List<SnapshotFile> = serde_json::from_slice(body)?;
     let ready = list.items.into_iter().filter(|file| file.status.ready_to_use == Some(true));
     let snapshot = |file: SnapshotFile| {
-        Some(Snapshot { taken: file.status.creation_time?, in_s3: file.spec.s3.is_some() })
+        Some(Snapshot { taken_at: file.status.creation_time?, in_s3: file.spec.s3.is_some() })
     };
     Ok(ready.filter_map(snapshot).collect())
 }

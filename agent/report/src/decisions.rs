@@ -106,7 +106,7 @@ impl Decision {
     }
 
     /// Adds a fact to the evidence.
-    pub fn on(mut self, fact: impl Into<String>) -> Self {
+    pub fn with_evidence(mut self, fact: impl Into<String>) -> Self {
         self.evidence.push(fact.into());
         self
     }

@@ -75,7 +75,7 @@ fn size(path: &Path) -> u64 {
 }
 
 /// `3 directories, 192 MiB`.
-pub fn words(count: usize, bytes: u64) -> String {
+pub fn describe_totals(count: usize, bytes: u64) -> String {
     let directories = if count == 1 { "directory" } else { "directories" };
     format!("{count} {directories}, {}", mebibytes(bytes))
 }

@@ -62,7 +62,7 @@ impl EventQueue {
         let own = &*status.node.name;
         // The node, reason and message of each Event.
         let mut found: Vec<(&str, &'static str, String)> = Vec::new();
-        for (act, outcome) in &report.done {
+        for (act, outcome) in &report.outcomes {
             let is_done = *outcome == Outcome::Done;
             found.extend(match act {
                 // `Begun` counts too, because a remedy that starts with a drain goes on in the background.

@@ -31,7 +31,7 @@ pub fn write_status(path: &Path, status: &Status) {
 
 #[cfg(test)]
 mod tests {
-    use muster_core::status::{StatusSummary, stuck};
+    use muster_core::status::{StatusSummary, parked_status};
     use muster_core::types::{Rule, Why};
 
     use super::*;
@@ -41,7 +41,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("status.json");
         let mut status =
-            stuck("lab", "node1", vec![Why::new(Rule::Serving, "server of cluster lab", "")], 17);
+            parked_status("lab", "node1", vec![Why::new(Rule::Serving, "server of cluster lab", "")], 17);
         write_status(&path, &status);
         status.written_unix = 27;
         let short = status.short().to_string();

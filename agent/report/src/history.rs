@@ -13,7 +13,7 @@ use muster_sys::wrap::wrap;
 use super::decisions::chain::Entry;
 use super::decisions::{Decision, Kind};
 
-pub const SHOWN: usize = 6;
+pub const EVENTS_IN_STATUS: usize = 6;
 /// A shorter silence is no event: a restart of Muster takes about as long.
 const MIN_SILENCE_SECONDS: u64 = 20;
 /// If Muster was down for more seconds than this, its last status is too old to compare with.
@@ -176,7 +176,7 @@ impl History {
         let mut found = self.find_cluster_events(status);
         // Machines with the same change share a line. The key begins with `is_agent`, so servers come first.
         let mut changes: BTreeMap<(bool, Change), Vec<&str>> = BTreeMap::new();
-        let own = status.own();
+        let own = status.own_as_peer();
         let machines: Vec<&StatusPeer> =
             by_name(status).into_values().filter(|machine| machine.name != own.name).chain([&own]).collect();
         for machine in &machines {
@@ -250,7 +250,7 @@ impl History {
                 describe_revision(revision),
             );
         }
-        let own = status.own();
+        let own = status.own_as_peer();
         if let Some(restorer) =
             status.peers.iter().chain([&own]).find(|peer| peer.live && peer.why == Rule::RestoringBackup)
             && self.restorer.replace(restorer.name.clone()).as_ref() != Some(&restorer.name)
@@ -263,7 +263,7 @@ impl History {
         }
         // A recovery is logged only if its number rises while this machine is a member. Otherwise a machine that
         // joins later would log an old recovery as new.
-        let recoveries = own.runs_k3s().then(|| recovery::number(status.recovery.as_deref()));
+        let recoveries = own.runs_k3s().then(|| recovery::recovery_number(status.recovery.as_deref()));
         if let Some(recovery) = &status.recovery
             && self.recoveries.is_some_and(|known| known < recovery.number)
         {
@@ -353,7 +353,7 @@ fn by_name(status: &Status) -> BTreeMap<&str, &StatusPeer> {
     let mut newest: BTreeMap<&str, &StatusPeer> = BTreeMap::new();
     for peer in &status.peers {
         let known = newest.entry(&peer.name).or_insert(peer);
-        if peer.age() < known.age() {
+        if peer.recency_key() < known.recency_key() {
             *known = peer;
         }
     }

@@ -11,7 +11,7 @@ use muster_core::types::{Phase, Rule};
 use super::decisions::Kind;
 
 /// Rules under which this node changes nothing, because there may be two clusters.
-pub const FROZEN: [Rule; 6] = [
+pub const FREEZING_RULES: [Rule; 6] = [
     Rule::TwoClusters,
     Rule::CertificateDisputed,
     Rule::AnnulmentRefused,
@@ -43,7 +43,7 @@ pub fn text(status: &Status) -> String {
     page.gauges("muster_phase", "1 for the phase of this node, 0 for the others.", "phase", phases);
     let help = "1 with the rule that muster why names first; absent when there is none.";
     page.gauges("muster_why", help, "rule", status.why.first().map(|why| (rule_label(&why.rule), 1)));
-    let frozen = status.why.iter().any(|why| why.is_any(&FROZEN));
+    let frozen = status.why.iter().any(|why| why.has_any_rule(&FREEZING_RULES));
     let help = "1 while nothing is done because there may be two clusters.";
     page.gauge("muster_frozen", help, u8::from(frozen));
     page.gauge("muster_era", "The era: the number of the attempt to create the cluster.", status.node.era);
@@ -222,13 +222,13 @@ fn escaped(value: &str) -> String {
 #[cfg(test)]
 mod tests {
     use muster_core::founding::testing::certificate;
-    use muster_core::status::stuck;
+    use muster_core::status::parked_status;
     use muster_core::types::Why;
 
     use super::*;
 
     fn status() -> Status {
-        stuck("lab", "node1", vec![Why::new(Rule::TwoClusters, "secret-words-of-a-detail", "do")], 17)
+        parked_status("lab", "node1", vec![Why::new(Rule::TwoClusters, "secret-words-of-a-detail", "do")], 17)
     }
 
     #[test]
@@ -296,9 +296,9 @@ mod tests {
     fn words_of_others_are_not_shown() {
         let mut seen = status();
         let canary = "canary-0123456789abcdef";
-        seen.why.insert(0, Why::named("Rule of\nSomebody", canary, canary));
-        seen.host.push(Why::named("host.x", canary, canary));
-        seen.notes.push(Why::named("x", canary, canary));
+        seen.why.insert(0, Why::with_rule_name("Rule of\nSomebody", canary, canary));
+        seen.host.push(Why::with_rule_name("host.x", canary, canary));
+        seen.notes.push(Why::with_rule_name("x", canary, canary));
         canary.clone_into(&mut seen.k3s.unit);
         let shown = text(&seen);
         assert!(shown.contains("muster_why{rule=\"other\"} 1") && !shown.contains(canary), "{shown}");

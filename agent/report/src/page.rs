@@ -14,7 +14,7 @@ use muster_core::gossip::Role;
 use muster_core::status::Status;
 use muster_core::status::findings::{Finding, FixedBy};
 use muster_core::status::headline::{headline, serves_how};
-use muster_core::types::{Phase, span, yes_or_no};
+use muster_core::types::{Phase, format_duration, yes_or_no};
 use ring::digest::{SHA256, digest};
 
 use self::text::{name, sentence, title};
@@ -72,7 +72,7 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
     let age = now.saturating_sub(status.written_unix);
     let (class, sign, word, colour) = HealthLevel::of(status, findings, age).appearance();
     let line = if age > HUNG_AFTER_SECONDS {
-        let ago = span(age.unsigned_abs());
+        let ago = format_duration(age.unsigned_abs());
         format!("Muster on {} is hung. This is its last status, from {ago} ago", status.node.name)
     } else {
         headline(status)
@@ -374,7 +374,7 @@ fn capitalise(word: &str) -> String {
 
 /// A duration as text that stays on one line.
 fn time(seconds: u64) -> String {
-    span(seconds).replace(' ', "\u{a0}")
+    format_duration(seconds).replace(' ', "\u{a0}")
 }
 
 /// Uses non-breaking spaces after numbers. Not for texts with commands, because a shell rejects such spaces.

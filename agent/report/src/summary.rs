@@ -7,11 +7,14 @@ use muster_core::gossip::Role;
 use muster_core::status::findings::{Finding, FindingContext, FixedBy, findings};
 use muster_core::status::headline::{awaited_founders, headline};
 use muster_core::status::{AgentKind, Status, StatusPeer};
-use muster_core::types::{Phase, Rule, Why, brief, columns, listed, server_url, span};
+use muster_core::types::{Phase, Rule, Why, brief, columns, format_duration, listed, server_url};
 use muster_sys::wrap::wrap;
 
 use super::survival::survival_lines;
-use super::table::{LISTED, backup_line, datastore_line, holder, is_about, is_healthy, queue_line};
+use super::table::{
+    MAX_LISTED_MACHINES, backup_line, datastore_line, describe_holder, is_about_same_server,
+    is_healthy_agent, queue_line,
+};
 
 /// The most problems that are shown in full.
 const MAX_PROBLEMS: usize = 5;
@@ -46,9 +49,9 @@ pub fn summary(status: &Status, width: usize) -> String {
 
 fn table(status: &Status, machines: &[StatusPeer]) -> String {
     let is_own = |machine: &StatusPeer| machine.id == status.node.id;
-    let (omitted, shown): (Vec<_>, Vec<_>) = machines
-        .iter()
-        .partition(|machine| machines.len() > LISTED && is_healthy(machine) && !is_own(machine));
+    let (omitted, shown): (Vec<_>, Vec<_>) = machines.iter().partition(|machine| {
+        machines.len() > MAX_LISTED_MACHINES && is_healthy_agent(machine) && !is_own(machine)
+    });
     let or_dash = |text: Option<&String>| text.map_or_else(|| "-".to_owned(), |text| brief(text));
     let has_pools = machines.iter().any(|machine| !machine.pool.is_empty());
     let rows = shown.into_iter().map(|machine| {
@@ -95,12 +98,13 @@ fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
     // Prefer this machine, if it is a server.
     let server = servers.min_by_key(|machine| machine.id != status.node.id);
     let url = status.wanted.api.first().cloned().or_else(|| Some(server_url(server?.address)));
-    let holder_text = status.floating_address.as_ref().map(|floating| format!(", {}", holder(floating)));
+    let holder_text =
+        status.floating_address.as_ref().map(|floating| format!(", {}", describe_holder(floating)));
     let api = url.map(|url| format!("API: {url}{}", holder_text.unwrap_or_default()));
     let backup = backup_line(status).unwrap_or_else(|| match status.wanted.backup_seconds {
         0 => "last backup: not known; this machine makes none".to_owned(),
         3_600 => "last backup: none yet; Muster makes one every hour".to_owned(),
-        every => format!("last backup: none yet; Muster makes one every {}", span(every)),
+        every => format!("last backup: none yet; Muster makes one every {}", format_duration(every)),
     });
     api.into_iter()
         .chain(datastore_line(status))
@@ -119,12 +123,13 @@ fn problems(status: &Status) -> Vec<Finding> {
     }
     // A lost quorum already names the silent servers and explains why no Node is Ready, so drop those findings.
     if found.iter().any(|finding| finding.why.rule == Rule::QuorumLost) {
-        found.retain(|finding| !finding.why.is_any(&[Rule::ServerSilent, Rule::NodeNotReady]));
+        found.retain(|finding| !finding.why.has_any_rule(&[Rule::ServerSilent, Rule::NodeNotReady]));
     }
     // Unless this machine is serving, the findings already cover its first reason.
     let covered_reasons = usize::from(status.phase != Phase::Serving);
     for why in status.why.iter().skip(covered_reasons) {
-        let same = |finding: &Finding| is_about(why, &finding.why) || is_same_problem(why, &finding.why);
+        let same =
+            |finding: &Finding| is_about_same_server(why, &finding.why) || is_same_problem(why, &finding.why);
         match found.iter().position(same).map(|at| &mut found[at]) {
             // A silent server should be replaced once its grace period is over. Take this machine's advice then,
             // because it says why that has not happened.
@@ -154,7 +159,8 @@ fn entry(status: &Status, problem: &Finding, width: usize) -> String {
     // The first reason's duration is that of the phase, so name the phase: the text may mention another duration.
     let phase = if status.why.first() == Some(why) { format!("{} ", status.phase) } else { String::new() };
     let since = since_seconds.filter(|seconds| *seconds > 0);
-    let since = since.map(|seconds| format!(" ({phase}for {})", span(seconds))).unwrap_or_default();
+    let since =
+        since.map(|seconds| format!(" ({phase}for {})", format_duration(seconds))).unwrap_or_default();
     let sign = if *fixed_by == FixedBy::You { "! " } else { "- " };
     let mut text = wrap(&format!("{}: {}{since}", why.rule, why.detail), sign, "  ", width);
     if !why.next.is_empty() {
@@ -194,13 +200,21 @@ mod tests {
 
     #[test]
     fn the_queue_is_shown_while_it_has_entries() {
-        use muster_core::types::{Planned, QueueEntry, QueueState};
+        use muster_core::types::{PlannedOperation, QueueEntry, QueueState};
 
         let mut status = cluster();
         assert!(!summary(&status, 100).contains("queue"));
         status.queue = vec![
-            QueueEntry { state: QueueState::Running, operation: Planned::UpgradeK3s, machines_left: 2 },
-            QueueEntry { state: QueueState::Waiting, operation: Planned::RotateKey, machines_left: 0 },
+            QueueEntry {
+                state: QueueState::Running,
+                operation: PlannedOperation::UpgradeK3s,
+                machines_left: 2,
+            },
+            QueueEntry {
+                state: QueueState::Waiting,
+                operation: PlannedOperation::RotateKey,
+                machines_left: 0,
+            },
         ];
         let line =
             "queue: k3s upgrade (running, 2 machines left); rotation of the key for Secrets (waiting)\n";

@@ -7,13 +7,13 @@ use muster_core::gossip::Role;
 use muster_core::status::findings::{self, FindingContext};
 use muster_core::status::headline::live_names;
 use muster_core::status::{Status, StatusFloating, StatusPeer};
-use muster_core::types::{Phase, Rule, Why, brief, columns, listed, span, yes_or_no};
+use muster_core::types::{Phase, Rule, Why, brief, columns, format_duration, listed, yes_or_no};
 
-use super::discarded::words;
+use super::discarded::describe_totals;
 use super::survival::survival_lines;
 
 /// With more machines than this, healthy agents are only counted.
-pub(super) const LISTED: usize = 24;
+pub(super) const MAX_LISTED_MACHINES: usize = 24;
 
 /// The long status without its first line: this node, its reasons, the table of all nodes, the certificate.
 /// Scripts read it, so its columns stay.
@@ -25,18 +25,18 @@ pub fn status_table(status: &Status) -> String {
         status.node.name,
         status.cluster,
         status.phase,
-        span(status.since_seconds.max(0.0) as u64)
+        format_duration(status.since_seconds.max(0.0) as u64)
     );
     text.push_str(&merged_reasons(status));
-    let own = status.own();
+    let own = status.own_as_peer();
     // A silent peer is left out if a live machine has its name, because it was replaced.
     let live = live_names(status);
-    let is_large_cluster = status.peers.len() > LISTED;
+    let is_large_cluster = status.peers.len() > MAX_LISTED_MACHINES;
     let (omitted, mut shown): (Vec<&StatusPeer>, Vec<&StatusPeer>) = status
         .peers
         .iter()
         .filter(|peer| peer.live || !live.contains(&*peer.name))
-        .partition(|peer| is_large_cluster && is_healthy(peer));
+        .partition(|peer| is_large_cluster && is_healthy_agent(peer));
     shown.sort_by_cached_key(|peer| peer.sort_key());
     let row = |name: String, peer: &StatusPeer| {
         let phase = match (peer.live, peer.in_other_cluster) {
@@ -95,14 +95,14 @@ pub fn status_table(status: &Status) -> String {
         let _ = writeln!(text, "voters, as last listed here: {}", voters.join(", "));
     }
     if let Some(floating) = &status.floating_address {
-        let _ = writeln!(text, "address of the API: {}, {}", floating.address, holder(floating));
+        let _ = writeln!(text, "address of the API: {}, {}", floating.address, describe_holder(floating));
     }
     let lines = datastore_line(status).into_iter().chain(backup_line(status));
     for line in lines.chain(survival_lines(status)).chain(queue_line(status)) {
         let _ = writeln!(text, "{line}");
     }
     if !status.discarded.is_empty() {
-        let aside = words(status.discarded.count, status.discarded.bytes);
+        let aside = describe_totals(status.discarded.count, status.discarded.bytes);
         let _ = writeln!(text, "data that was moved aside here: {aside}; muster discarded lists it");
     }
     text
@@ -128,9 +128,9 @@ fn version_line(
     if all.is_empty() { String::new() } else { format!("version of {program}: {}\n", all.join("; ")) }
 }
 
-pub(super) fn holder(floating: &StatusFloating) -> String {
+pub(super) fn describe_holder(floating: &StatusFloating) -> String {
     match (&floating.holder, floating.since_seconds) {
-        (Some(holder), Some(seconds)) => format!("held by {holder} for {}", span(seconds)),
+        (Some(holder), Some(seconds)) => format!("held by {holder} for {}", format_duration(seconds)),
         _ => "nobody holds it".to_owned(),
     }
 }
@@ -168,17 +168,17 @@ pub(super) fn backup_line(status: &Status) -> Option<String> {
 
 /// The reasons, one paragraph each, then the problems that block nothing.
 pub fn why_text(status: &Status) -> String {
-    format_reasons(status, &status.why.iter().collect::<Vec<_>>(), &findings::silent(status))
+    format_reasons(status, &status.why.iter().collect::<Vec<_>>(), &findings::list_silence_problems(status))
 }
 
 /// The reasons, with only one entry for each silent server. A finding and a reason from this machine's healing may
 /// both report that server, with different durations.
 fn merged_reasons(status: &Status) -> String {
-    let mut silent = findings::silent(status);
+    let mut silent = findings::list_silence_problems(status);
     let found = findings::findings(status, &FindingContext::default());
     let mut own_reasons = Vec::new();
     for why in &status.why {
-        match found.iter().find(|finding| is_about(why, &finding.why)) {
+        match found.iter().find(|finding| is_about_same_server(why, &finding.why)) {
             Some(same) if silent.contains(&same.why) => {}
             // Until the server is due for replacement, show the finding instead of the reason.
             Some(same) if same.since_seconds <= Some(status.wanted.grace_seconds) => {
@@ -192,9 +192,9 @@ fn merged_reasons(status: &Status) -> String {
 
 /// Whether a reason from this machine's healing is about the server that a finding reports as silent. A reason
 /// that names no machine fits any.
-pub(super) fn is_about(reason: &Why, finding: &Why) -> bool {
-    reason.is_any(&[Rule::ServerSilent, Rule::NoSpare])
-        && finding.is_any(&[Rule::ServerSilent, Rule::Rebooting])
+pub(super) fn is_about_same_server(reason: &Why, finding: &Why) -> bool {
+    reason.has_any_rule(&[Rule::ServerSilent, Rule::NoSpare])
+        && finding.has_any_rule(&[Rule::ServerSilent, Rule::Rebooting])
         && (reason.machine.is_none() || reason.machine == finding.machine)
 }
 
@@ -211,7 +211,7 @@ fn format_reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {
     }
     if status.phase == Phase::Seeking {
         for source in &status.discovery {
-            let _ = writeln!(text, "  source {}", source.words());
+            let _ = writeln!(text, "  source {}", source.state_with_age());
         }
     }
     for why in others {
@@ -220,17 +220,20 @@ fn format_reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {
     text
 }
 
-pub(super) fn is_healthy(peer: &StatusPeer) -> bool {
+pub(super) fn is_healthy_agent(peer: &StatusPeer) -> bool {
     peer.serves() && peer.role == Role::Agent && peer.why.is_empty()
 }
 
 fn describe_silence(seconds: Option<u64>) -> String {
-    seconds.map_or_else(|| "not heard yet".to_owned(), |seconds| format!("silent for {}", span(seconds)))
+    seconds.map_or_else(
+        || "not heard yet".to_owned(),
+        |seconds| format!("silent for {}", format_duration(seconds)),
+    )
 }
 
 /// How long ago that was when the status was written.
 fn ago(status: &Status, unix: i64) -> String {
-    span(status.written_unix.saturating_sub(unix).max(0).unsigned_abs())
+    format_duration(status.written_unix.saturating_sub(unix).max(0).unsigned_abs())
 }
 
 #[cfg(test)]
@@ -248,7 +251,7 @@ mod tests {
             age_ms,
             error: error.map(str::to_owned),
         };
-        let mut status = muster_core::status::stuck("lab", "n1", Vec::new(), 0);
+        let mut status = muster_core::status::parked_status("lab", "n1", Vec::new(), 0);
         status.phase = Phase::Seeking;
         status.discovery = vec![
             source("static", Some(2), Some(4_900), None),
@@ -270,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_database_outside_is_named_with_its_state() {
-        let mut status = muster_core::status::stuck("lab", "n1", Vec::new(), 0);
+        let mut status = muster_core::status::parked_status("lab", "n1", Vec::new(), 0);
         assert!(!status_table(&status).contains("datastore"));
         let mut datastore = muster_core::status::StatusDatastore {
             address: "postgres://db.example.org:5432/k3s".to_owned(),

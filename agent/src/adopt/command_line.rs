@@ -12,7 +12,7 @@ const SWITCHES: &str = "alsologtostderr cluster-init cluster-reset debug disable
     tls-san-security with-node-id";
 
 /// Splits a command as systemd does.
-pub(super) fn words(command: &str) -> Vec<String> {
+pub(super) fn split_words(command: &str) -> Vec<String> {
     let mut all = Vec::new();
     let mut word: Option<String> = None;
     let mut open_quote = None;
@@ -35,7 +35,7 @@ pub(super) fn words(command: &str) -> Vec<String> {
 
 /// Describes a stray word (neither a flag nor a value) that makes k3s run with other flags than its Node lists,
 /// and the fix. The text quotes no value, because any value may be a secret.
-pub(super) fn stray_word(words: &[String]) -> Option<String> {
+pub(super) fn describe_stray_word(words: &[String]) -> Option<String> {
     let name = |word: &String| brief(word.split('=').next().unwrap_or_default());
     let mut rest = words.iter().skip_while(|word| *word != "server" && *word != "agent");
     let mut previous_flag = name(rest.next()?);
@@ -84,7 +84,7 @@ mod tests {
             ("k3s server '' --docker", "flags: --docker"),
             ("k3s agent --selinux false", "after --selinux, and that switch is on. Delete the word"),
         ] {
-            let message = stray_word(&words(command)).unwrap_or_default();
+            let message = describe_stray_word(&split_words(command)).unwrap_or_default();
             assert!(
                 message.ends_with(ending) && message.is_empty() == ending.is_empty(),
                 "{command}: {message}"

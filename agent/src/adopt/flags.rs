@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_config::{items, networks, refused_k3s_keys};
 use muster_core::config::k3s_flags::{S3_SECRET, hides_s3_secret, is_for_operators};
 use muster_core::types::brief;
-use muster_k3s::config::render::UNSET;
+use muster_k3s::config::render::UNSET_VARIABLES;
 use muster_kube::{NODE_ARGUMENTS, NODE_ENVIRONMENT, NodeInfo};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -105,7 +105,7 @@ impl K3sFlags {
         let variables: BTreeMap<String, String> =
             serde_json::from_str(node.annotations.get(NODE_ENVIRONMENT)?).ok()?;
         // Only the variables that Muster's systemd unit unsets must become flags. The others stay in effect.
-        let is_unset = |name: &str| UNSET.split(' ').any(|unset| unset == name);
+        let is_unset = |name: &str| UNSET_VARIABLES.split(' ').any(|unset| unset == name);
         for (name, value) in variables.into_iter().filter(|(name, _)| is_unset(name)) {
             let flag = name.trim_start_matches("K3S_").to_ascii_lowercase().replace('_', "-");
             flags.entry(long_name(&flag)).or_insert(vec![value]);
@@ -183,7 +183,7 @@ impl K3sFlags {
     }
 
     /// The flags that Muster has no setting for and passes through unchanged, as keys of a `config.yaml`.
-    pub fn handed_on(&self) -> BTreeMap<String, Value> {
+    pub fn passed_through(&self) -> BTreeMap<String, Value> {
         let is_managed = |name: &str| {
             REPLACED.contains(&name) || MANAGED_LISTS.contains(&name) || MANAGED_SINGLES.contains(&name)
         };
@@ -197,7 +197,7 @@ impl K3sFlags {
     }
 
     /// These flags with only the values that `keeps` accepts.
-    pub fn only(mut self, keeps: impl Fn(&str, &String) -> bool) -> Self {
+    pub fn filter_values(mut self, keeps: impl Fn(&str, &String) -> bool) -> Self {
         self.0.retain(|name, values| {
             values.retain(|value| keeps(name, value));
             !values.is_empty()
@@ -237,7 +237,7 @@ impl K3sFlags {
                     .into(),
             ];
         }
-        let mut keys = self.handed_on();
+        let mut keys = self.passed_through();
         let s3_refusal = self.s3_refusal();
         keys.retain(|name, _| !name.starts_with("etcd-s3-"));
         let refused = refused_k3s_keys(&keys).into_iter();
@@ -346,7 +346,7 @@ pub(super) mod tests {
         let found = plain("agent --kubelet-arg --max-pods 250 --kubelet-arg --v=2 --debug --node-label a=b");
         let wanted =
             json!({ "debug": "true", "kubelet-arg": ["--max-pods=250", "--v=2"], "node-label": ["a=b"] });
-        assert_eq!(json!(found.handed_on()), wanted);
+        assert_eq!(json!(found.passed_through()), wanted);
     }
 
     #[test]

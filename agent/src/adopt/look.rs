@@ -3,7 +3,7 @@
 use anyhow::{Context, anyhow};
 use muster_core::k3s::K3sRole;
 use muster_core::types::{Known, NodeReady, brief};
-use muster_host::CertificateSeen;
+use muster_host::CertificateValidity;
 use muster_k3s::Paths;
 use muster_k3s::etcd::EtcdReader;
 use muster_kube::{KubeApi, NodeInfo};
@@ -11,10 +11,10 @@ use muster_sys::edge::fs;
 use muster_sys::edge::http::Http;
 
 use super::flags::K3sFlags;
-use super::{Etcd, Found, Machine, Storage, running, service};
+use super::{Etcd, FoundCluster, Machine, Storage, running, service};
 
 /// Returns `paths` with the data directory that the other tool's k3s uses.
-pub fn with_its_data(paths: Paths, role: K3sRole) -> Paths {
+pub fn with_foreign_data_dir(paths: Paths, role: K3sRole) -> Paths {
     let running = running::find(&paths).filter(|found| found.role == role).and_then(|found| found.data_dir);
     match running.or_else(|| service::data_dir(&paths, role)) {
         Some(data_dir) => Paths { data_dir, ..paths },
@@ -45,10 +45,10 @@ pub fn explain_silent_api(paths: &Paths, role: K3sRole) -> String {
 
     // Report a CA rather than another certificate.
     match expired.max_by_key(|certificate| certificate.is_ca()) {
-        Some(certificate @ CertificateSeen { path, .. }) if certificate.is_ca() => {
+        Some(certificate @ CertificateValidity { path, .. }) if certificate.is_ca() => {
             format!("the CA {path} has expired. Replace it (https://docs.k3s.io/cli/certificate)")
         }
-        Some(CertificateSeen { path, .. }) => format!(
+        Some(CertificateValidity { path, .. }) => format!(
             "the certificate {path} has expired. To renew it, restart k3s on one machine after the other, \
              servers first. Kubernetes cannot be read until then"
         ),
@@ -56,7 +56,7 @@ pub fn explain_silent_api(paths: &Paths, role: K3sRole) -> String {
     }
 }
 
-pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<Found> {
+pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<FoundCluster> {
     let api = local_api(http, paths, K3sRole::Server)?;
     let nodes = api.nodes("").await.with_context(|| explain_silent_api(paths, K3sRole::Server))?;
     let has_etcd_role = nodes.iter().any(|node| node.roles.iter().any(|role| role == "etcd"));
@@ -79,7 +79,7 @@ pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<Found> {
         Storage::External
     };
     let certificates = muster_host::certificates(&paths.data_dir);
-    Ok(Found { data_dir: paths.data_dir.clone(), storage, machines, certificates })
+    Ok(FoundCluster { data_dir: paths.data_dir.clone(), storage, machines, certificates })
 }
 
 fn describe_node(node: NodeInfo) -> Machine {

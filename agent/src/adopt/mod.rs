@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::step::{Release, upgrade_path};
 use muster_core::types::{Known, url_host};
-use muster_host::CertificateSeen;
+use muster_host::CertificateValidity;
 use muster_k3s::Paths;
 use muster_k3s::facts::ListedMember;
 use muster_kube::snapshots::Snapshot;
@@ -33,12 +33,12 @@ const OLDEST_K3S: &str = "v1.29.0+k3s1";
 
 /// What one server of the cluster can see.
 #[derive(Debug, Clone)]
-pub struct Found {
+pub struct FoundCluster {
     pub data_dir: PathBuf,
     pub storage: Storage,
     pub machines: Vec<Machine>,
     /// This machine's certificates.
-    pub certificates: Known<Vec<CertificateSeen>>,
+    pub certificates: Known<Vec<CertificateValidity>>,
 }
 
 /// Where the cluster keeps its objects.
@@ -87,7 +87,7 @@ pub struct Machine {
 }
 
 /// Why Muster cannot take this cluster over, as far as the server `name` can see.
-pub fn refusals(found: &Found, paths: &Paths, name: &str) -> anyhow::Result<Vec<String>> {
+pub fn refusals(found: &FoundCluster, paths: &Paths, name: &str) -> anyhow::Result<Vec<String>> {
     let mut all = Vec::new();
     for peer in &found.machines {
         let unlisted = || vec!["does not list its flags on its Node. Restart k3s there".to_owned()];
@@ -124,7 +124,7 @@ fn too_old(release: &str) -> Option<String> {
 
 /// Refuses a machine whose Node address differs from its etcd address, as a VPN or cloud controller may cause
 /// without `node-ip`. Muster would move etcd to the Node's address, and k3s would not find its own member.
-fn other_etcd_address(found: &Found, peer: &Machine) -> Option<String> {
+fn other_etcd_address(found: &FoundCluster, peer: &Machine) -> Option<String> {
     let Storage::Etcd(etcd) = &found.storage else { return None };
     let member = etcd.members.yes()?.iter().find(|member| Some(&member.name) == peer.member.as_ref())?;
     let etcd: IpAddr = url_host(member.peer_urls.first()?).parse().ok()?;
@@ -135,7 +135,7 @@ fn other_etcd_address(found: &Found, peer: &Machine) -> Option<String> {
 }
 
 /// The files that the servers rely on, and that a machine promoted to server later would lack.
-pub fn only_on_servers(found: &Found, paths: &Paths) -> Vec<String> {
+pub fn only_on_servers(found: &FoundCluster, paths: &Paths) -> Vec<String> {
     let flags = found.machines.iter().filter(|peer| peer.server).filter_map(|peer| peer.flags.as_ref());
     let mut files: BTreeSet<PathBuf> = flags.flat_map(K3sFlags::named_paths).map(PathBuf::from).collect();
     // Skip logs and k3s's own data, except files directly in `server`, where guides tell operators to put policies.
@@ -161,7 +161,7 @@ mod tests {
 
     use super::*;
 
-    fn found(words: &str, peer: &str, data_dir: PathBuf) -> Found {
+    fn found(words: &str, peer: &str, data_dir: PathBuf) -> FoundCluster {
         let list = serde_json::json!({ "members": [{ "ID": 1, "name": "n1-0123abcd", "peerURLs": [peer] }] });
         let members = Known::Yes(parse_members(list.to_string().as_bytes()).unwrap());
         let etcd = Etcd { members, alarms: Known::Absent, snapshots: Known::Absent, beside_sqlite: false };
@@ -174,13 +174,19 @@ mod tests {
             member: Some("n1-0123abcd".into()),
             flags: Some(plain(words)),
         };
-        Found { data_dir, storage: Storage::Etcd(etcd), machines: vec![machine], certificates: Known::Absent }
+        FoundCluster {
+            data_dir,
+            storage: Storage::Etcd(etcd),
+            machines: vec![machine],
+            certificates: Known::Absent,
+        }
     }
 
     #[test]
     fn another_server_is_refused_for_its_etcd_address_or_its_age() {
         let root = tempfile::tempdir().unwrap();
-        let messages = |found: &Found| refusals(found, &Paths::under(root.path()), "n2").unwrap().concat();
+        let messages =
+            |found: &FoundCluster| refusals(found, &Paths::under(root.path()), "n2").unwrap().concat();
         let mut sound = found("server", "https://10.0.0.1:2380", "/k3s".into());
         assert_eq!(messages(&sound), "");
         assert!(

@@ -65,14 +65,14 @@ pub(crate) const FILE: StateFile<Originals> =
 
 /// What `muster adopt --undo` needs to remove only what the adoption has added.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Before {
+pub(crate) struct BeforeAdoption {
     /// Muster's files and directories that were there before the adoption.
     pub(crate) existing: BTreeSet<PathBuf>,
     /// Whether an undo has passed its checks, so that a repeated command continues without them.
     pub(crate) undoing: bool,
 }
 
-pub(crate) const BEFORE: StateFile<Before> =
+pub(crate) const BEFORE: StateFile<BeforeAdoption> =
     StateFile::json("before-adoption.json", "the adoption can then not be undone");
 
 /// The operator's drop-ins or environment files.
@@ -116,12 +116,12 @@ impl Originals {
     }
 
     /// Whether the files were saved from a k3s of this role.
-    pub fn are_of(&self, paths: &Paths, role: K3sRole) -> bool {
+    pub fn have_role(&self, paths: &Paths, role: K3sRole) -> bool {
         self.files.last().is_some_and(|(unit, _)| *unit == unit_file(paths, role))
     }
 
     /// Removes the files and `K3S_` variables that the saved flags replace. Other variables, such as proxies, stay.
-    pub fn clear_away(&self, paths: &Paths) -> anyhow::Result<()> {
+    pub fn remove_replaced_config(&self, paths: &Paths) -> anyhow::Result<()> {
         for path in extra_files(paths, ForeignKind::ConfigDropIn)?.chain([paths.config()]) {
             fs::remove_synced(&path)?;
         }
@@ -138,7 +138,7 @@ impl Originals {
 
     /// Restores every file, and deletes the saved copies. The unit is removed first and restored last, so that a
     /// reboot in between does not start k3s with half of the files.
-    pub fn put_back(self, paths: &Paths) -> anyhow::Result<()> {
+    pub fn restore_all(self, paths: &Paths) -> anyhow::Result<()> {
         if let Some((unit, _)) = self.files.last() {
             fs::remove_synced(unit)?;
         }
@@ -172,7 +172,7 @@ mod tests {
         fs::link_atomic(Path::new("/srv/k3s.yaml"), &paths.config()).unwrap();
 
         let save = || Originals::save(&paths, K3sRole::Server, Some(K3sFlags::default())).unwrap();
-        save().clear_away(&paths).unwrap();
+        save().remove_replaced_config(&paths).unwrap();
         assert_eq!(fs::read_text(&variables).unwrap().unwrap(), "HTTPS_PROXY='p'\n");
         assert!(fs::known_there(&drop_in).is_absent());
         for path in [&unit, &paths.config(), &paths.token_file(K3sRole::Server)] {
@@ -180,7 +180,7 @@ mod tests {
         }
 
         // A second attempt must not take Muster's files for the originals.
-        save().put_back(&paths).unwrap();
+        save().restore_all(&paths).unwrap();
         for (path, bytes, mode) in files {
             assert_eq!(
                 (&*fs::read(path).unwrap().unwrap(), path.metadata().unwrap().mode() & 0o777),

@@ -2,13 +2,13 @@
 
 use std::net::SocketAddr;
 
-use muster_core::types::{Known, Why, brief, counted, listed, span};
+use muster_core::types::{Known, Why, brief, counted, format_duration, listed};
 use muster_k3s::facts::ListedMember;
 use muster_kube::snapshots::Snapshot;
 use muster_sys::edge::clock::utc;
 use serde::Serialize;
 
-use super::{Etcd, Found, Machine, Storage};
+use super::{Etcd, FoundCluster, Machine, Storage};
 
 const DAY: i64 = 86_400;
 /// Within this time of a certificate's expiry, every k3s release renews it at startup.
@@ -25,7 +25,7 @@ pub struct Assessment {
 }
 
 impl Assessment {
-    pub fn of(found: &Found, now_unix: i64) -> Self {
+    pub fn of(found: &FoundCluster, now_unix: i64) -> Self {
         let mut all = Self::default();
         match &found.storage {
             Storage::Etcd(etcd) => all.etcd(found, etcd, now_unix),
@@ -46,7 +46,7 @@ impl Assessment {
     }
 
     fn add(&mut self, name: &'static str, detail: impl Into<String>, next: impl Into<String>) {
-        self.risks.push(Why::named(name, detail.into(), next.into()));
+        self.risks.push(Why::with_rule_name(name, detail.into(), next.into()));
     }
 
     /// The fact's value. An unknown fact is added to `unchecked`.
@@ -57,7 +57,7 @@ impl Assessment {
         fact.yes()
     }
 
-    fn sqlite(&mut self, found: &Found) {
+    fn sqlite(&mut self, found: &FoundCluster) {
         let server = found.data_dir.join("server");
         self.add(
             "no-snapshot",
@@ -74,7 +74,7 @@ impl Assessment {
         );
     }
 
-    fn etcd(&mut self, found: &Found, etcd: &Etcd, now_unix: i64) {
+    fn etcd(&mut self, found: &FoundCluster, etcd: &Etcd, now_unix: i64) {
         if let Some(alarms) = self.value_or_unchecked(&etcd.alarms).filter(|alarms| !alarms.is_empty()) {
             self.add(
                 "etcd-alarm",
@@ -100,7 +100,7 @@ impl Assessment {
     }
 
     /// Reports each server that would create a new cluster after losing its data, for lack of `server` or a token.
-    fn check_join_flags(&mut self, found: &Found) {
+    fn check_join_flags(&mut self, found: &FoundCluster) {
         let servers: Vec<&Machine> = found.machines.iter().filter(|node| node.server).collect();
         for server in &servers {
             let others = servers.iter().filter(|other| other.name != server.name);
@@ -140,13 +140,13 @@ impl Assessment {
         }
     }
 
-    fn snapshots(&mut self, found: &Found, snapshots: &[Snapshot], now_unix: i64) {
+    fn snapshots(&mut self, found: &FoundCluster, snapshots: &[Snapshot], now_unix: i64) {
         // Times in this format sort as text.
         let limit = utc(now_unix - OLDEST_SNAPSHOT);
-        let recent: Vec<&Snapshot> = snapshots.iter().filter(|snapshot| snapshot.taken >= limit).collect();
+        let recent: Vec<&Snapshot> = snapshots.iter().filter(|snapshot| snapshot.taken_at >= limit).collect();
         let token = found.data_dir.join("server/token");
         if recent.is_empty() {
-            let detail = match snapshots.iter().map(|snapshot| &snapshot.taken).max() {
+            let detail = match snapshots.iter().map(|snapshot| &snapshot.taken_at).max() {
                 Some(newest) => format!("the newest snapshot of etcd is from {}", brief(newest)),
                 None => "k3s lists no snapshot of etcd".to_owned(),
             };
@@ -201,7 +201,7 @@ impl Assessment {
         }
     }
 
-    fn certificates(&mut self, found: &Found, now_unix: i64) {
+    fn certificates(&mut self, found: &FoundCluster, now_unix: i64) {
         let all = self.value_or_unchecked(&found.certificates).into_iter().flatten();
         let expiring = all.filter(|certificate| certificate.ends - now_unix < RENEWED_WITHIN);
         let (authorities, leaves): (Vec<_>, Vec<_>) = expiring.partition(|certificate| certificate.is_ca());
@@ -216,7 +216,7 @@ impl Assessment {
             ),
         ] {
             let Some(first) = group.into_iter().min_by_key(|certificate| certificate.ends) else { continue };
-            let time = span((first.ends - now_unix).unsigned_abs());
+            let time = format_duration((first.ends - now_unix).unsigned_abs());
             let when = if first.ends > now_unix {
                 format!("expires in {time}")
             } else {
@@ -229,7 +229,7 @@ impl Assessment {
 
 #[cfg(test)]
 mod tests {
-    use muster_host::CertificateSeen;
+    use muster_host::CertificateValidity;
     use muster_k3s::facts::parse_members;
 
     use super::*;
@@ -238,11 +238,11 @@ mod tests {
     const NOW: i64 = 1_800_000_000;
 
     fn snapshot(age: i64, in_s3: bool) -> Snapshot {
-        Snapshot { taken: utc(NOW - age) + "Z", in_s3 }
+        Snapshot { taken_at: utc(NOW - age) + "Z", in_s3 }
     }
 
-    fn certificate(name: &str, left: i64) -> Known<Vec<CertificateSeen>> {
-        Known::Yes(vec![CertificateSeen { path: name.to_owned(), begins: 0, ends: NOW + left }])
+    fn certificate(name: &str, left: i64) -> Known<Vec<CertificateValidity>> {
+        Known::Yes(vec![CertificateValidity { path: name.to_owned(), begins: 0, ends: NOW + left }])
     }
 
     fn members(count: usize) -> Known<Vec<ListedMember>> {
@@ -252,7 +252,7 @@ mod tests {
     }
 
     /// A sound cluster of so many servers, after a change.
-    fn assessed(servers: u8, change: impl FnOnce(&mut Found, &mut Etcd)) -> Assessment {
+    fn assessed(servers: u8, change: impl FnOnce(&mut FoundCluster, &mut Etcd)) -> Assessment {
         let machine = |n: u8| Machine {
             name: format!("n{n}"),
             address: Some([10, 0, 0, n].into()),
@@ -268,27 +268,27 @@ mod tests {
             snapshots: Known::Yes(vec![snapshot(DAY, true)]),
             beside_sqlite: false,
         };
-        let mut found = Found {
+        let mut found = FoundCluster {
             data_dir: "/k3s".into(),
             storage: Storage::Sqlite,
             machines: (1..=servers).map(machine).collect(),
             certificates: certificate("client.crt", 200 * DAY),
         };
         change(&mut found, &mut etcd);
-        Assessment::of(&Found { storage: Storage::Etcd(etcd), ..found }, NOW)
+        Assessment::of(&FoundCluster { storage: Storage::Etcd(etcd), ..found }, NOW)
     }
 
     fn names(assessment: &Assessment) -> String {
         assessment.risks.iter().map(|why| &*why.rule).collect::<Vec<_>>().join(" ")
     }
 
-    fn start_first_with(found: &mut Found, words: &str) {
+    fn start_first_with(found: &mut FoundCluster, words: &str) {
         found.machines[0].flags = Some(plain(words));
     }
 
     #[test]
     fn each_weakness_is_named_and_is_in_the_manual() {
-        type Change = fn(&mut Found, &mut Etcd);
+        type Change = fn(&mut FoundCluster, &mut Etcd);
         let cases: [(u8, Change, &str); 15] = [
             (3, |_, _| (), ""),
             (1, |found, _| start_first_with(found, "server -t ********"), "one-server"),

@@ -13,7 +13,7 @@ use super::service::unit_file;
 const UNIT_DIRECTORIES: [&str; 3] = ["etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system"];
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct Running {
+pub struct RunningK3s {
     pub role: K3sRole,
     /// The name of its unit, without `.service`.
     pub service: String,
@@ -22,7 +22,7 @@ pub struct Running {
 }
 
 /// The k3s that a service runs on this machine. A k3s in a container is ignored, as part of another cluster.
-pub fn find(paths: &Paths) -> Option<Running> {
+pub fn find(paths: &Paths) -> Option<RunningK3s> {
     let processes = paths.root.join("proc");
     let pids = fs::known_names(&processes).assume_absent("without /proc, k3s is still found by its unit")?;
     pids.iter().find_map(|pid| {
@@ -46,11 +46,11 @@ pub fn find(paths: &Paths) -> Option<Running> {
             }
             _ => None,
         };
-        Some(Running { role, service: service.to_owned(), data_dir })
+        Some(RunningK3s { role, service: service.to_owned(), data_dir })
     })
 }
 
-impl Running {
+impl RunningK3s {
     /// Why Muster cannot adopt this unit, with the commands that give it the usual name and place. The text
     /// follows the node's name.
     pub fn refusal(&self, paths: &Paths) -> Option<String> {

@@ -112,14 +112,16 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
         ));
     }
     let command = lines.iter().rfind(|(key, _)| *key == "ExecStart").map_or("", |(_, command)| command);
-    let words = command_line::words(command);
+    let words = command_line::split_words(command);
     let location = file_and_line("ExecStart", command);
     if words.first() != Some(&binary) {
         found.push(format!(
             "does not run k3s from {binary}. Copy k3s there, and begin the command in {location} with that path"
         ));
     }
-    found.extend(command_line::stray_word(&words).map(|text| format!("has a mistake in {location}: {text}")));
+    found.extend(
+        command_line::describe_stray_word(&words).map(|text| format!("has a mistake in {location}: {text}")),
+    );
     let gate = gate_drop_in_path(paths, role);
     for (kind, path) in extra_config_files(paths).into_result()?.unwrap_or_default() {
         if kind == ForeignKind::UnitDropIn && path != gate {
@@ -141,7 +143,7 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
 pub fn data_dir(paths: &Paths, role: K3sRole) -> Option<PathBuf> {
     let in_unit = foreign_unit(paths, role)
         .assume_absent("the adoption refuses an unreadable unit")
-        .and_then(|unit| conflicts::flags(&unit).remove("data-dir"));
+        .and_then(|unit| conflicts::parse_unit_flags(&unit).remove("data-dir"));
     let in_files =
         || operators_files(paths).into_iter().rev().find_map(|mut file| file.keys.remove("data-dir"));
     texts(&in_unit.or_else(in_files)?).pop().map(PathBuf::from)

@@ -13,7 +13,7 @@ use muster_sys::edge::net::link::{LinkKind, kind_of};
 use serde_json::{Value, json};
 
 use super::flags::K3sFlags;
-use super::{Found, Machine};
+use super::{FoundCluster, Machine};
 
 /// The drop-in with the translated settings.
 pub const DROP_IN: &str = "/etc/muster/conf.d/40-adopt.toml";
@@ -33,13 +33,13 @@ pub fn of_machine(flags: &K3sFlags, data_dir: &Path) -> Value {
 }
 
 /// The settings of the first adopted server, whose flags are `own`. `muster invite` passes them to the others.
-pub fn of_group(found: &Found, own: &K3sFlags) -> Value {
+pub fn of_group(found: &FoundCluster, own: &K3sFlags) -> Value {
     let servers = || found.machines.iter().filter(|node| node.server);
     let agents = found.machines.iter().filter(|node| !node.server);
     let server_flags = shared(servers()).unwrap_or_default();
     // In a cluster without agents, future agents get those of the servers' flags that apply to them.
     let agent_flags =
-        shared(agents).unwrap_or_else(|| server_flags.clone()).only(|name, _| is_for_agents(name));
+        shared(agents).unwrap_or_else(|| server_flags.clone()).filter_values(|name, _| is_for_agents(name));
 
     let mut all = of_machine(own, &found.data_dir);
     // `| 1` rounds up to an odd number of servers.
@@ -58,8 +58,8 @@ pub fn of_group(found: &Found, own: &K3sFlags) -> Value {
     k3s["tls-san"] = json!(names.collect::<std::collections::BTreeSet<_>>());
     k3s["token-file"] = json!(SERVER_TOKEN);
     k3s["agent-token-file"] = json!(AGENT_TOKEN);
-    k3s["server-config"] = json!(server_flags.handed_on());
-    k3s["agent-config"] = json!(agent_flags.handed_on());
+    k3s["server-config"] = json!(server_flags.passed_through());
+    k3s["agent-config"] = json!(agent_flags.passed_through());
     all
 }
 
@@ -71,7 +71,7 @@ fn shared<'a>(machines: impl Iterator<Item = &'a Machine>) -> Option<K3sFlags> {
         let is_local_interface = name == "flannel-iface" && kind_of(value) != LinkKind::Vpn;
         name.starts_with("node-") || is_local_interface || value.contains("provider-id")
     };
-    Some((*all.first()?).clone().only(|name, value| match all.len() {
+    Some((*all.first()?).clone().filter_values(|name, value| match all.len() {
         1 => !is_machine_specific(name, value),
         _ => all.iter().all(|other| other.values(name).contains(value)),
     }))
@@ -81,8 +81,8 @@ fn shared<'a>(machines: impl Iterator<Item = &'a Machine>) -> Option<K3sFlags> {
 pub fn own_keys(flags: &K3sFlags, settings: &K3sSettings, role: K3sRole) -> BTreeMap<String, Value> {
     let table = if role == K3sRole::Server { &settings.server_config } else { &settings.agent_config };
     let group = K3sFlags::of_keys(table);
-    let rest = flags.clone().only(|name, value| !group.values(name).contains(value));
-    let mut keys = rest.handed_on();
+    let rest = flags.clone().filter_values(|name, value| !group.values(name).contains(value));
+    let mut keys = rest.passed_through();
     let names: Vec<&String> =
         flags.values("tls-san").iter().filter(|name| !settings.tls_san.contains(name)).collect();
     if !names.is_empty() {
@@ -110,7 +110,7 @@ mod tests {
             flags: Some(plain(line)),
         };
         let machines = lines.iter().map(machine).collect();
-        let found = Found {
+        let found = FoundCluster {
             data_dir: "/k3s".into(),
             storage: Storage::Sqlite,
             machines,

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 const FILES: [&str; 2] = [DATABASE_FILE, "state.db-wal"];
 const DATABASE_FILE: &str = "state.db";
 /// The directory of the safety copy, next to sqlite's files.
-pub const COPY: &str = "sqlite-copy";
+pub const COPY_DIRECTORY: &str = "sqlite-copy";
 /// etcd's initial revision, above any that sqlite has reached. This forces a client that resumes a watch to list
 /// again. If its revision were in etcd's future, it would see no changes and no error.
 const FIRST_REVISION: u64 = 100_000_000_000;
@@ -67,7 +67,7 @@ pub fn percent_copied(paths: &Paths) -> Option<u64> {
     if !fs::known_there(&directory(paths).join("etcd/member")).is_absent() {
         return None;
     }
-    let copy = directory(paths).join(COPY);
+    let copy = directory(paths).join(COPY_DIRECTORY);
     let names = fs::known_names(&copy).assume_absent("no progress is shown then")?;
     let files = names.iter().map(|name| fs::known_metadata(&copy.join(name)));
     let copied: u64 =
@@ -108,12 +108,12 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
         DATABASE_FILE
     );
     // Remove what an interrupted attempt has copied.
-    if fs::known_there(&db.join(COPY)).into_result()?.is_some() {
-        fs::remove_tree(&db.join(COPY))?;
+    if fs::known_there(&db.join(COPY_DIRECTORY)).into_result()?.is_some() {
+        fs::remove_tree(&db.join(COPY_DIRECTORY))?;
     }
-    fs::create_directory(&db.join(COPY), 0o700)?;
+    fs::create_directory(&db.join(COPY_DIRECTORY), 0o700)?;
     for name in FILES {
-        let (from, to) = (db.join(name), db.join(COPY).join(name));
+        let (from, to) = (db.join(name), db.join(COPY_DIRECTORY).join(name));
         let sum = sum_of_file(&from).await?;
         if sum.is_some() {
             let (source, target) = (from.clone(), to.clone());
@@ -124,7 +124,7 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
     let database = member.join("snap/db");
     fs::create_directory(fs::directory_of(&database), 0o700)?;
     fs::remove(&database)?;
-    Ok(snapshot::empty_at(FIRST_REVISION, fs::create_new(&database)?)?)
+    Ok(snapshot::write_empty_database(FIRST_REVISION, fs::create_new(&database)?)?)
 }
 
 /// Whether a migrated etcd has no snapshot yet. A new member would then replay the log, which lacks
@@ -158,13 +158,13 @@ pub async fn force_snapshot(http: Arc<Http>, paths: Paths) -> anyhow::Result<()>
 
 /// Moves an unfinished etcd aside, so that k3s uses sqlite again, or deletes an unfinished copy. A finished etcd
 /// stays.
-pub fn take_back(paths: &Paths) -> anyhow::Result<()> {
+pub fn roll_back(paths: &Paths) -> anyhow::Result<()> {
     let db = directory(paths);
     let is_there = |name: &str| fs::known_there(&db.join(name)).into_result().map(|found| found.is_some());
     if is_there(DATABASE_FILE)? && is_there("etcd/member")? {
         fs::rename(&db.join("etcd"), &db.join(format!("etcd-unfinished-{}", clock::wall_seconds())))?;
-    } else if is_there(DATABASE_FILE)? && is_there(COPY)? {
-        fs::remove_tree(&db.join(COPY))?;
+    } else if is_there(DATABASE_FILE)? && is_there(COPY_DIRECTORY)? {
+        fs::remove_tree(&db.join(COPY_DIRECTORY))?;
     }
     Ok(())
 }
@@ -184,25 +184,28 @@ mod tests {
         fs::write_atomic(&db.join("state.db"), b"objects", 0o600).unwrap();
 
         prepare(&paths).await.unwrap();
-        assert_eq!(fs::read(&db.join(COPY).join("state.db")).unwrap().unwrap(), b"objects");
+        assert_eq!(fs::read(&db.join(COPY_DIRECTORY).join("state.db")).unwrap().unwrap(), b"objects");
         fs::create_directory(&db.join("etcd/member/wal"), 0o700).unwrap();
         assert!(prepare(&paths).await.is_err(), "etcd's database must not be replaced");
-        take_back(&paths).unwrap();
-        assert!(!is_there("etcd") && is_there("state.db") && is_there(COPY));
+        roll_back(&paths).unwrap();
+        assert!(!is_there("etcd") && is_there("state.db") && is_there(COPY_DIRECTORY));
 
-        fs::write_atomic(&db.join(COPY).join("part"), b"obj", 0o600).unwrap();
+        fs::write_atomic(&db.join(COPY_DIRECTORY).join("part"), b"obj", 0o600).unwrap();
         prepare(&paths).await.unwrap();
         assert!(!is_there("sqlite-copy/part"));
         fs::rename(&db.join("state.db"), &db.join("state.db.migrated")).unwrap();
-        take_back(&paths).unwrap();
-        assert!(is_there("etcd/member/snap/db") && is_there(COPY) && lacks_snapshot(&paths));
+        roll_back(&paths).unwrap();
+        assert!(is_there("etcd/member/snap/db") && is_there(COPY_DIRECTORY) && lacks_snapshot(&paths));
         fs::write_atomic(&db.join("etcd/member/snap/2-2711.snap"), b"", 0o600).unwrap();
         assert!(!lacks_snapshot(&paths));
 
         fs::remove_tree(&db.join("etcd")).unwrap();
         fs::rename(&db.join("state.db.migrated"), &db.join("state.db")).unwrap();
-        take_back(&paths).unwrap();
-        assert!(is_there("state.db") && !is_there(COPY), "a copy that broke off only fills the disk");
+        roll_back(&paths).unwrap();
+        assert!(
+            is_there("state.db") && !is_there(COPY_DIRECTORY),
+            "a copy that broke off only fills the disk"
+        );
     }
 
     #[test]
@@ -214,7 +217,7 @@ mod tests {
         assert!(outage(&paths).unwrap().contains("about 1 minute;"));
         file.set_len(5 << 30).unwrap();
         assert!(outage(&paths).unwrap().contains("4 minutes on an SSD, and 43 minutes on an SD card"));
-        let copy = directory(&paths).join(COPY);
+        let copy = directory(&paths).join(COPY_DIRECTORY);
         fs::create_directory(&copy, 0o700).unwrap();
         fs::create_new(&copy.join("part")).unwrap().set_len(1 << 30).unwrap();
         assert_eq!(percent_copied(&paths), Some(20));

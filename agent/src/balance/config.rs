@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 const API_PORT: u16 = 6443;
 /// The first line of a file that Muster writes.
-pub const KEPT: &str = "# Muster keeps this file: what you write here is overwritten.\n";
+pub const MANAGED_HEADER: &str = "# Muster keeps this file: what you write here is overwritten.\n";
 
 /// The servers of the example that some distributions put into HAProxy's file.
 const EXAMPLE_SERVERS: [&str; 5] =
@@ -30,7 +30,7 @@ pub fn haproxy_of_balancer(servers: &[IpAddr], own: IpAddr, port: u16) -> String
     let servers: Vec<_> = servers.iter().map(|ip| (ip.to_string(), *ip)).collect();
     let bind = if own.is_ipv4() { "0.0.0.0:6443" } else { ":::6443 v4v6" };
     format!(
-        "{KEPT}global\n    user haproxy\n    group haproxy\n    log stdout format raw local0 notice\n\
+        "{MANAGED_HEADER}global\n    user haproxy\n    group haproxy\n    log stdout format raw local0 notice\n\
          \x20   # After a change of the servers the old process carries its connections on for so long: it checks no server any more.\n\
          \x20   hard-stop-after 10m\n\n{}",
         haproxy(&servers, bind, port)
@@ -68,7 +68,7 @@ impl Keepalived<'_> {
             false => String::new(),
         };
         format!(
-            "{KEPT}global_defs {{\n    enable_script_security\n    script_user root\n}}\n\n\
+            "{MANAGED_HEADER}global_defs {{\n    enable_script_security\n    script_user root\n}}\n\n\
              vrrp_script api {{\n    script \"{muster} address check\"\n    interval 1\n    timeout 3\n    fall 2\n    rise 2\n    init_fail\n}}\n\n\
              vrrp_instance api {{\n    state BACKUP\n    nopreempt\n    interface {interface}\n    virtual_router_id {}\n\
              \x20   priority {}\n    advert_int 1\n{peers}\
@@ -105,7 +105,7 @@ pub fn may_replace(text: &str) -> bool {
             .all(|words| words.get(2).is_some_and(|address| EXAMPLE_SERVERS.contains(&address.as_str())));
     let is_keepalived_example =
         text.contains("acassen@firewall.loc") && text.split_whitespace().any(|word| word == "192.168.200.16");
-    text.starts_with(KEPT.trim_end())
+    text.starts_with(MANAGED_HEADER.trim_end())
         || is_haproxy_example
         || is_keepalived_example
         || !text.lines().any(defines_service)

@@ -16,9 +16,9 @@ pub enum CheckResult {
     /// The server's API accepts requests.
     Ready,
     /// The server reports that it accepts no more requests.
-    Leaves,
+    Draining,
     /// The server did not answer, or answered with an error.
-    Silent,
+    Failed,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -55,8 +55,8 @@ impl Servers {
         let Some(server) = self.0.get_mut(&at) else { return };
         match result {
             CheckResult::Ready => (server.is_healthy, server.failed_checks) = (true, 0),
-            CheckResult::Leaves => server.is_healthy = false,
-            CheckResult::Silent => {
+            CheckResult::Draining => server.is_healthy = false,
+            CheckResult::Failed => {
                 server.failed_checks = server.failed_checks.saturating_add(1);
                 server.is_healthy &= server.failed_checks < MAX_FAILED_CHECKS;
             }
@@ -98,7 +98,7 @@ impl Pool {
         self.changed.send_replace(());
     }
 
-    pub fn members(&self) -> Vec<SocketAddr> {
+    pub fn members_by_preference(&self) -> Vec<SocketAddr> {
         self.servers().order()
     }
 
@@ -133,7 +133,7 @@ pub(super) struct ConnectionSlot {
 
 impl ConnectionSlot {
     /// Completes when this connection should be closed, so that its client reconnects to another server.
-    pub(super) async fn left(&self) {
+    pub(super) async fn await_move(&self) {
         let mut changed = self.pool.changed.subscribe();
         while !self.pool.servers().should_move_clients(self.at) {
             // The sender lives as long as the pool.
@@ -178,20 +178,20 @@ mod tests {
             servers.0.get_mut(&at(one)).unwrap().open_connections = open;
         }
         assert_eq!(servers.order(), [at(2), at(3), at(1)]);
-        servers.record_check(at(2), CheckResult::Leaves);
+        servers.record_check(at(2), CheckResult::Draining);
         assert_eq!(servers.order(), [at(3), at(1), at(2)]);
     }
 
     #[test]
     fn one_missed_answer_moves_nothing_and_a_second_one_does() {
         let mut servers = three();
-        servers.record_check(at(1), CheckResult::Silent);
+        servers.record_check(at(1), CheckResult::Failed);
         assert!(!servers.should_move_clients(at(1)));
-        servers.record_check(at(1), CheckResult::Silent);
+        servers.record_check(at(1), CheckResult::Failed);
         assert!(servers.should_move_clients(at(1)));
         servers.record_check(at(1), CheckResult::Ready);
         assert!(!servers.should_move_clients(at(1)));
-        servers.record_check(at(1), CheckResult::Silent);
+        servers.record_check(at(1), CheckResult::Failed);
         assert!(!servers.should_move_clients(at(1)), "it begins anew after a good answer");
     }
 
@@ -199,7 +199,7 @@ mod tests {
     fn connections_stay_where_they_are_while_no_other_server_is_better() {
         let mut servers = three();
         for one in 1..=3 {
-            servers.record_check(at(one), CheckResult::Leaves);
+            servers.record_check(at(one), CheckResult::Draining);
         }
         assert!(!servers.should_move_clients(at(1)));
         assert_eq!(servers.order().len(), 3);
@@ -215,12 +215,12 @@ mod tests {
         pool.record_check(at(2), CheckResult::Ready);
         let place = pool.open(at(1));
         pool.set(&[at(2)]);
-        place.left().await;
-        assert_eq!(pool.members(), [at(2)]);
+        place.await_move().await;
+        assert_eq!(pool.members_by_preference(), [at(2)]);
         drop(place);
         assert_eq!(pool.servers().0.len(), 1);
         // A late result names a server that is no longer there.
         pool.record_check(at(1), CheckResult::Ready);
-        assert_eq!(pool.members(), [at(2)]);
+        assert_eq!(pool.members_by_preference(), [at(2)]);
     }
 }

@@ -169,11 +169,11 @@ async fn forward_connection(client: &TcpStream, pool: &Arc<Pool>) {
 
 /// A connection to the best server that takes one.
 async fn dial(pool: &Arc<Pool>) -> Option<(TcpStream, ConnectionSlot)> {
-    for at in pool.members() {
+    for at in pool.members_by_preference() {
         let slot = pool.open(at);
         match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(at)).await {
             Ok(Ok(server)) => return Some((server, slot)),
-            Ok(Err(_)) | Err(_) => pool.record_check(at, CheckResult::Silent),
+            Ok(Err(_)) | Err(_) => pool.record_check(at, CheckResult::Failed),
         }
     }
     None
@@ -192,7 +192,7 @@ fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
 
 /// Completes when the connection should move to another server and no response is pending on it.
 async fn await_moment_to_move(slot: &ConnectionSlot, activity: &Activity) {
-    slot.left().await;
+    slot.await_move().await;
     quiet::wait_until(|| activity.is_quiet(), MOVE_TIMEOUT).await;
 }
 
@@ -325,7 +325,7 @@ mod tests {
         let (first, mut stream) = client(&proxy).await;
         let (_, mut other) = client(&proxy).await;
         let (leaves, stays) = if first == 1 { (one, 2) } else { (two, 1) };
-        pool.record_check(leaves, CheckResult::Leaves);
+        pool.record_check(leaves, CheckResult::Draining);
         assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0, "the client is told");
         assert_eq!(client(&proxy).await.0, stays);
         other.write_all(b"x").await.unwrap();
@@ -344,7 +344,7 @@ mod tests {
         assert_eq!(serves.read(&mut [0; 8]).await.unwrap(), 4);
         pool.set(&[one, two]);
         pool.record_check(two, CheckResult::Ready);
-        pool.record_check(one, CheckResult::Leaves);
+        pool.record_check(one, CheckResult::Draining);
         // Far longer than a connection that waits for nothing stays.
         tokio::time::sleep(5 * quiet::SERVER_IDLE_TIME).await;
         serves.write_all(b"told").await.unwrap();

@@ -61,7 +61,7 @@ pub(super) fn address(ctx: &Invocation, command: &AddressCommand) -> anyhow::Res
 
 /// `muster keep-address`: keeps the floating address (the virtual IP) on this machine after Muster has exited.
 pub(super) fn keep(ctx: &Invocation) -> anyhow::Result<u8> {
-    leftover::keep(&ctx.run_dir()).map(|()| DONE)
+    leftover::extend_lifetime(&ctx.run_dir()).map(|()| DONE)
 }
 
 /// `muster answer-checks`: answers the balancers' checks of the web ports after Muster has exited.

@@ -13,16 +13,16 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail};
 use muster_client::cli::context::Invocation;
-use muster_client::cli::{DONE, FAILED, print_json, record, runtime};
+use muster_client::cli::{DONE, FAILED, print_json, read_ledger_in, runtime};
 use muster_core::backup::StoreContents;
 use muster_core::config::{K3sSettings, Settings};
 use muster_core::decide::cluster_of;
-use muster_core::types::{Known, Rule, Why, brief, columns, counted, span};
+use muster_core::types::{Known, Rule, Why, brief, columns, counted, format_duration};
 use muster_k3s::backup::drill::DrillResult;
 use muster_k3s::backup::rehearsal::Rehearsal;
 use muster_k3s::backup::store::Store;
 use muster_k3s::backup::verify::verify_database;
-use muster_k3s::backup::{About, BackupDir, BackupMaker, Finder, Manifest, Reason, drill};
+use muster_k3s::backup::{BackupDir, BackupHeader, BackupMaker, Finder, Manifest, Reason, drill};
 use muster_k3s::config::spec::Passwords;
 use muster_k3s::release::Arch;
 use muster_k3s::release::fetch::{self, RunBinary, WantedBinary};
@@ -32,7 +32,7 @@ use muster_sys::ledger;
 use serde::Serialize;
 
 use self::copies::Copies;
-use self::local::{LocalBackup, place};
+use self::local::{LocalBackup, locate_backup};
 use crate::engine::k3s::fetch::stage_rehearsed;
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -107,14 +107,14 @@ pub(super) enum BackupCommand {
 #[derive(Serialize)]
 struct MadeBackup<'a> {
     #[serde(flatten)]
-    about: &'a About,
+    about: &'a BackupHeader,
     local_claims: &'a Option<BTreeMap<String, String>>,
 }
 
 #[derive(Serialize)]
 struct BackupRow<'a> {
     #[serde(flatten)]
-    about: &'a About,
+    about: &'a BackupHeader,
     bytes: u64,
     /// The machines that have a copy.
     on: Vec<String>,
@@ -139,7 +139,7 @@ pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result
             if ctx.json {
                 print_json(&serde_json::json!({ "about": about, "manifest": manifest }))?;
             } else {
-                describe(&about, &manifest);
+                print_summary(&about, &manifest);
                 for (kind, count) in &manifest.objects {
                     println!("{count:>8}  {}", kind_name(kind));
                 }
@@ -157,7 +157,7 @@ pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result
             let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o700);
             std::fs::set_permissions(&to, owner_only)?;
             let (about, manifest) = found.open(Some(&to))?;
-            describe(&about, &manifest);
+            print_summary(&about, &manifest);
             paragraph!(
                 "It is in {}. It contains all of the cluster's secrets, so delete it when you are done.",
                 to.display()
@@ -168,7 +168,7 @@ pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result
 }
 
 /// The refusal message if the cluster is in an external database, which Muster neither backs up nor restores.
-pub(super) fn outside(settings: &Settings) -> Option<&'static str> {
+pub(super) fn refusal_if_external(settings: &Settings) -> Option<&'static str> {
     settings.k3s.datastore.is_some().then_some(
         "the cluster is in an external database, which is backed up and restored with its own tools: see docs/databases.md. \
          Nothing was done",
@@ -176,7 +176,7 @@ pub(super) fn outside(settings: &Settings) -> Option<&'static str> {
 }
 
 /// The message for backup commands on a machine with a worker token.
-pub(super) const WORKS_ONLY: &str = "this machine has a worker token, which cannot decrypt backups. Run this on a machine with the cluster token";
+pub(super) const WORKER_REFUSAL: &str = "this machine has a worker token, which cannot decrypt backups. Run this on a machine with the cluster token";
 
 /// `muster backup note`: records in the external database that the operator has just backed it up.
 fn note(settings: &Settings) -> anyhow::Result<u8> {
@@ -194,7 +194,7 @@ fn note(settings: &Settings) -> anyhow::Result<u8> {
             Known::Yes(found)
                 if found.cluster.as_deref().is_some_and(|uid| cluster_of(uid) == certificate.cluster_id) =>
             {
-                muster_database::note_backup(&database, clock::wall_seconds()).await
+                muster_database::record_backup_time(&database, clock::wall_seconds()).await
             }
             Known::Yes(_) | Known::Absent => Known::Absent,
         }
@@ -218,27 +218,27 @@ fn warn_of_replaced_data(reasons: &[Why]) -> Option<&'static str> {
 }
 
 /// Makes a backup at an operator's request.
-pub(super) fn taken(ctx: &Invocation, settings: &Settings) -> anyhow::Result<About> {
+pub(super) fn make_manual_backup(ctx: &Invocation, settings: &Settings) -> anyhow::Result<BackupHeader> {
     make_backup(ctx, settings, Reason::Hand)
 }
 
-fn make_backup(ctx: &Invocation, settings: &Settings, reason: Reason) -> anyhow::Result<About> {
-    let record = record(&settings.state_dir)?;
+fn make_backup(ctx: &Invocation, settings: &Settings, reason: Reason) -> anyhow::Result<BackupHeader> {
+    let record = read_ledger_in(&settings.state_dir)?;
     let certificate = record.certificate.context("this machine is in no cluster yet: see muster why")?;
     let status = ctx.status()?;
     if let Some(warning) = warn_of_replaced_data(&status.why) {
         eprintln!("muster: {warning}");
     }
-    let maker = BackupMaker::new(settings, &status.node.name).context(WORKS_ONLY)?;
+    let maker = BackupMaker::new(settings, &status.node.name).context(WORKER_REFUSAL)?;
     // A broken store must not prevent a backup.
-    let maker = maker.with_store(store(settings).unwrap_or_default());
-    maker.follow(&status);
+    let maker = maker.with_store(open_store(settings).unwrap_or_default());
+    maker.note_reported_sequence(&status);
     let result = runtime()?.block_on(maker.make(&Http::new(), &certificate, &status.k3s.version, reason));
     result.map_err(|cause| anyhow!("no backup was made: {cause:#}"))
 }
 
 fn make_now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
-    let about = taken(ctx, settings)?;
+    let about = make_manual_backup(ctx, settings)?;
     let (_, manifest) = LocalBackup::get(ctx, settings, &about.id)?.open(None)?;
     if ctx.json {
         print_json(&MadeBackup { about: &about, local_claims: &manifest.local_claims })?;
@@ -292,7 +292,7 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
         let cells = rows.iter().map(|row| {
             [
                 row.about.id.clone(),
-                age(row.about.taken_unix),
+                format_age(row.about.taken_unix),
                 // This is etcd's revision. A backup that holds only files has none.
                 if row.about.revision == 0 { "-".to_owned() } else { row.about.revision.to_string() },
                 row.bytes.div_ceil(1 << 20).to_string(),
@@ -311,7 +311,7 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     if let Some(other) = newest.filter(|newest| rows.iter().all(|row| row.about.id != newest.id)) {
         println!("The newest is {}, on {}. muster backup get fetches it.", other.id, other.on.join(", "));
     }
-    if let Some(store) = store(settings)? {
+    if let Some(store) = open_store(settings)? {
         list_store(&store)?;
     }
     Ok(DONE)
@@ -361,14 +361,14 @@ fn kind_name(key: &str) -> &str {
     }
 }
 
-pub(super) fn age(taken_unix: i64) -> String {
-    span(clock::wall_seconds().saturating_sub(taken_unix).max(0).unsigned_abs())
+pub(super) fn format_age(taken_unix: i64) -> String {
+    format_duration(clock::wall_seconds().saturating_sub(taken_unix).max(0).unsigned_abs())
 }
 
-pub(super) fn describe(about: &About, manifest: &Manifest) {
-    let About { id, cluster, by, k3s, .. } = about;
-    let made = format!("Backup {id} of cluster {cluster}: made {} ago by {by}", age(about.taken_unix));
-    if manifest.has_cluster() {
+pub(super) fn print_summary(about: &BackupHeader, manifest: &Manifest) {
+    let BackupHeader { id, cluster, by, k3s, .. } = about;
+    let made = format!("Backup {id} of cluster {cluster}: made {} ago by {by}", format_age(about.taken_unix));
+    if manifest.has_snapshot() {
         let objects: u64 = manifest.objects.values().sum();
         paragraph!("{made}, k3s {k3s}, {objects} objects.");
     } else {
@@ -393,17 +393,17 @@ fn print_omitted(manifest: &Manifest) {
 }
 
 fn run_drill(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {
-    let result = bring_back(ctx, settings, id, |id| {
+    let result = restore_in_sandbox(ctx, settings, id, |id| {
         paragraph!(
             "Muster restores backup {id} in a sandbox, which takes a minute, or several with gigabytes of \
              data. Nothing in it reaches the cluster."
         );
     })?;
-    println!("{}", drilled_text(&result));
+    println!("{}", describe_drill(&result));
     Ok(if result.failed.is_none() { DONE } else { FAILED })
 }
 
-pub(super) fn drilled_text(result: &DrillResult) -> String {
+pub(super) fn describe_drill(result: &DrillResult) -> String {
     let DrillResult { objects, seconds, failed, .. } = result;
     match failed {
         None => format!("It can be restored: its API counted {objects} objects, after {seconds} s."),
@@ -412,17 +412,17 @@ pub(super) fn drilled_text(result: &DrillResult) -> String {
 }
 
 /// Restores a backup in a local sandbox. `announce` first gets the backup's resolved name.
-pub(super) fn bring_back(
+pub(super) fn restore_in_sandbox(
     ctx: &Invocation,
     settings: &Settings,
     id: &str,
     announce: impl FnOnce(&str),
 ) -> anyhow::Result<DrillResult> {
-    if let Some(cause) = outside(settings) {
+    if let Some(cause) = refusal_if_external(settings) {
         bail!(cause);
     }
-    let finder = finder(settings)?;
-    let (id, peers) = place(ctx, settings, id)?;
+    let finder = make_finder(settings)?;
+    let (id, peers) = locate_backup(ctx, settings, id)?;
     let Known::Yes(init) = systemd::detect() else { bail!("the sandbox needs systemd") };
     announce(&id);
     let result = runtime()?.block_on(drill::run(settings, &finder, &id, &peers, init.as_ref()));
@@ -439,17 +439,17 @@ pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehear
             rehearsal.skipped.join(", ")
         );
     }
-    if !rehearsal.starts_k3s() && !rehearsal.checks_names() {
+    if !rehearsal.starts_k3s() && !rehearsal.has_local_arguments() {
         println!("There is no rehearsal, because nothing changes that the sandbox can try.");
         return Ok(());
     }
     let try_rehearsal = || {
-        if let Some(cause) = outside(settings) {
+        if let Some(cause) = refusal_if_external(settings) {
             bail!(cause);
         }
         let init = systemd::detect().into_result()?.context("the sandbox needs systemd")?;
-        let id = taken(ctx, settings)?.id;
-        let finder = finder(settings)?;
+        let id = make_manual_backup(ctx, settings)?.id;
+        let finder = make_finder(settings)?;
         println!("Muster rehearses it in a sandbox, on backup {id}.");
         // The present settings are the baseline: a failure that they share is not the fault of the change.
         let baseline = ctx.load().map(|loaded| Rehearsal::of(&loaded.settings, &loaded.revision))?;
@@ -479,7 +479,13 @@ pub(super) fn rehearse_release(
         let scratch = BackupDir::new(&settings.state_dir).scratch_dir()?;
         let (target, lock) = (scratch.path().join("k3s"), scratch.path().join("lock"));
         let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
-        let wanted = WantedBinary { settings: k3s, any_here: false, target: &target, lock: &lock, arch };
+        let wanted = WantedBinary {
+            settings: k3s,
+            accepts_any_local_release: false,
+            target: &target,
+            lock: &lock,
+            arch,
+        };
         let progress = tokio::sync::watch::Sender::new(Default::default());
         println!("Muster downloads k3s {} for a rehearsal.", k3s.version);
         let verified = runtime()?.block_on(fetch::install(&wanted, &RunBinary, &progress))?;
@@ -516,7 +522,7 @@ fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8>
             print_json(&serde_json::json!({ "intact": false, "problem": format!("{error:#}") }))?;
         }
         Ok((about, manifest)) => {
-            describe(about, manifest);
+            print_summary(about, manifest);
             println!("It is intact, and this machine's token decrypts it.");
         }
         Err(error) => println!("Backup {id} cannot be used: {error:#}."),
@@ -524,13 +530,13 @@ fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8>
     Ok(if checked.is_ok() { DONE } else { FAILED })
 }
 
-fn finder(settings: &Settings) -> anyhow::Result<Finder> {
+fn make_finder(settings: &Settings) -> anyhow::Result<Finder> {
     let backup_dir = BackupDir::new(&settings.state_dir);
-    let key = settings.backup_key().context(WORKS_ONLY)?;
-    Ok(Finder { backup_dir, key, store: store(settings)?, http: Arc::new(Http::new()) })
+    let key = settings.backup_key().context(WORKER_REFUSAL)?;
+    Ok(Finder { backup_dir, key, store: open_store(settings)?, http: Arc::new(Http::new()) })
 }
 
-pub(super) fn store(settings: &Settings) -> anyhow::Result<Option<Arc<Store>>> {
+pub(super) fn open_store(settings: &Settings) -> anyhow::Result<Option<Arc<Store>>> {
     Ok(Store::new(settings)?.map(Arc::new))
 }
 

@@ -8,9 +8,9 @@ use muster_core::gossip::WantedRole;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Data;
 use muster_core::types::{Why, url_host};
-use muster_host::{Obstacles, before_start};
+use muster_host::{Obstacles, find_start_obstacles};
 use muster_k3s::config::conflicts::blocks_founding;
-use muster_k3s::config::own::{list_ignored, read_users_file};
+use muster_k3s::config::own::{list_ignored, read_operators_file};
 use muster_k3s::config::permanent::Permanent;
 use muster_k3s::config::{held, unreadable};
 use muster_k3s::secrets::encryption;
@@ -32,7 +32,7 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
     if ctx.json {
         print_json(&shown)?;
     } else if verbose {
-        print!("{}", terminal::screen::fitted(&table(&shown)));
+        print!("{}", terminal::screen::fit_to_terminal(&table(&shown)));
     } else {
         let (defaults, mut explicit): (Vec<_>, Vec<_>) =
             shown.into_iter().partition(|row| row.origin.starts_with("default"));
@@ -65,10 +65,10 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
                 if settings.token.cluster().is_some() { "token" } else { settings.token.kind() },
                 loaded.token_source
             );
-            remarks.extend(loaded.kept.map(|why| format!("{}; {}", why.detail, why.next)));
+            remarks.extend(loaded.permanent_warning.map(|why| format!("{}; {}", why.detail, why.next)));
             remarks.extend(loaded.notes);
             remarks.extend(loaded.overridden.into_iter().map(|line| line.text));
-            let unprotected = loaded.unprotected.iter();
+            let unprotected = loaded.insecure_files.iter();
             remarks.extend(unprotected.map(|(what, command)| format!("{what}. Run: {command}")));
             remarks.extend(warn_of_undated_token(&settings));
             remarks.extend(warn_of_unnamed_founder(&settings));
@@ -76,7 +76,7 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
             (Vec::new(), summary, Some(settings))
         }
         // Only the token is missing, which is no fault on a single machine.
-        Err(errors) if errors.lone_token().is_some() => {
+        Err(errors) if errors.path_for_generated_token().is_some() => {
             let summary = "one machine, which will make a token of its own".to_owned();
             (Vec::new(), summary, load_without_token(root, &env, &ctx.flags).ok())
         }
@@ -86,7 +86,7 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let local_settings = if ctx.flags.config_dir.is_none() { settings } else { None };
     let unreadable: Vec<Why> = local_settings
         .iter()
-        .flat_map(|local_settings| unreadable::reasons(&Paths::of(local_settings)))
+        .flat_map(|local_settings| unreadable::list_warnings(&Paths::of(local_settings)))
         .collect();
     // Unreadable files are a fault only for root, because an ordinary user may simply lack the permission.
     let unreadable = if is_root() { unreadable } else { Vec::new() };
@@ -99,7 +99,8 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
         remarks.extend(local_settings.iter().flat_map(list_ineffective_settings));
     }
     // Permanent obstacles on the host fail the check. The other obstacles are only remarks.
-    let obstacles = local_settings.map(|settings| before_start(&super::host::wanted_here(ctx, &settings)));
+    let obstacles =
+        local_settings.map(|settings| find_start_obstacles(&super::host::wanted_here(ctx, &settings)));
     let Obstacles { permanent: mut host_faults, others } = obstacles.unwrap_or_default();
     remarks.extend(others.iter().map(|why| format!("k3s cannot start yet: {}; {}", why.detail, why.next)));
     // A file that cannot be read may also be reported as the conflict, so the duplicate is dropped.
@@ -137,7 +138,7 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
 fn warn_of_undated_token(settings: &Settings) -> Option<String> {
     // `settings.founds` is the limit on when a cluster may be created, from the token or `founding-until`.
     let may_create_cluster = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
-    (may_create_cluster && settings.founds.is_none() && settings.looks_for_peers()).then(|| {
+    (may_create_cluster && settings.founding_days.is_none() && settings.looks_for_peers()).then(|| {
         "The token has no date, and founding-until is not set: if all machines are replaced at once, even in years, the new ones create an \
          empty cluster. When the cluster exists, set founding-until to a day, such as \"2026-12-31\". Tokens of muster token new \
          have a date."
@@ -159,7 +160,7 @@ fn warn_of_unnamed_founder(settings: &Settings) -> Option<String> {
 
 /// Warns of download sources for k3s that also supply the checksum, which therefore proves nothing.
 fn warn_of_unpinned_checksum(settings: &Settings) -> Option<String> {
-    let sources = release::self_verified(&settings.k3s);
+    let sources = release::list_self_verified_mirrors(&settings.k3s);
     (!sources.is_empty()).then(|| {
         format!(
             "The k3s from {} is checked only by a sum from the same place: anyone who controls that place has root on every machine. Set \
@@ -185,14 +186,14 @@ fn list_ineffective_settings(settings: &Settings) -> Vec<String> {
     let mut k3s = settings.k3s.clone();
     k3s.tls_san.extend(settings.api_addresses.iter().map(|url| url_host(url).to_owned()));
     let mut ignored = list_ignored(&k3s, &paths);
-    ignored.extend(encryption::kept(&k3s, &paths));
+    ignored.extend(encryption::warn_if_setting_removed(&k3s, &paths));
     if let Ok(Some(record)) = muster_sys::ledger::peek(&settings.state_dir)
         && let (Some(certificate), Data::Member { role, .. }) = (&record.certificate, &record.data)
         && let Some(role) = K3sRole::of(*role)
     {
         // A cluster keeps some values for life, such as its networks, so later changes to them are held back.
         let permanent = Permanent::read(&settings.state_dir, &certificate.ca_hash);
-        ignored.extend(permanent.contradicted(&paths).map(|hazard| hazard.why()));
+        ignored.extend(permanent.find_contradiction(&paths).map(|hazard| hazard.why()));
         ignored.extend(held::hold(permanent.flags(), &mut k3s, role, &paths));
     }
     ignored.iter().map(|why| format!("{}; {}", why.detail, why.next)).chain(misspelt_flags(&paths)).collect()
@@ -200,7 +201,7 @@ fn list_ineffective_settings(settings: &Settings) -> Vec<String> {
 
 /// Remarks on misspelt flags in the operator's `config.yaml`. An unreadable file is reported elsewhere.
 fn misspelt_flags(paths: &Paths) -> Vec<String> {
-    let Some(file) = read_users_file(paths) else { return Vec::new() };
+    let Some(file) = read_operators_file(paths) else { return Vec::new() };
     let remark = |(key, meant)| {
         format!("{} has {key}, and k3s has no such flag. Did you mean {meant}?", file.path.display())
     };

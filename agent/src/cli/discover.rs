@@ -18,7 +18,7 @@ pub(super) fn discover(ctx: &Invocation) -> anyhow::Result<u8> {
     let report = runtime()?.block_on(async {
         let keys = gossip_keys(&settings);
         let wildcard: IpAddr = if gossip_address.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() };
-        let prober = Prober::alone(&keys, &settings.cluster, SocketAddr::new(wildcard, 0)).await?;
+        let prober = Prober::on_own_socket(&keys, &settings.cluster, SocketAddr::new(wildcard, 0)).await?;
         let state_dir = settings.state_dir.clone();
         let read_remembered_peers = move || {
             let record = ledger::peek(&state_dir).map_err(muster_discovery::Failure::new)?;
@@ -28,7 +28,7 @@ pub(super) fn discover(ctx: &Invocation) -> anyhow::Result<u8> {
             port: settings.gossip_port,
             keys,
             prober,
-            memory: Box::new(read_remembered_peers),
+            read_ledger_peers: Box::new(read_remembered_peers),
             announce: false,
         };
         let sources = muster_discovery::sources(&settings, inputs);

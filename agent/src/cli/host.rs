@@ -12,14 +12,15 @@ use muster_core::config::Settings;
 use muster_core::ledger::Data;
 use muster_core::types::{Known, chain};
 use muster_host::{
-    HostFacts, HostWanted, LocalMachine, Prepared, ProbeTarget, Scope, StepReport, SuitableRole, Tree,
+    HostFacts, HostRequirements, LocalMachine, PreparationResult, ProbeTarget, Scope, StepReport,
+    SuitableRole, Tree,
 };
 use muster_k3s::Paths;
 use muster_k3s::config::memory_reserve;
 use muster_k3s::service::network_probe;
 use muster_k3s::settings::{load, load_without_token};
 use muster_report::discarded;
-use muster_sys::edge::address::floating::address_in_use;
+use muster_sys::edge::address::floating::describe_address_in_use;
 use muster_sys::edge::fs;
 use muster_sys::edge::net::netif::AddressError;
 use muster_sys::ledger;
@@ -61,7 +62,7 @@ pub(super) fn apply(ctx: &Invocation, root: &Path) -> anyhow::Result<u8> {
 
 /// The number of failed steps, or 0 if the failures are tolerated. They are tolerated on a running machine as long
 /// as one step has succeeded, and never in an image.
-fn count_fatal_failures(prepared: &Prepared, is_live: bool) -> usize {
+fn count_fatal_failures(prepared: &PreparationResult, is_live: bool) -> usize {
     let failed = prepared.reports.iter().filter(|report| !report.succeeded()).count();
     if is_live && failed < prepared.reports.len() { 0 } else { failed }
 }
@@ -75,7 +76,7 @@ pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result
     };
     if root == Path::new(LIVE_ROOT) {
         let tree = Tree::new(root);
-        let enabled = muster_host::probe_as(&tree, Scope::Image).files.enabled;
+        let enabled = muster_host::probe_as(&tree, Scope::Image).files.enabled_units;
         let may_be_enabled = |unit: &str| enabled.yes().is_none_or(|enabled| enabled.contains(unit));
         let k3s = K3sState {
             runs: muster_host::k3s_process(&tree),
@@ -143,9 +144,9 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
     let loaded = load(root, &env, &ctx.flags);
     let shown = loaded.as_ref().map_or_else(|errors| &errors.shown, |loaded| &loaded.shown).clone();
     // A missing token is no error on a machine without any Muster settings, which gets it from `muster up` or an
-    // invitation. Nor is it an error on a single machine (`lone_token`), which makes its own.
+    // invitation. Nor is it an error on a single machine (`path_for_generated_token`), which makes its own.
     let is_fresh = loaded.as_ref().is_err_and(|errors| errors.lacks_only_token()) && ctx.is_on_workstation();
-    let errors = loaded.err().filter(|errors| errors.lone_token().is_none() && !is_fresh);
+    let errors = loaded.err().filter(|errors| errors.path_for_generated_token().is_none() && !is_fresh);
     // Besides the wanted state, `wanted` carries the findings that the diagnosis cannot read from the host itself.
     let (mut wanted, data_dir, state_dir, address) = match load_without_token(root, &env, &ctx.flags) {
         Ok(settings) => {
@@ -175,11 +176,11 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
         }
         Err(_) => {
             let state_dir = ctx.state_dir();
-            let wanted = HostWanted {
+            let wanted = HostRequirements {
                 k3s_runs: has_data(&state_dir),
                 k3s_version: status::k3s_release(ctx).unwrap_or_default(),
                 unprivileged: !is_root(),
-                ..HostWanted::default()
+                ..HostRequirements::default()
             };
             let address = "not chosen: the configuration has an error".to_owned();
             (wanted, PathBuf::from("/var/lib/rancher/k3s"), state_dir, address)
@@ -191,11 +192,11 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
     });
     (wanted.shared, wanted.voters) = status::host_warnings(ctx);
     let old_data = discarded::sum(&data_dir).ok().filter(muster_core::status::Discarded::is_large);
-    wanted.aside = old_data.map(|data| discarded::words(data.count, data.bytes));
+    wanted.aside = old_data.map(|data| discarded::describe_totals(data.count, data.bytes));
     let mut facts = read_facts(root, &wanted);
     // Find the processes that use the ports of k3s, its local API (6444) and the ingress.
     let ports: Vec<u16> = muster_host::PEER_PORTS.into_iter().chain([6444, 80, 443]).collect();
-    muster_host::name_owners(&Tree::new(root), &mut facts, &ports);
+    muster_host::find_socket_owners(&Tree::new(root), &mut facts, &ports);
     let mut examined = muster_host::examine(&data_dir);
     muster_host::measure_space(&mut examined, &data_dir, &wanted.limits);
     let measured_peers = path_peers(peers, &state_dir);
@@ -208,14 +209,18 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
     let diagnosis = muster_host::diagnose(&facts, &wanted, address);
     ctx.print(&diagnosis, || muster_host::render_diagnosis(&diagnosis, verbose))?;
     // The diagnosis is open if it depends on facts that only root can read. The exit code then gives no verdict.
-    Ok(if diagnosis.is_open() { FAILED } else { doctor_exit_code(diagnosis.fit, diagnosis.suffices()) })
+    Ok(if diagnosis.is_undecided() {
+        FAILED
+    } else {
+        doctor_exit_code(diagnosis.fit, diagnosis.fits_configured_role())
+    })
 }
 
 /// Describes a machine that uses the floating address, but is not a server of any cluster. Also `None` if this
 /// user lacks the privilege to probe.
 fn find_foreign_holder(settings: &Settings, node: IpAddr) -> Option<(String, &'static str)> {
     let occupant = find_occupant(settings, node).filter(|occupant| occupant.ca_hash.is_none())?;
-    Some(address_in_use(settings.floating_address?, occupant.mac))
+    Some(describe_address_in_use(settings.floating_address?, occupant.mac))
 }
 
 /// Whether the problem is only a missing token. That is harmless, because a machine may be checked before it has a
@@ -285,14 +290,14 @@ fn resolve_root(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(real)
 }
 
-fn read_facts(root: &Path, wanted: &HostWanted) -> HostFacts {
+fn read_facts(root: &Path, wanted: &HostRequirements) -> HostFacts {
     let scope = if root == Path::new(LIVE_ROOT) { Scope::Live } else { Scope::Image };
     muster_host::probe_with(&Tree::new(root), scope, wanted.data_dir.as_deref())
 }
 
 /// The wanted state of the host, and the state directory. No token is needed, because machines and images are
 /// prepared before they have one. An invalid configuration is an error, and never replaced by the defaults.
-fn load_wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
+fn load_wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostRequirements, PathBuf)> {
     let settings = load_without_token(root, &Env::of_process(), &ctx.flags).map_err(|errors| {
         anyhow!("the configuration has an error. Nothing was changed.\n{}", errors.lines().join("\n"))
     })?;
@@ -300,20 +305,20 @@ fn load_wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostWanted, Pat
         wanted_here(ctx, &settings)
     } else {
         let (k3s_runs, muster_runs) = (false, true);
-        HostWanted::of(&settings, k3s_runs, muster_runs)
+        HostRequirements::of(&settings, k3s_runs, muster_runs)
     };
     Ok((wanted, settings.state_dir))
 }
 
 /// The wanted state of this machine, for the release that runs here or will be installed. Every command
 /// that judges the machine starts from it.
-pub(super) fn wanted_here(ctx: &Invocation, settings: &Settings) -> HostWanted {
+pub(super) fn wanted_here(ctx: &Invocation, settings: &Settings) -> HostRequirements {
     let muster_runs = true;
-    let wanted = HostWanted::of(settings, has_data(&settings.state_dir), muster_runs);
+    let wanted = HostRequirements::of(settings, has_data(&settings.state_dir), muster_runs);
     // Once a cluster is known, its servers decide the release, and Muster's status reports it.
     let reported = if wanted.knows_cluster || wanted.k3s_runs { status::k3s_release(ctx) } else { None };
     let to_install = || Some(runtime().ok()?.block_on(muster_host::release_to_install(&settings.k3s)));
-    HostWanted {
+    HostRequirements {
         k3s_version: reported.or_else(to_install).unwrap_or_else(|| settings.k3s.version.clone()),
         unprivileged: !is_root(),
         ..wanted
@@ -350,7 +355,7 @@ mod tests {
 
         let plan = muster_host::plan(
             &muster_host::probe_as(&Tree::new(place.path()), Scope::Image),
-            &HostWanted::default(),
+            &HostRequirements::default(),
         );
         let report = |outcome| StepReport {
             row: "swap".into(),
@@ -363,7 +368,7 @@ mod tests {
         for (reports, image, live) in
             [(vec![], 0, 0), (vec![good()], 0, 0), (vec![bad(), good()], 1, 0), (vec![bad(), bad()], 2, 2)]
         {
-            let prepared = Prepared { plan: plan.clone(), reports };
+            let prepared = PreparationResult { plan: plan.clone(), reports };
             assert_eq!(
                 (count_fatal_failures(&prepared, false), count_fatal_failures(&prepared, true)),
                 (image, live),

@@ -22,7 +22,7 @@ use serde_json::{Value as Json, json};
 use zeroize::Zeroizing;
 
 use super::rollout::ServingServer;
-use crate::features::muster_upgrade::store;
+use crate::features::muster_upgrade::save_program;
 
 const SCRIPT: &str = include_str!("invite.sh");
 
@@ -59,7 +59,7 @@ pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     let ServingServer { settings, status, record, .. } = ServingServer::here(ctx, "muster invite")?;
     // `kept` is set if this machine's files differ from the values that the cluster keeps for life.
-    if let Some(why) = ctx.load()?.kept {
+    if let Some(why) = ctx.load()?.permanent_warning {
         bail!("{}, so a new machine would get wrong settings. First: {}", why.detail, why.next);
     }
     if args.worker {
@@ -94,13 +94,13 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     let script = script(&Invitation {
         cluster: &settings.cluster,
         server,
-        sum: store(&settings.state_dir, &program)?,
+        sum: save_program(&settings.state_dir, &program)?,
         files,
         adopt_arguments,
     });
     muster_client::cli::output::hide_from_other_users();
     print!("{}", *if args.cloud_init { wrap_invitation(&script) } else { script });
-    if let Some(cause) = output::lost() {
+    if let Some(cause) = output::flush_and_find_error() {
         eprintln!("muster: cannot write the invitation: {cause}");
         return Ok(FAILED);
     }
@@ -125,15 +125,15 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 /// The settings that the new machine gets. A worker gets no secret of the servers or of a cloud.
 fn select_for_new_machine(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetting> {
     // `interface` is copied, so that a machine without that interface stops instead of using another network.
-    settings.retain(|setting| !setting.is_of_one_machine() || setting.key == "interface");
+    settings.retain(|setting| !setting.is_per_machine() || setting.key == "interface");
     for table in settings.iter_mut().filter(|setting| setting.key.ends_with("-config")) {
-        [&mut table.value, &mut table.masked].into_iter().for_each(without_own_flags);
+        [&mut table.value, &mut table.masked].into_iter().for_each(remove_machine_flags);
     }
     if worker { keep_for_workers(settings) } else { settings }
 }
 
 /// Removes the flags that describe only this machine, such as `provider-id`, from a table of k3s flags.
-pub(super) fn without_own_flags(table: &mut Json) {
+pub(super) fn remove_machine_flags(table: &mut Json) {
     let Json::Object(flags) = table else { return };
     let is_provider_id =
         |argument: &Json| argument.as_str().is_some_and(|text| plain_key(text).starts_with("provider-id="));

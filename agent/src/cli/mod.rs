@@ -45,7 +45,7 @@ use muster_client::cli::{
     DONE, FAILED, USAGE, exit_code, kubeconfig, output, reboot, remote, runtime, ssh, status, terminal,
     user_data, wants_json, workstation,
 };
-use muster_config::{Env, with_texts};
+use muster_config::{Env, with_key_help};
 use muster_k3s::settings::K3sOnDisk;
 use muster_sys::edge::http::Http;
 
@@ -62,8 +62,9 @@ pub fn command() -> clap::Command {
         let more = "All others join it. Or a number: how many machines must agree. Same on all machines.";
         arg.hide_short_help(false).help(HELP).long_help(format!("{HELP}. {more}"))
     };
-    let command =
-        args::help::grouped(with_texts(<Cli as clap::CommandFactory>::command()).mut_args(set_founders_help));
+    let command = args::help::group_commands(
+        with_key_help(<Cli as clap::CommandFactory>::command()).mut_args(set_founders_help),
+    );
     let settings: Vec<clap::Arg> = command
         .get_arguments()
         .filter(|arg| arg.is_global_set() && !matches!(arg.get_long(), Some("output" | "ssh")))
@@ -101,7 +102,7 @@ fn parse(line: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<
 
 /// Prints the help that was asked for, or what is wrong with the command line.
 fn report_usage(error: &clap::Error) -> ExitCode {
-    let Some(advice) = args::unknown::instead(error) else { error.exit() };
+    let Some(advice) = args::unknown::find_advice(error) else { error.exit() };
     eprintln!("muster: {advice}");
     ExitCode::from(USAGE)
 }
@@ -115,7 +116,7 @@ pub fn main() -> ExitCode {
     {
         help.exit();
     }
-    let is_service = parsed.as_ref().is_ok_and(|cli| cli.command.is_of_a_service());
+    let is_service = parsed.as_ref().is_ok_and(|cli| cli.command.is_run_by_service());
 
     // `MUSTER_SSH` must not send a service's command to another machine.
     if let Some(code) = ssh::run_if_asked(Env::of_process().ssh().filter(|_| !is_service)) {
@@ -130,7 +131,7 @@ fn execute(mut cli: Cli) -> ExitCode {
     }
     let json = match wants_json(cli.output) {
         Ok(json) => json,
-        Err(_) if cli.command.is_of_a_service() => false,
+        Err(_) if cli.command.is_run_by_service() => false,
         Err(error) => {
             eprintln!("muster: {error}");
             return ExitCode::from(USAGE);
@@ -141,7 +142,7 @@ fn execute(mut cli: Cli) -> ExitCode {
         Err(error) => return exit_code(Err(error), false),
     };
     let ctx = &Invocation { flags: cli.settings, json, remote, k3s_files: &K3sOnDisk };
-    let only_shows = cli.command.only_shows();
+    let only_shows = cli.command.is_read_only();
     // reqwest uses the process's default TLS provider, so install ring. A second install fails harmlessly.
     let _ = rustls::crypto::ring::default_provider().install_default();
     if only_shows {
@@ -152,7 +153,7 @@ fn execute(mut cli: Cli) -> ExitCode {
         return exit_code(Err(error), only_shows);
     }
     // Some commands are refused while Muster only watches a k3s that another installer still manages.
-    if cli.command.needs_own_k3s()
+    if cli.command.needs_take_over()
         && ctx.remote.is_none()
         && let Err(error) = watched::refuse_if_watched(ctx)
     {
@@ -177,7 +178,7 @@ fn execute(mut cli: Cli) -> ExitCode {
         Command::Doctor { peers, verbose } => host::doctor(ctx, &peers, verbose),
         Command::Status(args) => status::status(ctx, args),
         Command::Why { explain: Some(Some(rule)), .. } => status::explain::explain(&rule, json),
-        Command::Why { explain: Some(None), .. } => status::explain::all(json),
+        Command::Why { explain: Some(None), .. } => status::explain::list_operator_rules(json),
         Command::Why { explain: None, server } => status::why(ctx, &server),
         Command::Leave { on_poweroff: true, .. } => remove::leave::leave_on_poweroff(ctx),
         Command::Leave { cancel: true, .. } => remove::leave::cancel(ctx),

@@ -5,15 +5,15 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use muster_client::cli::context::{Invocation, require_root};
 use muster_client::cli::order::{Follow, submit_and_follow};
-use muster_client::cli::status::log::milliseconds;
+use muster_client::cli::status::log::parse_duration_ms;
 use muster_client::cli::terminal::screen;
 use muster_client::cli::{DONE, FAILED, WAITING, print_json, status};
 use muster_core::gossip::Role;
 use muster_core::order::check::own;
 use muster_core::order::rollout::read_pause;
 use muster_core::status::Status;
-use muster_core::status::pause::{StatusPause, names};
-use muster_core::types::{Pause, span};
+use muster_core::status::pause::{StatusPause, format_name_list};
+use muster_core::types::{Pause, format_duration};
 use muster_sys::edge::clock;
 
 use crate::engine::requests;
@@ -36,7 +36,7 @@ pub(super) struct PauseArgs {
 }
 
 fn seconds(text: &str) -> anyhow::Result<u64> {
-    let seconds = milliseconds(text)?.unsigned_abs() / 1_000;
+    let seconds = parse_duration_ms(text)?.unsigned_abs() / 1_000;
     ensure!(seconds > 0, "to end a pause: muster resume");
     ensure!(seconds <= MAX_DAYS * 86_400, "a pause lasts at most {MAX_DAYS} days");
     Ok(seconds)
@@ -56,7 +56,7 @@ pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
     conclude(ctx, &after, || {
         let mut lines = vec![format!(
             "Paused for {}: no replacement, planned restart or reboot begins. Backups and the floating address continue.",
-            span(args.seconds)
+            format_duration(args.seconds)
         )];
         lines
             .extend(before.paused().map(|old| format!("This replaces an earlier pause ({}).", old.origin())));
@@ -64,7 +64,7 @@ pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
         if !after.over_on.is_empty() {
             lines.push(format!(
                 "The clock of {} is ahead of this server's. Correct the clocks: the pause may end early if this server stops.",
-                names(&after.over_on)
+                format_name_list(&after.over_on)
             ));
         }
         lines.push("To end it earlier: muster resume".to_owned());
@@ -93,7 +93,7 @@ pub(super) fn resume(ctx: &Invocation) -> anyhow::Result<u8> {
 fn server_status(ctx: &Invocation, command: &str) -> anyhow::Result<Status> {
     require_root(&format!("{command} changes the cluster"))?;
     let status = ctx.status()?;
-    own::pause(status::current(&status)).map_err(anyhow::Error::msg)?;
+    own::check_pause(status::current(&status)).map_err(anyhow::Error::msg)?;
     Ok(status)
 }
 
@@ -139,7 +139,10 @@ fn conclude(ctx: &Invocation, pause: &StatusPause, lines: impl Fn() -> Vec<Strin
         lines().iter().for_each(|line| screen::paragraph(line));
     }
     if !pause.unaware.is_empty() {
-        screen::error(&format!("{} has not received it yet. See muster why there", names(&pause.unaware)));
+        screen::error(&format!(
+            "{} has not received it yet. See muster why there",
+            format_name_list(&pause.unaware)
+        ));
         return Ok(WAITING);
     }
     Ok(DONE)

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, ensure};
-use muster_client::cli::context::{Invocation, require_root, unconfirmed};
+use muster_client::cli::context::{Invocation, exit_unconfirmed, require_root};
 use muster_client::cli::remote::{Remote, Target};
-use muster_client::cli::status::is_old;
+use muster_client::cli::status::is_status_stale;
 use muster_client::cli::{DONE, runtime};
 use muster_core::gossip::Role;
 use muster_core::status::Status;
@@ -61,7 +61,7 @@ pub(super) fn rebind(ctx: &Invocation, args: &RebindArgs) -> anyhow::Result<u8> 
         }
         None => {
             ensure!(
-                !is_old(&status),
+                !is_status_stale(&status),
                 "Muster has stopped here, or hangs: restart its service. Nothing was changed"
             );
             let api = runtime.block_on(ready_api(ctx, &http)).context(
@@ -76,7 +76,7 @@ pub(super) fn rebind(ctx: &Invocation, args: &RebindArgs) -> anyhow::Result<u8> 
     let (plan, target) = checked.map_err(|cause| anyhow!("{cause:#}. Nothing was changed"))?;
     describe(&args.claim, &plan, &target);
     if !args.yes {
-        return Ok(unconfirmed());
+        return Ok(exit_unconfirmed());
     }
 
     runtime.block_on(api.rebind(&plan, &target, &live_members)).map_err(|cause| {

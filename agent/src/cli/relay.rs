@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 use super::args::{Cli, Command, ConfigCommand, TokenCommand};
 use super::backup::BackupCommand;
-use super::backup::local::names_file;
+use super::backup::local::is_file_path;
 use super::revisions::RevisionCommand;
 use super::secrets::SecretsCommand;
 use super::upgrade::UpgradeCommand;
@@ -86,7 +86,7 @@ fn check_allowed_over_ssh(cli: &Cli) -> anyhow::Result<()> {
         !matches!(cli.command, Command::UserData(_)),
         "muster user-data needs no machine: leave out --ssh"
     );
-    ensure!(!cli.command.is_of_a_service(), "only a service runs this command");
+    ensure!(!cli.command.is_run_by_service(), "only a service runs this command");
     Ok(())
 }
 
@@ -136,7 +136,7 @@ fn run_with_files(mut cli: Cli, state_dir: &Path) -> anyhow::Result<ExitCode> {
         let staging = make_staging(state_dir)?;
         let (path, origin) = files::receive_input(&mut io::stdin().lock(), &staging.path().join("input"))?;
 
-        output::rename_file(&path, origin);
+        output::show_path_as(&path, origin);
         staging_dirs.push(staging);
         Ok(path)
     };
@@ -149,7 +149,7 @@ fn run_with_files(mut cli: Cli, state_dir: &Path) -> anyhow::Result<ExitCode> {
 
     let Some(result) = find_result(&mut cli.command) else {
         reply(&Reply::Start {
-            only_shows: cli.command.only_shows(),
+            only_shows: cli.command.is_read_only(),
             prints_secret: prints_secret(&cli.command),
         })?;
         return Ok(execute(cli));
@@ -158,7 +158,7 @@ fn run_with_files(mut cli: Cli, state_dir: &Path) -> anyhow::Result<ExitCode> {
     let staging = make_staging(state_dir)?;
     let path = staging.path().join("result");
     let to = std::mem::replace(result, path.clone()).display().to_string();
-    output::rename_file(&path, to.clone());
+    output::show_path_as(&path, to.clone());
     reply(&Reply::StartForResult { to })?;
 
     let (code, output) = output::capture(|| execute(cli));
@@ -201,7 +201,7 @@ fn list_backup_inputs(cli: &mut Cli) -> Vec<&mut String> {
         _ => None,
     };
     match backup {
-        Some(file) if names_file(file) => [file].into_iter().chain(&mut cli.settings.token_file).collect(),
+        Some(file) if is_file_path(file) => [file].into_iter().chain(&mut cli.settings.token_file).collect(),
         _ => Vec::new(),
     }
 }

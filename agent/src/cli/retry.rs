@@ -50,7 +50,7 @@ fn forget(state_dir: &Path, args: RetryArgs, now_unix: i64) -> anyhow::Result<Ve
     let records = [
         (
             true,
-            last_good::FAILED.path(state_dir),
+            last_good::FAILED_FLAGS_FILE.path(state_dir),
             "k3s restarts with the settings that failed, in this machine's turn.",
         ),
         (
@@ -60,7 +60,7 @@ fn forget(state_dir: &Path, args: RetryArgs, now_unix: i64) -> anyhow::Result<Ve
         ),
         (
             args.skip_workloads,
-            trial::WORKING.path(state_dir),
+            trial::RUNNING_WORKLOADS.path(state_dir),
             "This machine no longer waits for the workloads that ran before.",
         ),
         (args.forget_repairs, REPAIRS.path(state_dir), "This machine's earlier repairs no longer count."),
@@ -86,16 +86,19 @@ mod tests {
         let forgotten =
             |all| forget(state, RetryArgs { skip_workloads: all, forget_repairs: all }, 600).unwrap().len();
         assert_eq!(forgotten(true), 0);
-        trial::WORKING.write(state, &["coredns".to_owned()].into()).unwrap();
+        trial::RUNNING_WORKLOADS.write(state, &["coredns".to_owned()].into()).unwrap();
         REPAIRS.write(state, &Vec::new()).unwrap();
         recent_reboots::FILE.write(state, &vec![0; 4]).unwrap();
         assert_eq!(forgotten(false), 0);
 
         recent_reboots::FILE.write(state, &vec![0; 5]).unwrap();
-        fs::write_atomic(&last_good::FAILED.path(state), b"{", 0o600).unwrap();
+        fs::write_atomic(&last_good::FAILED_FLAGS_FILE.path(state), b"{", 0o600).unwrap();
         assert_eq!(forgotten(false), 2);
-        assert!(last_good::FAILED.read(state).is_absent() && recent_reboots::FILE.read(state).is_absent());
-        assert!(trial::WORKING.read(state).yes().is_some());
+        assert!(
+            last_good::FAILED_FLAGS_FILE.read(state).is_absent()
+                && recent_reboots::FILE.read(state).is_absent()
+        );
+        assert!(trial::RUNNING_WORKLOADS.read(state).yes().is_some());
         assert_eq!((forgotten(true), forgotten(true)), (2, 0));
     }
 }

@@ -7,7 +7,7 @@ use muster_client::cli::cluster::Cluster;
 use muster_client::cli::context::{Invocation, require_root};
 use muster_client::cli::order::{Follow, follow_order};
 use muster_client::cli::status::current;
-use muster_client::cli::{record, runtime};
+use muster_client::cli::{read_ledger_in, runtime};
 use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
 use muster_core::decide::heal::quorum;
@@ -36,9 +36,10 @@ impl<'a> ServingServer<'a> {
     pub(super) fn here(ctx: &'a Invocation, command: &str) -> anyhow::Result<Self> {
         require_root(&format!("{command} changes the cluster"))?;
         let settings = ctx.settings()?;
-        let record = record(&settings.state_dir)?;
+        let record = read_ledger_in(&settings.state_dir)?;
         let status = ctx.status()?;
-        let cluster = own::serving_server(&record, current(&status)).map_err(anyhow::Error::msg)?.clone();
+        let cluster =
+            own::check_serving_server(&record, current(&status)).map_err(anyhow::Error::msg)?.clone();
         Ok(Self { ctx, settings, record, status, cluster })
     }
 
@@ -70,8 +71,11 @@ impl<'a> ServingServer<'a> {
 
     /// Takes a backup, unless the cluster is in an external database.
     pub(super) fn back_up(&self) -> anyhow::Result<()> {
-        match backup::outside(&self.settings) {
-            None => println!("Backup {} is made and checked.", backup::taken(self.ctx, &self.settings)?.id),
+        match backup::refusal_if_external(&self.settings) {
+            None => println!(
+                "Backup {} is made and checked.",
+                backup::make_manual_backup(self.ctx, &self.settings)?.id
+            ),
             Some(_) => println!("The cluster is in an external database: Muster has made no backup of it."),
         }
         Ok(())
@@ -93,7 +97,7 @@ impl<'a> ServingServer<'a> {
 }
 
 /// Fails if, judging by its status, Muster's service would not allow this operation now.
-pub(super) fn ask_agent(status: &Status, operation: Operation) -> anyhow::Result<()> {
+pub(super) fn require_admission(status: &Status, operation: Operation) -> anyhow::Result<()> {
     admit_by_status(operation, status)
         .map_err(|why| anyhow!("{}. Nothing was changed. Next: {}", why.detail, why.next))
 }
@@ -112,7 +116,7 @@ mod tests {
         let refusal = |version: &str, refusals| {
             let against = Some(StatusObjections { annulment: Default::default(), recovery: None, refusals });
             let status = Status { version: version.to_owned(), against, ..cluster() };
-            ask_agent(&status, Operation::UpgradeMuster).err().map(|error| error.to_string())
+            require_admission(&status, Operation::UpgradeMuster).err().map(|error| error.to_string())
         };
 
         assert_eq!(refusal("0.7.0", Some(BTreeMap::new())), None);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use muster_client::cli::context::{Invocation, require_root};
 use muster_client::cli::order::{Follow, follow_order, reserve_stdout};
-use muster_client::cli::{DONE, FAILED, WAITING, record, runtime};
+use muster_client::cli::{DONE, FAILED, WAITING, read_ledger_in, runtime};
 use muster_core::decide::admission::Operation;
 use muster_core::decide::admission::requirements::KeyRotation;
 use muster_core::gossip::Role;
@@ -25,7 +25,7 @@ use muster_kube::KubeApi;
 use muster_sys::edge::fs;
 use muster_sys::edge::http::Http;
 
-use super::rollout::{ServingServer, ask_agent};
+use super::rollout::{ServingServer, require_admission};
 use crate::engine::requests;
 
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(1_800);
@@ -65,7 +65,7 @@ pub(super) fn secrets(ctx: &Invocation, command: SecretsCommand) -> anyhow::Resu
 fn repair(ctx: &Invocation) -> anyhow::Result<u8> {
     require_root("muster secrets repair changes the cluster")?;
     let settings = ctx.settings_here()?;
-    own::key_repair(&record(&settings.state_dir)?, &settings).map_err(anyhow::Error::msg)?;
+    own::check_key_repair(&read_ledger_in(&settings.state_dir)?, &settings).map_err(anyhow::Error::msg)?;
     let paths = &Paths::of(&settings);
     let node = &ctx.status()?.node.name;
     let http = &Http::new();
@@ -99,7 +99,7 @@ fn repair(ctx: &Invocation) -> anyhow::Result<u8> {
 
 fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
-    ask_agent(&ctx.status()?, Operation::RotateKey)?;
+    require_admission(&ctx.status()?, Operation::RotateKey)?;
     let server = ServingServer::here(ctx, "muster secrets rotate")?;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let paths = Paths::of(settings);
@@ -175,11 +175,11 @@ fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {
     let others = others.map(|peer| (&*peer.name, peer.k3s_version.as_deref()));
     let rotation = KeyRotation {
         active_key: encryption.enable.then_some(&*encryption.active_key),
-        is_first: needs_first_key || is_adding_first_key,
+        is_first_key: needs_first_key || is_adding_first_key,
         servers: others.chain([(&*status.node.name, Some(&*status.k3s.version))]).collect(),
     };
     rotation.check().map_err(anyhow::Error::msg)?;
-    match encryption::obstacle(&settings.k3s, paths, &status.k3s.version) {
+    match encryption::find_rotation_obstacle(&settings.k3s, paths, &status.k3s.version) {
         Some(obstacle) => bail!("{obstacle}. Nothing was changed"),
         None => Ok(()),
     }

@@ -24,9 +24,9 @@ const SETTLE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Whether Muster watches this machine's k3s, or was asked to. The systemd drop-in that installs the gate shows
 /// this even if the ledger is damaged.
-pub(super) fn watched(paths: &Paths) -> Known<()> {
+pub(super) fn detect_watching(paths: &Paths) -> Known<()> {
     let is_asked = matches!(requests::read(&paths.state_dir), Known::Yes(AdoptRequest::Watch { .. }));
-    let in_ledger = matches!(ledger::peek(&paths.state_dir), Ok(Some(record)) if record.adopting().is_some());
+    let in_ledger = matches!(ledger::peek(&paths.state_dir), Ok(Some(record)) if record.pending_adoption_step().is_some());
     let has_gate = |role| fs::known_there(&service::gate_drop_in(paths, role, false).path);
     if is_asked || in_ledger {
         Known::Yes(())
@@ -36,12 +36,14 @@ pub(super) fn watched(paths: &Paths) -> Known<()> {
 }
 
 pub(super) fn is_watched(ctx: &Invocation) -> bool {
-    watched(&ctx.local_k3s().0).assume_absent("the answer only selects which progress is displayed").is_some()
+    detect_watching(&ctx.local_k3s().0)
+        .assume_absent("the answer only selects which progress is displayed")
+        .is_some()
 }
 
 /// Fails on a watched machine. It guards the commands that need a k3s that Muster manages.
 pub(super) fn refuse_if_watched(ctx: &Invocation) -> anyhow::Result<()> {
-    let admitted = admission::admit_command(&watched(&ctx.local_k3s().0));
+    let admitted = admission::admit_command(&detect_watching(&ctx.local_k3s().0));
     admitted.map_err(|refusal| anyhow!("nothing was changed: {refusal}"))
 }
 
@@ -49,11 +51,11 @@ pub(super) fn refuse_if_watched(ctx: &Invocation) -> anyhow::Result<()> {
 pub(super) fn follow_until_watched(ctx: &Invocation) -> anyhow::Result<u8> {
     let paths = ctx.local_k3s().0;
     let has_file = |name| fs::known_there(&sqlite::directory(&paths).join(name));
-    let sqlite_files = fs::any_there(["state.db", sqlite::COPY].map(has_file));
+    let sqlite_files = fs::any_there(["state.db", sqlite::COPY_DIRECTORY].map(has_file));
     let may_migrate = sqlite_files.assume_absent("at worst, the command ends a little early").is_some();
     let settle = if may_migrate { SETTLE_PERIOD } else { Duration::ZERO };
 
-    let follow = Follow { settle, prints_receipt: false, ..Follow::default() };
+    let follow = Follow { settle_time: settle, prints_receipt: false, ..Follow::default() };
     let answer = follow_order(ctx, follow, &mut |status| {
         let serves = status.phase == Phase::Serving;
         let copied =
@@ -94,8 +96,8 @@ mod tests {
             fs::write_atomic(path, b"{", 0o600).unwrap();
         };
         put(&paths.state_dir.join("ledger.json"));
-        assert!(watched(&paths).is_absent(), "a reset must repair any other machine");
+        assert!(detect_watching(&paths).is_absent(), "a reset must repair any other machine");
         put(&service::gate_drop_in(&paths, K3sRole::Agent, false).path);
-        assert_eq!(watched(&paths), Known::Yes(()));
+        assert_eq!(detect_watching(&paths), Known::Yes(()));
     }
 }

@@ -26,7 +26,7 @@ const READ_ATTEMPTS_PER_ENDPOINT: usize = 3;
 
 /// The results of one kind of request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answers {
+pub struct RequestStats {
     pub asked: u64,
     /// The number of requests without a good answer.
     pub failed: u64,
@@ -36,7 +36,7 @@ pub struct Answers {
     failing_since: Option<Instant>,
 }
 
-impl Answers {
+impl RequestStats {
     fn record(&mut self, sent: Instant, ended: Instant, succeeded: bool) {
         let failing_since = *self.failing_since.get_or_insert(sent);
         self.asked += 1;
@@ -54,8 +54,8 @@ impl Answers {
 pub struct ClientReport {
     /// The addresses that it used, one after the other when one fails.
     pub through: Vec<String>,
-    pub reads: Answers,
-    pub writes: Answers,
+    pub reads: RequestStats,
+    pub writes: RequestStats,
 }
 
 impl ClientReport {
@@ -145,7 +145,7 @@ impl DrillClient {
             let holder = seen.as_ref().and_then(|seen| seen.holder.as_deref());
             let waiting = match holder {
                 Some(holder) if is_holder_alive => match DrillParticipants::read(holder) {
-                    Some(participants) if !participants.begins => participants,
+                    Some(participants) if !participants.has_begun => participants,
                     _ => bail!("another drill runs now: {holder}"),
                 },
                 _ => DrillParticipants::default(),
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_wait_lasts_from_the_first_request_to_the_first_good_answer() {
-        let mut answers = Answers::default();
+        let mut answers = RequestStats::default();
         let mut record = |sent, ended, succeeded| {
             answers.record(Instant::from_millis(sent), Instant::from_millis(ended), succeeded)
         };

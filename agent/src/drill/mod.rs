@@ -10,5 +10,5 @@ mod plan;
 pub(crate) mod record;
 
 pub use client::{ClientReport, DrillClient};
-pub use plan::{DrillParticipants, shortfall};
+pub use plan::{DrillParticipants, stops_to_lose_quorum};
 pub use record::{DrillOutcome, DrillRecord};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use muster_core::decide::heal::quorum::majority;
 
-pub fn shortfall(voters: usize) -> usize {
+pub fn stops_to_lose_quorum(voters: usize) -> usize {
     (voters + 1).saturating_sub(majority(voters))
 }
 
@@ -13,7 +13,7 @@ pub fn shortfall(voters: usize) -> usize {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DrillParticipants {
     pub nodes: BTreeSet<String>,
-    pub begins: bool,
+    pub has_begun: bool,
 }
 
 const WAITING_PREFIX: &str = "quorum waits:";
@@ -27,19 +27,19 @@ impl DrillParticipants {
             (_, Some(names)) => (names, true),
             _ => return None,
         };
-        Some(Self { nodes: names.split_whitespace().map(str::to_owned).collect(), begins })
+        Some(Self { nodes: names.split_whitespace().map(str::to_owned).collect(), has_begun: begins })
     }
 
     /// Formats the participants as the Lease's holder.
     pub fn text(&self) -> String {
         let nodes: Vec<&str> = self.nodes.iter().map(String::as_str).collect();
-        format!("{} {}", if self.begins { BEGUN_PREFIX } else { WAITING_PREFIX }, nodes.join(" "))
+        format!("{} {}", if self.has_begun { BEGUN_PREFIX } else { WAITING_PREFIX }, nodes.join(" "))
     }
 
     /// Adds a machine. The drill begins when the last needed machine is added.
     pub fn with(mut self, node: &str, needed: usize) -> Self {
         self.nodes.insert(node.to_owned());
-        self.begins = self.nodes.len() >= needed;
+        self.has_begun = self.nodes.len() >= needed;
         self
     }
 }
@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn a_quorum_is_lost_with_so_many_servers() {
         for (voters, stop) in [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3), (7, 4)] {
-            assert_eq!(shortfall(voters), stop, "{voters}");
+            assert_eq!(stops_to_lose_quorum(voters), stop, "{voters}");
             assert!(voters - stop < majority(voters) && voters - stop + 1 >= majority(voters));
         }
     }
@@ -62,7 +62,7 @@ mod tests {
         let one = none.with("node2", 2);
         assert_eq!(one.text(), "quorum waits: node2");
         assert_eq!(DrillParticipants::read(&one.text()), Some(one.clone()));
-        assert!(!one.clone().with("node2", 2).begins, "the same machine twice is one");
+        assert!(!one.clone().with("node2", 2).has_begun, "the same machine twice is one");
         let two = one.with("node1", 2);
         assert_eq!(two.text(), "quorum begins: node1 node2");
         assert_eq!(DrillParticipants::read(&two.text()), Some(two));

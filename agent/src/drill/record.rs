@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use muster_core::types::{Unread, span};
+use muster_core::types::{Unread, format_duration};
 use muster_sys::edge::fs::FsError;
 use muster_sys::edge::fs::state::StateFile;
 use serde::{Deserialize, Serialize};
@@ -44,17 +44,17 @@ pub struct DrillRecord {
     pub well_after_seconds: Option<u64>,
 }
 
-pub const LAST: StateFile<DrillRecord> =
+pub const LAST_DRILL_FILE: StateFile<DrillRecord> =
     StateFile::json("last-drill.json", "only the report of the last drill is lost");
 
 impl DrillRecord {
-    pub fn keep(&self, state_dir: &Path) -> Result<(), FsError> {
-        LAST.replace(state_dir, self)
+    pub fn save(&self, state_dir: &Path) -> Result<(), FsError> {
+        LAST_DRILL_FILE.replace(state_dir, self)
     }
 
     /// The last drill on this machine. `None` if there was none.
     pub fn last(state_dir: &Path) -> Result<Option<Self>, Unread> {
-        LAST.read(state_dir).into_result()
+        LAST_DRILL_FILE.read(state_dir).into_result()
     }
 
     pub fn text(&self, now_unix: i64) -> String {
@@ -66,7 +66,7 @@ impl DrillRecord {
 
     /// The outcome as text, without the events.
     pub fn result(&self, now_unix: i64) -> String {
-        let ago = span(now_unix.saturating_sub(self.began_unix).max(0).unsigned_abs());
+        let ago = format_duration(now_unix.saturating_sub(self.began_unix).max(0).unsigned_abs());
         let outcome = match self.outcome {
             DrillOutcome::Refused => "refused",
             DrillOutcome::Running => "not finished",
@@ -102,7 +102,7 @@ mod tests {
             client: None,
             well_after_seconds: Some(7),
         };
-        record.keep(room.path()).unwrap();
+        record.save(room.path()).unwrap();
         let last = DrillRecord::last(room.path()).unwrap().unwrap();
         assert_eq!(last, record);
         assert_eq!(

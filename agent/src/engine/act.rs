@@ -46,13 +46,15 @@ impl RealWorld {
                     .live()
                     .find(|claim| claim.address == address)
                     .and_then(|claim| claim.token.password.as_ref());
-                let peer_passwords = password_id
-                    .map_or_else(|| self.k3s.history.all().last(), |id| self.k3s.history.by_id(id));
+                let peer_passwords = password_id.map_or_else(
+                    || self.k3s.password_history.all().last(),
+                    |id| self.k3s.password_history.by_id(id),
+                );
                 let password = &peer_passwords.unwrap_or(&self.k3s.passwords).server;
                 // After a CA rotation, the server presents a successor of `ca`, which the permanent settings list.
                 let permanent = self.k3s.permanent().filter(|permanent| permanent.is_of(&ca));
                 let is_ours = |served: &CaHash| {
-                    *served == ca || permanent.is_some_and(|permanent| permanent.has(served))
+                    *served == ca || permanent.is_some_and(|permanent| permanent.has_ca(served))
                 };
                 self.peers.supervisors.ask_members(address, is_ours, password).await.into_result()?;
                 Outcome::Done
@@ -71,7 +73,7 @@ impl RealWorld {
                 None => refuse_without_role(),
             },
             Act::Retire { role } => match K3sRole::of(role) {
-                Some(K3sRole::Agent) if !self.peers.listener.has_traffic_left() => Outcome::Begun,
+                Some(K3sRole::Agent) if !self.peers.listener.has_traffic_moved_away() => Outcome::Begun,
                 Some(role) => {
                     self.peers.listener.ready.stopped();
                     self.drivers.prepare_for_k3s_stop().await;
@@ -93,16 +95,16 @@ impl RealWorld {
             // A drill simulates a crash, so clients get no warning.
             Act::StopForDrill { .. } => self.k3s.stop(K3sRole::Server).await,
             Act::HoldDatabase { instead } => {
-                self.database.hold(&self.node.founder(), instead.as_deref()).await?
+                self.database.take_founding_lock(&self.node.founder(), instead.as_deref()).await?
             }
-            Act::FreeDatabase => self.database.free(&self.node.founder()).await?,
+            Act::FreeDatabase => self.database.release_founding_lock(&self.node.founder()).await?,
             Act::Adopt { wanted } => self.adopt(&wanted).await?,
             Act::StopInTurn { role } => match K3sRole::of(role) {
                 Some(role) => self.stop_in_turn(role).await,
                 None => refuse_without_role(),
             },
             Act::Halt => self.stop(K3sRole::Server).await,
-            Act::RaiseDatabase => self.database.raise().await?,
+            Act::RaiseDatabase => self.database.raise_revision().await?,
             Act::PromoteLearner { member } => {
                 match learner::promote(&self.http, &self.k3s.paths, member).await {
                     Ok(()) => Outcome::Done,
@@ -113,7 +115,7 @@ impl RealWorld {
                     }
                 }
             }
-            Act::Mark => self.mark().await?,
+            Act::Mark => self.mark_own_node().await?,
             Act::RecordInstance { instance } => self.record_instance(&instance).await?,
             Act::Heal { remedy, why } => match self.check_protection(&remedy).await {
                 Ok(()) => self.heal(remedy, &why).await,
@@ -121,9 +123,9 @@ impl RealWorld {
             },
             Act::ResetEtcd { number, attempt } => self.reset_etcd(number, attempt)?,
             Act::Restore { backup, ballot, terms } => self.restore(backup, ballot, *terms)?,
-            Act::Seal { backup, folder } => self.seal(&backup, folder.as_deref()).await,
+            Act::Seal { backup, folder } => self.finalize_restore_right(&backup, folder.as_deref()).await,
             Act::Discard { number } => {
-                self.k3s.disarm()?;
+                self.k3s.remove_configuration()?;
                 self.drivers.prepare_for_k3s_stop().await;
                 self.k3s.discard(number).await
             }
@@ -140,16 +142,19 @@ impl RealWorld {
 
     pub(super) fn node_names(&self) -> NodeNames {
         // An adopted k3s keeps choosing the interface, unless its own flags name one.
-        let is_adopting = lock(&self.ledger).record().adopting().is_some();
+        let is_adopting = lock(&self.ledger).record().pending_adoption_step().is_some();
         let peers = self.peers.view.borrow().clone();
         let own_interface = netif::interface_of(self.node.address);
-        let is_configured =
-            if is_adopting { Some(false) } else { muster_k3s::config::own::names_interface(&self.k3s.paths) };
+        let is_configured = if is_adopting {
+            Some(false)
+        } else {
+            muster_k3s::config::own::sets_flannel_interface(&self.k3s.paths)
+        };
         let interface = pods::interface_for_k3s(own_interface, is_configured, peers.live());
         NodeNames {
             name: self.node.name.clone(),
             address: self.node.address,
-            second: self.node.second,
+            second_address: self.node.second,
             interface,
             api_names: self.api_names(),
         }
@@ -162,12 +167,12 @@ impl RealWorld {
     ) -> Result<Option<K3sSpec>, SpecError> {
         let node = self.node_names();
         let (paths, passwords) = (&self.k3s.paths, &self.k3s.passwords);
-        let add_encryption = |spec: K3sSpec| Some(spec.with_encryption(self.encrypts(k3s)));
+        let add_encryption = |spec: K3sSpec| Some(spec.with_encryption(self.should_encrypt_secrets(k3s)));
         match wanted {
             K3sWanted::Provisional => K3sSpec::founder(&node, k3s, paths, passwords).map(add_encryption),
             K3sWanted::InCluster { role: Role::Server, server, ca } => {
                 let ca = self.k3s.token_ca(ca);
-                K3sSpec::disarmed_server(&node, k3s, paths, passwords, &ca, *server).map(add_encryption)
+                K3sSpec::joining_server(&node, k3s, paths, passwords, &ca, *server).map(add_encryption)
             }
             K3sWanted::InCluster { role: Role::Agent, server: Some(server), ca } => {
                 let ca = self.k3s.token_ca(ca);
@@ -186,12 +191,12 @@ impl RealWorld {
     /// Writes k3s's configuration, and the kubelet's files that go with it.
     pub(super) async fn configure(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
         let joins_encrypted = self.fetch_cluster_flags(wanted).await?;
-        self.follow_k3s_file();
+        self.reload_k3s_file_if_edited();
         self.follow_restored_settings()?;
         let Some(spec) = self.spec(wanted)? else { return Ok(Outcome::AlreadySo) };
         let mut spec = self.with_clusters_keys(spec, joins_encrypted)?;
         if self.database.is_used() && spec.role == K3sRole::Server {
-            spec = spec.with_database(&self.database.place()?);
+            spec = spec.with_database(&self.database.address()?);
         }
         let is_member = lock(&self.ledger).record().is_member();
         if let Err(error) = self.group.write_provider_id(&self.k3s.paths, is_member) {
@@ -201,7 +206,7 @@ impl RealWorld {
         }
         let outcome = self.k3s.configure(&spec).await?;
         // The remaining failures are only logged, because k3s must start without these files, too.
-        match self.k3s.order_shutdown() {
+        match self.k3s.configure_graceful_shutdown() {
             Ok(period) => self.host.follow_shutdown_period(period),
             Err(error) => tracing::debug!("the kubelet's graceful shutdown was not configured: {error:#}"),
         }

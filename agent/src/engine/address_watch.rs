@@ -129,7 +129,7 @@ mod tests {
         let route = all.first().map(|address| address.interface.as_str());
         let facts = AddressFacts { addresses: &all, route, toward_peers: &[] };
         let kept = [original.ip];
-        let settings = AddressSettings { ips: configured, kept: &kept, ..AddressSettings::default() };
+        let settings = AddressSettings { ips: configured, used_by_k3s: &kept, ..AddressSettings::default() };
 
         find_change(&original, None, &all, || netif::choose(facts, settings).ok())
     }

@@ -27,12 +27,12 @@ use crate::adopt::originals::Originals;
 use crate::adopt::{service, settings, sqlite};
 
 /// The last adoption step for which this process has changed files, and the result.
-pub(super) type Work = Option<(AdoptionStep, Result<(), String>)>;
+pub(super) type LastAdoptionResult = Option<(AdoptionStep, Result<(), String>)>;
 
 /// The result that Muster starts and stops with: a failed copy of sqlite's file. If the adoption is at that step,
 /// k3s goes back to sqlite, because a second copy would prolong the outage, and might be interrupted too. At any
 /// other step, `read_adoption` drops this result.
-pub(super) fn interrupted_copy() -> Work {
+pub(super) fn interrupted_copy() -> LastAdoptionResult {
     Some((Switching(Switch::Datastore), Err("Muster was stopped while it copied sqlite's file".to_owned())))
 }
 
@@ -42,7 +42,7 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 impl RealWorld {
     /// Before Muster exits, starts a k3s that is stopped for its migration to etcd. Without a running Muster, the
     /// gate would keep k3s stopped.
-    pub(super) async fn end_move(&mut self) {
+    pub(super) async fn finish_migration_before_exit(&mut self) {
         let migration_step = |world: &Self| {
             let ledger = lock(&world.ledger);
             let moving = ledger.record().adoption.as_ref().filter(|adoption| adoption.sqlite);
@@ -53,7 +53,7 @@ impl RealWorld {
         let resume = async {
             while let Some(step) = migration_step(self) {
                 let report = Box::pin(tick(self, &settings)).await;
-                let was_idle = report.plan.commit.is_none() && report.done.is_empty();
+                let was_idle = report.plan.commit.is_none() && report.outcomes.is_empty();
                 // k3s has been started, and finishes the migration without Muster.
                 if step == Trying(Switch::Datastore) && was_idle {
                     break;
@@ -67,7 +67,7 @@ impl RealWorld {
     }
 
     pub(super) fn read_adoption(&mut self, record: &Record, request: Option<AdoptRequest>) -> AdoptionSeen {
-        let step = record.adopting();
+        let step = record.pending_adoption_step();
         self.adoption_work.take_if(|(worked_step, _)| Some(*worked_step) != step);
         let obstacle = match (step, record.role().and_then(K3sRole::of)) {
             (Some(Watching), Some(role)) => Some(self.obstacle(record, role)),
@@ -86,11 +86,19 @@ impl RealWorld {
         let work = self.adoption_work.as_ref().map(|(_, result)| result.clone());
         let is_migrating = step == Some(Trying(Switch::Datastore));
         let sqlite_mib = if is_migrating { sqlite::mib(&self.k3s.paths).unwrap_or(0) } else { 0 };
-        AdoptionSeen { request, obstacle, wal, sqlite, sqlite_mib, work, ..AdoptionSeen::default() }
+        AdoptionSeen {
+            request,
+            obstacle,
+            wal,
+            sqlite,
+            sqlite_mib,
+            last_result: work,
+            ..AdoptionSeen::default()
+        }
     }
 
     fn running_flags(&self) -> Option<K3sFlags> {
-        K3sFlags::of(self.k3s.facts()?.live.yes()?.node.yes()?)
+        K3sFlags::of(self.k3s.facts()?.endpoints.yes()?.node.yes()?)
     }
 
     /// The settings that k3s would have if `file` were the operator's `config.yaml`.
@@ -149,7 +157,7 @@ impl RealWorld {
     }
 
     pub(super) async fn adopt(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
-        let step = lock(&self.ledger).record().adopting().context("no adoption is under way")?;
+        let step = lock(&self.ledger).record().pending_adoption_step().context("no adoption is under way")?;
         if step == Watching && sqlite::lacks_snapshot(&self.k3s.paths) {
             if let Some(Err(cause)) = self.sqlite_job.poll() {
                 tracing::warn!("etcd has not written its first snapshot yet: {cause:#}");
@@ -177,9 +185,9 @@ impl RealWorld {
         match step {
             Switching(Switch::Service) => self.replace_service(role, wanted).await?,
             Reverting(Switch::Service) => {
-                Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.put_back(paths))?;
+                Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.restore_all(paths))?;
             }
-            Reverting(Switch::Datastore) => sqlite::take_back(paths)?,
+            Reverting(Switch::Datastore) => sqlite::roll_back(paths)?,
             _ => {}
         }
         if step != Switching(Switch::Service) {
@@ -192,7 +200,7 @@ impl RealWorld {
                 return Ok(Outcome::AlreadySo);
             }
         }
-        self.k3s.forget();
+        self.k3s.forget_facts();
         self.k3s.init.reload().await?;
         Ok(Outcome::Done)
     }
@@ -203,7 +211,7 @@ impl RealWorld {
         }
         let paths = &self.k3s.paths.clone();
         let saved = Originals::save(paths, role, self.running_flags())?;
-        saved.clear_away(paths)?;
+        saved.remove_replaced_config(paths)?;
         own::write_kept(paths, &self.list_installer_flags(&saved.flags, role))?;
         self.configure(wanted).await?;
         fs::remove(&foreign_service::copy_path(paths))?;
@@ -213,7 +221,7 @@ impl RealWorld {
     /// Stops a serving k3s, once no load balancer sends clients here. Until then every tick checks again that the
     /// stop is safe.
     pub(super) async fn stop_in_turn(&mut self, role: K3sRole) -> Outcome {
-        if !self.peers.listener.has_traffic_left() {
+        if !self.peers.listener.has_traffic_moved_away() {
             return Outcome::Begun;
         }
         self.peers.listener.ready.stopped();

@@ -26,7 +26,7 @@ pub(super) fn locate_api(loopback: IpAddr, role: K3sRole) -> SocketAddr {
 pub(crate) struct Reader {
     pub(crate) http: Arc<Http>,
     pub(crate) paths: Paths,
-    pub(crate) own: IpAddr,
+    pub(crate) own_address: IpAddr,
     /// Where k3s's ports on this machine answer.
     pub(crate) loopback: IpAddr,
     /// Selects the certificate for Kubernetes.

@@ -12,7 +12,7 @@ use muster_core::gossip::{Claim, PeerView};
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
 use muster_gossip::Mailbox;
-use muster_host::HostWanted;
+use muster_host::HostRequirements;
 use muster_k3s::loopback;
 use muster_sys::edge::http::Http;
 use tokio::sync::{Notify, watch};
@@ -81,7 +81,7 @@ impl Context<'_> {
     }
 
     /// What a running k3s needs of this host. `None` until the host is prepared.
-    pub(crate) fn host_profile(&self) -> Option<HostWanted> {
+    pub(crate) fn host_profile(&self) -> Option<HostRequirements> {
         self.host.profile()
     }
 
@@ -95,7 +95,7 @@ impl Context<'_> {
         Reader {
             http: Arc::clone(self.http),
             paths: self.k3s.paths.clone(),
-            own: self.node.address,
+            own_address: self.node.address,
             loopback: loopback(&self.settings.k3s.service_cidr),
             role: K3sRole::Server,
             wake: Arc::clone(self.wake),
@@ -143,12 +143,12 @@ impl Controls<'_> {
     }
 
     /// Whether load balancers have sent their clients elsewhere. The first call announces that k3s will stop.
-    pub(crate) fn has_traffic_left(&self) -> bool {
-        self.listener().has_traffic_left()
+    pub(crate) fn has_traffic_moved_away(&self) -> bool {
+        self.listener().has_traffic_moved_away()
     }
 
     pub(crate) async fn pass_leadership_on(&self) {
-        leadership::pass_on(self.http, self.k3s(), &self.node.name, self.view).await;
+        leadership::hand_over(self.http, self.k3s(), &self.node.name, self.view).await;
     }
 
     pub(crate) async fn prepare_for_k3s_stop(&self) {
@@ -163,7 +163,7 @@ impl Controls<'_> {
 
     /// Drops the cached facts about k3s after a change, so that the next tick probes k3s again.
     pub(crate) fn forget_k3s(&mut self) {
-        self.context.k3s.forget();
+        self.context.k3s.forget_facts();
     }
 
     pub(crate) fn note_reboot(&mut self) {

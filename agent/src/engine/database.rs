@@ -25,7 +25,7 @@ const INSPECTION_INTERVAL: Duration = Duration::from_secs(3);
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One line: the cluster's id, and the revision.
-pub(super) const REVISION: StateFile<(String, i64)> = StateFile {
+pub(super) const REVISION_FILE: StateFile<(String, i64)> = StateFile {
     name: "datastore-revision",
     advice: "this machine cannot tell whether the database was restored meanwhile. If it was, restart k3s on every machine",
     parse: |bytes| {
@@ -50,7 +50,7 @@ struct RevisionTracker {
 
 impl RevisionTracker {
     fn of(state_dir: PathBuf, cluster: Option<ClusterId>) -> Self {
-        let saved = REVISION.read(&state_dir).assume_absent("the status reports a damaged file");
+        let saved = REVISION_FILE.read(&state_dir).assume_absent("the status reports a damaged file");
         let saved = saved.filter(|(saved_id, _)| cluster.as_ref().is_some_and(|id| id.as_str() == saved_id));
         Self {
             state_dir,
@@ -70,7 +70,7 @@ impl RevisionTracker {
             return;
         }
         let looks_restored =
-            self.highest > 0 && muster_database::is_restored(self.highest, current, seen.raised);
+            self.highest > 0 && muster_database::is_restored(self.highest, current, seen.raised_revision);
         seen.restored = looks_restored && self.suspects_restore;
         self.suspects_restore = looks_restored;
         if !looks_restored {
@@ -86,7 +86,7 @@ impl RevisionTracker {
             return;
         }
         let Some(cluster) = &self.cluster else { return };
-        if REVISION.try_write(&self.state_dir, &(cluster.as_str().to_owned(), revision)) {
+        if REVISION_FILE.try_write(&self.state_dir, &(cluster.as_str().to_owned(), revision)) {
             self.saved = Some((revision, now));
         }
     }
@@ -182,13 +182,17 @@ impl Database {
     }
 
     /// Takes the lock for creating the cluster. The lock of a `dead_holder` is released first.
-    pub(super) async fn hold(&self, me: &Founder, dead_holder: Option<&str>) -> anyhow::Result<Outcome> {
+    pub(super) async fn take_founding_lock(
+        &self,
+        me: &Founder,
+        dead_holder: Option<&str>,
+    ) -> anyhow::Result<Outcome> {
         let founder = self.seen(clock::now()).yes().and_then(|seen| seen.founder.clone());
-        let place = self.place().context("cannot read the database")?;
+        let place = self.address().context("cannot read the database")?;
         if let Some(gone) = founder.filter(|founder| Some(&*founder.node) == dead_holder) {
-            muster_database::free(&place, &gone).await.into_result()?;
+            muster_database::release_founder_row(&place, &gone).await.into_result()?;
         }
-        let holder = muster_database::hold(&place, me).await;
+        let holder = muster_database::claim_founder_row(&place, me).await;
         self.inspect(&place).await;
         Ok(match holder.required("the database did not report who creates the cluster in it")? {
             founder if founder == *me => Outcome::Done,
@@ -197,10 +201,10 @@ impl Database {
     }
 
     /// Raises the revision of a restored database above every revision seen before.
-    pub(super) async fn raise(&self) -> anyhow::Result<Outcome> {
-        let place = self.place()?;
+    pub(super) async fn raise_revision(&self) -> anyhow::Result<Outcome> {
+        let place = self.address()?;
         let highest = lock(&self.revision).highest;
-        let raised = muster_database::raise(&place, highest)
+        let raised = muster_database::raise_revision(&place, highest)
             .await
             .required("the database did not report its counter of changes")?;
         lock(&self.revision).record(raised);
@@ -212,15 +216,15 @@ impl Database {
         Ok(Outcome::Done)
     }
 
-    pub(super) async fn free(&self, me: &Founder) -> anyhow::Result<Outcome> {
-        let place = self.place().context("cannot read the database")?;
-        let freed = muster_database::free(&place, me).await;
+    pub(super) async fn release_founding_lock(&self, me: &Founder) -> anyhow::Result<Outcome> {
+        let place = self.address().context("cannot read the database")?;
+        let freed = muster_database::release_founder_row(&place, me).await;
         self.inspect(&place).await;
         Ok(freed.into_result().map(|_| Outcome::Done)?)
     }
 
     /// The database's address, with the current password.
-    pub(super) fn place(&self) -> anyhow::Result<DatabaseAddress> {
+    pub(super) fn address(&self) -> anyhow::Result<DatabaseAddress> {
         let settings = self.settings.as_ref().context("none is configured")?;
         muster_database::database_address(settings)
     }
@@ -251,7 +255,7 @@ mod tests {
     #[test]
     fn the_revision_outlasts_a_restart_and_a_damaged_one_is_not_overwritten() {
         let state = tempfile::tempdir().unwrap();
-        let (path, cluster) = (REVISION.path(state.path()), cluster_of("uid"));
+        let (path, cluster) = (REVISION_FILE.path(state.path()), cluster_of("uid"));
         let open = || RevisionTracker::of(state.path().to_owned(), Some(cluster.clone()));
         open().record(900);
         assert_eq!(fs::read_text(&path).unwrap(), Some(format!("{} 900\n", cluster.as_str())));

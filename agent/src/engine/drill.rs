@@ -1,7 +1,7 @@
 //! A drill is a deliberate outage: k3s or the floating address is held off for a while. `muster drill` requests it
 //! with a file (a `Hold`), and Muster's service carries it out, so that it ends even if the command is killed.
 
-use muster_core::decide::heal::{DrillTarget, Hold};
+use muster_core::decide::heal::{DrillRequest, DrillTarget};
 use muster_core::k3s::K3sRole;
 use muster_core::types::{Instant, chain};
 use muster_sys::edge::{clock, fs};
@@ -10,23 +10,23 @@ use super::RealWorld;
 use crate::engine::requests;
 
 impl RealWorld {
-    pub(super) fn drill(&self, now: Instant) -> Option<Hold> {
-        let text = fs::known_text(&requests::path::<Hold>(&self.settings.run_dir));
-        Hold::read(&text, now, self.settings.healing.grace)
+    pub(super) fn drill(&self, now: Instant) -> Option<DrillRequest> {
+        let text = fs::known_text(&requests::path::<DrillRequest>(&self.settings.run_dir));
+        DrillRequest::read(&text, now, self.settings.healing.grace)
     }
 
     pub(super) fn delete_finished_drill(&self) {
-        let file = fs::known_there(&requests::path::<Hold>(&self.settings.run_dir));
+        let file = fs::known_there(&requests::path::<DrillRequest>(&self.settings.run_dir));
         if !file.is_absent() && self.drill(clock::now()).is_none() {
             tracing::info!("the drill is over");
-            requests::finish::<Hold>(&self.settings.run_dir);
+            requests::delete_finished::<DrillRequest>(&self.settings.run_dir);
         }
     }
 
     /// Ends a drill before the agent exits, because nothing else would start k3s again.
     pub(super) async fn end_drill(&self) {
         let Some(hold) = self.drill(clock::now()) else { return };
-        requests::finish::<Hold>(&self.settings.run_dir);
+        requests::delete_finished::<DrillRequest>(&self.settings.run_dir);
         if hold.off != DrillTarget::Address
             && let Err(error) = self.k3s.init.start(K3sRole::Server.service()).await
         {
@@ -45,7 +45,7 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     fn order(real: &RealWorld, off: DrillTarget) {
-        let hold = Hold::begin(off, clock::now(), MINUTE);
+        let hold = DrillRequest::begin(off, clock::now(), MINUTE);
         requests::submit_for_this_boot(&real.settings.run_dir, &hold).unwrap();
     }
 
@@ -57,7 +57,7 @@ mod tests {
             for lasts in [true, false] {
                 real.delete_finished_drill();
                 assert_eq!(real.drill(clock::now()).is_some(), lasts);
-                assert_eq!(requests::path::<Hold>(run_dir).exists(), lasts);
+                assert_eq!(requests::path::<DrillRequest>(run_dir).exists(), lasts);
                 tokio::time::sleep(2 * MINUTE).await;
             }
         });

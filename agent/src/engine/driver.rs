@@ -100,16 +100,16 @@ pub(crate) struct Tick<'a> {
 /// The features' input for the engine's own effects. No decision reads it, so it may hold secrets.
 #[derive(Default)]
 pub(crate) struct Supplies {
-    pub(crate) passwords: Option<String>,
+    pub(crate) password_id: Option<String>,
     /// The cluster token in use. `None` on a machine with a worker token.
     pub(crate) token: Option<Secret>,
     /// After a change of the token: the token that encrypts outgoing gossip, and a second token that is still accepted.
     pub(crate) gossip_tokens: Option<(Secret, Option<Secret>)>,
-    pub(crate) bound_admins: Option<String>,
+    pub(crate) admin_group: Option<String>,
     /// The other machines that this server has recorded as removed. `None` if its record is unknown.
     pub(crate) removed: Option<BTreeSet<NodeId>>,
     /// The release whose images this machine fetches, until the first attempt ends.
-    pub(crate) fetched_images: Option<String>,
+    pub(crate) fetching_images_of: Option<String>,
     /// The PersistentVolumeClaims whose pods could start on no other machine.
     pub(crate) local_claims: Vec<String>,
     /// The settings that workstations are shown.

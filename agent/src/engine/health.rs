@@ -7,14 +7,14 @@ use muster_core::types::{Instant, lock};
 use tokio::sync::Notify;
 
 use super::report::out_of_memory::{K3sDeaths, ShortageCheck};
-use super::report::vitals::Vitals;
+use super::report::vitals::VitalsSensor;
 use super::tasks::{Job, Probe};
 
 pub(crate) struct Health {
-    pub(super) vitals: Probe<Vitals>,
-    pub(super) shortage: Probe<ShortageCheck>,
+    pub(super) vitals: Probe<VitalsSensor>,
+    pub(super) memory_shortage: Probe<ShortageCheck>,
     pub(super) k3s_deaths: K3sDeaths,
-    pub(super) check: Job<Check>,
+    pub(super) workload_check: Job<Check>,
     pub(super) stuck_pod: Arc<Mutex<Option<String>>>,
 }
 
@@ -22,9 +22,9 @@ impl Health {
     pub(super) fn new(wake: &Arc<Notify>) -> Self {
         Self {
             vitals: Probe::new(wake),
-            shortage: Probe::new(wake),
+            memory_shortage: Probe::new(wake),
             k3s_deaths: K3sDeaths::default(),
-            check: Job::default(),
+            workload_check: Job::default(),
             stuck_pod: Arc::default(),
         }
     }

@@ -34,7 +34,7 @@ impl StepJobs {
         for (step, mut job) in std::mem::take(&mut self.0) {
             match job.poll() {
                 Some(result) => ended.push((step, result)),
-                None if job.runs() => self.0.push((step, job)),
+                None if job.is_pending() => self.0.push((step, job)),
                 // It has panicked.
                 None => ended.push((step, Err(anyhow!("the attempt ended without a result")))),
             }

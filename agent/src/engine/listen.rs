@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
-use muster_config::HELD_BY_K3S;
+use muster_config::K3S_TCP_PORTS;
 use muster_core::types::{Instant, lock};
 use muster_k3s::backup::exchange::CONNECTION_TIMEOUT;
 use muster_sys::edge::clock;
@@ -69,7 +69,7 @@ impl Listener {
     /// Must be called within a runtime.
     pub(super) fn begin(&mut self, port: u16, own_address: IpAddr, routes: Vec<Route>) {
         // Version 0.1.0 used the gossip port only for UDP, so an old configuration may name one of k3s's TCP ports.
-        if HELD_BY_K3S.contains(&port) {
+        if K3S_TCP_PORTS.contains(&port) {
             let cause = format!("gossip-port is {port}, and k3s needs TCP port {port} itself");
             self.server = Some(HttpServer::failed(cause));
             return;
@@ -102,7 +102,7 @@ impl Listener {
 
     /// Whether the load balancers have sent their clients elsewhere, so that k3s may stop. The first call
     /// announces the stop.
-    pub(super) fn has_traffic_left(&self) -> bool {
+    pub(super) fn has_traffic_moved_away(&self) -> bool {
         let was_announced = self.ready.is_stop_announced();
         let may_stop = self.ready.may_stop();
 

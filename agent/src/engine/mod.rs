@@ -94,7 +94,7 @@ pub struct RealWorld {
     database: database::Database,
     backups: store_search::BackupStore,
     reset: recover::Reset,
-    adoption_work: adopt::Work,
+    adoption_work: adopt::LastAdoptionResult,
     sqlite_job: tasks::Job<anyhow::Result<()>>,
     survey: heal::survey::Survey,
     instances: heal::instances::Instances,
@@ -105,7 +105,7 @@ pub struct RealWorld {
 impl RealWorld {
     /// Stops the background tasks. k3s keeps running, because the cluster does not depend on Muster.
     pub async fn shut_down(mut self) {
-        self.end_move().await;
+        self.finish_migration_before_exit().await;
         self.k3s.last_run.stop_watching();
         drop(self.request_watch.take());
         self.end_drill().await;
@@ -159,7 +159,7 @@ impl World for RealWorld {
         self.memory.observe(readings, &self.settings)
     }
 
-    fn keep_up(&mut self, seen: &Observed) {
+    fn do_housekeeping(&mut self, seen: &Observed) {
         self.save_facts(seen);
         self.update_tasks(seen);
         self.update_drivers(seen);
@@ -189,7 +189,7 @@ impl World for RealWorld {
         // Log after the ledger is written, so that the log reports only what is on disk. After a crash in
         // between, the next start logs it.
         for decision in of_record(&self.node.id, &old, &new) {
-            self.reporter.decisions.note(&decision);
+            self.reporter.decisions.record(&decision);
         }
         Ok(new)
     }
@@ -202,7 +202,7 @@ impl World for RealWorld {
         OwnFacts {
             identity_hashes: self.peers.duplicates.hashes,
             k3s_version: Some(self.k3s.version()),
-            shares: self.k3s.share_files(role, self.drivers.supplies.fetched_images.as_deref()),
+            shares: self.k3s.share_files(role, self.drivers.supplies.fetching_images_of.as_deref()),
             receipts: self.reporter.receipts.clone(),
             pods_by_route: self.k3s.pods_by_route,
             reserves_memory: role == Role::Server
@@ -218,7 +218,7 @@ impl World for RealWorld {
     }
 
     async fn perform(&mut self, act: Admitted<Act>, seen: &Observed) -> Outcome {
-        self.reporter.decisions.before(act.get());
+        self.reporter.decisions.log_before_act(act.get());
         let marker =
             marker::Marker::before_act(act.get(), lock(&self.ledger).record(), &self.k3s.paths.data_dir);
         let outcome = self.act(act, seen).await.unwrap_or_else(Outcome::failed);
@@ -234,12 +234,12 @@ impl World for RealWorld {
     }
 
     fn set_gossip(&mut self, gossips: bool) {
-        self.peers.gossip.speak(gossips);
+        self.peers.gossip.set_gossiping(gossips);
     }
 
     async fn wait(&mut self, timeout: Duration) {
         let timeout = timeout.max(Duration::from_millis(20));
-        self.k3s.tick = timeout;
+        self.k3s.tick_interval = timeout;
         tokio::select! {
             () = self.wake.notified() => {}
             // A closed channel means that gossip has ended for good; the deadline still wakes the loop.
@@ -269,7 +269,7 @@ impl World for RealWorld {
         let record = lock(&self.ledger).record().clone();
         self.peers.is_outdated
             || self.drivers.is_outdated()
-            || self.reporter.is_outdated(&record)
+            || self.reporter.needs_restart(&record)
             || self.has_better_address(&record)
             || self.address_watch.needs_restart()
     }

@@ -37,7 +37,7 @@ impl RealWorld {
             check.found = found;
             self.wake.notify_one();
         }
-        if check.job.runs() || check.asked_at.is_some_and(|at| seen.now < at + ASK_INTERVAL) {
+        if check.job.is_pending() || check.asked_at.is_some_and(|at| seen.now < at + ASK_INTERVAL) {
             return;
         }
 

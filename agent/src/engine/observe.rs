@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::decide::heal::{LeaveRequest, Requests};
-use muster_core::decide::standstill::other_networks;
+use muster_core::decide::standstill::advise_other_networks;
 use muster_core::decide::{AnnulRequest, HealReadings, HostSeen, NodeFacts, Readings};
 use muster_core::founding::PermissionSeen;
 use muster_core::gossip::{PeerView, Role};
@@ -15,9 +15,9 @@ use muster_sys::edge::clock;
 use muster_sys::edge::net::netif;
 
 use super::driver::Tick;
-use super::host::duplicates::same_address;
+use super::host::duplicates::find_peers_at_same_address;
 use super::{RealWorld, state_files};
-use crate::engine::requests::{current, reported};
+use crate::engine::requests::{read_or_warn, read_unexpired};
 
 impl RealWorld {
     pub(super) async fn read(&mut self) -> Readings {
@@ -26,7 +26,7 @@ impl RealWorld {
         let mut peers = (**self.peers.view.borrow_and_update()).clone();
         peers.counters = self.peers.gossip.counters();
         if let Some(certificate) = &record.certificate {
-            peers.revoke(&certificate.cluster_id, self.drivers.supplies.removed.as_ref());
+            peers.mark_removed(&certificate.cluster_id, self.drivers.supplies.removed.as_ref());
         }
         // These bytes may become a new cluster's ID. Nothing would detect a fixed fallback value, so Muster waits
         // until there are random bytes.
@@ -41,16 +41,22 @@ impl RealWorld {
         };
         let dice = u64::from_be_bytes(std::array::from_fn(|at| random[24 + at]));
         self.follow_host_name(&record);
-        self.follow_k3s_file();
+        self.reload_k3s_file_if_edited();
         self.watch_address(now);
         self.k3s.refresh(now, &record).await;
-        if self.k3s.met_other_ca()
+        if self.k3s.has_seen_unknown_ca()
             && let Some(server) = peers.live().find(|claim| claim.role == Role::Server)
         {
             self.peers.supervisors.check_again(server.address, self.node.address, now).await;
         }
-        self.k3s.learn(&record, self.peers.supervisors.shown());
-        self.k3s.aim(&record, &self.node.name, &peers, self.settings.servers, self.reset.release.as_deref());
+        self.k3s.learn_permanent_settings(&record, self.peers.supervisors.served_cas());
+        self.k3s.choose_release(
+            &record,
+            &self.node.name,
+            &peers,
+            self.settings.servers,
+            self.reset.release.as_deref(),
+        );
         self.peers.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
         let k3s = self.k3s.seen(now, &record);
         self.reset.give_up_patch_release(&k3s.binary, &self.k3s);
@@ -59,8 +65,8 @@ impl RealWorld {
         let mut discovery = self.peers.discovery.seen();
         discovery.group = self.group.read(now);
         let (annul, permission) = self.read_founding(&record, &mut faults);
-        let requests = self.read_requests(now, &record, discovery.ending.clone(), &mut faults);
-        let request = or_report(current(&self.settings.state_dir, &record), &mut faults);
+        let requests = self.read_requests(now, &record, discovery.termination_notice.clone(), &mut faults);
+        let request = or_report(read_unexpired(&self.settings.state_dir, &record), &mut faults);
         self.reporter.warnings = self.warnings(&peers, &record);
         self.reporter.warnings.extend(faults);
         let adoption = self.read_adoption(&record, request);
@@ -70,7 +76,7 @@ impl RealWorld {
         Readings {
             now,
             fresh_cluster: ClusterId::from_digest(&random),
-            dice,
+            random_bits: dice,
             node: NodeFacts {
                 id: self.node.id.clone(),
                 name: self.node.name.clone(),
@@ -82,7 +88,7 @@ impl RealWorld {
             annul,
             permission,
             host,
-            shared: Arc::clone(&self.peers.shared),
+            shared: Arc::clone(&self.peers.parameters),
             checks: self.peers.supervisors.checks(now, self.k3s.permanent()),
             members: self.peers.supervisors.members(now),
             members_are_fresh: self.peers.supervisors.take_fresh(),
@@ -113,10 +119,10 @@ impl RealWorld {
 
     /// Local faults that block nothing. They go straight to the status, and no decision reads them.
     fn warnings(&mut self, peers: &PeerView, record: &Record) -> Vec<Why> {
-        let damage = state_files::damage(&self.drivers.list, &self.settings.state_dir);
+        let damage = state_files::list_damage_warnings(&self.drivers.list, &self.settings.state_dir);
         let mut k3s_warnings = self.k3s.warnings(self.node.address, damage);
         // These warnings are about files that Muster writes, so they do not apply while it adopts a foreign k3s.
-        if record.adopting().is_some() {
+        if record.pending_adoption_step().is_some() {
             k3s_warnings.clear();
         }
         let duplicates = self.peers.duplicates.detect(self.node.address, peers);
@@ -128,9 +134,13 @@ impl RealWorld {
         // Only a new machine waits for a check against its release, because a member's k3s must start in any case.
         let release = if record.data == Data::None { self.k3s.release() } else { None };
         let mut seen = self.host.seen(release);
-        seen.due = self.host.is_due(now, self.k3s.release());
-        seen.address_shared_with =
-            same_address(&self.peers.duplicates.hashes, &self.node.name, self.node.address, peers);
+        seen.is_check_due = self.host.is_due(now, self.k3s.release());
+        seen.address_shared_with = find_peers_at_same_address(
+            &self.peers.duplicates.hashes,
+            &self.node.name,
+            self.node.address,
+            peers,
+        );
         if record.data == Data::None {
             // If the interfaces cannot be listed, the node's own address counts as exposed.
             let own = self.node.address;
@@ -160,10 +170,10 @@ impl RealWorld {
         record: &Record,
         faults: &mut Vec<Why>,
     ) -> (Option<AnnulRequest>, PermissionSeen) {
-        let annul = or_report(current(&self.settings.state_dir, record), faults);
-        let opened = or_report(current(&self.settings.run_dir, record), faults);
+        let annul = or_report(read_unexpired(&self.settings.state_dir, record), faults);
+        let opened = or_report(read_unexpired(&self.settings.run_dir, record), faults);
         let store = self.backups.read(&self.settings);
-        (annul, PermissionSeen { today: muster_sys::edge::date::today(), opened, store })
+        (annul, PermissionSeen { today: muster_sys::edge::date::today(), open_request: opened, store })
     }
 
     /// Reads the other requests of operators; a request's type selects its file. `notice` is the cloud's
@@ -179,7 +189,7 @@ impl RealWorld {
         faults.extend(self.drivers.list.requests.iter().filter_map(|file| (file.find_fault)(state)));
         // A request in the run directory comes from a power-off. It is more urgent, so it is read first.
         let (leave, unread_leave) =
-            match reported(run).transpose().or_else(|| reported(state).transpose()).transpose() {
+            match read_or_warn(run).transpose().or_else(|| read_or_warn(state).transpose()).transpose() {
                 Ok(leave) => (leave, None),
                 // An unreadable request may be the one that keeps a departed machine out. A member keeps running.
                 Err(fault) if record.data == Data::None => {
@@ -188,21 +198,23 @@ impl RealWorld {
                 Err(fault) => (None, Some(fault)),
             };
         let mut unread = Vec::new();
-        let recover = or_report(current(state, record), &mut unread);
+        let recover = or_report(read_unexpired(state, record), &mut unread);
         // To fold is to give up this cluster and join another. `Requests::unread` holds only one fault, so a second
         // fault becomes a warning.
-        let fold =
-            or_report(current(state, record), if unread.is_empty() { &mut unread } else { &mut *faults });
+        let fold = or_report(
+            read_unexpired(state, record),
+            if unread.is_empty() { &mut unread } else { &mut *faults },
+        );
         Requests {
             leave,
-            stays: None,
+            notice_ignored_because: None,
             unread_leave,
-            pause: or_report(current(state, record), faults),
+            pause: or_report(read_unexpired(state, record), faults),
             recover,
             fold,
             unread: unread.into_iter().next(),
             drill: self.drill(now),
-            notice: if self.settings.healing.notices { notice } else { None },
+            notice: if self.settings.healing.leaves_on_notice { notice } else { None },
         }
     }
 }
@@ -222,7 +234,7 @@ fn family_mismatch(pods: &str, address: IpAddr, record: &Record) -> Option<Why> 
         "this machine has the address {address}, and the pods of k3s.cluster-cidr have \
          {pods}: k3s would not start"
     );
-    Some(Why::new(Rule::PodsOfOtherFamily, detail, other_networks(is_ipv4)))
+    Some(Why::new(Rule::PodsOfOtherFamily, detail, advise_other_networks(is_ipv4)))
 }
 
 #[cfg(test)]

@@ -96,7 +96,8 @@ impl OldTokens {
         let mut stored = before.clone();
         let ring: BTreeSet<String> = std::iter::once(&keys.seal).chain(&keys.open).map(hex::encode).collect();
         stored.used.extend(ring.iter().cloned());
-        let members = peers.peers.values().map(|peer| &peer.claim).filter(|claim| claim.is_of(cluster));
+        let members =
+            peers.peers.values().map(|peer| &peer.claim).filter(|claim| claim.is_in_cluster(cluster));
         for sealed in members.flat_map(|claim| &claim.token.past) {
             stored.retired.extend(past::open(keys, &self.name, sealed).map(hex::encode));
         }

@@ -23,7 +23,7 @@ pub(super) struct Peers {
     /// its generation, the number by which peers tell newer claims from older ones.
     pub(super) is_outdated: bool,
     /// The settings that all machines must share, with their hash.
-    pub(super) shared: Arc<HashedParameters>,
+    pub(super) parameters: Arc<HashedParameters>,
     pub(super) duplicates: Duplicates,
     pub(super) supervisors: Supervisors,
     pub(super) listener: Listener,
@@ -40,7 +40,7 @@ impl Peers {
             return;
         }
         claim.counter += 1;
-        match self.gossip.publish(&claim, &self.shared.values) {
+        match self.gossip.publish(&claim, &self.parameters.values) {
             Ok(()) => self.claim = Some(claim),
             Err(error) => tracing::warn!(%error, "this machine's state could not be published to the others"),
         }

@@ -15,7 +15,7 @@ pub(crate) const REQUEST_LIFETIME: Duration = Duration::from_secs(3_600);
 pub(crate) const LONE_REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 
 /// Leaves a request for the local agent to allow a founding.
-pub(crate) fn request_opening(
+pub(crate) fn request_founding(
     run_dir: &Path,
     era: u64,
     reason: &str,
@@ -62,19 +62,19 @@ mod tests {
         let mut record = Record::new("lab");
         assert_eq!(given(&record), None);
 
-        request_opening(directory.path(), 1, "the rack flooded", None).unwrap();
+        request_founding(directory.path(), 1, "the rack flooded", None).unwrap();
         assert_eq!(given(&record).as_deref(), Some("the rack flooded"));
         let until = requests::read::<OpenRequest>(directory.path()).required("").unwrap().until_ms;
         let left = Instant::from_millis(until) - clock::now();
         assert!(REQUEST_LIFETIME / 2 < left && left <= REQUEST_LIFETIME, "{left:?}");
 
-        request_opening(directory.path(), 1, "again", None).unwrap();
+        request_founding(directory.path(), 1, "again", None).unwrap();
         record.certificate = Some(certificate(1));
         assert_eq!(given(&record), None);
         record.certificate = None;
         assert_eq!(given(&record), None, "it was for one founding");
 
-        request_opening(directory.path(), 2, "for the next era", None).unwrap();
+        request_founding(directory.path(), 2, "for the next era", None).unwrap();
         record.certificate = Some(certificate(1));
         assert!(given(&record).is_some(), "it waits for the annulment that opens its era");
         record.certificate = None;

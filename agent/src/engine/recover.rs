@@ -16,7 +16,7 @@ use muster_core::decide::recover::ResetSeen;
 use muster_core::decide::{Binary, K3sSeen, K3sWanted, tasks};
 use muster_core::engine::Outcome;
 use muster_core::gossip::{PeerView, Role};
-use muster_core::k3s::step::step;
+use muster_core::k3s::step::check_data_compatibility;
 use muster_core::ledger::{Data, Record, RecoveryStep};
 use muster_core::types::{Instant, Known, LogEnd, brief, chain, lock};
 use muster_k3s::Paths;
@@ -90,7 +90,7 @@ pub(super) struct Reset {
     /// Whether the backup's patch release could not be fetched.
     pub(super) accepts_older_patch: bool,
     /// The backup for which this machine's right to restore is final, so that no other machine may restore it.
-    pub(super) sealed: Option<String>,
+    pub(super) sealed_backup: Option<String>,
     /// k3s's settings in the restored backup, which Muster itself does not have yet.
     pub(super) settings: Option<K3sSettings>,
     /// Muster's own flags, which also apply to those settings.
@@ -109,7 +109,7 @@ impl Reset {
     }
 
     /// Collects the result of a finished preparation, and returns whether a preparation is still running.
-    pub(super) fn runs(&mut self) -> bool {
+    pub(super) fn poll_is_preparing(&mut self) -> bool {
         if let Some(result) = self.job.poll() {
             self.restorer = result.as_ref().err().and_then(RestoreClaimed::by);
             if let Some(NeedsRelease(release)) = result.as_ref().err().and_then(|error| error.downcast_ref())
@@ -125,7 +125,7 @@ impl Reset {
             }
             self.failure = result.err().map(|cause| format!("{cause:#}"));
         }
-        self.job.runs()
+        self.job.is_pending()
     }
 
     /// Prepares a reset in the background, then starts its service.
@@ -144,7 +144,8 @@ impl Reset {
     pub(super) fn give_up_patch_release(&mut self, binary: &Binary, k3s: &K3s) {
         let has_failed = self.awaits_release && matches!(binary, Binary::Failed { .. });
         // `step` checks that k3s can go from the first release to the second.
-        let is_dispensable = |release: &mut String| has_failed && step(release, &k3s.version()).is_ok();
+        let is_dispensable =
+            |release: &mut String| has_failed && check_data_compatibility(release, &k3s.version()).is_ok();
         let Some(release) = self.release.take_if(is_dispensable) else { return };
 
         tracing::warn!(release, "no source has the backup's k3s, so the installed one restores it");
@@ -154,7 +155,7 @@ impl Reset {
     }
 
     async fn seen(&mut self, files: &ResetFiles, k3s: &K3s) -> ResetSeen {
-        if self.runs() {
+        if self.poll_is_preparing() {
             return ResetSeen::Running;
         }
         if self.awaits_release && self.release == Some(k3s.version()) {
@@ -201,8 +202,8 @@ impl RealWorld {
                 let member = self.k3s.paths.data_dir.join("server/db/etcd/member");
                 let logs = member.join("wal");
                 let read = move || EtcdFiles {
-                    log_end: wal::end(&logs).assume_absent("a log without an end counts as unknown"),
-                    votes: wal::votes(&logs) == Known::Yes(true),
+                    log_end: wal::read_log_end(&logs).assume_absent("a log without an end counts as unknown"),
+                    votes: wal::is_voter(&logs) == Known::Yes(true),
                     revision: snapshot::read_revision(&member.join("snap/db")).ok(),
                 };
                 let files = tokio::task::spawn_blocking(read).await.unwrap_or_default();
@@ -226,7 +227,7 @@ impl RealWorld {
                 }
                 RestoreSeen {
                     reset: reset.seen(&restore_files(&k3s.paths, ballot.counter), k3s).await,
-                    sealed: reset.sealed.as_ref() == Some(backup),
+                    sealed: reset.sealed_backup.as_ref() == Some(backup),
                     restorer: reset.restorer.clone(),
                     damaged: reset.damaged.clone(),
                 }
@@ -242,14 +243,14 @@ impl RealWorld {
             return Ok(Outcome::Refused("there is no certificate".to_owned()));
         };
         let backup = record.recovery.as_ref().and_then(|recovery| recovery.restores.as_ref());
-        let restores = backup.map(|backup| reset::restored(&self.k3s.paths, backup));
+        let restores = backup.map(|backup| reset::snapshot_path(&self.k3s.paths, backup));
         if let Some(missing) = restores.as_ref().filter(|path| fs::known_there(path).is_absent()) {
             anyhow::bail!("{} is gone: run muster recover --from again", missing.display());
         }
         let Some(spec) = self.spec(&K3sWanted::InCluster { role: Role::Server, server: None, ca })? else {
             return Ok(Outcome::Refused("there is no configuration for a server".to_owned()));
         };
-        if self.reset.runs() {
+        if self.reset.poll_is_preparing() {
             return Ok(Outcome::AlreadySo);
         }
         let files = ResetFiles::new(&self.k3s.paths, number, attempt);

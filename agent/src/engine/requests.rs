@@ -9,7 +9,7 @@ use std::sync::Arc;
 use muster_core::config::Settings;
 use muster_core::decide::AnnulRequest;
 use muster_core::decide::adoption::AdoptRequest;
-use muster_core::decide::heal::{Hold, LeaveRequest};
+use muster_core::decide::heal::{DrillRequest, LeaveRequest};
 use muster_core::decide::recover::{FoldRequest, RecoverRequest};
 use muster_core::decide::requests::{Expires, ReadAt};
 use muster_core::founding::OpenRequest;
@@ -53,7 +53,7 @@ requests! {
     Pause: "pause.json", "run the command again: muster pause, or muster resume";
     AdoptRequest: "adopt.json", "run the command again: muster adopt";
     // A drill simulates a failure. It needs no advice, because it simply ends if its file is unreadable.
-    Hold: "drill.json", "";
+    DrillRequest: "drill.json", "";
 }
 
 /// Wakes the loop whenever a request is written. `names` are the files of the features' requests.
@@ -106,7 +106,7 @@ pub(crate) fn read<R: Request>(directory: &Path) -> Known<R> {
 }
 
 /// Reads a request. An unreadable one gives a warning for the operator.
-pub(crate) fn reported<R: Request>(directory: &Path) -> Result<Option<R>, Why> {
+pub(crate) fn read_or_warn<R: Request>(directory: &Path) -> Result<Option<R>, Why> {
     read(directory).into_result().map_err(|unread| {
         Why::new(
             Rule::RequestUnreadable,
@@ -117,14 +117,18 @@ pub(crate) fn reported<R: Request>(directory: &Path) -> Result<Option<R>, Why> {
 }
 
 /// Reads a request, unless it has expired.
-pub(crate) fn current<R: Request + Expires>(directory: &Path, record: &Record) -> Result<Option<R>, Why> {
-    Ok(reported(directory)?.filter(|request| is_current(request, directory, record)))
+pub(crate) fn read_unexpired<R: Request + Expires>(
+    directory: &Path,
+    record: &Record,
+) -> Result<Option<R>, Why> {
+    Ok(read_or_warn(directory)?.filter(|request| is_current(request, directory, record)))
 }
 
 fn is_current<R: Request + Expires>(request: &R, directory: &Path, record: &Record) -> bool {
     let file = fs::known_metadata(&path::<R>(directory)).assume_absent("the file has just been read");
     let written_unix = file.map(|file| file.mtime());
-    request.counts(record, ReadAt { monotonic: clock::now(), unix: clock::wall_seconds(), written_unix })
+    request
+        .is_still_valid(record, ReadAt { monotonic: clock::now(), unix: clock::wall_seconds(), written_unix })
 }
 
 /// Deletes the expired requests. An unreadable one is kept.
@@ -138,7 +142,7 @@ pub(crate) fn delete_expired(state_dir: &Path, run_dir: &Path, record: &Record) 
 }
 
 /// Deletes a finished or expired request. A failure is only logged.
-pub(crate) fn finish<R: Request>(directory: &Path) {
+pub(crate) fn delete_finished<R: Request>(directory: &Path) {
     if let Err(error) = withdraw::<R>(directory) {
         tracing::warn!(error = %chain(&error), "a finished request could not be deleted");
     }
@@ -146,7 +150,7 @@ pub(crate) fn finish<R: Request>(directory: &Path) {
 
 fn delete_if_expired<R: Request + Expires>(directory: &Path, record: &Record) {
     if matches!(read::<R>(directory), Known::Yes(request) if !is_current(&request, directory, record)) {
-        finish::<R>(directory);
+        delete_finished::<R>(directory);
     }
 }
 
@@ -161,7 +165,7 @@ impl RequestFile {
     pub(crate) const fn of<R: Request + Expires>() -> Self {
         Self {
             name: R::FILE.name,
-            find_fault: |directory| reported::<R>(directory).err(),
+            find_fault: |directory| read_or_warn::<R>(directory).err(),
             delete_expired: delete_if_expired::<R>,
         }
     }
@@ -175,7 +179,7 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let (state, path) = (state.path(), path::<R>(state.path()));
         fs::write_atomic(&path, b"{\"half", 0o600).unwrap();
-        assert!(reported::<R>(state).is_err_and(|fault| fault.detail.contains(R::FILE.name)));
+        assert!(read_or_warn::<R>(state).is_err_and(|fault| fault.detail.contains(R::FILE.name)));
         delete_expired(state, state, &Record::new("lab"));
         assert_eq!(fs::read(&path).unwrap().unwrap(), b"{\"half");
     }
@@ -208,7 +212,7 @@ mod tests {
     fn reading_deletes_nothing_and_an_unreadable_request_is_kept_and_named() {
         let (state, record) = (tempfile::tempdir().unwrap(), Record::new("lab"));
         let path = path::<RecoverRequest>(state.path());
-        let ask = || current::<RecoverRequest>(state.path(), &record);
+        let ask = || read_unexpired::<RecoverRequest>(state.path(), &record);
         let stays = || {
             delete_expired(state.path(), state.path(), &record);
             path.exists()

@@ -15,15 +15,19 @@ impl RealWorld {
         let leader = self.vitals(now).etcd.and_then(|etcd| etcd.leader);
         let files_changed_at = self.k3s.on_disk.1;
         RestartSeen {
-            leaf_ends: self.k3s.leaf_ends(),
-            restarted: self.k3s.restarted,
-            leads: leader.as_ref() == Some(&self.node.name),
+            certificate_secs_left: self.k3s.seconds_until_leaf_expiry(),
+            restarted_at: self.k3s.restarted_at,
+            is_etcd_leader: leader.as_ref() == Some(&self.node.name),
             release: self.k3s.running.clone(),
-            changed: self.k3s.changed.clone(),
+            changed_settings: self.k3s.changed_settings.clone(),
             // The hazards concern files that Muster writes, so they do not apply while it adopts a foreign k3s.
-            hazards: if record.adopting().is_none() { self.k3s.start_hazards() } else { Vec::new() },
-            ready_since: Some(files_changed_at),
-            servers: self.settings.servers,
+            hazards: if record.pending_adoption_step().is_none() {
+                self.k3s.start_hazards()
+            } else {
+                Vec::new()
+            },
+            files_changed_at: Some(files_changed_at),
+            wanted_servers: self.settings.servers,
             settings: self.k3s.last_good.read(),
             health: MachineHealth::default(),
             stalled: Vec::new(),
@@ -35,7 +39,7 @@ impl RealWorld {
     pub(super) async fn restart(&mut self, role: K3sRole, upgrades: bool) -> anyhow::Result<Outcome> {
         // A machine without peers does not wait, because its clients have nowhere else to go.
         let is_alone = self.peers.view.borrow().peers.is_empty();
-        if !is_alone && !self.peers.listener.has_traffic_left() {
+        if !is_alone && !self.peers.listener.has_traffic_moved_away() {
             return Ok(Outcome::Begun);
         }
         self.drivers.prepare_for_k3s_stop().await;

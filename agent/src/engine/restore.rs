@@ -14,11 +14,11 @@ use muster_core::config::K3sSettings;
 use muster_core::engine::Outcome;
 use muster_core::identity::BackupKey;
 use muster_core::k3s::K3sRole;
-use muster_core::k3s::step::{Release, step};
+use muster_core::k3s::step::{Release, check_data_compatibility};
 use muster_core::ledger::Data;
 use muster_core::types::{Secret, lock};
 use muster_k3s::Paths;
-use muster_k3s::backup::pack::{self, About, Manifest, PackError, SNAPSHOT};
+use muster_k3s::backup::pack::{self, BackupHeader, Manifest, PackError, SNAPSHOT};
 use muster_k3s::backup::store::{ClaimResult, Store};
 use muster_k3s::backup::{Finder, snapshot};
 use muster_k3s::config::memory_reserve::{self, Choice};
@@ -26,7 +26,7 @@ use muster_k3s::config::place;
 use muster_k3s::config::render::WantedFile;
 use muster_k3s::config::spec::{K3sSpec, NodeNames, Passwords};
 use muster_k3s::data::discard;
-use muster_k3s::data::reset::{self, ResetFiles, restored, unfinished};
+use muster_k3s::data::reset::{self, ResetFiles, snapshot_path, unfinished};
 use muster_k3s::etcd::bootstrap;
 use muster_k3s::passwords::PasswordHistory;
 use muster_k3s::secrets::{encryption, key_file};
@@ -71,10 +71,10 @@ impl RealWorld {
         let Some(finder) = self.backups.finder.clone() else {
             return Ok(Outcome::Refused("a machine with a worker token cannot decrypt backups".to_owned()));
         };
-        if self.reset.runs() {
+        if self.reset.poll_is_preparing() {
             return Ok(Outcome::AlreadySo);
         }
-        self.reset.sealed = None;
+        self.reset.sealed_backup = None;
         let view = self.peers.view.borrow().clone();
         let has_backup = |peer: &&muster_core::gossip::Peer| {
             peer.live && peer.claim.backup.as_ref().is_some_and(|backups| backups.newest == backup)
@@ -88,7 +88,7 @@ impl RealWorld {
             peers: view.peers.values().filter(has_backup).map(gossip_address).collect(),
             terms,
             passwords: self.k3s.passwords.clone(),
-            history: self.k3s.history.clone(),
+            history: self.k3s.password_history.clone(),
             installed_release: self.k3s.version(),
             accepts_older_patch: self.reset.accepts_older_patch,
             node: self.node_names(),
@@ -133,13 +133,13 @@ impl RealWorld {
     }
 
     /// Makes the right to restore final, once the cluster serves here and before the other founders approve it.
-    pub(crate) async fn seal(&mut self, backup: &str, folder: Option<&str>) -> Outcome {
+    pub(crate) async fn finalize_restore_right(&mut self, backup: &str, folder: Option<&str>) -> Outcome {
         let store = self.backups.finder.clone().and_then(|finder| finder.store);
         let done = seal(store.as_deref(), folder, self.node.id.as_str()).await;
         self.reset.restorer = done.as_ref().err().and_then(RestoreClaimed::by);
         match done {
             Ok(()) => {
-                self.reset.sealed = Some(backup.to_owned());
+                self.reset.sealed_backup = Some(backup.to_owned());
                 self.wake.notify_one();
                 Outcome::Done
             }
@@ -150,25 +150,31 @@ impl RealWorld {
 
 async fn seal(store: Option<&Store>, folder: Option<&str>, node: &str) -> anyhow::Result<()> {
     let Some(folder) = folder else { return Ok(()) };
-    match store.context("there is no bucket")?.seal(folder, node).await? {
-        ClaimResult::Ours | ClaimResult::Unknown => Ok(()),
-        ClaimResult::By(other) => bail!(RestoreClaimed(other.name)),
+    match store.context("there is no bucket")?.seal_marker(folder, node).await? {
+        ClaimResult::Granted | ClaimResult::Unknown => Ok(()),
+        ClaimResult::HeldBy(other) => bail!(RestoreClaimed(other.name)),
     }
 }
 
 /// Empties the directory `unpack_dir`, and unpacks a backup into it.
-fn unpack(id: &str, file: &Path, key: &BackupKey, unpack_dir: &Path) -> anyhow::Result<(About, Manifest)> {
+fn unpack(
+    id: &str,
+    file: &Path,
+    key: &BackupKey,
+    unpack_dir: &Path,
+) -> anyhow::Result<(BackupHeader, Manifest)> {
     fs::remove_tree(unpack_dir)?;
     fs::create_directory(unpack_dir, 0o700)?;
 
     // A backup whose key this machine lacks must not count as damaged, because falling back to an older one would
     // lose data.
-    let has_key = || pack::about(file).is_ok_and(|about| key.of_file(about.token.as_deref(), "").is_some());
+    let has_key =
+        || pack::about(file).is_ok_and(|about| key.derive_file_key(about.token.as_deref(), "").is_some());
     let cause = match pack::open(file, key, Some(unpack_dir)) {
         Ok((about, manifest)) if about.id == id => return Ok((about, manifest)),
         Ok((about, _)) => format!("its file holds {}", about.id),
-        Err(error @ (PackError::Damaged(_) | PackError::Foreign)) => error.to_string(),
-        Err(PackError::Sealed) if has_key() => "it is damaged".to_owned(),
+        Err(error @ (PackError::Damaged(_) | PackError::NotABackup)) => error.to_string(),
+        Err(PackError::Undecryptable) if has_key() => "it is damaged".to_owned(),
         Err(error) => return Err(error.into()),
     };
     bail!(DamagedBackup { id: id.to_owned(), cause })
@@ -189,19 +195,23 @@ impl RestoreJob {
         let RestoreTerms { folder, restorer, heard, replaces, is_ordered, .. } = &self.terms;
         let Some(folder) = folder else { return Ok(()) };
         let store = self.finder.store.as_ref().context("there is no bucket")?;
-        match store.claim(folder, restorer, heard, replaces.as_deref()).await? {
-            ClaimResult::Ours => Ok(()),
+        match store.claim_restore(folder, restorer, heard, replaces.as_deref()).await? {
+            ClaimResult::Granted => Ok(()),
             ClaimResult::Unknown if *is_ordered => Ok(store.claim_for_operator(folder, restorer).await?),
             ClaimResult::Unknown => bail!(
                 "this bucket cannot tell whether another machine does the same. Run muster recover --from \
                  latest instead"
             ),
-            ClaimResult::By(other) => bail!(RestoreClaimed(other.name)),
+            ClaimResult::HeldBy(other) => bail!(RestoreClaimed(other.name)),
         }
     }
 
     /// Tries the nearest copy, then each peer's, then the store's.
-    async fn open_intact_copy(&self, scratch: &Path, unpack_dir: &Path) -> anyhow::Result<(About, Manifest)> {
+    async fn open_intact_copy(
+        &self,
+        scratch: &Path,
+        unpack_dir: &Path,
+    ) -> anyhow::Result<(BackupHeader, Manifest)> {
         let mut file = self.finder.find(&self.backup, &self.peers, scratch).await?;
         // One peer at a time, and finally no peer, which means the store.
         let mut sources = self.peers.chunks(1).chain([&[][..]]);
@@ -217,7 +227,7 @@ impl RestoreJob {
                 return Err(damage);
             }
             // A failed fetch is an ordinary error and not damage, because that copy may be intact.
-            file = self.finder.fetched(&self.backup, peers, scratch).await?;
+            file = self.finder.fetch_copy(&self.backup, peers, scratch).await?;
         }
     }
 
@@ -227,17 +237,17 @@ impl RestoreJob {
     }
 
     /// Puts the snapshot and k3s's files in place, after removing what an earlier attempt left.
-    fn place_backup(self, unpack_dir: &Path, about: About, manifest: &Manifest) -> anyhow::Result<()> {
+    fn place_backup(self, unpack_dir: &Path, about: BackupHeader, manifest: &Manifest) -> anyhow::Result<()> {
         let id = &about.id;
         ensure!(
-            manifest.has_cluster(),
+            manifest.has_snapshot(),
             "backup {id} is of a cluster in an external database, and holds files alone"
         );
         ensure!(
             manifest.opens_with(&self.history),
             "backup {id} needs the k3s token that it was made with, and this machine has another"
         );
-        let can_read_data = step(&about.k3s, &self.installed_release).is_ok();
+        let can_read_data = check_data_compatibility(&about.k3s, &self.installed_release).is_ok();
         let is_older_than_backup = Release::parse(&self.installed_release) < Release::parse(&about.k3s);
         if !can_read_data || (is_older_than_backup && !self.accepts_older_patch) {
             RESTORED_RELEASE.replace(&self.paths.state_dir, &about.k3s)?;
@@ -256,7 +266,7 @@ impl RestoreJob {
         let is_kept = |key: &[u8]| kept_node.is_some() && snapshot::name_of_node(key) == kept_node;
         let is_left_out =
             |key: &[u8]| snapshot::is_of_a_machine(key, |name| gone_nodes.contains(name)) && !is_kept(key);
-        let target = restored(&self.paths, &self.backup);
+        let target = snapshot_path(&self.paths, &self.backup);
         let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);
         snapshot::prepare(&source, &target, &is_left_out, &rekey)?;
         tracing::warn!(id, "the cluster goes back to {}", describe_time(id).unwrap_or_default());
@@ -267,7 +277,7 @@ impl RestoreJob {
         self.configure_reset(unpack_dir, &target)?;
 
         let choice = Choice::Inherited(about.reserves_memory);
-        if let Err(error) = memory_reserve::put(&self.paths, K3sRole::Server, choice) {
+        if let Err(error) = memory_reserve::write_drop_in(&self.paths, K3sRole::Server, choice) {
             tracing::warn!("the kubelet's reserve of memory was not written: {error:#}");
         }
         Ok(())

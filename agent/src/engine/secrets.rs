@@ -19,8 +19,8 @@ use crate::engine::RealWorld;
 
 impl RealWorld {
     /// Reloads k3s's settings if the operator has edited `config.yaml`.
-    pub(super) fn follow_k3s_file(&mut self) {
-        if !self.loaded.set_k3s_file(own::read_users_file(&self.k3s.paths)) {
+    pub(super) fn reload_k3s_file_if_edited(&mut self) {
+        if !self.loaded.set_k3s_file(own::read_operators_file(&self.k3s.paths)) {
             return;
         }
         self.settings.k3s = self.loaded.settings.k3s.clone();
@@ -39,7 +39,7 @@ impl RealWorld {
         if let K3sWanted::InCluster { role, .. } = wanted
             && let Some(role) = K3sRole::of(*role)
         {
-            self.k3s.hold(&mut settings, role);
+            self.k3s.revert_permanent_changes(&mut settings, role);
         }
         settings
     }
@@ -50,7 +50,7 @@ impl RealWorld {
 
     /// Whether k3s gets `secrets-encryption`. A server with keys keeps the flag whatever the settings say, and a
     /// member whose data directory does not show whether it has keys keeps the value in k3s's configuration.
-    pub(crate) fn encrypts(&self, settings: &K3sSettings) -> bool {
+    pub(crate) fn should_encrypt_secrets(&self, settings: &K3sSettings) -> bool {
         let (paths, is_member) = (&self.k3s.paths, lock(&self.ledger).record().is_member_server());
         let wanted = encryption::is_wanted(settings, paths);
         match encryption::has_keys(paths) {
@@ -110,11 +110,12 @@ impl RealWorld {
         let served_ca = SupervisorApi::new(&self.http).cacerts(&base).await;
         // Trust the CA that the cluster was created with, or one that a rotation has added since.
         let permanent = self.k3s.permanent().filter(|permanent| permanent.is_of(ca));
-        let trusted_ca = served_ca
-            .yes()
-            .filter(|served| served.hash() == ca || permanent.is_some_and(|saved| saved.has(served.hash())));
+        let trusted_ca = served_ca.yes().filter(|served| {
+            served.hash() == ca || permanent.is_some_and(|saved| saved.has_ca(served.hash()))
+        });
         let trusted_ca = trusted_ca.with_context(|| format!("{base} does not show the cluster's CA"))?;
-        let flags = encryption::of_server(&self.http, &base, trusted_ca, &self.k3s.passwords.agent).await?;
+        let flags =
+            encryption::fetch_server_flags(&self.http, &base, trusted_ca, &self.k3s.passwords.agent).await?;
         self.k3s.join_with(flags.held);
         Ok(Some(flags.encrypts))
     }

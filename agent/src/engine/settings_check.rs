@@ -35,10 +35,10 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(86_400);
 
 pub(super) struct SettingsCheck {
     /// The checks that are still to do. Each is removed once it has a final result.
-    due: DueChecks,
+    due_checks: DueChecks,
     flags_failure: Option<String>,
     rehearsals: u32,
-    began: Instant,
+    started_at: Instant,
     /// The server that is asked whether it accepts this machine's k3s password.
     password_server: watch::Receiver<Option<IpAddr>>,
     rehearsal: Rehearsal,
@@ -66,10 +66,10 @@ impl RealWorld {
             let stored = stored.assume_absent("the configuration does not load with a damaged file");
             let revision = stored.as_ref().map(Revisions::in_force);
             SettingsCheck {
-                due,
+                due_checks: due,
                 flags_failure: None,
                 rehearsals: 0,
-                began: clock::now(),
+                started_at: clock::now(),
                 password_server: self.group.password_server.subscribe(),
                 rehearsal: Rehearsal::of(&self.settings, &revision.cloned().unwrap_or_default()),
                 settings: self.settings.clone(),
@@ -97,19 +97,19 @@ impl Sensor for SettingsCheck {
 
 impl SettingsCheck {
     async fn check(&mut self) -> CheckResult {
-        if self.due.flags {
+        if self.due_checks.flags {
             if let Err(cause) = self.rehearse().await {
                 return CheckResult::Unknown(format!("the rehearsal of its flags has no result: {cause:#}"));
             }
-            self.due.flags = false;
+            self.due_checks.flags = false;
         }
         if let Some(cause) = &self.flags_failure {
             return CheckResult::FlagsFail(cause.clone());
         }
 
-        if self.due.password.is_some() {
+        if self.due_checks.password.is_some() {
             match self.is_password_accepted().await {
-                Ok(true) => self.due.password = None,
+                Ok(true) => self.due_checks.password = None,
                 Ok(false) => return CheckResult::PasswordRefused,
                 Err(cause) => {
                     return CheckResult::Unknown(format!(
@@ -119,18 +119,18 @@ impl SettingsCheck {
             }
         }
 
-        if self.due.database {
+        if self.due_checks.database {
             if let Some(cause) = find_database_fault(&self.inspect_database().await, &self.cluster) {
                 return CheckResult::DatabaseUnusable(cause);
             }
-            self.due.database = false;
+            self.due_checks.database = false;
         }
 
-        if self.due.release {
+        if self.due_checks.release {
             if let Err(cause) = check_named_release(&self.settings.k3s).await {
                 return CheckResult::ReleaseMissing(format!("{cause:#}"));
             }
-            self.due.release = false;
+            self.due_checks.release = false;
         }
         CheckResult::Passed
     }
@@ -152,7 +152,7 @@ impl SettingsCheck {
             }
             Err(cause) => {
                 tracing::warn!("the rehearsal of this machine's flags has no result: {cause:#}");
-                if !gives_up_rehearsal(self.rehearsals, clock::now() - self.began) {
+                if !gives_up_rehearsal(self.rehearsals, clock::now() - self.started_at) {
                     return Err(cause);
                 }
                 tracing::warn!(

@@ -68,7 +68,7 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     {
         return Err(K3sFault::Unreadable(unread).why());
     }
-    let member_name = kept_name(settings);
+    let member_name = read_member_name(settings);
     if member_name.is_none() && settings.node_name.is_none() {
         let is_member = read_saved_record(settings).is_some_and(|record| record.is_member());
         ensure_k3s_config_parses(&Paths::of(settings), is_member)
@@ -97,7 +97,7 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
         }
     };
 
-    let place = Place { name, network: network(chosen.ip), chosen, peers, init };
+    let place = MachineSetup { name, network: network(chosen.ip), chosen, peers, init };
     let (mut real, routes) = assemble(loaded, flags, list, place).await?;
     real.peers.listener.begin(settings.gossip_port, real.node.address, routes);
 
@@ -112,7 +112,7 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
 }
 
 /// This machine's name and address, with its init system and its network.
-pub(super) struct Place {
+pub(super) struct MachineSetup {
     pub(super) name: String,
     pub(super) chosen: netif::Choice,
     pub(super) peers: netif::PeerHints,
@@ -125,7 +125,7 @@ pub(super) async fn assemble(
     loaded: &Loaded,
     flags: &Flags,
     list: &DriverList,
-    Place { name, chosen, peers, init, network }: Place,
+    MachineSetup { name, chosen, peers, init, network }: MachineSetup,
 ) -> Result<(RealWorld, Vec<Route>), Why> {
     let (settings, address) = (&loaded.settings, chosen.ip);
     let ledger = open_ledger(settings)?;
@@ -144,7 +144,7 @@ pub(super) async fn assemble(
     let k3s = K3s::new(settings, &name, Arc::clone(&init), &http, &wake);
     let mut decisions = Decisions::new(&settings.state_dir);
     decisions.resume_history(&settings.run_dir);
-    decisions.note(&of_start(&id, &name, lock(&ledger).record()));
+    decisions.record(&of_start(&id, &name, lock(&ledger).record()));
     let discovery = discover(settings, &gossip, &ledger, &wake);
     let host = host::Host::new(view.clone(), &wake);
     let group = super::group::Group::new(settings, &id, &wake);
@@ -164,7 +164,7 @@ pub(super) async fn assemble(
             view,
             claim: None,
             is_outdated: false,
-            shared: Arc::new(settings.parameters().into()),
+            parameters: Arc::new(settings.parameters().into()),
             duplicates: Duplicates::new(settings, &chosen.interface),
             supervisors: Supervisors::new(&http),
             listener: Listener::new(&wake),
@@ -262,13 +262,13 @@ pub(super) fn choose_address(
     let wanted = netif::AddressSettings {
         ips: &settings.node_ips,
         interface: settings.interface.as_deref(),
-        kept: &kept,
+        used_by_k3s: &kept,
         founders: &founders,
         is_invited: settings.founding == FoundingMode::Never
             && settings.seeds.iter().any(|seed| matches!(seed, Seed::Address(_))),
-        for_k3s: &operators_addresses,
+        in_user_k3s_config: &operators_addresses,
         v6_first: settings.k3s.cluster_cidr.split(',').next().is_some_and(|pods| pods.contains(':')),
-        both: settings.k3s.cluster_cidr.contains(','),
+        is_dual_stack: settings.k3s.cluster_cidr.contains(','),
         floating: settings.floating_address,
     };
     netif::node_address(wanted, peers, booting)
@@ -287,13 +287,13 @@ fn addresses(file: &ConfigFile) -> Vec<IpAddr> {
 }
 
 fn read_operators_config(settings: &Settings) -> Option<ConfigFile> {
-    own::users_config(&Paths::of(settings))
+    own::parse_operators_config(&Paths::of(settings))
 }
 
 /// The name with which k3s is set up on this machine. A member keeps it when its host gets another one: its
 /// Node, and the volumes that are bound to it, have that name. It also keeps it when its data is moved aside.
 /// A machine that has never joined keeps no name, because it may have been renamed to resolve a conflict.
-pub(crate) fn kept_name(settings: &Settings) -> Option<String> {
+pub(crate) fn read_member_name(settings: &Settings) -> Option<String> {
     let is_member = |data: &Data| {
         matches!(data, Data::Provisional { .. } | Data::Member { .. } | Data::Recovering { .. })
     };
@@ -312,7 +312,7 @@ fn ensure_k3s_config_parses(paths: &Paths, is_member: bool) -> Result<(), Unread
     if is_member {
         fs::known_text(&path).and_then(parse).into_result()?;
     }
-    unreadable::of_users_file(paths).map_or(Ok(()), Err)
+    unreadable::find_operators_file_fault(paths).map_or(Ok(()), Err)
 }
 
 fn read_saved_record(settings: &Settings) -> Option<Record> {
@@ -347,11 +347,11 @@ fn find_peer_hints(settings: &Settings) -> netif::PeerHints {
     names.extend(hosts.map(|name| (name.clone(), settings.gossip_port)));
     peers.resolved = resolved(&names, RESOLVE_TIMEOUT);
     // If only names lead to peers, the choice of an address may wait for them: no cluster can form before anyway.
-    if settings.founders > 1 && !settings.discovery.looks() {
+    if settings.founders > 1 && !settings.discovery.has_any_source() {
         peers.names = names.into_iter().map(|(name, _)| name).collect();
     }
     for network in settings.discovery.sweep.iter().flat_map(|sweep| &sweep.networks) {
-        if let SweepNetwork::Of(network) = network
+        if let SweepNetwork::Explicit(network) = network
             && let Some((ip, prefix)) = network.to_string().split_once('/')
             && let (Ok(ip), Ok(prefix)) = (ip.parse(), prefix.parse())
         {
@@ -480,7 +480,7 @@ fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed
         port: settings.gossip_port,
         keys: gossip_keys(settings),
         prober: gossip.prober(),
-        memory: Box::new(memory),
+        read_ledger_peers: Box::new(memory),
         announce: true,
     };
     // Only jitter depends on this. A kernel without randomness fails the start elsewhere.
@@ -491,12 +491,12 @@ fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed
         size: GroupSize {
             // Even in a cluster of one server, a machine that joins must find that server.
             founders: if joins { settings.founders.max(2) } else { settings.founders },
-            listed: !settings.listed_founders.is_empty(),
+            are_founders_listed: !settings.listed_founders.is_empty(),
             servers: settings.servers,
         },
         view: gossip.view(),
-        meet: Box::new(gossip.greeter()),
-        dice: Arc::new(dice),
+        greet: Box::new(gossip.greeter()),
+        random: Arc::new(dice),
         changed: Arc::clone(changed),
     };
     Discovery::start(muster_discovery::sources(settings, source_inputs), discovery_inputs)

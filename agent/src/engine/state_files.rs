@@ -18,17 +18,17 @@ pub(crate) const RESTORED_RELEASE: StateFile<String> =
 const ENGINE_FILES: &[&dyn AnyStateFile] = &[
     &super::old_tokens::FILE,
     &permanent::FILE,
-    &last_good::GOOD,
-    &last_good::FAILED,
+    &last_good::GOOD_FLAGS_FILE,
+    &last_good::FAILED_FLAGS_FILE,
     &started::FILE,
     &started::RELEASES,
     &data_mounts::RECORD,
     &REPAIRS,
     &RESTORED_RELEASE,
-    &super::database::REVISION,
+    &super::database::REVISION_FILE,
     &super::group::ARRIVED,
-    &super::trial::WORKING,
-    &crate::drill::record::LAST,
+    &super::trial::RUNNING_WORKLOADS,
+    &crate::drill::record::LAST_DRILL_FILE,
     &muster_config::sources::inherited::FILE,
     &crate::adopt::originals::FILE,
     &crate::adopt::settings::ADDRESSES,
@@ -48,7 +48,7 @@ pub fn names(drivers: &DriverList) -> Vec<&'static str> {
 }
 
 /// A warning for each damaged state file.
-pub(super) fn damage(drivers: &DriverList, state_dir: &Path) -> impl Iterator<Item = Why> {
+pub(super) fn list_damage_warnings(drivers: &DriverList, state_dir: &Path) -> impl Iterator<Item = Why> {
     list_all(drivers).filter_map(move |file| file.damage(state_dir))
 }
 
@@ -81,7 +81,7 @@ mod tests {
         put(&paths.config(), &config_text(&spec(100)));
         put(&root.join("proc/1/mountinfo"), &format!("1 1 8:1 / {} rw - ext4 /dev/sda rw\n", root.display()));
         fs::create_directory(&paths.state_dir, 0o700).unwrap();
-        Started::note(&paths);
+        Started::record_start(&paths);
         let mut kept = last_good::LastGood::load(&paths);
         for (pods, verdict) in [(100, SettingsVerdict::Good), (200, SettingsVerdict::Failed("no DNS".into()))]
         {
@@ -121,11 +121,11 @@ mod tests {
             let (root, name) = (tempfile::tempdir().unwrap(), file.name());
             let paths = server(root.path());
             let state = &paths.state_dir;
-            assert_eq!(damage(&drivers, state).count(), 0);
+            assert_eq!(list_damage_warnings(&drivers, state).count(), 0);
             fs::write_atomic(&state.join(name), content.as_bytes(), 0o600).unwrap();
             let before = fs::known_names(state).required("").unwrap();
 
-            let reported: Vec<Why> = damage(&drivers, state).collect();
+            let reported: Vec<Why> = list_damage_warnings(&drivers, state).collect();
             assert!(reported.len() == 1 && reported[0].detail.contains(name), "{name}: {reported:?}");
             let mut kept = last_good::LastGood::load(&paths);
             assert_eq!(kept.choose(&spec(200)).unwrap().keys, spec(100).keys, "{name}");
@@ -149,15 +149,18 @@ mod tests {
         assert!(fs::overwrite_volatile(&record, b"{").unwrap());
         fs::create_directory(&record.with_extension("json.damaged"), 0o700).unwrap();
         fs::write_atomic(&paths.config(), config_text(&spec(250)).as_bytes(), 0o600).unwrap();
-        Started::note(&paths);
+        Started::record_start(&paths);
         let mut kept = last_good::LastGood::load(&paths);
         kept.note_written(&spec(250));
         assert!(kept.untried().is_some(), "the new settings have their trial");
-        assert!(Started::lost(&paths).is_none() && !kept.read().unrecorded);
+        assert!(Started::warn_if_missing(&paths).is_none() && !kept.read().is_start_record_lost);
 
         fs::remove(&record).unwrap();
-        assert!(kept.untried().is_none() && kept.read().unrecorded, "k3s may run with other settings");
-        assert!(Started::lost(&paths).is_some_and(|why| why.detail.contains(started::FILE.name)));
+        assert!(
+            kept.untried().is_none() && kept.read().is_start_record_lost,
+            "k3s may run with other settings"
+        );
+        assert!(Started::warn_if_missing(&paths).is_some_and(|why| why.detail.contains(started::FILE.name)));
     }
 
     #[test]

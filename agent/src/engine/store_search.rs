@@ -23,7 +23,7 @@ pub(crate) struct BackupStore {
     /// None on a machine with a worker token, which cannot decrypt backups.
     pub(crate) finder: Option<Finder>,
     /// Why there is no store although one is configured.
-    pub(crate) unfit: Option<String>,
+    pub(crate) setup_error: Option<String>,
     search: Probe<Search>,
 }
 
@@ -36,7 +36,7 @@ impl BackupStore {
         let backup_dir = BackupDir::new(&settings.state_dir);
         let finder =
             settings.backup_key().map(|key| Finder { backup_dir, key, store, http: Arc::clone(http) });
-        Self { finder, unfit, search: Probe::new(wake) }
+        Self { finder, setup_error: unfit, search: Probe::new(wake) }
     }
 
     pub(super) fn update_search(&mut self, seen: &Observed, settings: &Settings) {
@@ -55,7 +55,7 @@ impl BackupStore {
             // The database itself tells whether there was a cluster.
             return Known::Absent;
         }
-        if let Some(cause) = &self.unfit {
+        if let Some(cause) = &self.setup_error {
             return Known::unknown("the bucket", cause.clone());
         }
         if finder.store.is_none() {
@@ -82,7 +82,7 @@ impl Sensor for Search {
             Ok(contents) => Known::Yes(contents.into()),
             Err(StoreError::Denied(cause)) => {
                 tracing::info!(cause, "this machine may not look for backups in the bucket");
-                StoreContents::denied(self.restores_automatically, cause)
+                StoreContents::when_access_denied(self.restores_automatically, cause)
             }
             Err(error) => Known::unknown("the bucket", error.to_string()),
         }));

@@ -203,7 +203,7 @@ impl<T: Send + 'static> Job<T> {
         wake: &Arc<Notify>,
         work: impl Future<Output = T> + Send + 'static,
     ) -> bool {
-        if self.runs() {
+        if self.is_pending() {
             return false;
         }
         let (done, result) = oneshot::channel();
@@ -218,7 +218,7 @@ impl<T: Send + 'static> Job<T> {
     }
 
     /// Whether a job has begun whose result has not been collected by `poll` yet.
-    pub(crate) fn runs(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         self.0.is_some()
     }
 
@@ -245,12 +245,12 @@ mod tests {
     #[tokio::test]
     async fn a_job_wakes_the_loop_and_gives_its_result_once() {
         let (wake, mut job) = (Arc::new(Notify::new()), Job::default());
-        assert!(job.poll().is_none() && !job.runs());
+        assert!(job.poll().is_none() && !job.is_pending());
         assert!(job.begin(&wake, async { 1 }));
         assert!(!job.begin(&wake, async { 2 }), "one at a time");
         wake.notified().await;
-        assert!(job.runs(), "its result is still to be taken");
-        assert_eq!((job.poll(), job.poll(), job.runs()), (Some(1), None, false));
+        assert!(job.is_pending(), "its result is still to be taken");
+        assert_eq!((job.poll(), job.poll(), job.is_pending()), (Some(1), None, false));
         assert!(job.begin(&wake, async { 3 }));
     }
 

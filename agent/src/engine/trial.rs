@@ -17,25 +17,31 @@ use crate::engine::heal::survey::Surveyor;
 
 /// The file in the state directory with the workloads that ran at the last check outside a trial. It is read
 /// at every check, because an operator may delete it.
-pub(crate) const WORKING: StateFile<BTreeSet<String>> = StateFile::json("k3s-working.json", LEARNED_AGAIN);
+pub(crate) const RUNNING_WORKLOADS: StateFile<BTreeSet<String>> =
+    StateFile::json("k3s-working.json", LEARNED_AGAIN);
 
 impl RealWorld {
     pub(crate) fn read_trial(&mut self) -> TrialReading {
-        let node = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes());
-        let read_saved_workloads = || WORKING.read(&self.settings.state_dir);
-        let check = self.health.check.poll().map(|check| (check, read_saved_workloads()));
+        let node = self.k3s.facts().and_then(|facts| facts.endpoints.yes()?.node.yes());
+        let read_saved_workloads = || RUNNING_WORKLOADS.read(&self.settings.state_dir);
+        let check = self.health.workload_check.poll().map(|check| (check, read_saved_workloads()));
         let untried = self.k3s.last_good.untried();
         let settings_version = self.k3s.last_good.written.version();
-        TrialReading { kubelet: node.and_then(|node| node.version.clone()), check, untried, settings_version }
+        TrialReading {
+            kubelet_release: node.and_then(|node| node.version.clone()),
+            check,
+            untested_settings: untried,
+            settings_version,
+        }
     }
 
     pub(crate) fn update_trial(&mut self, seen: &Observed) {
         if let Some(working) = self.memory.unsaved_workloads.take()
-            && let Err(error) = WORKING.replace(&self.settings.state_dir, &working)
+            && let Err(error) = RUNNING_WORKLOADS.replace(&self.settings.state_dir, &working)
         {
             tracing::warn!(error = %chain(&error), "the list of running workloads could not be saved; tried again");
         }
-        if self.health.check.runs() || !self.memory.wants_check(seen.now) {
+        if self.health.workload_check.is_pending() || !self.memory.wants_check(seen.now) {
             return;
         }
         let role = if seen.record.is_member_server() { K3sRole::Server } else { K3sRole::Agent };
@@ -43,7 +49,7 @@ impl RealWorld {
         let node = self.node.name.clone();
         let run_dir = self.settings.run_dir.clone();
         let stuck_pod = std::sync::Arc::clone(&self.health.stuck_pod);
-        self.health.check.begin(&self.wake, async move {
+        self.health.workload_check.begin(&self.wake, async move {
             let began = clock::now();
             let found = match kube_client.reader().required("k3s has not written its certificates") {
                 Ok(api) => workloads::check(&api, role, &node).await.map_err(|cause| format!("{cause:#}")),

@@ -2,14 +2,14 @@
 //! planned.
 
 use muster_core::decide::change::wants_turn;
-use muster_core::decide::heal::{ended, instances_to_look_up, is_missed};
-use muster_core::decide::{Observed, bar, is_used_by_most, tasks};
+use muster_core::decide::heal::{instances_to_look_up, is_missed, list_terminated_names};
+use muster_core::decide::{Observed, find_start_blocker, is_used_by_most, tasks};
 use muster_core::types::chain;
 use muster_k3s::service::permit;
 
 use super::RealWorld;
-use super::heal::survey::Questions;
-use super::report::vitals::Vitals;
+use super::heal::survey::SurveyInput;
+use super::report::vitals::VitalsSensor;
 use crate::engine::requests;
 
 impl RealWorld {
@@ -21,7 +21,7 @@ impl RealWorld {
         self.k3s.last_good.save(self.memory.settings_verdict.take());
         // With an external database, the gate lets a server start only while it has a permit file.
         if self.database.is_used()
-            && let Err(error) = permit::give(&self.k3s.paths, bar(seen).is_none())
+            && let Err(error) = permit::set_granted(&self.k3s.paths, find_start_blocker(seen).is_none())
         {
             tracing::warn!(error = %chain(&error), "the gate of k3s could not be told whether the database is the right one");
         }
@@ -39,7 +39,7 @@ impl RealWorld {
         {
             tracing::warn!("the request of muster remove could not be saved: {error:#}");
         }
-        if let Some(node) = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes())
+        if let Some(node) = self.k3s.facts().and_then(|facts| facts.endpoints.yes()?.node.yes())
             && let Err(error) =
                 super::heal::leave_order::accept(node, &self.node.id, &self.settings.state_dir)
         {
@@ -51,10 +51,10 @@ impl RealWorld {
     pub(super) fn update_tasks(&mut self, seen: &Observed) {
         let surveyor = self.surveyor();
         let members = seen.own_members();
-        let questions = Questions {
+        let questions = SurveyInput {
             ask: members.iter().filter_map(|member| member.address).collect(),
             names: members.iter().map(|member| member.node.clone()).collect(),
-            ended: ended(&seen.peers.peers, &seen.discovery.terminated, &seen.heal.instances)
+            ended: list_terminated_names(&seen.peers.peers, &seen.discovery.terminated, &seen.heal.instances)
                 .map(str::to_owned)
                 .collect(),
             misses_machines: seen.peers.peers.values().any(|peer| is_missed(&seen.heal, peer)),
@@ -63,7 +63,7 @@ impl RealWorld {
             pod_networks: self.settings.k3s.cluster_cidr.clone(),
             turn_wanted: wants_turn(seen),
         };
-        self.health.vitals.run_if(tasks::reads_vitals(seen), || Vitals(surveyor.clone().into()));
+        self.health.vitals.run_if(tasks::reads_vitals(seen), || VitalsSensor(surveyor.clone().into()));
         self.watch_memory(seen);
         self.peers.listener.refuse(seen.peers.list_removed_addresses());
         self.survey.run_if(tasks::surveys(seen), surveyor, questions);
@@ -87,7 +87,7 @@ impl RealWorld {
         drivers.update_sensors(seen, context);
 
         let supplies = &mut self.drivers.supplies;
-        self.k3s.use_passwords(supplies.passwords.as_deref());
+        self.k3s.use_passwords(supplies.password_id.as_deref());
         self.survey.follow_leave(seen, &supplies.local_claims);
         self.reporter.warnings.append(&mut supplies.warnings);
         // Switch gossip to the new token now, before this machine announces that it uses that token.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
-use muster_features::admin_binding::{AdminBinding, BindingStep, Bound, is_managed_here};
+use muster_features::admin_binding::{AdminBinding, BindingStep, BoundSubject, is_managed_here};
 use muster_kube::KubeReader;
 
 use crate::engine::client::Reader;
@@ -18,17 +18,17 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const NO_ADMIN: &str = "there is no admin certificate";
 
-async fn read_bound_group(api: &KubeReader<'_>) -> anyhow::Result<Bound> {
-    let Some(binding) = api.find_admin_binding().await? else { return Ok(Bound::Nobody) };
-    Ok(binding.group().map_or(Bound::Other, |group| Bound::Group(group.to_owned())))
+async fn read_bound_group(api: &KubeReader<'_>) -> anyhow::Result<BoundSubject> {
+    let Some(binding) = api.find_admin_binding().await? else { return Ok(BoundSubject::Nobody) };
+    Ok(binding.group().map_or(BoundSubject::Other, |group| BoundSubject::Group(group.to_owned())))
 }
 
 struct BindingSensor(Reader);
 
 impl Sensor for BindingSensor {
-    type Reading = Bound;
+    type Reading = BoundSubject;
 
-    async fn read(&mut self, output: &Output<Bound>) -> Duration {
+    async fn read(&mut self, output: &Output<BoundSubject>) -> Duration {
         let bound = async { read_bound_group(&self.0.kube().required(NO_ADMIN)?).await }.await;
         // The last reading stays after a failure, because each step reads the binding again.
         let Ok(bound) = bound else { return RETRY_DELAY };
@@ -52,7 +52,7 @@ impl Driver for BindingDriver {
         // Prefer the token that this machine gossips, because during a rotation the settings have an older one.
         let claimed = context.claim().and_then(|claim| claim.token.uses.clone());
         let token = Some(claimed.unwrap_or_else(|| context.settings.token_id()));
-        AdminBinding { token, bound: self.probe.get(tick.now) }
+        AdminBinding { token_id: token, bound: self.probe.get(tick.now) }
     }
 
     fn update_sensors(&mut self, seen: View<'_, AdminBinding>, context: &Context<'_>) {
@@ -81,8 +81,8 @@ impl Driver for BindingDriver {
     }
 
     fn supply(&self, seen: View<'_, AdminBinding>, supplies: &mut Supplies) {
-        if let Bound::Group(group) = &seen.own.bound {
-            supplies.bound_admins = Some(group.clone());
+        if let BoundSubject::Group(group) = &seen.own.bound {
+            supplies.admin_group = Some(group.clone());
         }
     }
 }

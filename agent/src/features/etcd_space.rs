@@ -105,7 +105,7 @@ impl Driver for SpaceDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> EtcdSpace {
-        self.seen.is_resting = false;
+        self.seen.is_backing_off = false;
         if let Some(attempt) = context.last_attempt::<SpaceStep>()
             && !attempt.is_running()
         {
@@ -113,7 +113,7 @@ impl Driver for SpaceDriver {
             if self.seen.running.take().is_some() {
                 self.probe.stop();
             }
-            self.seen.is_resting = !attempt.is_over(tick.now);
+            self.seen.is_backing_off = !attempt.may_retry(tick.now);
             self.failure.clone_from(&attempt.failure);
         }
 

@@ -9,7 +9,9 @@ use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_features::host_upkeep::{CorrectHost, HostUpkeep, is_watched};
-use muster_host::{Checked, HostWanted, LocalMachine, Tree, UPKEEP_INTERVAL, Upkeep, repair, switched_off};
+use muster_host::{
+    HostRequirements, LocalMachine, Tree, UPKEEP_INTERVAL, Upkeep, UpkeepCheck, list_drifted_rows, repair,
+};
 use muster_k3s::Paths;
 use muster_k3s::service::host_ports;
 use muster_sys::edge::clock;
@@ -20,7 +22,7 @@ use crate::engine::tasks::{Output, Probe, Sensor};
 
 struct HostCheck {
     tree: Tree,
-    wanted: HostWanted,
+    wanted: HostRequirements,
 }
 
 impl Sensor for HostCheck {
@@ -29,7 +31,7 @@ impl Sensor for HostCheck {
     const DELAY: Duration = UPKEEP_INTERVAL;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        output.publish(switched_off(&self.tree, &self.wanted));
+        output.publish(list_drifted_rows(&self.tree, &self.wanted));
         UPKEEP_INTERVAL
     }
 }
@@ -70,9 +72,9 @@ impl Driver for UpkeepDriver {
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> HostUpkeep {
         let drifted = self.check.get(tick.now);
         // Leave out the settings that are in backoff after a failed repair.
-        let changed = &drifted - &self.upkeep.resting(tick.now);
-        self.upkeep.record(tick.now, &Checked::without_repairs(drifted));
-        HostUpkeep { changed, lacks_host_ports: self.ports.get(tick.now) }
+        let changed = &drifted - &self.upkeep.rows_in_backoff(tick.now);
+        self.upkeep.record(tick.now, &UpkeepCheck::without_repairs(drifted));
+        HostUpkeep { failing_checks: changed, lacks_host_ports: self.ports.get(tick.now) }
     }
 
     fn update_sensors(&mut self, seen: View<'_, HostUpkeep>, context: &Context<'_>) {
@@ -98,7 +100,7 @@ impl Driver for UpkeepDriver {
 
         // There is no profile while Muster prepares the host again, so there is nothing to correct.
         let Some(wanted) = controls.host_profile() else { return Ok(Outcome::AlreadySo) };
-        let in_backoff = self.upkeep.resting(seen.now);
+        let in_backoff = self.upkeep.rows_in_backoff(seen.now);
         let mut machine = LocalMachine::live(&controls.settings.state_dir);
 
         let work = async move {
@@ -115,11 +117,11 @@ impl Driver for UpkeepDriver {
 }
 
 impl UpkeepDriver {
-    fn record_result(&mut self, found: Checked) {
+    fn record_result(&mut self, found: UpkeepCheck) {
         let now = clock::now();
         self.upkeep.record(now, &found);
         // Keep only the failed repairs in the reading, or the corrected settings would trigger the step again.
-        self.check.output.amend(|drifted| *drifted = self.upkeep.resting(now));
+        self.check.output.amend(|drifted| *drifted = self.upkeep.rows_in_backoff(now));
     }
 }
 

@@ -62,7 +62,7 @@ impl Driver for LeftoverDriver {
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Leftovers {
         // Without a claim yet, assume that this server's own pod test runs, so that its pod is not deleted.
         let is_tested = context.claim().is_none_or(|claim| claim.restart.pod_test.is_some());
-        Leftovers { found: self.search.get(tick.now), is_tested }
+        Leftovers { found: self.search.get(tick.now), asks_for_pod_test: is_tested }
     }
 
     fn update_sensors(&mut self, seen: View<'_, Leftovers>, context: &Context<'_>) {

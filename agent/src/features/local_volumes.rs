@@ -11,7 +11,7 @@ use muster_core::feature::View;
 use muster_core::types::labels::LOCAL_CLAIMS;
 use muster_core::types::{Known, chain};
 use muster_features::local_volumes::{self, ClaimList, LocalVolumes, VolumeStep};
-use muster_kube::local_volumes::read_named_claims;
+use muster_kube::local_volumes::read_recorded_claims;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -44,7 +44,7 @@ impl Driver for VolumeDriver {
                 .get(tick.now)
                 .map(|list| Arc::new(add_machines(ClaimList::clone(&list), context))),
             is_unconfirmed: node.yes().is_some_and(|node| !node.annotations.contains_key(LOCAL_CLAIMS)),
-            named_here: node.map(read_named_claims),
+            claims_on_own_node: node.map(read_recorded_claims),
         }
     }
 
@@ -87,8 +87,8 @@ async fn take_step(step: Admitted<VolumeStep>, context: &Context<'_>) -> anyhow:
     let writer = context.reader().into_writer(&step)?;
     let api = writer.kube().required("this server has no admin certificate yet")?;
     match step.into_inner() {
-        VolumeStep::Name { node, claims } => api.name_local_claims(&node, claims.as_deref()).await?,
-        VolumeStep::Tie { volume, instance } => api.tie_volume(&volume, &instance).await?,
+        VolumeStep::Name { node, claims } => api.record_local_claims(&node, claims.as_deref()).await?,
+        VolumeStep::Tie { volume, instance } => api.record_volume_instance(&volume, &instance).await?,
         VolumeStep::Free { claim, volume, .. } => {
             // Require the admission policy, or any agent could have forged the instance on the volume's Node.
             api.require_protection(&context.node.name).await?;

@@ -16,7 +16,7 @@ use muster_core::ledger::Record;
 use muster_core::types::{Known, MusterProgress, MusterRelease, MusterStage, Sha256, chain};
 use muster_features::muster_upgrade::{Installed, MusterStep, MusterUpgrade, after_fetching};
 use muster_k3s::release::Arch;
-use muster_k3s::{PACKAGED, is_read_only, program};
+use muster_k3s::{PACKAGED_MUSTER, is_read_only, program};
 use muster_sys::edge::fs;
 use muster_sys::edge::fs::state::StateFile;
 use muster_sys::edge::http::serve::Body;
@@ -58,7 +58,7 @@ fn sum_for_own_arch(release: &MusterRelease) -> Option<&String> {
 }
 
 /// Saves a program, and returns its checksum.
-pub(crate) fn store(state_dir: &Path, bytes: &[u8]) -> Result<String, fs::FsError> {
+pub(crate) fn save_program(state_dir: &Path, bytes: &[u8]) -> Result<String, fs::FsError> {
     let (directory, sum) = (state_dir.join(DIRECTORY), sum_of(bytes));
     fs::create_directory(&directory, 0o700)?;
     fs::write_atomic(&directory.join(&sum), bytes, 0o600).map(|()| sum)
@@ -69,7 +69,7 @@ fn read_checked(path: &Path, sum: &str) -> Option<Vec<u8>> {
 }
 
 /// The program of a release for this machine, if it is here and undamaged.
-pub(crate) fn stored(state_dir: &Path, release: &MusterRelease) -> Option<Vec<u8>> {
+pub(crate) fn read_stored_program(state_dir: &Path, release: &MusterRelease) -> Option<Vec<u8>> {
     let sum = sum_for_own_arch(release)?;
     read_checked(&path(state_dir, sum)?, sum)
 }
@@ -80,11 +80,11 @@ fn answer<T>(state_dir: &Path, request: &Request<T>) -> Option<Response<Body>> {
 }
 
 /// How far this machine is with the newest release of its cluster.
-pub(crate) fn progress(state_dir: &Path, record: &Record) -> Option<MusterProgress> {
+pub(crate) fn read_progress(state_dir: &Path, record: &Record) -> Option<MusterProgress> {
     record.certificate.as_ref()?;
-    let saved: MusterProgress = requests::current(state_dir, record).ok()??;
-    let is_done = has_caught_up(saved.stage, saved.release.compared_to_own());
-    Some(if is_done { saved.release.at(MusterStage::Done, "") } else { saved })
+    let saved: MusterProgress = requests::read_unexpired(state_dir, record).ok()??;
+    let is_done = has_caught_up(saved.stage, saved.release.compare_to_running_version());
+    Some(if is_done { saved.release.into_progress(MusterStage::Done, "") } else { saved })
 }
 
 /// Whether a package, an image or an operator has made the upgrade needless.
@@ -105,7 +105,7 @@ impl Driver for MusterDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> MusterUpgrade {
-        MusterUpgrade { progress: progress(&context.settings.state_dir, tick.record) }
+        MusterUpgrade { progress: read_progress(&context.settings.state_dir, tick.record) }
     }
 
     async fn perform(
@@ -171,7 +171,7 @@ impl MusterDriver {
         let Some(saved) = saved.filter(|saved| saved.stage == MusterStage::Ready) else {
             return Outcome::AlreadySo;
         };
-        let outcome = save_progress(context, &saved.release.at(MusterStage::Trial, ""));
+        let outcome = save_progress(context, &saved.release.into_progress(MusterStage::Trial, ""));
         self.begins_trial = outcome == Outcome::Done;
         outcome
     }
@@ -210,9 +210,9 @@ impl Download {
         }
         let running = fs::own_program().unwrap_or_default();
         let installed = match sum_for_own_arch(&release) {
-            None => Installed::OtherProcessor,
+            None => Installed::OtherArchitecture,
             Some(sum) if read_checked(&running, sum).is_some() => Installed::Already,
-            _ if running == Path::new(PACKAGED) => Installed::ByPackage,
+            _ if running == Path::new(PACKAGED_MUSTER) => Installed::ByPackage,
             _ if is_read_only(&running) => Installed::ReadOnly,
             _ if running != program("muster") => Installed::ByHand,
             _ => Installed::ByUp,
@@ -231,7 +231,7 @@ impl Download {
             let request = HttpRequest::anonymous(&url, TIMEOUT, MAX_PROGRAM_BYTES);
             cause = match self.http.get(&request).await {
                 Ok(answer) if sum_of(&answer.body) == sum => {
-                    return Ok(store(&self.state_dir, &answer.body).map(drop)?);
+                    return Ok(save_program(&self.state_dir, &answer.body).map(drop)?);
                 }
                 Ok(_) => anyhow!("{server} has no file with its checksum"),
                 Err(error) => error.into(),
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn only_stored_programs_are_served_and_a_damaged_one_is_never_used() {
         let state = tempfile::tempdir().unwrap();
-        let sum = store(state.path(), b"a program").unwrap();
+        let sum = save_program(state.path(), b"a program").unwrap();
         fs::write_atomic(&state.path().join("ledger.json"), b"a key", 0o600).unwrap();
         let serves = |path: &str| answer(state.path(), &Request::get(path).body(()).unwrap()).is_some();
         assert!(serves(&format!("/programs/{sum}")));

@@ -91,12 +91,12 @@ impl Driver for PoolDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> NodePools {
-        let mut facts = NodePools { outdated: self.search.get(tick.now), ..NodePools::default() };
+        let mut facts = NodePools { outdated_nodes: self.search.get(tick.now), ..NodePools::default() };
         if let Some(node) = context.k3s().node().yes() {
             facts.differences =
                 list_differences(node, &context.settings.pools, context.settings.pool.as_deref());
             // The taints that have a weaker effect than wanted, because pods on the Node do not tolerate them.
-            facts.weakened = list_weakened(node);
+            facts.weakened_taints = list_weakened(node);
         }
         facts
     }

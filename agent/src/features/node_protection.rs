@@ -57,7 +57,7 @@ impl Driver for ProtectionDriver {
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> NodeProtection {
         NodeProtection {
-            is_in_doubt: self.check.get(tick.now),
+            is_policy_unconfirmed: self.check.get(tick.now),
             ignores_orders: context.k3s().node().yes().is_some_and(|node| node.has_ignored_orders),
         }
     }

@@ -8,7 +8,7 @@ use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::types::Instant;
-use muster_features::passwords::{PasswordStep, Passwords, PasswordsSeen, to_configure};
+use muster_features::passwords::{PasswordStep, Passwords, PasswordsSeen, choose_password_for_files};
 use muster_k3s::config::spec;
 use muster_k3s::etcd::bootstrap;
 use muster_sys::edge::clock;
@@ -39,10 +39,10 @@ impl Driver for PasswordDriver {
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Passwords {
         let k3s = context.k3s();
-        if !k3s.history.has_changed() {
+        if !k3s.password_history.has_changed() {
             return Passwords::default();
         }
-        let has_only_newest = self.last_ids == Some([k3s.history.newest().id()].into());
+        let has_only_newest = self.last_ids == Some([k3s.password_history.newest().id()].into());
         let is_rotation_done = has_only_newest && self.durable_ids == self.last_ids;
         let interval = if is_rotation_done { IDLE_INTERVAL } else { CHANGE_INTERVAL };
         // Only a voter reads the entries from its local etcd.
@@ -56,10 +56,10 @@ impl Driver for PasswordDriver {
             *self = Self { read_at: Some(clock::now()), last_ids: ids, durable_ids };
         }
         let ids = Some(PasswordsSeen {
-            known: k3s.history.all().map(spec::Passwords::id).collect(),
-            configured: k3s.history.configured(&k3s.paths).map(spec::Passwords::id),
-            running: k3s.history.running(&k3s.paths).map(spec::Passwords::id),
-            stored: self.durable_ids.clone(),
+            in_token: k3s.password_history.all().map(spec::Passwords::id).collect(),
+            configured: k3s.password_history.configured(&k3s.paths).map(spec::Passwords::id),
+            running: k3s.password_history.running(&k3s.paths).map(spec::Passwords::id),
+            in_etcd: self.durable_ids.clone(),
         });
         Passwords { ids }
     }
@@ -73,13 +73,14 @@ impl Driver for PasswordDriver {
         let k3s = controls.k3s();
         let reader = controls.reader();
         let etcd = reader.etcd_for(&step)?;
-        let wanted = k3s.history.newest();
+        let wanted = k3s.password_history.newest();
         let entries = etcd.bootstrap_entries().await?;
-        let old = k3s.history.all().skip(1).map(spec::Passwords::id).filter(|id| entries.contains_key(id));
+        let old =
+            k3s.password_history.all().skip(1).map(spec::Passwords::id).filter(|id| entries.contains_key(id));
         let old: Vec<String> = old.collect();
         match step.get() {
             PasswordStep::AddPassword if !entries.contains_key(&wanted.id()) => {
-                let value = bootstrap::entry_for(wanted, &entries, &k3s.history)?;
+                let value = bootstrap::entry_for(wanted, &entries, &k3s.password_history)?;
                 etcd.add_bootstrap_entry(&wanted.id(), &value).await.map(|()| Outcome::Done)
             }
             PasswordStep::RemoveOldPasswords if !old.is_empty() => {
@@ -90,7 +91,7 @@ impl Driver for PasswordDriver {
     }
 
     fn supply(&self, seen: View<'_, Passwords>, supplies: &mut Supplies) {
-        supplies.passwords = to_configure(seen).map(str::to_owned);
+        supplies.password_id = choose_password_for_files(seen).map(str::to_owned);
     }
 }
 

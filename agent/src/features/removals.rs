@@ -86,8 +86,12 @@ impl Driver for RemovalDriver {
         RemovedMachines {
             saved: saved.map(|saved| saved.machines.clone()).unwrap_or_default(),
             is_file_unreadable: certificate.is_some() && self.saved.is_unknown(),
-            listed: self.listed.as_ref().map(|listed| listed.removals.clone()),
-            unreadable: self.listed.as_ref().map(|listed| listed.unreadable.clone()).unwrap_or_default(),
+            in_config_map: self.listed.as_ref().map(|listed| listed.removals.clone()),
+            unreadable_entries: self
+                .listed
+                .as_ref()
+                .map(|listed| listed.unreadable.clone())
+                .unwrap_or_default(),
         }
     }
 

@@ -13,7 +13,7 @@ use muster_config::files::file_kinds::{FileKind, REGISTRIES};
 use muster_config::sources::revision::FILE;
 use muster_config::{Env, Flags, Loaded};
 use muster_core::config::K3sSettings;
-use muster_core::config::compared::list_other_parts;
+use muster_core::config::compared::list_differing_parts;
 use muster_core::config::revisions::{Imported, Revision, RevisionClaim, Revisions, Stage, Stamp};
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::shared_settings;
@@ -41,7 +41,7 @@ use crate::engine::tasks::{Output, Probe, Sensor};
 use crate::revisions::check::Checker;
 use crate::revisions::exchange::Exchange;
 use crate::revisions::local_files::{self, LocalFile};
-use crate::revisions::named_files::list_missing;
+use crate::revisions::named_files::list_missing_files;
 use crate::revisions::{OVERVIEW, REQUEST, import};
 
 const APPLIED: StateFile<Applied> = StateFile::json("revision-applied.json", LEARNED_AGAIN);
@@ -245,7 +245,7 @@ impl Driver for RevisionDriver {
     }
 
     fn is_outdated(&self) -> bool {
-        self.keeper.is_outdated(clock::now())
+        self.keeper.must_reload(clock::now())
     }
 }
 
@@ -254,7 +254,7 @@ impl RevisionDriver {
         let newest = self.sources.iter().map(|(_, stamp)| stamp).max();
         ClusterSettings {
             revision: self.keeper.seen(self.requested.as_ref()),
-            lacks_copy: if self.fetched.is_none() { newest.cloned() } else { None },
+            missing_copy: if self.fetched.is_none() { newest.cloned() } else { None },
         }
     }
 
@@ -294,11 +294,11 @@ impl RevisionDriver {
             }
         }
         if let Some(copy) = self.fetched.clone() {
-            self.keeper.take(seen, disk, copy)?;
+            self.keeper.save_if_newer(seen, disk, copy)?;
             self.fetched = None;
         }
-        if let Some(copy) = import::find_copy(seen, &self.keeper, disk.loaded) {
-            self.keeper.take(seen, disk, copy)?;
+        if let Some(copy) = import::build_import_if_due(seen, &self.keeper, disk.loaded) {
+            self.keeper.save_if_newer(seen, disk, copy)?;
         }
         self.sources = self.keeper.sources(seen);
         self.keeper.advance(seen, disk)?;
@@ -312,7 +312,7 @@ impl RevisionDriver {
     }
 
     fn read_image_release(&mut self, context: &Context<'_>) {
-        if context.settings.k3s.version_named {
+        if context.settings.k3s.is_version_explicit {
             return;
         }
 
@@ -375,7 +375,7 @@ impl RevisionDriver {
             Arc::make_mut(loaded).revision = in_force.clone();
         }
 
-        Arc::make_mut(loaded).set_k3s_file(own::read_users_file(paths));
+        Arc::make_mut(loaded).set_k3s_file(own::read_operators_file(paths));
 
         let registries = fs::known_text(&paths.config_dir().join(REGISTRIES));
         let registries = registries.assume_absent("that is reported elsewhere").unwrap_or_default();
@@ -393,7 +393,7 @@ impl RevisionDriver {
         self.local_files = local_files::list_local(paths, loaded);
         self.keeper.claim.files = Some(local_files::encode_names(&self.local_files));
 
-        let missing = list_missing(paths, loaded).into_iter().next();
+        let missing = list_missing_files(paths, loaded).into_iter().next();
         self.missing_file = missing.map(|file| {
             Why::new(
                 Rule::FileMissing,
@@ -419,7 +419,7 @@ impl RevisionDriver {
             }),
             differs: [
                 progress::differences(seen, claim),
-                list_other_parts(
+                list_differing_parts(
                     &self.keeper.claim.digests,
                     claim.restart.revision.as_ref().map_or("", |their_revision| &their_revision.digests),
                     claim.token.worker,

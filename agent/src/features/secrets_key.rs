@@ -42,7 +42,7 @@ impl Driver for KeysDriver {
             self.keys = read_keys(context);
             self.probed_at = probed_at;
         }
-        let request = requests::current(&context.settings.state_dir, tick.record).ok().flatten();
+        let request = requests::read_unexpired(&context.settings.state_dir, tick.record).ok().flatten();
         SecretsKey { keys: self.keys.clone(), request, ..SecretsKey::default() }
     }
 
@@ -77,7 +77,7 @@ async fn change_keys(controls: &mut Controls<'_>, step: KeyStep) -> Outcome {
         http: controls.http,
         paths: &controls.k3s().paths,
         loopback,
-        password: &controls.k3s().history.in_use(&controls.k3s().paths).server,
+        password: &controls.k3s().password_history.in_use(&controls.k3s().paths).server,
     };
     let outcome = api.run_step(step).await.map_or_else(Outcome::failed, |()| Outcome::Done);
     // The step may have changed k3s, so drop the cached facts about it.
@@ -90,10 +90,10 @@ fn read_keys(context: &Context<'_>) -> KeysSeen {
     let settings = &context.settings.k3s;
     KeysSeen {
         count: key_file::count(&k3s.paths),
-        wanted: encryption::is_wanted(settings, &k3s.paths),
-        obstacle: encryption::obstacle(settings, &k3s.paths, &k3s.version()),
-        on_disk: k3s.on_disk.0.as_ref().and_then(Started::keys),
-        at_start: Started::read(&k3s.paths).as_ref().and_then(Started::keys),
+        is_encryption_wanted: encryption::is_wanted(settings, &k3s.paths),
+        obstacle: encryption::find_rotation_obstacle(settings, &k3s.paths, &k3s.version()),
+        on_disk: k3s.on_disk.0.as_ref().and_then(Started::key_state),
+        at_start: Started::read(&k3s.paths).as_ref().and_then(Started::key_state),
     }
 }
 

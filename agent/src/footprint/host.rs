@@ -31,7 +31,7 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
     let paths = Paths::under(Path::new("/"));
     let has_fixed_location = |kind: &FileKind| !matches!(kind, FileKind::File | FileKind::ServerFile);
     let revision_file_locations: Vec<PathBuf> =
-        FileKind::all().filter(has_fixed_location).map(|kind| kind.place(&paths)).collect();
+        FileKind::all().filter(has_fixed_location).map(|kind| kind.base_path(&paths)).collect();
     let host_config_files = quote_paths([MODULES_FILE, SYSCTL_FILE, NETWORK_MANAGER_FILE, LOGIND_FILE]);
 
     vec![

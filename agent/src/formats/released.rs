@@ -62,9 +62,12 @@ fn a_released_ledger_opens_means_the_same_and_survives_a_downgrade() {
         assert_eq!(record.data, Data::Member { role, cluster: certificate.cluster_id.clone() }, "{name}");
         assert_eq!((certificate.founder_name.as_str(), certificate.first_servers.len()), (founder, 3));
         let gate = GateLedger::of(&record);
-        assert!(gate.member && gate.fenced.is_none() && !gate.annulled, "{name}: {gate:?}");
+        assert!(gate.member && gate.recovery_obstacle.is_none() && !gate.annulled, "{name}: {gate:?}");
         assert_eq!(gate.certificate.unwrap(), certificate.ca_hash);
-        assert_eq!(types::recovery::number(record.recovery.as_ref()), u64::from(name.contains("recovered")));
+        assert_eq!(
+            types::recovery::recovery_number(record.recovery.as_ref()),
+            u64::from(name.contains("recovered"))
+        );
 
         // As long as the ledger has nothing new, the released program can read what this one writes.
         let generation = ledger.next_generation().unwrap();
@@ -131,7 +134,7 @@ fn a_released_backup_opens_whole() {
         let key = settings_of(release).backup_key().unwrap();
         let place = tempfile::tempdir().unwrap();
         let (about, manifest) = pack::open(&path, &key, Some(place.path())).unwrap();
-        assert_eq!((about.cluster.as_str(), manifest.has_cluster()), ("lab", true), "{about:?}");
+        assert_eq!((about.cluster.as_str(), manifest.has_snapshot()), ("lab", true), "{about:?}");
     }
 }
 
@@ -151,7 +154,7 @@ fn a_server_keeps_the_networks_and_the_datastore_of_its_cluster() {
     let read = || {
         let loaded =
             load(root.path(), &Env::default(), &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
-        let rules: Vec<String> = loaded.why().iter().map(|why| why.rule.to_string()).collect();
+        let rules: Vec<String> = loaded.list_warnings().iter().map(|why| why.rule.to_string()).collect();
         (
             loaded.settings.k3s.cluster_cidr,
             loaded.settings.k3s.datastore.is_some(),
@@ -204,8 +207,8 @@ fn assert_lists_changes_to_undo(text: &str) {
             "/etc/sysctl.d/90-muster.conf"
         ]
     );
-    assert!(!journal.has_unfinished_work() && journal.next() == 4 && journal.newer() == 0);
-    let again = muster_host::Journal::parse(&journal.rewritten().unwrap()).unwrap();
+    assert!(!journal.has_unfinished_work() && journal.next_number() == 4 && journal.newer() == 0);
+    let again = muster_host::Journal::parse(&journal.compact().unwrap()).unwrap();
     assert!(again.entries().eq(journal.entries()));
 }
 
@@ -222,7 +225,7 @@ fn a_released_decision_log_is_whole() {
         let part = ChainFile { name: muster_report::decisions::files::NEWER, bytes: text.as_bytes() };
         let mut rules = Vec::new();
         let walked = walk(None, part, |_, entry| rules.push(entry.decision.rule));
-        assert_eq!((walked.lines, walked.faults.len(), walked.torn), (8, 0, 0), "{release}");
+        assert_eq!((walked.lines, walked.faults.len(), walked.torn_bytes), (8, 0, 0), "{release}");
         assert_eq!((rules[0].as_str(), rules[7].as_str()), ("agent-started", last_rule));
     }
 }

@@ -52,7 +52,7 @@ fn a_value_is_signed_as_it_was() {
         r#"{"v":1}"#
     );
     assert_eq!(muster_core::gossip::testing::signer(1).sign("lab", "c", r#"{"v":1}"#), value);
-    let (owner, text) = signed::open("lab", "c", value).unwrap();
+    let (owner, text) = signed::verify_signed("lab", "c", value).unwrap();
     assert_eq!((owner.as_str(), text), ("34750f98bd59fcfc946da45aaabe933b", r#"{"v":1}"#));
 }
 

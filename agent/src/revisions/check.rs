@@ -17,9 +17,9 @@ use muster_k3s::config::held::HeldChange;
 use muster_k3s::config::permanent::Permanent;
 use muster_k3s::config::{cluster_files, held};
 use muster_k3s::settings::{explicit_settings, load};
-use muster_sys::edge::address::floating::address_in_use;
+use muster_sys::edge::address::floating::describe_address_in_use;
 
-use super::named_files::list_missing;
+use super::named_files::list_missing_files;
 use crate::features::address::stranger::find_occupant;
 
 pub(crate) struct Checker<'a> {
@@ -51,7 +51,7 @@ impl Checker<'_> {
             cluster_files::check(self.paths, name, text)?;
 
             let path = path_of(self.paths, name)?;
-            let mut per_machine = explicit.iter().filter(|setting| !setting.is_of_cluster());
+            let mut per_machine = explicit.iter().filter(|setting| !setting.is_cluster_wide());
             if let Some(setting) = per_machine.find(|setting| setting.file() == Some(&path)) {
                 bail!("{} is this machine's {}, which no revision may replace", path.display(), setting.key);
             }
@@ -70,14 +70,14 @@ impl Checker<'_> {
 
         // Reject a suspicious value, unless it was suspicious before and this revision leaves it alone.
         let changed = before.revision.differences(revision);
-        for doubt in &after.doubted {
-            let was_doubted = before.doubted.iter().any(|earlier| earlier.key == doubt.key);
+        for doubt in &after.doubtful_values {
+            let was_doubted = before.doubtful_values.iter().any(|earlier| earlier.key == doubt.key);
             ensure!(was_doubted && !changed.contains(&*doubt.key), "{}", doubt.text);
         }
 
         // Reject a new attempt to change a value that is fixed for the cluster's life, such as the pod network.
-        if let Some(warning) = &after.kept
-            && before.kept != after.kept
+        if let Some(warning) = &after.permanent_warning
+            && before.permanent_warning != after.permanent_warning
         {
             bail!(describe(warning));
         }
@@ -91,9 +91,9 @@ impl Checker<'_> {
             bail!(describe(&held.why));
         }
 
-        let missing_before = list_missing(self.paths, &before);
+        let missing_before = list_missing_files(self.paths, &before);
         let missing =
-            list_missing(self.paths, &after).into_iter().find(|file| !missing_before.contains(file));
+            list_missing_files(self.paths, &after).into_iter().find(|file| !missing_before.contains(file));
         if let Some(file) = missing {
             let path = file.path.display();
             let advice = match file.name_in_revision(self.paths).as_deref().and_then(FileKind::of) {
@@ -136,7 +136,7 @@ impl Checker<'_> {
         let Some(occupant) = find_occupant(settings, node) else { return Ok(()) };
 
         let own_ca = record.certificate.as_ref().map(|certificate| &certificate.ca_hash);
-        let (problem, _advice) = address_in_use(floating, occupant.mac);
+        let (problem, _advice) = describe_address_in_use(floating, occupant.mac);
         ensure!(occupant.ca_hash.as_ref() == own_ca, "{problem}. A floating address must be free");
         Ok(())
     }
@@ -271,7 +271,7 @@ mod tests {
     fn a_machine_objects_to_pruning_a_link() {
         let server = Server::with_settings("");
         let mut pruning = Revision::default();
-        pruning.complete(["registries.yaml".to_owned()].into());
+        pruning.make_complete(["registries.yaml".to_owned()].into());
         server.write("etc/rancher/k3s/own.yaml", "mirrors: {}");
         assert!(server.propose(&pruning).is_ok());
 

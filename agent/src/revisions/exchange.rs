@@ -47,7 +47,7 @@ fn for_workers(revisions: &Revisions) -> Revisions {
         keep_for_workers(&mut revision.values);
         revision.files.retain(|name, _| agents_need(name));
         if let Some(pruned) = pruned {
-            revision.complete(pruned.into_iter().filter(|name| agents_need(name)).collect());
+            revision.make_complete(pruned.into_iter().filter(|name| agents_need(name)).collect());
         }
     }
     if let Some(imported) = &mut copy.imported {
@@ -135,7 +135,7 @@ impl Exchange {
     /// Verifies, decrypts and parses an answer that `seal` made.
     fn open(&self, audience: usize, answer: &[u8]) -> Option<Revisions> {
         let text = std::str::from_utf8(answer).ok()?;
-        let (signed_by, text) = signed::open(&self.cluster, PATHS[audience], text).ok()?;
+        let (signed_by, text) = signed::verify_signed(&self.cluster, PATHS[audience], text).ok()?;
         if signed_by != self.trusted_signer {
             return None;
         }

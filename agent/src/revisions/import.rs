@@ -23,7 +23,11 @@ const REFRESH_GRACE: Duration = Duration::from_secs(3_600);
 
 /// The cluster's settings with this server's files imported, if an import is due: right after this server has
 /// created the cluster, or when the servers agree on files that differ from the last import.
-pub(crate) fn find_copy(seen: View<'_>, keeper: &RevisionKeeper, loaded: &Loaded) -> Option<Revisions> {
+pub(crate) fn build_import_if_due(
+    seen: View<'_>,
+    keeper: &RevisionKeeper,
+    loaded: &Loaded,
+) -> Option<Revisions> {
     let import_at = |at_unix| Imported { values: loaded.sources.list_importable(), at_unix };
     let Some(stored) = keeper.stored() else {
         let ca = &seen.record.certificate.as_ref()?.ca_hash;

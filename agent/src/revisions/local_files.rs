@@ -16,7 +16,7 @@ use muster_k3s::Paths;
 use muster_k3s::config::cluster_files;
 use muster_sys::edge::fs;
 
-use super::named_files::{is_carried, list_named};
+use super::named_files::{is_carried, list_named_files};
 
 const MAX_GOSSIPED_FILES: usize = 24;
 const HASH_DIGITS: usize = 4;
@@ -68,7 +68,7 @@ pub(crate) fn list_implicit(paths: &Paths) -> Vec<LocalFile> {
     // `StaticPod` is skipped, because `ServerPod` covers the same directory. So static pods count as files for servers
     // only: nothing tells whether agents need them.
     for kind in FileKind::all().filter(|kind| !kind.needs_setting() && *kind != FileKind::StaticPod) {
-        for path in find_files(&kind.place(paths), MAX_DEPTH) {
+        for path in find_files(&kind.base_path(paths), MAX_DEPTH) {
             // Among manifests only `.skip` files matter, because a manifest's objects stay in the cluster without it.
             let matters =
                 kind != FileKind::Manifest || path.extension().is_some_and(|ending| ending == "skip");
@@ -95,7 +95,8 @@ pub(crate) fn list_implicit(paths: &Paths) -> Vec<LocalFile> {
 
 /// The files that a setting refers to or that k3s reads implicitly, unless the revision distributes them.
 pub(crate) fn list_local(paths: &Paths, loaded: &Loaded) -> Vec<LocalFile> {
-    let named = list_named(paths, loaded).into_iter().filter(|file| !fs::known_there(&file.path).is_absent());
+    let named =
+        list_named_files(paths, loaded).into_iter().filter(|file| !fs::known_there(&file.path).is_absent());
     let named = named.map(|file| LocalFile::new(paths, file.path, file.is_for_agents));
 
     let all = named.chain(list_implicit(paths));
@@ -122,7 +123,7 @@ pub(crate) fn read_cluster<'a>(
     }
 
     for kind in FileKind::all().filter(|kind| !kind.needs_setting() && *kind != FileKind::StaticPod) {
-        for path in find_files(&kind.place(paths), MAX_DEPTH) {
+        for path in find_files(&kind.base_path(paths), MAX_DEPTH) {
             let Some(name) = kind.name_of(paths, &path) else { continue };
             if listed_paths.contains(&path) || is_generated(&path) || name == LOCAL_STORAGE_SKIP_FILE {
                 continue;
@@ -131,7 +132,7 @@ pub(crate) fn read_cluster<'a>(
             own_files.extend(text.map(|text| (name, text)));
         }
     }
-    Cluster { sources: &loaded.sources, own_files, lacked: BTreeSet::new() }
+    Cluster { sources: &loaded.sources, own_files, missing_elsewhere: BTreeSet::new() }
 }
 
 /// Whether a revision could distribute this file, unlike k3s's own manifests or a drop-in with a node address.

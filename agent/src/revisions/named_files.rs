@@ -27,7 +27,7 @@ pub(super) fn read_drop_ins(paths: &Paths, revision: &Revision) -> Vec<BTreeMap<
 }
 
 /// The files that Muster's settings, k3s's flags and `registries.yaml` refer to.
-pub(crate) fn list_named(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
+pub(crate) fn list_named_files(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
     let mut collector = NamedFiles::new(paths);
     for row in &loaded.shown {
         collector.add_key(&row.key, &row.value);
@@ -51,9 +51,9 @@ pub(crate) fn is_carried(paths: &Paths, revision: &Revision, path: &Path) -> boo
 }
 
 /// The files that this machine needs, now or as a server, and does not have once these settings are in force.
-pub(crate) fn list_missing(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
-    let is_balancer = loaded.settings.balances;
-    let mut files = list_named(paths, loaded);
+pub(crate) fn list_missing_files(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
+    let is_balancer = loaded.settings.is_balancer;
+    let mut files = list_named_files(paths, loaded);
     files.retain(|file| file.is_for_agents || loaded.settings.role != WantedRole::Agent);
     files.retain(|file| !is_balancer && !is_carried(paths, &loaded.revision, &file.path));
     if files.is_empty() {

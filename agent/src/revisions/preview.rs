@@ -110,12 +110,13 @@ fn render(
     // No revision changes a machine's name or address, so any will do.
     let address = IpAddr::from(Ipv4Addr::UNSPECIFIED);
     let api_names = settings.api_addresses.iter().map(|url| url_host(url).to_owned()).collect();
-    let node = NodeNames { name: "preview".to_owned(), address, second: None, interface: None, api_names };
+    let node =
+        NodeNames { name: "preview".to_owned(), address, second_address: None, interface: None, api_names };
 
     let k3s = settings.k3s.clone();
     let passwords = Passwords::of(settings);
     let mut spec = match role {
-        K3sRole::Server => K3sSpec::disarmed_server(&node, &k3s, paths, &passwords, ca, None)?,
+        K3sRole::Server => K3sSpec::joining_server(&node, &k3s, paths, &passwords, ca, None)?,
         K3sRole::Agent => K3sSpec::agent(&node, &k3s, paths, &passwords.agent, ca, address)?,
     };
     ignore_startup_taint(&mut spec.keys);
@@ -203,7 +204,7 @@ mod tests {
         );
 
         let mut after = revision("healing.drain-s = 9", &[("registries.yaml", "mirrors: {}\n")]);
-        after.complete(["manifests/web.yaml".to_owned()].into());
+        after.make_complete(["manifests/web.yaml".to_owned()].into());
         let found = effects(&server, &Revision::default(), &after);
 
         let lines = Vec::from_iter(found.changes.iter().map(ToString::to_string));

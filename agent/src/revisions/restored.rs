@@ -17,7 +17,7 @@ use muster_sys::edge::fs;
 
 use super::REQUEST;
 use super::check::Checker;
-use super::named_files::{list_missing, list_named};
+use super::named_files::{list_missing_files, list_named_files};
 
 /// Saves the settings of a backup and installs its files, replacing those of an earlier attempt.
 pub(crate) fn apply(checker: &Checker<'_>, revisions: Option<&Revisions>) -> anyhow::Result<()> {
@@ -57,13 +57,13 @@ fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loade
 
     // Leave out the files of Muster's own settings, such as the bucket's key, which may have changed since.
     // Muster's own settings are the valid keys of a revision (`check_key`) that do not begin with `k3s.`.
-    let mut muster_files = list_named(paths, &loaded);
+    let mut muster_files = list_named_files(paths, &loaded);
     muster_files.retain(|file| check_key(&file.setting).is_ok() && !file.setting.starts_with("k3s."));
     let is_muster_file = |path: &Path| muster_files.iter().any(|file| file.path == path);
     part.files.retain(|name, _| path_of(paths, name).is_ok_and(|path| !is_muster_file(&path)));
 
     // Drop each setting whose file was lost with the machines, because k3s would never start with it.
-    for lost in list_missing(paths, &loaded) {
+    for lost in list_missing_files(paths, &loaded) {
         let path = lost.path.strip_prefix(&paths.root)?.to_string_lossy();
         tracing::warn!(
             "k3s restores the backup without {}, because {} is missing",
@@ -74,7 +74,7 @@ fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loade
     }
     // The list of files to delete (prune) is stored among the values, so the filter above dropped it. Put it back.
     if whole.is_complete() {
-        part.complete(whole.pruned_files());
+        part.make_complete(whole.pruned_files());
     }
     checker.load_with(&part)
 }

@@ -493,7 +493,7 @@ mod tests {
     use muster_core::types::{CaHash, ClusterId};
     use muster_k3s::backup::rule::name;
     use muster_k3s::backup::store::{ClaimResult, Store, StoredBackup};
-    use muster_k3s::backup::{About, Reason};
+    use muster_k3s::backup::{BackupHeader, Reason};
     use muster_sys::edge::http::web::Web;
     use muster_sys::edge::store::StoreError;
 
@@ -535,25 +535,30 @@ mod tests {
                 endpoint: Some(self.bucket.url.clone()),
                 region: None,
                 credentials: Some(self.room.path().join("keys")),
-                authority: None,
-                restores: false,
+                ca_file: None,
+                restores_automatically: false,
             };
             let key = BackupKey::derive("lab", &Secret::new(token.to_owned()));
             Store::of(wanted, Web::new().unwrap(), "lab", &key)
         }
 
-        async fn keep(&self, store: &Store, about: &About, size: usize) -> Result<Vec<u8>, StoreError> {
+        async fn keep(
+            &self,
+            store: &Store,
+            about: &BackupHeader,
+            size: usize,
+        ) -> Result<Vec<u8>, StoreError> {
             let mut bytes =
                 format!("muster-backup 1\n{}\n", serde_json::to_string(about).unwrap()).into_bytes();
             bytes.extend((0..size).map(|n| (n * 7 / 3) as u8));
             let file = self.room.path().join("file");
             std::fs::write(&file, &bytes).unwrap();
-            store.keep(about, &file).await.map(|()| bytes)
+            store.upload(about, &file).await.map(|()| bytes)
         }
     }
 
-    fn about(ago: i64, why: Reason) -> About {
-        About {
+    fn about(ago: i64, why: Reason) -> BackupHeader {
+        BackupHeader {
             id: name(NOW - ago, [1, 2, 3]),
             cluster: "lab".to_owned(),
             cluster_id: ClusterId::from_digest(&[1; 32]),
@@ -580,7 +585,7 @@ mod tests {
 
     /// Returns the age with which it is read again.
     async fn write_heartbeat(store: &Store) -> Duration {
-        let About { cluster_id, ca, .. } = about(0, Reason::Schedule);
+        let BackupHeader { cluster_id, ca, .. } = about(0, Reason::Schedule);
         let roster = Roster { cluster: cluster_id, ca: Some(ca), ..Roster::of(&certificate(1)) };
         store.write_heartbeat(&roster).await.unwrap();
 
@@ -595,18 +600,18 @@ mod tests {
         let store = place.store("correct-horse-battery-staple");
         let expired = about(60 * DAY, Reason::Schedule);
         let yesterday = about(DAY, Reason::Schedule);
-        let restored = About {
+        let restored = BackupHeader {
             era: 2,
             cluster_id: ClusterId::from_digest(&[2; 32]),
             ..about(2 * DAY, Reason::Schedule)
         };
-        let foreign = About { ca: CaHash::from_digest(&[3; 32]), ..about(70 * DAY, Reason::Schedule) };
+        let foreign = BackupHeader { ca: CaHash::from_digest(&[3; 32]), ..about(70 * DAY, Reason::Schedule) };
         for one in [&expired, &yesterday, &restored, &foreign] {
             place.keep(&store, one, 10).await.unwrap();
         }
         let torn = about(0, Reason::Schedule);
         place.write("torn", "muster-backup 1\n{");
-        store.keep(&torn, &place.room.path().join("torn")).await.unwrap();
+        store.upload(&torn, &place.room.path().join("torn")).await.unwrap();
 
         store.prune(&restored.ca, NOW, None).await.unwrap();
         let contents = store.read_contents(None, &mut Default::default()).await.unwrap();
@@ -620,7 +625,7 @@ mod tests {
         let place = Place::new();
         let store = place.store("correct-horse-battery-staple");
         let own = about(60 * DAY, Reason::Schedule);
-        let copy = About {
+        let copy = BackupHeader {
             era: 2,
             cluster_id: ClusterId::from_digest(&[2; 32]),
             ..about(70 * DAY, Reason::Schedule)
@@ -748,8 +753,8 @@ mod tests {
             place.bucket.feels(mood);
             let check = place.store("correct-horse-battery-staple").check().await;
 
-            let lacks = check.lacks(&restoring_store());
-            assert_eq!(Vec::from_iter(lacks.iter().map(|lack| lack.ability.words())), wanted, "{mood:?}");
+            let lacks = check.list_missing_abilities(&restoring_store());
+            assert_eq!(Vec::from_iter(lacks.iter().map(|lack| lack.ability.describe())), wanted, "{mood:?}");
             assert_eq!(place.bucket.keys().len(), usize::from(mood == Mood::WriteOnly), "{mood:?}");
         }
     }
@@ -766,8 +771,8 @@ mod tests {
             endpoint: Some(std::env::var("MUSTER_STORE_URL").unwrap()),
             region: None,
             credentials: Some(std::env::var_os("MUSTER_STORE_KEYS").unwrap().into()),
-            authority: None,
-            restores: false,
+            ca_file: None,
+            restores_automatically: false,
         };
         let key = BackupKey::derive("lab", &Secret::new("correct-horse-battery-staple".to_owned()));
         let store = Store::of(wanted.clone(), Web::new().unwrap(), "lab", &key);
@@ -786,12 +791,12 @@ mod tests {
         let one = |node: &str| restorer(node, 1);
         let claim = async |node: &str, heard: &[&str]| {
             let heard = heard.iter().map(|node| (*node).to_owned()).collect();
-            store.claim("0011", &one(node), &heard, None).await.unwrap()
+            store.claim_restore("0011", &one(node), &heard, None).await.unwrap()
         };
-        assert_eq!(claim("a", &[]).await, ClaimResult::Ours);
-        assert_eq!(claim("x", &[]).await, ClaimResult::By(one("a")));
-        assert_eq!(claim("b", &["a"]).await, ClaimResult::Ours);
-        assert_eq!(store.seal("0011", "b").await.unwrap(), ClaimResult::Ours);
+        assert_eq!(claim("a", &[]).await, ClaimResult::Granted);
+        assert_eq!(claim("x", &[]).await, ClaimResult::HeldBy(one("a")));
+        assert_eq!(claim("b", &["a"]).await, ClaimResult::Granted);
+        assert_eq!(store.seal_marker("0011", "b").await.unwrap(), ClaimResult::Granted);
         let strange = StoreSettings { credentials: Some(place.room.path().join("keys")), ..wanted };
         let strange = Store::of(strange, Web::new().unwrap(), "lab", &key);
         assert!(strange.list().await.is_err(), "a key that nobody knows is taken");
@@ -811,35 +816,39 @@ mod tests {
         let one = restorer;
         let claim = async |who: Restorer, heard: &[&str], replaces: Option<&str>| {
             let heard: BTreeSet<String> = heard.iter().map(|node| (*node).to_owned()).collect();
-            store.claim("0011", &who, &heard, replaces).await.unwrap()
+            store.claim_restore("0011", &who, &heard, replaces).await.unwrap()
         };
         assert_eq!(store.restorer("0011").await.unwrap(), None);
-        assert_eq!(claim(one("a", 1), &[], None).await, ClaimResult::Ours);
-        assert_eq!(claim(one("a", 1), &[], None).await, ClaimResult::Ours, "asked again after a crash");
+        assert_eq!(claim(one("a", 1), &[], None).await, ClaimResult::Granted);
+        assert_eq!(claim(one("a", 1), &[], None).await, ClaimResult::Granted, "asked again after a crash");
         assert_eq!(
             claim(one("x", 9), &["y", "z"], None).await,
-            ClaimResult::By(one("a", 1)),
+            ClaimResult::HeldBy(one("a", 1)),
             "the other half"
         );
         assert_eq!(
             claim(one("b", 2), &["a", "c"], None).await,
-            ClaimResult::Ours,
+            ClaimResult::Granted,
             "its ballot is above, and it heard a"
         );
-        assert_eq!(claim(one("a", 1), &["b", "c"], None).await, ClaimResult::By(one("b", 2)), "overtaken");
+        assert_eq!(
+            claim(one("a", 1), &["b", "c"], None).await,
+            ClaimResult::HeldBy(one("b", 2)),
+            "overtaken"
+        );
         assert_eq!(
             claim(one("x", 9), &[], Some("a")).await,
-            ClaimResult::By(one("b", 2)),
+            ClaimResult::HeldBy(one("b", 2)),
             "a word about another one"
         );
-        assert_eq!(claim(one("x", 9), &[], Some("b")).await, ClaimResult::Ours);
+        assert_eq!(claim(one("x", 9), &[], Some("b")).await, ClaimResult::Granted);
         assert_eq!(store.restorer("0011").await.unwrap(), Some(one("x", 9)));
         // Once others may vote for its cluster, it remains the only restorer.
-        assert_eq!(store.seal("0011", "b").await.unwrap(), ClaimResult::By(one("x", 9)));
-        assert_eq!(store.seal("0011", "x").await.unwrap(), ClaimResult::Ours);
+        assert_eq!(store.seal_marker("0011", "b").await.unwrap(), ClaimResult::HeldBy(one("x", 9)));
+        assert_eq!(store.seal_marker("0011", "x").await.unwrap(), ClaimResult::Granted);
         let sealed = Restorer { sealed: true, ..one("x", 9) };
-        assert_eq!(claim(one("y", 10), &["x"], None).await, ClaimResult::By(sealed));
-        assert_eq!(claim(one("x", 9), &["y"], None).await, ClaimResult::Ours);
+        assert_eq!(claim(one("y", 10), &["x"], None).await, ClaimResult::HeldBy(sealed));
+        assert_eq!(claim(one("x", 9), &["y"], None).await, ClaimResult::Granted);
     }
 
     #[tokio::test]
@@ -849,16 +858,17 @@ mod tests {
             place.bucket.feels(mood);
             let store = place.store("correct-horse-battery-staple");
             let one = |node: &str| restorer(node, 1);
-            let claim =
-                async |node: &str| store.claim("0011", &one(node), &BTreeSet::new(), None).await.unwrap();
+            let claim = async |node: &str| {
+                store.claim_restore("0011", &one(node), &BTreeSet::new(), None).await.unwrap()
+            };
             for _ in 0..2 {
                 assert_eq!(claim("a").await, ClaimResult::Unknown, "{mood:?}");
             }
             store.claim_for_operator("0011", &one("a")).await.unwrap();
-            assert_eq!(claim("b").await, ClaimResult::By(one("a")), "{mood:?}: its mark is left alone");
+            assert_eq!(claim("b").await, ClaimResult::HeldBy(one("a")), "{mood:?}: its mark is left alone");
             assert!(matches!(
-                store.seal("0011", "a").await.unwrap(),
-                ClaimResult::Ours | ClaimResult::Unknown
+                store.seal_marker("0011", "a").await.unwrap(),
+                ClaimResult::Granted | ClaimResult::Unknown
             ));
             assert!(store.restorer("0011").await.unwrap().unwrap().sealed, "{mood:?}");
         }
@@ -871,9 +881,15 @@ mod tests {
         let store = place.store("correct-horse-battery-staple");
         let heard = BTreeSet::from(["a".to_owned()]);
 
-        assert_eq!(store.claim("0011", &restorer("a", 1), &heard, None).await.unwrap(), ClaimResult::Ours);
-        assert_eq!(store.claim("0011", &restorer("b", 2), &heard, None).await.unwrap(), ClaimResult::Unknown);
-        assert_eq!(store.seal("0011", "a").await.unwrap(), ClaimResult::Unknown);
+        assert_eq!(
+            store.claim_restore("0011", &restorer("a", 1), &heard, None).await.unwrap(),
+            ClaimResult::Granted
+        );
+        assert_eq!(
+            store.claim_restore("0011", &restorer("b", 2), &heard, None).await.unwrap(),
+            ClaimResult::Unknown
+        );
+        assert_eq!(store.seal_marker("0011", "a").await.unwrap(), ClaimResult::Unknown);
         assert!(store.restorer("0011").await.unwrap().unwrap().sealed);
     }
 

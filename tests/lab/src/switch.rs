@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result};
 use muster_core::types::lock;
-use muster_sys::edge::address::neighbour::{self, ICMPV6, MacAddress, NEXT, SOLICITATION, TYPE};
+use muster_sys::edge::address::neighbour::{
+    self, ICMP_TYPE_OFFSET, ICMPV6, MacAddress, NEXT_HEADER_OFFSET, SOLICITATION,
+};
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, sockopt};
 use nix::sys::time::TimeVal;
 
@@ -47,7 +49,7 @@ pub struct ManagedSwitch {
 impl ManagedSwitch {
     /// Call it before the hosts boot. Frames about any address but the first are not counted.
     pub fn start(net: &Net, addresses: &[IpAddr]) -> Result<Self> {
-        net.on_switch("ip").args(["link", "set", "br0", "address", &neighbour::written(ROUTER)]).ok()?;
+        net.on_switch("ip").args(["link", "set", "br0", "address", &neighbour::format_mac(ROUTER)]).ok()?;
         let behaviour = Arc::new(Mutex::new(Behaviour::Plain));
         let mut responder = Responder {
             socket: on_switch(net, open_socket)?,
@@ -191,7 +193,7 @@ impl Responder {
         }
 
         for (address, cached) in &mut self.cache {
-            if let Some(card) = neighbour::holder(&frame, ROUTER, *address) {
+            if let Some(card) = neighbour::parse_holder_mac(&frame, ROUTER, *address) {
                 *cached = Some(card);
                 continue;
             }
@@ -202,7 +204,8 @@ impl Responder {
             };
 
             if asks_for(&frame, *address)
-                && let Some(mut answer) = named.and_then(|card| neighbour::announcement(card, *address).pop())
+                && let Some(mut answer) =
+                    named.and_then(|card| neighbour::build_announcement(card, *address).pop())
             {
                 answer[..6].copy_from_slice(&frame[6..12]);
                 answer[6..12].copy_from_slice(&ROUTER);
@@ -219,7 +222,8 @@ fn asks_for(frame: &[u8; 128], address: IpAddr) -> bool {
             frame[20..22] == neighbour::REQUEST.to_be_bytes() && frame[38..42] == four.octets()
         }
         IpAddr::V6(six) => {
-            [frame[NEXT], frame[TYPE]] == [ICMPV6, SOLICITATION] && frame[TYPE + 8..TYPE + 24] == six.octets()
+            [frame[NEXT_HEADER_OFFSET], frame[ICMP_TYPE_OFFSET]] == [ICMPV6, SOLICITATION]
+                && frame[ICMP_TYPE_OFFSET + 8..ICMP_TYPE_OFFSET + 24] == six.octets()
         }
     };
     is_question && frame[12..14] == neighbour::ether_type(address).to_be_bytes()

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ahash::{HashMap, HashMapExt};
 use muster_core::config::{Settings, testing};
-use muster_core::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
+use muster_core::decide::founding::{ElectionInputs, Judgement, LiveCheck, LocalNode, Move, PeerNode, judge};
 use muster_core::founding::{self, Certificate, Parameters, Permission};
 use muster_core::types::{CaHash, ClusterId, Known, NodeId};
 
@@ -91,9 +91,9 @@ fn proposal(claim: &Claim) -> Option<founding::Proposal> {
 }
 
 /// Under [`Control::NoLiveCheck`], every proposed value counts as served.
-struct Believed<'a>(&'a [Other]);
+struct Believed<'a>(&'a [PeerNode]);
 impl LiveCheck for Believed<'_> {
-    fn served(&self, address: IpAddr) -> Known<CaHash> {
+    fn served_ca(&self, address: IpAddr) -> Known<CaHash> {
         let proposals = self.0.iter().filter_map(|other| other.proposal.as_ref());
         let named = proposals.filter_map(|p| p.certificate.as_ref()).find(|c| c.founder_address == address);
         named.map_or(Known::Absent, |certificate| Known::Yes(certificate.ca_hash.clone()))
@@ -102,7 +102,7 @@ impl LiveCheck for Believed<'_> {
 
 struct Served<'a>(&'a Answers);
 impl LiveCheck for Served<'_> {
-    fn served(&self, address: IpAddr) -> Known<CaHash> {
+    fn served_ca(&self, address: IpAddr) -> Known<CaHash> {
         let founder = number(address);
         match self.0.iter().find(|(n, _)| *n == founder) {
             Some((_, incarnation)) => Known::Yes(ca(founder, *incarnation)),
@@ -139,7 +139,7 @@ pub fn step(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &An
 }
 
 fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers) -> Option<Step> {
-    let own = Own {
+    let own = LocalNode {
         id: id(who),
         name: String::new(),
         address: address(who),
@@ -150,9 +150,9 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
         heard: (0..8).filter(|n| node.heard & (1 << n) != 0).map(id).collect(),
         provisional: node.k3s.map_or(Known::Absent, |incarnation| Known::Yes(ca(who, incarnation))),
     };
-    let others: Vec<Other> = view
+    let others: Vec<PeerNode> = view
         .iter()
-        .map(|(n, claim, live)| Other {
+        .map(|(n, claim, live)| PeerNode {
             id: id(*n),
             name: String::new(),
             live: *live,
@@ -170,7 +170,7 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
         .collect();
     // Every timeout has expired and every pause is over. Less time only removes moves, and not moving is
     // always possible here, so this one setting covers all others.
-    let terms = Terms {
+    let terms = ElectionInputs {
         founders: model.founders,
         servers: model.founders,
         parameters: Parameters::default().hash(),
@@ -189,7 +189,7 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
     let judgement = controlled(model.control, &own, &others, &terms, &Served(answers));
     let durable = judgement.moves.into_iter().find(|m| !matches!(m, Move::Check(_)))?;
     Some(match durable {
-        Move::Hear(heard) => {
+        Move::RecordVoters(heard) => {
             let bits: BTreeMap<u8, ()> = heard.iter().map(|id| (self::node(id), ())).collect();
             Step::Hear(bits.keys().fold(0, |mask, n| mask | (1 << n)))
         }
@@ -222,15 +222,15 @@ pub fn is_listed(listed: impl Iterator<Item = u8>, who: u8) -> bool {
 }
 
 fn closed() -> Permission {
-    Permission::Unknown { cause: String::new() }
+    Permission::DateUnknown { cause: String::new() }
 }
 
 /// The shipped judgement, or a control's replacement for it.
 fn controlled(
     control: Control,
-    own: &Own,
-    others: &[Other],
-    terms: &Terms,
+    own: &LocalNode,
+    others: &[PeerNode],
+    terms: &ElectionInputs,
     check: &dyn LiveCheck,
 ) -> Judgement {
     match control {

@@ -17,7 +17,7 @@ use muster_core::decide::{Observed, decide};
 use muster_core::engine::{OwnFacts, build_claim};
 use muster_core::founding::testing::certificate;
 use muster_core::gossip::{Peer, Role};
-use muster_core::ledger::{Data, Record, RecoveryStep, Remembered};
+use muster_core::ledger::{Data, Record, RecoveryStep, RememberedPeer};
 use muster_core::types::{Instance, InstanceStatus, Known, LogEnd};
 use stateright::{Model, Property};
 
@@ -142,7 +142,8 @@ fn newcomer() -> Record {
 }
 
 fn server_among(voters: &Machines) -> Option<Ledger> {
-    let remembered = |n: usize| Remembered { name: name(n), address: (address(n), 7846).into(), voter: true };
+    let remembered =
+        |n: usize| RememberedPeer { name: name(n), address: (address(n), 7846).into(), voter: true };
     Some(Ledger::new(Record {
         data: Data::member(Role::Server, &certificate(9)),
         served: true,
@@ -200,7 +201,7 @@ impl State {
         let claim =
             build_claim(&seen, &SETTINGS, &decide(&seen, &SETTINGS), &seen.record, OwnFacts::default());
         let gossip_address = (claim.address, 7846).into();
-        Some(Peer { claim: claim.into(), parameters: None, live: true, gossip_address, quiet: false })
+        Some(Peer { claim: claim.into(), parameters: None, live: true, gossip_address, is_polling: false })
     }
 }
 
@@ -213,7 +214,7 @@ impl Loss {
             } else if state.ledgers[other].is_none() || self.defect == Some(Defect::SilenceIsProof) {
                 Arc::make_mut(&mut seen.heal)
                     .instances
-                    .fates
+                    .statuses
                     .insert(instance(other), InstanceStatus::Terminated);
             }
         }

@@ -1,6 +1,6 @@
 //! The models: the number of identities, the possible faults, the control, and the expected result.
 
-use muster_core::founding::quorum::{votes_among, votes_of_list};
+use muster_core::founding::quorum::{votes_among, votes_for_listed_founders};
 
 /// One deliberate defect, outside the shipped code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -235,7 +235,7 @@ pub const MODELS: &[Founding] = &[
     Founding {
         name: "listed-3",
         what: "three founders are listed and a fourth machine is not; one founder is wiped and votes again as a new identity",
-        founders: votes_of_list(3),
+        founders: votes_for_listed_founders(3),
         identities: 5,
         candidates: 2,
         counters: 1,
@@ -248,7 +248,7 @@ pub const MODELS: &[Founding] = &[
     Founding {
         name: "listed-2-halves",
         what: "two founders are listed, two more machines are not, and the network is cut in two from the start",
-        founders: votes_of_list(2),
+        founders: votes_for_listed_founders(2),
         identities: 4,
         candidates: 2,
         counters: 1,
@@ -259,7 +259,7 @@ pub const MODELS: &[Founding] = &[
     Founding {
         name: "listed-2-wiped-twice",
         what: "two founders are listed, and both are wiped, one more than the bound allows: two clusters must be found",
-        founders: votes_of_list(2),
+        founders: votes_for_listed_founders(2),
         identities: 4,
         candidates: 4,
         deaths: 2,
@@ -279,7 +279,7 @@ pub const MODELS: &[Founding] = &[
     Founding {
         name: "control-unlisted-vote",
         what: "two founders are listed, and two more machines vote all the same",
-        founders: votes_of_list(2),
+        founders: votes_for_listed_founders(2),
         identities: 4,
         listed: Some(2),
         hearing: true,
@@ -289,7 +289,7 @@ pub const MODELS: &[Founding] = &[
     Founding {
         name: "control-other-lists",
         what: "two machines list themselves, and two others that are cut off from them list themselves",
-        founders: votes_of_list(2),
+        founders: votes_for_listed_founders(2),
         identities: 4,
         listed: Some(2),
         hearing: true,

@@ -131,7 +131,7 @@ impl State {
             faults: Vec::new(),
             release: String::new(),
             revision: 0,
-            raised: 0,
+            raised_revision: 0,
             encrypts: None,
             restored: false,
         }

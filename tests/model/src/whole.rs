@@ -308,13 +308,13 @@ impl State {
                 let owner = claim.owner.clone();
                 peers
                     .peers
-                    .insert(owner, Peer { claim, parameters: None, live, gossip_address, quiet: false });
+                    .insert(owner, Peer { claim, parameters: None, live, gossip_address, is_polling: false });
             }
         }
         if let Some(claim) = self.lie(n, usize::from(view >> LIES)) {
             let gossip_address = std::net::SocketAddr::new(claim.address, 7846);
             let peer =
-                Peer { claim: claim.into(), parameters: None, live: true, gossip_address, quiet: false };
+                Peer { claim: claim.into(), parameters: None, live: true, gossip_address, is_polling: false };
             peers.peers.insert(id(LIAR), peer);
         }
         if let Some(cluster) = machine.data.filter(|_| machine.running) {
@@ -330,7 +330,7 @@ impl State {
         Observed {
             database: Known::Absent,
             now: Instant::from_secs(1_000_000),
-            fresh_cluster: ClusterId::from_digest(&digest),
+            fresh_cluster_id: ClusterId::from_digest(&digest),
             node: NodeFacts {
                 id: id(n),
                 name: format!("node{}", n + 1),
@@ -340,7 +340,7 @@ impl State {
                 fitness: 2,
             },
             record: Arc::new(machine.record.clone()),
-            annul: machine.annul.then(|| AnnulRequest {
+            annul_request: machine.annul.then(|| AnnulRequest {
                 era: 1,
                 reason: "asked".to_owned(),
                 ..AnnulRequest::default()
@@ -356,22 +356,22 @@ impl State {
                 stalled_since: None,
                 failed_joins: 0,
                 discarded_at: Instant::ZERO,
-                settled_since: long_ago,
+                peers_stable_since: long_ago,
                 nominee_since: long_ago,
                 retry_at: long_ago,
                 started: long_ago,
                 // k3s logs nothing here. A member whose etcd ran and that has no vote counts as voteless for
                 // a long time.
-                out_since: None,
+                removal_reported_since: None,
                 voteless_since: (machine.running && machine.data.is_some() && !self.votes(n))
                     .then_some(long_ago),
                 voted: machine.running && self.votes(n),
                 // Start timeouts are not modelled.
                 trying_for: Duration::ZERO,
-                gave_up: None,
+                gave_up_at: None,
                 store_read_since: None,
             },
-            checks,
+            ca_checks: checks,
             members: asked
                 .map_or_else(|| Known::unknown("members", "no answer"), |c| Known::Yes(self.list(c))),
             members_are_fresh: true,

@@ -88,7 +88,7 @@ impl World {
         let takes_part = floating.election.is_some();
 
         Some(AddressSeen {
-            works: takes_part || floating.held > self.now,
+            takes_part: takes_part || floating.held > self.now,
             mac: takes_part.then(|| mac(number)),
             holder: floating.election.as_ref().and_then(|election| election.holder()?.mac()),
         })
@@ -107,7 +107,7 @@ impl World {
         conditions.holder_may_be_member &= self.control != Control::MemberIsStranger;
         self.floating(number).is_alone = address::is_alone(seen);
 
-        if address.works {
+        if address.takes_part {
             self.hold_address(number, true);
         }
         if std::mem::replace(&mut self.floating(number).conditions, conditions) != conditions {
@@ -132,7 +132,7 @@ impl World {
 
     /// Offers the address to the others, before k3s stops.
     pub fn prepare_for_k3s_stop(&mut self, number: u8) {
-        self.floating(number).conditions.fitness.iter_mut().for_each(|fitness| fitness.stays = false);
+        self.floating(number).conditions.fitness.iter_mut().for_each(|fitness| fitness.is_staying = false);
         self.run_election(number);
     }
 
@@ -160,7 +160,7 @@ impl World {
             (true, false) => now + ADDRESS_LIFETIME,
             (true, true) => Instant::MAX,
         };
-        let output = election.speak(clock, has);
+        let output = election.finish_round(clock, has);
         floating.next = Some(now + (election.next_round() - clock));
 
         self.send_frames(number, output);
@@ -206,12 +206,12 @@ impl World {
                 self.deliver_frame(from, to, Heard::Advert(advert.clone()), is_news);
             }
         }
-        if let Some([.., holder]) = output.announces {
+        if let Some([.., holder]) = output.announced_mac {
             self.announce_address(from, holder);
         }
 
         let mut answers = Vec::new();
-        if output.probes && !self.is_deaf(from) && !self.is_mute(from) {
+        if output.sends_probe && !self.is_deaf(from) && !self.is_mute(from) {
             let named = if self.switch == Switch::Suppresses {
                 self.clients.target
             } else {

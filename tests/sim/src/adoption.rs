@@ -247,7 +247,7 @@ impl World {
     }
 
     pub fn look_at_adoption(&mut self, number: u8, seen: &mut Readings) {
-        let (step, generation) = (seen.record.adopting(), seen.record.generation);
+        let (step, generation) = (seen.record.pending_adoption_step(), seen.record.generation);
         let Some(installed) = &mut self.machine(number).installed else { return };
         installed.work.take_if(|work| (Some(work.0), work.1) != (step, generation));
         let obstacle = match seen.k3s.ready {
@@ -259,7 +259,8 @@ impl World {
         };
         let ((wal, sqlite), work) = (installed.disk(), installed.work.map(|_| Ok(())));
         let request = Some(installed.request.clone());
-        seen.heal.adoption = AdoptionSeen { request, obstacle, wal, sqlite, work, ..AdoptionSeen::default() };
+        seen.heal.adoption =
+            AdoptionSeen { request, obstacle, wal, sqlite, last_result: work, ..AdoptionSeen::default() };
     }
 
     /// Checks that a server is stopped only while no other one is away for its turn.
@@ -288,7 +289,7 @@ impl One<'_> {
     pub fn adopt(&mut self, wanted: K3sWanted) -> Outcome {
         let record = Arc::clone(&self.world.machine(self.number).record);
         let (Some(step), Some(installed)) =
-            (record.adopting(), &mut self.world.machine(self.number).installed)
+            (record.pending_adoption_step(), &mut self.world.machine(self.number).installed)
         else {
             return Outcome::Failed("no adoption is under way".to_owned());
         };

@@ -407,7 +407,7 @@ impl Words {
 
     /// The recent request to fold, if any. It is cleared once the fold has begun, like the real request file.
     pub fn folding(&mut self, now: Instant, record: &Record) -> Option<FoldRequest> {
-        let under_way = |into: &str| record.fold.as_ref().is_some_and(|fold| fold.is(into));
+        let under_way = |into: &str| record.fold.as_ref().is_some_and(|fold| fold.is_named(into));
         self.fold.take_if(|(at, request)| under_way(&request.into) || now >= *at + REQUEST_LIFETIME);
         self.fold.as_ref().map(|(_, request)| request.clone())
     }
@@ -419,7 +419,7 @@ impl Words {
 
     /// The recent request to recover, if any.
     pub fn recovery(&self, now: Instant, record: &Record) -> Option<RecoverRequest> {
-        let known = muster_core::types::recovery::number(record.recovery.as_ref());
+        let known = muster_core::types::recovery::recovery_number(record.recovery.as_ref());
         let (at, request) = self.recover.as_ref()?;
         (now < *at + REQUEST_LIFETIME && request.after == known).then(|| request.clone())
     }
@@ -561,7 +561,7 @@ impl World {
             |listed: &String| voters().any(|voter| name(voter) == listed && self.keeps(cluster, voter));
         let destroyed = machine.healer.voters.keys().filter(|listed| !kept(listed)).cloned().collect();
         let request = RecoverRequest {
-            after: muster_core::types::recovery::number(machine.record.recovery.as_ref()),
+            after: muster_core::types::recovery::recovery_number(machine.record.recovery.as_ref()),
             survivor: machine.name.clone(),
             reason: "a majority burnt".to_owned(),
             destroyed,

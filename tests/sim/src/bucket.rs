@@ -13,7 +13,7 @@ use muster_core::decide::{Observed, Readings, tasks};
 use muster_core::founding::{Certificate, OpenRequest};
 use muster_core::gossip::BackupData;
 use muster_core::ledger::{Data as Kept, Record};
-use muster_core::types::recovery::number as recovery_number;
+use muster_core::types::recovery::recovery_number;
 use muster_core::types::{Instant, Known};
 use muster_features::backups::{Backups, BackupsSeen, build_roster, writes_heartbeat};
 
@@ -156,16 +156,17 @@ impl World {
         }
 
         // The history decides when backups are made, so the agent is always busy.
-        let mut backups = BackupsSeen { busy: true, now_unix: to_unix(self.now), ..BackupsSeen::default() };
+        let mut backups =
+            BackupsSeen { is_busy: true, now_unix: to_unix(self.now), ..BackupsSeen::default() };
         let copy = bucket.backups.iter().rfind(|backup| backup.copy_on == Some(number));
         if let Some(copy) = copy
             && self.control != Control::CopiesOverlooked
         {
             let BackupInfo { id, cluster, version, sequence, .. } = copy.info.clone();
-            (backups.own.newest, backups.own.data) =
+            (backups.local_backups.newest, backups.local_backups.data) =
                 (id, Some(BackupData { cluster, version, sequence: Some(sequence) }.into()));
         }
-        readings.features.get_mut::<Backups>().here = Some(backups);
+        readings.features.get_mut::<Backups>().local = Some(backups);
     }
 
     fn find_store_failure(&self, number: u8) -> Option<Outage> {
@@ -248,7 +249,7 @@ impl World {
 
     fn search(&mut self, number: u8) -> Reading {
         match self.find_store_failure(number) {
-            Some(Outage::StoreDenied) => StoreContents::denied(true, "denied".to_owned()),
+            Some(Outage::StoreDenied) => StoreContents::when_access_denied(true, "denied".to_owned()),
             Some(_) => Known::unknown("the store", "no answer"),
             None => Known::Yes(self.list_bucket(number)),
         }

@@ -126,7 +126,7 @@ impl World {
     /// address.
     pub fn data_counts(&mut self, number: u8, plan: &Plan) {
         let discards = plan.commit.as_ref().is_some_and(|next| matches!(next.data, Kept::Discarding { .. }));
-        if !discards || !plan.why.iter().any(|why| why.is_any(&[Rule::Rejoining])) {
+        if !discards || !plan.why.iter().any(|why| why.has_any_rule(&[Rule::Rejoining])) {
             return;
         }
         let machine = &self.machines[usize::from(number) - 1];
@@ -352,7 +352,7 @@ impl World {
                 voters().map(|one| &self.machines[usize::from(one.number) - 1].name).collect();
             let knows = names.len() > 1 && names.into_iter().eq(machine.record.voters.keys());
             let runs = machine.phase.is_some() && machine.paused.is_none();
-            let told = machine.why.iter().any(|why| why.is_any(&tells));
+            let told = machine.why.iter().any(|why| why.has_any_rule(&tells));
             voters().any(|one| one.id == member) && knows && runs && !told
         };
         self.machines.iter().filter(hides).map(|machine| machine.number).collect()

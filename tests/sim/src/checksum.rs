@@ -16,7 +16,7 @@ pub struct Turns(DefaultHasher);
 impl Turns {
     /// Takes a turn in.
     pub fn add(&mut self, number: u8, report: &Report) {
-        let Report { plan, done } = report;
+        let Report { plan, outcomes: done } = report;
         let record = plan.commit.as_ref().map(|record| serde_json::json!(record));
         self.0.write_u8(number);
         self.0.write(format!("{:?} {:?} {record:?}", plan.phase, plan.why).as_bytes());

@@ -66,8 +66,11 @@ impl World {
 
     fn take_census(&self, number: u8) -> Option<Census> {
         let nodes = &self.etcds[self.api(number)?].kube.nodes;
-        let silent: Vec<_> =
-            nodes.iter().map(|(name, node)| node.seen(name)).filter(|node| node.is_left_behind()).collect();
+        let silent: Vec<_> = nodes
+            .iter()
+            .map(|(name, node)| node.seen(name))
+            .filter(|node| node.is_kubelet_silent())
+            .collect();
 
         Some(Census {
             taken: self.clock(number),

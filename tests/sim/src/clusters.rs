@@ -8,7 +8,7 @@ use muster_core::decide::Observed;
 use muster_core::gossip::recovery_signature;
 use muster_core::gossip::{Claim, Role, Signer};
 use muster_core::ledger::{Data as Kept, Record};
-use muster_core::types::recovery::number as number_of;
+use muster_core::types::recovery::recovery_number as number_of;
 use muster_core::types::{Instant, LogEnd, NodeId, Recovery};
 use ring::signature::Ed25519KeyPair;
 

@@ -18,7 +18,7 @@ const LATER: &str = "2027-03-01";
 /// The days on which every simulated token may create a cluster.
 pub fn window() -> Option<FoundingDays> {
     let day = birth::parse_day(BORN)?;
-    FoundingDays::of(Some(TokenDate { day, founds_for: birth::FOUNDS_FOR }), None)
+    FoundingDays::of(Some(TokenDate { day, founding_days: birth::DEFAULT_FOUNDING_DAYS }), None)
 }
 
 impl World {
@@ -46,7 +46,7 @@ impl World {
             is_copy: false,
             is_alone: false,
         });
-        PermissionSeen { today, opened, ..PermissionSeen::default() }
+        PermissionSeen { today, open_request: opened, ..PermissionSeen::default() }
     }
 
     /// Reimages all machines at once, so that none remembers the cluster.

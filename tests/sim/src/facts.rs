@@ -31,7 +31,7 @@ impl One<'_> {
         if let Some(fact) = self.world.hidden_fact(self.number) {
             fact.hide_from_guard(&mut facts);
         }
-        facts.heals = seen.heal.is_still_mine(&seen.heal.lease, self.world.clock(self.number));
+        facts.is_healer = seen.heal.still_holds_healer_lease(&seen.heal.lease, self.world.clock(self.number));
         facts
     }
 

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::gossip::{Claim, Echo, Peer, PeerView};
+use muster_core::gossip::{Claim, OwnClaimEcho, Peer, PeerView};
 use muster_core::types::Instant;
 
 use crate::liar::may_hear_lies;
@@ -370,7 +370,7 @@ impl Ears {
                 let claim = Arc::clone(&said.claim);
                 let gossip_address = std::net::SocketAddr::new(claim.address, 7846);
                 let parameters = Some(parameters.values.clone());
-                let peer = Peer { claim, parameters, live: true, gossip_address, quiet: false };
+                let peer = Peer { claim, parameters, live: true, gossip_address, is_polling: false };
                 Arc::make_mut(&mut self.view).peers.insert(said.claim.owner.clone(), peer);
             }
         }
@@ -385,14 +385,14 @@ impl Ears {
             return false;
         }
         let (generation, counter) = said.order();
-        let echo = Echo { generation, counter, address: said.claim.address };
+        let echo = OwnClaimEcho { generation, counter, address: said.claim.address };
         let ahead = self.view.echo.is_none_or(|known| echo > known);
-        let twin = !self.view.twin
+        let twin = !self.view.has_twin
             && self.said.first().is_some_and(|own| own.order().0 == generation && own.order().1 <= counter);
         if ahead || twin {
             let view = Arc::make_mut(&mut self.view);
             view.echo = view.echo.max(Some(echo));
-            view.twin |= twin;
+            view.has_twin |= twin;
         }
         ahead || twin
     }

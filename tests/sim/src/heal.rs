@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster_core::decide::change::wants_turn;
-use muster_core::decide::heal::{Holder, NodeSeen, Order, Remedy, ended};
+use muster_core::decide::heal::{Holder, NodeSeen, Order, Remedy, list_terminated_names};
 use muster_core::decide::{K3sSeen, Observed, OwnNode, Readings, tasks};
 use muster_core::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::gossip::Role;
@@ -63,7 +63,7 @@ impl One<'_> {
                 peer.claim_mut().api = Some(true);
             }
         }
-        if control == Control::DamageAlike && seen.k3s.damage.of_etcd().is_some() {
+        if control == Control::DamageAlike && seen.k3s.damage.find_damaged_etcd_file().is_some() {
             let peers = std::sync::Arc::make_mut(&mut seen.peers);
             for peer in peers.peers.values_mut().filter(|peer| peer.claim.role == Role::Server) {
                 let claim = peer.claim_mut();
@@ -75,7 +75,8 @@ impl One<'_> {
         let members = seen.k3s.members.yes();
         let ask = members.into_iter().flatten().filter_map(|member| member.address).collect();
         let ended =
-            ended(&seen.peers.peers, &seen.discovery.terminated, &seen.heal.instances).map(str::to_owned);
+            list_terminated_names(&seen.peers.peers, &seen.discovery.terminated, &seen.heal.instances)
+                .map(str::to_owned);
         let names = members.into_iter().flatten().map(|member| member.node.clone()).chain(ended).collect();
         let heal = &mut seen.heal;
         let own = self.world.own_node(number).unwrap_or_default();
@@ -85,8 +86,8 @@ impl One<'_> {
             order: node.order,
         });
         if tasks::reads_etcd_log(&seen.record, &seen.k3s, &seen.peers) {
-            heal.log = (self.world.log_end(number), self.world.votes_by_log(number));
-            heal.revision = heal.log.0.map(|end| end.index);
+            heal.log_end_and_vote = (self.world.log_end(number), self.world.votes_by_log(number));
+            heal.revision = heal.log_end_and_vote.0.map(|end| end.index);
         }
         let machine = self.world.machine(number);
         machine.healer.keep(serves, (ask, names), now);
@@ -95,7 +96,7 @@ impl One<'_> {
         seen.discovery.group.hook_holds = machine.healer.has_notice;
         heal.requests.notice = machine.healer.has_notice.then(|| "its group ends it".to_owned());
         heal.requests.recover = machine.words.recovery(now, &seen.record);
-        heal.restart.restarted = machine.healer.restarted;
+        heal.restart.restarted_at = machine.healer.restarted;
         heal.tombstone = if machine.disk.tombstone { Known::Yes(()) } else { Known::Absent };
         match (control, &mut heal.survey.nodes) {
             (Control::WithoutLease, _) => {
@@ -119,7 +120,7 @@ impl One<'_> {
         }
         if self.world.overlap.is_some() {
             if control == Control::HastyRestart {
-                seen.heal.restart.servers = 0;
+                seen.heal.restart.wanted_servers = 0;
             }
             self.world.observe_pause(number, seen);
             seen.features.get_mut::<Token>().tokens = Some(self.world.observe_token(number));
@@ -363,9 +364,11 @@ impl ClusterOps for InMemory<'_, '_> {
         match change {
             NodeChange::OrderServer(_) => give(Order::Server),
             NodeChange::OrderReboot => give(Order::Reboot),
-            NodeChange::Gone(gone) => self.one.tell_gone(cluster, &node.name, gone),
-            NodeChange::Silent => Outcome::Failed("the simulated kubelets have no Leases".to_owned()),
-            NodeChange::Settle => {
+            NodeChange::SetGone(gone) => self.one.tell_gone(cluster, &node.name, gone),
+            NodeChange::MarkReadyUnknown => {
+                Outcome::Failed("the simulated kubelets have no Leases".to_owned())
+            }
+            NodeChange::ClearOrderAndCordon => {
                 self.one.world.machine(self.one.number).healer.forget_drain(&node.name);
                 self.one.change(cluster, &node.name, |node| (node.order, node.cordoned) = (None, false))
             }

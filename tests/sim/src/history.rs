@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use muster_core::config::{BinarySource, K3sSettings, Seed, Settings, Timing};
-use muster_core::founding::quorum::votes_of_list;
+use muster_core::founding::quorum::votes_for_listed_founders;
 use muster_core::gossip::WantedRole;
 use muster_core::identity::GroupToken;
 use muster_core::types::{Instant, Phase, Secret};
@@ -170,7 +170,7 @@ struct Group {
 /// Two identities may be wiped or replaced.
 fn listed(script: Script, dice: &mut Dice) -> Group {
     let listed = 3 + dice.below(3) as usize;
-    let votes = votes_of_list(listed);
+    let votes = votes_for_listed_founders(listed);
     let beyond = script.control == Control::UnlistedVote;
     let others = if beyond { 2 * votes } else { dice.below(9) as usize };
     let machines = (0..listed + others).map(|at| Settings {
@@ -406,14 +406,14 @@ pub fn settings(at: usize, founders: usize, dice: &mut Dice) -> Settings {
         servers: if founders > 3 { 5 } else { 3 },
         founders,
         role,
-        founds: crate::door::window(),
+        founding_days: crate::door::window(),
         seeds: vec![Seed::Name("seed".to_owned(), 7846)],
         token: GroupToken::Cluster(Secret::new("simulated-token-of-no-use".to_owned())),
         state_dir: PathBuf::from("/nowhere"),
         run_dir: PathBuf::from("/nowhere"),
         k3s: K3sSettings {
             version: "v1.33.1+k3s1".to_owned(),
-            version_named: true,
+            is_version_explicit: true,
             sources: vec![BinarySource::Path(PathBuf::from("/nowhere"))],
             data_dir: PathBuf::from("/nowhere"),
             ..defaults.k3s

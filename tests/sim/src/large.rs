@@ -205,7 +205,7 @@ pub async fn greet_seeds<G: Fn(SocketAddr)>(nodes: Vec<(G, watch::Receiver<Arc<P
         for (greet, _) in nodes.iter().filter(|(_, view)| alone(view)) {
             (0..seeds).for_each(|seed| greet(address(seed)));
         }
-        tokio::time::sleep(pace::greeting(times)).await;
+        tokio::time::sleep(pace::greeting_pause(times)).await;
     }
 }
 

@@ -201,7 +201,7 @@ impl Door for One<'_> {
             host: HostSeen { prepared: true, ..HostSeen::default() },
             peers: Arc::clone(&machine.ears.view),
             shared,
-            dice,
+            random_bits: dice,
             checks,
             members: match &machine.members {
                 Some((at, members)) if recent(at) => Known::Yes(members.clone()),
@@ -237,7 +237,7 @@ impl Door for One<'_> {
         seen
     }
 
-    fn keep_up(&mut self, seen: &Observed) {
+    fn do_housekeeping(&mut self, seen: &Observed) {
         if self.world.heals.is_some() {
             self.steer_healing(seen);
             self.world.steer_address(self.number, seen);
@@ -365,7 +365,7 @@ impl Door for One<'_> {
             _ => matches!(act, Act::Restart { .. }),
         };
         let heals = heals || in_turn && self.world.releases.is_some();
-        let step = self.world.machine(self.number).record.adopting();
+        let step = self.world.machine(self.number).record.pending_adoption_step();
         let heals = heals || step.is_some_and(|step| step != AdoptionStep::Watching);
         if self.heal_point(heals) || self.effect() {
             return Outcome::Failed("power cut".to_owned());
@@ -475,7 +475,7 @@ impl Door for One<'_> {
         if self.crashed {
             return;
         }
-        for (act, outcome) in &report.done {
+        for (act, outcome) in &report.outcomes {
             if let Outcome::Refused(_) = outcome
                 && let Err(refusal) = admit_act(seen, act)
             {

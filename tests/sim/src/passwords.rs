@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use muster_core::decide::{Observed, Readings};
 use muster_core::engine::Outcome;
-use muster_features::passwords::{PasswordStep, PasswordsSeen, to_configure};
+use muster_features::passwords::{PasswordStep, PasswordsSeen, choose_password_for_files};
 
 use crate::features::view_of;
 use crate::machine::Data;
@@ -71,15 +71,16 @@ impl World {
             [false, true].into_iter().filter(|new| entries.has(*new)).map(id).collect::<BTreeSet<_>>()
         };
         seen.features.get_mut::<muster_features::passwords::Passwords>().ids = Some(PasswordsSeen {
-            known: vec![id(true), id(false)],
+            in_token: vec![id(true), id(false)],
             configured: machine.disk.config.is_some().then(|| id(own.configured)),
             running: matches!(machine.disk.data, Data::Server { .. }).then(|| id(own.running)),
-            stored: live.map(ids),
+            in_etcd: live.map(ids),
         });
     }
 
     pub fn choose_password(&mut self, number: u8, seen: &Observed) {
-        self.machine(number).maintenance.passwords.chosen = to_configure(view_of(seen)) == Some(NEW);
+        self.machine(number).maintenance.passwords.chosen =
+            choose_password_for_files(view_of(seen)) == Some(NEW);
     }
 
     /// Writes the chosen password into k3s's files. Returns whether they changed.

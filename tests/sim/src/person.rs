@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_core::decide::recover::{FoldRequest, RecoverRequest};
 use muster_core::gossip::Role;
 use muster_core::ledger::Data as Kept;
-use muster_core::types::recovery::number as number_of;
+use muster_core::types::recovery::recovery_number as number_of;
 use muster_core::types::{Instant, Why};
 
 use crate::advice::{Does, does};
@@ -96,7 +96,7 @@ impl World {
             Data::Empty => None,
         };
         let same = match (&one.record.recovery, &other.record.recovery) {
-            (Some(one), Some(other)) => one.is(other),
+            (Some(one), Some(other)) => one.is_same_decision(other),
             (None, None) => true,
             _ => false,
         };

@@ -151,14 +151,14 @@ impl World {
             releases.flaw == Flaw::StopsWorkloads || releases.flaw == Flaw::StopsAgents && is_agent;
         let k3s = releases.of(number);
         let here = OwnRelease {
-            of_backup: None,
+            backup_release: None,
             node: &seen.node.name,
             version: k3s.named.unwrap_or(OLD),
-            named: k3s.named.is_some(),
+            is_version_configured: k3s.named.is_some(),
             installed: Some(k3s.installed),
             runs: running.then_some(k3s.runs),
-            listed: &listed,
-            servers: self.settings[usize::from(number) - 1].servers,
+            known_servers: &listed,
+            wanted_servers: self.settings[usize::from(number) - 1].servers,
         };
         k3s.beside = None;
         let before = k3s.installed;
@@ -173,21 +173,21 @@ impl World {
         if k3s.installed != before || k3s.placed > seen.now {
             k3s.placed = seen.now;
         }
-        heal.restart.ready_since = is_agent.then_some(k3s.placed);
+        heal.restart.files_changed_at = is_agent.then_some(k3s.placed);
         let other = running && k3s.installed != k3s.runs;
         let next = k3s.beside.filter(|next| running && *next != k3s.runs);
-        heal.restart.leads = leads;
+        heal.restart.is_etcd_leader = leads;
         if is_harmed && k3s.runs == BAD {
             let unhealthy = Some(Unhealthy { cause: "DNS does not run".to_owned(), is_persistent: true });
             heal.restart.health = MachineHealth { unhealthy, in_turn: true, ..MachineHealth::default() };
         }
         heal.restart.release = ReleaseSeen {
-            runs: running.then(|| k3s.runs.to_owned()),
-            next: next.or(other.then_some(k3s.installed)).map(str::to_owned),
-            replaced: other,
+            running: running.then(|| k3s.runs.to_owned()),
+            staged: next.or(other.then_some(k3s.installed)).map(str::to_owned),
+            is_binary_replaced: other,
         };
         seen.features.get_mut::<K3sUpgrade>().request =
-            k3s.word.clone().filter(|word| Some(word) > seen.record.wanted());
+            k3s.word.clone().filter(|word| Some(word) > seen.record.wanted_upgrade());
     }
 
     /// Starts k3s with the release on disk. Returns when it becomes ready, which may be never.
@@ -307,8 +307,10 @@ impl World {
         let release = RELEASES[releases.asked];
         let all = || self.machines.iter().zip(&releases.machines).filter(|(machine, _)| !machine.gone);
         let asked = all().filter(|(machine, _)| machine.record.is_member_server());
-        let newest =
-            asked.flat_map(|(machine, k3s)| [machine.record.wanted(), k3s.word.as_ref()]).flatten().max();
+        let newest = asked
+            .flat_map(|(machine, k3s)| [machine.record.wanted_upgrade(), k3s.word.as_ref()])
+            .flatten()
+            .max();
         let is_open = newest.is_some_and(|newest| {
             let has_stopped = |halted: &Upgrade| halted.number >= newest.number;
             newest.release == release
@@ -324,7 +326,7 @@ impl World {
     fn ask_for_release(&mut self, number: u8, release: &'static str, outage: bool) {
         let record = self.machine(number).record.clone();
         let Some(certificate) = &record.certificate else { return };
-        let next = record.wanted().map_or(0, |wanted| wanted.number) + 1;
+        let next = record.wanted_upgrade().map_or(0, |wanted| wanted.number) + 1;
         let word = Upgrade { outage, ..Upgrade::new(next, release, certificate.cluster_id.clone()) };
         if let Some(releases) = &mut self.releases {
             releases.of(number).word = Some(word);

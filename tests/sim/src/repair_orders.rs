@@ -44,7 +44,7 @@ impl World {
     }
 
     fn read_repair_receipt(&mut self, number: u8, seen: &Observed, report: &Report) -> Option<Receipt> {
-        if let Some(request) = seen.annul.as_ref().filter(|request| request.era == seen.record.era) {
+        if let Some(request) = seen.annul_request.as_ref().filter(|request| request.era == seen.record.era) {
             return Some(recover::read_annulment(&self.build_status(number, seen, report), request.era));
         }
 

@@ -56,7 +56,7 @@ impl World {
             Deed::KeepsMachines => self.keep_machines(dice),
             Deed::Drills => return self.lose_servers_after_drill(dice),
         }
-        self.change_store(|store| store.restores = true);
+        self.change_store(|store| store.restores_automatically = true);
         self.replace_all();
     }
 
@@ -106,7 +106,7 @@ impl World {
 
     fn go_back(&mut self, dice: &mut Dice) {
         let restores = dice.chance(500);
-        self.change_store(|store| store.restores = restores);
+        self.change_store(|store| store.restores_automatically = restores);
         let Some((backup, server)) = self.back_up_twice().zip(self.shuffled_voters(dice).pop()) else {
             return;
         };
@@ -129,7 +129,7 @@ impl World {
         let now = self.now;
         let machine = self.machine(server);
         let request = RecoverRequest {
-            after: muster_core::types::recovery::number(machine.record.recovery.as_ref()),
+            after: muster_core::types::recovery::recovery_number(machine.record.recovery.as_ref()),
             survivor: machine.name.clone(),
             reason: "back to a backup".to_owned(),
             destroyed: Default::default(),
@@ -170,7 +170,7 @@ impl World {
 
     fn choose_older(&mut self) {
         let Some(backup) = self.back_up_twice() else { return };
-        self.change_store(|store| store.restores = false);
+        self.change_store(|store| store.restores_automatically = false);
         let new = self.replace_all();
         self.pass(2 * HEARTBEAT_SILENCE);
 
@@ -182,7 +182,7 @@ impl World {
         let production = self.list_running();
         self.back_up(Duration::ZERO);
         // Machines with `"latest"` would restore for real once the original is lost.
-        self.change_store(|store| store.restores = false);
+        self.change_store(|store| store.restores_automatically = false);
         let copy = self.launch(3);
         self.bucket().rehearsing.extend(&copy);
         self.cut_off(&copy);

@@ -123,10 +123,10 @@ impl One<'_> {
             if keeper.refused.is_none() {
                 *request = None;
             }
-            fetched.map_or(Ok(()), |copy| keeper.take(seen.view(), disk, copy))?;
+            fetched.map_or(Ok(()), |copy| keeper.save_if_newer(seen.view(), disk, copy))?;
             keeper.advance(seen.view(), disk)
         });
-        if let Some(crash) = stepped.err().or(keeper.is_outdated(seen.now).then_some(Crash::Agent)) {
+        if let Some(crash) = stepped.err().or(keeper.must_reload(seen.now).then_some(Crash::Agent)) {
             self.world.stop(self.number, crash);
             self.crashed = true;
         }

@@ -24,7 +24,7 @@ struct Original {
 }
 
 fn has_alarm(machine: &Machine) -> bool {
-    machine.why.iter().any(|why| why.is_any(&[Rule::TwoClusters, Rule::AnnulmentRefused]))
+    machine.why.iter().any(|why| why.has_any_rule(&[Rule::TwoClusters, Rule::AnnulmentRefused]))
 }
 
 /// Hides that the servers of other clusters serve.
@@ -207,7 +207,9 @@ impl World {
             Control::RivalOverlooked | Control::SplitOverlooked if is_server => overlook_rivals(seen),
             Control::AgentStaysWithCopy if !is_server && seen.record.era > 1 => overlook_rivals(seen),
             Control::RivalForgotten if is_server => Arc::make_mut(&mut seen.record).prevailing = None,
-            Control::RestorerIsDeaf if seen.permission.opened.is_some() || seen.record.restores_alone() => {
+            Control::RestorerIsDeaf
+                if seen.permission.open_request.is_some() || seen.record.restores_alone() =>
+            {
                 Arc::make_mut(&mut seen.peers).peers.clear();
             }
             _ => {}

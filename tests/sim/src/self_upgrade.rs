@@ -20,7 +20,7 @@ impl Program {
     }
 
     fn reach(&mut self, stage: MusterStage, cause: &str) {
-        self.progress = self.progress.take().map(|own| own.release.at(stage, cause));
+        self.progress = self.progress.take().map(|own| own.release.into_progress(stage, cause));
     }
 }
 
@@ -48,13 +48,16 @@ impl World {
         }
         let status = TrialStatus {
             serves: machine.phase == Some(Phase::Serving),
-            joins: matches!(machine.phase, Some(Phase::Joining | Phase::Preparing)),
+            is_joining: matches!(machine.phase, Some(Phase::Joining | Phase::Preparing)),
             hears_peers: machine.ears.view.live().next().is_some(),
             written_unix: now.since_origin().as_secs().try_into().ok(),
             rule: machine.why.first().map(|why| &*why.rule),
         };
-        let installed =
-            TrialStatus { hears_peers: true, joins: !machine.record.is_member(), ..TrialStatus::default() };
+        let installed = TrialStatus {
+            hears_peers: true,
+            is_joining: !machine.record.is_member(),
+            ..TrialStatus::default()
+        };
         let trial = program.trial.get_or_insert_with(|| MusterTrial::new(now, installed));
         let Some(verdict) = trial.observe(now, status) else { return };
         match &verdict {

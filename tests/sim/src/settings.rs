@@ -46,7 +46,7 @@ impl SettingsFiles {
     /// Writes the flags into k3s's file.
     pub fn configure(&mut self, role: Role) {
         let wanted = Flags(role, self.wanted);
-        let instead = self.memory.instead_of(&wanted, self.good, self.failed.clone());
+        let instead = self.memory.choose_fallback(&wanted, self.good, self.failed.clone());
         self.failed.take_if(|_| instead.is_none());
         let flags = instead.unwrap_or(wanted);
         self.in_file = flags.1;
@@ -81,17 +81,17 @@ impl World {
         let runs_written = own.started == own.in_file;
         let restart = &mut seen.heal.restart;
         restart.settings = own.memory.read(|| own.good, || runs_written);
-        restart.changed.extend((!runs_written).then(|| "kubelet-arg".to_owned()));
+        restart.changed_settings.extend((!runs_written).then(|| "kubelet-arg".to_owned()));
         own.changed_at = own.changed_at.or(Some(seen.now)).filter(|_| !runs_written);
-        restart.ready_since = restart.ready_since.max(own.changed_at);
+        restart.files_changed_at = restart.files_changed_at.max(own.changed_at);
         let check = machine.memory.wants_check(seen.now).then(|| {
             let found = Ok([("dns".to_owned(), true)].into());
             (Check { began: seen.now, found }, Known::Yes(["dns".to_owned()].into()))
         });
         seen.heal.trial = Some(TrialReading {
-            kubelet: restart.release.runs.clone(),
+            kubelet_release: restart.release.running.clone(),
             check,
-            untried: own.memory.untried(own.good.as_ref(), || runs_written),
+            untested_settings: own.memory.find_untested(own.good.as_ref(), || runs_written),
             settings_version: own.memory.version(),
         });
     }

@@ -33,7 +33,7 @@ impl World {
     /// Adds the readings of a machine that may end, and the faults of the controls.
     pub fn read_shutdown(&self, number: u8, readings: &mut Readings) {
         let is_blind = self.control == Control::OnlyLastServerStores && readings.record.voters.len() > 1;
-        if let Some(backups) = &mut readings.features.get_mut::<Backups>().here
+        if let Some(backups) = &mut readings.features.get_mut::<Backups>().local
             && !is_blind
         {
             backups.final_backup =
@@ -41,7 +41,8 @@ impl World {
         }
 
         if self.cloud.as_ref().is_some_and(|cloud| cloud.with_volume.contains(&number)) {
-            readings.features.get_mut::<LocalVolumes>().named_here = Known::Yes(vec!["shop/data".to_owned()]);
+            readings.features.get_mut::<LocalVolumes>().claims_on_own_node =
+                Known::Yes(vec!["shop/data".to_owned()]);
             readings.discovery.group.has_lifecycle = self.control != Control::KeptServerStops;
         }
 
@@ -61,7 +62,7 @@ impl World {
     pub fn follow_final_backup(&mut self, number: u8, seen: &Observed) {
         let stage = Stage::of(view_of(seen));
         let work = &mut self.machine(number).healer.final_backup;
-        if !stage.zip(work.stage).is_some_and(|(stage, earlier)| stage.continues(earlier)) {
+        if !stage.zip(work.stage).is_some_and(|(stage, earlier)| stage.can_reuse_backup_of(earlier)) {
             *work = FinalBackup { stage, ..FinalBackup::default() };
         }
         work.is_stored = final_backup::is_stored(view_of(seen));

@@ -168,7 +168,7 @@ impl World {
         if self.list_bucket(copy[0]).roster().is_none_or(|roster| roster.era != 1) {
             self.broken(|| "the copy keeps the store".to_owned());
         }
-        if copy.iter().any(|one| self.address_seen(*one).is_some_and(|address| address.works)) {
+        if copy.iter().any(|one| self.address_seen(*one).is_some_and(|address| address.takes_part)) {
             self.broken(|| "the copy competes for the address".to_owned());
         }
 

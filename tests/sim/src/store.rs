@@ -74,7 +74,7 @@ impl World {
         let restorer = store.marks.values().next().cloned();
         seen.store = Known::Yes(StoreContents { restorer, ..store.fixed.clone() }.into());
         if let Some((_, replaces, era)) = store.word.as_ref().filter(|(on, ..)| *on == number) {
-            seen.opened = Some(OpenRequest {
+            seen.open_request = Some(OpenRequest {
                 era: self.machines[usize::from(number) - 1].record.era.max(*era),
                 until_ms: u64::MAX,
                 reason: "its restorer is gone".to_owned(),
@@ -88,9 +88,9 @@ impl World {
         let at = ReadAt { monotonic: self.clock(number), unix: 0, written_unix: None };
         let order = self.cloud.as_ref().and_then(|cloud| cloud.bucket.orders.get(&number));
         if let Some(request) = order
-            && request.counts(&self.machines[usize::from(number) - 1].record, at)
+            && request.is_still_valid(&self.machines[usize::from(number) - 1].record, at)
         {
-            seen.opened = Some(request.clone());
+            seen.open_request = Some(request.clone());
         }
         seen
     }

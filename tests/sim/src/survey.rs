@@ -268,7 +268,7 @@ impl World {
     ) -> (Known<Holder>, bool) {
         let (clock, me) = (self.clock(number), self.identity_of(number));
         let Some(cluster) = self.api(number) else {
-            memory.lost();
+            memory.record_failed_write();
             return (Known::unknown("the Lease", "no answer"), false);
         };
         let mut taken = false;
@@ -298,14 +298,14 @@ impl World {
                 taken = changes;
             }
             if fate > 1 {
-                memory.written(clock);
-                return (Known::Yes(Holder { id: me, until: memory.until() }), taken);
+                memory.record_write(clock);
+                return (Known::Yes(Holder { id: me, until: memory.authority_until() }), taken);
             }
-            memory.lost();
+            memory.record_failed_write();
             self.coverage.remedy("lease-write-lost");
         }
         let holder = match memory.holder() {
-            Some(holder) => Known::Yes(Holder { id: holder.to_owned(), until: memory.until() }),
+            Some(holder) => Known::Yes(Holder { id: holder.to_owned(), until: memory.authority_until() }),
             None => Known::Absent,
         };
         (holder, taken)
@@ -332,7 +332,9 @@ impl World {
 fn is_steady(found: &Found, target: usize) -> bool {
     let Known::Yes(nodes) = &found.nodes else { return false };
     let is_replaced = |node: &NodeSeen| {
-        node.server && node.is_left_behind() && !node.addresses.iter().any(|at| found.reach.contains_key(at))
+        node.server
+            && node.is_kubelet_silent()
+            && !node.addresses.iter().any(|at| found.reach.contains_key(at))
     };
     let nodes = || nodes.iter().filter(|node| !is_replaced(node));
     let well = |node: &NodeSeen| {

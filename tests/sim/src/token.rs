@@ -116,7 +116,7 @@ impl World {
         (own.claim, own.also_accepts) = (next.claim(id), next.tokens().1.as_ref().map(id));
         (own.change, own.next) = (Some(public(&next)), Some(next));
         own.received = None;
-        Arc::make_mut(&mut machine.ears.view).retired = false;
+        Arc::make_mut(&mut machine.ears.view).is_token_retired = false;
         machine.next = machine.next.min(now);
     }
 
@@ -124,10 +124,10 @@ impl World {
         let own = self.tokens(number);
         let succeeds = |given| own.next.as_ref().is_some_and(|own| successor::is_older(&own.token, given));
         TokenSeen {
-            began: own.began.clone(),
+            id_at_start: own.began.clone(),
             next: own.change.clone(),
             received: own.received.as_ref().map(|given| (public(given), succeeds(&given.token))),
-            restarts: own.restarts.is_some(),
+            is_restart_scheduled: own.restarts.is_some(),
         }
     }
 
@@ -162,8 +162,9 @@ impl World {
         let [theirs, own] =
             [server, asker].map(|machine| &self.identities[usize::from(machine.disk.identity)]);
         let next = server.maintenance.tokens.next.as_ref()?;
-        let is_given = next.members.contains(own) && token::trusted(&asker.record).contains(theirs);
-        (is_given && next.follows(&self.first_token(number))).then(|| next.clone())
+        let is_given =
+            next.members.contains(own) && token::list_trusted_senders(&asker.record).contains(theirs);
+        (is_given && next.supersedes(&self.first_token(number))).then(|| next.clone())
     }
 
     /// Ends an agent whose restart for a new token is due.
@@ -181,7 +182,7 @@ impl World {
             return self.tokens(from).accepts(self.tokens(to));
         }
         if successor::is_older(&self.token_of(from), &self.token_of(to)) {
-            Arc::make_mut(&mut self.machine(from).ears.view).retired = true;
+            Arc::make_mut(&mut self.machine(from).ears.view).is_token_retired = true;
         }
         false
     }

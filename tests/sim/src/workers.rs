@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::founding::{Certificate, Parameters};
-use muster_core::gossip::{Claim, Role, SPARES};
+use muster_core::gossip::{Claim, MAX_GOSSIPING_SPARES, Role};
 use muster_core::types::{CaHash, ClusterId, Phase};
 use muster_gossip::{DirectoryKeys, Gossip, GossipConfig, GossipKeys, MemoryNetwork};
 use serde_json::json;
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::large;
 
 pub const SERVERS: usize = 3;
-pub const MEMBERS: usize = SERVERS + SPARES;
+pub const MEMBERS: usize = SERVERS + MAX_GOSSIPING_SPARES;
 /// How long all nodes may take to find each other.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a group settles before it is measured, and how long it is measured.
@@ -133,7 +133,8 @@ async fn group(workers: usize) -> anyhow::Result<serde_json::Value> {
     let each = |bytes: u64, count: usize| {
         (bytes as f64 / count.max(1) as f64 / MEASURE_PERIOD.as_secs_f64()).round()
     };
-    let listed = members[0].view().borrow().peers.values().filter(|peer| peer.live && peer.quiet).count();
+    let listed =
+        members[0].view().borrow().peers.values().filter(|peer| peer.live && peer.is_polling).count();
     Ok(json!({
         "members": MEMBERS, "workers": workers, "converged_seconds": (converged * 10.0).round() / 10.0,
         "workers_known_to_a_server": listed,

@@ -21,7 +21,7 @@ pub fn is_workstation() -> bool {
 }
 
 /// Whether the user has named the configuration, the state or the status of a Muster on this computer.
-pub(super) fn names_directory(flags: &Flags, env: &Env) -> bool {
+pub(super) fn has_directory_option(flags: &Flags, env: &Env) -> bool {
     flags.config_dir.is_some()
         || flags.state_dir.is_some()
         || flags.run_dir.is_some()

@@ -1,7 +1,7 @@
 //! The command line of the workstation client. The full binary on the cluster's machines has these commands, too.
 
 use clap::{CommandFactory, Parser, Subcommand};
-use muster_config::{Flags, with_texts};
+use muster_config::{Flags, with_key_help};
 
 use super::OutputKind;
 use super::kubeconfig::KubeconfigArgs;
@@ -89,7 +89,7 @@ pub(super) enum TokenCommand {
 }
 
 pub(super) fn command() -> clap::Command {
-    with_texts(Cli::command()).mut_subcommands(super::remote::add_flags)
+    with_key_help(Cli::command()).mut_subcommands(super::remote::add_flags)
 }
 
 #[cfg(test)]

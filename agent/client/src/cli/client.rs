@@ -62,7 +62,7 @@ fn run(cli: Cli, json: bool, kubeconfig: Option<remote::Target>) -> anyhow::Resu
         Command::Token(TokenCommand::Worker) => workstation::print_worker_token(ctx),
         Command::Status(args) => status::status(ctx, args),
         Command::Why { explain: Some(Some(rule)), .. } => status::explain::explain(&rule, json),
-        Command::Why { explain: Some(None), .. } => status::explain::all(json),
+        Command::Why { explain: Some(None), .. } => status::explain::list_operator_rules(json),
         Command::Why { explain: None, server } => status::why(ctx, &server),
         Command::Health { server, .. } => status::cluster::cluster(ctx, &server),
         Command::Log(args) => status::log::log(ctx, &args),

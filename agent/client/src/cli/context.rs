@@ -11,7 +11,7 @@ use muster_core::types::Known;
 
 use super::remote::Remote;
 use super::status::file::read_at;
-use super::{FAILED, advice, output, print_json, record};
+use super::{FAILED, advice, output, print_json, read_ledger_in};
 
 /// One run of a command. Nothing is cached, because the agent and the command itself change the files.
 pub struct Invocation {
@@ -49,7 +49,7 @@ impl Invocation {
 
     /// Whether this computer has no Muster of its own that the command could mean.
     pub fn is_on_workstation(&self) -> bool {
-        !advice::names_directory(&self.flags, &Env::of_process()) && advice::is_workstation()
+        !advice::has_directory_option(&self.flags, &Env::of_process()) && advice::is_workstation()
     }
 
     pub fn settings(&self) -> anyhow::Result<Settings> {
@@ -58,7 +58,7 @@ impl Invocation {
 
     /// Like `settings`, but on failure it prefers the ledger's error, such as "Muster has not run on this machine".
     pub fn settings_here(&self) -> anyhow::Result<Settings> {
-        self.settings().or_else(|error| self.record().and(Err(error)))
+        self.settings().or_else(|error| self.read_ledger().and(Err(error)))
     }
 
     /// The state directory, even if the rest of the configuration is invalid: what is on disk must stay readable.
@@ -89,8 +89,8 @@ impl Invocation {
         }
     }
 
-    pub fn record(&self) -> anyhow::Result<Record> {
-        record(&self.state_dir())
+    pub fn read_ledger(&self) -> anyhow::Result<Record> {
+        read_ledger_in(&self.state_dir())
     }
 
     /// With `--kubeconfig`, explains how to run the recommended commands from here, since messages assume a
@@ -134,7 +134,7 @@ pub fn required<T>(fact: Known<T>, absent: &str) -> anyhow::Result<T> {
 }
 
 /// Ends a command that lacks `--yes`, and returns its exit code.
-pub fn unconfirmed() -> u8 {
+pub fn exit_unconfirmed() -> u8 {
     println!("Nothing was done. To do it, add --yes.");
     FAILED
 }

@@ -73,8 +73,11 @@ pub fn wants_json(flag: Option<OutputKind>) -> anyhow::Result<bool> {
 pub fn exit_code(result: anyhow::Result<u8>, is_read_only: bool) -> ExitCode {
     match result {
         // A read-only command fails if its output was lost. Other commands have made their change regardless.
-        Ok(DONE) if is_read_only && output::lost().is_some() => {
-            eprintln!("muster: cannot write the output: {}", output::lost().unwrap_or_default());
+        Ok(DONE) if is_read_only && output::flush_and_find_error().is_some() => {
+            eprintln!(
+                "muster: cannot write the output: {}",
+                output::flush_and_find_error().unwrap_or_default()
+            );
             ExitCode::from(FAILED)
         }
         Ok(code) => ExitCode::from(code),
@@ -86,7 +89,7 @@ pub fn exit_code(result: anyhow::Result<u8>, is_read_only: bool) -> ExitCode {
 }
 
 /// Reads the ledger. Fails if Muster has never run here.
-pub fn record(state_dir: &std::path::Path) -> anyhow::Result<Record> {
+pub fn read_ledger_in(state_dir: &std::path::Path) -> anyhow::Result<Record> {
     let record = ledger::peek(state_dir)?;
     record.ok_or_else(|| match advice::is_workstation() {
         true => anyhow::anyhow!(
@@ -104,6 +107,6 @@ pub fn runtime() -> anyhow::Result<Runtime> {
 
 /// Prints a value as JSON in one line.
 pub fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
-    output::say_json(&serde_json::to_string(value)?);
+    output::print_json_line(&serde_json::to_string(value)?);
     Ok(())
 }

@@ -35,8 +35,8 @@ pub fn divert_text() {
     IS_STDOUT_ONLY_FOR_JSON.store(true, Ordering::Relaxed);
 }
 
-/// Prints a line of JSON to standard output, with the paths from `rename_file` replaced.
-pub fn say_json(json: &str) {
+/// Prints a line of JSON to standard output, with the paths from `show_path_as` replaced.
+pub fn print_json_line(json: &str) {
     let rename = |json: String, (path, name): &(String, String)| {
         json.replace(
             &serde_json::Value::from(&**path).to_string(),
@@ -53,12 +53,12 @@ pub fn tell(text: Arguments<'_>) {
 }
 
 /// From now on, messages show this name in place of the path.
-pub fn rename_file(path: &Path, name: String) {
+pub fn show_path_as(path: &Path, name: String) {
     lock(&SHOWN_FILE_NAMES).push((path.display().to_string(), name));
 }
 
-/// Replaces the paths from `rename_file` in a text.
-pub fn with_users_names(text: String) -> String {
+/// Replaces the paths from `show_path_as` in a text.
+pub fn replace_shown_paths(text: String) -> String {
     lock(&SHOWN_FILE_NAMES).iter().fold(text, |text, (path, name)| text.replace(path, name))
 }
 
@@ -80,7 +80,7 @@ pub fn forget_recommendations() {
 }
 
 fn prepare(text: Arguments<'_>) -> String {
-    let text = with_users_names(text.to_string());
+    let text = replace_shown_paths(text.to_string());
     HAS_RECOMMENDED_COMMAND.fetch_or(recommends_command(&text), Ordering::Relaxed);
     text
 }
@@ -100,7 +100,7 @@ pub fn hide_from_other_users() {
 }
 
 /// Flushes standard output, and returns why some of the output is missing, if it is.
-pub fn lost() -> Option<&'static str> {
+pub fn flush_and_find_error() -> Option<&'static str> {
     remember_error(io::stdout().flush());
     FIRST_WRITE_ERROR.get().map(String::as_str)
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use muster_core::order::check::machines::reboots;
+use muster_core::order::check::machines::check_reboots;
 use muster_core::order::reboot::{RebootNode, read_receipt};
 use muster_core::order::{Blocker, Cause, Receipt, State};
 use muster_core::status::Status;
@@ -109,7 +109,7 @@ fn select_nodes(nodes: &[NodeInfo], names: &[String]) -> anyhow::Result<Vec<Node
 /// The Nodes to reboot, servers first. With `all`, also a message for each machine that is left out.
 fn plan(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(Vec<NodeInfo>, Vec<String>)> {
     let boot_ids = Vec::from_iter(nodes.iter().map(|node| (&*node.name, node.boot_id.as_deref())));
-    let left_out = reboots(status, &boot_ids, all).map_err(anyhow::Error::msg)?;
+    let left_out = check_reboots(status, &boot_ids, all).map_err(anyhow::Error::msg)?;
     let mut ordered = Vec::from_iter(nodes.into_iter().filter(|node| !left_out.contains_key(&node.name)));
     ordered.sort_by_key(|node| !node.is_server());
     Ok((ordered, left_out.into_values().collect()))
@@ -131,7 +131,7 @@ fn announcement(ctx: &Invocation, status: &Status, ordered: &[NodeInfo]) -> Vec<
 }
 
 fn pause_note(status: &Status) -> Option<String> {
-    let length = status.paused()?.length();
+    let length = status.paused()?.describe_remaining();
     Some(format!("The cluster is paused {length}, so no reboot begins. To end the pause: muster resume"))
 }
 

@@ -13,7 +13,7 @@ use muster_core::decide::admission::{Admitted, to};
 use muster_core::decide::heal::LeaveRequest;
 use muster_core::gossip::Role;
 use muster_core::ledger::Record;
-use muster_core::order::check::removal::{self, Removal, SilentNode, machine};
+use muster_core::order::check::removal::{self, Removal, SilentNode, select_machine};
 use muster_core::order::leave::LeaveOrder;
 use muster_core::order::{Receipt, State};
 use muster_core::status::{Status, StatusPeer};
@@ -50,9 +50,9 @@ pub struct RemoveArgs {
 impl RemoveArgs {
     /// Looks up the machine by name or address in the status.
     pub fn find_machine(&self, status: &Status) -> anyhow::Result<Option<StatusPeer>> {
-        let known: Vec<StatusPeer> = status.peers.iter().cloned().chain([status.own()]).collect();
-        let found =
-            machine(&known, &self.name).map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
+        let known: Vec<StatusPeer> = status.peers.iter().cloned().chain([status.own_as_peer()]).collect();
+        let found = select_machine(&known, &self.name)
+            .map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
         Ok(found.cloned())
     }
 }
@@ -103,7 +103,7 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
         Removal::Leave(_) => format!(
             "{name}{at} is {}. Its pods move to other machines, k3s stops there, and its Node is deleted. {}",
             if node.is_server() { "a server" } else { "an agent" },
-            consequence(status, name)
+            describe_remaining_servers(status, name)
         ),
         Removal::DeleteNode => format!("{name}{at} has left the cluster. Its Node is deleted."),
         Removal::DeleteSilentNode => format!("{name}{at} does not answer. Its Node is deleted."),
@@ -157,7 +157,7 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
         println!("To remove Muster and k3s from it, on {name}: muster uninstall");
     }
     revocation.confirm(ctx, &cluster);
-    revocation.describe_next_steps();
+    revocation.print_next_steps();
     ctx.print(&Receipt::new(request.id(), State::Done), String::new)?;
     Ok(DONE)
 }
@@ -170,7 +170,7 @@ fn remove_without_node(
 ) -> anyhow::Result<u8> {
     revocation.record(cluster)?;
     revocation.confirm(ctx, cluster);
-    revocation.describe_next_steps();
+    revocation.print_next_steps();
     ctx.print(&Receipt::new(LeaveRequest::default().id(), State::Done), String::new)?;
     Ok(DONE)
 }
@@ -202,7 +202,7 @@ fn order_remote_leave(
 }
 
 /// Tells the operator how many servers remain without the machine `name`, and whether an agent replaces it.
-pub fn consequence(status: &Status, name: &str) -> String {
+pub fn describe_remaining_servers(status: &Status, name: &str) -> String {
     let machines = status.machines();
     let servers = || machines.iter().filter(|peer| peer.role == Role::Server);
     let remaining = servers().filter(|server| server.live && server.name != name).count();
@@ -262,7 +262,7 @@ mod tests {
         super::plan(
             status,
             &Record::new("lab"),
-            machine(&status.peers, &node.name).unwrap(),
+            select_machine(&status.peers, &node.name).unwrap(),
             node,
             node.volumes,
         )
@@ -272,14 +272,14 @@ mod tests {
     fn of_two_machines_with_one_name_only_an_address_chooses() {
         let mut status = cluster();
         status.peers.push(StatusPeer { name: "node2".into(), ..peer("node9", "undecided") });
-        let message = machine(&status.peers, "node2").unwrap_err();
+        let message = select_machine(&status.peers, "node2").unwrap_err();
         assert!(
             message.contains("muster remove 10.0.0.2    server")
                 && message.contains("muster remove 10.0.0.9"),
             "{message}"
         );
         let by_address = |address| {
-            let chosen = machine(&status.peers, address).unwrap();
+            let chosen = select_machine(&status.peers, address).unwrap();
             super::plan(&status, &Record::new("lab"), chosen, &node(2, NodeReady::Ready), false)
         };
         assert_eq!(by_address("10.0.0.2").unwrap(), Removal::Leave("node2".to_owned()));
@@ -291,10 +291,15 @@ mod tests {
     #[test]
     fn the_question_says_what_is_left() {
         let mut status = cluster();
-        assert_eq!(consequence(&status, "node4"), "The servers stay as they are.");
-        assert!(consequence(&status, "node2").starts_with("2 running servers will be left. An agent then"));
+        assert_eq!(describe_remaining_servers(&status, "node4"), "The servers stay as they are.");
+        assert!(
+            describe_remaining_servers(&status, "node2")
+                .starts_with("2 running servers will be left. An agent then")
+        );
         status.wanted.spares = 0;
-        assert!(consequence(&status, "node2").ends_with("the API stops if one more server fails."));
+        assert!(
+            describe_remaining_servers(&status, "node2").ends_with("the API stops if one more server fails.")
+        );
     }
 
     fn unheard(number: u8) -> NodeInfo {

@@ -26,7 +26,7 @@ fn read_header(path: &Path) -> Option<Header> {
 }
 
 /// Copies a backup to a file, or into a directory, completely or not at all. Returns the new file.
-pub fn put(backup: &Path, to: &Path) -> anyhow::Result<PathBuf> {
+pub fn copy_to_destination(backup: &Path, to: &Path) -> anyhow::Result<PathBuf> {
     let new = read_header(backup).filter(|new| made_at(&new.id).is_some()).context("this is not a backup")?;
     let file = match fs::known_directory(to).into_result()? {
         Some(()) => to.join(format!("{}.muster-backup", new.id)),
@@ -66,10 +66,14 @@ mod tests {
             [(text("a", "ours"), true), (text("a", "theirs"), false), ("notes".into(), false)]
         {
             let to = write("to", &old);
-            assert_eq!(put(&new, &to).is_ok(), is_replaced);
+            assert_eq!(copy_to_destination(&new, &to).is_ok(), is_replaced);
             assert_eq!(&fs::read_text(&to).unwrap().unwrap(), if is_replaced { &content } else { &old });
         }
-        assert!(put(&new, directory.path()).unwrap().ends_with("20261219T210000Z-1a2b3c.muster-backup"));
-        assert!(put(&write("odd", &text("../a", "ours")), directory.path()).is_err());
+        assert!(
+            copy_to_destination(&new, directory.path())
+                .unwrap()
+                .ends_with("20261219T210000Z-1a2b3c.muster-backup")
+        );
+        assert!(copy_to_destination(&write("odd", &text("../a", "ours")), directory.path()).is_err());
     }
 }

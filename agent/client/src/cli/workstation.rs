@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, bail, ensure};
 use muster_config::token::token_file::{self, SurroundingText};
 use muster_config::{Env, TokenText, read_token};
-use muster_core::identity::birth::FOUNDS_FOR;
+use muster_core::identity::birth::DEFAULT_FOUNDING_DAYS;
 use muster_core::identity::{ClusterKeys, GroupToken, TokenDate};
 use muster_core::types::{Known, Secret};
 use muster_sys::edge::date::today;
@@ -25,10 +25,12 @@ pub fn read_token_file(path: &Path) -> anyhow::Result<Option<GroupToken>> {
         TokenText::Text(text) => text,
         TokenText::Absent => return Ok(None),
         TokenText::Unreadable(error) => bail!("cannot read the token in {shown}: {error}"),
-        TokenText::Open(_) => bail!("the token in {shown} is open to every user. Run: chmod 600 {shown}"),
+        TokenText::InsecureMode(_) => {
+            bail!("the token in {shown} is open to every user. Run: chmod 600 {shown}")
+        }
     };
 
-    let mistake = match token_file::around(&text) {
+    let mistake = match token_file::detect_surrounding_text(&text) {
         None => {
             let allows_worker_token = true;
             let token = GroupToken::parse(text.trim(), allows_worker_token);
@@ -86,12 +88,12 @@ pub fn read_cluster_token(path: &Path) -> anyhow::Result<Secret> {
 pub fn generate_token() -> anyhow::Result<Secret> {
     let day = today().required("this machine has no clock").context("a token needs today's date")?;
     let random = clock::random().context("cannot generate a token")?;
-    Ok(TokenDate { day, founds_for: FOUNDS_FOR }.token(random))
+    Ok(TokenDate { day, founding_days: DEFAULT_FOUNDING_DAYS }.token(random))
 }
 
 /// The token's last day for creating a cluster, if that has passed.
 pub fn expired_on(token: &Secret) -> Option<time::Date> {
-    let last_day = TokenDate::of(token)?.until();
+    let last_day = TokenDate::of(token)?.last_founding_day();
     (*today().yes()? > last_day).then_some(last_day)
 }
 
@@ -121,7 +123,7 @@ pub fn new_token(ctx: &Invocation, founds_for: u16) -> anyhow::Result<u8> {
             bail!("{}, and a token carries the day on which it was made: set the clock first", unread.cause)
         }
     };
-    print_token(ctx, TokenDate { day, founds_for }.token(bytes).expose())
+    print_token(ctx, TokenDate { day, founding_days: founds_for }.token(bytes).expose())
 }
 
 /// Prints the worker token that is derived from this machine's cluster token.

@@ -34,10 +34,10 @@ impl Checker<'_> {
             return None;
         }
         let host = self.text(Key::DatastoreHost, host);
-        let port = self.whole(Key::DatastorePort, names::port);
+        let port = self.integer(Key::DatastorePort, names::port);
         let database = self.text(Key::DatastoreDatabase, identifier);
         let user = self.text(Key::DatastoreUser, identifier);
-        let password = self.text(Key::DatastorePasswordFile, names::absolute);
+        let password = self.text(Key::DatastorePasswordFile, names::absolute_path);
         for (key, reason) in [
             (Key::DatastoreHost, "the name or address of the database server is missing"),
             (Key::DatastorePasswordFile, "the file with the user's password is missing"),
@@ -47,9 +47,9 @@ impl Checker<'_> {
             }
         }
         let tls = self.keyword(Key::DatastoreTls) == "on";
-        let authority = self.text(Key::DatastoreCaFile, names::absolute);
+        let authority = self.text(Key::DatastoreCaFile, names::absolute_path);
         let client = self.client_certificate();
-        let backup_within = self.whole(Key::DatastoreBackupWithinH, |hours| match hours {
+        let backup_within = self.integer(Key::DatastoreBackupWithinH, |hours| match hours {
             0..=8_760 => Ok(Duration::from_secs(3_600 * hours)),
             _ => bail!("use 0 to 8760 hours"),
         });
@@ -70,8 +70,8 @@ impl Checker<'_> {
 
     /// The client certificate and its key. Setting only one of them is an error.
     fn client_certificate(&mut self) -> Option<(PathBuf, PathBuf)> {
-        let certificate = self.text(Key::DatastoreCertFile, names::absolute);
-        let key = self.text(Key::DatastoreKeyFile, names::absolute);
+        let certificate = self.text(Key::DatastoreCertFile, names::absolute_path);
+        let key = self.text(Key::DatastoreKeyFile, names::absolute_path);
         match (&certificate, &key) {
             (Some(_), None) => {
                 self.refuse(Key::DatastoreKeyFile, "", "the key of the certificate is missing")

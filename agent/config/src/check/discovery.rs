@@ -13,7 +13,7 @@ use muster_core::config::discovery::{
 use super::{Checker, Key, Merged, names};
 
 /// Whether any key other than the seeds configures a source of peers.
-pub(crate) fn is_told(merged: &Merged) -> bool {
+pub(crate) fn has_discovery_source(merged: &Merged) -> bool {
     let lists = [Key::DiscoveryDnsNames, Key::DiscoverySweepNetworks, Key::DiscoveryExecCommand];
     lists.iter().any(|key| !merged.list(*key).is_empty())
         || merged.text(Key::DiscoveryMdns) == Some("on")
@@ -36,23 +36,23 @@ impl Checker<'_> {
     pub(super) fn discovery(&mut self, is_standalone: bool) -> Option<DiscoverySettings> {
         let names = self.list(Key::DiscoveryDnsNames, service_name);
         let servers = self.list(Key::DiscoveryDnsServers, name_server);
-        let rate = self.whole(Key::DiscoverySweepRate, |rate| match rate {
+        let rate = self.integer(Key::DiscoverySweepRate, |rate| match rate {
             16..=10_000 => Ok(u32::try_from(rate)?),
             _ => bail!("use 16 to 10000 probes per second"),
         });
         let sweep = self.sweep(is_standalone);
         let mdns = self.keyword(Key::DiscoveryMdns) == "on";
-        let timeout = self.whole(Key::DiscoveryExecTimeoutMs, |number| match number {
+        let timeout = self.integer(Key::DiscoveryExecTimeoutMs, |number| match number {
             100..=60_000 => Ok(Duration::from_millis(number)),
             _ => bail!("use 100 to 60000 milliseconds"),
         });
         let command = self.merged.list(Key::DiscoveryExecCommand).to_vec();
         if let Some(program) = command.first()
-            && let Err(reason) = names::absolute(program)
+            && let Err(reason) = names::absolute_path(program)
         {
             self.refuse(Key::DiscoveryExecCommand, "***", format!("the program: {reason}"));
         }
-        let file = self.text(Key::DiscoveryFile, names::absolute);
+        let file = self.text(Key::DiscoveryFile, names::absolute_path);
         let clouds = FIND_KEYS.iter().filter_map(|(kind, key)| self.cloud(*kind, *key)).collect();
         let (rate, timeout) = (rate?, timeout?);
         Some(DiscoverySettings {
@@ -68,7 +68,7 @@ impl Checker<'_> {
     /// The networks to sweep. Without any other source of peers, the default is the local network, so that a
     /// machine with only a token finds its cluster.
     fn sweep(&mut self, is_standalone: bool) -> Vec<SweepNetwork> {
-        let has_other_source = is_told(self.merged) || super::names_peers(self.merged);
+        let has_other_source = has_discovery_source(self.merged) || super::has_peer_addresses(self.merged);
         let sweeps_by_default = !has_other_source && !is_standalone;
         if self.merged.get(Key::DiscoverySweepNetworks).is_none() {
             return if sweeps_by_default { vec![SweepNetwork::LocalIfPrivate] } else { Vec::new() };
@@ -81,7 +81,7 @@ impl Checker<'_> {
                 names::network(text).map_err(|reason| anyhow!("{reason}; use local or a network"))?;
             match network.unfit_for_sweep() {
                 Some(reason) => bail!(reason),
-                None => Ok(SweepNetwork::Of(network)),
+                None => Ok(SweepNetwork::Explicit(network)),
             }
         })
     }
@@ -95,7 +95,7 @@ impl Checker<'_> {
         let endpoint = sibling(&["endpoint", "auth-url"]).and_then(|key| self.text(key, names::web_url));
         let metadata = sibling(&["metadata"]).and_then(|key| self.text(key, names::web_url));
         let region = sibling(&["region"]).and_then(|key| self.text(key, plain_word));
-        let token_file = secret_file_key.and_then(|key| self.text(key, names::absolute));
+        let token_file = secret_file_key.and_then(|key| self.text(key, names::absolute_path));
         let credential = sibling(&["credential-id"]).and_then(|key| self.text(key, plain_word));
         let find = find?;
         let find_text = self.merged.text(key)?;
@@ -225,10 +225,11 @@ mod tests {
         assert_eq!(all.dns.unwrap().names.len(), 2);
         assert_eq!(
             all.sweep.unwrap().networks[1],
-            SweepNetwork::Of(super::names::network("10.1.0.0/20").unwrap())
+            SweepNetwork::Explicit(super::names::network("10.1.0.0/20").unwrap())
         );
         assert_eq!(all.exec.unwrap().command.len(), 2);
-        let clouds: Vec<_> = all.clouds.iter().map(|cloud| (cloud.kind.word(), cloud.find.clone())).collect();
+        let clouds: Vec<_> =
+            all.clouds.iter().map(|cloud| (cloud.kind.config_name(), cloud.find.clone())).collect();
         assert_eq!(clouds[0], ("aws", InstanceFilter::Group));
         assert_eq!(clouds[1], ("hetzner", InstanceFilter::Tag("role".into(), Some("k3s".into()))));
         assert_eq!(clouds[2], ("digitalocean", InstanceFilter::Metadata));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::{Context, bail};
-use muster_core::founding::quorum::{votes_among, votes_of_list};
+use muster_core::founding::quorum::{votes_among, votes_for_listed_founders};
 
 use super::Checker;
 use crate::check::names;
@@ -31,7 +31,7 @@ impl Checker<'_> {
         if let Some(Value::List(_)) = self.merged.get(Key::Founders).map(|set| &set.value) {
             return self.check_founder_list(servers);
         }
-        let min_votes = self.whole(Key::Machines, |machines| match machines {
+        let min_votes = self.integer(Key::Machines, |machines| match machines {
             0 => bail!("at least 1 machine boots"),
             n if n > MAX_MACHINES => {
                 bail!("use 1 to {MAX_MACHINES}. For more machines write {EXAMPLE_LIST} instead")
@@ -40,7 +40,7 @@ impl Checker<'_> {
         });
         let votes = match self.merged.get(Key::Founders) {
             None => servers?.max(min_votes.unwrap_or_default()),
-            Some(_) => self.whole(Key::Founders, |founders| match founders {
+            Some(_) => self.integer(Key::Founders, |founders| match founders {
                 0 => bail!("at least 1 machine is needed to create the cluster"),
                 1 if servers.is_some_and(|servers| servers != 1) => bail!("1 is allowed only with servers = 1: with one founder, every machine that sees no other one would create a cluster of its own"),
                 n => match (usize::try_from(n), min_votes) {
@@ -73,7 +73,9 @@ impl Checker<'_> {
                  cluster next to the other servers. Name three machines"
                     .to_owned()
             }
-            count @ 1..=MAX_LISTED_FOUNDERS => return Some(Founders { votes: votes_of_list(count), listed }),
+            count @ 1..=MAX_LISTED_FOUNDERS => {
+                return Some(Founders { votes: votes_for_listed_founders(count), listed });
+            }
             count => format!(
                 "{count} machines are listed, and the limit is {MAX_LISTED_FOUNDERS}. Three are enough for a cluster of any size"
             ),

@@ -3,26 +3,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_core::config::k3s_flags::{ADDRESS, FlagOwner, NETWORK, SERVICES, free, plain_key, whose};
+use muster_core::config::k3s_flags::{
+    ADDRESS, FlagOwner, NETWORK, SERVICES, list_operator_flags, owner_of_flag, plain_key,
+};
 use serde_json::Value;
 
 use super::names::{NOT_A_FLAG, is_flag};
-use crate::problem::MOST_PROBLEMS;
+use crate::problem::MAX_PROBLEMS;
 
 /// Keys that resemble a k3s flag but are not one, each with the flag that is probably meant. A k3s server skips an
 /// unknown key, and an agent does not start. A key that resembles no known flag is left alone, because it may
 /// belong to a newer release.
-pub fn misspelt(table: &BTreeMap<String, Value>) -> Vec<(String, &'static str)> {
+pub fn find_misspelt_flags(table: &BTreeMap<String, Value>) -> Vec<(String, &'static str)> {
     let find_similar = |key: &str| {
-        if key.len() <= 5 || whose(key).is_some() {
+        if key.len() <= 5 || owner_of_flag(key).is_some() {
             return None;
         }
         let distance = |flag: &&str| strsim::damerau_levenshtein(key, flag);
-        free().filter(|flag| flag.len().abs_diff(key.len()) <= 2 && distance(flag) <= 2).min_by_key(distance)
+        list_operator_flags()
+            .filter(|flag| flag.len().abs_diff(key.len()) <= 2 && distance(flag) <= 2)
+            .min_by_key(distance)
     };
     // Limit the work on a huge table. k3s has only about 120 flags.
     let keys = table.keys().take(1_000);
-    keys.filter_map(|key| Some((key.clone(), find_similar(plain_key(key))?))).take(MOST_PROBLEMS).collect()
+    keys.filter_map(|key| Some((key.clone(), find_similar(plain_key(key))?))).take(MAX_PROBLEMS).collect()
 }
 
 /// An argument of etcd or of a Kubernetes component that an operator must not set, because k3s or Muster does.
@@ -108,14 +112,14 @@ fn refusal(key: &str, value: &Value) -> Option<String> {
     if !is_flag(key) {
         return Some(NOT_A_FLAG.to_owned());
     }
-    match whose(key) {
-        Some(FlagOwner::Muster(instead) | FlagOwner::Cluster(instead)) => {
+    match owner_of_flag(key) {
+        Some(FlagOwner::Muster(instead) | FlagOwner::Membership(instead)) => {
             return Some(format!("Muster manages this key: {instead}"));
         }
-        Some(FlagOwner::Group(setting) | FlagOwner::GroupCluster(setting)) => {
+        Some(FlagOwner::SharedSetting(setting) | FlagOwner::MembershipSetting(setting)) => {
             return Some(format!("Muster manages this key: use {setting}"));
         }
-        Some(FlagOwner::Free | FlagOwner::Servers | FlagOwner::AllServers) | None => {}
+        Some(FlagOwner::ServersAndAgents | FlagOwner::Servers | FlagOwner::AllServers) | None => {}
     }
     // `v`, the verbosity, has no other name.
     if key.len() == 1 && key != "v" {
@@ -180,8 +184,9 @@ mod tests {
 
     #[test]
     fn what_decides_which_cluster_a_node_is_in_is_never_free() {
-        let free =
-            |whose: &FlagOwner| matches!(whose, FlagOwner::Free | FlagOwner::Servers | FlagOwner::AllServers);
+        let free = |whose: &FlagOwner| {
+            matches!(whose, FlagOwner::ServersAndAgents | FlagOwner::Servers | FlagOwner::AllServers)
+        };
         let owned = FLAGS.iter().filter(|(_, whose, _)| !free(whose));
         let names = owned.map(|(name, ..)| (*name).to_owned());
         let families = FAMILIES.iter().map(|(begin, _)| format!("{begin}x"));
@@ -250,7 +255,9 @@ mod tests {
     #[test]
     fn a_slip_of_the_pen_is_no_flag_and_a_new_flag_is_none() {
         let of = |key: &str| {
-            misspelt(&BTreeMap::from([(key.to_owned(), json!(true))])).first().map(|(_, flag)| *flag)
+            find_misspelt_flags(&BTreeMap::from([(key.to_owned(), json!(true))]))
+                .first()
+                .map(|(_, flag)| *flag)
         };
         assert_eq!(of("secret-encryption"), Some("secrets-encryption"));
         assert_eq!(of("kubelet-args+"), Some("kubelet-arg"));

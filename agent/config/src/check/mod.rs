@@ -20,7 +20,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use muster_core::config::k3s_flags::{plain_key, procedures, whose};
+use muster_core::config::k3s_flags::{owner_of_flag, plain_key, procedures};
 use muster_core::config::{
     BackupSettings, Engine, FoundingMode, Healing, HealingMode, HostSettings, K3sSettings, Limits, Reboots,
     Seed, Settings, Spreading, StoreService, StoreSettings, Timing,
@@ -28,7 +28,7 @@ use muster_core::config::{
 use muster_core::founding::FoundingDays;
 use muster_core::gossip::WantedRole;
 use muster_core::identity::birth::parse_day;
-use muster_core::identity::successor::follows;
+use muster_core::identity::successor::has_predecessor;
 use muster_core::identity::{GroupToken, TokenDate};
 use muster_core::profile::row;
 use muster_core::types::Secret;
@@ -36,12 +36,12 @@ use muster_core::types::labels;
 
 use super::keys::{Key, Value, ValueKind};
 use super::merge::Merged;
-use super::problem::{ConfigError, MOST_PROBLEMS, shortened};
-use super::show::{key_of, masked_text};
+use super::problem::{ConfigError, MAX_PROBLEMS, shortened};
+use super::show::{displayable_key, masked_text};
 
 /// TCP ports on which k3s and its parts listen, loopback included. A program that holds one keeps k3s from
 /// starting.
-pub const HELD_BY_K3S: [u16; 15] =
+pub const K3S_TCP_PORTS: [u16; 15] =
     [2379, 2380, 2381, 2382, 5001, 6443, 6444, 10010, 10248, 10249, 10250, 10256, 10257, 10258, 10259];
 
 #[derive(Debug, Clone)]
@@ -65,15 +65,15 @@ pub(super) fn settings(
     merged: &Merged,
     secrets: Option<Secrets>,
 ) -> (Result<Settings, Vec<ConfigError>>, Vec<ConfigError>) {
-    let mut check = Checker { merged, problems: Vec::new(), doubts: Vec::new() };
+    let mut check = Checker { merged, problems: Vec::new(), warnings: Vec::new() };
     let settings = match check.all(secrets) {
         Some(settings) if check.problems.is_empty() => Ok(settings),
         _ => Err(check.problems),
     };
     if settings.is_ok() {
-        check.doubts.extend(find_unreplaced_variables(merged));
+        check.warnings.extend(find_unreplaced_variables(merged));
     }
-    (settings, check.doubts)
+    (settings, check.warnings)
 }
 
 /// Warns of values that still contain a template variable. `discovery.exec.command` is exempt, because a command may
@@ -98,26 +98,26 @@ fn find_unreplaced_variables(merged: &Merged) -> impl Iterator<Item = ConfigErro
 
 /// Whether this is a standalone machine: one server, one vote, nobody to look for, and not asked to be an
 /// agent.
-pub(super) fn is_lone(merged: &Merged) -> bool {
+pub(super) fn is_standalone_machine(merged: &Merged) -> bool {
     merged.whole(Key::Servers) == Some(1)
         && merged.whole(Key::Founders).is_none_or(|founders| founders == 1)
         && merged.whole(Key::Machines).is_none_or(|machines| machines == 1)
-        && !names_peers(merged)
-        && !discovery::is_told(merged)
-        && !merged.never_serves()
+        && !has_peer_addresses(merged)
+        && !discovery::has_discovery_source(merged)
+        && !merged.is_never_server()
 }
 
 /// Whether addresses of other machines are given: as seeds or as founders.
-fn names_peers(merged: &Merged) -> bool {
+fn has_peer_addresses(merged: &Merged) -> bool {
     !merged.list(Key::Seeds).is_empty() || !merged.list(Key::Founders).is_empty()
 }
 
-/// Collects all errors (`problems`) and all probable mistakes (`doubts`) in one pass. If there is an error, the
+/// Collects all errors (`problems`) and all probable mistakes (`warnings`) in one pass. If there is an error, the
 /// settings are discarded, so a method may return a refused value.
 struct Checker<'a> {
     merged: &'a Merged,
     problems: Vec<ConfigError>,
-    doubts: Vec<ConfigError>,
+    warnings: Vec<ConfigError>,
 }
 
 impl<'a> Checker<'a> {
@@ -141,26 +141,26 @@ impl<'a> Checker<'a> {
             if self.keyword(Key::Founding) == "auto" { FoundingMode::Auto } else { FoundingMode::Never };
         let day = |text: &str| parse_day(text).context("use a day, such as \"2026-12-31\"");
         let founding_until = self.text(Key::FoundingUntil, day);
-        let gossip_port = self.whole(Key::GossipPort, |port| {
+        let gossip_port = self.integer(Key::GossipPort, |port| {
             ensure!(!K3S_UDP_PORTS.contains(&port), "this UDP port is taken by k3s's own network");
             names::port(port)
         });
         // If the port was refused, any port will do to check the seeds.
         let seeds = self.seeds(founders.as_ref(), gossip_port.unwrap_or(1));
-        self.warn_of_items(Key::Seeds, names::range);
+        self.warn_of_items(Key::Seeds, names::warn_of_address_range);
         for key in [Key::TokenFile, Key::PreviousTokenFile, Key::K3sTokenFile, Key::K3sAgentTokenFile] {
-            self.text(key, names::absolute);
+            self.text(key, names::absolute_path);
         }
         let node_name = self.text(Key::NodeName, names::node_name);
         let node_ips = self.node_ips();
         if let Some(founders) = &founders {
-            self.founders_fit(&founders.listed);
+            self.check_founders_family(&founders.listed);
         }
         let interface = self.text(Key::Interface, names::interface);
         let metrics_listen = self.metrics_listen();
-        let monitor_url_file = self.text(Key::MonitorUrlFile, names::absolute);
-        let state_dir = self.text(Key::StateDir, names::absolute);
-        let run_dir = self.text(Key::RunDir, names::absolute);
+        let monitor_url_file = self.text(Key::MonitorUrlFile, names::absolute_path);
+        let state_dir = self.text(Key::StateDir, names::absolute_path);
+        let run_dir = self.text(Key::RunDir, names::absolute_path);
         let k3s = self.k3s(secrets.as_ref());
         if let (Some(state), Some(k3s)) = (&state_dir, &k3s)
             && state.starts_with(&k3s.data_dir)
@@ -170,7 +170,7 @@ impl<'a> Checker<'a> {
         }
         let host = self.host();
         let (api_addresses, floating_address) = self.api(&node_ips);
-        let discovery = self.discovery(is_lone(self.merged));
+        let discovery = self.discovery(is_standalone_machine(self.merged));
         let timing = self.timing();
         let (pool, pools) = (self.own_pool(), self.pools());
         let healing = self.healing();
@@ -188,13 +188,13 @@ impl<'a> Checker<'a> {
             founders: founders.votes,
             listed_founders: founders.listed,
             role,
-            balances,
-            engine,
+            is_balancer: balances,
+            balancer_engine: engine,
             zone,
             founding,
-            founds: match secrets.token.cluster() {
+            founding_days: match secrets.token.cluster() {
                 // A token that replaced another one belongs to an existing cluster, so it must never create one.
-                Some(token) if follows(token) => Some(FoundingDays::NEVER),
+                Some(token) if has_predecessor(token) => Some(FoundingDays::NEVER),
                 token => FoundingDays::of(token.and_then(TokenDate::of), founding_until),
             },
             seeds,
@@ -249,8 +249,9 @@ impl<'a> Checker<'a> {
 
     fn servers(&mut self) -> Option<usize> {
         // Only etcd needs an odd number. A worker accepts any, because it is not told of an external database.
-        let needs_odd_number = self.merged.get(Key::DatastoreKind).is_none() && !self.merged.never_serves();
-        self.whole(Key::Servers, |servers| match servers {
+        let needs_odd_number =
+            self.merged.get(Key::DatastoreKind).is_none() && !self.merged.is_never_server();
+        self.integer(Key::Servers, |servers| match servers {
             0 => bail!("at least 1 server is needed; valid values are odd numbers"),
             n if n % 2 == 0 && needs_odd_number => bail!(
                 "valid values are odd numbers: {n} voters survive no more failures than {}, and need one more vote for every write",
@@ -281,7 +282,7 @@ impl<'a> Checker<'a> {
         // Muster starts before k3s at boot, so by taking one of its ports it would keep k3s from starting.
         if self.is_port_needed(listen.port()) {
             let reason = "k3s or Muster's gossip needs this port, so the metrics cannot have it. Use another, such as 7847";
-            self.doubts.push(self.refusal(Key::MetricsListen, &listen.to_string(), reason));
+            self.warnings.push(self.refusal(Key::MetricsListen, &listen.to_string(), reason));
             return None;
         }
         Some(listen)
@@ -291,12 +292,12 @@ impl<'a> Checker<'a> {
         if port == EMBEDDED_REGISTRY_PORT {
             return self.merged.table(Key::K3sServerConfig).contains_key("embedded-registry");
         }
-        HELD_BY_K3S.contains(&port) || self.merged.whole(Key::GossipPort) == Some(port.into())
+        K3S_TCP_PORTS.contains(&port) || self.merged.whole(Key::GossipPort) == Some(port.into())
     }
 
     fn host(&mut self) -> HostSettings {
         let skip = self.list(Key::HostSkip, names::host_row).into_iter().collect();
-        self.warn_of_items(Key::HostSkip, misspelt_row);
+        self.warn_of_items(Key::HostSkip, suggest_host_check);
         let modules = self.list(Key::HostModules, |text| {
             let module = words::keyword(Key::HostModules, text);
             module.map_err(|valid| anyhow!("{valid}; modules that k3s always needs are loaded anyway"))
@@ -337,7 +338,7 @@ impl<'a> Checker<'a> {
             patience: Duration::from_secs(self.within(Key::HealingPatienceS, 30..=3_600, "seconds")),
             drain: Duration::from_secs(self.within(Key::HealingDrainS, 0..=3_600, "seconds")),
             forget_agents: self
-                .whole(Key::HealingForgetAgentsS, |seconds| {
+                .integer(Key::HealingForgetAgentsS, |seconds| {
                     ensure!(
                         seconds == 0 || seconds >= 60,
                         "give at least 60 seconds, or 0 to keep the Nodes"
@@ -356,7 +357,7 @@ impl<'a> Checker<'a> {
                 "auto" if !is_off => None,
                 _ => Some(false),
             },
-            notices: self.keyword(Key::HealingNotices) == "leave",
+            leaves_on_notice: self.keyword(Key::HealingNotices) == "leave",
             reboots: match self.keyword(Key::HostReboots) {
                 word @ ("in-turn" | "forced") if is_off => {
                     self.refuse(Key::HostReboots, word, format!("{word} needs healing.mode = \"auto\""));
@@ -382,8 +383,8 @@ impl<'a> Checker<'a> {
         let place = self.text(Key::BackupBucket, bucket::parse);
         let endpoint = self.text(Key::BackupEndpoint, names::web_url);
         let region = self.text(Key::BackupRegion, discovery::plain_word);
-        let credentials = self.text(Key::BackupCredentialsFile, names::absolute);
-        let authority = self.text(Key::BackupCaFile, names::absolute);
+        let credentials = self.text(Key::BackupCredentialsFile, names::absolute_path);
+        let authority = self.text(Key::BackupCaFile, names::absolute_path);
         let restores = self.keyword(Key::BackupRestore) == "latest";
         if self.merged.text(Key::BackupBucket).is_none()
             && let Some(url) = &endpoint
@@ -397,7 +398,16 @@ impl<'a> Checker<'a> {
             let advice = "gs:// and az:// use the machine's identity. Remove this setting";
             self.refuse(Key::BackupCredentialsFile, &file.display().to_string(), advice);
         }
-        Some(StoreSettings { service, bucket, folder, endpoint, region, credentials, authority, restores })
+        Some(StoreSettings {
+            service,
+            bucket,
+            folder,
+            endpoint,
+            region,
+            credentials,
+            ca_file: authority,
+            restores_automatically: restores,
+        })
     }
 
     fn k3s(&mut self, secrets: Option<&Secrets>) -> Option<K3sSettings> {
@@ -412,9 +422,9 @@ impl<'a> Checker<'a> {
             Some(sum) => Ok(sum.to_string()),
             None => bail!("it must be the 64 hexadecimal characters that sha256sum prints"),
         });
-        let data_dir = self.text(Key::K3sDataDir, names::absolute);
+        let data_dir = self.text(Key::K3sDataDir, names::absolute_path);
         let (cluster_cidr, service_cidr, cluster_dns) = self.networks();
-        self.room();
+        self.check_pod_network_size();
         let cluster_domain = self.text(Key::K3sClusterDomain, names::dns_name);
         let flannel_backend = self.keyword(Key::K3sFlannelBackend).to_owned();
         let disable = self.list(Key::K3sDisable, names::component);
@@ -422,21 +432,21 @@ impl<'a> Checker<'a> {
         let datastore = self.datastore();
         let server_config = self.check_k3s_flags(Key::K3sServerConfig);
         let agent_config = self.check_k3s_flags(Key::K3sAgentConfig);
-        let is_worker = self.merged.never_serves();
+        let is_worker = self.merged.is_never_server();
         // An entry is a flag that takes a manual procedure to change, or a flag in use that is newer than this Muster.
         let allow_change = self.list(Key::K3sAllowChange, |text| {
             let names: Vec<&str> = procedures().map(|procedure| procedure.name()).collect();
             let mut flags = server_config.keys().chain(agent_config.keys());
             // A worker does not get the servers' flags, so it assumes that they use this one.
             let is_used = is_worker || flags.any(|flag| plain_key(flag) == text);
-            let is_newer = whose(text).is_none() && is_used;
+            let is_newer = owner_of_flag(text).is_none() && is_used;
             ensure!(is_newer || names.contains(&text), "valid values are {}", names.join(", "));
             Ok(text.to_owned())
         });
         Some(K3sSettings {
             allow_change,
             version: version?,
-            version_named,
+            is_version_explicit: version_named,
             sources,
             checksums,
             sha256,
@@ -446,7 +456,8 @@ impl<'a> Checker<'a> {
             cluster_dns,
             cluster_domain: cluster_domain?,
             flannel_backend,
-            flannel_backend_named: self.merged.origin(Key::K3sFlannelBackend) != super::merge::SetBy::Default,
+            is_flannel_backend_explicit: self.merged.origin(Key::K3sFlannelBackend)
+                != super::merge::SetBy::Default,
             disable,
             tls_san,
             token: secrets.and_then(|secrets| secrets.k3s.clone()),
@@ -454,8 +465,8 @@ impl<'a> Checker<'a> {
             datastore,
             server_config,
             agent_config,
-            own_flags: Default::default(),
-            own_tls_san: Vec::new(),
+            local_flags: Default::default(),
+            local_tls_san: Vec::new(),
         })
     }
 
@@ -464,18 +475,18 @@ impl<'a> Checker<'a> {
         let table = self.merged.table(key);
         let place = self.merged.origin(key);
         let refused = |name: &str, reason| {
-            let key = format!("{}.{}", key.name(), key_of(name));
+            let key = format!("{}.{}", key.name(), displayable_key(name));
             ConfigError::Refused { key, value: "***".into(), place: place.clone(), reason }
         };
-        for (name, reason) in k3s_keys::refused(&table).into_iter().take(MOST_PROBLEMS) {
+        for (name, reason) in k3s_keys::refused(&table).into_iter().take(MAX_PROBLEMS) {
             self.problems.push(refused(name, reason));
         }
-        for (name, meant) in k3s_keys::misspelt(&table) {
-            self.doubts.push(refused(&name, format!("k3s has no such flag. Did you mean {meant}?")));
+        for (name, meant) in k3s_keys::find_misspelt_flags(&table) {
+            self.warnings.push(refused(&name, format!("k3s has no such flag. Did you mean {meant}?")));
         }
         for (name, value, reason) in node_labels::refused(&table) {
             let (key, place) = (format!("{}.{name}", key.name()), place.clone());
-            self.doubts.push(ConfigError::Unfit { key, value: format!("\"{value}\""), place, reason });
+            self.warnings.push(ConfigError::Unfit { key, value: format!("\"{value}\""), place, reason });
         }
         table
     }
@@ -485,7 +496,7 @@ impl<'a> Checker<'a> {
         for (text, reason) in
             self.merged.list(key).iter().filter_map(|text| Some((text, find_warning(text)?)))
         {
-            self.doubts.push(self.refusal(key, text, reason));
+            self.warnings.push(self.refusal(key, text, reason));
         }
     }
 
@@ -527,10 +538,10 @@ impl<'a> Checker<'a> {
             ensure!(range.contains(&number), "valid values are {} to {} {unit}", range.start(), range.end());
             Ok(number)
         };
-        self.whole(key, read).unwrap_or_default()
+        self.integer(key, read).unwrap_or_default()
     }
 
-    fn whole<T>(&mut self, key: Key, read: impl FnOnce(u64) -> anyhow::Result<T>) -> Option<T> {
+    fn integer<T>(&mut self, key: Key, read: impl FnOnce(u64) -> anyhow::Result<T>) -> Option<T> {
         let number = self.merged.whole(key)?;
         read(number).map_err(|reason| self.refuse(key, &number.to_string(), reason)).ok()
     }
@@ -550,7 +561,7 @@ impl<'a> Checker<'a> {
 
 /// Suggests the host check that a misspelt name in `host.skip` probably means. A name that resembles none may
 /// belong to another version of Muster.
-fn misspelt_row(name: &str) -> Option<String> {
+fn suggest_host_check(name: &str) -> Option<String> {
     let nearest = words::nearest_row(name);
     let is_close = strsim::damerau_levenshtein(name, nearest) <= (name.len() / 4).max(1);
     (nearest != name && row(name).is_none() && is_close)

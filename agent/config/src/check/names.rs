@@ -41,7 +41,7 @@ pub fn peer(text: &str, gossip_port: u16) -> anyhow::Result<Seed> {
 }
 
 /// The warning for a seed that is a range of addresses, which would otherwise pass as a host name.
-pub fn range(text: &str) -> Option<String> {
+pub fn warn_of_address_range(text: &str) -> Option<String> {
     let (first, last) = text.split_once('-')?;
     let first: Ipv4Addr = first.parse().ok()?;
     let is_range = !last.is_empty() && last.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
@@ -284,7 +284,7 @@ pub fn k3s_version(text: &str) -> anyhow::Result<String> {
 }
 
 /// A path that does not depend on where the program was started.
-pub fn absolute(text: &str) -> anyhow::Result<PathBuf> {
+pub fn absolute_path(text: &str) -> anyhow::Result<PathBuf> {
     let path = Path::new(text);
     ensure!(path.has_root(), "it needs a full path, which begins with /");
     // Paths are written into units, where a line break would begin another setting.
@@ -300,7 +300,7 @@ pub fn source(text: &str) -> anyhow::Result<BinarySource> {
     if text.contains("://") {
         return web_url(text).map(BinarySource::Url);
     }
-    let path = absolute(text).ok().context("it needs a full path, which begins with /, or a URL")?;
+    let path = absolute_path(text).ok().context("it needs a full path, which begins with /, or a URL")?;
     Ok(BinarySource::Path(path))
 }
 
@@ -381,7 +381,7 @@ fn is_flag_character(c: char) -> bool {
 }
 
 /// The printable prefix of an invalid key. The rest may be a secret value.
-pub fn flag_begin(key: &str) -> String {
+pub fn printable_flag_prefix(key: &str) -> String {
     key.chars().take_while(|c| is_flag_character(*c)).take(32).chain("...".chars()).collect()
 }
 

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use anyhow::{Context, bail};
 use muster_core::config::discovery::Cidr;
 use muster_core::config::k3s_flags::plain_key;
-use muster_core::decide::standstill::other_networks;
+use muster_core::decide::standstill::advise_other_networks;
 
 use super::k3s_keys::strings;
 use super::{Checker, names};
@@ -46,7 +46,7 @@ impl Checker<'_> {
     }
 
     /// Warns if none of the listed `founders` has the first pod network's address family.
-    pub fn founders_fit(&mut self, founders: &BTreeSet<IpAddr>) {
+    pub fn check_founders_family(&mut self, founders: &BTreeSet<IpAddr>) {
         let pods = self.pod_networks();
         let Some(first) = pods.first() else { return };
         if founders.is_empty() || founders.iter().any(|founder| founder.is_ipv4() == first.is_ipv4()) {
@@ -55,10 +55,10 @@ impl Checker<'_> {
         let reason = format!(
             "the founders have {} addresses alone, and k3s starts only where pods have that family, too. {}",
             names::family(!first.is_ipv4()),
-            other_networks(first.is_ipv4())
+            advise_other_networks(first.is_ipv4())
         );
         let value = format!("\"{}\"", self.merged.text(Key::K3sClusterCidr).unwrap_or_default());
-        self.doubts.push(ConfigError::unfit(self.merged, Key::K3sClusterCidr, value, reason));
+        self.warnings.push(ConfigError::unfit(self.merged, Key::K3sClusterCidr, value, reason));
     }
 
     /// Warns if the pod network is too small for the wanted servers. The controller manager gives each node a
@@ -66,7 +66,7 @@ impl Checker<'_> {
     ///
     /// The check is skipped without flannel, because the operator's own network plug-in then assigns the
     /// addresses.
-    pub fn room(&mut self) {
+    pub fn check_pod_network_size(&mut self) {
         if self.merged.text(Key::K3sFlannelBackend) == Some("none") {
             return;
         }
@@ -98,7 +98,7 @@ impl Checker<'_> {
                 let fact = format!("{network} has room for the pods of {nodes}, a /{node_prefix} each");
                 let value = self.merged.text(Key::K3sClusterCidr).unwrap_or_default().to_owned();
                 let place = self.merged.origin(Key::K3sClusterCidr);
-                self.doubts.push(ConfigError::NoRoom { value, place, fact, larger });
+                self.warnings.push(ConfigError::PodNetworkTooSmall { value, place, fact, larger });
             }
         }
     }

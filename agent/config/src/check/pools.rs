@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::{bail, ensure};
-use muster_core::config::k3s_flags::{FlagOwner, describes_one_machine, plain_key, whose};
-use muster_core::config::pools::{AGENTS, POOL_LABEL, Pool, Pools, SERVERS, is_of_role};
+use muster_core::config::k3s_flags::{FlagOwner, describes_one_machine, owner_of_flag, plain_key};
+use muster_core::config::pools::{AGENTS, POOL_LABEL, Pool, Pools, SERVERS, is_role_pool};
 use muster_core::types::labels;
 use serde_json::Value;
 
@@ -15,8 +15,8 @@ use super::k3s_keys::{self, strings};
 use super::{Checker, node_labels};
 use crate::items;
 use crate::keys::Key;
-use crate::problem::{ConfigError, MOST_PROBLEMS, shortened};
-use crate::show::key_of;
+use crate::problem::{ConfigError, MAX_PROBLEMS, shortened};
+use crate::show::displayable_key;
 
 impl Checker<'_> {
     /// The pool that this machine names. It need not be defined yet, because its section may come with a revision.
@@ -24,7 +24,7 @@ impl Checker<'_> {
         let is_balancer = self.merged.text(Key::Role) == Some("balancer");
         self.text(Key::Pool, |name| {
             ensure!(!is_balancer, "a balancer runs no k3s, so it is in no pool. Remove this setting");
-            ensure!(!is_of_role(name), "a machine is in this pool by its role. Remove this setting");
+            ensure!(!is_role_pool(name), "a machine is in this pool by its role. Remove this setting");
             check_name(name)?;
             Ok(name.to_owned())
         })
@@ -40,8 +40,8 @@ impl Checker<'_> {
 
         for (entry, value) in self.merged.table(Key::Pools) {
             let Err(reason) = add_entry(&mut pools, &entry, &value) else { continue };
-            if self.problems.len() < MOST_PROBLEMS {
-                let parts: Vec<String> = entry.splitn(2, '.').map(key_of).collect();
+            if self.problems.len() < MAX_PROBLEMS {
+                let parts: Vec<String> = entry.splitn(2, '.').map(displayable_key).collect();
                 let (key, place) = (format!("pools.{}", parts.join(".")), self.merged.origin(Key::Pools));
                 let reason = format!("{reason:#}");
                 self.problems.push(ConfigError::Refused { key, value: "***".into(), place, reason });
@@ -74,7 +74,7 @@ fn add_entry(pools: &mut BTreeMap<String, Pool>, entry: &str, value: &Value) -> 
                     labels::parse(text).map_err(|reason| quote_with_reason(text, &reason))?;
                 ensure!(label != POOL_LABEL, "{POOL_LABEL} is Muster's own label");
                 ensure!(
-                    is_of_role(name) || !labels::is_reserved(&label),
+                    is_role_pool(name) || !labels::is_reserved(&label),
                     "Kubernetes reserves {label} for administrators, and every worker can name this pool. Use a \
                      domain of your own, or select the pool by its label {POOL_LABEL}={name}. For single Nodes, \
                      use kubectl label"
@@ -119,12 +119,12 @@ fn check_flag(pool: &str, flag: &str, value: &Value) -> anyhow::Result<()> {
     if let Some((_, text, reason)) = node_labels::refused(&single_flag).pop() {
         return Err(quote_with_reason(&text, &reason));
     }
-    if let Some((_, meant)) = k3s_keys::misspelt(&single_flag).pop() {
+    if let Some((_, meant)) = k3s_keys::find_misspelt_flags(&single_flag).pop() {
         bail!("k3s has no such flag. Did you mean {meant}?");
     }
 
-    match whose(flag) {
-        Some(FlagOwner::Free) => {}
+    match owner_of_flag(flag) {
+        Some(FlagOwner::ServersAndAgents) => {}
         Some(_) => bail!("only servers have this flag. Move it to k3s.server-config"),
         None => bail!(
             "a pool has labels, taints and the flags of k3s's agent. For a flag of the kubelet, write \

@@ -1,14 +1,14 @@
 //! Warns about settings that are valid, but probably do not do what the operator meant.
 
-use muster_core::config::k3s_flags::{FlagOwner, S3_SECRET, hides_s3_secret, plain_key, whose};
+use muster_core::config::k3s_flags::{FlagOwner, S3_SECRET, hides_s3_secret, owner_of_flag, plain_key};
 use muster_core::profile::{ROWS, row};
 use serde_json::Value;
 
 use super::k3s_keys::{self, argument_name};
-use super::{misspelt_row, names};
+use super::{names, suggest_host_check};
 use crate::keys::Key;
 use crate::merge::Merged;
-use crate::problem::{MOST_PROBLEMS, Remark, shortened};
+use crate::problem::{MAX_PROBLEMS, Remark, shortened};
 use crate::texts;
 
 /// The kubelet's flags that people often give to k3s itself.
@@ -55,8 +55,8 @@ fn ignored_s3_secret(merged: &Merged) -> Option<String> {
 /// Warnings about names in `host.skip` that resemble no host check (a "row").
 fn unknown_rows(merged: &Merged) -> impl Iterator<Item = String> {
     let names =
-        merged.list(Key::HostSkip).iter().take(MOST_PROBLEMS).filter(|name| names::host_row(name).is_ok());
-    names.filter(|name| row(name).is_none() && misspelt_row(name).is_none()).map(|name| {
+        merged.list(Key::HostSkip).iter().take(MAX_PROBLEMS).filter(|name| names::host_row(name).is_ok());
+    names.filter(|name| row(name).is_none() && suggest_host_check(name).is_none()).map(|name| {
         let (name, place) = (shortened(name), merged.origin(Key::HostSkip));
         let rows: Vec<&str> = ROWS.iter().map(|row| row.name).collect();
         format!(
@@ -69,7 +69,7 @@ fn unknown_rows(merged: &Merged) -> impl Iterator<Item = String> {
 /// Warnings about names in `k3s.disable` that nearly match an add-on. Any other name may be a manifest, which k3s
 /// disables too.
 fn misspelt_add_ons(merged: &Merged) -> impl Iterator<Item = String> {
-    merged.list(Key::K3sDisable).iter().take(MOST_PROBLEMS).filter_map(|name| {
+    merged.list(Key::K3sDisable).iter().take(MAX_PROBLEMS).filter_map(|name| {
         let name = shortened(name);
         let meant = Key::K3sDisable
             .keywords()
@@ -104,7 +104,7 @@ fn find_unused(merged: &Merged, key: Key) -> Option<Remark> {
 fn misplaced_flags(merged: &Merged, table: Key) -> Vec<Remark> {
     let flags = merged.table(table);
     // Misspelt flags are skipped here, because they get a message of their own.
-    let misspelt = k3s_keys::misspelt(&flags);
+    let misspelt = k3s_keys::find_misspelt_flags(&flags);
 
     let mut remarks = Vec::new();
     for (name, value) in flags.iter().filter(|(name, _)| misspelt.iter().all(|(other, _)| other != *name)) {
@@ -112,7 +112,7 @@ fn misplaced_flags(merged: &Merged, table: Key) -> Vec<Remark> {
         let Some(advice) = advise_on_flag(merged, table, flag, value) else { continue };
         let text = format!("{} has {flag} ({}), which is {advice}", table.name(), merged.origin(table));
         remarks.push(Remark { key: format!("{}.{name}", table.name()), text });
-        if remarks.len() == MOST_PROBLEMS {
+        if remarks.len() == MAX_PROBLEMS {
             break;
         }
     }
@@ -163,7 +163,7 @@ fn advise_on_flag(merged: &Merged, table: Key, flag: &str, value: &Value) -> Opt
         return Some(format!("a flag of the kubelet. Write: kubelet-arg = [\"{flag}=VALUE\"]"));
     }
 
-    let advice = match whose(flag) {
+    let advice = match owner_of_flag(flag) {
         Some(FlagOwner::Servers | FlagOwner::AllServers) if table == Key::K3sAgentConfig => {
             "a flag of servers: an agent does not start with it. Move it to k3s.server-config"
         }

@@ -10,7 +10,7 @@ const CANARY: &str = "canary-0123456789abcdef";
 fn merged(text: &str) -> Merged {
     let path = std::path::Path::new("/etc/muster/muster.toml");
     let mut merged = Merged::default();
-    merged.lay_file(path, crate::sources::fragment::parse(path, text).expect("a fragment"));
+    merged.apply_file(path, crate::sources::fragment::parse(path, text).expect("a fragment"));
     merged
 }
 
@@ -362,7 +362,7 @@ fn a_refusal_never_shows_a_secret() {
         let problems = settings(&merged(&text), Some(secrets())).0.expect_err("a refusal");
         assert!(!format!("{problems:?}").contains(CANARY), "{problems:?}");
         assert!(problems.iter().all(|problem| !problem.line().contains(CANARY)), "{problems:?}");
-        let shown = crate::show::shown(&merged(&text));
+        let shown = crate::show::list_masked_settings(&merged(&text));
         assert!(!format!("{shown:?}").contains(CANARY), "{shown:?}");
     }
 }
@@ -376,7 +376,7 @@ fn the_defaults_are_those_of_the_documentation() {
     assert_eq!(settings.metrics_listen, Some("127.0.0.1:7847".parse().unwrap()));
     assert_eq!(settings.state_dir.to_str(), Some("/var/lib/muster"));
     assert_eq!(settings.run_dir.to_str(), Some("/run/muster"));
-    assert_eq!((&*settings.k3s.version, settings.k3s.version_named), ("v1.36.6+k3s1", false));
+    assert_eq!((&*settings.k3s.version, settings.k3s.is_version_explicit), ("v1.36.6+k3s1", false));
     assert_eq!(settings.k3s.sources[0], BinarySource::Path("/opt/muster/k3s".into()));
     assert_eq!(settings.k3s.cluster_cidr, "10.42.0.0/16");
     assert_eq!(settings.k3s.service_cidr, "10.43.0.0/16");
@@ -528,7 +528,7 @@ fn a_lone_machine_has_one_server_one_vote_and_no_seed() {
         ("servers = 1\nseeds = [\"host2\"]", false),
         ("servers = 1\nrole = \"agent\"", false),
     ] {
-        assert_eq!(is_lone(&merged(text)), wanted, "{text}");
+        assert_eq!(is_standalone_machine(&merged(text)), wanted, "{text}");
     }
 }
 

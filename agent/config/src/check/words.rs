@@ -16,7 +16,7 @@ pub fn keyword(key: Key, text: &str) -> anyhow::Result<String> {
 }
 
 /// The value in its canonical spelling.
-pub fn spelt(key: Key, text: String) -> String {
+pub fn canonical_spelling(key: Key, text: String) -> String {
     if key == Key::HostSkip {
         return muster_core::profile::row(&text.to_ascii_lowercase()).map_or(text, |row| row.name.to_owned());
     }
@@ -111,7 +111,7 @@ mod tests {
             (Key::Role, "sérver", "sérver"),
             (Key::Role, "", ""),
         ] {
-            assert_eq!(spelt(key, text.to_owned()), wanted, "{} = {text}", key.name());
+            assert_eq!(canonical_spelling(key, text.to_owned()), wanted, "{} = {text}", key.name());
         }
     }
 

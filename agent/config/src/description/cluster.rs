@@ -38,7 +38,7 @@ pub struct Cluster<'a> {
     /// The server's own files, as they would be without any revision, by the names that a revision gives them.
     pub own_files: BTreeMap<String, String>,
     /// The paths of those of `own_files` that another machine needs and lacks.
-    pub lacked: BTreeSet<PathBuf>,
+    pub missing_elsewhere: BTreeSet<PathBuf>,
 }
 
 pub struct Applied {
@@ -133,7 +133,7 @@ impl Cluster<'_> {
             let is_same = in_force.get(name) == Some(&file.text);
             if !is_same {
                 changed.push((name, file));
-            } else if restarts_k3s_when_added(name) && !self.lacked.contains(&file.path) {
+            } else if restarts_k3s_when_added(name) && !self.missing_elsewhere.contains(&file.path) {
                 // The file is unchanged and no machine lacks it, so avoid a needless restart.
                 continue;
             }
@@ -167,7 +167,7 @@ impl Cluster<'_> {
         pruned.retain(|name| {
             FileKind::of(name).is_some_and(|kind| !kind.needs_setting()) && !description.has_file(name)
         });
-        next.complete(pruned);
+        next.make_complete(pruned);
     }
 }
 

@@ -18,7 +18,7 @@ use toml::de::{DeTable, DeValue};
 pub use self::cluster::{Applied, Cluster, Mode, insert_value};
 use crate::SetBy;
 use crate::effective::{SettingsByName, Sources};
-use crate::files::content::{Flaw, check_content, check_named, detect_kind};
+use crate::files::content::{Flaw, check_content, check_referenced_file, detect_kind};
 use crate::files::file_kinds::{DROP_INS, Directories, REGISTRIES, path_of};
 use crate::files::yaml;
 use crate::flag_files::NamedFiles;
@@ -69,7 +69,7 @@ impl Directories for Description {
 }
 
 pub fn read_file(file: &Path) -> anyhow::Result<String> {
-    let text = match text::read(file, text::MOST) {
+    let text = match text::read(file, text::MAX_TEXT_BYTES) {
         Err(error) if error.kind() == ErrorKind::FileTooLarge => bail!(
             "{} is larger than 1 MiB. For a large manifest, use a HelmChart that installs it, or kubectl apply \
              --server-side",
@@ -96,8 +96,8 @@ impl Description {
         let fragment = fragment::parse(path, &settings).map_err(|problem| anyhow!(problem.line()))?;
 
         let mut sources = Sources::default();
-        sources.own.lay_file(path, fragment);
-        let data_dir = sources.own.text(Key::K3sDataDir).unwrap_or_default().into();
+        sources.local.apply_file(path, fragment);
+        let data_dir = sources.local.text(Key::K3sDataDir).unwrap_or_default().into();
         let mut values = sources.resolve_for_cluster(&Default::default());
         values.retain(|_, setting| setting.origin != SetBy::Default);
         ensure!(values.len() <= MAX_SETTINGS, "{} has more than {MAX_SETTINGS} settings", path.display());
@@ -252,7 +252,7 @@ impl Description {
             ensure!(file.path.iter().all(|part| part != ".."), "{} cannot have .. in its path", file.setting);
             let name = file.name_in_revision(self);
             let text = read_file(&local_path)?;
-            check_named(&file.setting, &text).with_context(|| source.clone())?;
+            check_referenced_file(&file.setting, &text).with_context(|| source.clone())?;
             self.add(DescribedFile { source, path: file.path, name, text })?;
         }
         Ok(())

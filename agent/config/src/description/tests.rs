@@ -41,13 +41,13 @@ struct Server {
 impl Server {
     fn created_from(description: &Description) -> Self {
         let (path, mut sources) = (Path::new("/etc/muster/muster.toml"), Sources::default());
-        sources.own.lay_file(path, fragment::parse(path, &description.settings).unwrap());
+        sources.local.apply_file(path, fragment::parse(path, &description.settings).unwrap());
         let files = description.files.iter().map(|file| (file.name.clone().unwrap(), file.text.clone()));
         Self { sources, files: files.collect() }
     }
 
     fn cluster(&self) -> Cluster<'_> {
-        Cluster { sources: &self.sources, own_files: self.files.clone(), lacked: BTreeSet::new() }
+        Cluster { sources: &self.sources, own_files: self.files.clone(), missing_elsewhere: BTreeSet::new() }
     }
 
     /// The next revision, and the names of what it changes.
@@ -142,7 +142,7 @@ fn an_invited_machine_keeps_the_defaults_of_the_servers_image() {
     let flag = "k3s.agent-config.kubelet-arg = ['max-pods=9']";
     let mut server = Server::created_from(&read("healing.grace-s = 900", &[]));
     let image = Path::new("/usr/lib/muster/conf.d/image.toml");
-    server.sources.own.lay_file(image, fragment::parse(image, flag).unwrap());
+    server.sources.local.apply_file(image, fragment::parse(image, flag).unwrap());
     let (pruned, changed) = server.apply(&Revision::default(), &read("servers = 3", &[]), Mode::Prune);
     assert_eq!(changed, ["healing.grace-s"]);
 
@@ -242,7 +242,7 @@ fn a_description_stays_in_its_directory_and_below_its_size() {
         assert!(refused.contains("inside the description's directory"), "{refused}");
     }
 
-    let large = vec![b'#'; text::MOST + 1];
+    let large = vec![b'#'; text::MAX_TEXT_BYTES + 1];
     assert!(refusal(read_bytes(&large, &[])).contains("larger than 1 MiB"));
     let names = ["a", "b", "c", "d", "e"].map(|name| format!("manifests/{name}.yaml"));
     let files: Vec<_> = names.iter().map(|name| (&**name, &large[1..])).collect();

@@ -32,7 +32,7 @@ pub(super) fn is_imported(key: Key) -> bool {
 impl Sources {
     /// The values that the cluster would get if it imported this machine's files, flags and environment.
     pub fn list_importable(&self) -> BTreeMap<String, Json> {
-        let mut local = self.own.clone();
+        let mut local = self.local.clone();
         self.inherited.apply(&mut local);
 
         let mut values = BTreeMap::new();
@@ -80,7 +80,7 @@ impl Sources {
 
     /// Whether this machine uses the imported values instead of its own.
     pub(super) fn follows_import(&self) -> bool {
-        self.imported.is_some() && self.own.text(Key::Role) == Some("agent")
+        self.imported.is_some() && self.local.text(Key::Role) == Some("agent")
     }
 }
 
@@ -167,7 +167,7 @@ mod tests {
         let mut revision = Revision { values: [("servers".into(), json!(9))].into(), ..none };
         assert_eq!(refreshed.find_change_to_import(&revision), None);
         revision.values.clear();
-        revision.complete(BTreeSet::new());
+        revision.make_complete(BTreeSet::new());
         assert_eq!(refreshed.find_change_to_import(&revision), None);
         assert_eq!(value(&join("role = 'agent'"), &revision, "servers"), Some(json!(3)), "it is pruned");
     }

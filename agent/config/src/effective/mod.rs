@@ -19,11 +19,11 @@ use serde_json::Value as Json;
 
 use super::files::content::check_shared_flag;
 use super::keys::{Key, Scope, Value, ValueKind};
-use super::merge::{Merged, Set, SetBy};
-use super::show::key_of;
+use super::merge::{Merged, SetBy, SourcedValue};
+use super::show::displayable_key;
 use super::sources::inherited::Inherited;
 use super::sources::k3s_files::{OperatorsFile, PermanentFlags};
-use super::sources::revision::lay_one;
+use super::sources::revision::apply_value;
 use super::texts;
 
 /// A machine needs these keys to find its cluster, to download k3s and to reach the database. Images and groups may
@@ -67,7 +67,7 @@ pub struct Overridden {
 #[derive(Clone, Default)]
 pub struct Sources {
     /// The defaults, its files, the kernel's command line, the environment and the flags.
-    pub(crate) own: Merged,
+    pub(crate) local: Merged,
     /// The values that k3s's own files had when the machine joined. They only fill in keys that are unset.
     pub(crate) inherited: Inherited,
     /// What the cluster has taken from its servers' files.
@@ -90,7 +90,7 @@ pub struct Effective {
     pub values: SettingsByName,
     pub overridden: Vec<Overridden>,
     /// A warning, if the configured values differ from those that the cluster keeps for life.
-    pub kept: Option<Why>,
+    pub permanent_warning: Option<Why>,
     /// Muster's own keys, as input for validation. The flags of `config.yaml` are left for k3s to judge.
     pub(crate) merged: Merged,
     /// The names that `config.yaml` adds to the API's certificate.
@@ -99,7 +99,7 @@ pub struct Effective {
 
 impl Effective {
     /// Writes the merged k3s flags of all layers into settings that have been validated.
-    pub(crate) fn put_flags(&self, k3s: &mut K3sSettings) {
+    pub(crate) fn write_flags_into(&self, k3s: &mut K3sSettings) {
         for (table, table_flags) in
             [(Key::K3sServerConfig, &mut k3s.server_config), (Key::K3sAgentConfig, &mut k3s.agent_config)]
         {
@@ -110,13 +110,13 @@ impl Effective {
         }
 
         let flags_from_settings = self.merged.table(Key::K3sServerConfig);
-        k3s.own_flags = k3s
+        k3s.local_flags = k3s
             .server_config
             .keys()
             .filter(|flag| !flags_from_settings.contains_key(*flag))
             .cloned()
             .collect();
-        k3s.own_tls_san.clone_from(&self.own_tls_san);
+        k3s.local_tls_san.clone_from(&self.own_tls_san);
     }
 }
 
@@ -156,12 +156,13 @@ impl Sources {
     /// Each layer wins over those before it: this machine's own settings, the imported ones, the revision, and
     /// `override.toml`.
     fn resolve_keys(&self, revision: &Revision, overrides: &BTreeMap<String, Json>) -> Effective {
-        let mut base = self.own.clone();
+        let mut base = self.local.clone();
         for key in Key::ALL.iter().filter(|key| self.find_deciding_source(**key, revision).is_some()) {
-            base.reset(*key, extract_local_part(*key, &self.own));
+            base.reset(*key, extract_local_part(*key, &self.local));
         }
         self.inherited.apply(&mut base);
-        let kept = self.permanent.as_ref().and_then(|flags| permanent::lay(&mut base, flags));
+        let kept =
+            self.permanent.as_ref().and_then(|flags| permanent::apply_cluster_values(&mut base, flags));
 
         let mut merged = base.clone();
         let mut origins = BTreeMap::new();
@@ -174,7 +175,7 @@ impl Sources {
             for (name, value) in layer {
                 // Skip a value that does not fit its key. The loader has reported it, or it comes from a newer
                 // Muster.
-                if lay_one(&mut merged, name, value, origin.clone()).is_ok() {
+                if apply_value(&mut merged, name, value, origin.clone()).is_ok() {
                     origins.insert(name, origin.clone());
                 }
             }
@@ -189,7 +190,7 @@ impl Sources {
             }
         }
 
-        Effective { values, overridden: Vec::new(), kept, merged, own_tls_san: Vec::new() }
+        Effective { values, overridden: Vec::new(), permanent_warning: kept, merged, own_tls_san: Vec::new() }
     }
 
     /// The cluster-wide values that this machine has from its image, and that a revision does not set.
@@ -215,7 +216,7 @@ impl Sources {
         for key in Key::ALL {
             let deciding_source = self.find_deciding_source(*key, revision);
 
-            for layer in self.own.list_layers(*key) {
+            for layer in self.local.list_layers(*key) {
                 let SetBy::File { path, .. } = &layer.origin else { continue };
                 if layer.origin.is_default() {
                     continue;
@@ -227,8 +228,8 @@ impl Sources {
                         // A value that the cluster keeps for life has a warning of its own.
                         (Some(in_force), _) if in_force.origin == SetBy::Cluster => continue,
                         // A later source on this machine has replaced the line, so the import is not the cause.
-                        (_, Some(SetBy::Imported)) if layer.origin != self.own.origin(*key) => {
-                            self.own.origin(*key)
+                        (_, Some(SetBy::Imported)) if layer.origin != self.local.origin(*key) => {
+                            self.local.origin(*key)
                         }
                         (Some(in_force), None) => in_force.origin.clone(),
                         (Some(in_force), _)
@@ -238,8 +239,8 @@ impl Sources {
                         }
                         (_, Some(deciding_source)) => deciding_source.clone(),
                         // No warning: a later file sets an empty table on purpose, to drop the earlier flags.
-                        _ if self.own.table(*key).is_empty() => continue,
-                        _ => self.own.origin(*key),
+                        _ if self.local.table(*key).is_empty() => continue,
+                        _ => self.local.origin(*key),
                     };
                     lines.push(Overridden::new(*key, &name, &layer.origin, winner, path.clone()));
                 }
@@ -253,7 +254,7 @@ impl Overridden {
     fn new(key: Key, name: &str, line: &SetBy, winner: SetBy, path: PathBuf) -> Self {
         let name = match name.rsplit_once('.') {
             Some((table, flag)) if key.kind() == ValueKind::Table => {
-                format!("{table}.{}", key_of(plain_key(flag)))
+                format!("{table}.{}", displayable_key(plain_key(flag)))
             }
             _ => name.to_owned(),
         };
@@ -278,7 +279,7 @@ fn is_needed_to_join(name: &str) -> bool {
 
 /// The part of this machine's value that still applies although the cluster decides the key: the default of the
 /// image or of Muster, and the flags that describe this machine, such as its external address.
-fn extract_local_part(key: Key, own: &Merged) -> Option<Set> {
+fn extract_local_part(key: Key, own: &Merged) -> Option<SourcedValue> {
     let last = own.get(key)?;
     let Value::Table(table) = &last.value else {
         return own.list_layers(key).into_iter().rfind(|set| set.origin.is_default()).cloned();
@@ -292,11 +293,11 @@ fn extract_local_part(key: Key, own: &Merged) -> Option<Set> {
         last.origin.is_default() || describes_machine
     });
     let origin = if table.is_empty() { SetBy::Default } else { last.origin.clone() };
-    Some(Set { value: Value::Table(table), origin })
+    Some(SourcedValue { value: Value::Table(table), origin })
 }
 
 /// Converts a key's value into settings by their full names. A table becomes one setting for each flag.
-pub(crate) fn flatten(key: Key, set: &Set) -> SettingsByName {
+pub(crate) fn flatten(key: Key, set: &SourcedValue) -> SettingsByName {
     let origin = &set.origin;
     let Value::Table(table) = &set.value else {
         let setting = Setting { value: set.value.json(), origin: origin.clone(), scope: key.scope() };
@@ -325,7 +326,7 @@ mod tests {
     pub(super) fn read_sources(files: &[(&str, &str)]) -> Sources {
         let mut sources = Sources::default();
         for (path, text) in files {
-            sources.own.lay_file(Path::new(path), parse(Path::new(path), text).unwrap());
+            sources.local.apply_file(Path::new(path), parse(Path::new(path), text).unwrap());
         }
         sources
     }
@@ -360,7 +361,7 @@ mod tests {
         let mut revision = Revision { number: 2, ..Revision::default() };
         assert!(sources.resolve(&revision).overridden.is_empty());
 
-        revision.complete(BTreeSet::new());
+        revision.make_complete(BTreeSet::new());
         let effective = sources.resolve(&revision);
         for (name, value) in [
             ("zone", Some(json!("a"))),

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use muster_core::types::{Rule, Why};
 
 use crate::keys::{Key, Value};
-use crate::merge::{Merged, Set, SetBy};
+use crate::merge::{Merged, SetBy, SourcedValue};
 use crate::sources::k3s_files::{DATABASE_FLAG, PermanentFlags};
 use crate::{networks, texts};
 
 /// Puts the cluster's values in place of the configured ones, and reports those that differ.
-pub(super) fn lay(merged: &mut Merged, flags: &PermanentFlags) -> Option<Why> {
+pub(super) fn apply_cluster_values(merged: &mut Merged, flags: &PermanentFlags) -> Option<Why> {
     let mut differences = Vec::new();
     let mut corrections = Vec::new();
 
@@ -28,7 +28,7 @@ pub(super) fn lay(merged: &mut Merged, flags: &PermanentFlags) -> Option<Why> {
         differences.push(format!("{name} is {configured:?} there and {in_cluster:?} in this cluster"));
         corrections.push(format!("{name} = {in_cluster:?}"));
         let replacement = (!in_cluster.is_empty())
-            .then_some(Set { value: Value::Text(in_cluster), origin: SetBy::Cluster });
+            .then_some(SourcedValue { value: Value::Text(in_cluster), origin: SetBy::Cluster });
         merged.reset(key, replacement);
     }
 
@@ -37,7 +37,7 @@ pub(super) fn lay(merged: &mut Merged, flags: &PermanentFlags) -> Option<Why> {
         differences.push("k3s.datastore names a database, and this cluster is in k3s's own etcd".to_owned());
         corrections.push("no section k3s.datastore".to_owned());
         for key in Key::ALL.iter().filter(|key| key.name().starts_with("k3s.datastore.")) {
-            merged.reset(*key, key.default().map(|value| Set { value, origin: SetBy::Default }));
+            merged.reset(*key, key.default().map(|value| SourcedValue { value, origin: SetBy::Default }));
         }
     }
 

@@ -8,7 +8,7 @@ use muster_core::config::k3s_flags::{describes_one_machine, is_for_agents, plain
 use muster_core::types::brief;
 use serde_json::Value;
 
-use super::file_kinds::{FileKind, PACKAGED, REGISTRIES};
+use super::file_kinds::{FileKind, PACKAGED_ADD_ONS, REGISTRIES};
 use super::registries::find_wrong_type;
 use super::yaml::{self, read_documents};
 use crate::texts;
@@ -202,7 +202,7 @@ pub fn check_content<'a>(
 
 /// Checks the content of the file whose path is the value of `setting`. Only an audit policy is checked, because
 /// the API server would not start with a bad one.
-pub fn check_named(setting: &str, text: &str) -> anyhow::Result<()> {
+pub fn check_referenced_file(setting: &str, text: &str) -> anyhow::Result<()> {
     if setting == "audit-policy-file"
         && let Err(Flaw::Unusable(cause)) =
             check_content(FileKind::AuditPolicy.prefix(), text, [].into_iter())
@@ -240,7 +240,7 @@ fn check_add_on_name<'a>(name: &str, mut others: impl Iterator<Item = &'a String
     let advise =
         |fault: &str| format!("k3s names a manifest up to the first dot, so {fault}. Choose another name");
 
-    if PACKAGED.contains(&add_on) && name.ends_with(&format!("/{add_on}.yaml")) {
+    if PACKAGED_ADD_ONS.contains(&add_on) && name.ends_with(&format!("/{add_on}.yaml")) {
         return Err(Flaw::Unusable(format!(
             "k3s overwrites or deletes {add_on}.yaml, which is its own add-on. Choose another name, such as {add_on}-config.yaml"
         )));
@@ -250,7 +250,7 @@ fn check_add_on_name<'a>(name: &str, mut others: impl Iterator<Item = &'a String
     {
         return Err(Flaw::Unusable(advise("that part may have only a-z, 0-9 and -")));
     }
-    if PACKAGED.contains(&add_on) || METRICS_SERVER_ADD_ONS.contains(&add_on) {
+    if PACKAGED_ADD_ONS.contains(&add_on) || METRICS_SERVER_ADD_ONS.contains(&add_on) {
         return Err(Flaw::Harmful(advise(&format!("it would replace k3s's own add-on {add_on}"))));
     }
     match others.find(|other| *other != name && add_on_of(other) == Some(add_on)) {

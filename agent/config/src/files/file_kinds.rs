@@ -13,7 +13,7 @@ pub const AUDIT: &str = "audit.yaml";
 pub const DROP_INS: &str = "config.yaml.d/";
 pub const CREDENTIAL_PROVIDERS: &str = "var/lib/rancher/credentialprovider/config.yaml";
 /// k3s writes these manifests at every start.
-pub const PACKAGED: [&str; 7] =
+pub const PACKAGED_ADD_ONS: [&str; 7] =
     ["ccm", "coredns", "gateway-api-crd", "local-storage", "rolebindings", "runtimes", "traefik"];
 /// The directories in which a revision may write a `File` or `ServerFile`. Other programs own the rest of the machine.
 const WRITABLE_DIRECTORIES: [&str; 3] = ["etc/muster", "etc/rancher/k3s", "etc/kubernetes"];
@@ -66,7 +66,7 @@ impl FileKind {
     }
 
     /// The file or directory that the prefix stands for.
-    pub fn place(self, paths: &impl Directories) -> PathBuf {
+    pub fn base_path(self, paths: &impl Directories) -> PathBuf {
         match self {
             Self::Registries | Self::DropIn => paths.root().join("etc/rancher/k3s").join(self.prefix()),
             Self::AuditPolicy | Self::Manifest => paths.k3s_data().join("server").join(self.prefix()),
@@ -108,7 +108,7 @@ impl FileKind {
 
     /// The name in a revision of a file on this machine. `None` if this kind cannot have that path.
     pub fn name_of(self, paths: &impl Directories, file: &Path) -> Option<String> {
-        let suffix = file.strip_prefix(self.place(paths)).ok()?.to_str()?;
+        let suffix = file.strip_prefix(self.base_path(paths)).ok()?.to_str()?;
         self.accepts(paths, suffix).then(|| format!("{}{suffix}", self.prefix()))
     }
 
@@ -196,7 +196,7 @@ pub fn path_of(paths: &impl Directories, name: &str) -> anyhow::Result<PathBuf> 
         kind.describe_names()
     );
 
-    Ok(if suffix.is_empty() { kind.place(paths) } else { kind.place(paths).join(suffix) })
+    Ok(if suffix.is_empty() { kind.base_path(paths) } else { kind.base_path(paths).join(suffix) })
 }
 
 pub fn agents_need(name: &str) -> bool {

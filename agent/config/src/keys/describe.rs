@@ -9,13 +9,13 @@ use super::{Key, Value};
 
 impl Key {
     /// The key's description without Markdown.
-    pub fn plain(self) -> String {
+    pub fn plain_description(self) -> String {
         plain(self.text())
     }
 
     /// The first sentence of the description, for the short help.
-    pub fn first(self) -> String {
-        let plain = self.plain();
+    pub fn first_sentence(self) -> String {
+        let plain = self.plain_description();
         let end = plain.find(". ").unwrap_or(plain.len());
         plain[..end].trim_end_matches('.').to_owned()
     }
@@ -35,11 +35,11 @@ impl Key {
 }
 
 /// Puts the texts of the keys into the help of the flags that set them.
-pub fn with_texts(command: clap::Command) -> clap::Command {
+pub fn with_key_help(command: clap::Command) -> clap::Command {
     command.mut_args(|arg| {
         let flag = arg.get_long().map(|long| format!("--{long}"));
         match Key::ALL.iter().find(|key| Some(key.flag()) == flag) {
-            Some(key) => arg.help(key.first()).long_help(key.plain()),
+            Some(key) => arg.help(key.first_sentence()).long_help(key.plain_description()),
             None => arg,
         }
     })
@@ -50,8 +50,13 @@ pub fn all_keys() -> String {
     let mut text =
         String::from("Example:\n  muster config show\n\nEvery setting of muster.toml, with its default:\n");
     for key in Key::ALL {
-        let _ =
-            write!(text, "\n  {} ({})\n      {}\n", key.name(), plain(&key.describe_default()), key.plain());
+        let _ = write!(
+            text,
+            "\n  {} ({})\n      {}\n",
+            key.name(),
+            plain(&key.describe_default()),
+            key.plain_description()
+        );
     }
     text
 }
@@ -99,10 +104,15 @@ mod tests {
     #[test]
     fn every_text_is_whole_sentences_and_reads_without_markdown() {
         for key in Key::ALL {
-            let (text, plain) = (key.text(), key.plain());
+            let (text, plain) = (key.text(), key.plain_description());
             assert!(text.ends_with('.') && text.starts_with(char::is_uppercase), "{}: {text}", key.name());
             assert!(!plain.contains(['`', '|']) && !plain.contains("]("), "{plain}");
-            assert!((10..=160).contains(&key.first().len()), "{}: {}", key.name(), key.first());
+            assert!(
+                (10..=160).contains(&key.first_sentence().len()),
+                "{}: {}",
+                key.name(),
+                key.first_sentence()
+            );
         }
     }
 }

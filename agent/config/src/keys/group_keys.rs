@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use muster_core::config::discovery::Cidr;
-use muster_core::config::k3s_flags::{group_setting, plain_key};
+use muster_core::config::k3s_flags::{cluster_wide_setting, plain_key};
 use muster_core::config::{DatastoreSettings, K3sSettings};
 use muster_core::database::DatabaseKind;
 use muster_core::types::url_host;
@@ -24,13 +24,14 @@ pub struct ConflictingKey {
 }
 
 /// Whether a normalised k3s key corresponds to a cluster-wide setting of Muster.
-pub fn is_for_group(key: &str) -> bool {
-    group_setting(key).is_some()
+pub fn is_cluster_wide_flag(key: &str) -> bool {
+    cluster_wide_setting(key).is_some()
 }
 
 /// Whether the key is permanent. The packaged components and flannel's backend can be changed later.
 pub fn is_permanent(key: &str) -> bool {
-    group_setting(key).is_some_and(|setting| !["k3s.disable", "k3s.flannel-backend"].contains(&setting))
+    cluster_wide_setting(key)
+        .is_some_and(|setting| !["k3s.disable", "k3s.flannel-backend"].contains(&setting))
 }
 
 /// The keys of a k3s file that the settings do not match.
@@ -38,7 +39,7 @@ pub fn list_conflicting_keys(keys: &BTreeMap<String, Value>, settings: &K3sSetti
     let mut found = Vec::new();
     for (key, value) in keys {
         let given = texts(value);
-        let Some(setting) = group_setting(plain_key(key)) else { continue };
+        let Some(setting) = cluster_wide_setting(plain_key(key)) else { continue };
         if given.is_empty() {
             continue;
         }

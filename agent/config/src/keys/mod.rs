@@ -43,7 +43,7 @@ pub(super) enum ValueKind {
 
 impl ValueKind {
     /// The kind's name in error messages.
-    pub(super) fn words(self) -> &'static str {
+    pub(super) fn describe(self) -> &'static str {
         match self {
             ValueKind::Text => "text in quotes",
             ValueKind::Whole => "a whole number",
@@ -75,14 +75,14 @@ impl Value {
     }
 
     /// Parses a comma-separated list.
-    pub(super) fn listed(text: &str) -> Self {
+    pub(super) fn parse_list(text: &str) -> Self {
         let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
         Value::List(items.map(str::to_owned).collect())
     }
 
     /// Parses a number if the text is one, and otherwise a list.
-    pub(super) fn whole_or_listed(text: &str) -> Self {
-        text.trim().parse().map_or_else(|_| Value::listed(text), Value::Whole)
+    pub(super) fn parse_number_or_list(text: &str) -> Self {
+        text.trim().parse().map_or_else(|_| Value::parse_list(text), Value::Whole)
     }
 }
 
@@ -409,7 +409,7 @@ impl Key {
     }
 
     /// Splits a full name into a table and its entry: `k3s.agent-config` and `v`, or `pools` and `gpu.labels`.
-    pub(super) fn of_entry(name: &str) -> Option<(Key, &str)> {
+    pub(super) fn split_table_entry(name: &str) -> Option<(Key, &str)> {
         let mut tables = Key::ALL.iter().filter(|key| key.kind() == ValueKind::Table);
         tables.find_map(|key| Some((*key, name.strip_prefix(key.name())?.strip_prefix('.')?)))
     }

@@ -233,7 +233,7 @@ fn the_token_comes_from_the_first_source_that_is_given() {
         (loaded.settings.token.cluster().unwrap().expose().to_owned(), loaded.token_source)
     };
     root.put("/var/lib/muster/token", &other("state"));
-    let kept = TokenSource::Kept("/var/lib/muster/token".into());
+    let kept = TokenSource::Generated("/var/lib/muster/token".into());
     assert_eq!(sourced(&[], ""), (other("state"), kept.clone()));
 
     let variable = other("environment");
@@ -339,7 +339,7 @@ fn a_machine_that_only_works_needs_the_worker_token_alone() {
         let loaded = root.loaded();
         let settings = &loaded.settings;
         assert!(settings.cluster_keys().is_none() && settings.backup_key().is_none());
-        assert!(!settings.backups.on && settings.backups.store.is_none() && settings.founds.is_none());
+        assert!(!settings.backups.on && settings.backups.store.is_none() && settings.founding_days.is_none());
         let server = Root::with_token().put_and_load(TOKEN_FILE);
         assert_eq!(settings.worker_keys().agent_password, server.worker_keys().agent_password);
         assert_eq!(settings.worker_keys().directory, server.worker_keys().directory);
@@ -349,7 +349,7 @@ fn a_machine_that_only_works_needs_the_worker_token_alone() {
     }
     // A balancer needs no more.
     set(&token, "role = \"balancer\"");
-    assert!(root.loaded().settings.balances);
+    assert!(root.loaded().settings.is_balancer);
     // The same holds for every other source.
     set(&token, "role = \"agent\"");
     fs::remove(&root.path("/etc/muster/muster.toml")).unwrap();
@@ -429,7 +429,7 @@ fn a_lone_machine_needs_nothing_and_keeps_the_token_that_it_makes() {
     let root = Root::new();
     let flags = Flags { servers: Some(1), ..Flags::default() };
     let errors = root.load(&[], &flags).expect_err("no token yet");
-    assert_eq!(errors.lone_token(), Some(&PathBuf::from("/var/lib/muster/token")));
+    assert_eq!(errors.path_for_generated_token(), Some(&PathBuf::from("/var/lib/muster/token")));
     assert!(!root.path("/var/lib/muster").exists(), "loading changes nothing");
 
     let make = |bytes: [u8; 32]| {
@@ -438,7 +438,7 @@ fn a_lone_machine_needs_nothing_and_keeps_the_token_that_it_makes() {
     let first = make([7; 32]).unwrap_or_else(|errors| panic!("{errors}"));
     assert_eq!(first.settings.token.cluster().unwrap().expose(), "07".repeat(32));
     assert_eq!((first.settings.servers, first.settings.founders), (1, 1));
-    assert_eq!(first.token_source, TokenSource::Kept("/var/lib/muster/token".into()));
+    assert_eq!(first.token_source, TokenSource::Generated("/var/lib/muster/token".into()));
     let mode = |path| std::fs::metadata(root.path(path)).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode("/var/lib/muster/token"), mode("/var/lib/muster")), (0o600, 0o700));
 
@@ -450,8 +450,8 @@ fn a_lone_machine_needs_nothing_and_keeps_the_token_that_it_makes() {
 fn of_two_processes_that_make_a_token_the_first_one_holds() {
     let root = Root::new();
     let path = root.path("/var/lib/muster/token");
-    token_file::keep(&path, &Secret::new("first-token-of-this-machine".into())).unwrap();
-    token_file::keep(&path, &Secret::new("second-token-of-this-machine".into())).unwrap();
+    token_file::save_new(&path, &Secret::new("first-token-of-this-machine".into())).unwrap();
+    token_file::save_new(&path, &Secret::new("second-token-of-this-machine".into())).unwrap();
     assert_eq!(fs::read_text(&path).unwrap().as_deref(), Some("first-token-of-this-machine\n"));
     assert_eq!(fs::known_names(path.parent().unwrap()), muster_core::types::Known::Yes(vec!["token".into()]));
 }
@@ -464,7 +464,7 @@ fn nobody_else_makes_a_token() {
             .expect_err("a refusal")
     };
     let errors = make(&Flags::default());
-    assert_eq!(errors.lone_token(), None);
+    assert_eq!(errors.path_for_generated_token(), None);
     assert_eq!(
         lines(&errors),
         [
@@ -497,9 +497,9 @@ fn whatever_changes_the_answer_changes_the_fingerprint() {
     root.put("/etc/muster/muster.toml", TOKEN_FILE);
     fs::create_directory(&root.path("/etc/muster/conf.d"), 0o755).unwrap();
     let mut last = root.loaded().fingerprint;
-    assert!(last.holds(), "nothing changed");
+    assert!(last.is_unchanged(), "nothing changed");
     root.put("/etc/muster/conf.d/.half.toml", "not yet");
-    assert!(last.holds(), "a hidden file is no source");
+    assert!(last.is_unchanged(), "a hidden file is no source");
     let changes: [(&str, &dyn Fn()); 8] = [
         ("a new drop-in", &|| root.put("/etc/muster/conf.d/1.toml", "servers =")),
         ("a mended drop-in", &|| root.put("/etc/muster/conf.d/1.toml", "servers = 3")),
@@ -512,12 +512,12 @@ fn whatever_changes_the_answer_changes_the_fingerprint() {
     ];
     for (what, change) in changes {
         change();
-        assert!(!last.holds(), "{what}");
+        assert!(!last.is_unchanged(), "{what}");
         last = match root.load(&[], &Flags::default()) {
             Ok(loaded) => loaded.fingerprint,
             Err(errors) => errors.fingerprint,
         };
-        assert!(last.holds(), "{what}, and nothing since");
+        assert!(last.is_unchanged(), "{what}, and nothing since");
     }
 }
 
@@ -655,7 +655,7 @@ fn what_is_doubtful_is_refused_where_a_cluster_could_be_founded_and_noted_elsewh
     // Once fixed, it is read at once.
     let before = new.load(&[], &Flags::default()).expect_err("a refusal").fingerprint;
     fs::remove(&new.path("/etc/muster/conf.d/10-a.conf")).unwrap();
-    assert!(!before.holds());
+    assert!(!before.is_unchanged());
 }
 
 #[test]
@@ -682,7 +682,7 @@ fn files_that_others_own_or_can_change_are_refused_with_the_command_that_mends_t
         ]
     );
     root.chmod("/etc/muster/conf.d", 0o1777);
-    assert!(!before.holds());
+    assert!(!before.is_unchanged());
     root.loaded();
 }
 
@@ -725,7 +725,7 @@ fn machine_that_has_run() -> Root {
 fn a_machine_that_has_run_goes_on_with_what_a_new_one_is_refused_for() {
     let root = machine_that_has_run();
     let loaded = root.loaded();
-    let why = loaded.why();
+    let why = loaded.list_warnings();
     assert_eq!([&*why[0].rule, &*why[1].rule], ["configuration-unprotected", "configuration-doubtful"]);
     assert_eq!(
         why[0].detail,
@@ -747,7 +747,7 @@ fn a_machine_that_has_run_accepts_the_token_of_another_user_but_not_the_ledger()
     let root = machine_that_has_run();
     let give = |path: &str, to| std::os::unix::fs::chown(root.path(path), Some(to), None).unwrap();
     give("/etc/muster/token", 4_000_000);
-    let why = root.loaded().why();
+    let why = root.loaded().list_warnings();
     assert!(
         why[0].next.contains("chown root:root /etc/muster/token && chmod 600 /etc/muster/token"),
         "{why:?}"
@@ -859,8 +859,8 @@ fn the_settings_for_tests_are_those_that_the_same_variables_give() {
         &[("MUSTER_HEALING_MODE", "off")],
     ];
     let decided_by = |s: &muster_core::config::Settings| {
-        let founding = (s.founders, &s.seeds, s.founding, s.founds, s.token_id(), s.parameters());
-        format!("{founding:?} {:?}", (s.role, s.balances, s.timing, s.healing, &s.backups))
+        let founding = (s.founders, &s.seeds, s.founding, s.founding_days, s.token_id(), s.parameters());
+        format!("{founding:?} {:?}", (s.role, s.is_balancer, s.timing, s.healing, &s.backups))
     };
     for variables in cases {
         let root = tempfile::tempdir().unwrap();
@@ -910,7 +910,7 @@ fn the_keys_that_a_later_table_drops_are_named() {
     root.put("/etc/muster/conf.d/20.toml", "[k3s.server-config]\ndebug = false\n");
     let loaded = root.loaded();
     assert_eq!(loaded.settings.k3s.server_config.len(), 1);
-    assert_eq!(loaded.why(), []);
+    assert_eq!(loaded.list_warnings(), []);
     let output = &loaded.overridden.iter().find(|line| line.key.ends_with("node-label")).unwrap().text;
     assert!(output.contains("10.toml:1 has no effect, because /etc/muster/conf.d/20.toml"), "{output}");
     root.put("/etc/muster/conf.d/20.toml", "[k3s.server-config]\n");
@@ -925,8 +925,8 @@ fn a_damaged_new_token_does_not_bring_the_retired_one_back() {
     let errors = root.load(&[], &Flags::default()).expect_err("a refusal");
     let refusal = lines(&errors).concat();
     assert!(refusal.contains("next-token.json") && !refusal.contains("muster-next"), "{refusal}");
-    assert!(errors.fingerprint.holds());
+    assert!(errors.fingerprint.is_unchanged());
     fs::remove(&root.path("/var/lib/muster/next-token.json")).expect("it is deleted");
-    assert!(!errors.fingerprint.holds(), "the agent must notice that");
+    assert!(!errors.fingerprint.is_unchanged(), "the agent must notice that");
     root.loaded();
 }

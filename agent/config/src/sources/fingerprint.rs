@@ -64,13 +64,13 @@ impl SourceStamps {
     }
 
     /// The same sources as they are now.
-    pub fn again(&self) -> Self {
+    pub fn read_again(&self) -> Self {
         Self::read(self.directories.clone(), self.files.clone())
     }
 
     /// Whether the sources are still as they were.
-    pub fn holds(&self) -> bool {
-        self.again() == *self
+    pub fn is_unchanged(&self) -> bool {
+        self.read_again() == *self
     }
 
     /// Records one more file that the configuration depends on. Call it before the file is read.

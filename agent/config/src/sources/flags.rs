@@ -17,7 +17,7 @@ pub struct Flags {
     #[arg(long, global = true, value_name = "DIR")]
     #[serde(skip)]
     pub config_dir: Option<PathBuf>,
-    // The other flags get their help from the table of keys: see `with_texts`.
+    // The other flags get their help from the table of keys: see `with_key_help`.
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub cluster: Option<String>,
     #[arg(long, global = true, value_name = "NUMBER")]
@@ -67,7 +67,7 @@ impl Flags {
             Json::Array(items) => {
                 let items: Vec<&str> = items.iter().filter_map(Json::as_str).collect();
                 match (key.kind(), items.as_slice()) {
-                    (ValueKind::WholeOrList, [only_item]) => Some(Value::whole_or_listed(only_item)),
+                    (ValueKind::WholeOrList, [only_item]) => Some(Value::parse_number_or_list(only_item)),
                     _ => Some(Value::List(items.into_iter().map(str::to_owned).collect())),
                 }
             }

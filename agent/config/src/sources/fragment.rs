@@ -12,7 +12,7 @@ use toml::de::{DeTable, DeValue};
 use super::syntax;
 use crate::keys::{Key, Value, ValueKind};
 use crate::merge::{Fragment, SetBy};
-use crate::problem::{ConfigError, MOST_PROBLEMS};
+use crate::problem::{ConfigError, MAX_PROBLEMS};
 
 /// Keys that people use for a secret in plain text, each with the safe alternative.
 const INLINE_SECRETS: [(&str, &str); 5] = [
@@ -59,7 +59,7 @@ pub fn unknown_hint(key: &str) -> String {
             .to_owned();
     }
     let name = key.strip_prefix("k3s.").unwrap_or(key);
-    if muster_core::config::k3s_flags::free().any(|flag| flag == name) {
+    if muster_core::config::k3s_flags::list_operator_flags().any(|flag| flag == name) {
         let tables = if muster_core::config::k3s_flags::is_for_agents(name) {
             "[k3s.server-config] and [k3s.agent-config]"
         } else {
@@ -98,7 +98,7 @@ impl Reader<'_> {
     /// Adds the keys of a section and its subsections to `into`. `section` is empty at the top level.
     fn read_section(&self, section: &str, table: &DeTable<'_>, into: &mut Fragment, problems: &mut Problems) {
         for (name, value) in table {
-            if problems.len() >= MOST_PROBLEMS {
+            if problems.len() >= MAX_PROBLEMS {
                 return;
             }
             let start = name.span().start;
@@ -123,7 +123,7 @@ impl Reader<'_> {
                         into.insert(key, (value, self.line(start)));
                     }
                     Err(found) => {
-                        let wanted = format!("{}, such as {}", key.kind().words(), syntax::example(key));
+                        let wanted = format!("{}, such as {}", key.kind().describe(), syntax::example(key));
                         problems.push((start, self.wrong_kind(start, full_name, wanted, found.to_string())));
                     }
                 }

@@ -55,7 +55,7 @@ impl Inherited {
         merged: &Merged,
         stamps: &mut SourceStamps,
     ) -> Result<Self, ConfigError> {
-        let state = places.beneath(merged.state_dir());
+        let state = places.under_root(merged.state_dir());
         if is_in_cluster(&state) {
             return FILE.read(&state).into_result().map(Option::unwrap_or_default).map_err(|unread| {
                 stamps.watch(&FILE.path(&state));
@@ -65,7 +65,7 @@ impl Inherited {
                 }
             });
         }
-        let root = places.beneath(Path::new("/"));
+        let root = places.under_root(Path::new("/"));
         let files = k3s.operators_files(&root);
         stamps.watch(&root.join("etc/rancher/k3s/config.yaml"));
         files.iter().for_each(|file| stamps.watch(&file.path));
@@ -138,7 +138,7 @@ fn without_root(path: &Path, root: &Path) -> PathBuf {
 /// The node name in the operator's `config.yaml`, and its line. `None` if that name does not apply: Muster's own
 /// `node-name` is set, or this machine is already a member under another name.
 pub fn node_name(k3s: &dyn K3sFiles, places: &Places, merged: &Merged) -> Option<(String, SetBy)> {
-    let root = places.beneath(Path::new("/"));
+    let root = places.under_root(Path::new("/"));
     let file = k3s
         .operators_files(&root)
         .into_iter()
@@ -150,7 +150,7 @@ pub fn node_name(k3s: &dyn K3sFiles, places: &Places, merged: &Merged) -> Option
     let config_on_disk = k3s.config(&root);
     let muster_wrote_other_name =
         |config: &ConfigFile| config.by_muster && config.node_name.as_ref() != Some(&name);
-    let is_overruled = is_in_cluster(&places.beneath(merged.state_dir()))
+    let is_overruled = is_in_cluster(&places.under_root(merged.state_dir()))
         && config_on_disk.yes().is_some_and(muster_wrote_other_name);
     (!is_overruled).then(|| {
         (name, SetBy::File { path: without_root(&file.path, &root), line: file.line_of("node-name") })

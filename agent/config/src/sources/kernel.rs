@@ -43,13 +43,13 @@ impl BootUrl {
         &self.url
     }
 
-    pub fn is_plain(&self) -> bool {
+    pub fn is_plain_http(&self) -> bool {
         self.url.starts_with("http://")
     }
 
     fn parse(text: &str) -> anyhow::Result<Self> {
         let url = Self { url: names::web_url(text)? };
-        if url.is_plain() {
+        if url.is_plain_http() {
             let refusal = "plain http is for an address, not for a name, which may lead anywhere; use https";
             let address = url_host(url.as_str()).parse().ok().context(refusal)?;
             ensure!(is_private(address), "plain http is allowed only for a private address; use https");
@@ -139,7 +139,7 @@ impl CommandLine {
             wanted: match key.kind() {
                 ValueKind::Table => "a section in a file".to_owned(),
                 ValueKind::Text => "text".to_owned(),
-                kind => kind.words().to_owned(),
+                kind => kind.describe().to_owned(),
             },
             found: found.to_owned(),
         };
@@ -147,8 +147,8 @@ impl CommandLine {
             ValueKind::Text if value.is_empty() => Err(wrong_kind("nothing")),
             ValueKind::Text => Ok(Value::Text(value.to_owned())),
             ValueKind::Whole => value.parse().map(Value::Whole).map_err(|_| wrong_kind("other characters")),
-            ValueKind::List => Ok(Value::listed(value)),
-            ValueKind::WholeOrList => Ok(Value::whole_or_listed(value)),
+            ValueKind::List => Ok(Value::parse_list(value)),
+            ValueKind::WholeOrList => Ok(Value::parse_number_or_list(value)),
             ValueKind::Table => Err(wrong_kind("a parameter of the kernel")),
         };
         match value {
@@ -186,13 +186,13 @@ impl ToFetch {
         config.into_iter().chain(token).collect()
     }
 
-    pub fn most_bytes(&self) -> usize {
+    pub fn max_bytes(&self) -> usize {
         if self.secret { muster_core::identity::token::LONGEST + 16 } else { 64 << 10 }
     }
 
     /// Checks a download before it is saved: an error page is neither a configuration nor a token. The
     /// error contains no part of a token.
-    pub fn accept(&self, text: &str) -> anyhow::Result<()> {
+    pub fn check_download(&self, text: &str) -> anyhow::Result<()> {
         if self.secret {
             // Whether this machine may have a worker token is checked with its whole configuration.
             let allows_worker_token = true;
@@ -301,15 +301,21 @@ mod tests {
             ToFetch::of(&parse("muster.token-url=http://10.0.0.1/t muster.config-url=http://10.0.0.1/c"));
         let page = "<html><body>404 not found</body></html>";
         for one in &all {
-            assert!(one.accept(page).is_err());
+            assert!(one.check_download(page).is_err());
         }
-        all[0].accept("servers = 3\n").unwrap();
-        assert!(all[0].accept("sevrers = 3\n").is_err());
-        all[1].accept("correct-horse-battery-staple\n").unwrap();
+        all[0].check_download("servers = 3\n").unwrap();
+        assert!(all[0].check_download("sevrers = 3\n").is_err());
+        all[1].check_download("correct-horse-battery-staple\n").unwrap();
         let worker = format!("muster-worker.{}.{}\n", "0f".repeat(32), "ab".repeat(16));
-        all[1].accept(&worker).unwrap();
-        assert!(all[1].accept(&worker[..60]).unwrap_err().to_string().contains("not a whole worker token"));
-        let said = all[1].accept("secret").unwrap_err().to_string();
+        all[1].check_download(&worker).unwrap();
+        assert!(
+            all[1]
+                .check_download(&worker[..60])
+                .unwrap_err()
+                .to_string()
+                .contains("not a whole worker token")
+        );
+        let said = all[1].check_download("secret").unwrap_err().to_string();
         assert!(!said.contains("secret"), "{said}");
     }
 

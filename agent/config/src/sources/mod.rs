@@ -183,7 +183,7 @@ pub(super) struct SourceValues {
     /// Remarks that need no action.
     pub(super) notes: Vec<String>,
     /// Empty environment variables that were ignored because a file sets the same list: the key and the variable.
-    pub(super) emptied: Vec<(Key, String)>,
+    pub(super) empty_list_variables: Vec<(Key, String)>,
     /// The cluster-wide settings in force.
     pub(super) revision: Revision,
     pub(super) imported: Option<Imported>,
@@ -222,7 +222,7 @@ impl Places {
     }
 
     /// The location of a configured path under the root.
-    pub(super) fn beneath(&self, path: &Path) -> PathBuf {
+    pub(super) fn under_root(&self, path: &Path) -> PathBuf {
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
@@ -231,8 +231,8 @@ impl Places {
         let (mut directories, mut files) = (Vec::new(), Vec::new());
         for place in &self.places {
             match place {
-                Place::File(path) => files.push(self.beneath(path)),
-                Place::Directory(path) => directories.push(self.beneath(path)),
+                Place::File(path) => files.push(self.under_root(path)),
+                Place::Directory(path) => directories.push(self.under_root(path)),
             }
         }
         SourceStamps::read(directories, files)
@@ -252,14 +252,14 @@ impl Places {
     fn check_directories(&self, stamps: &mut SourceStamps) -> Vec<ConfigError> {
         let mut doubts = Vec::new();
         if let Some((custom_dir, place)) = &self.custom_dir {
-            stamps.watch(&self.beneath(custom_dir));
-            let directory = fs::known_directory(&self.beneath(custom_dir));
+            stamps.watch(&self.under_root(custom_dir));
+            let directory = fs::known_directory(&self.under_root(custom_dir));
             if directory.assume_absent("an unreadable directory is reported like a missing one").is_none() {
                 doubts.push(ConfigError::NoDirectory { place: place.clone(), path: custom_dir.clone() });
             }
         }
         for path in self.directories() {
-            let beneath = self.beneath(&path);
+            let beneath = self.under_root(&path);
             let metadata = fs::known_metadata(&beneath).assume_absent("listing the directory fails, too");
             let Some(metadata) = metadata else { continue };
             // A container's configuration is often a volume that everybody could write to, and that is
@@ -286,7 +286,7 @@ impl Places {
         for place in self.places.iter().rev() {
             match place {
                 Place::File(path) => files.push(path.clone()),
-                Place::Directory(directory) => match fs::known_names(&self.beneath(directory)) {
+                Place::Directory(directory) => match fs::known_names(&self.under_root(directory)) {
                     Known::Absent => {}
                     Known::Unknown(unread) => problems.push(ConfigError::Unreadable {
                         path: directory.clone(),
@@ -313,14 +313,14 @@ impl Places {
         for place in &self.places {
             // Beside a missing `muster.toml`, only `muster.*` can be meant. Among drop-ins, any name can.
             let (directory, required_stem) = match place {
-                Place::File(path) if fs::known_there(&self.beneath(path)).is_absent() => {
+                Place::File(path) if fs::known_there(&self.under_root(path)).is_absent() => {
                     (path.parent(), Some("muster"))
                 }
                 Place::File(_) => continue,
                 Place::Directory(path) => (Some(path.as_path()), None),
             };
             let Some(directory) = directory else { continue };
-            let names = fs::known_names(&self.beneath(directory))
+            let names = fs::known_names(&self.under_root(directory))
                 .assume_absent("in an unreadable directory, misnamed files go unreported")
                 .unwrap_or_default();
             let has_stem = |name: &&String| {
@@ -331,8 +331,11 @@ impl Places {
                     continue;
                 };
                 let path = directory.join(name);
-                stamps.watch(&self.beneath(&path));
-                let text = text::read(&self.beneath(&path), text::MOST).ok().flatten().unwrap_or_default();
+                stamps.watch(&self.under_root(&path));
+                let text = text::read(&self.under_root(&path), text::MAX_TEXT_BYTES)
+                    .ok()
+                    .flatten()
+                    .unwrap_or_default();
                 // A note for people, or another program's file, sets nothing.
                 if fragment::parse(&path, &text).is_ok_and(|fragment| !fragment.is_empty()) {
                     found.push(ConfigError::Misnamed { to: directory.join(fixed), path });
@@ -345,10 +348,10 @@ impl Places {
     /// Reads the kernel's command line. It is empty in a container, where it is the host's, and without
     /// `/proc`.
     fn command_line(&self) -> Result<CommandLine, ConfigError> {
-        let path = self.beneath(Path::new(kernel::COMMAND_LINE));
+        let path = self.under_root(Path::new(kernel::COMMAND_LINE));
         // Fail if it is unknown whether this is a container: a wrong guess would drop this machine's settings, or
         // take those of its host.
-        let container = fs::known_there(&self.beneath(Path::new(kernel::CONTAINER))).into_result();
+        let container = fs::known_there(&self.under_root(Path::new(kernel::CONTAINER))).into_result();
         let container = container.map_err(|unread| ConfigError::Unreadable {
             path: kernel::CONTAINER.into(),
             source: io::Error::other(unread.cause),
@@ -372,11 +375,11 @@ impl Places {
         let SourceValues { merged, problems, doubts, .. } = &mut values;
         doubts.extend(self.find_misnamed_files(stamps));
         for path in self.files(problems) {
-            let beneath = self.beneath(&path);
+            let beneath = self.under_root(&path);
             let mut opened = None;
             // A link to /dev/null reads as an empty file. As in systemd, it masks an earlier file of the same
             // name.
-            let read = text::read_if(&beneath, text::MOST, |metadata| {
+            let read = text::read_if(&beneath, text::MAX_TEXT_BYTES, |metadata| {
                 opened = Some(metadata.clone());
                 true // Read the file whatever its permissions are.
             });
@@ -398,7 +401,7 @@ impl Places {
                     }
                 }
                 Ok(Some(text)) => match fragment::parse(&path, &text) {
-                    Ok(fragment) => merged.lay_file(&path, fragment),
+                    Ok(fragment) => merged.apply_file(&path, fragment),
                     Err(problem) => problems.push(problem),
                 },
                 Err(source) => problems.push(ConfigError::Unreadable { path, source }),
@@ -416,7 +419,7 @@ impl Places {
         apply_environment(&mut values, env);
         for (key, value) in flags.values() {
             values.merged.set(key, value, SetBy::Flag(key.flag()));
-            values.emptied.retain(|(emptied, _)| *emptied != key);
+            values.empty_list_variables.retain(|(emptied, _)| *emptied != key);
         }
         revision::read(self, env, &mut values, stamps);
         values
@@ -447,7 +450,7 @@ pub fn to_fetch(root: &Path) -> Vec<ToFetch> {
 
 /// Applies the `MUSTER_*` environment variables over the values from the files.
 fn apply_environment(values: &mut SourceValues, env: &Env) {
-    let SourceValues { merged, problems, notes, emptied, .. } = values;
+    let SourceValues { merged, problems, notes, empty_list_variables: emptied, .. } = values;
     let wrong_kind = |name: &str, wanted: &str, found: &str| ConfigError::Kind {
         place: SetBy::Environment(name.to_owned()),
         key: name.to_owned(),
@@ -480,10 +483,10 @@ fn apply_environment(values: &mut SourceValues, env: &Env) {
             ValueKind::Text => merged.set(key, Value::Text(text.clone()), place),
             ValueKind::Whole => match text.trim().parse() {
                 Ok(number) => merged.set(key, Value::Whole(number), place),
-                Err(_) => problems.push(wrong_kind(name, key.kind().words(), "other characters")),
+                Err(_) => problems.push(wrong_kind(name, key.kind().describe(), "other characters")),
             },
-            ValueKind::List => merged.set(key, Value::listed(text), place),
-            ValueKind::WholeOrList => merged.set(key, Value::whole_or_listed(text), place),
+            ValueKind::List => merged.set(key, Value::parse_list(text), place),
+            ValueKind::WholeOrList => merged.set(key, Value::parse_number_or_list(text), place),
             ValueKind::Table => {
                 problems.push(wrong_kind(name, "a section in a file", "an environment variable"))
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use muster_core::config::k3s_flags::{FlagOwner, describes_one_machine, plain_key, whose};
+use muster_core::config::k3s_flags::{FlagOwner, describes_one_machine, owner_of_flag, plain_key};
 use muster_core::config::revisions::{PRUNE, Revisions};
 use muster_core::types::Known;
 use muster_sys::edge::fs::state::StateFile;
@@ -28,7 +28,7 @@ const OVERRIDE: &str = "/etc/muster/override.toml";
 
 /// Splits a full name into its key and, if that key is a table, the entry in it.
 fn split(name: &str) -> anyhow::Result<(Key, Option<&str>)> {
-    if let Some((table, entry)) = Key::of_entry(name) {
+    if let Some((table, entry)) = Key::split_table_entry(name) {
         return Ok((table, Some(entry)));
     }
     match Key::named(name) {
@@ -57,7 +57,7 @@ pub fn check_key(name: &str) -> anyhow::Result<()> {
 /// those that all servers share, which determine a worker's ports and network.
 pub fn is_for_workers<'a>(name: &str, mut all: impl Iterator<Item = &'a str>) -> bool {
     if let Some(flag) = name.strip_prefix("k3s.server-config.") {
-        return whose(plain_key(flag)) == Some(FlagOwner::AllServers);
+        return owner_of_flag(plain_key(flag)) == Some(FlagOwner::AllServers);
     }
 
     let has_secret =
@@ -74,7 +74,7 @@ fn audience_of(name: &str) -> Audience {
 }
 
 /// Reads a value as it is typed on a command line: text needs no quotes, and a list no brackets.
-pub fn typed(name: &str, text: &str) -> anyhow::Result<Json> {
+pub fn parse_typed_value(name: &str, text: &str) -> anyhow::Result<Json> {
     // Parse the text as the value of a made-up k3s flag, because such a flag may have any TOML type.
     let as_toml = || {
         let table = values_of(Path::new(""), &format!("k3s.server-config.value = {text}")).ok()?;
@@ -94,7 +94,7 @@ pub fn typed(name: &str, text: &str) -> anyhow::Result<Json> {
                 text.into()
             }
         }),
-        _ => as_toml().filter(Json::is_array).unwrap_or_else(|| Value::listed(text).json()),
+        _ => as_toml().filter(Json::is_array).unwrap_or_else(|| Value::parse_list(text).json()),
     })
 }
 
@@ -147,7 +147,7 @@ pub(crate) fn flatten(key: Key, value: &Value) -> Vec<(String, Json)> {
 pub fn masked(name: &str, value: &Json) -> Json {
     match split(name) {
         Ok((_, Some(flag))) => show::masked(flag, value),
-        Ok((key, None)) => value_of(key, value).map_or(Json::Null, |value| show::json(key, &value)),
+        Ok((key, None)) => value_of(key, value).map_or(Json::Null, |value| show::masked_json(key, &value)),
         Err(_) => Json::Null,
     }
 }
@@ -164,10 +164,15 @@ fn value_of(key: Key, value: &Json) -> Option<Value> {
 }
 
 /// Sets one value. Unlike a file, it leaves the other flags of a table as they are.
-pub(crate) fn lay_one(merged: &mut Merged, name: &str, value: &Json, origin: SetBy) -> anyhow::Result<()> {
+pub(crate) fn apply_value(
+    merged: &mut Merged,
+    name: &str,
+    value: &Json,
+    origin: SetBy,
+) -> anyhow::Result<()> {
     let (key, flag) = split(name)?;
     let value = match flag {
-        None => value_of(key, value).with_context(|| format!("{name} must be {}", key.kind().words()))?,
+        None => value_of(key, value).with_context(|| format!("{name} must be {}", key.kind().describe()))?,
         Some(flag) => {
             let mut table = merged.table(key);
             table.retain(|other, _| plain_key(other) != plain_key(flag));
@@ -182,7 +187,7 @@ pub(crate) fn lay_one(merged: &mut Merged, name: &str, value: &Json, origin: Set
 /// Why a revision or `override.toml` cannot have this value.
 fn find_flaw(name: &str, value: &Json) -> Option<String> {
     let applied =
-        check_key(name).and_then(|()| lay_one(&mut Merged::default(), name, value, SetBy::Override));
+        check_key(name).and_then(|()| apply_value(&mut Merged::default(), name, value, SetBy::Override));
     applied.err().map(|cause| cause.to_string())
 }
 
@@ -196,7 +201,7 @@ pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, stamps
         path: path.to_owned(),
         source: std::io::Error::other(cause),
     };
-    let state = places.beneath(merged.state_dir());
+    let state = places.under_root(merged.state_dir());
     let path = FILE.path(&state);
     let stored = FILE.read(&state);
     *imported = env.imported.clone().or_else(|| stored.yes()?.imported.clone());
@@ -218,10 +223,10 @@ pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, stamps
     }
 
     let path = Path::new(OVERRIDE);
-    let beneath = places.beneath(path);
+    let beneath = places.under_root(path);
     stamps.watch(&beneath);
     let mut is_insecure = false;
-    let read = text::read_if(&beneath, text::MOST, |metadata| {
+    let read = text::read_if(&beneath, text::MAX_TEXT_BYTES, |metadata| {
         is_insecure = places.trusted().check(metadata).is_some();
         true // Read the file whatever its permissions are.
     });
@@ -283,7 +288,7 @@ mod tests {
             ("k3s.server-config.vmodule", "a=1,b=2", json!("a=1,b=2")),
             ("k3s.server-config.kubelet-arg", "[\"a=1\", \"b=2\"]", json!(["a=1", "b=2"])),
         ] {
-            assert_eq!(typed(name, text).unwrap(), value);
+            assert_eq!(parse_typed_value(name, text).unwrap(), value);
         }
     }
 

@@ -18,7 +18,7 @@ pub enum TokenText {
     Absent,
     Unreadable(io::Error),
     /// Others can read or replace the file, so it was not read. The number is its mode.
-    Open(u32),
+    InsecureMode(u32),
     Text(Zeroizing<String>),
 }
 
@@ -37,7 +37,7 @@ pub fn read_token(path: &Path) -> TokenText {
         Err(TokenUnread::Failed(error)) => TokenText::Unreadable(error),
         Err(TokenUnread::InsecurePermissions(_)) => {
             let metadata = fs::known_metadata(path).assume_absent("the mode is only shown");
-            TokenText::Open(metadata.map_or(0, |metadata| metadata.mode() & 0o7777))
+            TokenText::InsecureMode(metadata.map_or(0, |metadata| metadata.mode() & 0o7777))
         }
     }
 }
@@ -92,7 +92,7 @@ pub enum SurroundingText {
 
 impl SurroundingText {
     /// Names the mistake and its fix, for a machine that has not run with this token yet.
-    pub fn words(self) -> &'static str {
+    pub fn advice_for_new_machine(self) -> &'static str {
         match self {
             SurroundingText::Example => {
                 "is the text of the example. Replace it by the output of: muster token new"
@@ -121,7 +121,7 @@ impl SurroundingText {
 
     /// The warning for a machine that already runs with this text as a part of its token. It mostly advises to
     /// leave the text, because the machine would otherwise no longer match its peers.
-    pub fn kept(self) -> &'static str {
+    pub fn warning_for_running_machine(self) -> &'static str {
         match self {
             SurroundingText::Example => "is the text of the example",
             SurroundingText::Encrypted => {
@@ -144,7 +144,7 @@ impl SurroundingText {
     }
 }
 
-pub fn around(text: &str) -> Option<SurroundingText> {
+pub fn detect_surrounding_text(text: &str) -> Option<SurroundingText> {
     let text = text.trim();
     let is_enclosed = |open: &[char], close: &[char]| {
         text.chars().count() > 1 && text.starts_with(open) && text.ends_with(close)
@@ -179,7 +179,7 @@ pub fn around(text: &str) -> Option<SurroundingText> {
 }
 
 /// Saves a new token atomically with mode 0600, never over another one.
-pub fn keep(path: &Path, token: &Secret) -> io::Result<()> {
+pub fn save_new(path: &Path, token: &Secret) -> io::Result<()> {
     let directory = path.parent().unwrap_or_else(|| Path::new("/"));
     fs::create_directory(directory, 0o700)
         .map_err(|error| io::Error::new(error.io().kind(), error.io().to_string()))?;
@@ -228,7 +228,7 @@ mod tests {
             ("ENC[AES256_GCM,data:abc123def456,iv:xyz=,tag:t==,type:str]", Some(SurroundingText::Encrypted)),
             ("<replace this line: the output of muster token new>", Some(SurroundingText::Example)),
         ] {
-            assert_eq!(around(text), wanted, "{text}");
+            assert_eq!(detect_surrounding_text(text), wanted, "{text}");
         }
     }
 }

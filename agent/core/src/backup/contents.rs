@@ -47,7 +47,7 @@ pub enum Ambiguity {
          recover --from BACKUP",
         describe(.0)
     )]
-    Unstored(String),
+    RewindTargetMissing(String),
 }
 
 fn describe(id: &str) -> String {
@@ -100,7 +100,7 @@ impl StoreContents {
             (Some(own), Some(other), _) => {
                 Err(Ambiguity::TwoHistories { own: own.id.clone(), other: other.id.clone() })
             }
-            (None, _, Some(rewind)) => Err(Ambiguity::Unstored(rewind.backup.clone())),
+            (None, _, Some(rewind)) => Err(Ambiguity::RewindTargetMissing(rewind.backup.clone())),
             (latest, ..) => Ok(latest),
         }
     }
@@ -159,7 +159,7 @@ impl StoreContents {
     /// What a machine assumes when the store denies it read access. With automatic restores the contents are
     /// unknown. Without them, write-only credentials are allowed, and only the token's expiry prevents a new,
     /// empty cluster.
-    pub fn denied(restores: bool, cause: String) -> Known<Arc<Self>> {
+    pub fn when_access_denied(restores: bool, cause: String) -> Known<Arc<Self>> {
         if restores { Known::unknown("the bucket", cause) } else { Known::Absent }
     }
 
@@ -284,7 +284,10 @@ mod tests {
 
         assert_eq!(read(&[&older, &target, &undone], roster.clone()).find_latest(), Ok(Some(&target)));
         assert_eq!(names(&read(&[&older, &target, &undone, &next], roster.clone()).lineage), ["d", "b", "a"]);
-        assert_eq!(read(&[&older, &undone], roster).find_latest(), Err(Ambiguity::Unstored("b".into())));
+        assert_eq!(
+            read(&[&older, &undone], roster).find_latest(),
+            Err(Ambiguity::RewindTargetMissing("b".into()))
+        );
     }
 
     #[test]

@@ -33,7 +33,7 @@ impl FolderSeen {
         self.heartbeat.as_ref()?.roster.as_ref()
     }
 
-    pub fn names(&self, cluster: &ClusterId) -> bool {
+    pub fn is_owned_by(&self, cluster: &ClusterId) -> bool {
         self.roster().is_some_and(|roster| roster.cluster == *cluster)
     }
 

@@ -20,7 +20,7 @@ pub enum Ability {
 }
 
 impl Ability {
-    pub fn words(self) -> &'static str {
+    pub fn describe(self) -> &'static str {
         match self {
             Self::Write => "write",
             Self::Read => "read back",
@@ -86,7 +86,7 @@ pub struct MissingAbility<'a> {
 }
 
 impl StoreCheck {
-    pub fn note(&mut self, ability: Ability, outcome: Outcome) {
+    pub fn record(&mut self, ability: Ability, outcome: Outcome) {
         self.0.insert(ability, outcome);
     }
 
@@ -108,15 +108,18 @@ impl StoreCheck {
     pub fn remark(&self, store: &StoreSettings) -> Option<Why> {
         let stops_restore =
             |missing: &MissingAbility<'_>| matches!(missing.ability, Ability::Read | Ability::List);
-        let MissingAbility { ability, advice, .. } =
-            self.lacks(store).into_iter().find(|missing| !missing.is_needed && stops_restore(missing))?;
+        let MissingAbility { ability, advice, .. } = self
+            .list_missing_abilities(store)
+            .into_iter()
+            .find(|missing| !missing.is_needed && stops_restore(missing))?;
 
-        let detail = format!("a restore with these credentials would fail: they may not {}", ability.words());
+        let detail =
+            format!("a restore with these credentials would fail: they may not {}", ability.describe());
         let next = format!("keep other credentials for a restore outside the cluster, or {advice}");
         Some(Why::new(Rule::StoreWriteOnly, detail, next))
     }
 
-    pub fn lacks(&self, store: &StoreSettings) -> Vec<MissingAbility<'_>> {
+    pub fn list_missing_abilities(&self, store: &StoreSettings) -> Vec<MissingAbility<'_>> {
         self.outcomes()
             .filter_map(|(ability, outcome)| find_missing_ability(ability, outcome, store))
             .collect()
@@ -125,7 +128,7 @@ impl StoreCheck {
     /// The warning for the first missing ability that these settings need.
     pub fn warning(&self, store: &StoreSettings) -> Option<Why> {
         let MissingAbility { ability, cause, advice, .. } =
-            self.lacks(store).into_iter().find(|missing| missing.is_needed)?;
+            self.list_missing_abilities(store).into_iter().find(|missing| missing.is_needed)?;
         let next = format!("{advice}. Muster tries again within 5 minutes. To try now: muster backup check");
 
         Some(match ability {
@@ -135,7 +138,7 @@ impl StoreCheck {
             _ => {
                 let detail = format!(
                     "Muster cannot {} in the bucket, so {}: {cause}",
-                    ability.words(),
+                    ability.describe(),
                     ability.consequence()
                 );
                 Why::new(Rule::StoreLimited, detail, next)
@@ -158,8 +161,8 @@ fn find_missing_ability<'a>(
     let is_needed = match ability {
         Ability::Write => true,
         // Write-only credentials are valid without automatic restores. Any other failure to read is a fault.
-        Ability::Read | Ability::List => store.restores || !is_denied,
-        Ability::WriteConditionally => store.restores,
+        Ability::Read | Ability::List => store.restores_automatically || !is_denied,
+        Ability::WriteConditionally => store.restores_automatically,
         Ability::WriteInParts | Ability::Delete => false,
     };
     let advice = match ability {
@@ -177,9 +180,9 @@ mod tests {
 
     fn warn(ability: Ability, outcome: &Outcome, restores: bool) -> Option<Why> {
         let mut check = StoreCheck::default();
-        check.note(Ability::Write, Outcome::Works);
-        check.note(ability, outcome.clone());
-        check.warning(&StoreSettings { restores, ..restoring_store() })
+        check.record(Ability::Write, Outcome::Works);
+        check.record(ability, outcome.clone());
+        check.warning(&StoreSettings { restores_automatically: restores, ..restoring_store() })
     }
 
     #[test]
@@ -205,11 +208,11 @@ mod tests {
     #[test]
     fn credentials_that_cannot_restore_get_a_remark_unless_they_get_a_warning() {
         let mut check = StoreCheck::default();
-        check.note(Ability::Delete, Outcome::Denied("403".into()));
-        let asking = StoreSettings { restores: false, ..restoring_store() };
+        check.record(Ability::Delete, Outcome::Denied("403".into()));
+        let asking = StoreSettings { restores_automatically: false, ..restoring_store() };
         assert!(check.remark(&asking).is_none());
 
-        check.note(Ability::List, Outcome::Denied("403".into()));
+        check.record(Ability::List, Outcome::Denied("403".into()));
         assert!(check.remark(&asking).unwrap().next.ends_with("grant s3:ListBucket"));
         assert!(check.remark(&restoring_store()).is_none());
     }

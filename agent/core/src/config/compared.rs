@@ -5,27 +5,28 @@ use std::collections::BTreeSet;
 
 use super::k3s_flags::{is_kept_for_life, plain_key, procedures};
 use crate::founding::Parameters;
-use crate::k3s::step::{Release, upgrades};
+use crate::k3s::step::{Release, check_upgrade};
 
 pub const SERVER_CONFIG: &str = "k3s.server-config";
 pub const REGISTRIES: &str = "registries.yaml";
 /// The flags and arguments whose change needs a manual procedure, and that neither k3s nor the parameters compare.
-pub const HELD_PARTS: [&str; 4] =
+pub const MANUAL_CHANGE_PARTS: [&str; 4] =
     ["servicelb-namespace", "encryption-provider-config", "service-account-issuer", "node-cidr-mask-size"];
 /// The parts of the settings that have a digest. Machines of different versions match digests by position, and
-/// those of [`HELD_PARTS`] follow these. So do not extend this list: append a new part after both lists.
+/// those of [`MANUAL_CHANGE_PARTS`] follow these. So do not extend this list: append a new part after both lists.
 const SECTIONS: [&str; 8] =
     [SERVER_CONFIG, "backup", "k3s.agent-config", "api", "healing", "host", "labels", REGISTRIES];
 pub const DIGEST_LENGTH: usize = 3;
 
 /// Every part, in the order of the digests.
 pub fn list_parts() -> impl Iterator<Item = &'static str> {
-    SECTIONS.into_iter().chain(HELD_PARTS)
+    SECTIONS.into_iter().chain(MANUAL_CHANGE_PARTS)
 }
 
 /// The parts in which the digests of two machines differ. Only the parts that both have are compared.
-pub fn list_other_parts(ours: &str, theirs: &str, is_worker: bool) -> Vec<&'static str> {
-    let is_of_servers = |part: &str| [SERVER_CONFIG, "backup"].contains(&part) || HELD_PARTS.contains(&part);
+pub fn list_differing_parts(ours: &str, theirs: &str, is_worker: bool) -> Vec<&'static str> {
+    let is_of_servers =
+        |part: &str| [SERVER_CONFIG, "backup"].contains(&part) || MANUAL_CHANGE_PARTS.contains(&part);
     let digests = ours.as_bytes().chunks(DIGEST_LENGTH).zip(theirs.as_bytes().chunks(DIGEST_LENGTH));
 
     let differing = list_parts().zip(digests).filter(|(_, (ours, theirs))| ours != theirs);
@@ -34,7 +35,7 @@ pub fn list_other_parts(ours: &str, theirs: &str, is_worker: bool) -> Vec<&'stat
 
 /// The summary of its settings that a machine publishes.
 #[derive(Debug, Clone, Copy)]
-pub struct Compared<'a> {
+pub struct SettingsSummary<'a> {
     pub parameters: &'a Parameters,
     pub digests: &'a str,
     /// Whether it is known to have `healing.mode = "off"`.
@@ -51,7 +52,11 @@ pub struct Conflict {
 }
 
 /// The conflicts of a new machine with a server. `allowed` is the new machine's `k3s.allow-change`.
-pub fn list_conflicts(new: Compared<'_>, server: Compared<'_>, allowed: &[String]) -> Vec<Conflict> {
+pub fn list_conflicts(
+    new: SettingsSummary<'_>,
+    server: SettingsSummary<'_>,
+    allowed: &[String],
+) -> Vec<Conflict> {
     let keys = new.parameters.0.keys().chain(server.parameters.0.keys());
     let keys: BTreeSet<&str> = keys.map(|key| key.trim_end_matches('+')).collect();
 
@@ -68,7 +73,7 @@ pub fn list_conflicts(new: Compared<'_>, server: Compared<'_>, allowed: &[String
     });
 
     let is_worker = false;
-    let differing_parts = list_other_parts(new.digests, server.digests, is_worker);
+    let differing_parts = list_differing_parts(new.digests, server.digests, is_worker);
     let needed_procedures = procedures().filter(|procedure| differing_parts.contains(&procedure.name()));
     let of_digests = needed_procedures.filter_map(|procedure| {
         Some(Conflict {
@@ -82,7 +87,7 @@ pub fn list_conflicts(new: Compared<'_>, server: Compared<'_>, allowed: &[String
     of_parameters.chain(of_digests).chain(of_healing).collect()
 }
 
-fn find_healing_conflict(new: Compared<'_>, server: Compared<'_>) -> Option<Conflict> {
+fn find_healing_conflict(new: SettingsSummary<'_>, server: SettingsSummary<'_>) -> Option<Conflict> {
     (new.only_reports && !server.only_reports).then(|| Conflict {
         key: "healing.mode".to_owned(),
         detail: "healing.mode is off, so new servers would leave without a successor".to_owned(),
@@ -95,7 +100,7 @@ pub fn find_release_conflict(configured: &str, running: &str) -> Option<Conflict
     if Release::parse(configured) <= Release::parse(running) {
         return None;
     }
-    let refusal = upgrades(running, configured).err()?;
+    let refusal = check_upgrade(running, configured).err()?;
 
     Some(Conflict {
         key: "k3s.version".to_owned(),
@@ -176,8 +181,8 @@ fn advise_on_procedure(name: &str, allowed: &[String]) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn compared<'a>(parameters: &'a Parameters, digests: &'a str) -> Compared<'a> {
-        Compared { parameters, digests, only_reports: false }
+    fn compared<'a>(parameters: &'a Parameters, digests: &'a str) -> SettingsSummary<'a> {
+        SettingsSummary { parameters, digests, only_reports: false }
     }
 
     fn find_advice(key: &str, ours: Option<&str>, theirs: Option<&str>) -> Option<String> {
@@ -221,12 +226,16 @@ mod tests {
         let parameters = Parameters::default();
         let on = "aaa".repeat(SECTIONS.len());
         let off = "aaaaaaaaaaaabbbaaaaaaaaa";
-        let new = Compared { only_reports: true, ..compared(&parameters, off) };
+        let new = SettingsSummary { only_reports: true, ..compared(&parameters, off) };
         let count = |new, server| list_conflicts(new, server, &[]).len();
 
         assert_eq!(count(new, compared(&parameters, &on)), 1);
         assert_eq!(count(compared(&parameters, &on), new), 0);
-        assert_eq!(count(new, Compared { digests: &on, ..new }), 0, "only another key of healing differs");
+        assert_eq!(
+            count(new, SettingsSummary { digests: &on, ..new }),
+            0,
+            "only another key of healing differs"
+        );
         assert_eq!(count(new, compared(&parameters, off)), 0, "the same file");
     }
 

@@ -35,7 +35,7 @@ pub enum SweepNetwork {
     /// The default: `Local`, unless that address is public, because providers lock machines that scan their
     /// neighbours.
     LocalIfPrivate,
-    Of(Cidr),
+    Explicit(Cidr),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub enum CloudKind {
 pub const GCP_KUBELET_GRACE: Duration = Duration::from_secs(30);
 
 impl CloudKind {
-    pub fn word(self) -> &'static str {
+    pub fn config_name(self) -> &'static str {
         match self {
             CloudKind::Aws => "aws",
             CloudKind::Gcp => "gcp",
@@ -116,7 +116,7 @@ impl CloudSettings {
 }
 
 impl DiscoverySettings {
-    pub fn looks(&self) -> bool {
+    pub fn has_any_source(&self) -> bool {
         let asks_cloud = self.clouds.iter().any(|cloud| cloud.find != InstanceFilter::Metadata);
         let has_other_source = Self { clouds: Vec::new(), ..self.clone() } != Self::default();
         asks_cloud || has_other_source

@@ -3,7 +3,7 @@
 /// How a flag can be changed. It is a column of the table in `k3s_flags.rs`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    Rolls,
+    RollingRestart,
     /// It needs a procedure, which Muster runs.
     ByMuster,
     /// It needs a procedure that interrupts pods. Muster keeps the old value until a person allows the

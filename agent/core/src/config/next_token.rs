@@ -95,7 +95,7 @@ impl NextToken {
     pub fn parse(text: &[u8]) -> Option<Self> {
         let NextTokenText::<String> { token, stage, members, workers, left_out, made_unix, leaked, .. } =
             serde_json::from_slice(text).ok()?;
-        let token = token::parse(Secret::new(token).expose()).ok().filter(successor::follows)?;
+        let token = token::parse(Secret::new(token).expose()).ok().filter(successor::has_predecessor)?;
         Some(Self { token, stage, members, workers, left_out, made_unix, leaked })
     }
 
@@ -120,7 +120,7 @@ impl NextToken {
     }
 
     /// Whether this token overrides the configured token, which it does if the configured token is older or the same.
-    pub fn follows(&self, configured: &Secret) -> bool {
+    pub fn supersedes(&self, configured: &Secret) -> bool {
         successor::is_older(configured, &self.token)
             || successor::key_source(configured) == successor::key_source(&self.token)
     }
@@ -196,8 +196,11 @@ mod tests {
         assert_eq!(with(Stage::Used), (token.clone(), Some(old.clone())));
         assert_eq!(with(Stage::Done), (token.clone(), None));
         let later = successor::next(&token, [8; 32]).unwrap();
-        assert!(one.follows(&old) && one.follows(&token) && !one.follows(&later), "the newest counts");
-        assert!(!one.follows(&Secret::new("another-cluster-altogether".to_owned())));
+        assert!(
+            one.supersedes(&old) && one.supersedes(&token) && !one.supersedes(&later),
+            "the newest counts"
+        );
+        assert!(!one.supersedes(&Secret::new("another-cluster-altogether".to_owned())));
         // A token without a predecessor is not a next token.
         assert_eq!(
             NextToken::parse(br#"{"token":"correct-horse-battery-staple","stage":"done","made_unix":1}"#),

@@ -31,11 +31,11 @@ pub struct Pools(pub BTreeMap<String, Pool>);
 impl Pools {
     /// The pool that a machine names. An agent cannot name the pool of the servers.
     pub fn find_named(&self, name: &str) -> Option<&Pool> {
-        if is_of_role(name) { None } else { self.0.get(name) }
+        if is_role_pool(name) { None } else { self.0.get(name) }
     }
 
     pub fn list_names(&self) -> Vec<&str> {
-        self.0.keys().map(String::as_str).filter(|name| !is_of_role(name)).collect()
+        self.0.keys().map(String::as_str).filter(|name| !is_role_pool(name)).collect()
     }
 
     /// The labels and taints of one Node. Its named pool wins over its role's: the named pool's taints come first,
@@ -50,7 +50,7 @@ impl Pools {
     }
 }
 
-pub fn is_of_role(name: &str) -> bool {
+pub fn is_role_pool(name: &str) -> bool {
     name == SERVERS || name == AGENTS
 }
 

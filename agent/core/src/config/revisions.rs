@@ -77,7 +77,7 @@ impl Revision {
     }
 
     /// Makes the revision complete, and lists the `pruned` files, which machines remove from their own disks.
-    pub fn complete(&mut self, pruned: BTreeSet<String>) {
+    pub fn make_complete(&mut self, pruned: BTreeSet<String>) {
         self.values.insert(PRUNE.to_owned(), Vec::from_iter(pruned).into());
     }
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::discovery::DiscoverySettings;
-use super::k3s_flags::{FlagOwner, whose};
+use super::k3s_flags::{FlagOwner, owner_of_flag};
 use super::pools::Pools;
 use crate::database::{DatabaseKind, DatabaseTrust, authority};
 use crate::founding::{FoundingDays, Parameters};
@@ -86,7 +86,7 @@ pub struct K3sSettings {
     pub version: String,
     /// Whether the configuration names the version. Otherwise it is this program's default, which is meant
     /// for new clusters.
-    pub version_named: bool,
+    pub is_version_explicit: bool,
     pub sources: Vec<BinarySource>,
     /// Checksum file to use instead of the one next to the artefact.
     pub checksums: Option<BinarySource>,
@@ -100,7 +100,7 @@ pub struct K3sSettings {
     pub cluster_dns: Option<String>,
     pub cluster_domain: String,
     pub flannel_backend: String,
-    pub flannel_backend_named: bool,
+    pub is_flannel_backend_explicit: bool,
     /// Packaged components switched off.
     pub disable: Vec<String>,
     /// More names for the API certificate.
@@ -116,9 +116,9 @@ pub struct K3sSettings {
     /// More keys for the agents' config.yaml.
     pub agent_config: BTreeMap<String, serde_json::Value>,
     /// The keys of `server_config` that only this machine has. Machines do not compare them.
-    pub own_flags: BTreeSet<String>,
+    pub local_flags: BTreeSet<String>,
     /// The names that the operator's `config.yaml` adds to `tls_san`. They may be those of another cluster.
-    pub own_tls_san: Vec<String>,
+    pub local_tls_san: Vec<String>,
     /// Flags whose change an operator allows, although it needs more than a restart.
     pub allow_change: Vec<String>,
 }
@@ -236,7 +236,7 @@ pub struct Healing {
     /// After how much silence the Node of an agent without volumes is deleted.
     pub forget_agents: Option<Duration>,
     /// Whether this machine leaves the cluster when its cloud announces its termination.
-    pub notices: bool,
+    pub leaves_on_notice: bool,
     /// Whether a machine must show that it runs a pod.
     pub tests_pods: bool,
     pub spreading: Spreading,
@@ -277,7 +277,7 @@ impl Default for Healing {
             patience: Duration::from_secs(240),
             drain: Duration::from_secs(60),
             forget_agents: None,
-            notices: true,
+            leaves_on_notice: true,
             tests_pods: true,
             spreading: Spreading::Auto,
             fast_failover: None,
@@ -299,7 +299,7 @@ pub struct BackupSettings {
 impl BackupSettings {
     /// Whether `backup.restore` is `latest`.
     pub fn restores_automatically(&self) -> bool {
-        self.store.as_ref().is_some_and(|store| store.restores)
+        self.store.as_ref().is_some_and(|store| store.restores_automatically)
     }
 }
 
@@ -327,9 +327,9 @@ pub struct StoreSettings {
     /// File with the access key; none for the machine's identity.
     pub credentials: Option<PathBuf>,
     /// File with the operator's own certificate authority.
-    pub authority: Option<PathBuf>,
+    pub ca_file: Option<PathBuf>,
     /// Whether new machines restore a lost cluster automatically.
-    pub restores: bool,
+    pub restores_automatically: bool,
 }
 
 impl StoreSettings {
@@ -368,14 +368,14 @@ pub struct Settings {
     pub role: WantedRole,
     /// Whether this machine runs no k3s and forwards connections to the API servers. Its role is then that of
     /// an agent.
-    pub balances: bool,
+    pub is_balancer: bool,
     /// The program that forwards the connections on such a balancer.
-    pub engine: Engine,
+    pub balancer_engine: Engine,
     /// The failure domain of this machine, if configured. Otherwise a cloud's metadata may provide it.
     pub zone: Option<String>,
     pub founding: FoundingMode,
     /// The days on which the token can create a cluster; `None` if it never expires.
-    pub founds: Option<FoundingDays>,
+    pub founding_days: Option<FoundingDays>,
     pub seeds: Vec<Seed>,
     /// Further sources of peers.
     pub discovery: DiscoverySettings,
@@ -449,7 +449,7 @@ impl Settings {
 
     /// Whether this node is configured to look for peers, by seeds or in any other way.
     pub fn looks_for_peers(&self) -> bool {
-        !self.seeds.is_empty() || self.discovery.looks()
+        !self.seeds.is_empty() || self.discovery.has_any_source()
     }
 
     /// Whether the configuration lets a machine with this address vote and create the cluster. The address is
@@ -487,8 +487,9 @@ impl Settings {
             put("k3s.datastore", datastore.address());
         }
         for (key, value) in &self.k3s.server_config {
-            let must_match_on_all_servers = whose(key.trim_end_matches('+')) == Some(FlagOwner::AllServers);
-            if must_match_on_all_servers && !self.k3s.own_flags.contains(key) {
+            let must_match_on_all_servers =
+                owner_of_flag(key.trim_end_matches('+')) == Some(FlagOwner::AllServers);
+            if must_match_on_all_servers && !self.k3s.local_flags.contains(key) {
                 put(&format!("k3s.server-config.{key}"), value.to_string());
             }
         }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::*;
 use crate::founding::FoundingDays;
-use crate::founding::quorum::votes_of_list;
+use crate::founding::quorum::votes_for_listed_founders;
 use crate::gossip::WantedRole;
 use crate::identity::GroupToken;
 use crate::identity::birth::TokenDate;
@@ -30,7 +30,7 @@ pub fn settings(variables: &[(&str, &str)]) -> Settings {
         match (name, value) {
             ("MUSTER_TOKEN", _) => {
                 let token = Secret::new(value.to_owned());
-                settings.founds = FoundingDays::of(TokenDate::of(&token), None);
+                settings.founding_days = FoundingDays::of(TokenDate::of(&token), None);
                 settings.token = GroupToken::Cluster(token);
             }
             ("MUSTER_SEEDS", _) => settings.seeds = addresses().map(seed).collect(),
@@ -38,13 +38,13 @@ pub fn settings(variables: &[(&str, &str)]) -> Settings {
             ("MUSTER_FOUNDERS", _) if value.contains('.') => {
                 settings.listed_founders = addresses().collect();
                 settings.seeds.extend(settings.listed_founders.iter().copied().map(seed));
-                founders = Some(votes_of_list(settings.listed_founders.len()));
+                founders = Some(votes_for_listed_founders(settings.listed_founders.len()));
             }
             ("MUSTER_FOUNDERS", _) => founders = Some(value.parse().expect("a number")),
             ("MUSTER_ROLE", "auto") | ("MUSTER_FOUNDING", "auto") => {}
             ("MUSTER_ROLE", "server") => settings.role = WantedRole::Server,
             ("MUSTER_ROLE", "agent" | "balancer") => {
-                (settings.role, settings.balances) = (WantedRole::Agent, value == "balancer");
+                (settings.role, settings.is_balancer) = (WantedRole::Agent, value == "balancer");
             }
             ("MUSTER_FOUNDING", "never") => settings.founding = FoundingMode::Never,
             ("MUSTER_HEALING_MODE", "off") => {
@@ -64,11 +64,11 @@ fn defaults() -> Settings {
         founders: 3,
         listed_founders: Default::default(),
         role: WantedRole::Auto,
-        balances: false,
-        engine: Engine::Muster,
+        is_balancer: false,
+        balancer_engine: Engine::Muster,
         zone: None,
         founding: FoundingMode::Auto,
-        founds: None,
+        founding_days: None,
         seeds: Vec::new(),
         discovery: Default::default(),
         token: GroupToken::Cluster(Secret::new(String::new())),
@@ -82,7 +82,7 @@ fn defaults() -> Settings {
         run_dir: "/run/muster".into(),
         k3s: K3sSettings {
             version: "v1.36.3+k3s1".to_owned(),
-            version_named: false,
+            is_version_explicit: false,
             sources: Vec::new(),
             checksums: None,
             sha256: None,
@@ -92,7 +92,7 @@ fn defaults() -> Settings {
             cluster_dns: None,
             cluster_domain: "cluster.local".to_owned(),
             flannel_backend: "vxlan".to_owned(),
-            flannel_backend_named: false,
+            is_flannel_backend_explicit: false,
             disable: Vec::new(),
             tls_san: Vec::new(),
             token: None,
@@ -100,8 +100,8 @@ fn defaults() -> Settings {
             datastore: None,
             server_config: Default::default(),
             agent_config: Default::default(),
-            own_flags: Default::default(),
-            own_tls_san: Vec::new(),
+            local_flags: Default::default(),
+            local_tls_san: Vec::new(),
             allow_change: Vec::new(),
         },
         host: HostSettings::default(),
@@ -125,8 +125,8 @@ pub fn restoring_store() -> super::StoreSettings {
         endpoint: None,
         region: None,
         credentials: None,
-        authority: None,
-        restores: true,
+        ca_file: None,
+        restores_automatically: true,
     }
 }
 

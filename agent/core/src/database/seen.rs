@@ -31,7 +31,7 @@ pub enum Fault {
     /// A pooler switches connections between transactions and loses k3s's prepared statements.
     Pooled,
     /// The server's auto-increment has this step instead of 1, so k3s waits for row IDs that never come.
-    Steps(u64),
+    AutoIncrementStep(u64),
     /// The server's isolation of snapshots keeps k3s from deleting old rows.
     Isolation,
     /// The server accepts fewer connections than k3s needs.
@@ -40,7 +40,7 @@ pub enum Fault {
         takes: u64,
     },
     /// The server has another database, or this database has another table, whose name differs only in case.
-    Case(String),
+    NameDiffersInCase(String),
     /// The database user lacks the privilege for the named action.
     Rights(String),
     /// The database does not exist, and the user lacks the privilege for the named action that would create it.
@@ -65,7 +65,7 @@ pub struct DatabaseSeen {
     /// The revision of kine, k3s's SQL backend. If it is lower than at the last inspection, the database was restored.
     pub revision: i64,
     /// The value to which Muster last raised kine's revision after a restore; 0 if it never did.
-    pub raised: i64,
+    pub raised_revision: i64,
     /// Whether the database was restored to a state before the one that this machine's k3s has seen.
     pub restored: bool,
 }

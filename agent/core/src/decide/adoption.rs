@@ -13,11 +13,11 @@ use super::founding::trust;
 use super::join::server::stable_server;
 use super::observed::Observed;
 use super::plan::{Act, FAST_TICK, K3sWanted, Plan, STEADY_TICK, WAITING_TICK, acts, commits, waits};
-use super::ready::starting;
+use super::ready::explain_k3s_start;
 use super::rules::{Case, RuleResult};
 use super::{by_hand, change, heal, member, parked};
 use crate::config::Settings;
-use crate::decide::take_over::held;
+use crate::decide::take_over::explain_wait;
 use crate::founding::Certificate;
 use crate::gossip::Claim;
 use crate::k3s::K3sFault;
@@ -53,7 +53,7 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
         Stopping(switch) if seen.is_stopped(role) => commit_step(case, adoption, Reverting(switch)),
         Stopping(_) => continue_step(case, adoption, Some(Act::Stop { role })),
         // The old files are back. Start k3s now, because `Resuming` would take a k3s that is still stopping as running.
-        Reverting(_) if seen.heal.adoption.work == Some(Ok(())) => {
+        Reverting(_) if seen.heal.adoption.last_result == Some(Ok(())) => {
             Plan { acts: vec![Act::Start { role }], ..commit_step(case, adoption, Resuming) }
         }
         Reverting(_) => continue_step(case, adoption, Some(update_files(case))),
@@ -76,7 +76,7 @@ fn begin_adoption(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let certificate = match &seen.record.certificate {
         Some(known) => Arc::clone(known),
         None if *first => Arc::new(Certificate {
-            cluster_id: seen.fresh_cluster.clone(),
+            cluster_id: seen.fresh_cluster_id.clone(),
             era: seen.record.era,
             ca_hash: ca.clone(),
             founder: seen.node.id.clone(),
@@ -89,7 +89,7 @@ fn begin_adoption(seen: &Observed, settings: &Settings) -> Option<Plan> {
             let next = "open the gossip port for UDP between this machine and the one that invited it";
             let why = Why::new(Rule::NoPeerAnswers, "no machine of the adopted cluster answers", next);
             let waiting = || waits(Phase::Seeking, why, WAITING_TICK);
-            return Some(trust::certificate(seen, settings).unwrap_or_else(waiting));
+            return Some(trust::judge_reported_certificate(seen, settings).unwrap_or_else(waiting));
         }
     };
     if certificate.ca_hash != *ca {
@@ -172,7 +172,8 @@ fn plan_watching(case: &Case<'_>, adoption: &Adoption) -> Plan {
             "invite every machine, then run on a server: muster adopt --take-over",
         ),
         _ => {
-            let hold = held(seen, role).or_else(|| change::waits_for_turn(seen, role, case.certificate));
+            let hold =
+                explain_wait(seen, role).or_else(|| change::waits_for_turn(seen, role, case.certificate));
             let hold = hold.or_else(|| admission::waits(seen, Operation::TakeOver));
             let Some(hold) = hold else { return commit_step(case, adoption, Switching(Switch::Service)) };
             plan.wake = WAITING_TICK;
@@ -217,7 +218,7 @@ fn missing_server(seen: &Observed) -> Option<&str> {
 
 fn explain_not_ready(case: &Case<'_>) -> Why {
     if case.runs() {
-        return starting(case.seen, case.role);
+        return explain_k3s_start(case.seen, case.role);
     }
     if case.is_server() && case.seen.heal.adoption.wal.is_absent() {
         let detail = "this server's k3s data is not on its disk, so the gate keeps k3s from starting";
@@ -231,7 +232,7 @@ fn explain_not_ready(case: &Case<'_>) -> Why {
 /// is made from the flags that k3s reports. After a crash in between, the machine reverts and begins again.
 fn plan_switch(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     let Case { seen, role, .. } = *case;
-    let AdoptionSeen { work, since, .. } = &seen.heal.adoption;
+    let AdoptionSeen { last_result: work, since, .. } = &seen.heal.adoption;
     let is_stopped = seen.is_stopped(role);
     let act = match (work, switch) {
         (Some(Err(cause)), _) => return commit_failure(case, adoption, Reverting(switch), cause),

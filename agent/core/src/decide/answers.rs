@@ -60,7 +60,7 @@ impl Core for Observed {
     }
 
     fn is_healer(&self) -> bool {
-        self.heal.is_mine(self.now)
+        self.heal.holds_healer_lease(self.now)
     }
 
     fn running_for(&self) -> Duration {
@@ -106,12 +106,12 @@ impl Core for Observed {
         self.age(self.silent_since(claim))
     }
 
-    fn find_target(&self) -> Option<&Claim> {
-        self.target(self.record.certificate.as_ref()?)
+    fn find_join_server(&self) -> Option<&Claim> {
+        Observed::find_join_server(self, self.record.certificate.as_ref()?)
     }
 
     fn find_held_drain(&self, name: &str) -> Option<&HeldDrain> {
-        self.heal.held.get(name)
+        self.heal.held_drains.get(name)
     }
 
     fn is_paused(&self) -> bool {
@@ -135,7 +135,7 @@ impl Core for Observed {
     }
 
     fn departing_for(&self) -> Duration {
-        self.age(self.heal.since.departure.began)
+        self.age(self.heal.since.departure.began_at)
     }
 
     fn is_unattended(&self) -> bool {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::admission::{AdmissionPoint, Hazard, Operation, admit, hazard};
 use super::change::is_on_trial;
-use super::heal::quorum::{lists, majority, voters};
+use super::heal::quorum::{has_member, majority, voters};
 use super::heal::quorum_lost;
 use super::observed::Observed;
 use super::pause;
@@ -33,13 +33,13 @@ pub(super) fn describe(file: &DamagedFile) -> String {
 }
 
 /// Why Muster may only report damage now, and not repair it.
-pub(super) fn holds_back(seen: &Observed) -> Option<Cow<'static, str>> {
-    if seen.k3s.damage.only_reports {
+pub(super) fn find_repair_blocker(seen: &Observed) -> Option<Cow<'static, str>> {
+    if seen.k3s.damage.is_healing_off {
         return Some("Muster changes nothing, because healing.mode is \"off\"".into());
     }
     let has_reached_limit = seen.k3s.damage.recent_repairs >= MAX_REPAIRS_PER_HOUR;
     let limit_reached = "three repairs have not helped, so the next waits for an hour. Check the disk: dmesg";
-    pause::holds(seen).or_else(|| has_reached_limit.then(|| limit_reached.into()))
+    pause::advise_if_paused(seen).or_else(|| has_reached_limit.then(|| limit_reached.into()))
 }
 
 fn phase(seen: &Observed) -> Phase {
@@ -60,7 +60,7 @@ pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
         ));
     }
     let (first, others) = seen.k3s.damage.files.split_first()?;
-    if seen.is_ready(role) || seen.k3s.damage.keeps_files() {
+    if seen.is_ready(role) || seen.k3s.damage.must_keep_files() {
         return None;
     }
     let detail = match others.len() {
@@ -68,7 +68,7 @@ pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
         1 => format!("{}, and 1 more file is damaged", describe(first)),
         more => format!("{}, and {more} more files are damaged", describe(first)),
     };
-    if let Some(next) = holds_back(seen) {
+    if let Some(next) = find_repair_blocker(seen) {
         if let Some(cause) = &seen.k3s.damage.repair_failure {
             let detail = format!("{detail}, and its repair has failed: {cause}");
             let next = "do not move the files yourself: a pod could run twice. Reboot this machine";
@@ -101,14 +101,17 @@ pub(super) fn restarts_hung(case: &Case<'_>) -> Option<RuleResult> {
     let hung_for = seen.age(seen.watch.hung_since);
     let doublings = seen.k3s.damage.recent_repairs.min(MAX_REPAIRS_PER_HOUR);
     // Without servers, or without a quorum, k3s is only waiting.
-    let awaits_servers =
-        if case.is_server() { quorum_lost(seen).is_some() } else { seen.target(certificate).is_none() };
+    let awaits_servers = if case.is_server() {
+        quorum_lost(seen).is_some()
+    } else {
+        seen.find_join_server(certificate).is_none()
+    };
     let timeout = HANG_TIMEOUT * (1_u32 << doublings) + time_to_load(seen.k3s.damage.etcd_bytes);
     if hung_for < timeout || awaits_servers {
         return None;
     }
     let detail = format!("k3s runs, and has not answered for {} s", hung_for.as_secs());
-    if let Some(next) = holds_back(seen) {
+    if let Some(next) = find_repair_blocker(seen) {
         return RuleResult::note(Why::new(Rule::K3sHangs, detail, next));
     }
     let why = Why::new(Rule::K3sHangs, detail, "Muster restarts it");
@@ -122,17 +125,17 @@ pub(super) fn restarts_hung(case: &Case<'_>) -> Option<RuleResult> {
 
 /// Describes the damage to this server's etcd, if any. A log that was rolled back passes the check of the files,
 /// so only the fault that k3s logs reveals it.
-pub(super) fn of_etcd(seen: &Observed) -> Option<String> {
+pub(super) fn describe_etcd_damage(seen: &Observed) -> Option<String> {
     if !seen.record.is_member_server() || seen.k3s.votes() || seen.datastore() != Datastore::Etcd {
         return None;
     }
     let behind = || "etcd's log lacks entries that this server has confirmed".to_owned();
-    let in_files = seen.k3s.damage.of_etcd().map(describe);
+    let in_files = seen.k3s.damage.find_damaged_etcd_file().map(describe);
     in_files.or_else(|| seen.k3s.has_fault(Rule::K3sEtcdLogBehind).then(behind))
 }
 
 /// The end of etcd's log, unless it may have lost entries.
-pub fn whole_log(seen: &Observed) -> Option<LogEnd> {
+pub fn intact_log_end(seen: &Observed) -> Option<LogEnd> {
     let is_cut = seen.k3s.damage.is_log_in_doubt || seen.k3s.has_fault(Rule::K3sEtcdLogBehind);
     if is_cut { None } else { seen.heal.own.log }
 }
@@ -140,11 +143,11 @@ pub fn whole_log(seen: &Observed) -> Option<LogEnd> {
 /// Gives up a damaged member of etcd, and joins again under the same name.
 pub(super) fn rejoins(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
-    let detail = of_etcd(seen)?;
+    let detail = describe_etcd_damage(seen)?;
     let next = match may_rejoin(case) {
         Ok(()) => {
             let then = "its data is moved aside, not deleted, and it joins again under the same name";
-            return RuleResult::plan(repaired(
+            return RuleResult::plan(add_repair_step(
                 case,
                 RepairCause::DamagedEtcd,
                 discards(&seen.record, Rule::DataDamaged, detail, then),
@@ -154,7 +157,7 @@ pub(super) fn rejoins(case: &Case<'_>) -> Option<RuleResult> {
     };
     // k3s keeps trying: the quorum may need this server, and etcd may cope with the damage.
     let start = seen.is_stopped(role).then_some(Act::Start { role });
-    let ask = seen.target(certificate).map(|server| ask_members(server, certificate));
+    let ask = seen.find_join_server(certificate).map(|server| ask_members(server, certificate));
     let why = Why::new(Rule::DataDamaged, detail, next);
     let mut plan = acts(Phase::Degraded, why, start.into_iter().chain(ask), WAITING_TICK);
     plan.why.extend(quorum_lost(seen));
@@ -197,7 +200,7 @@ pub(super) fn reports_failure_to_serve(case: &Case<'_>) -> Option<RuleResult> {
 }
 
 /// Adds the step that stops k3s and records the repair.
-pub(super) fn repaired(case: &Case<'_>, cause: RepairCause, mut plan: Plan) -> Plan {
+pub(super) fn add_repair_step(case: &Case<'_>, cause: RepairCause, mut plan: Plan) -> Plan {
     let repair = plan.why.first().map(|why| Act::Repair { role: case.role, cause, why: why.clone() });
     plan.acts.extend(repair);
     plan
@@ -206,10 +209,11 @@ pub(super) fn repaired(case: &Case<'_>, cause: RepairCause, mut plan: Plan) -> P
 /// Whether this server may move its data aside now, or what happens instead.
 fn may_rejoin(case: &Case<'_>) -> Result<(), Cow<'static, str>> {
     let seen = case.seen;
-    let find_hazard = |kind| if kind == Hazard::Needed { is_needed(case) } else { hazard(seen, kind) };
+    let find_hazard =
+        |kind| if kind == Hazard::Needed { find_need_for_data(case) } else { hazard(seen, kind) };
     match admit(Operation::Rejoin, AdmissionPoint::Act, find_hazard) {
         Err(refusal) => Err(refusal.why.next),
-        Ok(()) if seen.k3s.damage.only_reports => {
+        Ok(()) if seen.k3s.damage.is_healing_off => {
             Err("Muster changes nothing, because healing.mode is \"off\". To rejoin empty: muster reset"
                 .into())
         }
@@ -218,10 +222,10 @@ fn may_rejoin(case: &Case<'_>) -> Result<(), Cow<'static, str>> {
 }
 
 /// Why the cluster may need this server's data. Its own etcd cannot tell, so another server lists the members.
-pub(super) fn is_needed(case: &Case<'_>) -> Known<Why> {
+pub(super) fn find_need_for_data(case: &Case<'_>) -> Known<Why> {
     let Case { seen, certificate, .. } = *case;
     let needed = |next: String| Known::Yes(Why::new(Rule::DataInUse, Hazard::Needed.describe(), next));
-    if seen.target(certificate).is_none() {
+    if seen.find_join_server(certificate).is_none() {
         return needed(advise_without_quorum(seen));
     }
     let local_members = if seen.k3s.votes() { seen.k3s.members.yes() } else { None };
@@ -229,7 +233,7 @@ pub(super) fn is_needed(case: &Case<'_>) -> Known<Why> {
     let Some(members) = members.filter(|members| voters(members).next().is_some()) else {
         return needed("Muster asks another server for the members of etcd".to_owned());
     };
-    let is_other = |claim: &&Claim| claim.name != seen.node.name && lists(members, &claim.name);
+    let is_other = |claim: &&Claim| claim.name != seen.node.name && has_member(members, &claim.name);
     let others = || seen.live_in(certificate).filter(is_other);
     if let Some(also_damaged) = others().find(|claim| claim.no_vote == Some(NoVote::Damaged)) {
         return needed(format!(

@@ -27,9 +27,9 @@ pub fn cluster_of(uid: &str) -> ClusterId {
 
 /// Adds what follows from the database to the observation: the cluster's id and its servers. Servers hold no
 /// cluster data, so only the live ones count.
-pub fn complete(seen: &mut Observed) {
+pub fn complete_observation(seen: &mut Observed) {
     if let Some(uid) = seen.database.yes().and_then(|database| database.cluster.as_deref()) {
-        seen.fresh_cluster = cluster_of(uid);
+        seen.fresh_cluster_id = cluster_of(uid);
     }
     let members = seen.live_members().filter(|claim| claim.votes()).map(|claim| MemberSeen {
         node: claim.name.clone(),
@@ -56,7 +56,7 @@ pub enum Blocker {
 }
 
 /// Why k3s may not start as a server here. Always `None` with embedded etcd.
-pub fn bar(seen: &Observed) -> Option<Blocker> {
+pub fn find_start_blocker(seen: &Observed) -> Option<Blocker> {
     let database = match &seen.database {
         Known::Absent => return None,
         Known::Unknown(unread) => {
@@ -143,14 +143,14 @@ fn explain_fault(fault: &Fault) -> Why {
                 .to_owned(),
             "connect to the database directly, or let the pooler pool by session. PgBouncer 1.21 or later works with max_prepared_statements = 200, too",
         ),
-        Fault::Case(name) => (
+        Fault::NameDiffersInCase(name) => (
             format!("there is {name}, too, which differs only in upper and lower case"),
             "name the database as it is written on the server",
         ),
         Fault::Rights(cause) | Fault::Missing(cause) => {
             (format!("the database's user has too few rights: {cause}"), "let the user own the database")
         }
-        Fault::Steps(steps) => (
+        Fault::AutoIncrementStep(steps) => (
             format!("the database server numbers rows in steps of {steps}, and k3s needs every number"),
             "use a database with one writable server and auto_increment_increment = 1: k3s does not support \
              several",
@@ -169,9 +169,12 @@ fn explain_fault(fault: &Fault) -> Why {
 }
 
 /// Warnings while the cluster serves or is being created.
-pub(super) fn notes(seen: &Observed) -> Option<Why> {
+pub(super) fn find_warning(seen: &Observed) -> Option<Why> {
     let faults = &seen.database.yes()?.faults;
-    faults.iter().find(|fault| is_tolerable(fault) || matches!(fault, Fault::Steps(_))).map(explain_fault)
+    faults
+        .iter()
+        .find(|fault| is_tolerable(fault) || matches!(fault, Fault::AutoIncrementStep(_)))
+        .map(explain_fault)
 }
 
 /// Acquires the right to create the cluster in the database, or waits for it. `None` once k3s may start.
@@ -182,7 +185,7 @@ pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
             Why::new(Rule::DatastoreFounder, detail, "only one machine creates a cluster in a database");
         acts(Phase::Founding, why, vec![Act::HoldDatabase { instead: replaced_founder }], FAST_TICK)
     };
-    Some(match bar(seen)? {
+    Some(match find_start_blocker(seen)? {
         Blocker::Free => ask_for_right(None),
         Blocker::Taken(why) => match find_gone_founder(seen) {
             Some(founder) => ask_for_right(Some(founder.to_owned())),
@@ -199,12 +202,12 @@ pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
 fn find_gone_founder(seen: &Observed) -> Option<&str> {
     let founder = &*seen.database.yes()?.founder.as_ref()?.node;
     let live = seen.live().any(|claim| claim.owner.as_str() == founder);
-    (!live && seen.opened().is_some()).then_some(founder)
+    (!live && seen.founding_allowed_on().is_some()).then_some(founder)
 }
 
 /// Releases the right to create the cluster if this machine is not using it, or was overtaken before it saved
 /// its keys.
-pub(super) fn gives_way(seen: &Observed) -> Option<Plan> {
+pub(super) fn release_founding_right(seen: &Observed) -> Option<Plan> {
     let database = seen.database.yes()?;
     let is_founder = database.founder.as_ref().is_some_and(|founder| founder.node == seen.node.id.as_str());
     if !is_founder || database.keys == Keys::Saved || seen.record.proposal.is_some() {
@@ -226,12 +229,12 @@ pub(super) fn gives_way(seen: &Observed) -> Option<Plan> {
 }
 
 /// The plan of a server whose database is not the cluster's, or does not answer while k3s is down.
-pub(super) fn parked(seen: &Observed) -> Option<Plan> {
+pub(super) fn plan_blocked_server(seen: &Observed) -> Option<Plan> {
     if seen.record.role() != Some(Role::Server) {
         return None;
     }
     let running = seen.runs(Role::Server);
-    match bar(seen)? {
+    match find_start_blocker(seen)? {
         Blocker::Silent(_) if running => None,
         Blocker::Silent(why) => Some(waits(Phase::Degraded, why, FAST_TICK)),
         Blocker::Wrong(why) if running => Some(acts(Phase::Parked, why, vec![Act::Halt], FAST_TICK)),
@@ -247,7 +250,7 @@ pub(super) fn parked(seen: &Observed) -> Option<Plan> {
 
 /// Deletes an old Node that keeps this new server from registering under the same name. All servers may be new, so
 /// the server deletes that Node itself once its kubelet is silent.
-pub(super) fn takes_its_name(seen: &Observed) -> Option<Act> {
+pub(super) fn remove_old_own_node(seen: &Observed) -> Option<Act> {
     let is_name_held = seen.k3s.has_fault(Rule::NameHeld);
     let serves = seen.datastore() == Datastore::Database && seen.k3s.api == Known::Yes(true);
     (is_name_held && serves).then(|| Act::RemoveNode {
@@ -262,13 +265,13 @@ pub(super) fn takes_its_name(seen: &Observed) -> Option<Act> {
 /// Why a new machine does not take the place of a silent server, which may only be rebooting. As with etcd, the
 /// machine joins as an agent, and is promoted once the server has been dead for the grace period. This does not
 /// apply while no server serves, because none could promote the machine.
-pub(super) fn place_kept(
+pub(super) fn find_reserved_place(
     seen: &Observed,
     settings: &Settings,
     certificate: &Certificate,
     places_taken: usize,
 ) -> Option<Why> {
-    if seen.datastore() == Datastore::Etcd || seen.target(certificate).is_none() {
+    if seen.datastore() == Datastore::Etcd || seen.find_join_server(certificate).is_none() {
         return None;
     }
     let has_returned = |name: &str| seen.live().any(|claim| claim.name == name);
@@ -305,7 +308,7 @@ pub(super) fn was_replaced(case: &Case<'_>) -> Option<RuleResult> {
     // Use the local API's list; while it does not answer, the Node may exist. A server that is not listed has
     // no place either, or is still joining.
     let members = seen.k3s.members.yes()?;
-    let mut others = seen.alive(certificate);
+    let mut others = seen.live_voter_names(certificate);
     others.retain(|name| *name != seen.node.name && members.iter().any(|member| member.node == *name));
     if others.len() < settings.servers || seen.age(since) < VACANCY_DELAY {
         return None;
@@ -316,7 +319,7 @@ pub(super) fn was_replaced(case: &Case<'_>) -> Option<RuleResult> {
 
 /// A joining server starts even if no other one serves, because the database has all that k3s needs.
 pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: bool) -> Option<Plan> {
-    let saved = seen.database.yes().is_some_and(is_saved) && bar(seen).is_none();
+    let saved = seen.database.yes().is_some_and(is_saved) && find_start_blocker(seen).is_none();
     if !saved || running {
         return None;
     }
@@ -333,7 +336,12 @@ pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: 
 /// servers were lost, new machines continue from the database with a certificate of their own. A worker may not
 /// know of the database, but can compare as loosely, because it has no data that could belong to the wrong
 /// cluster.
-pub(super) fn is_same(seen: &Observed, settings: &Settings, one: &Certificate, other: &Certificate) -> bool {
+pub(super) fn is_same_cluster(
+    seen: &Observed,
+    settings: &Settings,
+    one: &Certificate,
+    other: &Certificate,
+) -> bool {
     let has_same_id_and_ca = one.cluster_id == other.cluster_id && one.ca_hash == other.ca_hash;
     let may_compare_loosely = seen.datastore() == Datastore::Database || settings.role == WantedRole::Agent;
     one == other || (may_compare_loosely && has_same_id_and_ca)
@@ -352,7 +360,7 @@ pub(super) fn nobody_serves(seen: &Observed) -> Option<Why> {
 
 /// The first reason to show while the database keeps k3s from serving.
 pub(super) fn find_blocker(seen: &Observed) -> Option<Why> {
-    match bar(seen)? {
+    match find_start_blocker(seen)? {
         Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::Taken(why) | Blocker::Restored(why)
             if seen.k3s.api != Known::Yes(true) =>
         {

@@ -25,7 +25,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::decide::heal::Hold;
+    use crate::decide::heal::DrillRequest;
     use crate::decide::tests::{certified, heal_of, record, settings};
     use crate::decide::{Observed, UnitSeen, decide};
     use crate::gossip::Role;
@@ -47,7 +47,7 @@ mod tests {
             [(DrillTarget::K3s, Some(false)), (DrillTarget::Quorum, Some(true)), (DrillTarget::Address, None)]
         {
             seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
-            heal_of(&mut seen).requests.drill = Some(Hold::begin(off, seen.now, minute));
+            heal_of(&mut seen).requests.drill = Some(DrillRequest::begin(off, seen.now, minute));
             assert_eq!(starts(&seen), costs_quorum.is_none(), "{off:?}");
             seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
             let plan = decide(&seen, &ours);

@@ -115,7 +115,7 @@ pub struct DiscoverySeen {
     /// running machine.
     pub terminated: BTreeMap<IpAddr, String>,
     /// The text of this machine's termination notice.
-    pub ending: Option<String>,
+    pub termination_notice: Option<String>,
     /// Every configured source, in the order of the configuration.
     pub sources: Vec<SourceSeen>,
 }
@@ -149,7 +149,7 @@ impl SourceSeen {
     }
 
     /// The state with the answer's age.
-    pub fn words(&self) -> String {
+    pub fn state_with_age(&self) -> String {
         match self.age_ms {
             Some(age) => format!("{}, {} s ago", self.state(), age / 1_000),
             None => self.state(),
@@ -187,7 +187,7 @@ pub struct HostSeen {
     /// Whether preparation has completed since Muster started.
     pub prepared: bool,
     /// Whether the host must be checked again, after a fault or before another k3s release.
-    pub due: bool,
+    pub is_check_due: bool,
     /// Reasons why nothing may run here.
     pub blocks_all: Vec<Why>,
     /// Reasons why no server may run here.
@@ -217,7 +217,7 @@ pub struct ClosedPort {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Watch {
     /// When the set of live eligible peers last changed.
-    pub settled_since: Instant,
+    pub peers_stable_since: Instant,
     /// When another live node's highest proposal to create the cluster was first seen.
     pub nominee_since: Instant,
     /// This node does not propose to create the cluster before this time.
@@ -225,7 +225,7 @@ pub struct Watch {
     /// When the agent started.
     pub started: Instant,
     /// Since when k3s has continuously reported that it was removed.
-    pub out_since: Option<Instant>,
+    pub removal_reported_since: Option<Instant>,
     /// Since when the local server has run with an etcd log but without a known vote.
     pub voteless_since: Option<Instant>,
     /// Whether this machine's etcd voted when that was last known.
@@ -234,7 +234,7 @@ pub struct Watch {
     /// is not counted.
     pub trying_for: Duration,
     /// When it gave up trying.
-    pub gave_up: Option<Instant>,
+    pub gave_up_at: Option<Instant>,
     /// Since when this machine has made no progress towards Ready, although no known cause blocks it.
     pub stalled_since: Option<Instant>,
     /// Since when k3s has accepted connections without answering.
@@ -390,7 +390,7 @@ pub struct AdoptionSeen {
     /// The size of sqlite's file, while k3s migrates it to etcd.
     pub sqlite_mib: u64,
     /// The result of the last [`Act::Adopt`](super::Act::Adopt) in the adoption's current step.
-    pub work: Option<Result<(), String>>,
+    pub last_result: Option<Result<(), String>>,
     /// When this agent first saw that step.
     pub since: Instant,
 }

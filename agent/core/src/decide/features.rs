@@ -85,7 +85,7 @@ pub(super) fn hold(seen: &Observed, checkpoint: Checkpoint) -> Option<Plan> {
 }
 
 /// A feature's objection to this machine's termination. `consequence` tells the operator what the machine does.
-pub(super) fn object_to_end(seen: &Observed, consequence: &str) -> Option<Objection> {
+pub(super) fn object_to_termination(seen: &Observed, consequence: &str) -> Option<Objection> {
     seen.features.iter().find_map(|feature| feature.object_to_end(seen.view(), consequence))
 }
 

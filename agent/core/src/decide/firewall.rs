@@ -20,7 +20,7 @@ pub(super) fn explain(seen: &Observed, plan: &mut Plan) {
     // `muster up` shows only the first reason, so that one must not just say that Muster retries.
     let closed = seen.host.closed_ports.iter().find(|closed| closed.port == SUPERVISOR_PORT);
     if let (Some(closed), Some(first)) = (closed, plan.why.first_mut())
-        && first.is_any(&CONNECTION_RULES)
+        && first.has_any_rule(&CONNECTION_RULES)
     {
         first.next = format!("check the firewalls: {}", closed.why().detail).into();
     }
@@ -39,7 +39,7 @@ fn suspect_own_firewall(seen: &Observed, plan: &Plan) -> Option<Why> {
     is_partitioned.then(|| {
         let detail = format!("{}, and may block connections between the machines", found.detail);
         let next = format!("on every machine: {}; then systemctl restart muster", found.next);
-        Why::named(found.rule, detail, next)
+        Why::with_rule_name(found.rule, detail, next)
     })
 }
 
@@ -74,7 +74,7 @@ mod tests {
         hears(&mut seen, Claim { register: promised.clone(), proposal, ..claim(2, &ours) }, &ours);
         let theirs = Claim { register: promised, ..claim(3, &ours) };
         hears(&mut seen, theirs, &ours);
-        seen.checks.insert(address(2), Known::unknown("node2", "timed out"));
+        seen.ca_checks.insert(address(2), Known::unknown("node2", "timed out"));
         assert_eq!(reasons(&seen), ("founder-unproven".to_owned(), true));
     }
 

@@ -202,7 +202,7 @@ fn check_etcd_server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombston
         Known::Absent => return refuse_without_record(),
         Known::Unknown(unread) => return check_without_ledger(facts, config, wal, unread),
     };
-    if let Some(cause) = &ledger.fenced {
+    if let Some(cause) = &ledger.recovery_obstacle {
         return refuse(
             Rule::GateFenced,
             cause.clone(),
@@ -229,12 +229,12 @@ fn check_etcd_server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombston
     match &ledger.certificate {
         Some(ca) if wal => check_member_data(ca, ledger, facts),
         Some(ca) => check_join(ca, config, facts),
-        None if wal && ledger.provisional_armed => Ok(()),
+        None if wal && ledger.may_run_provisional => Ok(()),
         None if wal => {
             let detail = "there is k3s data, and Muster has no record of its cluster";
             refuse(Rule::GateDataWithoutCertificate, detail, ADVICE_PARKED)
         }
-        None if ledger.provisional_armed => check_first_start(config, facts),
+        None if ledger.may_run_provisional => check_first_start(config, facts),
         None => refuse_undecided(),
     }
 }
@@ -269,7 +269,7 @@ fn check_database_server(config: &ConfigFile, facts: &GateFacts) -> Result<(), W
     }
     match (&ledger.certificate, &facts.disk.ca) {
         (Some(ca), Known::Yes(found)) if found != ca => refuse_other_cluster(ca, found)?,
-        (None, _) if !ledger.provisional_armed => return refuse_undecided(),
+        (None, _) if !ledger.may_run_provisional => return refuse_undecided(),
         _ => {}
     }
     if !facts.database_is_right {

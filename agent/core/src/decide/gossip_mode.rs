@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::observed::Observed;
 use crate::config::Settings;
-use crate::gossip::{Claim, Role, SPARES, WantedRole};
+use crate::gossip::{Claim, MAX_GOSSIPING_SPARES, Role, WantedRole};
 use crate::ledger::{Data, Record};
 use crate::types::NodeId;
 use crate::types::zones::Zones;
@@ -33,7 +33,7 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     if settings.token.cluster().is_none() {
         return false;
     }
-    let gossips_now = !seen.peers.asks;
+    let gossips_now = !seen.peers.is_polling;
     let undecided = seen.record.data == Data::None;
     if always_gossips(&seen.record) {
         return true;
@@ -57,20 +57,20 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     let hears_server = || live().any(|claim| claim.role == Role::Server);
     // If polls go unanswered, gossip until a server is found.
     let has_found_server = gossips_now && hears_server();
-    if seen.peers.unanswered && !has_found_server {
+    if seen.peers.are_polls_unanswered && !has_found_server {
         return true;
     }
     if settings.role == WantedRole::Agent {
         // A machine with the role `balancer` keeps gossiping until the cluster has all its servers. Otherwise new
         // servers would not see it for a while.
         let servers = || live().filter(|claim| claim.role == Role::Server).count();
-        let awaits_servers = settings.balances && servers() < settings.servers;
+        let awaits_servers = settings.is_balancer && servers() < settings.servers;
         return gossips_now && (!hears_server() || awaits_servers);
     }
     if !gossips_now {
         // Every machine must see a possible founder.
         let founds = seen.record.certificate.is_none() && settings.may_found(seen.node.address);
-        return seen.peers.invited || (undecided && founds);
+        return seen.peers.is_invited || (undecided && founds);
     }
     // Machines without a role must see each other.
     undecided || !hears_server() || ranks_among_gossiping_agents(seen, settings, live())
@@ -82,14 +82,14 @@ fn ranks_among_gossiping_agents<'a>(
     settings: &'a Settings,
     live: impl Iterator<Item = &'a Claim>,
 ) -> bool {
-    let only_polls = |claim: &Claim| seen.peers.peers.get(&claim.owner).is_some_and(|peer| peer.quiet);
+    let only_polls = |claim: &Claim| seen.peers.peers.get(&claim.owner).is_some_and(|peer| peer.is_polling);
     let mut candidates: Vec<(&str, u8, &NodeId)> = live
         .filter(|claim| claim.role == Role::Agent && claim.may_become_server() && !only_polls(claim))
         .map(|claim| (claim.zone.as_str(), claim.fitness.class, &claim.owner))
         .chain([(seen.zone(settings), seen.node.fitness, &seen.node.id)])
         .collect();
     let mut zones = Zones::default();
-    for _ in 0..SPARES {
+    for _ in 0..MAX_GOSSIPING_SPARES {
         let rank = |(zone, class, id): &(&str, u8, &'a NodeId)| (zones.rank(zone, *class), Reverse(*id));
         let best = (0..candidates.len()).max_by_key(|index| rank(&candidates[*index]));
         let Some((zone, _, id)) = best.map(|index| candidates.swap_remove(index)) else { return false };
@@ -132,7 +132,7 @@ mod tests {
         many.node.fitness = 3;
         assert!(should_gossip(&many, &settings));
         many.node.fitness = 1;
-        view(&mut many).peers.values_mut().next_back().unwrap().quiet = true;
+        view(&mut many).peers.values_mut().next_back().unwrap().is_polling = true;
         assert!(should_gossip(&many, &settings));
         // A server always gossips.
         record(&mut many).data =
@@ -164,13 +164,13 @@ mod tests {
     #[test]
     fn a_quiet_machine_gossips_when_members_call_or_cannot_answer() {
         let (mut seen, settings) = worker(0);
-        view(&mut seen).asks = true;
+        view(&mut seen).is_polling = true;
         assert!(!should_gossip(&seen, &settings));
-        view(&mut seen).invited = true;
+        view(&mut seen).is_invited = true;
         assert!(should_gossip(&seen, &settings));
-        (view(&mut seen).invited, view(&mut seen).unanswered) = (false, true);
+        (view(&mut seen).is_invited, view(&mut seen).are_polls_unanswered) = (false, true);
         assert!(should_gossip(&seen, &settings));
-        view(&mut seen).asks = false;
+        view(&mut seen).is_polling = false;
         let agent = Settings { role: WantedRole::Agent, ..settings };
         assert!(!should_gossip(&seen, &agent), "it hears a server again");
     }
@@ -179,12 +179,12 @@ mod tests {
     fn whoever_waits_for_others_to_found_asks_them_once_they_are_heard() {
         let settings = settings(&[("MUSTER_FOUNDERS", "10.0.0.2,10.0.0.3")]);
         let mut seen = alone(&settings);
-        (view(&mut seen).asks, view(&mut seen).unanswered) = (true, true);
+        (view(&mut seen).is_polling, view(&mut seen).are_polls_unanswered) = (true, true);
         seen.watch.started = seen.now;
         assert!(!should_gossip(&seen, &settings), "they may boot still");
         seen.now = seen.watch.started + FOUNDER_BOOT_TIMEOUT;
         assert!(should_gossip(&seen, &settings), "nobody answered");
-        view(&mut seen).asks = false;
+        view(&mut seen).is_polling = false;
         hears(&mut seen, claim(4, &settings), &settings);
         assert!(should_gossip(&seen, &settings), "that one waits, too");
         hears(&mut seen, claim(2, &settings), &settings);
@@ -200,7 +200,7 @@ mod tests {
         first.data = Data::Member { cluster: certificate(2).cluster_id.clone(), role: Role::Agent };
         assert!(!gossips_at_start(&settings, own, &first));
         let mut seen = alone(&settings);
-        view(&mut seen).asks = true;
+        view(&mut seen).is_polling = true;
         assert!(should_gossip(&seen, &settings), "no cluster is known");
     }
 }

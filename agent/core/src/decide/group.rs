@@ -78,7 +78,7 @@ pub fn may_go(seen: &Observed) -> bool {
     let has_left = seen.heal.requests.leave.is_some() && seen.record.data == Data::None;
     let is_dispensable = has_left || features::have_stored_cluster(seen) || is_removed_without_witness(seen);
 
-    is_dispensable && features::object_to_end(seen, "it stays").is_none()
+    is_dispensable && features::object_to_termination(seen, "it stays").is_none()
 }
 
 /// Why this machine will not agree to its termination. Its group may then keep it, even after the lifecycle hook
@@ -92,7 +92,7 @@ pub(super) fn find_objection(seen: &Observed) -> Option<Why> {
     }
 
     let consequence = "it keeps the cluster running until it shuts down";
-    features::object_to_end(seen, consequence).map(Objection::into_why)
+    features::object_to_termination(seen, consequence).map(Objection::into_why)
 }
 
 /// Whether no server serves, so that the cluster may need this server's disk to come back.
@@ -127,7 +127,7 @@ fn find_arrival_blocker(seen: &Observed, settings: &Settings, plan: &Plan) -> Op
         Verdict::Pending => return Some(ArrivalBlocker::SettingsCheck),
         Verdict::Unusable(_) => return Some(ArrivalBlocker::UsableSettings),
     }
-    if let Some(why) = give_up::unfit(seen) {
+    if let Some(why) = give_up::find_server_obstacle(seen) {
         return Some(ArrivalBlocker::Fitness(why.detail.into_owned()));
     }
     let stays = |claim: &&Claim| claim.votes() && !claim.is_departing();

@@ -1,17 +1,17 @@
 //! The guard: the final check before every step, which confirms with fresh facts and the ledger that the step is
 //! still allowed. It is pure, so the agent and the simulator share it.
 //!
-//! `asks` and `holds` match every step, so a new step does not compile until it has a guard.
+//! `list_questions` and `confirm_step` match every step, so a new step does not compile until it has a guard.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::change::{RENEW_NOW, is_back, settings_are_back};
-use super::database::{Blocker, bar};
+use super::change::{RENEW_NOW, is_release_rollback_staged, is_settings_rollback_staged};
+use super::database::{Blocker, find_start_blocker};
 use super::facts::Learner;
-use super::heal::guard::needed;
-use super::heal::quorum::{MemberChange, is_only_voter, needed as count_needed_servers, voters};
-use super::heal::{NODELESS_ALONE, NodeSeen, Reach, guard as remedy};
+use super::heal::guard::require_known;
+use super::heal::quorum::{MemberChange, is_only_voter, servers_needed as count_needed_servers, voters};
+use super::heal::{NODELESS_OUTAGE_DELAY, NodeSeen, Reach, guard as remedy};
 use super::observed::Observed;
 use super::plan::{Act, K3sWanted};
 use crate::feature::Guard;
@@ -29,13 +29,13 @@ pub struct GuardFacts {
     pub name: String,
     pub address: IpAddr,
     /// Whether it holds the Lease that lets one server, the healer, change the cluster's membership.
-    pub heals: bool,
+    pub is_healer: bool,
     /// Seconds until the first of k3s's certificates expires.
-    pub leaf_ends: Known<i64>,
+    pub certificate_secs_left: Known<i64>,
     /// How long this machine has had no Node.
-    pub nodeless: Duration,
+    pub nodeless_for: Duration,
     /// Whether k3s is being rolled back to its earlier release or settings, and has no etcd vote to lose.
-    pub goes_back: bool,
+    pub is_rolling_back: bool,
     /// The answer to [`Question::Quorum`].
     pub quorum: Known<Quorum>,
     /// The answer to [`Question::Reach`].
@@ -59,15 +59,19 @@ impl GuardFacts {
         Self {
             name: seen.node.name.clone(),
             address: seen.node.address,
-            heals: false,
-            leaf_ends: seen.heal.restart.leaf_ends.clone(),
-            nodeless: seen.age(seen.heal.since.nodeless),
-            goes_back: (is_back(seen) || settings_are_back(seen)) && !seen.k3s.votes(),
+            is_healer: false,
+            certificate_secs_left: seen.heal.restart.certificate_secs_left.clone(),
+            nodeless_for: seen.age(seen.heal.since.nodeless),
+            is_rolling_back: (is_release_rollback_staged(seen) || is_settings_rollback_staged(seen))
+                && !seen.k3s.votes(),
             quorum: Known::unknown("the members of etcd", unasked),
             reach: Known::unknown("whether a server answers", unasked),
             node: Known::unknown("the Node", unasked),
             server_down: Known::unknown("whether k3s runs", unasked),
-            wrong_database: matches!(bar(seen), Some(Blocker::Wrong(_) | Blocker::Restored(_))),
+            wrong_database: matches!(
+                find_start_blocker(seen),
+                Some(Blocker::Wrong(_) | Blocker::Restored(_))
+            ),
             learner: seen.k3s.learner,
             unreadable: seen.heal.restart.settings.unreadable.clone(),
         }
@@ -75,7 +79,7 @@ impl GuardFacts {
 }
 
 /// The facts to fetch again before a step.
-pub fn asks(act: &Act) -> Vec<Question> {
+pub fn list_questions(act: &Act) -> Vec<Question> {
     match act {
         Act::RemoveNode { name, .. } => vec![Question::Quorum, Question::Node(name.clone())],
         Act::Restart { role: Role::Server, .. }
@@ -97,7 +101,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
             | Guard::Healer
             | Guard::MayGoDown(_) => Vec::new(),
         },
-        Act::Heal { remedy, .. } => remedy::asks(remedy),
+        Act::Heal { remedy, .. } => remedy::list_remedy_questions(remedy),
         Act::PrepareHost
         | Act::FetchK3s
         | Act::Check { .. }
@@ -125,7 +129,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
 
 /// Checks whether a step may be done. `record` is the ledger as it is on disk now, regardless of the plan.
 /// An unknown fact causes a refusal.
-pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refusal> {
+pub fn confirm_step(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refusal> {
     let data = &record.data;
     let needs_later_start =
         matches!(act, Act::Restart { .. } | Act::StopInTurn { .. } | Act::StopForDrill { .. });
@@ -133,7 +137,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         return Err(Refusal::Unknown(file.clone()));
     }
     // While Muster adopts an existing k3s, each stage of the adoption allows only its own steps.
-    if let Some(step) = record.adopting() {
+    if let Some(step) = record.pending_adoption_step() {
         return match (act, step) {
             (Act::StopInTurn { role: Role::Server }, Switching(Switch::Service)) => may_restart(facts),
             (Act::StopInTurn { .. }, Switching(Switch::Service))
@@ -197,9 +201,14 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             let started = facts.learner.is_some_and(|own| own.member == *member && own.has_started());
             if started { Ok(()) } else { Err(Refusal::no("k3s has not shown that it can run here")) }
         }
-        Act::Heal { remedy, .. } => {
-            remedy::holds(remedy, &facts.name, facts.heals, &facts.quorum, &facts.reach, &facts.node)
-        }
+        Act::Heal { remedy, .. } => remedy::check_remedy(
+            remedy,
+            &facts.name,
+            facts.is_healer,
+            &facts.quorum,
+            &facts.reach,
+            &facts.node,
+        ),
         // Only if the ledger allows it, and never while k3s runs.
         Act::ResetEtcd { number, attempt } => {
             check_ledger(matches!(
@@ -260,13 +269,14 @@ fn holds_for_feature(guard: &Guard, record: &Record, facts: &GuardFacts) -> Resu
         Guard::Server => check_ledger(record.is_member_server()),
         Guard::ServerWithQuorum => {
             check_ledger(record.is_member_server())?;
-            needed(&facts.quorum, "the members of etcd").map(drop)
+            require_known(&facts.quorum, "the members of etcd").map(drop)
         }
         Guard::OnlyVoter => {
-            let is_last = is_only_voter(&needed(&facts.quorum, "the members of etcd")?.members, &facts.name);
+            let is_last =
+                is_only_voter(&require_known(&facts.quorum, "the members of etcd")?.members, &facts.name);
             if is_last { Ok(()) } else { Err(Refusal::no("another server votes now")) }
         }
-        Guard::Healer if facts.heals => Ok(()),
+        Guard::Healer if facts.is_healer => Ok(()),
         Guard::Healer => Err(Refusal::no("another server holds the Lease, or nobody does")),
         Guard::ServerDown => require_server_down(facts),
         Guard::MayGoDown(role) => {
@@ -280,7 +290,7 @@ fn holds_for_feature(guard: &Guard, record: &Record, facts: &GuardFacts) -> Resu
 }
 
 fn require_server_down(facts: &GuardFacts) -> Result<(), Refusal> {
-    match needed(&facts.server_down, "whether k3s runs")? {
+    match require_known(&facts.server_down, "whether k3s runs")? {
         true => Ok(()),
         false => Err(Refusal::no("k3s still runs on this machine")),
     }
@@ -289,11 +299,11 @@ fn require_server_down(facts: &GuardFacts) -> Result<(), Refusal> {
 /// Checks that the other voters keep the quorum while this server restarts. It restarts anyway if it is alone, if
 /// its certificates are about to expire, in a rollback, or after a long time without a Node.
 fn may_restart(facts: &GuardFacts) -> Result<(), Refusal> {
-    let expires_soon = facts.leaf_ends.yes().is_some_and(|left| *left <= RENEW_NOW);
-    if expires_soon || facts.goes_back || facts.nodeless >= NODELESS_ALONE {
+    let expires_soon = facts.certificate_secs_left.yes().is_some_and(|left| *left <= RENEW_NOW);
+    if expires_soon || facts.is_rolling_back || facts.nodeless_for >= NODELESS_OUTAGE_DELAY {
         return Ok(());
     }
-    let quorum = needed(&facts.quorum, "the members of etcd")?;
+    let quorum = require_known(&facts.quorum, "the members of etcd")?;
     let voter_count = voters(&quorum.members).count();
     if voter_count > 1 {
         quorum.allows(&MemberChange::RemoveLiving(&facts.name))?;
@@ -308,7 +318,7 @@ fn may_restart(facts: &GuardFacts) -> Result<(), Refusal> {
 /// The stricter check for a drill or a reboot, which can wait: every other voter must be live, and they must be a
 /// majority of all.
 fn may_go_down(facts: &GuardFacts) -> Result<(), Refusal> {
-    let quorum = needed(&facts.quorum, "the members of etcd")?;
+    let quorum = require_known(&facts.quorum, "the members of etcd")?;
     let others = || quorum.members.iter().filter(|member| member.node != facts.name);
     if let Some(away) = others().find(|member| member.learner || !quorum.alive.contains(&member.node)) {
         return Err(Refusal::no(format!("{} does not vote now", away.node)));
@@ -328,7 +338,7 @@ fn require_majority(quorum: &Quorum, left: usize, voters: usize) -> Result<(), R
 fn may_remove_old_node_of_own_name(facts: &GuardFacts) -> Result<(), Refusal> {
     match &facts.node {
         Known::Yes(node) if node.deleting => Err(Refusal::no("its old Node is being deleted already")),
-        Known::Yes(node) if !node.is_left_behind() => {
+        Known::Yes(node) if !node.is_kubelet_silent() => {
             Err(Refusal::no(format!("the kubelet of node {} answers", facts.name)))
         }
         Known::Yes(_) | Known::Absent => Ok(()),
@@ -340,7 +350,7 @@ fn may_remove_old_node_of_own_name(facts: &GuardFacts) -> Result<(), Refusal> {
 /// out. The plan may have missed that Node: without k3s's label, it is listed only while a member has its name.
 fn keep_requesters_node(name: &str, address: IpAddr, by: &NodeId, facts: &GuardFacts) -> Result<(), Refusal> {
     let has_etcd = facts.quorum.yes().is_some_and(|quorum| Datastore::of(&quorum.members) == Datastore::Etcd);
-    let is_own = |node: &NodeSeen| node.belongs_to(by) || node.is_an_agents_at(address);
+    let is_own = |node: &NodeSeen| node.belongs_to(by) || node.is_agent_node_at(address);
 
     if has_etcd && facts.node.yes().is_some_and(is_own) {
         return Err(Refusal::no(format!("the Node {name} stays, because its own machine asks for the name")));
@@ -365,7 +375,7 @@ fn may_remove_node(
     if name == facts.name || address == facts.address {
         return Err(Refusal::no("it is this machine's own Node"));
     }
-    let quorum = needed(&facts.quorum, "the members of etcd")?;
+    let quorum = require_known(&facts.quorum, "the members of etcd")?;
     quorum.allows(&MemberChange::RemoveDead(name))?;
     let node = match &facts.node {
         Known::Yes(node) => node,
@@ -377,7 +387,7 @@ fn may_remove_node(
     }
     // "Not Ready" is not enough: the newcomer's own Node is not Ready at first, while its claim may still be
     // the old one.
-    let is_kubelet_silent = node.is_left_behind();
+    let is_kubelet_silent = node.is_kubelet_silent();
     let has_same_address = node.addresses.contains(&address);
     if has_same_address && (is_kubelet_silent || seen_dead) {
         return Ok(());

@@ -36,7 +36,9 @@ pub(super) fn moves_returned_data_aside(seen: &Observed, certificate: &Certifica
     if !has_data_returned || !seen.is_stopped(Role::Server) {
         return None;
     }
-    let reason =
-        format!("its old data has returned, and {} has the current data", seen.target(certificate)?.name);
+    let reason = format!(
+        "its old data has returned, and {} has the current data",
+        seen.find_join_server(certificate)?.name
+    );
     Some(discards(&seen.record, Rule::Discarding, reason, "the old data is moved aside, not deleted"))
 }

@@ -48,7 +48,11 @@ const SERVER: &[Step] = &[
 pub(super) fn decide(case: &Case<'_>) -> Option<RuleResult> {
     let requests = &case.seen.heal.requests;
     if requests.leave.is_none() {
-        return requests.stays.clone().or_else(|| requests.unread_leave.clone()).map(RuleResult::Note);
+        return requests
+            .notice_ignored_because
+            .clone()
+            .or_else(|| requests.unread_leave.clone())
+            .map(RuleResult::Note);
     }
     let rules = if case.role == Role::Agent { AGENT } else { SERVER };
     rules.iter().find_map(|rule| rule(case))
@@ -62,7 +66,7 @@ pub(super) fn confirms_removal_in_shutdown(case: &Case<'_>) -> Option<RuleResult
         return None;
     }
 
-    let server = seen.target(certificate)?;
+    let server = seen.find_join_server(certificate)?;
     has_left(case).or_else(|| {
         let detail = format!("this server leaves ({}), and its k3s has stopped", reason(case));
         let why =
@@ -135,12 +139,12 @@ fn has_left(case: &Case<'_>) -> Option<RuleResult> {
         seen.k3s.members.yes()?
     } else {
         // An older list may be from before this server joined.
-        if seen.target(case.certificate).is_none() || !seen.members_are_fresh {
+        if seen.find_join_server(case.certificate).is_none() || !seen.members_are_fresh {
             return None;
         }
         seen.members.yes().filter(|members| quorum::voters(members).next().is_some())?
     };
-    if quorum::lists(members, &seen.node.name) {
+    if quorum::has_member(members, &seen.node.name) {
         return None;
     }
     discard(case, format!("this server has left: {}", reason(case)))
@@ -182,7 +186,7 @@ fn waits_for_an_answer(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     } else if is_own_list_enough(case) {
         "continues when k3s serves here. Or power the machine off: it is then replaced"
-    } else if case.seen.target(case.certificate).is_none() {
+    } else if case.seen.find_join_server(case.certificate).is_none() {
         "continues when a running server can confirm whether this member was removed"
     } else {
         return None;
@@ -194,7 +198,7 @@ fn asks_whether_it_was_removed(case: &Case<'_>) -> Option<RuleResult> {
     if case.seen.k3s.members.yes().is_some() {
         return None;
     }
-    let server = case.seen.target(case.certificate)?;
+    let server = case.seen.find_join_server(case.certificate)?;
     let detail = "asking another server whether this member was removed";
     let why = Why::new(Rule::Leaving, detail, "then k3s is stopped here");
     RuleResult::plan(acts(Phase::Degraded, why, vec![ask_members(server, case.certificate)], FAST_TICK))
@@ -202,10 +206,11 @@ fn asks_whether_it_was_removed(case: &Case<'_>) -> Option<RuleResult> {
 
 /// Asks another server to confirm that this one is no member. Its own list is not enough, because it may be stale.
 fn is_not_listed(case: &Case<'_>) -> Option<RuleResult> {
-    if quorum::lists(case.seen.k3s.members.yes()?, &case.seen.node.name) {
+    if quorum::has_member(case.seen.k3s.members.yes()?, &case.seen.node.name) {
         return None;
     }
-    let ask = case.seen.target(case.certificate).map(|server| ask_members(server, case.certificate));
+    let ask =
+        case.seen.find_join_server(case.certificate).map(|server| ask_members(server, case.certificate));
     let detail = "it is no longer in its own member list";
     let why = Why::new(Rule::Leaving, detail, "another server confirms it");
     RuleResult::plan(acts(Phase::Degraded, why, ask, FAST_TICK))
@@ -264,7 +269,7 @@ fn resigns_its_vote(case: &Case<'_>) -> Option<RuleResult> {
 
     let why = Why::new(Rule::Leaving, format!("this server leaves: {}", reason(case)), next);
     let resign = Act::Heal { remedy: Remedy::Resign { name: seen.node.name.clone() }, why: why.clone() };
-    let ask = seen.target(certificate).map(|server| ask_members(server, certificate));
+    let ask = seen.find_join_server(certificate).map(|server| ask_members(server, certificate));
     RuleResult::plan(acts(Phase::Degraded, why, ask.into_iter().chain([resign]), WAITING_TICK))
 }
 
@@ -277,7 +282,7 @@ fn drains_and_leaves(case: &Case<'_>) -> Option<RuleResult> {
     let own_node = seen.heal.node(&seen.node.name);
     let stuck = own_node.is_some_and(|node| seen.heal.deleting_for(node, seen.now) >= heal::REMOVAL_TIMEOUT);
     let remedy = Remedy::Leave { name: seen.node.name.clone(), stuck };
-    let ask = seen.target(certificate).map(|server| ask_members(server, certificate));
+    let ask = seen.find_join_server(certificate).map(|server| ask_members(server, certificate));
     let steps = step_unless_draining(case, remedy, &why).into_iter().chain(ask);
     // The phase is not `Serving`, so that the others see why this Node is cordoned.
     RuleResult::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))

@@ -9,8 +9,8 @@ use super::join::{give_up, removed, roles, server};
 use super::plan::{
     Act, FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, WAITING_TICK, acts, commits, configure, discards, waits,
 };
-use super::ready::{starting, waits_to_run};
-use super::rules::{Case, RuleResult, Step, first};
+use super::ready::{explain_k3s_start, waits_to_run};
+use super::rules::{Case, RuleResult, Step, run_until_plan};
 use super::{by_hand, damage, database, drill, features, leaves};
 use crate::config::Settings;
 use crate::decide::change;
@@ -37,8 +37,8 @@ const MEMBER: &[Step] = &[
     database::was_replaced,
     heal::was_promoted,
     drill::is_off,
-    change::gives_up_release,
-    change::tries_settings,
+    change::judge_release_trial,
+    change::report_settings_trial,
     // A release or a setting that fails is no damage, so these come last.
     damage::rejoins,
     damage::restarts_hung,
@@ -46,7 +46,7 @@ const MEMBER: &[Step] = &[
 ];
 
 pub(super) fn decide(case: &Case<'_>) -> Plan {
-    let (plan, notes) = first(MEMBER.iter().map(|rule| rule(case)));
+    let (plan, notes) = run_until_plan(MEMBER.iter().map(|rule| rule(case)));
     let usual_plan = || {
         let is_shutting_down = case.seen.serves() && case.seen.heal.since.departure.deadline.is_some();
         if case.seen.is_ready(case.role) {
@@ -88,7 +88,7 @@ fn has_lost_a_servers_data(case: &Case<'_>) -> Option<RuleResult> {
     // Without a working server it could not rejoin, and a disk that mounts late would be given up for
     // nothing. An external database holds the whole cluster.
     let is_in_database = seen.database.yes().is_some_and(database::is_saved);
-    if !is_in_database && seen.target(certificate).is_none() {
+    if !is_in_database && seen.find_join_server(certificate).is_none() {
         let detail = "this server's k3s data is not on its disk, and no other server serves";
         let next = "waits for the data or for a server; if its disk is mounted by hand, mount it";
         let why = Why::new(Rule::DataMissing, detail, next);
@@ -112,7 +112,7 @@ fn has_lost_an_agents_data(case: &Case<'_>) -> Option<RuleResult> {
 fn plan_while_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let Case { seen, settings, certificate, role } = *case;
     if !seen.record.served {
-        let ran = seen.heal.restart.release.runs.clone();
+        let ran = seen.heal.restart.release.running.clone();
         let next = Record { served: true, ran, ..Record::clone(&seen.record) };
         let why = Why::new(Rule::Joined, "this machine is in the cluster and Ready", "it serves");
         return commits(Phase::Joining, why, next);
@@ -130,14 +130,14 @@ fn plan_while_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     plan.commit = save_proven_release(case);
     if case.is_server() {
         plan.manages_cluster = true;
-        plan.acts.extend(heal::marks(seen));
-        heal::heals(case, &mut plan);
+        plan.acts.extend(heal::mark_own_node(seen));
+        heal::plan_healing(case, &mut plan);
     }
     drain_while_waiting(seen, &mut plan);
-    change::in_turn(seen, role, certificate, &mut plan);
+    change::plan_due_restart(seen, role, certificate, &mut plan);
     // These come last, because their guards may refuse for a long time and must not hold up other steps.
     if case.is_server()
-        && let Some((why, act)) = heal::frees(seen, settings)
+        && let Some((why, act)) = heal::clean_up_gone_machines(seen, settings)
     {
         plan.why.push(why);
         plan.acts.push(act);
@@ -148,11 +148,11 @@ fn plan_while_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     features::plan_while_serving(seen, role, &mut plan);
     plan.acts.extend(heal::record_instance(seen));
     plan.why.extend(notes);
-    plan.why.extend(database::notes(seen));
+    plan.why.extend(database::find_warning(seen));
     if role == Role::Agent {
-        plan.why.extend(give_up::gave_up(seen));
+        plan.why.extend(give_up::explain_giving_up(seen));
     }
-    if settings.balances {
+    if settings.is_balancer {
         let detail = "role = \"balancer\", and k3s runs on this machine";
         let next = "muster leave --yes, and when it has left: muster leave --cancel";
         plan.why.push(Why::new(Rule::BalancerRunsK3s, detail, next));
@@ -172,7 +172,7 @@ fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
     plan.why.extend(notes);
 
     plan.manages_cluster = true;
-    heal::heals(case, &mut plan);
+    heal::plan_healing(case, &mut plan);
     drain_while_waiting(case.seen, &mut plan);
     plan
 }
@@ -180,7 +180,7 @@ fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
 /// Saves the release that has passed its trial.
 fn save_proven_release(case: &Case<'_>) -> Option<Box<Record>> {
     let seen = case.seen;
-    let runs = seen.heal.restart.release.runs.as_ref()?;
+    let runs = seen.heal.restart.release.running.as_ref()?;
     let has_passed = seen.record.ran.as_ref() != Some(runs) && seen.heal.restart.health.unhealthy.is_none();
     has_passed.then(|| Box::new(Record { ran: Some(runs.clone()), ..Record::clone(&seen.record) }))
 }
@@ -195,14 +195,14 @@ fn plan_while_not_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let mut steps = keep_k3s_running(case);
     steps.extend(frees_a_name(case));
     if case.is_server() {
-        steps.extend(database::takes_its_name(seen));
+        steps.extend(database::remove_old_own_node(seen));
     }
-    steps.extend(removed::asks(seen, certificate));
-    let mut plan = acts(phase, starting(seen, role), steps, FAST_TICK);
+    steps.extend(removed::ask_members_if_voteless(seen, certificate));
+    let mut plan = acts(phase, explain_k3s_start(seen, role), steps, FAST_TICK);
     plan.asks = announce_split(case).or(seen.k3s.ask_for_name());
-    heal::registers(seen, role, certificate, &mut plan);
-    change::goes_back(seen, role, &mut plan);
-    plan.acts.extend(change::restores_settings(seen, role));
+    heal::restart_if_node_deleted(seen, role, certificate, &mut plan);
+    change::plan_release_rollback(seen, role, &mut plan);
+    plan.acts.extend(change::plan_settings_rollback(seen, role));
     // Report a lost quorum first, because it explains everything else.
     let quorum_loss = match role {
         Role::Server => database::find_blocker(seen).or_else(|| heal::quorum_lost(seen)),
@@ -214,7 +214,7 @@ fn plan_while_not_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     }
     let earlier_reasons = std::mem::take(&mut plan.why);
     // Do not list the symptoms of a lost quorum as causes.
-    let is_symptom = |why: &Why| quorum_loss.is_some() && why.is_any(&LOST_QUORUM_SYMPTOMS);
+    let is_symptom = |why: &Why| quorum_loss.is_some() && why.has_any_rule(&LOST_QUORUM_SYMPTOMS);
     let faults: Vec<Why> = seen.k3s.reasons().filter(|why| !is_symptom(why)).collect();
     let causes = quorum_loss.into_iter().chain(find_split(case)).chain(faults);
     plan.why = causes.chain(earlier_reasons).chain(notes).collect();
@@ -226,7 +226,8 @@ fn plan_while_not_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
 /// Keeps k3s configured, enabled and started.
 fn keep_k3s_running(case: &Case<'_>) -> Vec<Act> {
     let Case { seen, certificate, role, .. } = *case;
-    let server = server::running_through(seen, role).or_else(|| server::stable_server(seen, certificate));
+    let server =
+        server::server_of_running_agent(seen, role).or_else(|| server::stable_server(seen, certificate));
     let start = seen.is_stopped(role).then_some(Act::Start { role });
     [configure(certificate, role, server), Act::Enable { role }].into_iter().chain(start).collect()
 }
@@ -235,7 +236,7 @@ fn keep_k3s_running(case: &Case<'_>) -> Vec<Act> {
 /// that repeated each other's report would never stop.
 fn announce_split(case: &Case<'_>) -> Option<Ask> {
     let has_lasted = |since: &Instant| case.seen.age(*since) >= heal::SPLIT_DELAY;
-    (case.is_server() && case.seen.heal.since.strangers.values().any(has_lasted)).then_some(Ask::Split)
+    (case.is_server() && case.seen.heal.since.unlisted_voters.values().any(has_lasted)).then_some(Ask::Split)
 }
 
 /// Servers that disagree about the members, or about the keys for Secrets.
@@ -254,9 +255,9 @@ fn frees_a_name(case: &Case<'_>) -> Option<Act> {
     if !case.is_server() {
         return None;
     }
-    let (newcomer, seen_dead) = roles::reimaged(seen)?;
+    let (newcomer, seen_dead) = roles::find_reimaged_machine(seen)?;
     let has_etcd = seen.datastore() == Datastore::Etcd;
-    let is_agent = newcomer.role == Role::Agent && !quorum::lists(members, &newcomer.name);
+    let is_agent = newcomer.role == Role::Agent && !quorum::has_member(members, &newcomer.name);
     // If the Node is kept for this machine, the server that heals the cluster removes only its old member. This step
     // is then needed only for an agent, to delete its old node password.
     if has_etcd && !is_agent && nodes.iter().any(|node| node.is_kept_for(newcomer)) {
@@ -264,10 +265,12 @@ fn frees_a_name(case: &Case<'_>) -> Option<Act> {
     }
     // One change at a time: a leaving member counts as live until it is gone.
     let is_other_leaving = |node: &NodeSeen| node.deleting && node.name != newcomer.name;
-    if nodes.iter().any(|node| is_other_leaving(node) && quorum::may_go(members, &node.name)) {
+    if nodes.iter().any(|node| is_other_leaving(node) && quorum::deletion_removes_member(members, &node.name))
+    {
         return None;
     }
-    quorum::allows(members, &seen.alive(certificate), &MemberChange::RemoveDead(&newcomer.name)).ok()?;
+    quorum::allows(members, &seen.live_voter_names(certificate), &MemberChange::RemoveDead(&newcomer.name))
+        .ok()?;
     let removal = Act::RemoveNode {
         name: newcomer.name.clone(),
         address: newcomer.address,

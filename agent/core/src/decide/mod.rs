@@ -64,7 +64,7 @@ pub mod warnings;
 
 use std::collections::BTreeMap;
 
-pub use database::{bar, cluster_of, complete as complete_by_database};
+pub use database::{cluster_of, complete_observation as complete_by_database, find_start_blocker};
 pub use facts::{
     AnnulRequest, Binary, ClosedPort, DiscoverySeen, HostSeen, K3sSeen, Learner, NodeFacts, SourceSeen,
     UnitSeen, Watch,
@@ -88,12 +88,12 @@ pub use view::is_server;
 
 use founding::{annul, trust};
 use plan::{WAITING_TICK, waits};
-use rules::{RuleResult, first};
+use rules::{RuleResult, run_until_plan};
 
 use crate::config::Settings;
 use crate::founding::Annulment;
 use crate::gossip::{Peer, Role, WantedRole};
-use crate::ledger::{Data, Record, Remembered};
+use crate::ledger::{Data, Record, RememberedPeer};
 use crate::types::{NodeId, Phase};
 
 /// A rule for every machine. Its last argument is the annulment to obey, if any.
@@ -108,11 +108,11 @@ const FIRST: &[FirstRule] = &[
     |seen, settings, _| parked::decide(seen, settings),
     // Data of an ended cluster is moved aside before any other cluster is considered.
     |seen, _, _| settled::moves_data_aside(seen),
-    |seen, _, _| annul::goes_on(seen).map(RuleResult::Plan),
+    |seen, _, _| annul::move_orphaned_agent(seen).map(RuleResult::Plan),
     |seen, settings, annulment| RuleResult::plan(annul::follow(seen, settings, annulment?)),
     |seen, settings, _| annul::annulled_but_live(seen, settings).map(RuleResult::Plan),
     // Others have created the cluster.
-    |seen, settings, _| trust::certificate(seen, settings).map(RuleResult::Plan),
+    |seen, settings, _| trust::judge_reported_certificate(seen, settings).map(RuleResult::Plan),
     |seen, settings, _| settled::two_clusters(seen, settings),
     |seen, settings, _| RuleResult::plan(join::decide(seen, settings, seen.record.certificate.as_ref()?)),
 ];
@@ -138,43 +138,45 @@ fn plan_for_other_tools_k3s(seen: &Observed, settings: &Settings, mut plan: Plan
 fn plan_for_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     let annulment = annul::judge(seen, settings);
     let accepted_annulment = annulment.as_ref().and_then(|checked| checked.as_ref().ok());
-    let (plan, refused_requests) = first(FIRST.iter().map(|rule| rule(seen, settings, accepted_annulment)));
+    let (plan, refused_requests) =
+        run_until_plan(FIRST.iter().map(|rule| rule(seen, settings, accepted_annulment)));
     // No rule matched, so no cluster is known: find peers, vote, and create one.
     let mut plan = plan.unwrap_or_else(|| founding::decide(seen, settings));
     // A refused request is reported first. Everything else continues.
     plan.why.splice(0..0, refused_requests);
-    annul::temper(seen, &mut plan);
+    annul::drop_unsafe_annul_advice(seen, &mut plan);
     if let Some(Err(refused)) = annulment {
         // The refusal comes first only if an operator asked on this machine, and last if peers announce it.
-        let at = if refused.asked { 0 } else { plan.why.len() };
+        let at = if refused.is_requested_here { 0 } else { plan.why.len() };
         plan.why.insert(at, refused.why);
     }
     if let Some(next) = &plan.commit
-        && let Err(why) = annul::gives_up(seen, settings, next)
+        && let Err(why) = annul::check_discard(seen, settings, next)
     {
         plan = waits(Phase::Degraded, why, WAITING_TICK);
     }
     loss::explain(seen, settings, &mut plan);
     plan.why.extend(precedence::warn(seen, settings));
     firewall::explain(seen, &mut plan);
-    let stalled = progress::stalled(seen, &plan);
+    let stalled = progress::report_stall(seen, &plan);
     plan.why.splice(0..0, stalled);
     plan.why.extend(by_hand::stopped_elsewhere(seen));
-    plan.why.extend(retired::named(seen));
+    plan.why.extend(retired::warn_of_retired_token(seen));
     redundant::record_redundancy(seen, &mut plan);
     plan.why.extend(group::explain_wait(seen, settings, &plan));
     plan.why.extend(new_settings::report(seen, settings));
     plan.role = role_of(&seen.record);
     let steps = features::plan(seen, settings, &mut plan);
     keep_node_name(seen, &mut plan);
-    plan.eligible =
-        plan.phase != Phase::Parked && may_vote(seen, settings) && join::give_up::unfit(seen).is_none();
+    plan.eligible = plan.phase != Phase::Parked
+        && may_vote(seen, settings)
+        && join::give_up::find_server_obstacle(seen).is_none();
     // Prepare the host and the binary while peer discovery is still running.
     let may_prepare = plan.commit.is_none() && plan.phase != Phase::Parked;
-    if seen.host.due || (may_prepare && !seen.host.prepared) {
+    if seen.host.is_check_due || (may_prepare && !seen.host.prepared) {
         plan.acts.insert(0, Act::PrepareHost);
     }
-    let needs_no_k3s = settings.balances && seen.record.data == Data::None;
+    let needs_no_k3s = settings.is_balancer && seen.record.data == Data::None;
     let lacks_k3s = matches!(seen.k3s.binary, Binary::Wanted | Binary::Failed { is_due: true, .. });
     if may_prepare && lacks_k3s && !needs_no_k3s {
         plan.acts.push(Act::FetchK3s);
@@ -203,27 +205,31 @@ fn remember_peers(seen: &Observed, plan: &mut Plan) {
     let votes = |id: &NodeId| {
         seen.is_voter(id).unwrap_or_else(|| saved_peers.get(id).is_some_and(|saved| saved.voter))
     };
-    let live = || seen.peers.peers.values().filter(|peer| peer.live && !peer.quiet);
+    let live = || seen.peers.peers.values().filter(|peer| peer.live && !peer.is_polling);
     let is_saved = |peer: &Peer| {
         let saved = saved_peers.get(&peer.claim.owner);
         saved.is_some_and(|saved| saved.name == peer.claim.name && saved.address == peer.gossip_address)
     };
-    let has_same_vote = |(id, saved): (&NodeId, &Remembered)| saved.voter == votes(id);
+    let has_same_vote = |(id, saved): (&NodeId, &RememberedPeer)| saved.voter == votes(id);
     if live().take(MAX_REMEMBERED_PEERS).all(is_saved) && saved_peers.iter().all(has_same_vote) {
         return;
     }
     let to_entry = |peer: &Peer| {
         let claim = &peer.claim;
         let voter = votes(&claim.owner);
-        (claim.owner.clone(), Remembered { name: claim.name.clone(), address: peer.gossip_address, voter })
+        (
+            claim.owner.clone(),
+            RememberedPeer { name: claim.name.clone(), address: peer.gossip_address, voter },
+        )
     };
-    let mut peers: BTreeMap<NodeId, Remembered> = live().take(MAX_REMEMBERED_PEERS).map(to_entry).collect();
+    let mut peers: BTreeMap<NodeId, RememberedPeer> =
+        live().take(MAX_REMEMBERED_PEERS).map(to_entry).collect();
     for (id, peer) in saved_peers {
         // A peer that came back under another identity has the same address: only the newer one is kept.
         let superseded = peers.values().any(|newer| newer.address == peer.address);
         let voter = votes(id);
         if voter || (!superseded && peers.len() < MAX_REMEMBERED_PEERS) {
-            peers.entry(id.clone()).or_insert_with(|| Remembered { voter, ..peer.clone() });
+            peers.entry(id.clone()).or_insert_with(|| RememberedPeer { voter, ..peer.clone() });
         }
     }
     if peers == *saved_peers {

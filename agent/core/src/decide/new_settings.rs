@@ -11,7 +11,7 @@ use super::facts::GroupFailure;
 use super::observed::Observed;
 use super::shared_settings;
 use crate::config::compared::{
-    Compared, Conflict, SERVER_CONFIG, find_release_conflict, list_conflicts, list_other_parts,
+    Conflict, SERVER_CONFIG, SettingsSummary, find_release_conflict, list_conflicts, list_differing_parts,
 };
 use crate::config::{HealingMode, Settings};
 use crate::database::DatabaseSeen;
@@ -56,7 +56,7 @@ pub struct DueChecks {
 /// A server whose settings have arrived.
 struct Server<'a> {
     claim: &'a Claim,
-    settings: Compared<'a>,
+    settings: SettingsSummary<'a>,
 }
 
 pub fn judge(seen: &Observed, settings: &Settings) -> Verdict {
@@ -150,8 +150,12 @@ pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks
     let is_worker = false;
 
     let has_other_flags = |server: &Server<'_>| {
-        list_other_parts(own_compared_settings(seen, settings).digests, server.settings.digests, is_worker)
-            .contains(&SERVER_CONFIG)
+        list_differing_parts(
+            own_compared_settings(seen, settings).digests,
+            server.settings.digests,
+            is_worker,
+        )
+        .contains(&SERVER_CONFIG)
     };
     let has_own_password = settings.k3s.token.is_some() && seen.datastore() == Datastore::Etcd;
     let due = DueChecks {
@@ -215,10 +219,10 @@ fn needs_judging(seen: &Observed, settings: &Settings) -> bool {
         && seen.other_servers().any(Claim::serves)
 }
 
-fn own_compared_settings<'a>(seen: &'a Observed, settings: &Settings) -> Compared<'a> {
+fn own_compared_settings<'a>(seen: &'a Observed, settings: &Settings) -> SettingsSummary<'a> {
     let digests = seen.condition.revision.claim.as_ref().map_or("", |own| &own.digests);
 
-    Compared {
+    SettingsSummary {
         parameters: &seen.shared.values,
         digests,
         only_reports: settings.healing.mode == HealingMode::Off,
@@ -238,7 +242,10 @@ fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
             seen.peers.peers.get(&claim.owner)?.parameters.as_ref()?
         };
         let digests = claim.restart.revision.as_ref().map_or("", |revision| &revision.digests);
-        Some(Server { claim, settings: Compared { parameters, digests, only_reports: claim.only_reports } })
+        Some(Server {
+            claim,
+            settings: SettingsSummary { parameters, digests, only_reports: claim.only_reports },
+        })
     });
     comparable.collect()
 }
@@ -263,6 +270,6 @@ fn find_older_release<'a>(settings: &Settings, servers: &[Server<'a>]) -> Option
     let releases = servers.iter().filter_map(|server| server.claim.next_release());
     let newest = releases.max_by_key(|release| Release::parse(release))?;
 
-    (settings.k3s.version_named && Release::parse(&settings.k3s.version) > Release::parse(newest))
+    (settings.k3s.is_version_explicit && Release::parse(&settings.k3s.version) > Release::parse(newest))
         .then_some(newest)
 }

@@ -21,12 +21,12 @@ pub struct Observed {
     /// Time since boot.
     pub now: Instant,
     /// Random bits for the id of a cluster that this node may propose.
-    pub fresh_cluster: ClusterId,
+    pub fresh_cluster_id: ClusterId,
     pub node: NodeFacts,
     /// The ledger, as it is on disk.
     pub record: Arc<Record>,
     /// An operator's request to abandon the cluster, from `muster founding annul`.
-    pub annul: Option<AnnulRequest>,
+    pub annul_request: Option<AnnulRequest>,
     /// The facts that decide whether a new cluster may be created.
     pub permission: PermissionSeen,
     pub host: HostSeen,
@@ -36,7 +36,7 @@ pub struct Observed {
     /// The timers that the agent keeps in memory.
     pub watch: Watch,
     /// Recent results of fetching `/cacerts`, by address.
-    pub checks: BTreeMap<IpAddr, Known<CaHash>>,
+    pub ca_checks: BTreeMap<IpAddr, Known<CaHash>>,
     /// Etcd members, as a server of the cluster listed them in the last seconds.
     pub members: Known<Vec<MemberSeen>>,
     /// Whether that list came after the previous observation.

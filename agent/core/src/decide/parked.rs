@@ -66,7 +66,7 @@ fn continues_after_rollback(seen: &Observed, _: &Settings) -> Option<RuleResult>
     let echo = seen.peers.echo?;
     let is_behind = (echo.generation, echo.counter) > (seen.node.generation, seen.node.counter);
     // A rolled-back disk may reuse a generation, and then its own earlier claims look like a twin's.
-    let looks_rolled_back = is_behind || seen.peers.twin;
+    let looks_rolled_back = is_behind || seen.peers.has_twin;
     if !looks_rolled_back || !seen.record.is_member() || echo.address != seen.node.address {
         return None;
     }
@@ -96,7 +96,7 @@ fn is_behind_its_claims(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 }
 
 fn has_a_twin(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    let detail = seen.peers.twin.then_some("another machine uses this machine's identity")?;
+    let detail = seen.peers.has_twin.then_some("another machine uses this machine's identity")?;
     let next = "a copy of this disk runs elsewhere; make the copy a new node: run muster reset there";
     parks(Why::new(Rule::IdentityCloned, detail, next), STEADY_TICK)
 }
@@ -119,7 +119,7 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
         return None;
     }
     let other = seen.live().find(|c| c.name == seen.node.name && c.address != seen.node.address)?;
-    let polls = seen.peers.peers.get(&other.owner).is_some_and(|peer| peer.quiet);
+    let polls = seen.peers.peers.get(&other.owner).is_some_and(|peer| peer.is_polling);
     if polls && other.role == Role::Agent && seen.age(seen.watch.started) < POLLING_LIVENESS {
         let detail = format!(
             "{} has recently answered at {}, and may be this machine before a reboot",
@@ -166,13 +166,13 @@ mod tests {
     use super::super::decide;
     use super::super::tests::{alone, certified, claim, hears, record, rule, settings, view};
     use super::*;
-    use crate::gossip::{Claim, Echo};
+    use crate::gossip::{Claim, OwnClaimEcho};
 
     #[test]
     fn only_a_member_at_its_own_address_continues_after_a_rollback_and_only_once() {
         let ours = settings(&[]);
         let (mut seen, born) = certified(&ours);
-        let echo = Echo { generation: 7, counter: 3, address: seen.node.address };
+        let echo = OwnClaimEcho { generation: 7, counter: 3, address: seen.node.address };
         view(&mut seen).echo = Some(echo);
         assert_eq!(rule(&decide(&seen, &ours)), "identity-cloned", "it is no member");
 
@@ -180,11 +180,11 @@ mod tests {
         let written = decide(&seen, &ours).commit.unwrap();
         assert_eq!((written.generation, &written.data), (8, &seen.record.data));
 
-        view(&mut seen).echo = Some(Echo { address: [10, 9, 9, 9].into(), ..echo });
+        view(&mut seen).echo = Some(OwnClaimEcho { address: [10, 9, 9, 9].into(), ..echo });
         assert_eq!(rule(&decide(&seen, &ours)), "identity-cloned", "a copy runs elsewhere");
 
         *record(&mut seen) = *written;
-        view(&mut seen).echo = Some(Echo { generation: 10, ..echo });
+        view(&mut seen).echo = Some(OwnClaimEcho { generation: 10, ..echo });
         assert_eq!(rule(&decide(&seen, &ours)), "identity-cloned", "a copy has the same address");
     }
 
@@ -193,7 +193,7 @@ mod tests {
         let ours = settings(&[]);
         let mut seen = alone(&ours);
         hears(&mut seen, Claim { name: "node1".into(), role: Role::Agent, ..claim(2, &ours) }, &ours);
-        view(&mut seen).peers.values_mut().for_each(|peer| peer.quiet = true);
+        view(&mut seen).peers.values_mut().for_each(|peer| peer.is_polling = true);
         assert_eq!(rule(&decide(&seen, &ours)), "name-recently-used");
 
         seen.now += POLLING_LIVENESS;

@@ -74,10 +74,11 @@ impl Observed {
 }
 
 /// The advice that is shown for anything that waits for the end of a pause.
-pub const WAITS: &str = "waits while the cluster is paused. To end the pause, on a server: muster resume";
+pub const PAUSED_ADVICE: &str =
+    "waits while the cluster is paused. To end the pause, on a server: muster resume";
 
-pub(super) fn holds(seen: &Observed) -> Option<Cow<'static, str>> {
-    seen.is_paused().then_some(Cow::Borrowed(WAITS))
+pub(super) fn advise_if_paused(seen: &Observed) -> Option<Cow<'static, str>> {
+    seen.is_paused().then_some(Cow::Borrowed(PAUSED_ADVICE))
 }
 
 /// Saves a newer order, or its expiry. A parked machine does not write its ledger.

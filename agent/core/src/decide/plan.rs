@@ -250,19 +250,19 @@ pub(super) fn ask_members(server: &Claim, certificate: &Certificate) -> Act {
 }
 
 /// Why a nominee discards its provisional cluster.
-pub(super) fn not_chosen(certificate: &Certificate) -> String {
+pub(super) fn explain_not_chosen(certificate: &Certificate) -> String {
     format!("{} created the cluster; this machine's provisional one was not chosen", certificate.founder_name)
 }
 
 /// Stores a certificate, which ends the founding for this node.
-pub(super) fn store(seen: &Observed, certificate: Arc<Certificate>) -> Plan {
+pub(super) fn store_certificate(seen: &Observed, certificate: Arc<Certificate>) -> Plan {
     let mut next = Record::clone(&seen.record);
     let detail =
         format!("cluster {}, created by {}", certificate.cluster_id.short(), certificate.founder_name);
     if matches!(next.data, Data::Provisional { .. }) && certificate.founder != seen.node.id {
         next.data = match seen.datastore() {
             // In the same write, so that the gate refuses the provisional cluster from this moment on.
-            Datastore::Etcd => Data::Discarding { reason: not_chosen(&certificate) },
+            Datastore::Etcd => Data::Discarding { reason: explain_not_chosen(&certificate) },
             // A database holds only one cluster, so this machine is its server no matter which machine
             // created it.
             Datastore::Database => Data::joining(Role::Server, &certificate),

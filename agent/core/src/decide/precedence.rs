@@ -20,7 +20,7 @@ fn lineage_position_of(claim: &Claim) -> Option<LineagePosition> {
 
 /// Whether this machine's cluster or the peer's cluster prevails.
 pub(crate) fn compare(record: &Record, peer: &Claim) -> Precedence {
-    match (record.descent(), lineage_position_of(peer)) {
+    match (record.lineage_position(), lineage_position_of(peer)) {
         (Some(own), Some(theirs)) => own.compare(&theirs),
         _ => Precedence::Unrelated,
     }
@@ -33,7 +33,7 @@ pub(super) fn find_server<'a>(record: &Record, peers: &'a PeerView, wanted: Prec
 }
 
 pub fn is_outranked(record: &Record, peers: &PeerView) -> bool {
-    let Some(own) = record.descent() else { return false };
+    let Some(own) = record.lineage_position() else { return false };
     let is_remembered =
         record.prevailing.as_ref().is_some_and(|other| own.compare(other) == Precedence::Theirs);
 
@@ -42,7 +42,8 @@ pub fn is_outranked(record: &Record, peers: &PeerView) -> bool {
 
 /// Saves the prevailing cluster in the ledger, so that a reboot on either side moves neither clients nor agents.
 pub(super) fn save(seen: &Observed, settings: &Settings, plan: &mut Plan) {
-    let forbids_writes = plan.phase == Phase::Parked && !plan.why.iter().any(|why| why.is_any(&DISPUTES));
+    let forbids_writes =
+        plan.phase == Phase::Parked && !plan.why.iter().any(|why| why.has_any_rule(&DISPUTES));
     // A ledger write that is already planned may change the cluster, so this write waits a tick.
     if forbids_writes || plan.commit.is_some() {
         return;
@@ -59,7 +60,7 @@ pub(super) fn save(seen: &Observed, settings: &Settings, plan: &mut Plan) {
 /// tried while the original was off never does.
 fn find_prevailing(seen: &Observed, settings: &Settings) -> Option<LineagePosition> {
     let record = &*seen.record;
-    let own = record.descent()?;
+    let own = record.lineage_position()?;
     let is_agent = record.role() == Some(Role::Agent);
     if let Some(server) = find_server(record, &seen.peers, Precedence::Theirs) {
         // An agent remembers nothing here: it has no floating address to give up, and may move to that cluster.

@@ -32,7 +32,7 @@ pub(super) fn backs_off(seen: &Observed) -> Option<Plan> {
 }
 
 /// Escalates to the operator when a machine does not become Ready, however often its reason for waiting changes.
-pub(super) fn stalled(seen: &Observed, plan: &Plan) -> Option<Why> {
+pub(super) fn report_stall(seen: &Observed, plan: &Plan) -> Option<Why> {
     let waited = seen.age(seen.watch.stalled_since);
     if waited < STALL_TIMEOUT || matches!(plan.phase, Phase::Serving | Phase::Parked) {
         return None;
@@ -105,7 +105,7 @@ fn duration_of(limit: Limit, settings: &Settings) -> Duration {
         Limit::Step => STALL_TIMEOUT,
         Limit::Healing => STALL_TIMEOUT + healing.grace + healing.drain + healing.patience,
         Limit::Rollout => ROLLOUT_TIMEOUT,
-        Limit::Steady => Duration::MAX,
+        Limit::Unlimited => Duration::MAX,
     }
 }
 
@@ -121,8 +121,8 @@ mod tests {
     use super::*;
     use crate::decide::heal::tests::healer;
     use crate::decide::tests::{heal_of, pause, settings};
-    use crate::status::findings::person_needed;
-    use crate::status::{Status, limit_warnings, testing};
+    use crate::status::findings::find_operator_task;
+    use crate::status::{Status, note_overdue_warnings, testing};
     use crate::types::{ResolvedBy, SECTIONS};
 
     const DAY: u64 = 86_400;
@@ -174,11 +174,13 @@ mod tests {
         let mut waits = Waits::default();
         let mut find_call_after = |hours: u64| {
             seen.now += Duration::from_secs(hours * 3_600);
-            let host =
-                vec![Why::new(Rule::TokenChanging, "node4 lacks it", ""), Why::named("host.fsync", "", "")];
+            let host = vec![
+                Why::new(Rule::TokenChanging, "node4 lacks it", ""),
+                Why::with_rule_name("host.fsync", "", ""),
+            ];
             let mut status = Status { host, ..testing::cluster() };
-            limit_warnings(&mut status, &mut waits, &seen, &ours);
-            person_needed(&status)
+            note_overdue_warnings(&mut status, &mut waits, &seen, &ours);
+            find_operator_task(&status)
         };
 
         assert_eq!(find_call_after(0), None);

@@ -31,7 +31,7 @@ pub struct Readings {
     pub now: Instant,
     pub fresh_cluster: ClusterId,
     /// Random bits for the jitter of the backoff after this machine's attempt to found a cluster was overtaken.
-    pub dice: u64,
+    pub random_bits: u64,
     pub node: NodeFacts,
     pub record: Arc<Record>,
     pub annul: Option<AnnulRequest>,
@@ -63,7 +63,7 @@ pub struct HealReadings {
     pub wal: Known<()>,
     pub tombstone: Known<()>,
     /// The end of etcd's log, and whether that log lists this member as a voter. See [`super::tasks::reads_etcd_log`].
-    pub log: (Option<LogEnd>, bool),
+    pub log_end_and_vote: (Option<LogEnd>, bool),
     pub revision: Option<u64>,
     pub restart: RestartSeen,
     /// `None` in the simulator, which has no workloads and sets `restart.health` itself.
@@ -108,10 +108,10 @@ pub struct OwnNode {
 #[derive(Debug)]
 pub struct TrialReading {
     /// The release that this machine's Node shows.
-    pub kubelet: Option<String>,
+    pub kubelet_release: Option<String>,
     /// A check that has just ended, and the saved list of workloads that ran before.
     pub check: Option<(Check, Known<BTreeSet<String>>)>,
-    pub untried: Option<UntestedSettings>,
+    pub untested_settings: Option<UntestedSettings>,
     /// Changes whenever k3s is given other settings.
     pub settings_version: u64,
 }
@@ -188,20 +188,20 @@ impl Memory {
         self.terminated.mark_as_silent(&heal.instances, &mut peers);
         self.departures.drop_claims(&record, &mut peers);
         let mut seen = Observed {
-            watch: self.watcher.update(now, &peers, &record, &k3s, &heal.wal, readings.dice),
+            watch: self.watcher.update(now, &peers, &record, &k3s, &heal.wal, readings.random_bits),
             now,
             record,
             peers,
             k3s,
             discovery,
             database: readings.database,
-            fresh_cluster: readings.fresh_cluster,
+            fresh_cluster_id: readings.fresh_cluster,
             node: readings.node,
-            annul: readings.annul,
+            annul_request: readings.annul,
             permission: readings.permission,
             host: readings.host,
             shared: readings.shared,
-            checks: readings.checks,
+            ca_checks: readings.checks,
             members: readings.members,
             members_are_fresh: readings.members_are_fresh,
             api: readings.api,
@@ -211,13 +211,13 @@ impl Memory {
             heal: Arc::default(),
         };
         if settings.k3s.datastore.is_some() {
-            database::complete(&mut seen);
+            database::complete_observation(&mut seen);
         }
         self.store_read_since =
             seen.permission.store.yes().is_some().then(|| self.store_read_since.unwrap_or(now));
         seen.watch.store_read_since = self.store_read_since;
-        if self.adoption_step != seen.record.adopting() {
-            self.adoption_step = seen.record.adopting();
+        if self.adoption_step != seen.record.pending_adoption_step() {
+            self.adoption_step = seen.record.pending_adoption_step();
             self.adoption_step_since = now;
         }
         heal.adoption.since = self.adoption_step_since;
@@ -228,9 +228,9 @@ impl Memory {
 
         // The healing facts are taken out of `seen`, so that they can be changed while the rest is borrowed.
         let mut heal = std::mem::take(Arc::make_mut(&mut seen.heal));
-        heal.restart.settings.runs_failed |= seen.condition.revision.runs_failed;
+        heal.restart.settings.runs_failed_settings |= seen.condition.revision.runs_failed_settings;
         if let Some(trial) = trial {
-            self.trial.observe(&seen, &heal, trial.kubelet.as_deref());
+            self.trial.observe(&seen, &heal, trial.kubelet_release.as_deref());
             if let Some((check, saved)) = trial.check {
                 self.unsaved_workloads = self.trial.record_against(check, saved);
             }
@@ -239,8 +239,9 @@ impl Memory {
                 self.settings_version = trial.settings_version;
                 self.settings_trial = SettingsTrial::default();
             }
-            self.settings_verdict = self.settings_trial.observe(&seen, &heal.restart, trial.untried);
-            heal.restart.settings.tried = self.settings_trial.began();
+            self.settings_verdict =
+                self.settings_trial.observe(&seen, &heal.restart, trial.untested_settings);
+            heal.restart.settings.trial_started_at = self.settings_trial.began();
         }
         // The number of servers depends on the healing facts, and their ages depend on that number.
         *Arc::make_mut(&mut seen.heal) = heal;
@@ -254,7 +255,7 @@ impl Memory {
             Arc::make_mut(&mut seen.heal).drained.take_if(|name| *name == seen.node.name);
         }
         if is_on_trial(&seen) {
-            self.watcher.excuse(&mut seen.watch);
+            self.watcher.reset_not_serving_timer(&mut seen.watch);
         }
         let stalled = self.stalls.observe(&seen);
         Arc::make_mut(&mut seen.heal).restart.stalled = stalled;
@@ -276,7 +277,7 @@ impl HealReadings {
             survey = SurveyReading { turn: survey.turn, ..Default::default() };
         }
         let is_member = seen.record.is_member_server();
-        let (log_end, is_voter_in_log) = self.log;
+        let (log_end, is_voter_in_log) = self.log_end_and_vote;
         let marked = match self.node.as_ref() {
             // Without a Node there is nothing to mark yet.
             Known::Absent => Known::unknown("this node's Node", "there is none"),
@@ -302,11 +303,11 @@ impl HealReadings {
             departed: Vec::new(),
             instances: self.instances,
             reach: survey.reach,
-            mute: self.mute,
+            unproven_addresses: self.mute,
             terminated: seen.discovery.terminated.clone(),
             draining: self.drains.draining,
             drained: self.drains.drained,
-            held: self.drains.held,
+            held_drains: self.drains.held,
             own: OwnSeen {
                 order,
                 instance: self.node.yes().and_then(|node| node.instance.clone()),

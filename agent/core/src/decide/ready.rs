@@ -42,7 +42,7 @@ pub(super) fn waits_to_run(seen: &Observed) -> Option<Plan> {
 }
 
 /// The status of a starting k3s, with the first sign of readiness that is still missing.
-pub(super) fn starting(seen: &Observed, role: Role) -> Why {
+pub(super) fn explain_k3s_start(seen: &Observed, role: Role) -> Why {
     let k3s = &seen.k3s;
     let needs_operator = k3s.faults.iter().any(|fault| fault.rule().resolved_by() == ResolvedBy::Person);
     let next = if needs_operator {

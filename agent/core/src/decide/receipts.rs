@@ -50,7 +50,7 @@ fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &
     }
 
     let has_failed =
-        report.done.iter().any(|(act, outcome)| act.is_on_critical_path() && outcome.failure().is_some());
+        report.outcomes.iter().any(|(act, outcome)| act.is_on_critical_path() && outcome.failure().is_some());
     if plan.asks == Some(Ask::Leaving) && !has_failed {
         return State::Running;
     }
@@ -85,7 +85,7 @@ fn describe_other_work(plan: &Plan) -> Blocker {
 
 /// The receipt for a healing step (a remedy) that was refused in this tick.
 fn answer_remedy(report: &Report) -> Option<Receipt> {
-    report.done.iter().find_map(|done| {
+    report.outcomes.iter().find_map(|done| {
         let (Act::Heal { remedy, .. }, Outcome::Refused(cause)) = done else { return None };
         let why = Why::new(Rule::RemedyFailed, cause.clone(), "Muster keeps trying");
         let blocker = Blocker::from_reason(Cause::Failed, &why).needing_person();

@@ -5,7 +5,7 @@
 
 use super::observed::Observed;
 use super::plan::{Act, Plan, RepairCause};
-use crate::ledger::{Branch, Data, Record, Redundant};
+use crate::ledger::{Branch, Data, Record, RedundantData};
 use crate::types::Rule;
 
 /// These rules discard data only if the other servers keep their quorum, or if this server never served.
@@ -25,12 +25,12 @@ pub(super) fn record_redundancy(seen: &Observed, plan: &mut Plan) {
     let was_removed = seen.has_tombstone() && plan.discarded_by == Some(Rule::Rejoining);
     let others_hold_it = was_removed || plan.discarded_by.is_some_and(|rule| OTHERS_HOLD_IT.contains(&rule));
     // There may be two clusters: a recovery conflicted with this server's quorum, or unlisted servers claim to vote.
-    let is_disputed = seen.record.kept_against.is_some() || !seen.heal.since.strangers.is_empty();
+    let is_disputed = seen.record.kept_against.is_some() || !seen.heal.since.unlisted_voters.is_empty();
     let another_serves = seen.other_servers().any(|other| other.serves());
 
     if others_hold_it && another_serves && !is_disputed {
         let number = seen.record.next_discarded();
-        next.redundant = seen.record.branch().map(|branch| Redundant { number, branch });
+        next.redundant = seen.record.branch().map(|branch| RedundantData { number, branch });
     }
 }
 

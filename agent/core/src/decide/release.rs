@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::heal::ReleaseSeen;
 use crate::gossip::{Claim, PeerView, Role};
-use crate::k3s::step::{Release, adds_gateway_api, may_go_back, step, upgrades};
+use crate::k3s::step::{Release, adds_gateway_api, check_data_compatibility, check_upgrade, may_roll_back};
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Upgrade, Why};
 
@@ -30,12 +30,12 @@ pub struct ReleaseFacts<'a> {
     /// `k3s.version`.
     pub version: &'a str,
     /// Whether the configuration names it. Otherwise it is this program's default.
-    pub named: bool,
+    pub is_version_configured: bool,
     /// The version of the installed binary, if there is one and it reports a version.
     pub installed: Option<&'a str>,
-    pub place: DataRole,
+    pub data_role: DataRole,
     /// The releases that the cluster's live servers report.
-    pub servers: &'a [String],
+    pub server_releases: &'a [String],
     /// A server that has not reported its running release, if any. Agents wait for it.
     pub unreported: Option<String>,
     /// The release that an operator wants for the whole cluster.
@@ -50,10 +50,10 @@ pub struct Halted<'a> {
     /// Empty if it is not known.
     pub cause: &'a str,
     /// The machine on which it failed.
-    pub on: &'a str,
+    pub failed_on: &'a str,
     pub release: &'a str,
     /// The release that this machine runs, or ran before; `None` if etcd does not allow a rollback.
-    pub back: Option<&'a str>,
+    pub rollback_release: Option<&'a str>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,21 +75,22 @@ pub struct OwnRelease<'a> {
     /// `k3s.version`.
     pub version: &'a str,
     /// Whether the configuration names it.
-    pub named: bool,
+    pub is_version_configured: bool,
     /// The release of the installed binary.
     pub installed: Option<&'a str>,
     pub runs: Option<&'a str>,
     /// The servers that k3s on an agent knows.
-    pub listed: &'a [IpAddr],
+    pub known_servers: &'a [IpAddr],
     /// The release that a backup needs, if this machine is restoring one.
-    pub of_backup: Option<&'a str>,
+    pub backup_release: Option<&'a str>,
     /// How many servers the cluster should have.
-    pub servers: usize,
+    pub wanted_servers: usize,
 }
 
 /// Chooses a machine's release from its ledger and its peers' claims.
 pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> BinaryGoal {
-    if let (Data::Provisional { restores: Some(_), .. }, Some(release)) = (&record.data, here.of_backup) {
+    if let (Data::Provisional { restores: Some(_), .. }, Some(release)) = (&record.data, here.backup_release)
+    {
         return BinaryGoal::Have(release.to_owned());
     }
 
@@ -117,15 +118,20 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
     {
         return BinaryGoal::Have(release.to_owned());
     }
-    let request_number = record.wanted_number();
+    let request_number = record.wanted_upgrade_number();
     let own_failure = halted(record, peers).map(|halted| {
         let others = || servers.iter().cloned();
         let etcd = peers.live().filter_map(|claim| claim.restart.etcd).max();
         let back = record.ran.as_deref().filter(|ran| match place {
             DataRole::Follows => Release::parse(ran) <= Release::parse(&halted.release),
-            _ => may_go_back(ran, &halted.release, others(), etcd),
+            _ => may_roll_back(ran, &halted.release, others(), etcd),
         });
-        Halted { on: here.node, release: &halted.release, back, cause: &halted.cause }
+        Halted {
+            failed_on: here.node,
+            release: &halted.release,
+            rollback_release: back,
+            cause: &halted.cause,
+        }
     });
     let reported_failure = || {
         let mut servers = peers.live().filter(|claim| claim.role == Role::Server);
@@ -134,22 +140,27 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
             if place == DataRole::Follows {
                 let agent = claim.restart.agents_wait.as_ref().filter(|agent| agent.halted)?;
                 let release = claim.k3s_version.as_deref().filter(|release| Some(*release) != back)?;
-                return Some(Halted { on: &agent.name, release, back, cause: "" });
+                return Some(Halted { failed_on: &agent.name, release, rollback_release: back, cause: "" });
             }
             let halted = claim.restart.halted.as_ref().filter(|halted| halted.number >= request_number)?;
-            Some(Halted { on: &claim.name, release: &halted.release, back, cause: &halted.cause })
+            Some(Halted {
+                failed_on: &claim.name,
+                release: &halted.release,
+                rollback_release: back,
+                cause: &halted.cause,
+            })
         })
     };
     // A joining server cannot wait: its etcd must not be older than the cluster's.
     let waits_for_reports = place == DataRole::Follows && !record.is_joining_server();
-    aim(&ReleaseFacts {
+    choose_goal(&ReleaseFacts {
         version: here.version,
-        named: here.named,
+        is_version_configured: here.is_version_configured,
         installed: here.installed,
-        place,
-        servers: &servers,
-        unreported: if waits_for_reports { unreported(here.listed, peers) } else { None },
-        wanted: record.wanted().map(|wanted| &*wanted.release),
+        data_role: place,
+        server_releases: &servers,
+        unreported: if waits_for_reports { unreported(here.known_servers, peers) } else { None },
+        wanted: record.wanted_upgrade().map(|wanted| &*wanted.release),
         // An old failure of another release must not hide a new one.
         halted: own_failure
             .filter(|own| place != DataRole::Follows || servers.iter().any(|runs| runs == own.release))
@@ -157,15 +168,18 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
     })
 }
 
-pub fn aim(facts: &ReleaseFacts<'_>) -> BinaryGoal {
-    match (facts.place, facts.installed) {
-        (DataRole::New, _) if facts.named => BinaryGoal::Have(facts.version.to_owned()),
+pub fn choose_goal(facts: &ReleaseFacts<'_>) -> BinaryGoal {
+    match (facts.data_role, facts.installed) {
+        (DataRole::New, _) if facts.is_version_configured => BinaryGoal::Have(facts.version.to_owned()),
         (DataRole::New, _) => BinaryGoal::First(facts.version.to_owned()),
         // Ignore its own configuration: a newer k3s must not join older servers, and an older k3s must not
         // join newer data.
         (DataRole::Joins, _) | (_, None) => {
-            let lowest =
-                facts.servers.iter().map(String::as_str).min_by_key(|version| Release::parse(version));
+            let lowest = facts
+                .server_releases
+                .iter()
+                .map(String::as_str)
+                .min_by_key(|version| Release::parse(version));
             BinaryGoal::Have(lowest.or_else(|| newest(facts)).unwrap_or(facts.version).to_owned())
         }
         (DataRole::Follows, Some(installed)) => choose_for_agent(facts, installed),
@@ -174,19 +188,20 @@ pub fn aim(facts: &ReleaseFacts<'_>) -> BinaryGoal {
 }
 
 /// The operator's latest upgrade request. Only servers store it, so other machines read it from their claims.
-pub fn requested<'a>(record: &'a Record, peers: &'a PeerView) -> Option<&'a Upgrade> {
+pub fn find_upgrade_request<'a>(record: &'a Record, peers: &'a PeerView) -> Option<&'a Upgrade> {
     if record.is_member_server() {
-        return record.wanted();
+        return record.wanted_upgrade();
     }
     let servers =
         peers.live_in(&record.certificate.as_ref()?.cluster_id).filter(|claim| claim.role == Role::Server);
-    servers.filter_map(|claim| claim.restart.wanted.as_ref()).chain(record.wanted()).max()
+    servers.filter_map(|claim| claim.restart.wanted.as_ref()).chain(record.wanted_upgrade()).max()
 }
 
 /// The release that failed on this machine, until the operator's next request.
 pub fn halted<'a>(record: &'a Record, peers: &PeerView) -> Option<&'a Upgrade> {
-    let is_current =
-        |halted: &&Upgrade| requested(record, peers).is_none_or(|wanted| halted.number >= wanted.number);
+    let is_current = |halted: &&Upgrade| {
+        find_upgrade_request(record, peers).is_none_or(|wanted| halted.number >= wanted.number)
+    };
     record.halted.as_ref().filter(is_current)
 }
 
@@ -203,26 +218,30 @@ pub(super) fn halted_on_agent(name: &str, release: &str, cause: &str) -> Why {
 }
 
 /// The newer release whose images this machine needs. An agent needs them before the first server starts it.
-pub fn upcoming<'a>(own: &'a ReleaseSeen, record: &'a Record, peers: &'a PeerView) -> Option<&'a str> {
-    let runs = Release::parse(own.runs.as_deref()?);
+pub fn find_upcoming_release<'a>(
+    own: &'a ReleaseSeen,
+    record: &'a Record,
+    peers: &'a PeerView,
+) -> Option<&'a str> {
+    let runs = Release::parse(own.running.as_deref()?);
     let is_agent = matches!(record.data, Data::Member { role: Role::Agent, .. });
     let servers = peers
         .live_in(&record.certificate.as_ref()?.cluster_id)
         .filter(|claim| is_agent && claim.role == Role::Server);
     let of_servers =
         || servers.filter_map(|claim| claim.next_release()).max_by_key(|release| Release::parse(release));
-    own.next.as_deref().or_else(of_servers).filter(|release| Release::parse(release) > runs)
+    own.staged.as_deref().or_else(of_servers).filter(|release| Release::parse(release) > runs)
 }
 
 /// The newest release that an operator names.
 fn newest<'a>(facts: &ReleaseFacts<'a>) -> Option<&'a str> {
-    let named = facts.named.then_some(facts.version);
+    let named = facts.is_version_configured.then_some(facts.version);
     named.into_iter().chain(facts.wanted).max_by_key(|version| Release::parse(version))
 }
 
 /// An agent moves to the release that all servers run.
 fn choose_for_agent(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
-    let reported = || facts.servers.iter().map(String::as_str);
+    let reported = || facts.server_releases.iter().map(String::as_str);
     let parse_release = |version: &&str| Release::parse(version);
     let (Some(lowest), Some(highest)) =
         (reported().min_by_key(parse_release), reported().max_by_key(parse_release))
@@ -230,19 +249,20 @@ fn choose_for_agent(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
         return BinaryGoal::Keep(None);
     };
     if let Some(halted) = facts.halted.filter(|halted| halted.release == lowest) {
-        return match halted.back.filter(|back| *back != installed) {
+        return match halted.rollback_release.filter(|back| *back != installed) {
             Some(back) => BinaryGoal::Have(back.to_owned()),
-            None => BinaryGoal::Keep(Some(halted_on_agent(halted.on, lowest, halted.cause))),
+            None => BinaryGoal::Keep(Some(halted_on_agent(halted.failed_on, lowest, halted.cause))),
         };
     }
     let own = Release::parse(installed);
     let servers_agree = Release::parse(lowest) == Release::parse(highest);
-    let servers_rolled_back =
-        || servers_agree && Release::parse(lowest) < own && step(installed, lowest).is_ok();
+    let servers_rolled_back = || {
+        servers_agree && Release::parse(lowest) < own && check_data_compatibility(installed, lowest).is_ok()
+    };
     if facts.unreported.is_none() && (Release::parse(lowest) > own || servers_rolled_back()) {
         return BinaryGoal::Have(lowest.to_owned());
     }
-    let named = facts.named.then_some(facts.version);
+    let named = facts.is_version_configured.then_some(facts.version);
     let newest = named.into_iter().chain([highest]).max_by_key(parse_release).unwrap_or(highest);
     if Release::parse(newest) <= own {
         return BinaryGoal::Keep(None);
@@ -260,11 +280,11 @@ fn choose_for_agent(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
 fn choose_for_server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
     let Some(wanted) = newest(facts) else { return BinaryGoal::Keep(None) };
     if let Some(halted) = facts.halted.filter(|halted| halted.release == wanted) {
-        if let Some(back) = halted.back.filter(|back| *back != installed) {
+        if let Some(back) = halted.rollback_release.filter(|back| *back != installed) {
             return BinaryGoal::Have(back.to_owned());
         }
-        let detail = did_not_work(halted.on, wanted, halted.cause);
-        let next = match halted.back {
+        let detail = did_not_work(halted.failed_on, wanted, halted.cause);
+        let next = match halted.rollback_release {
             Some(_) => format!("no other server starts the upgrade. Find the cause there with muster log -v; then muster upgrade k3s {wanted}, or another release"),
             None => "etcd cannot go back to the previous release: every server runs the new one. Find the cause there, or install a later \
                      release: muster upgrade k3s RELEASE"
@@ -275,8 +295,8 @@ fn choose_for_server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
     if installed == wanted {
         return BinaryGoal::Have(wanted.to_owned());
     }
-    let servers = facts.servers.iter().map(String::as_str);
-    match std::iter::once(installed).chain(servers).find_map(|from| upgrades(from, wanted).err()) {
+    let servers = facts.server_releases.iter().map(String::as_str);
+    match std::iter::once(installed).chain(servers).find_map(|from| check_upgrade(from, wanted).err()) {
         Some(reason) => {
             let next =
                 "k3s stays as it is; name that release in k3s.version, or run muster upgrade k3s with it";
@@ -292,7 +312,7 @@ fn choose_for_server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
 }
 
 /// Names a server that has not reported which k3s it *runs*. Until it has read its Node, a server reports the
-/// binary on disk, which may be newer. `listed` are the servers that the local k3s load balancer knows; if it is
+/// binary on disk, which may be newer. `known_servers` are the servers that the local k3s load balancer knows; if it is
 /// empty, only the servers in gossip are checked.
 pub fn unreported(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
     let servers = || peers.live().filter(|claim| claim.role == Role::Server);
@@ -313,15 +333,17 @@ fn find_older_release<'a>(here: &OwnRelease<'_>, live: &'a [String], peers: &'a 
     let lowest = live.iter().min_by_key(|release| Release::parse(release))?;
     let is_ahead = here.installed.is_some_and(|own| Release::parse(own) > Release::parse(lowest));
 
-    let silent = if live.len() < here.servers { find_silent_servers_release(lowest, peers) } else { None };
+    let silent =
+        if live.len() < here.wanted_servers { find_silent_servers_release(lowest, peers) } else { None };
     silent.or(is_ahead.then_some(lowest))
 }
 
 /// The release of an unreachable server, if it is one upgrade behind `lowest`. That server's API may still serve.
 fn find_silent_servers_release<'a>(lowest: &str, peers: &'a PeerView) -> Option<&'a str> {
     let silent = peers.peers.values().filter(|peer| !peer.live && peer.claim.role == Role::Server);
-    let is_behind =
-        |release: &&str| Release::parse(release) < Release::parse(lowest) && step(release, lowest).is_ok();
+    let is_behind = |release: &&str| {
+        Release::parse(release) < Release::parse(lowest) && check_data_compatibility(release, lowest).is_ok()
+    };
     silent
         .filter_map(|peer| peer.claim.k3s_version.as_deref())
         .filter(is_behind)
@@ -342,7 +364,16 @@ mod tests {
 
     fn scene<'a>(place: DataRole, installed: Option<&'a str>, servers: &'a [String]) -> ReleaseFacts<'a> {
         let (unreported, wanted, halted) = (None, None, None);
-        ReleaseFacts { version: NEW, named: false, installed, place, servers, unreported, wanted, halted }
+        ReleaseFacts {
+            version: NEW,
+            is_version_configured: false,
+            installed,
+            data_role: place,
+            server_releases: servers,
+            unreported,
+            wanted,
+            halted,
+        }
     }
 
     fn outcomes(versions: &[&str]) -> Vec<String> {
@@ -362,21 +393,21 @@ mod tests {
 
     #[test]
     fn the_programs_own_default_is_for_new_clusters() {
-        let new = |installed, servers| word(aim(&scene(DataRole::New, installed, servers)));
+        let new = |installed, servers| word(choose_goal(&scene(DataRole::New, installed, servers)));
         assert_eq!(new(None, &[]), format!("first {NEW}"));
         assert_eq!(
             new(Some("v1.35.1+k3s1"), &[]),
             format!("first {NEW}"),
             "an image's old binary is nobody's data"
         );
-        assert_eq!(word(aim(&scene(DataRole::Server, Some("v1.33.1+k3s1"), &[]))), "keep ");
+        assert_eq!(word(choose_goal(&scene(DataRole::Server, Some("v1.33.1+k3s1"), &[]))), "keep ");
     }
 
     #[test]
     fn a_configured_release_that_adds_the_gateway_api_is_only_staged() {
         let configure = |installed, version| {
             let facts = scene(DataRole::Server, Some(installed), &[]);
-            word(aim(&ReleaseFacts { version, named: true, ..facts }))
+            word(choose_goal(&ReleaseFacts { version, is_version_configured: true, ..facts }))
         };
 
         assert_eq!(configure("v1.36.4+k3s1", "v1.37.1+k3s1"), "beside v1.37.1+k3s1");
@@ -388,8 +419,12 @@ mod tests {
     fn who_joins_takes_what_the_servers_run_whatever_its_file_says() {
         let half = outcomes(&["v1.35.6+k3s1", "v1.34.9+k3s1"]);
         for version in ["v1.37.1+k3s1", "v1.33.1+k3s1"] {
-            let joins = ReleaseFacts { version, named: true, ..scene(DataRole::Joins, Some(version), &half) };
-            assert_eq!(word(aim(&joins)), "v1.34.9+k3s1", "in the middle of an upgrade");
+            let joins = ReleaseFacts {
+                version,
+                is_version_configured: true,
+                ..scene(DataRole::Joins, Some(version), &half)
+            };
+            assert_eq!(word(choose_goal(&joins)), "v1.34.9+k3s1", "in the middle of an upgrade");
         }
     }
 
@@ -397,34 +432,34 @@ mod tests {
     fn a_server_goes_to_the_newest_word_and_is_told_the_way_to_go() {
         let (near, far) = (outcomes(&["v1.35.6+k3s1"]), outcomes(&["v1.34.1+k3s1"]));
         let named = |installed, servers| ReleaseFacts {
-            named: true,
+            is_version_configured: true,
             ..scene(DataRole::Server, Some(installed), servers)
         };
-        assert_eq!(word(aim(&named("v1.35.1+k3s1", &near))), NEW);
-        assert_eq!(word(aim(&named(NEW, &near))), NEW);
-        assert_eq!(word(aim(&named("v1.36.4+k3s1", &near))), NEW, "a patch release is taken back");
-        assert_eq!(word(aim(&named("v1.34.1+k3s1", &near))), "keep k3s-upgrade-refused");
+        assert_eq!(word(choose_goal(&named("v1.35.1+k3s1", &near))), NEW);
+        assert_eq!(word(choose_goal(&named(NEW, &near))), NEW);
+        assert_eq!(word(choose_goal(&named("v1.36.4+k3s1", &near))), NEW, "a patch release is taken back");
+        assert_eq!(word(choose_goal(&named("v1.34.1+k3s1", &near))), "keep k3s-upgrade-refused");
         assert_eq!(
-            word(aim(&named("v1.35.1+k3s1", &far))),
+            word(choose_goal(&named("v1.35.1+k3s1", &far))),
             "keep k3s-upgrade-refused",
             "another server is far behind"
         );
         let wants = |wanted| ReleaseFacts { wanted: Some(wanted), ..named(NEW, &near) };
         assert_eq!(
-            word(aim(&wants("v1.36.4+k3s1"))),
+            word(choose_goal(&wants("v1.36.4+k3s1"))),
             "beside v1.36.4+k3s1",
             "an old file takes nothing back"
         );
-        assert_eq!(word(aim(&wants("v1.36.2+k3s1"))), NEW, "a newer file counts");
+        assert_eq!(word(choose_goal(&wants("v1.36.2+k3s1"))), NEW, "a newer file counts");
     }
 
     #[test]
     fn a_release_that_failed_is_left_until_the_next_word() {
         let near = outcomes(&["v1.35.6+k3s1"]);
         let halted = |installed, back| {
-            let halted = Some(Halted { on: "node2", release: NEW, back, cause: "" });
-            word(aim(&ReleaseFacts {
-                named: true,
+            let halted = Some(Halted { failed_on: "node2", release: NEW, rollback_release: back, cause: "" });
+            word(choose_goal(&ReleaseFacts {
+                is_version_configured: true,
                 halted,
                 ..scene(DataRole::Server, Some(installed), &near)
             }))
@@ -439,7 +474,7 @@ mod tests {
         let follows = |kept, servers: &[&str], unreported: Option<&str>| {
             let servers = outcomes(servers);
             let unreported = unreported.map(str::to_owned);
-            word(aim(&ReleaseFacts { unreported, ..scene(DataRole::Follows, Some(kept), &servers) }))
+            word(choose_goal(&ReleaseFacts { unreported, ..scene(DataRole::Follows, Some(kept), &servers) }))
         };
         let (old, all) = ("v1.35.6+k3s1", [NEW, NEW]);
         assert_eq!(follows(old, &all, None), NEW);
@@ -454,8 +489,9 @@ mod tests {
     fn an_agent_goes_back_from_a_release_that_failed_and_stays_there() {
         let (old, all) = ("v1.35.6+k3s1", outcomes(&[NEW, NEW]));
         let follows = |kept| {
-            let halted = Some(Halted { on: "node4", release: NEW, back: Some(old), cause: "" });
-            word(aim(&ReleaseFacts { halted, ..scene(DataRole::Follows, Some(kept), &all) }))
+            let halted =
+                Some(Halted { failed_on: "node4", release: NEW, rollback_release: Some(old), cause: "" });
+            word(choose_goal(&ReleaseFacts { halted, ..scene(DataRole::Follows, Some(kept), &all) }))
         };
         assert_eq!((follows(NEW), follows(old)), (old.into(), "keep k3s-upgrade-halted".into()));
     }
@@ -481,7 +517,7 @@ mod tests {
             };
             let gossip_address = SocketAddr::new(claim.address, 7846);
             let (claim, live) = (Arc::new(claim), true);
-            peers.peers.insert(id, Peer { claim, live, gossip_address, parameters: None, quiet: false });
+            peers.peers.insert(id, Peer { claim, live, gossip_address, parameters: None, is_polling: false });
             unreported(&both, &peers)
         };
         assert_eq!(add_claim(1, Some(true), Some(NEW)).as_deref(), Some("the server at 10.0.0.2"));

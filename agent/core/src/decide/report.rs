@@ -36,5 +36,5 @@ impl Outcome {
 pub struct Report {
     /// The plan that was followed, with failures added to its reasons.
     pub plan: Plan,
-    pub done: Vec<(Act, Outcome)>,
+    pub outcomes: Vec<(Act, Outcome)>,
 }

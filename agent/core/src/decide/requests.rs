@@ -6,7 +6,7 @@ use super::adoption::AdoptRequest;
 use super::recover::{FoldRequest, RecoverRequest};
 use crate::founding::OpenRequest;
 use crate::ledger::{Data, Record};
-use crate::types::recovery::number;
+use crate::types::recovery::recovery_number;
 use crate::types::{Instant, MusterProgress, Pause, Upgrade};
 
 /// How long a request to discard data is valid, in seconds.
@@ -31,18 +31,18 @@ impl ReadAt {
 
 pub trait Expires {
     /// Whether the request is still valid, given this machine's ledger (`record`).
-    fn counts(&self, record: &Record, at: ReadAt) -> bool;
+    fn is_still_valid(&self, record: &Record, at: ReadAt) -> bool;
 }
 
 impl Expires for AnnulRequest {
-    fn counts(&self, record: &Record, at: ReadAt) -> bool {
+    fn is_still_valid(&self, record: &Record, at: ReadAt) -> bool {
         self.era >= record.era && at.written_unix.is_some_and(|unix| at.is_recent(unix))
     }
 }
 
 /// An operator's permission to create a cluster.
 impl Expires for OpenRequest {
-    fn counts(&self, record: &Record, at: ReadAt) -> bool {
+    fn is_still_valid(&self, record: &Record, at: ReadAt) -> bool {
         let is_era_without_cluster =
             self.era > record.era || (self.era == record.era && record.certificate.is_none());
         is_era_without_cluster && at.monotonic < Instant::from_millis(self.until_ms)
@@ -50,28 +50,28 @@ impl Expires for OpenRequest {
 }
 
 impl Expires for RecoverRequest {
-    fn counts(&self, record: &Record, at: ReadAt) -> bool {
-        self.after == number(record.recovery.as_ref()) && at.is_recent(self.asked_unix)
+    fn is_still_valid(&self, record: &Record, at: ReadAt) -> bool {
+        self.after == recovery_number(record.recovery.as_ref()) && at.is_recent(self.asked_unix)
     }
 }
 
 impl Expires for FoldRequest {
     /// Valid until the ledger names the same server, so the operator may name another if the first does not serve.
-    fn counts(&self, record: &Record, at: ReadAt) -> bool {
-        record.fold.as_ref().is_none_or(|fold| !fold.is(&self.into)) && at.is_recent(self.asked_unix)
+    fn is_still_valid(&self, record: &Record, at: ReadAt) -> bool {
+        record.fold.as_ref().is_none_or(|fold| !fold.is_named(&self.into)) && at.is_recent(self.asked_unix)
     }
 }
 
 impl Expires for Upgrade {
     /// Valid until this request, or a later one, is in the ledger.
-    fn counts(&self, record: &Record, _: ReadAt) -> bool {
-        Some(self) > record.wanted()
+    fn is_still_valid(&self, record: &Record, _: ReadAt) -> bool {
+        Some(self) > record.wanted_upgrade()
     }
 }
 
 impl Expires for Pause {
     /// Valid until this order, or a later one, is in the ledger.
-    fn counts(&self, record: &Record, _: ReadAt) -> bool {
+    fn is_still_valid(&self, record: &Record, _: ReadAt) -> bool {
         let saved = record.pause.as_ref().filter(|saved| saved.cluster == self.cluster);
         let is_ours = record.certificate.as_ref().is_some_and(|ours| ours.cluster_id == self.cluster);
         is_ours && saved.is_none_or(|saved| self.rank() > saved.rank())
@@ -80,14 +80,14 @@ impl Expires for Pause {
 
 /// The request to upgrade Muster itself.
 impl Expires for MusterProgress {
-    fn counts(&self, record: &Record, _: ReadAt) -> bool {
+    fn is_still_valid(&self, record: &Record, _: ReadAt) -> bool {
         record.certificate.as_ref().is_none_or(|ours| ours.cluster_id == self.release.cluster)
     }
 }
 
 impl Expires for AdoptRequest {
     /// Valid until it is in the ledger.
-    fn counts(&self, record: &Record, _: ReadAt) -> bool {
+    fn is_still_valid(&self, record: &Record, _: ReadAt) -> bool {
         match self {
             Self::Watch { .. } => record.data == Data::None,
             Self::TakeOver { order } => record.adoption.as_ref().is_some_and(|known| known.order < *order),
@@ -108,9 +108,13 @@ mod tests {
         let record = Record::new("lab");
         for (unix, counts) in [(700, true), (699, false), (1_300, true), (1_301, false), (i64::MIN, false)] {
             let fold = FoldRequest { into: "node2".into(), asked_unix: unix };
-            assert_eq!(fold.counts(&record, NOW), counts, "{unix}");
+            assert_eq!(fold.is_still_valid(&record, NOW), counts, "{unix}");
             let annul = AnnulRequest { era: 1, ..AnnulRequest::default() };
-            assert_eq!(annul.counts(&record, ReadAt { written_unix: Some(unix), ..NOW }), counts, "{unix}");
+            assert_eq!(
+                annul.is_still_valid(&record, ReadAt { written_unix: Some(unix), ..NOW }),
+                counts,
+                "{unix}"
+            );
         }
     }
 
@@ -127,16 +131,17 @@ mod tests {
             is_copy: false,
             is_alone: false,
         };
-        assert!(open(1, 60_001).counts(&new, NOW) && !open(1, 60_000).counts(&new, NOW));
-        assert!(!open(1, 60_001).counts(&certified, NOW));
-        assert!(open(2, 60_001).counts(&certified, NOW), "a restore opens the next era");
+        assert!(open(1, 60_001).is_still_valid(&new, NOW) && !open(1, 60_000).is_still_valid(&new, NOW));
+        assert!(!open(1, 60_001).is_still_valid(&certified, NOW));
+        assert!(open(2, 60_001).is_still_valid(&certified, NOW), "a restore opens the next era");
         assert!(
             !AnnulRequest { era: 1, ..AnnulRequest::default() }
-                .counts(&Record { era: 2, ..new.clone() }, NOW)
+                .is_still_valid(&Record { era: 2, ..new.clone() }, NOW)
         );
         let folding =
             Record { fold: Some(Fold { name: "node2".into(), address: [10, 0, 0, 2].into() }), ..new };
-        let fold = |into: &str| FoldRequest { into: into.into(), asked_unix: 1_000 }.counts(&folding, NOW);
+        let fold =
+            |into: &str| FoldRequest { into: into.into(), asked_unix: 1_000 }.is_still_valid(&folding, NOW);
         assert_eq!([fold("node2"), fold("10.0.0.2"), fold("node3")], [false, false, true]);
     }
 }

@@ -34,14 +34,14 @@ fn explain(seen: &Observed, consequence: &str) -> Why {
 /// power over the surviving machines, because they accept no message under it.
 pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let record = &seen.record;
-    let is_server_live = seen.peers.retired && seen.peers.orphan.is_none();
+    let is_server_live = seen.peers.is_token_retired && seen.peers.orphan.is_none();
     if record.certificate.is_some() || alone::is_restorer(seen) && !is_server_live {
         return None;
     }
     // Servers also relay the claims (gossiped state) of machines with other tokens, so compare the token's ID.
     let shares_token = |claim: &Claim| claim.token.uses.as_ref().is_none_or(|id| *id == settings.token_id());
     let is_reported =
-        seen.peers.retired || seen.live().any(|claim| claim.token.retired && shares_token(claim));
+        seen.peers.is_token_retired || seen.live().any(|claim| claim.token.retired && shares_token(claim));
     if !is_reported && record.retired_token.is_none() {
         return None;
     }
@@ -64,16 +64,19 @@ pub(crate) fn is_token_retired(seen: &Observed, settings: &Settings) -> bool {
 }
 
 /// The warning about a retired token on a machine that knows its cluster, where it blocks nothing.
-pub(super) fn named(seen: &Observed) -> Option<Why> {
-    let knows = seen.peers.retired && seen.record.certificate.is_some();
+pub(super) fn warn_of_retired_token(seen: &Observed) -> Option<Why> {
+    let knows = seen.peers.is_token_retired && seen.record.certificate.is_some();
     knows.then(|| explain(seen, "The machines with the new token ignore its messages; k3s keeps running"))
 }
 
 /// Whether this server serves and a majority of servers use its token. The majority keeps a single machine that
 /// got another token by mistake from retiring the right one.
 pub fn is_used_by_most(seen: View<'_>, settings: &Settings) -> bool {
-    let live =
-        seen.peers.peers.values().filter(|peer| peer.live && !peer.quiet && peer.claim.role == Role::Server);
+    let live = seen
+        .peers
+        .peers
+        .values()
+        .filter(|peer| peer.live && !peer.is_polling && peer.claim.role == Role::Server);
     let speaking: BTreeSet<&str> = live.map(|peer| &*peer.claim.name).chain([&*seen.node.name]).collect();
     let voters = &seen.record.voters;
     // An external database has no list of voters.
@@ -96,7 +99,7 @@ mod tests {
         let ours = settings(&[]);
         let mut seen = alone(&ours);
         assert_ne!(decide(&seen, &ours).phase, Phase::Parked);
-        view(&mut seen).retired = true;
+        view(&mut seen).is_token_retired = true;
         let plan = decide(&seen, &ours);
         assert_eq!((plan.phase, rule(&plan)), (Phase::Parked, "token-retired"));
         assert!(plan.acts.is_empty(), "{:?}", plan.acts);
@@ -131,12 +134,17 @@ mod tests {
         let ours = settings(&[]);
         let (mut seen, _) = certified(&ours);
         let before = decide(&seen, &ours);
-        view(&mut seen).retired = true;
+        view(&mut seen).is_token_retired = true;
         let after = decide(&seen, &ours);
         assert_eq!((after.phase, &after.acts), (before.phase, &before.acts));
         assert!(after.why.iter().any(|why| why.rule == Rule::TokenRetired));
 
         view(&mut seen).orphan = Some([10, 0, 0, 2].into());
-        assert!(named(&seen).unwrap().next.contains("from the agent at 10.0.0.2: muster token show"));
+        assert!(
+            warn_of_retired_token(&seen)
+                .unwrap()
+                .next
+                .contains("from the agent at 10.0.0.2: muster token show")
+        );
     }
 }

@@ -34,7 +34,7 @@ impl Attempt {
     }
 
     /// Whether the attempt has ended, and its backoff has passed.
-    pub fn is_over(&self, now: Instant) -> bool {
+    pub fn may_retry(&self, now: Instant) -> bool {
         match self.state {
             State::Running => false,
             State::Ended { at } => now >= at + self.pause,
@@ -64,7 +64,7 @@ impl Retries {
     }
 
     pub(crate) fn forget_old(&mut self, now: Instant) {
-        self.attempts.retain(|attempt| !attempt.is_over(now - FORGET_AFTER));
+        self.attempts.retain(|attempt| !attempt.may_retry(now - FORGET_AFTER));
     }
 
     /// Records that the step has begun as a background job.

@@ -55,7 +55,7 @@ impl Case<'_> {
 pub(super) type Step = fn(&Case<'_>) -> Option<RuleResult>;
 
 /// Runs the rules in order until one returns a plan. Also returns the notes of the earlier ones.
-pub(super) fn first(answers: impl Iterator<Item = Option<RuleResult>>) -> (Option<Plan>, Vec<Why>) {
+pub(super) fn run_until_plan(answers: impl Iterator<Item = Option<RuleResult>>) -> (Option<Plan>, Vec<Why>) {
     let mut notes = Vec::new();
     for answer in answers.flatten() {
         match answer {

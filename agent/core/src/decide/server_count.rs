@@ -48,9 +48,9 @@ fn own_setting_counts(seen: &Observed, settings: &Settings) -> bool {
         return true;
     }
 
-    let is_fit = seen.record.gave_up.is_none() && give_up::unfit(seen).is_none();
+    let is_fit = seen.record.gave_up.is_none() && give_up::find_server_obstacle(seen).is_none();
     let may_be_server = settings.role != WantedRole::Agent && is_fit;
-    may_be_server && !seen.peers.asks && judge(seen, settings) == Verdict::Usable
+    may_be_server && !seen.peers.is_polling && judge(seen, settings) == Verdict::Usable
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<RuleR
     let claims = seen.claims().filter(|(claim, live)| *live || !compare(record, claim).is_rival());
     let heard = claims.filter_map(|(claim, _)| claim.certificate.as_ref());
     let mut certificates = heard.filter(|c| c.era == record.era);
-    let other = certificates.find(|other| !database::is_same(seen, settings, other, known))?;
+    let other = certificates.find(|other| !database::is_same_cluster(seen, settings, other, known))?;
     let detail = format!(
         "cluster {} of {} and cluster {} of {} both claim era {}",
         known.cluster_id.short(),

@@ -7,16 +7,16 @@ use crate::feature::View;
 use crate::gossip::{Claim, Role};
 use crate::types::{Rule, Why};
 
-pub fn own(seen: View<'_>) -> Option<&RevisionClaim> {
+pub fn own_revision(seen: View<'_>) -> Option<&RevisionClaim> {
     seen.condition.revision.claim.as_ref()
 }
 
-pub fn of(claim: &Claim) -> Option<&RevisionClaim> {
+pub fn revision_of(claim: &Claim) -> Option<&RevisionClaim> {
     claim.restart.revision.as_deref()
 }
 
 pub fn stamp(claim: &Claim) -> Option<&Stamp> {
-    of(claim)?.stamp.as_ref()
+    revision_of(claim)?.stamp.as_ref()
 }
 
 /// The live machines that run k3s for this cluster, without this one.
@@ -28,8 +28,8 @@ pub fn members(seen: View<'_>) -> impl Iterator<Item = &Claim> {
 }
 
 /// Why this machine does not use the cluster's settings yet. A new machine does not join until it does.
-pub fn lacks(seen: View<'_>) -> Option<Why> {
-    let own = own(seen)?;
+pub fn explain_missing_settings(seen: View<'_>) -> Option<Why> {
+    let own = own_revision(seen)?;
     if let Some(refused) = own.refuses.as_ref().filter(|refused| Some(*refused) > own.stamp.as_ref()) {
         let detail = format!("this machine cannot use revision {}: {}", refused.number, own.cause);
         let next = "correct that here, or set the key for this machine in /etc/muster/override.toml";
@@ -53,8 +53,9 @@ pub fn is_current(seen: View<'_>, spare: &Claim) -> bool {
         Some(stamp) => stamp.number,
         None => 0,
     };
-    own(seen).is_none_or(|own| last_begun_number(stamp(spare)) >= last_begun_number(own.stamp.as_ref()))
-        && of(spare).is_none_or(|revision_claim| revision_claim.progress != Progress::Receiving)
+    own_revision(seen)
+        .is_none_or(|own| last_begun_number(stamp(spare)) >= last_begun_number(own.stamp.as_ref()))
+        && revision_of(spare).is_none_or(|revision_claim| revision_claim.progress != Progress::Receiving)
 }
 
 /// Whether both machines run with the same revision, or with none.
@@ -63,15 +64,15 @@ pub(super) fn is_shared_with(seen: View<'_>, other: &Claim) -> bool {
         revision_claim.is_none_or(|revision_claim| revision_claim.progress != Progress::Receiving)
     };
 
-    own(seen).and_then(|own| own.stamp.as_ref()) == stamp(other)
-        && has_received(own(seen))
-        && has_received(of(other))
+    own_revision(seen).and_then(|own| own.stamp.as_ref()) == stamp(other)
+        && has_received(own_revision(seen))
+        && has_received(revision_of(other))
 }
 
 /// Names the server that this machine's restart waits for. A server waits until the previous one has passed its
 /// health check, because k3s is briefly ready even if its kubelet then rejects an argument. Agents go last.
 pub fn waits_for_servers(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
-    let rolling = own(seen)?.stamp.as_ref().filter(|stamp| stamp.stage == Stage::Rolling)?;
+    let rolling = own_revision(seen)?.stamp.as_ref().filter(|stamp| stamp.stage == Stage::Rolling)?;
     let is_behind = |revision_claim: &RevisionClaim| match revision_claim.progress {
         _ if revision_claim.stamp.as_ref() != Some(rolling) => true,
         Progress::Applied => false,
@@ -79,6 +80,6 @@ pub fn waits_for_servers(seen: View<'_>, role: Role) -> Option<Cow<'static, str>
         Progress::Waiting => role != Role::Server,
         _ => true,
     };
-    let server = seen.other_servers().find(|claim| of(claim).is_some_and(is_behind))?;
+    let server = seen.other_servers().find(|claim| revision_of(claim).is_some_and(is_behind))?;
     Some(format!("waits until {} is healthy with revision {}", server.name, rolling.number).into())
 }

@@ -11,7 +11,7 @@ pub type WithinLimit = Result<String, Why>;
 
 fn limit_missed(rule: &'static str, detail: String, fix: &str) -> WithinLimit {
     let next = format!("{fix}; until then machines within the limits become servers first");
-    Err(Why::named(rule, detail, next))
+    Err(Why::with_rule_name(rule, detail, next))
 }
 
 pub fn latency(p99_micros: u64, writes: u32, limits: &Limits) -> WithinLimit {
@@ -40,7 +40,7 @@ pub fn synchronisation(is_synchronised: bool) -> WithinLimit {
         return Ok("the clock is synchronised".to_owned());
     }
     let next = "install or start chrony, systemd-timesyncd or another NTP client";
-    Err(Why::named("host.time.sync", "the clock is not synchronised with a time source", next))
+    Err(Why::with_rule_name("host.time.sync", "the clock is not synchronised with a time source", next))
 }
 
 pub fn offset(is_synchronised: bool, micros: u64, limits: &Limits) -> WithinLimit {
@@ -82,5 +82,5 @@ pub fn path_mtu(peer: &str, max_size: u32, own_mtu: u32, drops_silently: bool) -
     } else {
         return Ok(format!("{max_size} bytes to {peer}"));
     };
-    Err(Why::named("host.peer.mtu", detail, next))
+    Err(Why::with_rule_name("host.peer.mtu", detail, next))
 }

@@ -11,7 +11,7 @@ pub const NAME_THE_NODE: &str =
     "set node-name in /etc/muster/muster.toml, or give the host another name; Muster looks again by itself";
 
 /// The line that gives pods and services networks of the other address family.
-pub fn other_networks(is_ipv4: bool) -> &'static str {
+pub fn advise_other_networks(is_ipv4: bool) -> &'static str {
     if is_ipv4 {
         "On every machine write this line into /etc/muster/conf.d/k3s.toml: k3s = { cluster-cidr = \"fd42::/56\", service-cidr = \"fd43::/112\" }"
     } else {

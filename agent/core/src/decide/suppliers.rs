@@ -23,7 +23,7 @@ pub struct Supplier {
     pub address: SocketAddr,
     pub shares: SharedFiles,
     /// Whether this machine waits for that server's download. No two servers wait for each other.
-    pub goes_first: bool,
+    pub downloads_first: bool,
 }
 
 /// The servers whose checksums this machine accepts.
@@ -68,8 +68,9 @@ impl Suppliers {
         let is_server = record.is_member_server();
         // Exclude peers that poll instead of gossiping, because they may have only a worker token.
         let is_our_server = |peer: &&Peer| {
-            let is_ours = record.certificate.as_ref().is_some_and(|ours| peer.claim.is_of(&ours.cluster_id));
-            peer.live && !peer.quiet && peer.claim.role == Role::Server && is_ours
+            let is_ours =
+                record.certificate.as_ref().is_some_and(|ours| peer.claim.is_in_cluster(&ours.cluster_id));
+            peer.live && !peer.is_polling && peer.claim.role == Role::Server && is_ours
         };
         let all = || peers.peers.values().filter(is_our_server);
 
@@ -85,7 +86,7 @@ impl Suppliers {
                 shares: claim.shares.as_deref()?.clone(),
                 name: claim.name.clone(),
                 address: peer.gossip_address,
-                goes_first: !is_server || claim.owner < *own,
+                downloads_first: !is_server || claim.owner < *own,
             })
         };
         let servers: Vec<Supplier> = all().filter_map(to_supplier).collect();
@@ -112,7 +113,7 @@ impl Suppliers {
 
         let release = need.release;
         let is_awaited =
-            |server: &&Supplier| server.goes_first && server.shares.fetches.as_deref() == Some(release);
+            |server: &&Supplier| server.downloads_first && server.shares.fetches.as_deref() == Some(release);
         match self.servers.iter().find(is_awaited) {
             Some(server) => Supply::Wait(format!("waits for {}, which downloads k3s {release}", server.name)),
             None if waited < self.listening_time => {
@@ -128,8 +129,9 @@ impl Suppliers {
         let mut from = Vec::new();
 
         for Supplier { shares, address, .. } in &self.servers {
-            let Some(sum) = shares.find_sum(need.release, name) else { continue };
-            if need.binary_sum.is_some() && shares.find_sum(need.release, need.binary) != need.binary_sum {
+            let Some(sum) = shares.find_checksum(need.release, name) else { continue };
+            if need.binary_sum.is_some() && shares.find_checksum(need.release, need.binary) != need.binary_sum
+            {
                 continue;
             }
             if *common_checksum.get_or_insert(sum) != sum {
@@ -154,7 +156,7 @@ mod tests {
     use super::*;
     use crate::founding::testing::{certificate, id};
     use crate::gossip::{ReleaseFile, testing};
-    use crate::ledger::Remembered;
+    use crate::ledger::RememberedPeer;
 
     const RELEASE: &str = "v1.37.1+k3s1";
 
@@ -181,7 +183,7 @@ mod tests {
     }
 
     fn server_next_to(peer: &Peer, voter: bool) -> Record {
-        let known = Remembered { name: String::new(), address: peer.gossip_address, voter };
+        let known = RememberedPeer { name: String::new(), address: peer.gossip_address, voter };
         let peers = [(peer.claim.owner.clone(), known)].into();
         Record { data: Data::member(Role::Server, &certificate(1)), peers, ..newcomer() }
     }
@@ -219,7 +221,7 @@ mod tests {
 
         let changes: [fn(&mut Peer); 4] = [
             |peer| peer.live = false,
-            |peer| peer.quiet = true,
+            |peer| peer.is_polling = true,
             |peer| peer.claim_mut().role = Role::Agent,
             |peer| peer.claim_mut().certificate = Some(certificate(2)),
         ];

@@ -13,12 +13,12 @@ use crate::types::{Known, Rule, Switch, Why};
 pub(in crate::decide) fn is_due(seen: &Observed) -> bool {
     let Some((adoption, role)) = seen.record.adoption.as_ref().zip(seen.record.role()) else { return false };
     let is_ordered = adoption.step == Watching && adoption.order > 0 && adoption.failed.is_none();
-    let is_unblocked = || seen.heal.adoption.obstacle.is_absent() && held(seen, role).is_none();
+    let is_unblocked = || seen.heal.adoption.obstacle.is_absent() && explain_wait(seen, role).is_none();
     adoption.step == Switching(Switch::Service) || (is_ordered && is_unblocked())
 }
 
 /// Why a machine that has the order does not ask for its turn yet. A failure on one server stops all machines.
-pub(in crate::decide) fn held(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
+pub(in crate::decide) fn explain_wait(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
     if let Some(next) = admission::waits_to_ask(seen, Operation::TakeOver) {
         return Some(next);
     }

@@ -8,7 +8,7 @@ pub(crate) use super::testing::{
 use super::*;
 use crate::founding::testing::{ballot, certificate, id};
 use crate::founding::{Annulment, Certificate};
-use crate::gossip::{Claim, Echo};
+use crate::gossip::{Claim, OwnClaimEcho};
 use crate::types::{CaHash, Datastore, Known, MemberSeen, Rule};
 
 #[test]
@@ -35,9 +35,9 @@ fn without_a_certificate_each_obstacle_has_its_name() {
         }),
         ("cluster-renamed", Phase::Parked, |seen, _, _| record(seen).cluster = "old".into()),
         ("identity-cloned", Phase::Parked, |seen, _, _| {
-            view(seen).echo = Some(Echo { generation: 2, counter: 0, address: seen.node.address })
+            view(seen).echo = Some(OwnClaimEcho { generation: 2, counter: 0, address: seen.node.address })
         }),
-        ("identity-cloned", Phase::Parked, |seen, _, _| view(seen).twin = true),
+        ("identity-cloned", Phase::Parked, |seen, _, _| view(seen).has_twin = true),
         ("duplicate-name", Phase::Parked, |seen, ours, _| {
             hears(seen, Claim { name: "node1".into(), ..claim(2, ours) }, ours);
         }),
@@ -95,7 +95,7 @@ fn an_echo_that_is_not_ahead_is_no_clone() {
         [(1, 5, false), (1, 4, false), (0, 9, false), (1, 6, true), (2, 0, true)]
     {
         let mut seen = alone(&ours);
-        view(&mut seen).echo = Some(Echo { generation, counter, address: seen.node.address });
+        view(&mut seen).echo = Some(OwnClaimEcho { generation, counter, address: seen.node.address });
         let rule = rule(&decide(&seen, &ours)).to_owned();
         assert_eq!(rule == "identity-cloned", cloned, "{generation} {counter}: {rule}");
     }
@@ -308,11 +308,11 @@ fn nothing_is_joined_before_its_ca_was_seen() {
     record(&mut seen).data = Data::Joining { role: Role::Server, cluster: born.cluster_id.clone() };
     let plan = decide(&seen, &ours);
     assert_eq!(plan.acts, [Act::Check { address: address(2) }]);
-    seen.checks.insert(address(2), Known::Yes(CaHash::from_digest(&[77; 32])));
+    seen.ca_checks.insert(address(2), Known::Yes(CaHash::from_digest(&[77; 32])));
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "wrong-ca");
     assert!(!plan.acts.iter().any(|act| matches!(act, Act::Start { .. } | Act::Configure { .. })));
-    seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
+    seen.ca_checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
     let plan = decide(&seen, &ours);
     assert!(plan.acts.contains(&Act::Start { role: Role::Server }), "{:?}", plan.acts);
 }
@@ -322,11 +322,11 @@ fn a_joining_agent_is_stopped_before_its_file_names_another_server() {
     let ours = settings(&[]);
     let (mut seen, born) = certified(&ours);
     record(&mut seen).data = Data::joining(Role::Agent, &born);
-    seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
+    seen.ca_checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
     seen.k3s.agent_unit = Known::Yes(UnitSeen::Starting);
     seen.k3s.configured_server = Known::Yes(address(7));
     seen.k3s.faults = vec![crate::k3s::K3sFault::Logged(Rule::K3sClusterUnreachable, "no route".into())];
-    seen.watch.settled_since = seen.now;
+    seen.watch.peers_stable_since = seen.now;
     let through = |number| super::plan::configure(&born, Role::Agent, Some(address(number)));
 
     assert_eq!(decide(&seen, &ours).acts, [through(7)]);
@@ -343,7 +343,7 @@ fn servers_join_one_at_a_time_in_the_order_of_the_certificate() {
     seen.node.id = id(3);
     seen.node.name = "node3".into();
     record(&mut seen).data = Data::Joining { role: Role::Server, cluster: born.cluster_id.clone() };
-    seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
+    seen.ca_checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
     hears(&mut seen, Claim { certificate: Some(born.clone()), ..claim(1, &ours) }, &ours);
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "joins-serialised");
@@ -473,7 +473,7 @@ fn an_annulment_opens_the_next_era_except_where_its_cluster_is_in_use() {
 fn an_operator_cannot_annul_a_cluster_that_serves() {
     let ours = settings(&[]);
     let (mut seen, _) = certified(&ours);
-    seen.annul = Some(AnnulRequest { era: 1, reason: "a slip".into(), ..AnnulRequest::default() });
+    seen.annul_request = Some(AnnulRequest { era: 1, reason: "a slip".into(), ..AnnulRequest::default() });
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "annulment-refused");
     assert!(plan.commit.is_none_or(|next| next.era == 1), "it joins, whatever was asked");
@@ -558,7 +558,7 @@ fn blinding_any_fact_never_adds_an_irreversible_step() {
     let ours = settings(&[]);
     let (mut joining, born) = certified(&ours);
     record(&mut joining).data = Data::Joining { role: Role::Server, cluster: born.cluster_id.clone() };
-    joining.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
+    joining.ca_checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
     let mut nominee = alone(&ours);
     for n in [2, 3] {
         hears(&mut nominee, claim(n, &ours), &ours);
@@ -576,7 +576,7 @@ fn blinding_any_fact_never_adds_an_irreversible_step() {
         |s| s.k3s.voter = Known::unknown("x", "blind"),
         |s| s.k3s.members = Known::unknown("x", "blind"),
         |s| s.members = Known::unknown("x", "blind"),
-        |s| s.checks.values_mut().for_each(|check| *check = Known::unknown("x", "blind")),
+        |s| s.ca_checks.values_mut().for_each(|check| *check = Known::unknown("x", "blind")),
     ];
     let irreversible = |plan: &Plan| {
         let acts = plan.acts.iter().filter(|act| {
@@ -627,7 +627,7 @@ fn a_second_join_under_a_name_that_is_still_held_waits() {
     let ours = settings(&[]);
     let (mut seen, born) = certified(&ours);
     record(&mut seen).data = Data::Joining { role: Role::Server, cluster: born.cluster_id.clone() };
-    seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
+    seen.ca_checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
     seen.k3s.configuration = Known::Yes(());
     assert_eq!(rule(&decide(&seen, &ours)), "asking-members");
     let member = |node: &str| MemberSeen {
@@ -657,7 +657,7 @@ fn k3s_does_not_wait_for_a_server_that_is_gone_while_there_is_another() {
     let ours = settings(&[]);
     let (mut seen, born) = certified(&ours);
     record(&mut seen).data = Data::Joining { role: Role::Agent, cluster: born.cluster_id.clone() };
-    seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
+    seen.ca_checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
     seen.k3s.agent_unit = Known::Yes(UnitSeen::Starting);
     seen.k3s.configured_server = Known::Yes(address(2));
     assert_eq!(decide(&seen, &ours).acts, []);
@@ -685,9 +685,9 @@ fn k3s_does_not_wait_for_a_server_that_is_gone_while_there_is_another() {
     assert_eq!(decide(&seen, &ours).acts, []);
     hears(&mut seen, Claim { role: Role::Undecided, ..claim(7, &ours) }, &ours);
     assert_eq!(decide(&seen, &ours).acts, called_back);
-    seen.watch.settled_since = seen.now - Duration::from_secs(59);
+    seen.watch.peers_stable_since = seen.now - Duration::from_secs(59);
     assert_eq!(decide(&seen, &ours).acts, []);
-    seen.watch.settled_since = seen.now - Duration::from_secs(60);
+    seen.watch.peers_stable_since = seen.now - Duration::from_secs(60);
     // An agent with data may know no other server; a server with data knows its members.
     seen.k3s.agent_data = Known::Yes(());
     assert_eq!(decide(&seen, &ours).acts, called_back);
@@ -783,12 +783,12 @@ fn the_gate_lets_the_next_era_be_founded_and_the_annulled_one_rest() {
     assert!(GateLedger::of(&next).annulled);
     next.data = Data::Provisional { ballot: ballot(1, 1), restores: None };
     let word = GateLedger::of(&next);
-    assert!(word.provisional_armed && !word.annulled);
+    assert!(word.may_run_provisional && !word.annulled);
 }
 
 mod operator;
 mod recovery;
 
 pub(crate) fn unmet(row: &str) -> crate::types::Why {
-    crate::types::Why::named(format!("host.{row}"), "", "")
+    crate::types::Why::with_rule_name(format!("host.{row}"), "", "")
 }

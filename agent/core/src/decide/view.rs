@@ -12,10 +12,10 @@ use super::heal::quorum::{self, has_vote, voters};
 use super::observed::Observed;
 use crate::config::Settings;
 use crate::founding::{Certificate, OpenRequest, RestoreKind};
-use crate::gossip::{Ask, Claim, Departure, NoVote, Role, Service};
+use crate::gossip::{Ask, Claim, Departure, NoVote, Role, ServiceSigns};
 use crate::k3s::K3sFault;
 use crate::ledger::{Data, Record};
-use crate::types::recovery::number;
+use crate::types::recovery::recovery_number;
 use crate::types::{Datastore, Instant, Known, MemberSeen, NodeId, Phase, Rule, Why};
 
 /// The messages of k3s when the cluster has removed this member, or never admitted it.
@@ -59,7 +59,7 @@ impl Observed {
         &'a self,
         certificate: &'a Certificate,
     ) -> impl Iterator<Item = (&'a Claim, bool)> {
-        self.claims().filter(|(claim, _)| claim.is_of(&certificate.cluster_id))
+        self.claims().filter(|(claim, _)| claim.is_in_cluster(&certificate.cluster_id))
     }
 
     pub(super) fn live_in<'a>(&'a self, certificate: &'a Certificate) -> impl Iterator<Item = &'a Claim> {
@@ -76,10 +76,10 @@ impl Observed {
     /// is right.
     pub(super) fn is_current(&self, claim: &Claim) -> bool {
         let (own, theirs) = (self.record.recovery.as_ref(), claim.recovery.as_ref());
-        if number(own) == number(theirs) {
-            return own.zip(theirs).is_none_or(|(own, theirs)| own.is(theirs));
+        if recovery_number(own) == recovery_number(theirs) {
+            return own.zip(theirs).is_none_or(|(own, theirs)| own.is_same_decision(theirs));
         }
-        number(theirs) > number(own) && !self.holds_data()
+        recovery_number(theirs) > recovery_number(own) && !self.holds_data()
     }
 
     /// Whether this machine may join through this peer. After `muster fold --into SERVER` it joins only through
@@ -93,9 +93,11 @@ impl Observed {
 
     /// A server of the cluster that can admit a newcomer, preferably the founder. While k3s's passwords
     /// change, a server with the new password comes first, because k3s cannot go back to an older one.
-    pub(super) fn target<'a>(&'a self, certificate: &Certificate) -> Option<&'a Claim> {
+    pub(super) fn find_join_server<'a>(&'a self, certificate: &Certificate) -> Option<&'a Claim> {
         self.live()
-            .filter(|claim| claim.serves() && claim.is_of(&certificate.cluster_id) && self.is_current(claim))
+            .filter(|claim| {
+                claim.serves() && claim.is_in_cluster(&certificate.cluster_id) && self.is_current(claim)
+            })
             .filter(|claim| self.may_join_through(claim))
             .max_by_key(|claim| {
                 (
@@ -108,15 +110,16 @@ impl Observed {
     }
 
     /// Names of the cluster's live servers, including this one if it votes.
-    pub(super) fn alive(&self, certificate: &Certificate) -> BTreeSet<String> {
+    pub(super) fn live_voter_names(&self, certificate: &Certificate) -> BTreeSet<String> {
         let others = self.live_in(certificate).filter(|claim| claim.votes()).map(|claim| &claim.name);
         others.chain(self.k3s.votes().then_some(&self.node.name)).cloned().collect()
     }
 
     /// Whether the other live voters keep the quorum of these members while this server is away.
     pub(super) fn others_keep_quorum(&self, certificate: &Certificate, members: &[MemberSeen]) -> bool {
-        let others = self.alive(certificate).iter().filter(|name| **name != self.node.name).count();
-        others >= quorum::needed(members, voters(members).count())
+        let others =
+            self.live_voter_names(certificate).iter().filter(|name| **name != self.node.name).count();
+        others >= quorum::servers_needed(members, voters(members).count())
     }
 
     /// Whether a machine is a live server that could vote if the others returned. A machine of the same name
@@ -126,7 +129,7 @@ impl Observed {
     }
 
     /// Why this server would not vote even if the others returned.
-    pub(crate) fn no_vote(&self, record: &Record) -> Option<NoVote> {
+    pub(crate) fn find_vote_obstacle(&self, record: &Record) -> Option<NoVote> {
         if self.k3s.votes() || self.datastore() == Datastore::Database {
             return None;
         }
@@ -136,7 +139,7 @@ impl Observed {
             _ if self.has_tombstone() => Some(NoVote::Removed),
             _ if self.lacks_server_data() => Some(NoVote::DataMissing),
             _ if self.k3s.damage.is_read_only => Some(NoVote::ReadOnly),
-            _ => super::damage::of_etcd(self).map(|_| NoVote::Damaged),
+            _ => super::damage::describe_etcd_damage(self).map(|_| NoVote::Damaged),
         }
     }
 
@@ -191,16 +194,16 @@ impl Observed {
 
     /// The request with which an operator allowed this machine to found a cluster in the current era.
     pub(super) fn open_request(&self) -> Option<&OpenRequest> {
-        let request = self.permission.opened.as_ref().filter(|request| request.era == self.record.era);
+        let request = self.permission.open_request.as_ref().filter(|request| request.era == self.record.era);
         self.record.pending_lone_restore().or(request)
     }
 
     /// The machine on which an operator allowed this founding, if any: this one or a live peer.
-    pub(super) fn opened(&self) -> Option<&str> {
+    pub(super) fn founding_allowed_on(&self) -> Option<&str> {
         if self.open_request().is_some() {
             return Some(&self.node.name);
         }
-        self.live().find(|claim| claim.opens(self.record.era)).map(|claim| &*claim.name)
+        self.live().find(|claim| claim.allows_founding(self.record.era)).map(|claim| &*claim.name)
     }
 
     /// Whether an operator is restoring this era's cluster, here or on a live peer.
@@ -284,7 +287,7 @@ impl Observed {
     }
 
     /// Whether a member is this machine. A member without a name yet is matched by address.
-    pub(super) fn is_this(&self, member: &MemberSeen) -> bool {
+    pub(super) fn is_own_member(&self, member: &MemberSeen) -> bool {
         member.node == self.node.name || (member.node.is_empty() && member.address == Some(self.node.address))
     }
 
@@ -297,7 +300,7 @@ impl Observed {
     }
 
     /// Whether this member cannot take part: k3s reports that, or it has run without a vote for a long time.
-    pub(super) fn is_out(&self) -> bool {
+    pub(super) fn seems_removed(&self) -> bool {
         self.k3s.removal_notice().is_some() || self.is_voteless()
     }
 }
@@ -336,8 +339,8 @@ impl K3sSeen {
         self.service(Role::Server).serves()
     }
 
-    fn service(&self, role: Role) -> Service {
-        Service {
+    fn service(&self, role: Role) -> ServiceSigns {
+        ServiceSigns {
             role,
             voter: self.voter.yes().copied(),
             api: self.api.yes().copied(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::observed::Observed;
 use crate::gossip::{Claim, Role};
-use crate::types::recovery::number;
+use crate::types::recovery::recovery_number;
 use crate::types::{Datastore, Known};
 
 /// How long this server must lack its vote before a voter that the ledger lacks is assumed to be the cause.
@@ -39,13 +39,14 @@ fn list_late_voters(seen: &Observed) -> impl Iterator<Item = &Claim> {
     let has_successor = |claim: &Claim| {
         seen.live().any(|live| live.name == claim.name && live.role == Role::Server && live.no_vote.is_none())
     };
-    let known_recovery = number(seen.record.recovery.as_ref());
-    let began_newer_recovery =
-        move |claim: &Claim| claim.is_recovering() && number(claim.recovery.as_ref()) > known_recovery;
+    let known_recovery = recovery_number(seen.record.recovery.as_ref());
+    let began_newer_recovery = move |claim: &Claim| {
+        claim.is_recovering() && recovery_number(claim.recovery.as_ref()) > known_recovery
+    };
     let died_at_vote_loss = move |claim: &Claim| {
         let times = seen.silent_since(claim).zip(vote_lost_at);
         claim.role == Role::Server
-            && number(claim.recovery.as_ref()) == known_recovery
+            && recovery_number(claim.recovery.as_ref()) == known_recovery
             && times.is_some_and(|(silent, lost)| silent.abs_diff(lost) < ELECTION_TIMEOUT)
             && !has_successor(claim)
     };

@@ -2,7 +2,7 @@
 
 use super::{ClosedPort, Observed};
 use crate::k3s::StartHazard;
-use crate::types::version::{is_supported, too_old};
+use crate::types::version::{explain_too_old, is_supported};
 use crate::types::{Rule, Why, listed};
 
 /// The warnings about this machine.
@@ -26,11 +26,11 @@ fn unsupported_peers(seen: &Observed) -> Option<Why> {
             names.push(claim.name.as_str());
         }
     }
-    (!names.is_empty()).then(|| too_old(&format!("the Muster on {}", listed(&names))))
+    (!names.is_empty()).then(|| explain_too_old(&format!("the Muster on {}", listed(&names))))
 }
 
 fn workloads_down(seen: &Observed) -> Option<Why> {
-    let (first, others) = seen.heal.restart.health.broken.split_first()?;
+    let (first, others) = seen.heal.restart.health.broken_workloads.split_first()?;
     let more =
         if others.is_empty() { String::new() } else { format!(", like {} more of the system", others.len()) };
     let detail = format!("{first} has had no ready pod for more than 10 minutes{more}");
@@ -57,7 +57,7 @@ impl ClosedPort {
             "check the firewall of every machine and of the network between them. Allow: {to_open}. To test \
              it: muster doctor --peer {address}"
         );
-        Why::named(format!("host.peer.{port}"), detail, next)
+        Why::with_rule_name(format!("host.peer.{port}"), detail, next)
     }
 }
 

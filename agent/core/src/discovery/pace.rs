@@ -42,12 +42,12 @@ pub fn pause(pace: &Pace, times: u32, settled: bool, retry_after: Option<Duratio
 
 /// The pause between greetings while too few peers are known: half a second, doubled each time, up to ten
 /// seconds.
-pub fn greeting(times: u32) -> Duration {
+pub fn greeting_pause(times: u32) -> Duration {
     Duration::from_millis(500_u64.saturating_mul(1 << times.min(5))).min(Duration::from_secs(10))
 }
 
 /// The pause between greetings once enough peers are live.
-pub const GREETING_SETTLED: Duration = Duration::from_secs(60);
+pub const SETTLED_GREETING_PAUSE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerCounts {
@@ -89,7 +89,7 @@ mod tests {
             (0..7).map(|times| pause(&PACE, times, false, None, even).as_millis()).collect();
         assert_eq!(pauses, [500, 1000, 2000, 4000, 8000, 10000, 10000]);
         assert_eq!(pause(&PACE, 3, true, None, even), Duration::from_secs(60));
-        let greetings: Vec<u128> = (0..7).map(|times| greeting(times).as_millis()).collect();
+        let greetings: Vec<u128> = (0..7).map(|times| greeting_pause(times).as_millis()).collect();
         assert_eq!(greetings, [500, 1000, 2000, 4000, 8000, 10000, 10000]);
     }
 

@@ -26,7 +26,7 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
     let seen = world.observe().await;
     let mut plan = decide(&seen, settings);
     world.waits().enforce_limits(&seen, settings, &mut plan);
-    world.keep_up(&seen);
+    world.do_housekeeping(&seen);
     // A failed write may still have reached the disk, so rewrite the known record.
     if plan.commit.is_none() && world.is_ledger_in_doubt() {
         plan.commit = Some(Box::new(Record::clone(&seen.record)));
@@ -55,7 +55,7 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
     world.waits().enforce_limits(&seen, settings, &mut plan);
     world.waits().record(&seen, &plan.why);
 
-    let report = Report { plan, done };
+    let report = Report { plan, outcomes: done };
     world.report(&seen, &report).await;
     world.set_gossip(should_gossip(&seen, settings));
     report

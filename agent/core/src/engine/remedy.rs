@@ -24,11 +24,11 @@ pub enum NodeChange<'a> {
     OrderServer(&'a NodeId),
     OrderReboot,
     /// Removes Muster's order and cordon.
-    Settle,
+    ClearOrderAndCordon,
     /// Sets its Ready condition to Unknown. A kubelet that runs sets it back.
-    Silent,
+    MarkReadyUnknown,
     /// Marks its machine as permanently gone for Kubernetes, or removes that mark.
-    Gone(bool),
+    SetGone(bool),
 }
 
 /// Why a machine is drained.
@@ -119,15 +119,17 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         }
         Remedy::Reboot { forced, .. } => ops.drain(&node, DrainFor::Reboot { forced: *forced }).await,
         Remedy::Leave { .. } | Remedy::DrainSelf { .. } => ops.drain(&node, DrainFor::Leave).await,
-        Remedy::Withdraw { .. } | Remedy::Settle { .. } => ops.change_node(&node, NodeChange::Settle).await,
-        Remedy::MarkSilent { .. } if node.is_left_behind() => Outcome::AlreadySo,
+        Remedy::Withdraw { .. } | Remedy::Settle { .. } => {
+            ops.change_node(&node, NodeChange::ClearOrderAndCordon).await
+        }
+        Remedy::MarkSilent { .. } if node.is_kubelet_silent() => Outcome::AlreadySo,
         Remedy::MarkSilent { instance, .. } if node.instance.as_ref() != Some(instance) => {
             Outcome::Refused(format!("node {name} is another instance now"))
         }
-        Remedy::MarkSilent { .. } => ops.change_node(&node, NodeChange::Silent).await,
+        Remedy::MarkSilent { .. } => ops.change_node(&node, NodeChange::MarkReadyUnknown).await,
         Remedy::Free { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
-        Remedy::Free { .. } => ops.change_node(&node, NodeChange::Gone(true)).await,
-        Remedy::Readmit { .. } => ops.change_node(&node, NodeChange::Gone(false)).await,
+        Remedy::Free { .. } => ops.change_node(&node, NodeChange::SetGone(true)).await,
+        Remedy::Readmit { .. } => ops.change_node(&node, NodeChange::SetGone(false)).await,
         Remedy::RemoveMember { .. } => Outcome::Refused(format!("there is a Node named {name}")),
     }
 }

@@ -26,7 +26,7 @@ pub(super) async fn run_steps<W: World>(
 
         // Do not run a step whose job still runs, or that waits for its backoff. Neither blocks later steps.
         if let Some(attempt) = find_attempt(world, &act)
-            && !attempt.is_over(seen.now)
+            && !attempt.may_retry(seen.now)
         {
             if let Some(cause) = &attempt.failure {
                 report_failure(plan, &act, cause);
@@ -88,8 +88,8 @@ fn find_attempt<'a, W: World>(world: &'a mut W, act: &Act) -> Option<&'a Attempt
 }
 
 async fn run_step<W: World>(world: &mut W, seen: &Observed, record: &Record, act: &Act) -> Outcome {
-    let facts = world.answer(&guard::asks(act), seen).await;
-    if let Err(refusal) = guard::holds(act, record, &facts) {
+    let facts = world.answer(&guard::list_questions(act), seen).await;
+    if let Err(refusal) = guard::confirm_step(act, record, &facts) {
         return Outcome::Refused(refusal.to_string());
     }
     let admitted = match admit_act(seen, act) {

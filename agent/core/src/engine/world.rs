@@ -18,7 +18,7 @@ pub trait World {
     async fn observe(&mut self) -> Observed;
     /// Saves the facts for the gate and for Muster's next start, deletes
     /// expired requests, and starts or stops the background tasks. The next tick retries any failure.
-    fn keep_up(&mut self, _seen: &Observed) {}
+    fn do_housekeeping(&mut self, _seen: &Observed) {}
     /// The ages of this machine's reasons. They are only displayed.
     fn waits(&mut self) -> &mut Waits;
     fn retries(&mut self) -> &mut Retries;

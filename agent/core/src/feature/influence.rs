@@ -31,7 +31,7 @@ pub struct Condition {
     /// The instances whose state must be looked up in the cloud.
     pub missed_instances: Vec<Instance>,
     /// The PVCs whose only copy is on a node's own disk, by that node. `None` unless this server has listed them.
-    pub local_claims: Option<BTreeMap<String, Vec<String>>>,
+    pub local_pvcs: Option<BTreeMap<String, Vec<String>>>,
 }
 
 /// Whether a pod has run here since k3s started.
@@ -53,9 +53,9 @@ pub struct RevisionSeen {
     pub claim: Option<RevisionClaim>,
     /// Whether the cluster's current revision has yet to be applied here. By publishing that revision, an operator has
     /// agreed to the restart of k3s.
-    pub ordered: bool,
+    pub is_restart_ordered: bool,
     /// Whether k3s is unhealthy, and restarts at once, outside the rolling restart, for settings that may cure it.
-    pub runs_failed: bool,
+    pub runs_failed_settings: bool,
 }
 
 /// A point on the way into the cluster, or out of it.

@@ -26,11 +26,11 @@ impl<F> View<'_, F> {
     /// Whether these machines are known to run at least this version. The answer can turn to "no" again, so ask
     /// before something begins, and undo nothing because of it.
     pub fn all_run(&self, version: Version, among: GateScope) -> bool {
-        self.wait_for_upgrade(version, among).is_none()
+        self.explain_missing_version(version, among).is_none()
     }
 
     /// Why [`Self::all_run`] says no.
-    pub fn wait_for_upgrade(&self, version: Version, among: GateScope) -> Option<String> {
+    pub fn explain_missing_version(&self, version: Version, among: GateScope) -> Option<String> {
         for (claim, is_live) in self.claims() {
             if among == GateScope::Servers && claim.role != Role::Server {
                 continue;

@@ -64,7 +64,7 @@ pub trait Core {
     fn is_current(&self, claim: &Claim) -> bool;
     fn silent_for(&self, claim: &Claim) -> Duration;
     /// A server that can admit a newcomer.
-    fn find_target(&self) -> Option<&Claim>;
+    fn find_join_server(&self) -> Option<&Claim>;
     fn find_held_drain(&self, name: &str) -> Option<&HeldDrain>;
 
     // Admission: whether an operation may begin despite the current hazards.
@@ -116,7 +116,7 @@ impl<'a, F> View<'a, F> {
 
     /// Whether this server is the one that looks after Muster's objects in the API.
     pub fn manages_objects(&self) -> bool {
-        self.core.serves() && self.core.is_healer() && self.record.adopting().is_none()
+        self.core.serves() && self.core.is_healer() && self.record.pending_adoption_step().is_none()
     }
 
     /// How long ago something began; zero if it has not.

@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use serde::{Deserialize, Serialize};
 
 use super::{Annulment, Certificate, RestoreKind};
-use crate::types::recovery::number;
+use crate::types::recovery::recovery_number;
 use crate::types::{CaHash, ClusterId, NodeId, Recovery};
 
 /// A cluster's place in its lineage.
@@ -49,7 +49,7 @@ impl LineagePosition {
             era: certificate.era,
             presumes_loss: opened_by
                 .is_some_and(|annulment| annulment.restore == Some(RestoreKind::OnSilence)),
-            recovery: number(recovery),
+            recovery: recovery_number(recovery),
             survivor: recovery.map(|recovery| recovery.survivor.clone()),
         }
     }

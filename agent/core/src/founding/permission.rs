@@ -31,7 +31,7 @@ impl FoundingDays {
 
     /// The configured date overrides the token's. `None` without either: such a token never expires.
     pub fn of(token_date: Option<TokenDate>, configured: Option<Date>) -> Option<Self> {
-        let until = configured.or_else(|| token_date.map(TokenDate::until))?;
+        let until = configured.or_else(|| token_date.map(TokenDate::last_founding_day))?;
         Some(Self { from: token_date.map(|date| date.day), until })
     }
 }
@@ -69,7 +69,7 @@ pub struct PermissionClaim {
     /// An operator gave permission on this node. It extends to every node that receives this claim.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opened: bool,
-    /// An operator chose the backup that this node restores. Muster 0.4.0 sets only `opened` in that case.
+    /// An operator chose the backup that this node restores. Muster 0.4.0 sets only `open_request` in that case.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deliberate: bool,
     /// The operator's request on this node is for a copy.
@@ -92,7 +92,7 @@ pub struct PermissionSeen {
     /// Today's date by this machine's clock; unknown where the clock cannot be right.
     pub today: Known<Date>,
     /// An operator's local request, if it has not expired.
-    pub opened: Option<OpenRequest>,
+    pub open_request: Option<OpenRequest>,
     /// The contents of the backup bucket. Absent if there is none.
     pub store: Known<Arc<StoreContents>>,
 }
@@ -100,7 +100,7 @@ pub struct PermissionSeen {
 impl Default for PermissionSeen {
     fn default() -> Self {
         let today = Known::unknown("the date", "it was not looked at");
-        Self { today, opened: None, store: Known::Absent }
+        Self { today, open_request: None, store: Known::Absent }
     }
 }
 
@@ -112,13 +112,13 @@ pub enum Permission {
     /// The token's last day has passed.
     Closed { until: Date, today: Date },
     /// The store has backups: there was a cluster, and an empty one must not take its place.
-    Backups { id: String },
+    BackupsFound { id: String },
     /// The store has the heartbeat of a cluster that has no backup yet, and that may still run.
     ClusterInStore { cause: String },
     /// It is unknown whether the store has backups.
     BackupsUnknown { cause: String },
     /// The date is unknown, which never gives permission.
-    Unknown { cause: String },
+    DateUnknown { cause: String },
 }
 
 impl Permission {
@@ -135,7 +135,7 @@ impl Permission {
             return Self::BackupsUnknown { cause: unread.cause.to_string() };
         }
         if let Some(id) = store.yes().and_then(|contents| contents.name_any_backup()) {
-            return Self::Backups { id: id.to_owned() };
+            return Self::BackupsFound { id: id.to_owned() };
         }
         let Some(FoundingDays { from, until }) = window else { return Self::Open };
         match today {
@@ -143,19 +143,19 @@ impl Permission {
                 Some(from) => {
                     let cause =
                         format!("this machine's clock says {today}, and the token was made on {from}");
-                    Self::Unknown { cause }
+                    Self::DateUnknown { cause }
                 }
                 None if *today > until => Self::Closed { until, today: *today },
                 None => Self::Open,
             },
-            Known::Absent => Self::Unknown { cause: "this machine has no clock".to_owned() },
-            Known::Unknown(unread) => Self::Unknown { cause: unread.cause.to_string() },
+            Known::Absent => Self::DateUnknown { cause: "this machine has no clock".to_owned() },
+            Known::Unknown(unread) => Self::DateUnknown { cause: unread.cause.to_string() },
         }
     }
 
     /// Whether an empty cluster might take the place of one that the store knows.
     pub fn is_refused_by_store(&self) -> bool {
-        matches!(self, Self::Backups { .. } | Self::ClusterInStore { .. } | Self::BackupsUnknown { .. })
+        matches!(self, Self::BackupsFound { .. } | Self::ClusterInStore { .. } | Self::BackupsUnknown { .. })
     }
 
     /// Why this node may not start a founding; `None` if it may.
@@ -176,7 +176,7 @@ impl Permission {
                 "power on a machine of the old cluster: this one then joins it. Only if that cluster is \
                  destroyed, allow a new one: muster founding open",
             )),
-            Self::Backups { id } => Some(Why::new(
+            Self::BackupsFound { id } => Some(Why::new(
                 Rule::BackupsFound,
                 format!(
                     "the bucket has backups of this cluster, the newest is {id}, and no machine that answers knows it"
@@ -195,7 +195,7 @@ impl Permission {
                 format!("Muster cannot tell whether the bucket has backups of an older cluster: {cause}"),
                 "Muster retries. To create an empty cluster anyway: muster founding open",
             )),
-            Self::Unknown { cause } => Some(Why::new(
+            Self::DateUnknown { cause } => Some(Why::new(
                 Rule::FoundingDateUnknown,
                 format!("{cause}, so Muster cannot tell whether this token may still create a cluster"),
                 "set the clock, or power on a machine of the cluster. Only if there is no cluster, allow \
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn the_door_is_open_from_the_first_day_to_the_last_and_an_unknown_date_opens_nothing() {
-        let birth = TokenDate { day: day("2026-12-17"), founds_for: 3 };
+        let birth = TokenDate { day: day("2026-12-17"), founding_days: 3 };
         let dated = FoundingDays::of(Some(birth), None);
         let told = FoundingDays::of(None, Some(day("2026-12-20")));
         let unset = Known::unknown("the date", "this machine's clock says 1970-01-01");

@@ -17,7 +17,7 @@ pub type Registers<'a> = BTreeMap<&'a NodeId, &'a Register>;
 
 /// The maximum number of distinct identities that may ever vote in one era. Any two sets of `quorum` among
 /// that many overlap.
-pub fn most_voters(quorum: usize) -> usize {
+pub fn voter_limit_for(quorum: usize) -> usize {
     (2 * quorum).saturating_sub(1)
 }
 
@@ -32,13 +32,13 @@ const REPLACEABLE_FOUNDERS: usize = 2;
 
 /// Votes that a certificate needs if the settings list the founders. A wiped machine votes again as a new
 /// identity, so the majority allows for extra identities. It never exceeds the number of listed machines.
-pub const fn votes_of_list(listed: usize) -> usize {
+pub const fn votes_for_listed_founders(listed: usize) -> usize {
     let votes = votes_among(listed + REPLACEABLE_FOUNDERS);
     if votes < listed { votes } else { listed }
 }
 
 /// The certificate that `quorum` registers accepted under one and the same ballot, if there is one.
-pub fn chosen<'a>(registers: &Registers<'a>, quorum: usize) -> Option<&'a Arc<Certificate>> {
+pub fn find_chosen_certificate<'a>(registers: &Registers<'a>, quorum: usize) -> Option<&'a Arc<Certificate>> {
     let mut votes: BTreeMap<&Accepted, usize> = BTreeMap::new();
     for register in registers.values() {
         if let Some(accepted) = &register.accepted {
@@ -50,7 +50,7 @@ pub fn chosen<'a>(registers: &Registers<'a>, quorum: usize) -> Option<&'a Arc<Ce
 
 /// The values that a proposer may propose under its ballot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Free<'a> {
+pub enum ProposalOptions<'a> {
     /// Too few promises so far, with their count.
     Promises(usize),
     Enough {
@@ -65,12 +65,16 @@ pub enum Free<'a> {
 /// Reads the promises for a ballot. A register that promised a higher ballot does not count for it. Any
 /// quorum of the promises will do, so every quorum is considered: a value is allowed when, in some quorum, no
 /// vote has a higher ballot than its own.
-pub fn free<'a>(registers: &Registers<'a>, ballot: &Ballot, quorum: usize) -> Free<'a> {
+pub fn find_proposal_options<'a>(
+    registers: &Registers<'a>,
+    ballot: &Ballot,
+    quorum: usize,
+) -> ProposalOptions<'a> {
     let quorum = quorum.max(1);
     let promised: Vec<&'a Register> =
         registers.values().filter(|register| register.promised.as_ref() == Some(ballot)).copied().collect();
     if promised.len() < quorum {
-        return Free::Promises(promised.len());
+        return ProposalOptions::Promises(promised.len());
     }
     let mut votes: Vec<&'a Accepted> =
         promised.iter().filter_map(|register| register.accepted.as_ref()).collect();
@@ -86,7 +90,7 @@ pub fn free<'a>(registers: &Registers<'a>, ballot: &Ballot, quorum: usize) -> Fr
         }
     }
     adopt.reverse();
-    Free::Enough { own: without_vote >= quorum, adopt }
+    ProposalOptions::Enough { own: without_vote >= quorum, adopt }
 }
 
 /// The highest ballot promised in any visible register.
@@ -114,23 +118,23 @@ mod tests {
 
     #[test]
     fn five_voters_meet_when_three_found() {
-        assert_eq!(most_voters(3), 5);
-        assert_eq!(most_voters(1), 1);
-        assert_eq!(most_voters(0), 0);
+        assert_eq!(voter_limit_for(3), 5);
+        assert_eq!(voter_limit_for(1), 1);
+        assert_eq!(voter_limit_for(0), 0);
     }
 
     #[test]
     fn of_three_listed_founders_or_more_two_may_be_replaced() {
-        let votes = |listed| votes_of_list(listed);
+        let votes = |listed| votes_for_listed_founders(listed);
         assert_eq!([1, 2, 3, 4, 5, 6, 7, 15].map(votes), [1, 2, 3, 4, 4, 5, 5, 9]);
         for listed in 3..=100 {
             assert!(
-                listed + REPLACEABLE_FOUNDERS <= most_voters(votes(listed)) && votes(listed) <= listed,
+                listed + REPLACEABLE_FOUNDERS <= voter_limit_for(votes(listed)) && votes(listed) <= listed,
                 "{listed}"
             );
         }
         for machines in 1..=500 {
-            assert!(machines <= most_voters(votes_among(machines)), "{machines}");
+            assert!(machines <= voter_limit_for(votes_among(machines)), "{machines}");
         }
     }
 
@@ -138,9 +142,11 @@ mod tests {
     fn chosen_needs_the_same_ballot_in_enough_registers() {
         let value = certificate(1);
         let one = |n| register(Some(ballot(n, 0)), Some((ballot(n, 0), &value)));
-        with_registers(&[one(1), one(1), one(2)], |r| assert_eq!(chosen(r, 3), None));
-        with_registers(&[one(1), one(1), one(1), one(2)], |r| assert_eq!(chosen(r, 3), Some(&value)));
-        with_registers(&[Register::default()], |r| assert_eq!(chosen(r, 0), None));
+        with_registers(&[one(1), one(1), one(2)], |r| assert_eq!(find_chosen_certificate(r, 3), None));
+        with_registers(&[one(1), one(1), one(1), one(2)], |r| {
+            assert_eq!(find_chosen_certificate(r, 3), Some(&value))
+        });
+        with_registers(&[Register::default()], |r| assert_eq!(find_chosen_certificate(r, 0), None));
     }
 
     #[test]
@@ -149,10 +155,10 @@ mod tests {
         let higher = register(Some(ballot(3, 1)), None);
         let mine = register(Some(b.clone()), None);
         with_registers(&[mine.clone(), mine.clone(), higher], |r| {
-            assert_eq!(free(r, &b, 3), Free::Promises(2));
+            assert_eq!(find_proposal_options(r, &b, 3), ProposalOptions::Promises(2));
         });
         with_registers(&[mine.clone(), mine.clone(), mine], |r| {
-            assert_eq!(free(r, &b, 3), Free::Enough { own: true, adopt: vec![] });
+            assert_eq!(find_proposal_options(r, &b, 3), ProposalOptions::Enough { own: true, adopt: vec![] });
         });
     }
 
@@ -163,11 +169,17 @@ mod tests {
         let voted = register(Some(b.clone()), Some((ballot(1, 1), &old)));
         let empty = register(Some(b.clone()), None);
         with_registers(&[voted.clone(), empty.clone(), empty.clone()], |r| {
-            assert_eq!(free(r, &b, 3), Free::Enough { own: false, adopt: vec![&old] });
+            assert_eq!(
+                find_proposal_options(r, &b, 3),
+                ProposalOptions::Enough { own: false, adopt: vec![&old] }
+            );
         });
         // A quorum without the vote exists: the vote cannot have been chosen without it.
         with_registers(&[voted, empty.clone(), empty.clone(), empty], |r| {
-            assert_eq!(free(r, &b, 3), Free::Enough { own: true, adopt: vec![&old] });
+            assert_eq!(
+                find_proposal_options(r, &b, 3),
+                ProposalOptions::Enough { own: true, adopt: vec![&old] }
+            );
         });
     }
 
@@ -178,10 +190,16 @@ mod tests {
         let at = |n, value| register(Some(b.clone()), Some((ballot(n, 1), value)));
         let empty = register(Some(b.clone()), None);
         with_registers(&[at(1, &old), at(2, &new), empty.clone()], |r| {
-            assert_eq!(free(r, &b, 3), Free::Enough { own: false, adopt: vec![&new] });
+            assert_eq!(
+                find_proposal_options(r, &b, 3),
+                ProposalOptions::Enough { own: false, adopt: vec![&new] }
+            );
         });
         with_registers(&[at(1, &old), at(2, &new), empty.clone(), empty], |r| {
-            assert_eq!(free(r, &b, 3), Free::Enough { own: false, adopt: vec![&new, &old] });
+            assert_eq!(
+                find_proposal_options(r, &b, 3),
+                ProposalOptions::Enough { own: false, adopt: vec![&new, &old] }
+            );
         });
     }
 }

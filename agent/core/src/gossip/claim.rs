@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Role, Service, WantedRole, role_or_unknown};
+use super::{Role, ServiceSigns, WantedRole, role_or_unknown};
 use crate::config::revisions::RevisionClaim;
 use crate::founding::{Annulment, Certificate, PermissionClaim, Proposal, Register};
 use crate::identity::IdentityHashes;
@@ -573,7 +573,7 @@ impl Claim {
     }
 
     /// Whether it belongs to this cluster.
-    pub fn is_of(&self, cluster: &ClusterId) -> bool {
+    pub fn is_in_cluster(&self, cluster: &ClusterId) -> bool {
         self.certificate.as_ref().is_some_and(|certificate| certificate.cluster_id == *cluster)
     }
 
@@ -581,8 +581,8 @@ impl Claim {
         self.role == Role::Server && self.voter == Some(true)
     }
 
-    fn service(&self) -> Service {
-        Service { role: self.role, voter: self.voter, api: self.api, ready: self.ready }
+    fn service(&self) -> ServiceSigns {
+        ServiceSigns { role: self.role, voter: self.voter, api: self.api, ready: self.ready }
     }
 
     pub fn serves(&self) -> bool {
@@ -594,7 +594,7 @@ impl Claim {
     }
 
     /// Whether an operator on that machine allowed creating this era's cluster.
-    pub fn opens(&self, era: u64) -> bool {
+    pub fn allows_founding(&self, era: u64) -> bool {
         self.era == era && self.permission.opened && self.certificate.is_none()
     }
 

@@ -18,7 +18,7 @@ pub use claim::{
     Unusable,
 };
 pub use role::{Role, WantedRole, role_or_unknown};
-pub use service::Service;
+pub use service::ServiceSigns;
 pub use shared_files::{ReleaseFile, SharedFiles};
 pub use signed::Signer;
-pub use view::{Echo, GossipCounters, MOST_MEMBERS, Peer, PeerView, SPARES};
+pub use view::{GossipCounters, MAX_GOSSIP_MEMBERS, MAX_GOSSIPING_SPARES, OwnClaimEcho, Peer, PeerView};

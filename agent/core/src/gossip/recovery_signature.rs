@@ -3,7 +3,7 @@
 
 use ring::signature::Ed25519KeyPair;
 
-use super::signed::{Signer, open};
+use super::signed::{Signer, verify_signed};
 use crate::identity::NodeKey;
 use crate::types::Recovery;
 
@@ -36,7 +36,7 @@ pub fn is_signed(recovery: &Recovery, cluster: &str) -> bool {
         return false;
     }
     let value = format!("{}.{}", recovery.signature, recovery.statement());
-    open(cluster, CONTEXT, &value).is_ok_and(|(owner, _)| owner == recovery.survivor)
+    verify_signed(cluster, CONTEXT, &value).is_ok_and(|(owner, _)| owner == recovery.survivor)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::types::{ClusterId, NodeId};
 impl PeerView {
     /// Marks as removed the identities in this server's own record (`None` if unread), and those that the
     /// cluster's live servers announce. Their backups are hidden, so that they do not count as copies.
-    pub fn revoke(&mut self, cluster: &ClusterId, recorded: Option<&BTreeSet<NodeId>>) {
+    pub fn mark_removed(&mut self, cluster: &ClusterId, recorded: Option<&BTreeSet<NodeId>>) {
         self.are_removals_unknown = recorded.is_none();
         let recorded = recorded.cloned().unwrap_or_default();
         let mut removed = recorded.clone();
@@ -77,7 +77,7 @@ mod tests {
             (Role::Agent, false, Some(id(4)), true),
         ] {
             let mut view = view(role, is_live);
-            view.revoke(&certificate(1).cluster_id, Some(&recorded.into_iter().collect()));
+            view.mark_removed(&certificate(1).cluster_id, Some(&recorded.into_iter().collect()));
 
             assert_eq!(view.peers[&id(4)].claim.backup.is_none(), is_revoked);
             assert_eq!(view.list_removed_addresses().unwrap().contains(&[10, 0, 0, 4].into()), is_revoked);
@@ -88,14 +88,14 @@ mod tests {
     fn a_new_machine_at_the_address_of_a_removed_one_is_not_refused() {
         let mut view = view(Role::Server, true);
         view.peers.insert(id(5), view.peers[&id(4)].clone());
-        view.revoke(&certificate(1).cluster_id, Some(&BTreeSet::new()));
+        view.mark_removed(&certificate(1).cluster_id, Some(&BTreeSet::new()));
         assert_eq!(view.list_removed_addresses(), Some(BTreeSet::new()));
     }
 
     #[test]
     fn an_unknown_record_is_not_an_empty_one() {
         let mut view = view(Role::Server, true);
-        view.revoke(&certificate(1).cluster_id, None);
+        view.mark_removed(&certificate(1).cluster_id, None);
         assert_eq!(view.list_removed_addresses(), None);
         assert!(view.removed.contains(&id(4)), "another server's announcement still counts");
     }

@@ -4,14 +4,14 @@ use super::Role;
 
 /// The signs that k3s works on a machine. An unknown sign counts as missing.
 #[derive(Debug, Clone, Copy)]
-pub struct Service {
+pub struct ServiceSigns {
     pub role: Role,
     pub voter: Option<bool>,
     pub api: Option<bool>,
     pub ready: Option<bool>,
 }
 
-impl Service {
+impl ServiceSigns {
     /// Whether it is a server that votes and whose API is ready. The cluster can then rely on it, even before it
     /// runs pods.
     pub fn serves(self) -> bool {

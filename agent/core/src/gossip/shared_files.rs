@@ -21,7 +21,7 @@ pub struct SharedFiles {
 }
 
 impl SharedFiles {
-    pub fn find_sum(&self, release: &str, name: &str) -> Option<&str> {
+    pub fn find_checksum(&self, release: &str, name: &str) -> Option<&str> {
         self.files.iter().find(|file| file.release == release && file.name == name).map(|file| &*file.sha256)
     }
 }

@@ -62,7 +62,11 @@ impl fmt::Debug for Signer {
 }
 
 /// Verifies a value's signature for this cluster and gossip key. Returns the signer's identity and the text.
-pub fn open<'a>(cluster: &str, key: &str, value: &'a str) -> Result<(NodeId, &'a str), SignatureError> {
+pub fn verify_signed<'a>(
+    cluster: &str,
+    key: &str,
+    value: &'a str,
+) -> Result<(NodeId, &'a str), SignatureError> {
     let mut parts = value.splitn(3, '.');
     let (Some(public), Some(signature), Some(text)) = (parts.next(), parts.next(), parts.next()) else {
         return Err(SignatureError::Malformed);
@@ -141,7 +145,7 @@ mod tests {
     fn a_signed_value_gives_back_owner_and_text() {
         let signer = signer(1);
         let value = signer.sign("lab", "c", "{\"a\":\"x.y\"}");
-        assert_eq!(open("lab", "c", &value), Ok((signer.node_id().clone(), "{\"a\":\"x.y\"}")));
+        assert_eq!(verify_signed("lab", "c", &value), Ok((signer.node_id().clone(), "{\"a\":\"x.y\"}")));
         assert_eq!(value, signer.sign("lab", "c", "{\"a\":\"x.y\"}"), "signing is deterministic");
         assert_eq!(value.len(), 11 + 131);
     }
@@ -149,9 +153,9 @@ mod tests {
     #[test]
     fn a_value_counts_only_in_its_cluster_under_its_key() {
         let value = signer(1).sign("lab", "c", "{}");
-        assert_eq!(open("prod", "c", &value), Err(SignatureError::Wrong));
-        assert_eq!(open("lab", "p", &value), Err(SignatureError::Wrong));
-        assert_eq!(open("la", "bc", &value), Err(SignatureError::Wrong));
+        assert_eq!(verify_signed("prod", "c", &value), Err(SignatureError::Wrong));
+        assert_eq!(verify_signed("lab", "p", &value), Err(SignatureError::Wrong));
+        assert_eq!(verify_signed("la", "bc", &value), Err(SignatureError::Wrong));
     }
 
     #[test]
@@ -160,14 +164,15 @@ mod tests {
         for at in 0..value.len() {
             let mut bytes = value.clone().into_bytes();
             bytes[at] = if bytes[at] == b'A' { b'B' } else { b'A' };
-            assert!(open("lab", "c", &String::from_utf8(bytes).unwrap()).is_err(), "at {at}");
+            assert!(verify_signed("lab", "c", &String::from_utf8(bytes).unwrap()).is_err(), "at {at}");
         }
     }
 
     #[test]
     fn another_key_makes_another_owner() {
         let (mine, theirs) = (signer(1), signer(2));
-        let (owner, _) = open("lab", "c", &theirs.sign("lab", "c", "{}")).map(|(o, t)| (o, t.len())).unwrap();
+        let (owner, _) =
+            verify_signed("lab", "c", &theirs.sign("lab", "c", "{}")).map(|(o, t)| (o, t.len())).unwrap();
         assert_ne!(&owner, mine.node_id());
         assert_eq!(&owner, theirs.node_id());
     }
@@ -188,7 +193,7 @@ mod tests {
                 fits |= key.verify(&bytes_to_sign("lab", "c", &text), &signature).is_ok();
                 let value =
                     [URL_SAFE_NO_PAD.encode(public), URL_SAFE_NO_PAD.encode(&signature), text].join(".");
-                assert_eq!(open("lab", "c", &value), Err(SignatureError::Wrong), "{value}");
+                assert_eq!(verify_signed("lab", "c", &value), Err(SignatureError::Wrong), "{value}");
             }
             signed_by_nobody += usize::from(fits);
         }
@@ -203,7 +208,7 @@ mod tests {
     proptest! {
         #[test]
         fn no_text_makes_it_panic(value in ".{0,300}") {
-            prop_assert!(open("lab", "c", &value).is_err());
+            prop_assert!(verify_signed("lab", "c", &value).is_err());
         }
     }
 }

@@ -37,6 +37,6 @@ pub fn peer(seed: u8, address: std::net::IpAddr, live: bool) -> super::Peer {
         parameters: None,
         live,
         gossip_address: std::net::SocketAddr::new(address, 7846),
-        quiet: false,
+        is_polling: false,
     }
 }

@@ -18,7 +18,7 @@ pub struct Peer {
     pub live: bool,
     pub gossip_address: std::net::SocketAddr,
     /// Whether it polls instead of gossiping, so that its updates arrive less often.
-    pub quiet: bool,
+    pub is_polling: bool,
 }
 
 impl Peer {
@@ -31,7 +31,7 @@ impl Peer {
 /// A claim of *this* node's identity that others hold and this process has not published. It usually comes
 /// from an earlier run. If it is ahead of this disk, the disk is a clone or was rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Echo {
+pub struct OwnClaimEcho {
     pub generation: u64,
     pub counter: u64,
     /// The address that the claim names.
@@ -40,11 +40,11 @@ pub struct Echo {
 
 /// The maximum number of live gossip members that are not servers: enough to replace servers, and few enough
 /// to keep gossip cheap.
-pub const SPARES: usize = 7;
+pub const MAX_GOSSIPING_SPARES: usize = 7;
 
 /// The maximum number of members in a group, including remembered dead ones. A message that lists more is
 /// dropped, because the gossip library (chitchat) panics at about 890, or at fewer with IPv6 addresses.
-pub const MOST_MEMBERS: u16 = 600;
+pub const MAX_GOSSIP_MEMBERS: u16 = 600;
 
 /// Datagram counters since Muster started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -86,18 +86,18 @@ pub struct PeerView {
     pub peers: BTreeMap<NodeId, Peer>,
     /// The highest claim of this node's own identity that was received and that this process has not
     /// published, if any.
-    pub echo: Option<Echo>,
+    pub echo: Option<OwnClaimEcho>,
     /// Whether another machine publishes under this node's identity: a validly signed claim of this
     /// generation that this process has not published.
-    pub twin: bool,
+    pub has_twin: bool,
     /// Whether this machine polls members instead of gossiping.
-    pub asks: bool,
+    pub is_polling: bool,
     /// Whether the members have invited this polling machine to gossip.
-    pub invited: bool,
+    pub is_invited: bool,
     /// Whether this machine's polls go unanswered.
-    pub unanswered: bool,
+    pub are_polls_unanswered: bool,
     /// Whether a member of the cluster reports that this machine's token is retired.
-    pub retired: bool,
+    pub is_token_retired: bool,
     /// One of the members that report it, if all of them are orphans: they know of no live server.
     pub orphan: Option<std::net::IpAddr>,
     /// The identities that `muster remove` has revoked, as far as this machine knows. See [`Self::revoke`].
@@ -121,6 +121,6 @@ impl PeerView {
 
     /// The claims of a cluster's live machines.
     pub fn live_in<'a>(&'a self, cluster: &'a ClusterId) -> impl Iterator<Item = &'a Claim> {
-        self.live().filter(move |claim| claim.is_of(cluster))
+        self.live().filter(move |claim| claim.is_in_cluster(cluster))
     }
 }

@@ -14,7 +14,7 @@ const DIGITS: usize = 64;
 
 /// For how many days a token creates clusters by default. A token made on a Friday creates clusters until
 /// Monday.
-pub const FOUNDS_FOR: u16 = 3;
+pub const DEFAULT_FOUNDING_DAYS: u16 = 3;
 /// The maximum number of days that may be requested: ten years.
 pub const MOST_DAYS: u16 = 3_650;
 
@@ -23,7 +23,7 @@ pub struct TokenDate {
     /// The day on which it was made, in UTC.
     pub day: Date,
     /// For how many more days it creates clusters.
-    pub founds_for: u16,
+    pub founding_days: u16,
 }
 
 impl TokenDate {
@@ -36,12 +36,12 @@ impl TokenDate {
             return None;
         }
         let founds_for = parse_number(days).filter(|days| (1..=MOST_DAYS).contains(days))?;
-        Some(Self { day: parse_day(day)?, founds_for })
+        Some(Self { day: parse_day(day)?, founding_days: founds_for })
     }
 
     /// A new token with this date. The bytes are wiped.
     pub fn token(self, mut random: [u8; 32]) -> Secret {
-        let head = format!("{PREFIX}{}-{}d-", self.day, self.founds_for);
+        let head = format!("{PREFIX}{}-{}d-", self.day, self.founding_days);
         // Allocate the full size: a growing string leaves copies in memory.
         let mut text = String::with_capacity(head.len() + DIGITS);
         text.push_str(&head);
@@ -53,8 +53,8 @@ impl TokenDate {
     }
 
     /// The last day on which it creates clusters.
-    pub fn until(self) -> Date {
-        self.day.saturating_add(time::Duration::days(self.founds_for.into()))
+    pub fn last_founding_day(self) -> Date {
+        self.day.saturating_add(time::Duration::days(self.founding_days.into()))
     }
 }
 
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_dated_token_is_a_token_and_says_its_day() {
-        let birth = TokenDate { day: day("2026-12-17"), founds_for: 3 };
+        let birth = TokenDate { day: day("2026-12-17"), founding_days: 3 };
         let made = birth.token([0xab; 32]);
         assert_eq!(made.expose(), format!("muster-2026-12-17-3d-{}", "ab".repeat(32)));
         assert_eq!(token::parse(made.expose()), Ok(made.clone()));
@@ -110,8 +110,11 @@ mod tests {
         let k3s = token::parse_k3s(made.expose(), token::K3sUser::Server);
         assert_eq!(k3s.as_ref(), Ok(&made));
         assert_eq!(TokenDate::of(&made), Some(birth));
-        assert_eq!(birth.until(), day("2026-12-20"));
-        assert_eq!(TokenDate { day: day("2028-02-28"), founds_for: 2 }.until(), day("2028-03-01"));
+        assert_eq!(birth.last_founding_day(), day("2026-12-20"));
+        assert_eq!(
+            TokenDate { day: day("2028-02-28"), founding_days: 2 }.last_founding_day(),
+            day("2028-03-01")
+        );
     }
 
     #[test]
@@ -154,7 +157,7 @@ mod tests {
     proptest! {
         #[test]
         fn what_is_written_is_read(day in 2_461_000_i32..2_700_000, founds_for in 1..=MOST_DAYS, random: [u8; 32]) {
-            let birth = TokenDate { day: Date::from_julian_day(day).unwrap(), founds_for };
+            let birth = TokenDate { day: Date::from_julian_day(day).unwrap(), founding_days: founds_for };
             let made = birth.token(random);
             prop_assert_eq!(TokenDate::of(&made), Some(birth));
             prop_assert!(token::parse(made.expose()).is_ok());

@@ -15,7 +15,7 @@ pub enum GroupToken {
 
 impl GroupToken {
     pub fn parse(text: &str, allows_worker_token: bool) -> Result<Self, TokenError> {
-        if allows_worker_token && token::names_worker(text) {
+        if allows_worker_token && token::mentions_worker_token(text) {
             return token::parse_worker(text).map(Self::Worker);
         }
         token::parse(text).map(Self::Cluster)

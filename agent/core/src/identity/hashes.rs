@@ -23,7 +23,7 @@ impl std::fmt::Debug for IdentityHashKey {
 
 impl IdentityHashKey {
     pub fn derive(cluster: &str, token: &Secret) -> Self {
-        let source = successor::first(token);
+        let source = successor::first_token(token);
         let bytes = super::keys::derive::<32>(source.expose().as_bytes(), "marks of machines", cluster);
         Self(hmac::Key::new(hmac::HMAC_SHA256, &bytes[..]))
     }
@@ -64,7 +64,7 @@ impl IdentityHashes {
     pub fn of(key: &IdentityHashKey, fingerprint: &Fingerprint, mac: Option<&str>) -> Self {
         let hash = |kind: &str, value: Option<&str>| {
             let value = value.map(|value| value.trim().to_ascii_lowercase());
-            value.filter(|value| !tells_nothing(value)).map(|value| key.hash(kind, &value))
+            value.filter(|value| !is_placeholder_id(value)).map(|value| key.hash(kind, &value))
         };
         Self {
             id: hash("machine-id", fingerprint.machine_id.as_deref()),
@@ -78,7 +78,7 @@ impl IdentityHashes {
     }
 
     /// For each kind of value, the names of the other machines that have the same one. Unknown values never match.
-    pub fn shared<'a>(
+    pub fn find_shared<'a>(
         &self,
         others: impl IntoIterator<Item = (&'a str, &'a IdentityHashes)>,
     ) -> BTreeMap<UniqueFact, Vec<&'a str>> {
@@ -107,7 +107,7 @@ const COMMON_UUIDS: [&str; 3] = [
 
 /// Whether an id in lower case is a placeholder that many machines have: empty, all zeroes or ones, or a
 /// vendor's sample.
-pub fn tells_nothing(id: &str) -> bool {
+pub fn is_placeholder_id(id: &str) -> bool {
     let only = |digit: u8| id.bytes().all(|byte| byte == digit || matches!(byte, b'-' | b':'));
     only(b'0') || only(b'f') || id == "uninitialized" || COMMON_UUIDS.contains(&id)
 }
@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(hashes, IdentityHashes::of(&lab, &print("ABC", "U-1\n"), Some("52:54:00:12:34:56")));
         for other in [key("lab", "another-token-of-a-length"), key("prod", "a-token-of-some-length")] {
             let theirs = IdentityHashes::of(&other, &print("abc", "u-1"), Some("52:54:00:12:34:56"));
-            assert!(hashes.shared([("b", &theirs)]).is_empty());
+            assert!(hashes.find_shared([("b", &theirs)]).is_empty());
         }
         // The same value in two fields is no match, because each hash includes its kind.
         let same = IdentityHashes::of(&lab, &print("x", "x"), Some("x"));
@@ -147,12 +147,12 @@ mod tests {
         let copy = of("abc", "u-2", Some("52:54:00:12:34:56"));
         let filler = of("", "03000200-0400-0500-0006-000700080009", Some("00:00:00:00:00:00"));
         assert!(filler.is_empty());
-        let seen = mine.shared([("b", &copy), ("c", &filler), ("d", &copy)]);
+        let seen = mine.find_shared([("b", &copy), ("c", &filler), ("d", &copy)]);
         assert_eq!(
             seen,
             [(UniqueFact::MachineId, vec!["b", "d"]), (UniqueFact::HardwareAddress, vec!["b", "d"])].into()
         );
-        assert!(filler.shared([("e", &filler)]).is_empty());
+        assert!(filler.find_shared([("e", &filler)]).is_empty());
     }
 
     #[test]

@@ -132,7 +132,7 @@ pub struct ClusterKeys {
 
 impl ClusterKeys {
     pub fn derive(cluster: &str, token: &Secret) -> Self {
-        let first = successor::first(token);
+        let first = successor::first_token(token);
         let directory = DirectorySeed(derive(first.expose().as_bytes(), "directory signing key", cluster));
         let sources = successor::password_sources(token);
         let password_source = sources.first().unwrap_or(&first).expose().as_bytes();
@@ -213,7 +213,7 @@ impl ProofKey {
         hex::encode(ring::hmac::sign(&self.0, message.as_bytes()))
     }
 
-    pub fn proves(&self, message: &str, proof: &str) -> bool {
+    pub fn verifies(&self, message: &str, proof: &str) -> bool {
         hex::decode(proof).is_ok_and(|proof| ring::hmac::verify(&self.0, message.as_bytes(), &proof).is_ok())
     }
 }
@@ -245,7 +245,7 @@ impl BackupKey {
 
     /// The key of one backup, bound to its header `lines`; `None` if this token does not know the backup's `age`. A
     /// backup without an age was sealed with the cluster's first token.
-    pub fn of_file(&self, age: Option<&str>, lines: &str) -> Option<Zeroizing<[u8; 32]>> {
+    pub fn derive_file_key(&self, age: Option<&str>, lines: &str) -> Option<Zeroizing<[u8; 32]>> {
         let key = match age {
             None => self.ages.last(),
             Some(age) => self.ages.iter().find(|key| age_of(key) == age),
@@ -260,7 +260,7 @@ impl BackupKey {
     }
 
     /// Distinguishes clusters of the same name in a store. Reveals nothing about the key.
-    pub fn mark(&self) -> String {
+    pub fn folder_id(&self) -> String {
         hex::encode(&derive::<4>(self.first(), "backup store", "")[..])
     }
 
@@ -273,8 +273,8 @@ impl BackupKey {
         self.proof_key().proof(message)
     }
 
-    pub fn proves(&self, message: &str, proof: &str) -> bool {
-        self.proof_key().proves(message, proof)
+    pub fn verifies(&self, message: &str, proof: &str) -> bool {
+        self.proof_key().verifies(message, proof)
     }
 }
 

@@ -74,7 +74,7 @@ pub struct Fingerprint {
 
 impl Fingerprint {
     /// Names the first part that is known on both sides and differs, which means that the disk was cloned or moved.
-    pub fn differs(&self, here: &Fingerprint) -> Option<&'static str> {
+    pub fn find_difference(&self, here: &Fingerprint) -> Option<&'static str> {
         let is_different =
             |a: &Option<String>, b: &Option<String>| matches!((a, b), (Some(a), Some(b)) if a != b);
         if is_different(&self.machine_id, &here.machine_id) {
@@ -103,9 +103,12 @@ mod tests {
             machine_id: m.map(Into::into),
             product_uuid: p.map(Into::into),
         };
-        assert_eq!(print(Some("a"), None).differs(&print(Some("a"), Some("u"))), None);
-        assert_eq!(print(None, Some("u")).differs(&print(Some("b"), Some("u"))), None);
-        assert_eq!(print(Some("a"), None).differs(&print(Some("b"), None)), Some("machine-id"));
-        assert_eq!(print(Some("a"), Some("u")).differs(&print(Some("a"), Some("v"))), Some("product uuid"));
+        assert_eq!(print(Some("a"), None).find_difference(&print(Some("a"), Some("u"))), None);
+        assert_eq!(print(None, Some("u")).find_difference(&print(Some("b"), Some("u"))), None);
+        assert_eq!(print(Some("a"), None).find_difference(&print(Some("b"), None)), Some("machine-id"));
+        assert_eq!(
+            print(Some("a"), Some("u")).find_difference(&print(Some("a"), Some("v"))),
+            Some("product uuid")
+        );
     }
 }

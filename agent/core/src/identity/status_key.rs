@@ -28,7 +28,7 @@ impl StatusKey {
     }
 
     pub fn verifies(&self, question: &str) -> bool {
-        question.split_once(':').is_some_and(|(nonce, proof)| self.proof_key().proves(nonce, proof))
+        question.split_once(':').is_some_and(|(nonce, proof)| self.proof_key().verifies(nonce, proof))
     }
 
     /// Returns the nonce, followed by the encrypted content and its tag.

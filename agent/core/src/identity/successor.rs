@@ -63,7 +63,7 @@ pub fn key_source(token: &Secret) -> Secret {
 }
 
 /// The cluster's first token, the source of the keys that never change.
-pub fn first(token: &Secret) -> Secret {
+pub fn first_token(token: &Secret) -> Secret {
     Secret::new(parts(token).1.to_owned())
 }
 
@@ -73,7 +73,7 @@ pub fn is_older(token: &Secret, than: &Secret) -> bool {
 }
 
 /// Whether a token has a predecessor. Its cluster then exists, so it never creates one.
-pub fn follows(token: &Secret) -> bool {
+pub fn has_predecessor(token: &Secret) -> bool {
     !parts(token).0.is_empty()
 }
 
@@ -139,12 +139,15 @@ mod tests {
         assert_eq!(two.expose(), format!("muster-next-{}.correct-horse-battery-staple", "02".repeat(32)));
         assert_eq!(token::parse(two.expose()), Ok(two.clone()));
         let three = next(&two, [3; 32]).unwrap();
-        assert_eq!((first(&three), first(&one), key_source(&two)), (one.clone(), one.clone(), two.clone()));
+        assert_eq!(
+            (first_token(&three), first_token(&one), key_source(&two)),
+            (one.clone(), one.clone(), two.clone())
+        );
         assert_eq!(token_history(&three).split_first().unwrap().1, [two.clone(), one.clone()]);
         assert_eq!(token_history(&one).as_slice(), std::slice::from_ref(&one));
         assert!(is_older(&one, &three) && is_older(&two, &three) && !is_older(&three, &three));
         assert!(!is_older(&other, &three) && !is_older(&three, &two));
-        assert!(follows(&two) && !follows(&one));
+        assert!(has_predecessor(&two) && !has_predecessor(&one));
     }
 
     #[test]
@@ -157,7 +160,10 @@ mod tests {
             format!("muster-next-{digits}-.correct-horse-battery-staple"),
             format!("muster-next-{digits}-correct-horse-battery-staple"),
         ] {
-            assert_eq!((first(&secret(&text)), follows(&secret(&text))), (secret(&text), false));
+            assert_eq!(
+                (first_token(&secret(&text)), has_predecessor(&secret(&text))),
+                (secret(&text), false)
+            );
         }
     }
 
@@ -169,7 +175,7 @@ mod tests {
             let following = next(&now, [year; 32]).unwrap();
             let last = std::mem::replace(&mut now, following);
             assert!(token::parse(now.expose()).is_ok(), "year {year}");
-            assert_eq!(first(&now), one);
+            assert_eq!(first_token(&now), one);
             assert!(is_older(&last, &now), "year {year}");
             assert_eq!(
                 is_full(&last),

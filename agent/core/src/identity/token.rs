@@ -86,7 +86,7 @@ pub fn parse(text: &str) -> Result<Secret, TokenError> {
     if is_bootstrap(token) {
         return Err(TokenError::Bootstrap);
     }
-    if names_worker(token) {
+    if mentions_worker_token(token) {
         return Err(TokenError::Worker);
     }
     if token.len() < SHORTEST {
@@ -157,7 +157,7 @@ pub fn parse_worker(text: &str) -> Result<WorkerToken, TokenError> {
 }
 
 /// Whether a text is a worker token, possibly truncated, in capitals, or with something before it.
-pub fn names_worker(text: &str) -> bool {
+pub fn mentions_worker_token(text: &str) -> bool {
     let prefix = WORKER_PREFIX.as_bytes();
     text.as_bytes().windows(prefix.len()).any(|part| part.eq_ignore_ascii_case(prefix))
 }
@@ -176,7 +176,7 @@ pub enum K3sUser {
 /// No minimum length applies, because the existing cluster already uses this password.
 pub fn parse_k3s(text: &str, user: K3sUser) -> Result<Secret, TokenError> {
     let token = check_single_line(text)?;
-    if names_worker(token) {
+    if mentions_worker_token(token) {
         return Err(TokenError::Worker);
     }
     let password = if token.starts_with("K10") {

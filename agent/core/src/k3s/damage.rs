@@ -41,7 +41,7 @@ pub struct DamageSeen {
     /// The size of the copies of etcd's database that a starting k3s has written so far.
     pub copied_bytes: u64,
     /// Whether healing is off.
-    pub only_reports: bool,
+    pub is_healing_off: bool,
 }
 
 /// The time that a database of this size adds to a start. k3s copies and defragments it before it answers.
@@ -53,14 +53,14 @@ pub fn time_to_load(etcd_bytes: u64) -> Duration {
 }
 
 impl DamageSeen {
-    pub fn of_etcd(&self) -> Option<&DamagedFile> {
+    pub fn find_damaged_etcd_file(&self) -> Option<&DamagedFile> {
         self.files.iter().find(|file| file.is_etcd)
     }
 
     /// Whether a repair must leave the other damaged files in place. It must while etcd is or may be damaged,
     /// because k3s could restore its certificate authorities only from etcd.
-    pub fn keeps_files(&self) -> bool {
+    pub fn must_keep_files(&self) -> bool {
         let may_be_damaged = self.is_log_in_doubt && self.unread.is_some();
-        self.of_etcd().is_some() || may_be_damaged
+        self.find_damaged_etcd_file().is_some() || may_be_damaged
     }
 }

@@ -114,7 +114,7 @@ pub struct ConfigFile {
 
 impl ConfigFile {
     /// Whether the file on disk is this text, byte for byte.
-    pub fn is(&self, text: &str) -> bool {
+    pub fn has_text(&self, text: &str) -> bool {
         self.digest == digest_of(text)
     }
 }

@@ -39,7 +39,9 @@ impl K3sFault {
 
     pub fn why(&self) -> Why {
         let (detail, next) = match self {
-            Self::Logged(rule, line) => return Why { rule: self.rule().into(), ..logged(*rule, line) },
+            Self::Logged(rule, line) => {
+                return Why { rule: self.rule().into(), ..explain_log_line(*rule, line) };
+            }
             Self::Gated(verdict) => return verdict.clone(),
             Self::Unreadable(file) => (
                 file.to_string(),
@@ -60,7 +62,7 @@ impl K3sFault {
 }
 
 /// Explains a line of k3s's journal with the texts of its rule.
-pub fn logged(rule: Rule, line: &str) -> Why {
+pub fn explain_log_line(rule: Rule, line: &str) -> Why {
     // A rule's first text explains the fault, and its second is the advice.
     let text = |column: usize| plain(rule.texts().get(column).copied().unwrap_or_default());
     Why::new(rule, format!("{} (k3s says: {line})", text(0)), text(1))

@@ -11,14 +11,14 @@ pub struct GateLedger {
     /// The CA hash from the cluster's birth certificate, if this node knows one.
     pub certificate: Option<CaHash>,
     /// The node may run a provisional cluster: from before its first start until it is approved or discarded.
-    pub provisional_armed: bool,
+    pub may_run_provisional: bool,
     /// The node has been seen as a member of the certificate's cluster.
     pub member: bool,
     /// The cluster was annulled, and no later one is known.
     pub annulled: bool,
     pub role: Option<K3sRole>,
     /// Why a recovery of the cluster keeps k3s from starting as a server here.
-    pub fenced: Option<String>,
+    pub recovery_obstacle: Option<String>,
     pub adoption: Option<Adoption>,
 }
 
@@ -40,10 +40,10 @@ impl GateLedger {
             _ => None,
         };
         Self {
-            fenced: recovery_obstacle,
+            recovery_obstacle: recovery_obstacle,
             adoption: record.adoption.clone(),
             certificate: record.certificate.as_ref().map(|certificate| certificate.ca_hash.clone()),
-            provisional_armed: matches!(record.data, Data::Provisional { .. }),
+            may_run_provisional: matches!(record.data, Data::Provisional { .. }),
             member: record.is_member(),
             // A provisional cluster may start after an annulment, because it belongs to the next era. It cannot
             // have the old data, which was marked for discarding when that era began.

@@ -13,9 +13,9 @@ use std::time::Duration;
 use crate::types::Instant;
 
 /// The Lease of the one server that heals the cluster.
-pub const NAME: &str = "muster";
+pub const HEALER_LEASE: &str = "muster";
 /// The Lease of the one server that may restart its k3s.
-pub const TURN: &str = "muster-restart";
+pub const TURN_LEASE: &str = "muster-restart";
 /// How long a holder keeps it without renewing.
 pub const DURATION: Duration = Duration::from_secs(15);
 pub const RENEW_INTERVAL: Duration = Duration::from_secs(3);
@@ -87,17 +87,17 @@ impl LeaseTracker {
     }
 
     /// Records a successful write that was sent at this time.
-    pub fn written(&mut self, sent: Instant) {
+    pub fn record_write(&mut self, sent: Instant) {
         self.own_renewal_at = Some(sent);
     }
 
     /// Records a failed or uncertain write. This node holds nothing until another write succeeds.
-    pub fn lost(&mut self) {
+    pub fn record_failed_write(&mut self) {
         self.own_renewal_at = None;
     }
 
     /// Until when this node may act as the holder.
-    pub fn until(&self) -> Option<Instant> {
+    pub fn authority_until(&self) -> Option<Instant> {
         self.own_renewal_at.map(|at| at + AUTHORITY_PERIOD)
     }
 
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(memory.next_action(at(110), "b", seen("a", 2)), LeaseAction::Wait);
         assert_eq!(memory.next_action(at(124), "b", seen("a", 2)), LeaseAction::Wait);
         assert!(matches!(memory.next_action(at(125), "b", seen("a", 2)), LeaseAction::Take(_)));
-        assert_eq!(memory.until(), None);
+        assert_eq!(memory.authority_until(), None);
         // A Lease that its holder released can be taken at once.
         let released = seen("a", 3).map(|lease| LeaseSeen { holder: None, ..lease });
         assert!(matches!(memory.next_action(at(126), "b", released), LeaseAction::Take(_)));
@@ -145,16 +145,16 @@ mod tests {
             matches!(memory.next_action(at(10), "a", seen("a", 1)), LeaseAction::Renew(_)),
             "of an earlier run"
         );
-        assert_eq!(memory.until(), None);
-        memory.written(at(10));
-        assert_eq!(memory.until(), Some(at(19)));
+        assert_eq!(memory.authority_until(), None);
+        memory.record_write(at(10));
+        assert_eq!(memory.authority_until(), Some(at(19)));
         assert_eq!(memory.next_action(at(12), "a", seen("a", 2)), LeaseAction::Wait);
         assert!(matches!(memory.next_action(at(13), "a", seen("a", 2)), LeaseAction::Renew(_)));
-        memory.lost();
-        assert_eq!(memory.until(), None);
-        memory.written(at(13));
+        memory.record_failed_write();
+        assert_eq!(memory.authority_until(), None);
+        memory.record_write(at(13));
         assert_eq!(memory.next_action(at(14), "a", seen("b", 3)), LeaseAction::Wait, "taken by another");
-        assert_eq!(memory.until(), None);
+        assert_eq!(memory.authority_until(), None);
     }
 
     /// No node takes the Lease while its holder may still act, whichever of the two uses the times of version

@@ -35,7 +35,7 @@ impl Release {
     }
 
     /// A release's name without third-party suffixes.
-    pub fn spelled(text: &str) -> &str {
+    pub fn strip_suffixes(text: &str) -> &str {
         let digits = |from: usize| text[from..].bytes().take_while(u8::is_ascii_digit).count();
         match text.find("+k3s").map(|at| at + 4) {
             Some(end) if digits(end) > 0 => &text[..end + digits(end)],
@@ -87,7 +87,7 @@ impl Release {
 pub struct StepError(String);
 
 /// Checks that release `to` can run on the data of `from`. Unofficial releases are the operator's responsibility.
-pub fn step(from: &str, to: &str) -> Result<(), StepError> {
+pub fn check_data_compatibility(from: &str, to: &str) -> Result<(), StepError> {
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Ok(()) };
     if new.minor < old.minor {
         return Err(StepError(format!(
@@ -138,8 +138,8 @@ pub fn adds_gateway_api(from: &str, to: &str) -> bool {
 
 /// Whether servers may be upgraded from one release to another: by the rules for their data, and without
 /// losing fixes.
-pub fn upgrades(from: &str, to: &str) -> Result<(), StepError> {
-    step(from, to)?;
+pub fn check_upgrade(from: &str, to: &str) -> Result<(), StepError> {
+    check_data_compatibility(from, to)?;
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Ok(()) };
     if new.minor > 36 && Some(old) < Release::parse(FIRST_BEFORE_ETCD_37) {
         return Err(StepError(format!(
@@ -161,7 +161,7 @@ pub fn upgrades(from: &str, to: &str) -> Result<(), StepError> {
 /// of its own once the cluster's version has risen, which it does when every member has run the newer one
 /// (`server/etcdserver/version/monitor.go`). `others` are the releases of the other servers, and `cluster_etcd` is
 /// the highest minor version of etcd's cluster that they report.
-pub fn may_go_back(
+pub fn may_roll_back(
     from: &str,
     to: &str,
     mut others: impl Iterator<Item = String>,
@@ -209,7 +209,7 @@ mod tests {
             ("v1.36.6+k3s1", "v1.37.1+k3s1", "v1.37.2+k3s1 or later"),
         ];
         for (from, to, reason) in cases {
-            match upgrades(from, to) {
+            match check_upgrade(from, to) {
                 Ok(()) => assert_eq!(reason, "", "{from} to {to}"),
                 Err(said) => assert!(!reason.is_empty() && said.0.contains(reason), "{from} to {to}: {said}"),
             }
@@ -226,14 +226,14 @@ mod tests {
             ("v1.38.0+k3s1", "v1.38.1+k3s1", &["v1.38.1+k3s1"], false),
         ] {
             let others = others.iter().map(|text| (*text).to_owned());
-            assert_eq!(may_go_back(from, to, others, None), may, "{from} {to}");
+            assert_eq!(may_roll_back(from, to, others, None), may, "{from} {to}");
         }
     }
 
     #[test]
     fn the_last_server_goes_back_while_its_new_etcd_has_never_run() {
         let (old, new) = ("v1.36.4+k3s1", "v1.37.1+k3s1");
-        let may = |cluster| may_go_back(old, new, std::iter::once(new.to_owned()), Some(cluster));
+        let may = |cluster| may_roll_back(old, new, std::iter::once(new.to_owned()), Some(cluster));
         assert!(may(6) && !may(7));
     }
 }

@@ -2,4 +2,4 @@
 
 mod record;
 
-pub use record::{Branch, Data, Fold, GivenUp, Record, RecoveryStep, Redundant, Remembered};
+pub use record::{Branch, Data, Fold, GivenUpServers, Record, RecoveryStep, RedundantData, RememberedPeer};

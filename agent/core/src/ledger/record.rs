@@ -85,14 +85,14 @@ pub struct Fold {
 
 impl Fold {
     /// Whether an operator's request names this server, by its name or its address.
-    pub fn is(&self, named: &str) -> bool {
+    pub fn is_named(&self, named: &str) -> bool {
         self.name == named || self.address.to_string() == named
     }
 }
 
 /// A known peer, kept for the next cold start.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Remembered {
+pub struct RememberedPeer {
     pub name: String,
     /// Its last gossip address.
     pub address: SocketAddr,
@@ -112,7 +112,7 @@ pub struct Branch {
 
 /// Data that was moved aside, and that other servers of `branch` also hold.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Redundant {
+pub struct RedundantData {
     /// The number of the data, as in [`Record::discarded`].
     pub number: u64,
     #[serde(rename = "lineage")]
@@ -121,7 +121,7 @@ pub struct Redundant {
 
 /// The servers that this machine gave up as the survivor of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct GivenUp {
+pub struct GivenUpServers {
     pub cluster: ClusterId,
     /// The number of the recovery.
     pub recovery: u64,
@@ -174,7 +174,7 @@ pub struct Record {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_against: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub given_up: Option<GivenUp>,
+    pub given_up: Option<GivenUpServers>,
     /// The server through which this machine was ordered to join, until it has joined.
     #[serde(default)]
     pub fold: Option<Fold>,
@@ -205,7 +205,7 @@ pub struct Record {
     pub rolled_back_unix: Option<i64>,
     /// The last data that was moved aside while other servers held the same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub redundant: Option<Redundant>,
+    pub redundant: Option<RedundantData>,
     /// etcd's voters, as this server last saw them listed. They cannot be fetched without a quorum.
     #[serde(default)]
     pub voters: BTreeMap<String, IpAddr>,
@@ -238,7 +238,7 @@ pub struct Record {
     /// Whether this machine is going down, and no server has confirmed `local_claims`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub are_claims_unknown: bool,
-    pub peers: BTreeMap<NodeId, Remembered>,
+    pub peers: BTreeMap<NodeId, RememberedPeer>,
 }
 
 impl Record {
@@ -267,7 +267,7 @@ impl Record {
     }
 
     /// The step of an adoption, until Muster has taken k3s over.
-    pub fn adopting(&self) -> Option<AdoptionStep> {
+    pub fn pending_adoption_step(&self) -> Option<AdoptionStep> {
         self.adoption.as_ref().map(|adoption| adoption.step).filter(|step| *step != AdoptionStep::Done)
     }
 
@@ -296,7 +296,7 @@ impl Record {
     }
 
     /// The servers that the latest recovery gave up, if this machine survived it.
-    pub fn last_given_up(&self) -> Option<&GivenUp> {
+    pub fn last_given_up(&self) -> Option<&GivenUpServers> {
         let recovery = self.recovery.as_ref()?;
         self.given_up
             .as_ref()
@@ -321,14 +321,14 @@ impl Record {
     }
 
     /// The operator's k3s upgrade request that applies to this machine's cluster.
-    pub fn wanted(&self) -> Option<&Upgrade> {
+    pub fn wanted_upgrade(&self) -> Option<&Upgrade> {
         let cluster = &self.certificate.as_ref()?.cluster_id;
         self.upgrade.as_ref().filter(|wanted| wanted.cluster == *cluster)
     }
 
     /// The number of that request; 0 for none.
-    pub fn wanted_number(&self) -> u64 {
-        self.wanted().map_or(0, |wanted| wanted.number)
+    pub fn wanted_upgrade_number(&self) -> u64 {
+        self.wanted_upgrade().map_or(0, |wanted| wanted.number)
     }
 
     /// The number of the next directory for discarded data.
@@ -338,11 +338,11 @@ impl Record {
 
     pub fn branch(&self) -> Option<Branch> {
         let cluster = self.certificate.as_ref()?.cluster_id.clone();
-        Some(Branch { cluster, recovery: crate::types::recovery::number(self.recovery.as_ref()) })
+        Some(Branch { cluster, recovery: crate::types::recovery::recovery_number(self.recovery.as_ref()) })
     }
 
     /// The place of this machine's cluster among those that restores and recoveries have made of one original.
-    pub fn descent(&self) -> Option<LineagePosition> {
+    pub fn lineage_position(&self) -> Option<LineagePosition> {
         let certificate = self.certificate.as_ref()?;
         Some(LineagePosition::new(certificate, self.annulment.as_ref(), self.recovery.as_ref()))
     }

@@ -23,7 +23,7 @@ pub fn find_cluster_blocker(status: &Status) -> Option<Blocker> {
 }
 
 pub(super) fn describe_silence(name: &str) -> Blocker {
-    Blocker::new(Cause::Silent, format!("{name} does not answer")).on(name)
+    Blocker::new(Cause::Silent, format!("{name} does not answer")).on_machine(name)
 }
 
 /// Why a machine that still has work to do does not begin it.
@@ -39,13 +39,15 @@ pub(super) fn describe_idle_machine(machine: &StatusPeer) -> Blocker {
         // A peer gossips only the name of the rule that blocks it, so there is no detail.
         Blocker { rule: machine.why.clone(), ..Blocker::new(Cause::Machine, "") }
     };
-    blocker.on(name).with_advice(format!("if this lasts, run muster why on {name} and on the servers"))
+    blocker
+        .on_machine(name)
+        .with_advice(format!("if this lasts, run muster why on {name} and on the servers"))
 }
 
 /// The blocker for the first `Why` of the reporting machine that has one of `rules`.
 pub(super) fn find_own_blocker(status: &Status, cause: Cause, rules: &[Rule]) -> Option<Blocker> {
-    let why = status.why.iter().chain(&status.host).find(|why| why.is_any(rules))?;
-    Some(Blocker::from_reason(cause, why).on(&status.node.name))
+    let why = status.why.iter().chain(&status.host).find(|why| why.has_any_rule(rules))?;
+    Some(Blocker::from_reason(cause, why).on_machine(&status.node.name))
 }
 
 /// The blocker that a live machine reports for a wanted order. Prefers a blocker that needs an operator.
@@ -53,24 +55,26 @@ pub(super) fn find_reported_blocker(
     status: &Status,
     is_wanted: impl Fn(&OrderId) -> bool,
 ) -> Option<Blocker> {
-    let own = status.own();
+    let own = status.own_as_peer();
     let machines = [&own].into_iter().chain(status.peers.iter().filter(|peer| peer.live));
 
     let mut blockers = Vec::new();
     for machine in machines {
         for receipt in machine.receipts.iter().filter(|receipt| is_wanted(&receipt.id)) {
-            blockers.extend(receipt.state.blocker().map(|blocker| attribute(blocker.clone(), &machine.name)));
+            blockers.extend(
+                receipt.state.blocker().map(|blocker| attribute_to_machine(blocker.clone(), &machine.name)),
+            );
         }
     }
     blockers.into_iter().min_by_key(|blocker| !blocker.needs_person)
 }
 
 /// Adds the name of the machine that reports a blocker, and advice, because gossip does not carry the advice.
-pub(super) fn attribute(blocker: Blocker, name: &str) -> Blocker {
+pub(super) fn attribute_to_machine(blocker: Blocker, name: &str) -> Blocker {
     let next = if blocker.needs_person {
         format!("run muster why on {name}. The request stays in force")
     } else {
         format!("if this lasts, run muster why on {name}")
     };
-    blocker.on(name).with_advice(next)
+    blocker.on_machine(name).with_advice(next)
 }

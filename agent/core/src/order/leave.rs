@@ -1,6 +1,6 @@
 //! Builds the receipts (progress reports) of `muster leave` and `muster remove` from a machine's status.
 
-use super::blockers::{attribute, describe_silence, find_parked_blocker};
+use super::blockers::{attribute_to_machine, describe_silence, find_parked_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step};
 use crate::decide::heal::LeaveRequest;
 use crate::status::{Status, StatusPeer};
@@ -21,7 +21,7 @@ impl LeaveOrder {
 
     /// The receipt on the machine that leaves.
     pub fn read_here(&mut self, status: &Status) -> Receipt {
-        let own = status.own();
+        let own = status.own_as_peer();
         let state = match (self.observe_state(&own), find_parked_blocker(status)) {
             (Some(state), _) if state.is_final() => state,
             (_, Some(parked)) => State::Waiting(parked),
@@ -39,7 +39,7 @@ impl LeaveOrder {
 
     /// The receipt in any server's status. `target` is the machine as it was when the order was given.
     pub fn read_remotely(&mut self, status: &Status, target: &StatusPeer) -> Receipt {
-        let own = status.own();
+        let own = status.own_as_peer();
         let name = &target.name;
         let state = match status.peers.iter().chain([&own]).find(|machine| machine.id == target.id) {
             Some(machine) if machine.has_left() || self.observe_state(machine) == Some(State::Done) => {
@@ -66,7 +66,7 @@ impl LeaveOrder {
     fn read_live_machine(&mut self, machine: &StatusPeer) -> State {
         match self.observe_state(machine) {
             Some(State::Waiting(blocker)) => State::Waiting(advise_remotely(blocker, &machine.name)),
-            Some(State::Refused(blocker)) => State::Refused(blocker.on(&machine.name)),
+            Some(State::Refused(blocker)) => State::Refused(blocker.on_machine(&machine.name)),
             Some(state) => state,
             None => State::Waiting(self.describe_missing_answer(&machine.name)),
         }
@@ -85,9 +85,9 @@ impl LeaveOrder {
     fn describe_missing_answer(&self, name: &str) -> Blocker {
         if self.was_received {
             let detail = format!("the request to leave was taken back on {name}");
-            return Blocker::new(Cause::Cancelled, detail).on(name).needing_person();
+            return Blocker::new(Cause::Cancelled, detail).on_machine(name).needing_person();
         }
-        Blocker::new(Cause::Undelivered, format!("{name} has not received the request yet")).on(name)
+        Blocker::new(Cause::Undelivered, format!("{name} has not received the request yet")).on_machine(name)
     }
 }
 
@@ -98,7 +98,7 @@ pub fn find_lasting_blocker(machine: &StatusPeer) -> Option<Blocker> {
 }
 
 fn advise_remotely(blocker: Blocker, name: &str) -> Blocker {
-    let mut blocker = attribute(blocker, name);
+    let mut blocker = attribute_to_machine(blocker, name);
     if blocker.needs_person && blocker.hazard == Some(Hazard::Budget) {
         blocker.next += &format!(". To end protected pods anyway: muster remove {name} --ignore-budgets");
     }

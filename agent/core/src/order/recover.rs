@@ -6,7 +6,7 @@ use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_clust
 use crate::gossip::Role;
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::status::{Status, StatusPeer};
-use crate::types::recovery::number;
+use crate::types::recovery::recovery_number;
 use crate::types::{Phase, Rule, listed};
 
 /// This machine's refusal under one of these rules, or the reason why it is parked.
@@ -33,7 +33,7 @@ fn describe_start(status: &Status) -> Blocker {
         None => Blocker::new(Cause::Machine, "k3s is not ready yet")
             .with_advice("if this lasts, see journalctl -u k3s"),
     };
-    blocker.on(&status.node.name)
+    blocker.on_machine(&status.node.name)
 }
 
 /// The receipt of the first recovery with a number above `after`. `record` is the surviving server's ledger, if
@@ -44,7 +44,7 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
     let id = OrderId::new(OrderKind::Recover, after.saturating_add(1));
     let refusal = find_refusal(status, &[Rule::RecoveryRefused, Rule::RecoveryResetFailed]);
 
-    let Some(record) = record.filter(|record| number(record.recovery.as_ref()) > after) else {
+    let Some(record) = record.filter(|record| recovery_number(record.recovery.as_ref()) > after) else {
         if record.is_some() && !is_requested {
             let blocker =
                 Blocker::new(Cause::Cancelled, "the request has expired, and no recovery has begun");
@@ -90,7 +90,7 @@ pub fn read_destroyed(status: &Status, names: &[String], is_free: impl Fn(&str) 
     match status.peers.iter().find(|peer| peer.live && names.contains(&peer.name)) {
         Some(returned) if receipt.state != State::Done => {
             let detail = format!("{} answers again, so nothing is taken from it", returned.name);
-            let blocker = Blocker::new(Cause::Cancelled, detail).on(&returned.name);
+            let blocker = Blocker::new(Cause::Cancelled, detail).on_machine(&returned.name);
             Receipt { state: State::Refused(blocker), ..receipt }
         }
         _ => receipt,

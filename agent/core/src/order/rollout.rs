@@ -4,7 +4,7 @@
 use super::blockers::{describe_idle_machine, find_cluster_blocker, find_own_blocker, find_reported_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, Stage, State, Step};
 use crate::gossip::Role;
-use crate::status::pause::names;
+use crate::status::pause::format_name_list;
 use crate::status::{Status, StatusPeer};
 use crate::types::{
     KeyState, MusterProgress, MusterRelease, MusterStage, Pause, Phase, Rule, Upgrade, brief, listed,
@@ -39,7 +39,7 @@ fn explain_standstill(
 
 /// Holds back `Done` while Muster has just started, because it may not know all machines that still have work.
 fn delay_done_after_start(status: &Status, receipt: Receipt) -> Receipt {
-    if receipt.state != State::Done || !status.has_just_begun() {
+    if receipt.state != State::Done || !status.has_just_started() {
         return receipt;
     }
     Receipt { state: State::Waiting(describe_listening(status)), ..receipt }
@@ -48,7 +48,7 @@ fn delay_done_after_start(status: &Status, receipt: Receipt) -> Receipt {
 fn describe_listening(status: &Status) -> Blocker {
     let name = &status.node.name;
     let detail = format!("Muster has just started on {name}, and listens for the other machines");
-    Blocker::new(Cause::Machine, detail).on(name).with_advice("this takes up to half a minute")
+    Blocker::new(Cause::Machine, detail).on_machine(name).with_advice("this takes up to half a minute")
 }
 
 /// A machine's progress towards a k3s release.
@@ -149,7 +149,7 @@ pub fn read_muster_upgrade(status: &Status, order: &MusterRelease) -> Receipt {
             listed(&failed)
         );
         let blocker = Blocker::new(Cause::Failed, detail)
-            .on(first)
+            .on_machine(first)
             .with_advice("to find the cause, run there: journalctl -u muster");
         return Receipt { id, state: State::Refused(blocker), steps };
     }
@@ -179,7 +179,9 @@ fn find_take_over_failure(machine: &StatusPeer, order: u64) -> Option<Blocker> {
     let claim = machine.adoption.as_deref().filter(|claim| claim.order >= order && !claim.switching)?;
     let name = &machine.name;
     let detail = format!("{name} keeps its old files: {}", brief(claim.obstacle.as_ref()?));
-    Some(Blocker::new(Cause::Failed, detail).on(name).with_advice(format!("run muster why on {name}")))
+    Some(
+        Blocker::new(Cause::Failed, detail).on_machine(name).with_advice(format!("run muster why on {name}")),
+    )
 }
 
 pub fn read_take_over(status: &Status, order: u64) -> Receipt {
@@ -192,7 +194,7 @@ pub fn read_take_over(status: &Status, order: u64) -> Receipt {
         let name = &machine.name;
         let detail = format!("k3s restarts on {name}, and must pass its checks");
         let advice = format!("if this lasts, run muster why on {name}");
-        Some(Blocker::new(Cause::Turn, detail).on(name).with_advice(advice))
+        Some(Blocker::new(Cause::Turn, detail).on_machine(name).with_advice(advice))
     } else {
         explain_standstill(status, &machines, &steps, &[Rule::Adopting])
     };
@@ -224,7 +226,7 @@ pub fn read_rotation(status: &Status, rotation: Rotation, is_over: bool) -> Rece
         }
     };
 
-    let other_work = (status.phase != Phase::Serving).then(|| describe_idle_machine(&status.own()));
+    let other_work = (status.phase != Phase::Serving).then(|| describe_idle_machine(&status.own_as_peer()));
     let blocker = find_own_blocker(status, Cause::Turn, &[rule]).or(other_work);
     Receipt::from_steps(OrderId::new(kind, &status.node.name), vec![Step::new(is_over, step, "")], blocker)
 }
@@ -255,13 +257,15 @@ pub fn read_pause(status: &Status, order: &Pause) -> Receipt {
             let detail =
                 format!("another request was made on {} at the same time, and that one counts", newest.by);
             State::Refused(
-                Blocker::new(Cause::Cancelled, detail).on(&newest.by).with_advice("see muster status"),
+                Blocker::new(Cause::Cancelled, detail)
+                    .on_machine(&newest.by)
+                    .with_advice("see muster status"),
             )
         }
         Some(newest) => match newest.unaware.first() {
             Some(first) => {
-                let detail = format!("{} has not received it yet", names(&newest.unaware));
-                State::Waiting(Blocker::new(Cause::Undelivered, detail).on(first))
+                let detail = format!("{} has not received it yet", format_name_list(&newest.unaware));
+                State::Waiting(Blocker::new(Cause::Undelivered, detail).on_machine(first))
             }
             None if status.awaits_servers() => State::Waiting(describe_listening(status)),
             None => State::Done,

@@ -146,8 +146,8 @@ fn muster_upgrade_at(stages: [Option<MusterStage>; 4]) -> State {
     let order =
         MusterRelease { number: 2, version: "9.0.0".into(), cluster: cluster_id(), sums: Default::default() };
     let progress = |stage: Option<MusterStage>| match stage {
-        Some(stage) => order.clone().at(stage, ""),
-        None => MusterRelease { number: 1, ..order.clone() }.at(MusterStage::Done, ""),
+        Some(stage) => order.clone().into_progress(stage, ""),
+        None => MusterRelease { number: 1, ..order.clone() }.into_progress(MusterStage::Done, ""),
     };
 
     let mut status = testing::cluster();
@@ -173,7 +173,7 @@ fn an_upgrade_of_muster_ends_with_a_later_order_for_another_version() {
     for (version, is_ended) in [("9.0.0", false), ("9.0.1", true)] {
         let mut status = testing::cluster();
         let later = MusterRelease { number: 2, version: version.into(), ..order.clone() };
-        status.wanted.muster = Some(later.at(MusterStage::Trial, ""));
+        status.wanted.muster = Some(later.into_progress(MusterStage::Trial, ""));
         assert_eq!(cause(&rollout::read_muster_upgrade(&status, &order)) == Some(Cause::Cancelled), is_ended);
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Sources: k3s's own behaviour (it loads modules, sets forwarding and tolerates swap by itself), the
 //! kubelet's `protect-kernel-defaults` list, k3s's documented requirements, and operators' advice. Each row's
-//! `Need` names its source.
+//! `RequiredBy` names its source.
 
 mod packages;
 mod rows;
@@ -62,7 +62,7 @@ pub enum Level {
 /// The component that needs a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Need {
+pub enum RequiredBy {
     /// k3s needs it and does not do it.
     K3s,
     /// k3s does it when it starts. Muster does it, too, so that it also holds while k3s is not running.
@@ -105,7 +105,7 @@ pub enum Blocks {
 
 /// How the effect of a module is seen, whether it was loaded or is built in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effect {
+pub enum ModuleEvidence {
     /// This path exists.
     Path(&'static str),
     /// `/proc/filesystems` names it.
@@ -232,13 +232,13 @@ pub enum RowKind {
     /// All of swap.
     Swap,
     /// A module that is loaded now.
-    Module(&'static str, Effect),
+    Module(&'static str, ModuleEvidence),
     /// The modules file.
-    KeepModules,
+    PersistModules,
     /// A sysctl that is set now.
     Sysctl(&'static str, SysctlValue),
     /// The sysctl file.
-    KeepSysctls,
+    PersistSysctls,
     /// The NetworkManager file.
     NetworkManager,
     /// The logind file.
@@ -261,7 +261,7 @@ pub struct Row {
     /// The subject, which decides how the row is probed, changed and reverted.
     pub kind: RowKind,
     pub level: Level,
-    pub need: Need,
+    pub need: RequiredBy,
     pub applies: Applies,
     /// The roles that are ruled out while the row is unmet.
     pub blocks: Blocks,
@@ -275,20 +275,20 @@ pub fn row(name: &str) -> Option<&'static Row> {
 
 impl Row {
     /// For the documentation: how the row is probed.
-    pub fn probed(&self) -> String {
+    pub fn describe_probe(&self) -> String {
         match self.kind {
             RowKind::Swap => "`/proc/swaps`, `/etc/fstab`, swap units, zram generator files".into(),
-            RowKind::Module(_, Effect::Path(path)) => format!("by effect: `{path}`"),
-            RowKind::Module(_, Effect::FileSystem(name)) => {
+            RowKind::Module(_, ModuleEvidence::Path(path)) => format!("by effect: `{path}`"),
+            RowKind::Module(_, ModuleEvidence::FileSystem(name)) => {
                 format!("by effect: `{name}` in `/proc/filesystems`")
             }
-            RowKind::KeepModules => format!("`{}`", MODULES_FILE),
+            RowKind::PersistModules => format!("`{}`", MODULES_FILE),
             RowKind::Sysctl(key @ (FORWARDING | IPV6_FORWARDING), _) => format!(
                 "`{key}` is 1, and so is the switch of the node's interface, of the pods' bridge and of `default`"
             ),
             RowKind::Sysctl(key, SysctlValue::Exactly(value)) => format!("`{key}` is {value}"),
             RowKind::Sysctl(key, SysctlValue::AtLeast(value)) => format!("`{key}` is {value} or more"),
-            RowKind::KeepSysctls => format!("`{}` and every file read after it", SYSCTL_FILE),
+            RowKind::PersistSysctls => format!("`{}` and every file read after it", SYSCTL_FILE),
             RowKind::NetworkManager => format!("`{}`", NETWORK_MANAGER_FILE),
             RowKind::Logind => format!("`{LOGIND_FILE}`, and `InhibitDelayMaxSec` in files of yours"),
             RowKind::Package(package) => format!("by effect: `{}`", package.programs()[0]),
@@ -302,7 +302,7 @@ impl Row {
     }
 
     /// For the documentation: how the row is changed. Empty if it is only checked.
-    pub fn changed(&self) -> &'static str {
+    pub fn describe_change(&self) -> &'static str {
         match self.kind {
             RowKind::Swap => "swapoff; fstab lines of type swap commented out; units and zram files masked",
             RowKind::Module(..) => "modprobe",
@@ -312,7 +312,7 @@ impl Row {
             }
             RowKind::Metadata => "the rules are added, also before each start of k3s",
             RowKind::Sysctl(..) => "written below `/proc/sys`",
-            RowKind::KeepModules | RowKind::KeepSysctls | RowKind::NetworkManager | RowKind::Logind => {
+            RowKind::PersistModules | RowKind::PersistSysctls | RowKind::NetworkManager | RowKind::Logind => {
                 "the file is written"
             }
             RowKind::Check(_) => "",
@@ -320,7 +320,7 @@ impl Row {
     }
 
     /// For the documentation: how `muster revert` undoes the row. Empty if it is only checked.
-    pub fn undone(&self) -> &'static str {
+    pub fn describe_undo(&self) -> &'static str {
         match self.kind {
             RowKind::Swap => "files and links as they were; swapon with the old priority",
             RowKind::Module(..) => "modprobe -r, if Muster loaded it and nothing uses it",
@@ -328,7 +328,7 @@ impl Row {
             RowKind::Firewall => "`ufw delete allow`; the files from before, or none",
             RowKind::Metadata => "the rules are deleted, also if the row is skipped",
             RowKind::Sysctl(..) => "the value from before",
-            RowKind::KeepModules | RowKind::KeepSysctls | RowKind::NetworkManager | RowKind::Logind => {
+            RowKind::PersistModules | RowKind::PersistSysctls | RowKind::NetworkManager | RowKind::Logind => {
                 "the file from before, or none"
             }
             RowKind::Check(_) => "",
@@ -428,7 +428,7 @@ mod tests {
         assert_eq!(names.len(), ROWS.len());
         for row in ROWS {
             assert!(row.blocks == Blocks::Nothing || row.level == Level::Needed, "{}", row.name);
-            assert_eq!(row.changed().is_empty(), row.undone().is_empty(), "{}", row.name);
+            assert_eq!(row.describe_change().is_empty(), row.describe_undo().is_empty(), "{}", row.name);
         }
     }
 

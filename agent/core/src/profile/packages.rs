@@ -72,7 +72,7 @@ impl Manager {
 
     /// The command lines that install a package. Only the last must succeed: an earlier one refreshes the package
     /// lists, which may be old or absent on a fresh machine.
-    pub fn install(self, name: &str) -> Vec<Vec<String>> {
+    pub fn install_commands(self, name: &str) -> Vec<Vec<String>> {
         let command = |text: &str| text.split(' ').chain([name]).map(ToOwned::to_owned).collect();
         match self {
             Manager::Apt => vec![
@@ -91,7 +91,7 @@ impl Manager {
     }
 
     /// The command line that removes a package and nothing that came with it.
-    pub fn remove(self, name: &str) -> Vec<String> {
+    pub fn remove_command(self, name: &str) -> Vec<String> {
         let text = match self {
             Manager::Apt => {
                 "env DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=120 remove"
@@ -129,8 +129,8 @@ mod tests {
             (Manager::Apk, "apk add --quiet nfs-utils", "apk del --quiet nfs-utils"),
         ] {
             let name = Package::Nfs.name(manager);
-            assert_eq!(manager.install(name).last().unwrap().join(" "), last);
-            assert_eq!(manager.remove(name).join(" "), gone);
+            assert_eq!(manager.install_commands(name).last().unwrap().join(" "), last);
+            assert_eq!(manager.remove_command(name).join(" "), gone);
         }
     }
 }

@@ -2,22 +2,28 @@
 //! a sysctl or a free port. Its `Need` says who asks for it, and its `Blocks` what must wait while it is unmet.
 
 use super::{
-    Applies, Blocks, Check, Effect, FORWARDING, IPV6_FORWARDING, Level, METADATA_ROW, Need, Package,
-    Protocol, Row, RowKind, SysctlValue,
+    Applies, Blocks, Check, FORWARDING, IPV6_FORWARDING, Level, METADATA_ROW, ModuleEvidence, Package,
+    Protocol, RequiredBy, Row, RowKind, SysctlValue,
 };
 
 use Blocks::{Everything, Nothing, Server};
 use Check::*;
-use Need::{Advice, K3s, K3sDoesIt, Kubelet, Muster};
 use Protocol::{Tcp, Udp};
+use RequiredBy::{Advice, K3s, K3sDoesIt, Kubelet, Muster};
 use RowKind::{Module, Sysctl};
 use SysctlValue::{AtLeast, Exactly};
 
-const fn recommended(name: &'static str, kind: RowKind, need: Need, reason: &'static str) -> Row {
+const fn recommended(name: &'static str, kind: RowKind, need: RequiredBy, reason: &'static str) -> Row {
     Row { name, kind, level: Level::Recommended, need, applies: Applies::Every, blocks: Nothing, reason }
 }
 
-const fn needed(name: &'static str, kind: RowKind, need: Need, blocks: Blocks, reason: &'static str) -> Row {
+const fn needed(
+    name: &'static str,
+    kind: RowKind,
+    need: RequiredBy,
+    blocks: Blocks,
+    reason: &'static str,
+) -> Row {
     Row { name, kind, level: Level::Needed, need, applies: Applies::Every, blocks, reason }
 }
 
@@ -56,35 +62,35 @@ pub const ROWS: &[Row] = &[
     ),
     needed(
         "module.overlay",
-        Module("overlay", Effect::FileSystem("overlay")),
+        Module("overlay", ModuleEvidence::FileSystem("overlay")),
         K3sDoesIt,
         Nothing,
         "containerd's default snapshotter",
     ),
     needed(
         "module.br_netfilter",
-        Module("br_netfilter", Effect::Path("/proc/sys/net/bridge/bridge-nf-call-iptables")),
+        Module("br_netfilter", ModuleEvidence::Path("/proc/sys/net/bridge/bridge-nf-call-iptables")),
         K3sDoesIt,
         Nothing,
         "service addresses between pods on one node pass through iptables; k3s only warns when it cannot load it",
     ),
     needed(
         "module.nf_conntrack",
-        Module("nf_conntrack", Effect::Path("/proc/sys/net/netfilter/nf_conntrack_max")),
+        Module("nf_conntrack", ModuleEvidence::Path("/proc/sys/net/netfilter/nf_conntrack_max")),
         K3sDoesIt,
         Nothing,
         "kube-proxy's address translation and its conntrack limits",
     ),
     needed(
         "module.wireguard",
-        Module("wireguard", Effect::Path("/sys/module/wireguard")),
+        Module("wireguard", ModuleEvidence::Path("/sys/module/wireguard")),
         K3s,
         Nothing,
         "flannel's wireguard-native backend; on request: that backend, or `host.modules`",
     ),
     needed(
         "module.ip_vs",
-        Module("ip_vs", Effect::Path("/proc/net/ip_vs")),
+        Module("ip_vs", ModuleEvidence::Path("/proc/net/ip_vs")),
         K3s,
         Nothing,
         "kube-proxy's mode ipvs; on request: that mode in `kube-proxy-arg`, or `host.modules`",
@@ -105,7 +111,7 @@ pub const ROWS: &[Row] = &[
     ),
     recommended(
         "persist.modules",
-        RowKind::KeepModules,
+        RowKind::PersistModules,
         Advice,
         "modules are there at boot, before k3s asks for them",
     ),
@@ -211,7 +217,7 @@ pub const ROWS: &[Row] = &[
     ),
     recommended(
         "persist.sysctls",
-        RowKind::KeepSysctls,
+        RowKind::PersistSysctls,
         Advice,
         "sysctls hold at boot, before k3s and the kubelet set theirs",
     ),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Status;
-use super::findings::own_work_for_person;
+use super::findings::list_operator_tasks;
 use crate::types::{Instant, Phase, Why, brief};
 
 /// How long a reason must last before it is shown. Shorter waits are part of normal operation.
@@ -73,7 +73,7 @@ impl ConsoleHistory {
         // `last_seen` is not stored, so a reason that was loaded after a restart counts as seen now.
         self.reasons.retain(|_, reason| now - *reason.last_seen.get_or_insert(now) < FORGET_AFTER);
         if is_serving && !self.shows_serving {
-            let role = status.own().role_word();
+            let role = status.own_as_peer().role_word();
             lines.push(format!("{} serves as {role} of cluster {}", name_machine(status), status.cluster));
             self.shows_serving = true;
             // Forget the resolved reasons, so that they are shown again if they return.
@@ -94,7 +94,7 @@ impl ConsoleHistory {
 /// What this machine waits for, and what an operator must fix on it.
 pub fn open_reasons(status: &Status) -> Vec<Why> {
     let mut reasons = if status.phase == Phase::Serving { Vec::new() } else { status.why.clone() };
-    for why in own_work_for_person(status) {
+    for why in list_operator_tasks(status) {
         if !reasons.contains(&why) {
             reasons.push(why);
         }
@@ -192,7 +192,7 @@ mod tests {
     fn a_machine_that_serves_shows_what_needs_a_person() {
         let mut status = cluster();
         status.notes.push(Why::new(Rule::FloatingAddressTaken, "by\n\x1b[2Janother", ""));
-        status.host.push(Why::named("host.fsync", "a slow disk", ""));
+        status.host.push(Why::with_rule_name("host.fsync", "a slow disk", ""));
 
         let lines = lines_during(&mut ConsoleHistory::default(), 0..60, &status);
         assert_eq!(lines, [SERVES, "node1 at 10.0.0.1: floating-address-taken: by  [2Janother"]);

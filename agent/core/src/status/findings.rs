@@ -9,11 +9,11 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::Status;
-use super::headline::{Cluster, Silent};
+use super::headline::{ClusterSummary, SilentMachine};
 use crate::gossip::Role;
 use crate::order::leave::find_lasting_blocker;
 use crate::profile::{Blocks, row};
-use crate::types::{Phase, ResolvedBy, Rule, Severity, Why, brief, listed, span};
+use crate::types::{Phase, ResolvedBy, Rule, Severity, Why, brief, format_duration, listed};
 
 /// A backup is reported as late after this many intervals. After one missed interval, another server makes it.
 const LATE_BACKUP_INTERVALS: u32 = 3;
@@ -113,7 +113,8 @@ fn who_fixes(why: &Why) -> FixedBy {
 
 /// Adds the findings about this machine. The first reason in `status.why` is the one that blocks the machine.
 fn add_own_findings(status: &Status, found: &mut Vec<Finding>) {
-    let has_no_server = |why: &Why| why.is_any(&[Rule::NoServerLive]) && status.phase == Phase::Degraded;
+    let has_no_server =
+        |why: &Why| why.has_any_rule(&[Rule::NoServerLive]) && status.phase == Phase::Degraded;
     let is_stuck = matches!(status.phase, Phase::Joining | Phase::Degraded)
         && status.since_seconds >= ADVICE_DEADLINE.as_secs_f64();
     let is_overdue = |why: &Why| is_stuck && ResolvedBy::of(&why.rule) == ResolvedBy::Either;
@@ -151,13 +152,13 @@ fn add_own_findings(status: &Status, found: &mut Vec<Finding>) {
 
 /// Adds the findings about other machines: silent, not Ready or blocked ones, and an unheld floating address.
 fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) {
-    let cluster = Cluster::of(status);
+    let cluster = ClusterSummary::of(status);
     let wanted = &status.wanted;
     // If all servers are silent, the status already reports that, and no server is left to replace them.
     let all_servers_silent = status.phase == Phase::Degraded
-        && status.why.first().is_some_and(|why| why.is_any(&[Rule::NoServerLive]));
+        && status.why.first().is_some_and(|why| why.has_any_rule(&[Rule::NoServerLive]));
     let silent_machines = cluster.servers_away.iter().chain(&cluster.agents_away);
-    for (name, seconds) in silent_machines.filter(|machine| cluster.reboots(**machine)) {
+    for (name, seconds) in silent_machines.filter(|machine| cluster.is_rebooting(**machine)) {
         let detail = format!("{name} had asked for a reboot, and does not answer");
         let why = Why::new(Rule::Rebooting, detail, "it should be back soon").about(name);
         found.push(finding(FixedBy::Muster, *seconds, why));
@@ -169,7 +170,7 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
     }
     let no_quorum = status.why.iter().any(|why| why.rule == Rule::QuorumLost);
     for (name, seconds) in &cluster.servers_away {
-        if all_servers_silent || cluster.reboots((*name, *seconds)) {
+        if all_servers_silent || cluster.is_rebooting((*name, *seconds)) {
             continue;
         }
         if !no_quorum && may_be_reloading(status, *seconds) {
@@ -204,7 +205,7 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
                 (FixedBy::Muster, next.to_owned())
             }
             Some(left) if left > 0 => {
-                (FixedBy::Muster, format!("it will be replaced in {} at the earliest", span(left)))
+                (FixedBy::Muster, format!("it will be replaced in {} at the earliest", format_duration(left)))
             }
             _ => (
                 FixedBy::Muster,
@@ -214,8 +215,8 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
         let why = Why::new(Rule::ServerSilent, format!("{name} does not answer"), next).about(name);
         found.push(finding(fixed_by, *seconds, why));
     }
-    for &(name, seconds) in cluster.agents_away.iter().filter(|agent| !cluster.reboots(**agent)) {
-        found.push(if status.has_just_begun() {
+    for &(name, seconds) in cluster.agents_away.iter().filter(|agent| !cluster.is_rebooting(**agent)) {
+        found.push(if status.has_just_started() {
             describe_unheard_agent(name)
         } else if may_be_reloading(status, seconds) {
             describe_reload(Rule::AgentSilent, (name, seconds))
@@ -274,41 +275,41 @@ fn is_rolling_out(status: &Status) -> bool {
 /// Whether a machine that has been silent for `seconds` may only be restarting Muster to load new settings.
 fn may_be_reloading(status: &Status, seconds: Option<u64>) -> bool {
     is_rolling_out(status)
-        && seconds.map_or(status.has_just_begun(), |seconds| seconds < RELOAD_DEADLINE.as_secs())
+        && seconds.map_or(status.has_just_started(), |seconds| seconds < RELOAD_DEADLINE.as_secs())
 }
 
-fn describe_reload(rule: Rule, (name, seconds): Silent<'_>) -> Finding {
+fn describe_reload(rule: Rule, (name, seconds): SilentMachine<'_>) -> Finding {
     let next = "Muster restarts there with the new settings. Check again in a minute";
     finding(FixedBy::Muster, seconds, Why::new(rule, format!("{name} does not answer"), next).about(name))
 }
 
 /// Whether a rollout explains why k3s starts on a machine. A rollout that fails or stalls has its own finding.
 fn restarts_for_settings(status: &Status, name: &str) -> bool {
-    let own = status.own();
+    let own = status.own_as_peer();
     let is_starting =
         status.peers.iter().chain([&own]).any(|peer| peer.name == name && peer.why == Rule::K3sStarting);
     is_starting && is_rolling_out(status) && status.paused().is_none()
 }
 
 /// The first reason for which this machine itself needs an operator.
-pub fn person_needed(status: &Status) -> Option<Why> {
-    own_work_for_person(status).next()
+pub fn find_operator_task(status: &Status) -> Option<Why> {
+    list_operator_tasks(status).next()
 }
 
-pub(super) fn own_work_for_person(status: &Status) -> impl Iterator<Item = Why> {
+pub(super) fn list_operator_tasks(status: &Status) -> impl Iterator<Item = Why> {
     let mut found = Vec::new();
     add_own_findings(status, &mut found);
     found.into_iter().filter(|finding| finding.fixed_by == FixedBy::You).map(|finding| finding.why)
 }
 
 /// The findings about silent machines that need an operator.
-pub fn silent(status: &Status) -> Vec<Why> {
+pub fn list_silence_problems(status: &Status) -> Vec<Why> {
     let mut found = Vec::new();
     if matches!(status.phase, Phase::Serving | Phase::Degraded) {
         add_machine_findings(status, &FindingContext::default(), &mut found);
     }
     let rules = [Rule::ServerSilent, Rule::AgentSilent, Rule::VolumesHeld];
-    found.retain(|finding| finding.fixed_by == FixedBy::You && finding.why.is_any(&rules));
+    found.retain(|finding| finding.fixed_by == FixedBy::You && finding.why.has_any_rule(&rules));
     found.into_iter().map(|finding| finding.why).collect()
 }
 
@@ -321,7 +322,7 @@ fn advise_if_destroyed(name: &str) -> String {
 
 /// The finding for a silent agent. After a long silence the agent is assumed to be removed and needs no fix,
 /// because this machine cannot know whether its Node was deleted meanwhile.
-fn describe_silent_agent((name, seconds): Silent<'_>) -> Finding {
+fn describe_silent_agent((name, seconds): SilentMachine<'_>) -> Finding {
     let next = format!("start it, or Muster on it. {}", advise_if_destroyed(name));
     let is_recent = seconds.is_some_and(|seconds| seconds < SILENT_AGENT_LIFETIME.as_secs());
     let why = Why::new(Rule::AgentSilent, format!("{name} does not answer"), next).about(name);
@@ -356,13 +357,15 @@ fn add_topology_findings(status: &Status, found: &mut Vec<Finding>) {
         found.push(finding(FixedBy::You, None, Why::new(Rule::ServersEven, detail, next)));
     }
     // A silent server has its own finding.
-    let silent =
-        found.iter().filter(|finding| finding.why.is_any(&[Rule::ServerSilent, Rule::Rebooting])).count();
+    let silent = found
+        .iter()
+        .filter(|finding| finding.why.has_any_rule(&[Rule::ServerSilent, Rule::Rebooting]))
+        .count();
     // Without a quorum, or with a full database, no machine can join.
     let blocks_joins = |why: &Why| why.rule == Rule::QuorumLost || why.rule == Rule::K3sEtcdAlarm;
     let alarm = status.vitals.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty());
     let joins_are_blocked = alarm || status.why.iter().any(blocks_joins);
-    let lacks_servers = !status.has_just_begun() && zone_by_server.len() + silent < wanted;
+    let lacks_servers = !status.has_just_started() && zone_by_server.len() + silent < wanted;
     if status.only_watches() {
         let is_unseen = |name: &&str| {
             !zone_by_server.contains_key(name) && status.peers.iter().all(|peer| peer.name != *name)
@@ -425,7 +428,7 @@ fn add_database_backup_finding(status: &Status, context: &FindingContext, found:
     }
     let detail = backup_age.map_or_else(
         || "no backup of the database has been reported".to_owned(),
-        |age| format!("the last backup of the database was reported {} ago", span(age)),
+        |age| format!("the last backup of the database was reported {} ago", format_duration(age)),
     );
     let next = "back it up with its own tools, and run muster backup note after that";
     found.push(finding(FixedBy::You, backup_age, Why::new(Rule::DatastoreBackupOld, detail, next)));
@@ -451,7 +454,7 @@ fn add_backup_findings(status: &Status, context: &FindingContext, found: &mut Ve
     let age = |unix: i64| Duration::from_secs(context.now_unix.saturating_sub(unix).max(0).unsigned_abs());
     let backup_age = age(backup.taken_unix);
     if backup_age > max_age {
-        let detail = format!("the newest backup is {} old", span(backup_age.as_secs()));
+        let detail = format!("the newest backup is {} old", format_duration(backup_age.as_secs()));
         let why = Why::new(Rule::BackupLate, detail, next);
         found.push(finding(FixedBy::You, Some(backup_age.as_secs()), why));
     }
@@ -482,7 +485,7 @@ fn add_backup_findings(status: &Status, context: &FindingContext, found: &mut Ve
         let next = "to see what the full test needs: muster backup drill latest";
         found.push(finding(FixedBy::Nobody, None, Why::new(Rule::BackupUntried, detail, next)));
     } else if since_drill > DRILL_DEADLINE {
-        let detail = format!("no backup has been tested for {}", span(since_drill.as_secs()));
+        let detail = format!("no backup has been tested for {}", format_duration(since_drill.as_secs()));
         let next = "run muster backup drill latest";
         let why = Why::new(Rule::BackupUntried, detail, next);
         found.push(finding(FixedBy::You, Some(since_drill.as_secs()), why));

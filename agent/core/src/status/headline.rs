@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::{Status, StatusPeer};
 use crate::gossip::Role;
-use crate::types::{MAX_NAMED_NODES, Phase, Rule, Why, counted, listed, span};
+use crate::types::{MAX_NAMED_NODES, Phase, Rule, Why, counted, format_duration, listed};
 
 /// One sentence about the cluster, or about the reason why this machine is not in it.
 pub fn headline(status: &Status) -> String {
@@ -14,7 +14,7 @@ pub fn headline(status: &Status) -> String {
         line.push_str("; backups do not reach the bucket");
     }
     if let Some(pause) = status.paused() {
-        line.push_str(&format!("; paused {}", pause.length()));
+        line.push_str(&format!("; paused {}", pause.describe_remaining()));
     }
     line
 }
@@ -41,7 +41,7 @@ fn describe_state(status: &Status) -> String {
         Phase::Parked if *rule == Rule::LeftCluster => format!("{name} has left the cluster: {detail}"),
         Phase::Parked => format!("{name} is waiting for you: {detail}"),
         Phase::Unknown | Phase::Serving | Phase::Degraded => {
-            let cluster = Cluster::of(status);
+            let cluster = ClusterSummary::of(status);
             if let Some(text) = cluster.describe_silent_servers() {
                 text
             } else if status.phase == Phase::Degraded && !detail.is_empty() {
@@ -66,7 +66,7 @@ const START_GRACE_SECONDS: f64 = 300.0;
 
 /// Names the listed founders that are missing, if they are probably just not started.
 pub fn awaited_founders(status: &Status) -> Option<String> {
-    let waits = status.why.first()?.is_any(&[Rule::NoPeerAnswers, Rule::WaitingForFounders]);
+    let waits = status.why.first()?.has_any_rule(&[Rule::NoPeerAnswers, Rule::WaitingForFounders]);
     // Messages that cannot be decrypted come from a machine with another token.
     let looks_like_fault = status.since_seconds >= START_GRACE_SECONDS || status.gossip.dropped_unopened > 0;
     if !waits || looks_like_fault {
@@ -82,7 +82,7 @@ pub fn awaited_founders(status: &Status) -> Option<String> {
 }
 
 /// A node and for how many seconds it has been silent, where that is known.
-pub type Silent<'a> = (&'a str, Option<u64>);
+pub type SilentMachine<'a> = (&'a str, Option<u64>);
 
 /// The names of this machine and of all live peers. A silent machine with one of these names was replaced.
 pub fn live_names(status: &Status) -> BTreeSet<&str> {
@@ -93,11 +93,14 @@ pub fn live_names(status: &Status) -> BTreeSet<&str> {
 /// Whether a silent machine's name has been used since, as after `muster reset`.
 pub fn is_superseded(status: &Status, silent: &StatusPeer) -> bool {
     silent.name == status.node.name
-        || status.peers.iter().any(|other| other.name == silent.name && other.age() < silent.age())
+        || status
+            .peers
+            .iter()
+            .any(|other| other.name == silent.name && other.recency_key() < silent.recency_key())
 }
 
 /// The cluster's machines, counted and grouped by state.
-pub struct Cluster<'a> {
+pub struct ClusterSummary<'a> {
     status: &'a Status,
     /// The number of live servers that are voting etcd members.
     pub vote: usize,
@@ -108,11 +111,11 @@ pub struct Cluster<'a> {
     balancers: usize,
     pub not_ready: Vec<&'a str>,
     joining: Vec<&'a str>,
-    pub servers_away: Vec<Silent<'a>>,
-    pub agents_away: Vec<Silent<'a>>,
+    pub servers_away: Vec<SilentMachine<'a>>,
+    pub agents_away: Vec<SilentMachine<'a>>,
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> ClusterSummary<'a> {
     pub fn of(status: &'a Status) -> Self {
         let is_server = status.node.role == Role::Server;
         let own = status.node.name.as_str();
@@ -167,7 +170,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Whether a silent machine had asked for a reboot, and is not overdue.
-    pub fn reboots(&self, (name, seconds): Silent<'_>) -> bool {
+    pub fn is_rebooting(&self, (name, seconds): SilentMachine<'_>) -> bool {
         seconds.is_some_and(|seconds| seconds < self.status.wanted.grace_seconds)
             && self.status.peers.iter().any(|peer| peer.name == name && peer.reboots)
     }
@@ -183,7 +186,7 @@ impl<'a> Cluster<'a> {
         let longest = self.servers_away.iter().filter_map(|(_, seconds)| *seconds).max().unwrap_or(0);
         let (it, is) = if self.servers_away.len() == 1 { ("it", "is") } else { ("they", "are") };
         Some(match wanted.grace_seconds.checked_sub(longest) {
-            _ if matches!(*self.servers_away, [one] if self.reboots(one)) => {
+            _ if matches!(*self.servers_away, [one] if self.is_rebooting(one)) => {
                 format!("{who}; it had asked for a reboot")
             }
             _ if self.servers_away.iter().all(|(name, _)| self.runs_without_muster(name)) => {
@@ -196,7 +199,7 @@ impl<'a> Cluster<'a> {
             _ if wanted.spares == 0 => format!("{who}, and no machine can take over: start one"),
             _ if self.status.node.role != Role::Server => who,
             Some(left) if left > 0 => {
-                format!("{who}; {it} will be replaced in {} at the earliest", span(left))
+                format!("{who}; {it} will be replaced in {} at the earliest", format_duration(left))
             }
             _ => format!("{who}; {it} {is} replaced once Kubernetes reports the same"),
         })
@@ -251,7 +254,7 @@ impl<'a> Cluster<'a> {
         }
         match &*self.joining {
             [] if self.vote + self.voteless.len() >= wanted => {}
-            [] if self.status.has_just_begun() => {
+            [] if self.status.has_just_started() => {
                 text.push_str("; Muster has just started here and has not heard from every machine yet");
             }
             [] => text.push_str("; start another machine"),
@@ -273,10 +276,10 @@ pub fn serves_how(status: &Status, servers: usize) -> &'static str {
 }
 
 /// Such as `node1 has not answered for 55 s, node2 for 40 s`. Of many nodes, only the longest silent is named.
-fn describe_silence(silent: &[Silent<'_>]) -> Option<String> {
+fn describe_silence(silent: &[SilentMachine<'_>]) -> Option<String> {
     let [(first, seconds), rest @ ..] = silent else { return None };
     let since = |seconds: &Option<u64>| match seconds {
-        Some(seconds) => format!("for {}", span(*seconds)),
+        Some(seconds) => format!("for {}", format_duration(*seconds)),
         None => "since Muster started here".to_owned(),
     };
     if silent.len() > MAX_NAMED_NODES {

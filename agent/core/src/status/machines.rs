@@ -1,15 +1,15 @@
 //! The machines of the cluster as one sorted list, this one included.
 
-use super::headline::{Cluster, is_superseded};
+use super::headline::{ClusterSummary, is_superseded};
 use super::{Status, StatusPeer};
-use crate::gossip::{Role, Service};
+use crate::gossip::{Role, ServiceSigns};
 use crate::types::{Phase, Rule};
 
 impl Status {
     /// Lists this machine, the live peers, and the unreachable ("silent") peers that are still expected back.
     /// Servers come first, then the order is by name.
     pub fn machines(&self) -> Vec<StatusPeer> {
-        let cluster = Cluster::of(self);
+        let cluster = ClusterSummary::of(self);
         let is_expected_back = |peer: &StatusPeer| match peer.phase {
             _ if peer.has_left() || peer.why == Rule::Leaving || is_superseded(self, peer) => false,
             // A machine in an autoscaling group's warm pool is stopped on purpose.
@@ -21,13 +21,13 @@ impl Status {
             _ => true,
         };
         let others = self.peers.iter().filter(|peer| peer.live || is_expected_back(peer));
-        let mut all: Vec<StatusPeer> = others.cloned().chain([self.own()]).collect();
+        let mut all: Vec<StatusPeer> = others.cloned().chain([self.own_as_peer()]).collect();
         all.sort_by_cached_key(StatusPeer::sort_key);
         all
     }
 
     /// This machine, as another one would list it.
-    pub fn own(&self) -> StatusPeer {
+    pub fn own_as_peer(&self) -> StatusPeer {
         let blocking_reason = if self.phase == Phase::Serving { None } else { self.why.first() };
         let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         StatusPeer {
@@ -67,14 +67,14 @@ impl StatusPeer {
     }
 
     /// A sort key for machines that share a name, as after a reset: the most recently heard one sorts first.
-    pub fn age(&self) -> (bool, u64, bool, &str) {
+    pub fn recency_key(&self) -> (bool, u64, bool, &str) {
         (!self.live, self.silent_seconds.unwrap_or(u64::MAX), !self.has_left(), &self.id)
     }
 
     /// The facts that decide whether the machine is ready. The status has no field for a peer's API, so the phase
     /// stands in: a server is `serving` only while its API is ready.
-    fn service(&self) -> Service {
-        Service {
+    fn service(&self) -> ServiceSigns {
+        ServiceSigns {
             role: self.role,
             voter: self.voter,
             api: Some(self.phase == Phase::Serving),

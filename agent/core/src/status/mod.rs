@@ -24,7 +24,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-pub use tick::{limit_warnings, status, stuck};
+pub use tick::{note_overdue_warnings, parked_status, status};
 pub use timeline::{PhaseTime, Timeline};
 pub use vitals::{
     Discarded, KindSize, StatusDatastore, StatusEtcd, StatusLacking, StatusOutOfMemory, StatusVitals,
@@ -324,7 +324,7 @@ impl Status {
 
     /// Whether Muster has just started. Machines may then seem to be missing because their gossip has not
     /// arrived yet.
-    pub fn has_just_begun(&self) -> bool {
+    pub fn has_just_started(&self) -> bool {
         self.has_run_less_than(Self::ALL_HEARD)
     }
 
@@ -481,7 +481,8 @@ mod tests {
     use super::*;
 
     fn sample_json() -> Value {
-        let mut status = stuck("lab", "node1", vec![Why::named("a-rule", "a detail", "do this")], 17);
+        let mut status =
+            parked_status("lab", "node1", vec![Why::with_rule_name("a-rule", "a detail", "do this")], 17);
         status.phase = Phase::Serving;
         serde_json::to_value(&status).unwrap()
     }

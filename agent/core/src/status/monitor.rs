@@ -58,7 +58,7 @@ impl FindingAges {
         let may_predate_start = |sighting: &Sighting| {
             sighting.last_seen_at == now && sighting.first_seen_at < tracking_since + Status::ALL_HEARD
         };
-        if status.has_just_begun() || self.sightings.values().any(may_predate_start) {
+        if status.has_just_started() || self.sightings.values().any(may_predate_start) {
             return None;
         }
         Some(MonitorReport { needs_person: false, message: brief(&headline(status)) })
@@ -96,7 +96,7 @@ fn describe(status: &Status, reasons: &[&Why]) -> String {
 /// Whether this machine sends the reports. The sender is the live server with the lowest ID, preferring servers
 /// that are serving.
 pub fn is_sender(status: &Status) -> bool {
-    let own = status.own();
+    let own = status.own_as_peer();
     let mut servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
     // `false` sorts first, so a server that serves ranks before one that does not.
     own.role == Role::Server && servers.all(|peer| (!own.serves(), &own.id) < (!peer.serves(), &peer.id))

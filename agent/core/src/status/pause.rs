@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Status;
-use crate::types::{Rule, Why, listed, span};
+use crate::types::{Rule, Why, format_duration, listed};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -26,11 +26,11 @@ pub struct StatusPause {
 
 impl StatusPause {
     /// The remaining duration, as text that follows the word "paused". From two minutes on, it is rounded up.
-    pub fn length(&self) -> String {
+    pub fn describe_remaining(&self) -> String {
         match self.left_seconds {
-            0 => format!("until its time is over on {}, too", names(&self.kept_by)),
-            left @ 1..120 => format!("for another {}", span(left)),
-            left => format!("for another {}", span(left.div_ceil(60) * 60)),
+            0 => format!("until its time is over on {}, too", format_name_list(&self.kept_by)),
+            left @ 1..120 => format!("for another {}", format_duration(left)),
+            left => format!("for another {}", format_duration(left.div_ceil(60) * 60)),
         }
     }
 
@@ -44,13 +44,13 @@ impl StatusPause {
     pub fn reasons(&self) -> impl Iterator<Item = Why> {
         let next = format!(
             "no replacement, planned restart or reboot begins {}. To end the pause, on a server: muster resume",
-            self.length()
+            self.describe_remaining()
         );
         self.in_force.then(|| Why::new(Rule::Paused, self.origin(), next)).into_iter()
     }
 }
 
-pub fn names(machines: &[String]) -> String {
+pub fn format_name_list(machines: &[String]) -> String {
     listed(&machines.iter().map(String::as_str).collect::<Vec<_>>())
 }
 

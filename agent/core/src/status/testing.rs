@@ -1,6 +1,6 @@
 //! A status for tests.
 
-use super::{Status, StatusPeer, stuck};
+use super::{Status, StatusPeer, parked_status};
 use crate::gossip::Role;
 use crate::types::{Phase, Rule, Why};
 
@@ -20,7 +20,7 @@ pub fn peer(name: &str, role: &str) -> StatusPeer {
 /// Three servers and an agent, as node1 sees them.
 pub fn cluster() -> Status {
     let why = Why::new(Rule::Serving, "server of cluster muster", "nothing to do");
-    let mut status = stuck("muster", "node1", vec![why], 0);
+    let mut status = parked_status("muster", "node1", vec![why], 0);
     (status.phase, status.since_seconds, status.version) = (Phase::Serving, 754.0, "0.2.0".to_owned());
     (status.node.role, status.node.address) = (Role::Server, Some([10, 0, 0, 1].into()));
     (status.k3s.voter, status.k3s.ready, status.k3s.version) = (Some(true), Some(true), K3S.to_owned());

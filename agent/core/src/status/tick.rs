@@ -14,7 +14,7 @@ use crate::config::{FoundingMode, HealingMode, Settings};
 use crate::decide::admission::{queue, refused_requests};
 use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
-use crate::decide::recover::outlook;
+use crate::decide::recover::preview_recovery;
 use crate::decide::{Observed, Plan, UnitSeen, Waits, precedence};
 use crate::feature::GateScope;
 use crate::gossip::{Claim, GossipCounters, Role, WantedRole};
@@ -56,7 +56,7 @@ pub fn status(
             name: seen.node.name.clone(),
             address: Some(seen.node.address),
             role: plan.role,
-            balances: settings.balances && record.data == Data::None,
+            balances: settings.is_balancer && record.data == Data::None,
             era: record.era,
             last_heard_era: seen.peers.find_last_era(),
             adoption: crate::decide::adoption::claim(seen, record),
@@ -65,12 +65,12 @@ pub fn status(
             pool: settings.pool.clone().unwrap_or_default(),
         },
         phase: plan.phase,
-        since_seconds: seconds(timeline.since(seen.now)),
+        since_seconds: seconds(timeline.time_in_phase(seen.now)),
         host: pause_warning
             .chain(crate::decide::warnings::of_machine(seen))
             .chain(crate::decide::warn_of_dead_seeds(seen, settings))
             .collect(),
-        awaited_upgrade: seen.view().wait_for_upgrade(Version::V0_8, GateScope::Servers),
+        awaited_upgrade: seen.view().explain_missing_version(Version::V0_8, GateScope::Servers),
         removed: Vec::new(),
         pause,
         queue: queue::list(seen),
@@ -92,7 +92,7 @@ pub fn status(
                 log: peer.claim.log,
                 in_other_cluster: peer.live && is_in_other_cluster(record, &peer.claim),
                 live: peer.live,
-                quiet: peer.quiet,
+                quiet: peer.is_polling,
                 silent_seconds: if peer.live { None } else { silent_seconds(&peer.claim) },
                 balances: peer.claim.balances,
                 agent: classify_agent(&peer.claim),
@@ -111,7 +111,7 @@ pub fn status(
             .collect(),
         wanted: StatusWanted {
             spares: seen.peers.live().chain([&own_claim]).filter(|claim| claim.is_spare()).count(),
-            k3s: record.wanted().cloned(),
+            k3s: record.wanted_upgrade().cloned(),
             muster: None,
             api: settings.api_addresses.clone(),
             founders: match settings.founding {
@@ -119,33 +119,33 @@ pub fn status(
                 FoundingMode::Never => Vec::new(),
             },
             servers: crate::decide::count_wanted_servers(seen, settings),
-            heals: settings.healing.mode == HealingMode::Auto && record.adopting().is_none(),
+            heals: settings.healing.mode == HealingMode::Auto && record.pending_adoption_step().is_none(),
             grace_seconds: settings.healing.grace.as_secs(),
             backup_seconds: if settings.backups.on { settings.backups.every.as_secs() } else { 0 },
         },
         k3s: StatusK3s {
             unit: unit_state(unit).to_owned(),
             version: k3s_version,
-            next: seen.heal.restart.release.next.clone(),
+            next: seen.heal.restart.release.staged.clone(),
             unhealthy: seen.heal.restart.health.find_obstacle().is_some(),
             voter: if is_server { if_known(&seen.k3s.voter) } else { None },
             ready: if_known(&seen.k3s.ready),
             api: if is_server { if_known(&seen.k3s.api) } else { None },
             without_muster: list_without_muster(seen),
-            local_claims: seen.condition.local_claims.clone(),
-            hold_volumes: crate::decide::heal::hold_volumes(seen),
+            local_claims: seen.condition.local_pvcs.clone(),
+            hold_volumes: crate::decide::heal::list_servers_holding_volumes(seen),
             voters: if is_server { seen.voters().into_owned() } else { BTreeMap::new() },
         },
         against: Some(StatusObjections {
             annulment: annul::list_objectors(seen),
-            recovery: outlook(seen),
+            recovery: preview_recovery(seen),
             refusals: Some(refused_requests(seen)),
         }),
         discovery: seen.discovery.sources.clone(),
-        timeline: timeline.passed(seen.now),
+        timeline: timeline.list_phases(seen.now),
         gossip: seen.peers.counters,
         // The remaining fields start empty, and so does the time of writing.
-        ..stuck(&settings.cluster, &seen.node.name, plan.why.clone(), 0)
+        ..parked_status(&settings.cluster, &seen.node.name, plan.why.clone(), 0)
     };
     for feature in seen.features.iter() {
         feature.show(seen.view(), &mut status);
@@ -154,7 +154,7 @@ pub fn status(
 }
 
 /// Adds a note for the operator for each warning that should have resolved itself, but has exceeded its limit.
-pub fn limit_warnings(status: &mut Status, waits: &mut Waits, seen: &Observed, settings: &Settings) {
+pub fn note_overdue_warnings(status: &mut Status, waits: &mut Waits, seen: &Observed, settings: &Settings) {
     let warnings = status.host.iter().chain(&status.notes);
     waits.record(seen, warnings.clone());
 
@@ -193,7 +193,7 @@ fn unit_state(unit: &Known<UnitSeen>) -> &'static str {
 }
 
 /// A status for a node that cannot run the loop, because it has no configuration, ledger or address.
-pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Status {
+pub fn parked_status(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Status {
     Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         commit: None,

@@ -45,12 +45,12 @@ impl Timeline {
     }
 
     /// Time in the present phase.
-    pub fn since(&self, now: Instant) -> Duration {
+    pub fn time_in_phase(&self, now: Instant) -> Duration {
         self.entered.last().map_or(Duration::ZERO, |(_, at)| now - *at)
     }
 
     /// The recorded phases with their start times and durations, the oldest first.
-    pub fn passed(&self, now: Instant) -> Vec<PhaseTime> {
+    pub fn list_phases(&self, now: Instant) -> Vec<PhaseTime> {
         let ends = self.entered.iter().skip(1).map(|(_, at)| *at).chain([now]);
         let entries = self.entered.iter().zip(ends);
         entries

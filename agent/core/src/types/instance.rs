@@ -90,7 +90,7 @@ pub struct InstancesSeen {
     /// This machine's instance, by the cloud's metadata service.
     pub own: Option<Instance>,
     /// The latest answer for each instance. An instance without an entry is unknown.
-    pub fates: BTreeMap<Instance, InstanceStatus>,
+    pub statuses: BTreeMap<Instance, InstanceStatus>,
     /// Why the last lookup failed.
     pub failure: Option<String>,
     /// The times of the first and the last answer, for instances that have been unlisted in all answers since.
@@ -104,7 +104,7 @@ impl InstancesSeen {
         } else {
             self.unlisted.remove(&instance);
         }
-        self.fates.insert(instance, status);
+        self.statuses.insert(instance, status);
     }
 
     /// Forgets the instances that are no longer looked up, except those in a recent series of "unlisted" answers.
@@ -116,7 +116,7 @@ impl InstancesSeen {
         };
 
         self.unlisted.retain(|instance, times| is_wanted(instance) || is_recent_series(times));
-        self.fates.retain(|instance, _| is_wanted(instance) || self.unlisted.contains_key(instance));
+        self.statuses.retain(|instance, _| is_wanted(instance) || self.unlisted.contains_key(instance));
     }
 
     pub fn unlisted_for(&self, instance: &Instance) -> Duration {
@@ -124,7 +124,7 @@ impl InstancesSeen {
     }
 
     pub fn is_terminated(&self, instance: &Instance) -> bool {
-        self.fates.get(instance) == Some(&InstanceStatus::Terminated)
+        self.statuses.get(instance) == Some(&InstanceStatus::Terminated)
             || self.unlisted_for(instance) >= UNLISTED_PERIOD
     }
 }

@@ -28,7 +28,7 @@ pub fn yes_or_no(fact: Option<bool>, unknown: &'static str) -> &'static str {
 }
 
 /// A duration in at most two units, such as `3 min 20 s`.
-pub fn span(seconds: u64) -> String {
+pub fn format_duration(seconds: u64) -> String {
     let (minutes, hours, days) = (seconds / 60, seconds / 3_600, seconds / 86_400);
     let two_units = |big: u64, big_unit: &str, small: u64, small_unit: &str| match small {
         0 => format!("{big} {big_unit}"),

@@ -7,7 +7,7 @@ pub fn plain(markdown: &str) -> String {
 
 /// Removes backticks, and puts each link's target after its text. `page` is the page under `docs/` that
 /// contains the text.
-pub fn plain_with_places(markdown: &str, page: &str) -> String {
+pub fn plain_with_link_targets(markdown: &str, page: &str) -> String {
     strip_markdown(markdown, |target| match target {
         _ if target.starts_with('#') => format!(" (docs/{page}{target})"),
         _ if target.contains("://") => format!(" ({target})"),
@@ -41,7 +41,8 @@ mod tests {
     fn links_keep_their_words_and_brackets_stay() {
         let text = super::plain("see [the page](a.md#b), `x` or [v6]:port");
         assert_eq!(text, "see the page, x or [v6]:port");
-        let text = super::plain_with_places("[one](#a), [two](b.md#c), [three](https://x.io/)", "own.md");
+        let text =
+            super::plain_with_link_targets("[one](#a), [two](b.md#c), [three](https://x.io/)", "own.md");
         assert_eq!(text, "one (docs/own.md#a), two (docs/b.md#c), three (https://x.io/)");
     }
 }

@@ -14,7 +14,7 @@ use super::{Rule, Why, counted};
 /// soon as it is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Planned {
+pub enum PlannedOperation {
     RotatePasswords,
     Reboot,
     Revision,
@@ -42,7 +42,7 @@ pub enum QueueState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct QueueEntry {
     pub state: QueueState,
-    pub operation: Planned,
+    pub operation: PlannedOperation,
     /// 0 if the operation does not count machines.
     pub machines_left: usize,
 }
@@ -53,7 +53,7 @@ impl QueueEntry {
     }
 }
 
-impl Planned {
+impl PlannedOperation {
     fn describe(self) -> &'static str {
         match self {
             Self::RotatePasswords => "rotation of k3s's passwords",

@@ -177,7 +177,7 @@ impl Blocker {
         Self { hazard: Some(hazard), ..Self::from_reason(Cause::Hazard, why) }
     }
 
-    pub fn on(self, machine: &str) -> Self {
+    pub fn on_machine(self, machine: &str) -> Self {
         Self { machine: Some(machine.to_owned()), ..self }
     }
 

@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 use super::{ClusterId, NodeId};
 
 /// Maximum length of the reason, in characters. It is short because every machine gossips the record.
-pub const REASON: usize = 120;
+pub const MAX_REASON_CHARS: usize = 120;
 
 /// A recovery decision. The survivor saves it before it acts, and then gossips it. Every node that accepts the
 /// decision stores it, and servers whose data predates the decision discard that data.
 ///
-/// [`Recovery::is`] defines when two values are the same decision. Fields that an older agent drops when it
+/// [`Recovery::is_same_decision`] defines when two values are the same decision. Fields that an older agent drops when it
 /// passes a decision on, or that a newer one adds, do not make it a second decision.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Recovery {
@@ -22,7 +22,7 @@ pub struct Recovery {
     pub survivor: NodeId,
     /// The survivor's name, for display.
     pub name: String,
-    /// The operator's reason, of at most [`REASON`] characters.
+    /// The operator's reason, of at most [`MAX_REASON_CHARS`] characters.
     pub reason: String,
     /// Whether this decision keeps the survivor's cluster as it is, with all its members, instead of resetting it.
     /// No machine then discards data, and earlier decisions are void.
@@ -38,7 +38,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    pub fn is(&self, other: &Recovery) -> bool {
+    pub fn is_same_decision(&self, other: &Recovery) -> bool {
         (self.number, &self.survivor, &self.cluster) == (other.number, &other.survivor, &other.cluster)
     }
 
@@ -56,7 +56,7 @@ impl Recovery {
 }
 
 /// The number of a decision; 0 for none.
-pub fn number(recovery: Option<&Recovery>) -> u64 {
+pub fn recovery_number(recovery: Option<&Recovery>) -> u64 {
     recovery.map_or(0, |recovery| recovery.number)
 }
 

@@ -35,7 +35,7 @@ pub enum Limit {
     /// Six hours, for work that goes one machine at a time or moves gigabytes.
     Rollout,
     /// No limit, because the rule reports a state and waits for nothing.
-    Steady,
+    Unlimited,
 }
 
 /// How serious a rule is in `muster health`. Unless the table says otherwise, a rule that lasts until an operator
@@ -126,7 +126,7 @@ impl Rule {
     pub fn limit(self) -> Option<Limit> {
         let default = (self.resolved_by() == ResolvedBy::Muster).then_some(Limit::Step);
 
-        self.explicit_limit().or(default).filter(|limit| *limit != Limit::Steady)
+        self.explicit_limit().or(default).filter(|limit| *limit != Limit::Unlimited)
     }
 
     /// The action that an operator must take: the last of several columns. `None` if no operator is needed.

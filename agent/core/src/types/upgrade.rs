@@ -67,12 +67,12 @@ impl MusterRelease {
     }
 
     /// One machine's progress with this release. `cause` explains a failure, and may be empty.
-    pub fn at(self, stage: MusterStage, cause: &str) -> MusterProgress {
+    pub fn into_progress(self, stage: MusterStage, cause: &str) -> MusterProgress {
         MusterProgress { release: self, stage, cause: cause.to_owned() }
     }
 
     /// Compares the requested version with that of the running binary. A pre-release counts as its release.
-    pub fn compared_to_own(&self) -> Ordering {
+    pub fn compare_to_running_version(&self) -> Ordering {
         Version::parse(&self.version).cmp(&Version::parse(env!("CARGO_PKG_VERSION")))
     }
 }

@@ -37,7 +37,7 @@ pub fn is_supported(reported: Option<&str>) -> bool {
 }
 
 /// The error for a peer, a service or a binary whose version of Muster is too old.
-pub fn too_old(subject: &str) -> Why {
+pub fn explain_too_old(subject: &str) -> Why {
     let oldest = Version::OLDEST_SUPPORTED;
     let own = env!("CARGO_PKG_VERSION");
     let detail = format!("{subject} is older than {oldest}, and Muster {own} cannot run next to it");

@@ -24,11 +24,11 @@ pub struct Why {
 
 impl Why {
     pub fn new(rule: Rule, detail: impl Into<Cow<'static, str>>, next: impl Into<Cow<'static, str>>) -> Self {
-        Self::named(rule, detail, next)
+        Self::with_rule_name(rule, detail, next)
     }
 
     /// A reason whose rule has a name that was made or read at run time, such as `host.<check>`.
-    pub fn named(
+    pub fn with_rule_name(
         rule: impl Into<Cow<'static, str>>,
         detail: impl Into<Cow<'static, str>>,
         next: impl Into<Cow<'static, str>>,
@@ -40,7 +40,7 @@ impl Why {
         Self { machine: Some(machine.into()), ..self }
     }
 
-    pub fn is_any(&self, rules: &[Rule]) -> bool {
+    pub fn has_any_rule(&self, rules: &[Rule]) -> bool {
         rules.iter().any(|rule| self.rule == *rule)
     }
 }

@@ -26,7 +26,7 @@ pub(super) const MAX_PAGES: usize = 20;
 const TOKEN_EXPIRY_MARGIN: Duration = Duration::from_secs(20);
 /// The pause after "too many requests" if the server names none.
 const THROTTLE_PAUSE: Duration = Duration::from_secs(30);
-pub(super) const METADATA: &str = "http://169.254.169.254";
+pub(super) const METADATA_URL: &str = "http://169.254.169.254";
 
 /// The client for cloud APIs.
 #[derive(Clone)]
@@ -42,26 +42,26 @@ pub(super) struct CloudRequest<'a> {
     pub(super) url: String,
     pub(super) headers: Vec<(&'a str, &'a str)>,
     /// The headers whose values are secret.
-    pub(super) secrets: Vec<(&'a str, &'a Secret)>,
+    pub(super) secret_headers: Vec<(&'a str, &'a Secret)>,
     pub(super) body: Option<Vec<u8>>,
 }
 
 impl<'a> CloudRequest<'a> {
     pub(super) fn get(what: &'a str, url: String) -> Self {
         let headers = vec![("accept", "application/json")];
-        Self { what, method: Method::GET, url, headers, secrets: Vec::new(), body: None }
+        Self { what, method: Method::GET, url, headers, secret_headers: Vec::new(), body: None }
     }
 }
 
 impl Api {
     /// Sends the request, and returns the response whatever its status.
     pub(super) async fn send(&self, request: &CloudRequest<'_>) -> Result<HttpResponse, Failure> {
-        let is_metadata_request = request.url.starts_with(METADATA);
+        let is_metadata_request = request.url.starts_with(METADATA_URL);
         let call = WebRequest {
             method: request.method.clone(),
             url: &request.url,
             headers: &request.headers,
-            secrets: &request.secrets,
+            secrets: &request.secret_headers,
             body: request.body.clone(),
             timeout: if is_metadata_request { METADATA_REQUEST_TIMEOUT } else { REQUEST_TIMEOUT },
             most_bytes: MAX_RESPONSE_BYTES,
@@ -70,27 +70,27 @@ impl Api {
     }
 
     /// Sends a GET with a secret in a header, and returns the response whatever its status.
-    pub(super) async fn get_with(
+    pub(super) async fn get_with_secret(
         &self,
         secret: (&str, &Secret),
         what: &str,
         url: String,
     ) -> Result<HttpResponse, Failure> {
-        self.send(&CloudRequest { secrets: vec![secret], ..CloudRequest::get(what, url) }).await
+        self.send(&CloudRequest { secret_headers: vec![secret], ..CloudRequest::get(what, url) }).await
     }
 
     /// Sends the request, and fails unless the status is 2xx.
-    pub(super) async fn ask(&self, request: &CloudRequest<'_>) -> Result<HttpResponse, Failure> {
-        accept(request.what, self.send(request).await?)
+    pub(super) async fn send_checked(&self, request: &CloudRequest<'_>) -> Result<HttpResponse, Failure> {
+        require_success(request.what, self.send(request).await?)
     }
 
-    pub(super) async fn json(&self, request: &CloudRequest<'_>) -> Result<Value, Failure> {
-        accept_json(request.what, self.send(request).await?)
+    pub(super) async fn fetch_json(&self, request: &CloudRequest<'_>) -> Result<Value, Failure> {
+        require_json(request.what, self.send(request).await?)
     }
 }
 
-pub(super) fn accept_json(what: &str, reply: HttpResponse) -> Result<Value, Failure> {
-    read_json(what, &accept(what, reply)?)
+pub(super) fn require_json(what: &str, reply: HttpResponse) -> Result<Value, Failure> {
+    read_json(what, &require_success(what, reply)?)
 }
 
 /// The body of a response that is one word or line.
@@ -105,7 +105,7 @@ pub(super) fn read_json(what: &str, reply: &HttpResponse) -> Result<Value, Failu
 
 /// Turns a failed response into an error with the status and the server's own code. It never quotes the whole
 /// response, which may repeat the request.
-pub(super) fn accept(what: &str, reply: HttpResponse) -> Result<HttpResponse, Failure> {
+pub(super) fn require_success(what: &str, reply: HttpResponse) -> Result<HttpResponse, Failure> {
     if (200..300).contains(&reply.status) {
         return Ok(reply);
     }
@@ -118,7 +118,7 @@ pub(super) fn accept(what: &str, reply: HttpResponse) -> Result<HttpResponse, Fa
     if throttled || reply.status == 503 {
         let again = Some(reply.retry_after().unwrap_or(THROTTLE_PAUSE));
         let cause = if throttled { "asked too often" } else { "out of order, status 503" };
-        return Err(Failure { again, ..Failure::new(format!("{what}: {cause}{explanation}")) });
+        return Err(Failure { retry_after: again, ..Failure::new(format!("{what}: {cause}{explanation}")) });
     }
     Err(Failure::new(match reply.status {
         401 | 403 => format!("{what}: not permitted, status {}{explanation}", reply.status),
@@ -155,12 +155,12 @@ pub(super) struct CachedToken(Option<(Secret, Instant)>);
 
 impl CachedToken {
     /// The token, unless it is about to expire.
-    pub(super) fn good(&self) -> Option<Secret> {
+    pub(super) fn get_valid(&self) -> Option<Secret> {
         let (token, expires_at) = self.0.as_ref()?;
         (clock::now() + TOKEN_EXPIRY_MARGIN < *expires_at).then(|| token.clone())
     }
 
-    pub(super) fn keep(&mut self, token: Secret, lifetime: Duration) -> Secret {
+    pub(super) fn store(&mut self, token: Secret, lifetime: Duration) -> Secret {
         self.0 = Some((token.clone(), clock::now() + lifetime));
         token
     }
@@ -171,7 +171,7 @@ impl CachedToken {
 }
 
 /// Reads a secret from its file for each lookup, so that it can be replaced without a restart.
-pub(super) async fn secret_file(settings: &CloudSettings) -> Result<Secret, Failure> {
+pub(super) async fn read_secret_file(settings: &CloudSettings) -> Result<Secret, Failure> {
     let Some(path) = settings.token_file.clone() else {
         return Err(Failure::new("no token file is configured"));
     };
@@ -184,7 +184,7 @@ pub(super) async fn secret_file(settings: &CloudSettings) -> Result<Secret, Fail
         Ok(TokenText::Text(text)) if !text.trim().is_empty() => Ok(Secret::new(text.trim().to_owned())),
         Ok(TokenText::Text(_)) => Err(fail("it is empty".to_owned())),
         Ok(TokenText::Absent) => Err(fail("it is not there".to_owned())),
-        Ok(TokenText::Open(mode)) => {
+        Ok(TokenText::InsecureMode(mode)) => {
             Err(fail(format!("every user can read or replace it (mode {mode:o}): chmod 600")))
         }
         Ok(TokenText::Unreadable(error)) => Err(fail(error.to_string())),
@@ -196,19 +196,19 @@ pub(super) fn bearer(token: &Secret) -> Secret {
     Secret::new(format!("Bearer {}", token.expose()))
 }
 
-pub(super) fn text<'a>(value: &'a Value, pointer: &str) -> Option<&'a str> {
+pub(super) fn text_at<'a>(value: &'a Value, pointer: &str) -> Option<&'a str> {
     value.pointer(pointer)?.as_str()
 }
 
-pub(super) fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
+pub(super) fn items_at<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
     value.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
-pub(super) fn ip(value: &Value, pointer: &str) -> Option<IpAddr> {
-    text(value, pointer)?.parse().ok()
+pub(super) fn ip_at(value: &Value, pointer: &str) -> Option<IpAddr> {
+    text_at(value, pointer)?.parse().ok()
 }
 
-pub(super) fn base<'a>(configured: &'a Option<String>, default: &'a str) -> &'a str {
+pub(super) fn base_url<'a>(configured: &'a Option<String>, default: &'a str) -> &'a str {
     configured.as_deref().unwrap_or(default)
 }
 
@@ -238,7 +238,7 @@ pub(super) fn is_host_part(text: &str) -> bool {
             .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte))
 }
 
-pub(super) fn endless(what: &str) -> Failure {
+pub(super) fn too_many_pages(what: &str) -> Failure {
     Failure::new(format!("{what}: the list has no end ({MAX_PAGES} pages)"))
 }
 

@@ -20,8 +20,9 @@ use tokio::time::Instant;
 
 use super::api::InstanceApi;
 use super::{
-    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA,
-    OwnInstance, Provider, accept, base, endless, is_host_part, read_json, read_text, text,
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA_URL,
+    OwnInstance, Provider, base_url, is_host_part, read_json, read_text, require_success, text_at,
+    too_many_pages,
 };
 
 /// The requested lifetime of a token for the metadata service.
@@ -68,9 +69,9 @@ impl Aws {
 
     /// Reads a path of the metadata service; `None` if it does not exist. A rejected token is renewed once.
     async fn metadata(&mut self, api: &Api, path: &str) -> Result<Option<HttpResponse>, Failure> {
-        let base = base(&self.settings.metadata, METADATA).to_owned();
+        let base = base_url(&self.settings.metadata, METADATA_URL).to_owned();
         for _ in 0..2 {
-            let token = match self.token.good() {
+            let token = match self.token.get_valid() {
                 Some(token) => token,
                 None => {
                     let life = TOKEN_LIFETIME.as_secs().to_string();
@@ -79,25 +80,25 @@ impl Aws {
                         headers: vec![("x-aws-ec2-metadata-token-ttl-seconds", &life)],
                         ..CloudRequest::get("metadata token", format!("{base}/latest/api/token"))
                     };
-                    let reply = api.ask(&request).await?;
+                    let reply = api.send_checked(&request).await?;
                     let token = read_text(&reply);
                     let lifetime = reply.header("x-aws-ec2-metadata-token-ttl-seconds");
                     let life = lifetime
                         .and_then(|lifetime| lifetime.parse().ok())
                         .map_or(TOKEN_LIFETIME, Duration::from_secs);
-                    self.token.keep(Secret::new(token), life)
+                    self.token.store(Secret::new(token), life)
                 }
             };
             let request = CloudRequest {
                 headers: Vec::new(),
-                secrets: vec![("x-aws-ec2-metadata-token", &token)],
+                secret_headers: vec![("x-aws-ec2-metadata-token", &token)],
                 ..CloudRequest::get("metadata", format!("{base}/latest/{path}"))
             };
             let reply = api.send(&request).await?;
             match reply.status {
                 401 => self.token.forget(),
                 404 => return Ok(None),
-                _ => return accept("metadata", reply).map(Some),
+                _ => return require_success("metadata", reply).map(Some),
             }
         }
         Err(Failure::new("metadata: its tokens are not taken"))
@@ -111,7 +112,7 @@ impl Aws {
         let reply = reply.ok_or_else(|| Failure::new("metadata: no identity document"))?;
         let document = read_json("metadata", &reply)?;
         let field = |name: &str| {
-            let found = text(&document, name).map(str::to_owned);
+            let found = text_at(&document, name).map(str::to_owned);
             found.ok_or_else(|| Failure::new(format!("metadata: the identity document has no {name}")))
         };
         let region = field("/region")?;
@@ -134,7 +135,7 @@ impl Aws {
     }
 
     /// The temporary credentials of this instance's IAM role.
-    pub(super) async fn role(&mut self, api: &Api) -> Result<AccessKey, Failure> {
+    pub(super) async fn read_role_credentials(&mut self, api: &Api) -> Result<AccessKey, Failure> {
         let AwsInstance { region, domain, .. } = self.identity(api).await?;
         let roles_path = "meta-data/iam/security-credentials/";
         let role = self.metadata(api, roles_path).await?.map(|reply| read_text(&reply));
@@ -145,7 +146,7 @@ impl Aws {
         let reply = reply.ok_or_else(|| Failure::new("the role has no credentials"))?;
         let json = read_json("role credentials", &reply)?;
         let field = |name: &str| {
-            let found = text(&json, name).map(str::to_owned);
+            let found = text_at(&json, name).map(str::to_owned);
             found.ok_or_else(|| Failure::new(format!("role credentials: no {name}")))
         };
         Ok(AccessKey {
@@ -166,7 +167,7 @@ impl Aws {
         parameters: &[(&str, String)],
     ) -> Result<String, Failure> {
         let reply = self.send(api, service, action, parameters).await?;
-        let reply = accept(action, reply)?;
+        let reply = require_success(action, reply)?;
         String::from_utf8(reply.body).map_err(|_| Failure::new(format!("{action}: the answer is not text")))
     }
 
@@ -177,11 +178,11 @@ impl Aws {
         action: &str,
         parameters: &[(&str, String)],
     ) -> Result<HttpResponse, Failure> {
-        let key = self.role(api).await?;
+        let key = self.read_role_credentials(api).await?;
         let AwsInstance { region, domain, .. } = self.identity(api).await?;
         let region = self.settings.region.clone().unwrap_or(region);
         let default_endpoint = format!("https://{service}.{region}.{domain}");
-        let url = format!("{}/", service_url(base(&self.settings.endpoint, &default_endpoint), service));
+        let url = format!("{}/", service_url(base_url(&self.settings.endpoint, &default_endpoint), service));
         let version = if service == "ec2" { "2016-11-15" } else { "2011-01-01" };
         let mut body = format!("Action={action}&Version={version}");
         for (name, value) in parameters {
@@ -193,7 +194,7 @@ impl Aws {
             method: Method::POST,
             url,
             headers: Vec::new(),
-            secrets: headers.iter().map(|(name, value)| (name.as_str(), value)).collect(),
+            secret_headers: headers.iter().map(|(name, value)| (name.as_str(), value)).collect(),
             body: Some(body.into_bytes()),
         })
         .await
@@ -263,8 +264,8 @@ impl Aws {
         Ok(spot.and_then(|reply| {
             let json: Value = serde_json::from_slice(&reply.body).ok()?;
             // `stop` and `hibernate` bring the machine back.
-            let is_termination = text(&json, "/action")? == "terminate";
-            is_termination.then(|| SpotNotice { time: text(&json, "/time").map(str::to_owned) })
+            let is_termination = text_at(&json, "/action")? == "terminate";
+            is_termination.then(|| SpotNotice { time: text_at(&json, "/time").map(str::to_owned) })
         }))
     }
 
@@ -296,7 +297,7 @@ impl Provider for Aws {
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let zone = Some(self.identity(api).await?.zone);
-        Ok(OwnInstance { zone, ending: self.read_termination_notice(api).await })
+        Ok(OwnInstance { zone, termination_notice: self.read_termination_notice(api).await })
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
@@ -330,7 +331,9 @@ impl Provider for Aws {
             let xml = match (self.query(api, "ec2", what, &parameters).await, &own_group) {
                 (Ok(xml), _) => xml,
                 // A zone may be down. Try the fallback, unless AWS has asked for a pause.
-                (Err(failure), Some(group)) if failure.again.is_none() && !group.instances.is_empty() => {
+                (Err(failure), Some(group))
+                    if failure.retry_after.is_none() && !group.instances.is_empty() =>
+                {
                     tracing::debug!(group = group.name, cause = failure.cause, "asked by ids, zone by zone");
                     listing.machines = self.list_by_zone(api, group).await.map_err(|_| failure)?;
                     return Ok(listing);
@@ -344,7 +347,7 @@ impl Provider for Aws {
                 return Ok(listing);
             }
         }
-        Err(endless(what))
+        Err(too_many_pages(what))
     }
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
@@ -367,7 +370,7 @@ impl InstanceApi for Aws {
         {
             return Ok(InstanceStatus::Unlisted);
         }
-        let reply = accept(what, reply)?;
+        let reply = require_success(what, reply)?;
         let xml = String::from_utf8_lossy(&reply.body).into_owned();
         let machines = parse_machines(&parse(what, &xml)?);
         Ok(match machines.iter().find(|machine| machine.id == id) {

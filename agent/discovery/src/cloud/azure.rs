@@ -16,8 +16,9 @@ use tokio::time::Instant;
 
 use super::api::InstanceApi;
 use super::{
-    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA,
-    OwnInstance, Provider, accept, accept_json, base, bearer, endless, ip, items, next_page, read_json, text,
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA_URL,
+    OwnInstance, Provider, base_url, bearer, ip_at, items_at, next_page, read_json, require_json,
+    require_success, text_at, too_many_pages,
 };
 
 const API: &str = "https://management.azure.com";
@@ -52,12 +53,12 @@ struct ScaleSet {
 /// The approval for a termination event that names only this machine. Shared events are not approved, because an
 /// approval counts for all their machines, and the others may not have left the cluster yet.
 fn find_own_termination(name: &str, events: &Value) -> Option<Consent> {
-    let event = items(events, "/Events").find(|event| {
+    let event = items_at(events, "/Events").find(|event| {
         event["EventType"] == "Terminate"
             && event["EventStatus"] == "Scheduled"
             && event["Resources"] == json!([name])
     })?;
-    Some(Consent::ApproveEvent { id: text(event, "/EventId")?.to_owned() })
+    Some(Consent::ApproveEvent { id: text_at(event, "/EventId")?.to_owned() })
 }
 
 /// The time until an event ends its machines; `None` if they survive it.
@@ -81,16 +82,17 @@ impl Azure {
     }
 
     async fn metadata(&self, api: &Api, path: &str) -> Result<Value, Failure> {
-        let base = base(&self.settings.metadata, METADATA);
+        let base = base_url(&self.settings.metadata, METADATA_URL);
         let url = format!("{base}/metadata/{path}");
         let request =
             CloudRequest { headers: vec![("metadata", "true")], ..CloudRequest::get("metadata", url) };
-        api.json(&request).await
+        api.fetch_json(&request).await
     }
 
     async fn identity(&self, api: &Api) -> Result<AzureInstance, Failure> {
         let json = self.metadata(api, "instance?api-version=2021-02-01").await?;
-        let field = |pointer: &str| text(&json, pointer).filter(|text| !text.is_empty()).map(str::to_owned);
+        let field =
+            |pointer: &str| text_at(&json, pointer).filter(|text| !text.is_empty()).map(str::to_owned);
         let required_field =
             |pointer: &str| field(pointer).ok_or_else(|| Failure::new(format!("metadata: no {pointer}")));
         // Some regions answer with capitals, but the disk driver reports the zone in lower case, and the kubelet
@@ -112,12 +114,12 @@ impl Azure {
     }
 
     async fn token(&mut self, api: &Api) -> Result<Secret, Failure> {
-        if let Some(token) = self.token.good() {
+        if let Some(token) = self.token.get_valid() {
             return Ok(token);
         }
         // Sovereign clouds have their own URL, and tokens for it.
-        let (token, lifetime) = self.fetch_token(api, base(&self.settings.endpoint, API)).await?;
-        Ok(self.token.keep(bearer(&token), lifetime))
+        let (token, lifetime) = self.fetch_token(api, base_url(&self.settings.endpoint, API)).await?;
+        Ok(self.token.store(bearer(&token), lifetime))
     }
 
     /// A token of the managed identity for this service, and how long it is valid.
@@ -125,30 +127,31 @@ impl Azure {
         let resource = url_encoded(service);
         let path = format!("identity/oauth2/token?api-version=2018-02-01&resource={resource}");
         let json = self.metadata(api, &path).await?;
-        let token = text(&json, "/access_token")
+        let token = text_at(&json, "/access_token")
             .ok_or_else(|| Failure::new("the managed identity gives no token"))?;
-        let lifetime = text(&json, "/expires_in").and_then(|lifetime| lifetime.parse().ok()).unwrap_or(0);
+        let lifetime = text_at(&json, "/expires_in").and_then(|lifetime| lifetime.parse().ok()).unwrap_or(0);
         Ok((Secret::new(token.to_owned()), Duration::from_secs(lifetime)))
     }
 
     async fn get(&mut self, api: &Api, what: &str, url: &str) -> Result<HttpResponse, Failure> {
-        let reply = api.get_with(("authorization", &self.token(api).await?), what, url.to_owned()).await?;
+        let reply =
+            api.get_with_secret(("authorization", &self.token(api).await?), what, url.to_owned()).await?;
         if reply.status != 401 {
             return Ok(reply);
         }
         self.token.forget();
-        api.get_with(("authorization", &self.token(api).await?), what, url.to_owned()).await
+        api.get_with_secret(("authorization", &self.token(api).await?), what, url.to_owned()).await
     }
 
     /// Requests a virtual machine. `None` if Azure itself, and not a proxy, reports that it does not exist.
     async fn read_machine(&mut self, api: &Api, path: &str) -> Result<Option<HttpResponse>, Failure> {
         let what = "virtual machine";
-        let url = format!("{}{path}?api-version=2023-09-01", base(&self.settings.endpoint, API));
+        let url = format!("{}{path}?api-version=2023-09-01", base_url(&self.settings.endpoint, API));
         let reply = self.get(api, what, &url).await?;
         if reply.status == 404 && read_json(what, &reply)?.pointer("/error/code").is_some() {
             return Ok(None);
         }
-        accept(what, reply).map(Some)
+        require_success(what, reply).map(Some)
     }
 
     /// Reads all pages of a list, and keeps what `select` returns.
@@ -161,14 +164,14 @@ impl Azure {
     ) -> Result<Vec<T>, Failure> {
         let mut selected = Vec::new();
         for _ in 0..MAX_PAGES {
-            let json = accept_json(what, self.get(api, what, &url).await?)?;
-            selected.extend(items(&json, "/value").filter_map(&select));
-            match next_page(base(&self.settings.endpoint, API), text(&json, "/nextLink"))? {
+            let json = require_json(what, self.get(api, what, &url).await?)?;
+            selected.extend(items_at(&json, "/value").filter_map(&select));
+            match next_page(base_url(&self.settings.endpoint, API), text_at(&json, "/nextLink"))? {
                 Some(next) => url = next,
                 None => return Ok(selected),
             }
         }
-        Err(endless(what))
+        Err(too_many_pages(what))
     }
 
     async fn list_scale_set(
@@ -207,8 +210,8 @@ impl Azure {
             .await?;
 
         let select = |set: &Value| {
-            let name = text(set, "/name")?.to_owned();
-            let is_flexible = text(set, "/properties/orchestrationMode") == Some("Flexible");
+            let name = text_at(set, "/name")?.to_owned();
+            let is_flexible = text_at(set, "/properties/orchestrationMode") == Some("Flexible");
             has_tag(set).then_some(ScaleSet { name, is_flexible })
         };
         let url = format!("{resource_group_url}/{SCALE_SETS}?api-version=2023-09-01");
@@ -238,19 +241,19 @@ impl Azure {
             "{resource_group_url}/providers/Microsoft.Insights/autoscalesettings?api-version=2022-10-01"
         );
         let what = "autoscale settings";
-        let json = accept_json(what, self.get(api, what, &url).await?)?;
+        let json = require_json(what, self.get(api, what, &url).await?)?;
         let suffix = format!("/virtualmachinescalesets/{}", scale_set.to_ascii_lowercase());
-        let own_settings = items(&json, "/value").filter(|setting| {
-            let target = text(setting, "/properties/targetResourceUri").unwrap_or_default();
+        let own_settings = items_at(&json, "/value").filter(|setting| {
+            let target = text_at(setting, "/properties/targetResourceUri").unwrap_or_default();
             target.to_ascii_lowercase().ends_with(&suffix)
         });
-        let profiles = own_settings.flat_map(|setting| items(setting, "/properties/profiles"));
-        Ok(profiles.filter_map(|profile| text(profile, "/capacity/maximum")?.parse().ok()).max())
+        let profiles = own_settings.flat_map(|setting| items_at(setting, "/properties/profiles"));
+        Ok(profiles.filter_map(|profile| text_at(profile, "/capacity/maximum")?.parse().ok()).max())
     }
 
     /// Lets Azure delete this machine before its notice has run out.
     async fn approve_event(&self, api: &Api, id: &str) -> Result<(), Failure> {
-        let url = format!("{}/metadata/{EVENTS}", base(&self.settings.metadata, METADATA));
+        let url = format!("{}/metadata/{EVENTS}", base_url(&self.settings.metadata, METADATA_URL));
         let approval = json!({ "StartRequests": [{ "EventId": id }] });
         let request = CloudRequest {
             method: Method::POST,
@@ -258,7 +261,7 @@ impl Azure {
             body: Some(approval.to_string().into_bytes()),
             ..CloudRequest::get("approval of the notice", url)
         };
-        api.ask(&request).await.map(drop)
+        api.send_checked(&request).await.map(drop)
     }
 
     async fn read_termination_notice(&mut self, api: &Api, name: &str) -> Result<Option<String>, Failure> {
@@ -270,11 +273,12 @@ impl Azure {
             ..failure
         })?;
         self.has_read_events = true;
-        Ok(items(&events, "/Events").find_map(|event| {
-            let kind = text(event, "/EventType").filter(|kind| matches!(*kind, "Preempt" | "Terminate"))?;
+        Ok(items_at(&events, "/Events").find_map(|event| {
+            let kind =
+                text_at(event, "/EventType").filter(|kind| matches!(*kind, "Preempt" | "Terminate"))?;
             let names_this_machine =
-                items(event, "/Resources").any(|resource| resource.as_str() == Some(name));
-            let when = text(event, "/NotBefore").filter(|when| !when.is_empty()).unwrap_or("any moment");
+                items_at(event, "/Resources").any(|resource| resource.as_str() == Some(name));
+            let when = text_at(event, "/NotBefore").filter(|when| !when.is_empty()).unwrap_or("any moment");
             names_this_machine.then(|| format!("azure: {kind}, not before {when}"))
         }))
     }
@@ -306,8 +310,8 @@ impl Provider for Azure {
 
         let name = self.identity(api).await?.name;
         let events = self.metadata(api, EVENTS).await?;
-        let own_events = items(&events, "/Events")
-            .filter(|event| items(event, "/Resources").any(|machine| *machine == name));
+        let own_events = items_at(&events, "/Events")
+            .filter(|event| items_at(event, "/Resources").any(|machine| *machine == name));
         let periods = own_events.filter_map(|event| count_time_left(event, clock::wall_seconds()));
         seen.notice_period = Some(periods.min().unwrap_or(TERMINATION_NOTICE));
 
@@ -326,14 +330,14 @@ impl Provider for Azure {
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let identity = self.identity(api).await?;
         Ok(OwnInstance {
-            ending: self.read_termination_notice(api, &identity.name).await,
+            termination_notice: self.read_termination_notice(api, &identity.name).await,
             zone: identity.zone,
         })
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
         let identity = self.identity(api).await?;
-        let base = base(&self.settings.endpoint, API).to_owned();
+        let base = base_url(&self.settings.endpoint, API).to_owned();
         let resource_group_url = format!(
             "{base}/subscriptions/{}/resourceGroups/{}",
             url_encoded(&identity.subscription),
@@ -384,7 +388,7 @@ impl InstanceApi for Azure {
 
         let json = read_json("virtual machine", &reply)?;
         let is_replaced =
-            text(&json, "/properties/vmId").is_some_and(|current| !current.eq_ignore_ascii_case(vm_id));
+            text_at(&json, "/properties/vmId").is_some_and(|current| !current.eq_ignore_ascii_case(vm_id));
         Ok(if is_replaced { InstanceStatus::Terminated } else { InstanceStatus::Exists })
     }
 }
@@ -395,11 +399,11 @@ fn is_machine_path(id: &str) -> bool {
 
 fn parse_machine(interface: &Value) -> Option<CloudMachine> {
     // The id becomes part of a later request, so it must be the path of a machine.
-    let id = text(interface, "/properties/virtualMachine/id")?;
+    let id = text_at(interface, "/properties/virtualMachine/id")?;
     if !is_machine_path(id) {
         return None;
     }
-    let addresses = items(interface, "/properties/ipConfigurations");
-    let ips = addresses.filter_map(|address| ip(address, "/properties/privateIPAddress")).collect();
+    let addresses = items_at(interface, "/properties/ipConfigurations");
+    let ips = addresses.filter_map(|address| ip_at(address, "/properties/privateIPAddress")).collect();
     Some(CloudMachine { id: id.to_owned(), ips, state: InstanceState::Running })
 }

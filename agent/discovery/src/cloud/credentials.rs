@@ -16,7 +16,7 @@ use super::{Api, Failure};
 const AZURE_STORAGE: &str = "https://storage.azure.com";
 
 /// Gets the credentials from the metadata service. `clouds` are the settings of discovery, which may override its URL.
-pub async fn store_access(
+pub async fn fetch_store_access(
     service: &StoreService,
     clouds: &[CloudSettings],
     web: &Arc<Web>,
@@ -24,7 +24,9 @@ pub async fn store_access(
     let api = Api { web: Arc::clone(web) };
 
     Ok(match service {
-        StoreService::S3 => Access::S3(Aws::new(settings_for(CloudKind::Aws, clouds)).role(&api).await?),
+        StoreService::S3 => {
+            Access::S3(Aws::new(settings_for(CloudKind::Aws, clouds)).read_role_credentials(&api).await?)
+        }
         StoreService::Google => {
             let (token, _) = Gcp::new(settings_for(CloudKind::Gcp, clouds)).fetch_token(&api).await?;
             Access::Google { token }

@@ -13,8 +13,9 @@ use tokio::time::Instant;
 
 use super::api::InstanceApi;
 use super::{
-    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA,
-    OwnInstance, Provider, accept_json, base, bearer, endless, ip, items, read_json, read_text, text,
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA_URL,
+    OwnInstance, Provider, base_url, bearer, ip_at, items_at, read_json, read_text, require_json, text_at,
+    too_many_pages,
 };
 
 const API: &str = "https://compute.googleapis.com";
@@ -22,7 +23,7 @@ const PREEMPTION_NOTICE: Duration = Duration::from_secs(30);
 /// What is left of the 90 seconds that Google allows for a shutdown, after the kubelet has stopped its pods.
 const SHUTDOWN_PERIOD: Duration = Duration::from_secs(90).saturating_sub(GCP_KUBELET_GRACE);
 /// The fields that are requested from a list.
-pub(super) const FIELDS: &str = "nextPageToken,items/*/instances(id,name,status,zone,metadata/items,\
+pub(super) const LIST_FIELDS: &str = "nextPageToken,items/*/instances(id,name,status,zone,metadata/items,\
     networkInterfaces(networkIP,ipv6Address,ipv6AccessConfigs/externalIpv6))";
 
 pub(super) struct Gcp {
@@ -37,12 +38,12 @@ impl Gcp {
     }
 
     async fn metadata(&self, api: &Api, path: &str) -> Result<Value, Failure> {
-        let base = base(&self.settings.metadata, METADATA);
+        let base = base_url(&self.settings.metadata, METADATA_URL);
         let request = CloudRequest {
             headers: vec![("metadata-flavor", "Google")],
             ..CloudRequest::get("metadata", format!("{base}/computeMetadata/v1/{path}"))
         };
-        let reply = api.ask(&request).await?;
+        let reply = api.send_checked(&request).await?;
         // A server that answers without the header is not Google's.
         if reply.header("metadata-flavor") != Some("Google") {
             return Err(Failure::new("metadata: the answer is not that of Google's server"));
@@ -54,30 +55,31 @@ impl Gcp {
     }
 
     async fn token(&mut self, api: &Api) -> Result<Secret, Failure> {
-        if let Some(token) = self.token.good() {
+        if let Some(token) = self.token.get_valid() {
             return Ok(token);
         }
         let (token, lifetime) = self.fetch_token(api).await?;
-        Ok(self.token.keep(bearer(&token), lifetime))
+        Ok(self.token.store(bearer(&token), lifetime))
     }
 
     /// A token of the service account, and how long it is valid.
     pub(super) async fn fetch_token(&self, api: &Api) -> Result<(Secret, Duration), Failure> {
         let json = self.metadata(api, "instance/service-accounts/default/token").await?;
-        let token =
-            text(&json, "/access_token").ok_or_else(|| Failure::new("the service account gives no token"))?;
+        let token = text_at(&json, "/access_token")
+            .ok_or_else(|| Failure::new("the service account gives no token"))?;
         let lifetime = json.pointer("/expires_in").and_then(Value::as_u64).unwrap_or(0);
         Ok((Secret::new(token.to_owned()), Duration::from_secs(lifetime)))
     }
 
     async fn get(&mut self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
-        let url = format!("{}/compute/v1/{path}", base(&self.settings.endpoint, API));
-        let reply = api.get_with(("authorization", &self.token(api).await?), what, url.clone()).await?;
+        let url = format!("{}/compute/v1/{path}", base_url(&self.settings.endpoint, API));
+        let reply =
+            api.get_with_secret(("authorization", &self.token(api).await?), what, url.clone()).await?;
         if reply.status != 401 {
             return Ok(reply);
         }
         self.token.forget();
-        api.get_with(("authorization", &self.token(api).await?), what, url).await
+        api.get_with_secret(("authorization", &self.token(api).await?), what, url).await
     }
 
     async fn project(&self, api: &Api) -> Result<String, Failure> {
@@ -95,10 +97,10 @@ impl Gcp {
         };
         let path = format!("projects/{}/{kind}/{}/autoscalers", url_encoded(project), url_encoded(location));
         let what = "autoscalers.list";
-        let json = accept_json(what, self.get(api, what, &path).await?)?;
+        let json = require_json(what, self.get(api, what, &path).await?)?;
         let suffix = format!("/instanceGroupManagers/{name}");
-        let autoscaler = items(&json, "/items")
-            .find(|item| text(item, "/target").is_some_and(|target| target.ends_with(&suffix)));
+        let autoscaler = items_at(&json, "/items")
+            .find(|item| text_at(item, "/target").is_some_and(|target| target.ends_with(&suffix)));
         let max = autoscaler.and_then(|item| item.pointer("/autoscalingPolicy/maxNumReplicas")?.as_u64());
         Ok(max.and_then(|max| u32::try_from(max).ok()))
     }
@@ -117,11 +119,11 @@ impl Provider for Gcp {
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
         let project = self.project(api).await?;
         let json = self.metadata(api, "instance/?recursive=true").await?;
-        let manager = text(&json, "/attributes/created-by").filter(|path| is_group_manager(path));
+        let manager = text_at(&json, "/attributes/created-by").filter(|path| is_group_manager(path));
         self.group_id = manager.map(identify_group);
 
         let field =
-            |pointer| text(&json, pointer).ok_or_else(|| Failure::new(format!("metadata: no {pointer}")));
+            |pointer| text_at(&json, pointer).ok_or_else(|| Failure::new(format!("metadata: no {pointer}")));
         Ok(format!("gce://{project}/{}/{}", last_segment(field("/zone")?), field("/name")?))
     }
 
@@ -136,16 +138,16 @@ impl Provider for Gcp {
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let json = self.metadata(api, "instance/?recursive=true").await?;
-        let zone = text(&json, "/zone").map(|zone| last_segment(zone).to_owned());
-        let preempted = text(&json, "/preempted") == Some("TRUE");
+        let zone = text_at(&json, "/zone").map(|zone| last_segment(zone).to_owned());
+        let preempted = text_at(&json, "/preempted") == Some("TRUE");
         // After maintenance Google restarts the machine, unless that is disabled.
-        let restarts = text(&json, "/scheduling/automaticRestart") != Some("FALSE");
-        let ending = match text(&json, "/maintenanceEvent") {
+        let restarts = text_at(&json, "/scheduling/automaticRestart") != Some("FALSE");
+        let ending = match text_at(&json, "/maintenanceEvent") {
             _ if preempted => Some("gcp: this instance is preempted".to_owned()),
             Some(event) if !restarts && event.starts_with("TERMINATE") => Some(format!("gcp: {event}")),
             _ => None,
         };
-        Ok(OwnInstance { zone, ending: Ok(ending) })
+        Ok(OwnInstance { zone, termination_notice: Ok(ending) })
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
@@ -171,7 +173,7 @@ impl Provider for Gcp {
             let mut path = format!(
                 "projects/{}/aggregated/instances?maxResults=250&returnPartialSuccess=true&fields={}",
                 url_encoded(&project),
-                url_encoded(FIELDS)
+                url_encoded(LIST_FIELDS)
             );
             if !filter.is_empty() {
                 path.push_str(&format!("&filter={}", url_encoded(&filter)));
@@ -180,22 +182,23 @@ impl Provider for Gcp {
                 path.push_str(&format!("&pageToken={}", url_encoded(&page_token)));
             }
             let what = "instances.list";
-            let json = accept_json(what, self.get(api, what, &path).await?)?;
+            let json = require_json(what, self.get(api, what, &path).await?)?;
             let zones = json.pointer("/items").and_then(Value::as_object).into_iter().flatten();
-            for instance in zones.flat_map(|(_, zone)| items(zone, "/instances")) {
-                let created_by =
-                    items(instance, "/metadata/items").find(|item| text(item, "/key") == Some("created-by"));
-                if group.is_some() && created_by.and_then(|item| text(item, "/value")) != group.as_deref() {
+            for instance in zones.flat_map(|(_, zone)| items_at(zone, "/instances")) {
+                let created_by = items_at(instance, "/metadata/items")
+                    .find(|item| text_at(item, "/key") == Some("created-by"));
+                if group.is_some() && created_by.and_then(|item| text_at(item, "/value")) != group.as_deref()
+                {
                     continue;
                 }
                 listing.machines.extend(parse_machine(instance));
             }
-            page_token = text(&json, "/nextPageToken").unwrap_or_default().to_owned();
+            page_token = text_at(&json, "/nextPageToken").unwrap_or_default().to_owned();
             if page_token.is_empty() {
                 return Ok(listing);
             }
         }
-        Err(endless("instances.list"))
+        Err(too_many_pages("instances.list"))
     }
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
@@ -214,8 +217,8 @@ impl Provider for Gcp {
             return read_json(what, &reply).map(|json| json.pointer("/error/code").is_some());
         }
         // Compare the ids, because a group reuses a machine's name for its replacement.
-        let json = accept_json(what, reply)?;
-        Ok(text(&json, "/id").is_some_and(|current_id| current_id != numeric_id))
+        let json = require_json(what, reply)?;
+        Ok(text_at(&json, "/id").is_some_and(|current_id| current_id != numeric_id))
     }
 }
 
@@ -229,8 +232,8 @@ impl InstanceApi for Gcp {
         let id = || {
             Some(format!(
                 "{}/{}/{}",
-                last_segment(text(&json, "/zone")?),
-                text(&json, "/name")?,
+                last_segment(text_at(&json, "/zone")?),
+                text_at(&json, "/name")?,
                 json["id"].as_u64()?
             ))
         };
@@ -244,19 +247,23 @@ impl InstanceApi for Gcp {
 }
 
 fn parse_machine(instance: &Value) -> Option<CloudMachine> {
-    let zone = last_segment(text(instance, "/zone")?);
-    let id = format!("{zone}/{}/{}", text(instance, "/name")?, text(instance, "/id")?);
-    let state = match text(instance, "/status")? {
+    let zone = last_segment(text_at(instance, "/zone")?);
+    let id = format!("{zone}/{}/{}", text_at(instance, "/name")?, text_at(instance, "/id")?);
+    let state = match text_at(instance, "/status")? {
         "PROVISIONING" | "STAGING" | "RUNNING" => InstanceState::Running,
         // TERMINATED is a machine that was stopped, and may be started again.
         _ => InstanceState::Other,
     };
     let addresses = |interface: &Value| {
-        let external_ipv6 = ip(interface, "/ipv6AccessConfigs/0/externalIpv6");
-        [ip(interface, "/networkIP"), ip(interface, "/ipv6Address"), external_ipv6]
+        let external_ipv6 = ip_at(interface, "/ipv6AccessConfigs/0/externalIpv6");
+        [ip_at(interface, "/networkIP"), ip_at(interface, "/ipv6Address"), external_ipv6]
             .into_iter()
             .flatten()
             .collect::<Vec<_>>()
     };
-    Some(CloudMachine { id, ips: items(instance, "/networkInterfaces").flat_map(addresses).collect(), state })
+    Some(CloudMachine {
+        id,
+        ips: items_at(instance, "/networkInterfaces").flat_map(addresses).collect(),
+        state,
+    })
 }

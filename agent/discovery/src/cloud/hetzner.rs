@@ -10,8 +10,9 @@ use muster_sys::edge::http::HttpResponse;
 use serde_json::Value;
 
 use super::{
-    Api, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA, OwnInstance,
-    Provider, accept, accept_json, base, bearer, endless, ip, items, read_json, read_text, secret_file, text,
+    Api, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA_URL, OwnInstance,
+    Provider, base_url, bearer, ip_at, items_at, read_json, read_secret_file, read_text, require_json,
+    require_success, text_at, too_many_pages,
 };
 
 const API: &str = "https://api.hetzner.cloud";
@@ -22,15 +23,15 @@ pub(super) struct Hetzner {
 
 impl Hetzner {
     async fn get(&self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
-        let token = bearer(&secret_file(&self.settings).await?);
-        let url = format!("{}/v1/{path}", base(&self.settings.endpoint, API));
-        api.get_with(("authorization", &token), what, url).await
+        let token = bearer(&read_secret_file(&self.settings).await?);
+        let url = format!("{}/v1/{path}", base_url(&self.settings.endpoint, API));
+        api.get_with_secret(("authorization", &token), what, url).await
     }
 
     async fn metadata(&self, api: &Api, name: &str) -> Result<String, Failure> {
-        let url = format!("{}/hetzner/v1/metadata/{name}", base(&self.settings.metadata, METADATA));
+        let url = format!("{}/hetzner/v1/metadata/{name}", base_url(&self.settings.metadata, METADATA_URL));
         let request = CloudRequest { headers: Vec::new(), ..CloudRequest::get("metadata", url) };
-        Ok(read_text(&api.ask(&request).await?))
+        Ok(read_text(&api.send_checked(&request).await?))
     }
 }
 
@@ -44,7 +45,7 @@ impl Provider for Hetzner {
         let zone = self.metadata(api, "availability-zone").await?;
         let is_plain =
             zone.len() <= 64 && zone.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        Ok(OwnInstance::of((is_plain && !zone.is_empty()).then_some(zone)))
+        Ok(OwnInstance::without_notice((is_plain && !zone.is_empty()).then_some(zone)))
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
@@ -55,36 +56,37 @@ impl Provider for Hetzner {
         let mut page = 1_u64;
         for _ in 0..MAX_PAGES {
             let path = format!("servers?label_selector={selector}&per_page=50&page={page}");
-            let json = accept_json(what, self.get(api, what, &path).await?)?;
-            listing.machines.extend(items(&json, "/servers").filter_map(parse_machine));
+            let json = require_json(what, self.get(api, what, &path).await?)?;
+            listing.machines.extend(items_at(&json, "/servers").filter_map(parse_machine));
             match json.pointer("/meta/pagination/next_page").and_then(Value::as_u64) {
                 Some(next) if next > page => page = next,
                 _ => return Ok(listing),
             }
         }
-        Err(endless(what))
+        Err(too_many_pages(what))
     }
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
         let reply = self.get(api, "server", &format!("servers/{}", url_encoded(id))).await?;
         if reply.status == 404 {
-            return read_json("server", &reply).map(|json| text(&json, "/error/code") == Some("not_found"));
+            return read_json("server", &reply)
+                .map(|json| text_at(&json, "/error/code") == Some("not_found"));
         }
-        accept("server", reply).map(|_| false)
+        require_success("server", reply).map(|_| false)
     }
 }
 
 fn parse_machine(server: &Value) -> Option<CloudMachine> {
-    let state = match text(server, "/status")? {
+    let state = match text_at(server, "/status")? {
         "running" | "starting" | "initializing" => InstanceState::Running,
         _ => InstanceState::Other,
     };
-    let mut ips: Vec<_> = items(server, "/private_net").filter_map(|net| ip(net, "/ip")).collect();
+    let mut ips: Vec<_> = items_at(server, "/private_net").filter_map(|net| ip_at(net, "/ip")).collect();
     if ips.is_empty() {
-        ips.extend(ip(server, "/public_net/ipv4/ip"));
+        ips.extend(ip_at(server, "/public_net/ipv4/ip"));
     }
     // The API gives a server's IPv6 network, such as `2001:db8::/64`. The server uses the address `::1` in it.
-    let ipv6_prefix = text(server, "/public_net/ipv6/ip").and_then(|net| net.split('/').next());
+    let ipv6_prefix = text_at(server, "/public_net/ipv6/ip").and_then(|net| net.split('/').next());
     ips.extend(ipv6_prefix.and_then(|net| format!("{net}1").parse::<IpAddr>().ok()));
     Some(CloudMachine { id: server.pointer("/id")?.as_u64()?.to_string(), ips, state })
 }

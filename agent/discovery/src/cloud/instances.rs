@@ -11,7 +11,7 @@ use muster_sys::edge::http::web::Web;
 use tokio::time::Instant;
 
 use super::api::InstanceApi;
-use super::{Api, Failure, MOST_ALONE, aws, azure, gcp};
+use super::{Api, Failure, MAX_REQUESTED_PAUSE, aws, azure, gcp};
 
 const MAX_LOOKUPS_PER_ROUND: usize = 8;
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
@@ -76,7 +76,7 @@ impl InstanceLookup {
 
         self.seen.failure = Some(failure.cause);
         let pause = if self.is_own_instance_confirmed { ROUND_INTERVAL } else { self.own_retry.postpone() };
-        Some(pause.max(failure.again.unwrap_or_default().min(MOST_ALONE)))
+        Some(pause.max(failure.retry_after.unwrap_or_default().min(MAX_REQUESTED_PAUSE)))
     }
 
     async fn look_up_due_instances(&mut self, wanted: &BTreeSet<Instance>) -> Result<(), Failure> {

@@ -17,9 +17,9 @@ pub(super) struct Machines {
     /// The addresses of every machine that was listed, now or earlier, by its ID.
     known: BTreeMap<String, Vec<IpAddr>>,
     /// Addresses of listed machines that still exist.
-    pub(super) held: Vec<IpAddr>,
+    pub(super) addresses_in_use: Vec<IpAddr>,
     /// Addresses of machines that no longer exist, each with the evidence to show to the operator.
-    pub(super) dead: BTreeMap<IpAddr, String>,
+    pub(super) dead_addresses: BTreeMap<IpAddr, String>,
     last_looked_up_id: String,
 }
 
@@ -31,7 +31,7 @@ impl Machines {
     /// Records the cloud's latest list of machines. Returns the addresses of those that run.
     pub(super) fn update(&mut self, listed: &[CloudMachine]) -> Vec<IpAddr> {
         let mut running = Vec::new();
-        self.held.clear();
+        self.addresses_in_use.clear();
         for machine in listed {
             if machine.state == InstanceState::Gone {
                 let ips = self.known.remove(&machine.id).unwrap_or_default();
@@ -39,7 +39,7 @@ impl Machines {
                 self.mark_dead(ips.into_iter().chain(machine.ips.iter().copied()), &evidence);
                 continue;
             }
-            self.held.extend(&machine.ips);
+            self.addresses_in_use.extend(&machine.ips);
             if machine.state == InstanceState::Running {
                 running.extend(&machine.ips);
             }
@@ -54,7 +54,7 @@ impl Machines {
     }
 
     /// The next few known machines that are no longer listed. Successive calls go through them round-robin.
-    pub(super) fn missing(&mut self, listed: &[CloudMachine]) -> Vec<String> {
+    pub(super) fn next_missing_ids(&mut self, listed: &[CloudMachine]) -> Vec<String> {
         let listed: BTreeSet<&str> = listed.iter().map(|machine| machine.id.as_str()).collect();
         let missing = || self.known.keys().filter(|id| !listed.contains(id.as_str()));
         let after = missing().filter(|id| **id > self.last_looked_up_id);
@@ -67,7 +67,7 @@ impl Machines {
     }
 
     /// Forgets a machine that is no longer listed. If the cloud says that it is `gone`, its addresses count as dead.
-    pub(super) fn set_gone(&mut self, id: &str, gone: bool) {
+    pub(super) fn forget_missing(&mut self, id: &str, gone: bool) {
         let ips = self.known.remove(id).unwrap_or_default();
         if gone {
             let evidence = format!("{}: {id} no longer exists", self.cloud_name);
@@ -77,14 +77,14 @@ impl Machines {
     }
 
     fn mark_dead(&mut self, ips: impl IntoIterator<Item = IpAddr>, evidence: &str) {
-        self.dead.extend(ips.into_iter().map(|ip| (ip, evidence.to_owned())));
+        self.dead_addresses.extend(ips.into_iter().map(|ip| (ip, evidence.to_owned())));
     }
 
     /// Stops counting an address as dead once another machine, running or stopped, has it.
     fn drop_reused(&mut self) {
-        self.dead.retain(|ip, _| !self.held.contains(ip));
-        while self.dead.len() > MAX_MACHINES {
-            self.dead.pop_first();
+        self.dead_addresses.retain(|ip, _| !self.addresses_in_use.contains(ip));
+        while self.dead_addresses.len() > MAX_MACHINES {
+            self.dead_addresses.pop_first();
         }
     }
 }
@@ -122,16 +122,16 @@ mod tests {
         ];
         machines.update(&ending);
         assert_eq!(
-            machines.dead.keys().copied().collect::<Vec<_>>(),
+            machines.dead_addresses.keys().copied().collect::<Vec<_>>(),
             [ip(2)],
             "one that never ran is known, too"
         );
         machines.update(&[bare("a", InstanceState::Gone), machine("c", 3, InstanceState::Running)]);
-        assert_eq!(machines.dead[&ip(1)], "aws: a is terminated");
+        assert_eq!(machines.dead_addresses[&ip(1)], "aws: a is terminated");
         // A stopped machine has the address now: it may be started.
         machines.update(&[machine("d", 1, InstanceState::Other), machine("c", 3, InstanceState::Running)]);
-        assert_eq!(machines.dead.keys().copied().collect::<Vec<_>>(), [ip(2)]);
-        assert_eq!(machines.held, [ip(1), ip(3)]);
+        assert_eq!(machines.dead_addresses.keys().copied().collect::<Vec<_>>(), [ip(2)]);
+        assert_eq!(machines.addresses_in_use, [ip(1), ip(3)]);
     }
 
     #[test]
@@ -141,15 +141,15 @@ mod tests {
             (0..12).map(|n| machine(&format!("m{n:02}"), n, InstanceState::Running)).collect();
         machines.update(&all);
         machines.update(&all[..1]);
-        let one = machines.missing(&all[..1]);
+        let one = machines.next_missing_ids(&all[..1]);
         assert_eq!((one.len(), one[0].as_str()), (MAX_LOOKUPS_PER_ROUND, "m01"));
         // No lookup was answered, but the other machines still come first.
-        assert_eq!(machines.missing(&all[..1])[..3], ["m09", "m10", "m11"]);
-        machines.set_gone("m09", true);
-        machines.set_gone("m10", false);
-        assert_eq!(machines.dead[&ip(9)], "gcp: m09 no longer exists");
-        assert_eq!(machines.dead.len(), 1);
-        assert!(!machines.missing(&all[..1]).iter().any(|id| id == "m09" || id == "m10"));
+        assert_eq!(machines.next_missing_ids(&all[..1])[..3], ["m09", "m10", "m11"]);
+        machines.forget_missing("m09", true);
+        machines.forget_missing("m10", false);
+        assert_eq!(machines.dead_addresses[&ip(9)], "gcp: m09 no longer exists");
+        assert_eq!(machines.dead_addresses.len(), 1);
+        assert!(!machines.next_missing_ids(&all[..1]).iter().any(|id| id == "m09" || id == "m10"));
     }
 
     #[test]
@@ -161,10 +161,10 @@ mod tests {
         assert_eq!(machines.known.len(), MAX_MACHINES);
         machines.update(&[machine("m0000", 5_000, InstanceState::Running)]);
         machines.update(&[bare("m0000", InstanceState::Gone)]);
-        assert_eq!(machines.dead.keys().copied().collect::<Vec<_>>(), [ip(5_000)]);
+        assert_eq!(machines.dead_addresses.keys().copied().collect::<Vec<_>>(), [ip(5_000)]);
         let gone: Vec<CloudMachine> =
             (0..2_000).map(|n| machine(&format!("m{n:04}"), n, InstanceState::Gone)).collect();
         machines.update(&gone);
-        assert_eq!(machines.dead.len(), MAX_MACHINES);
+        assert_eq!(machines.dead_addresses.len(), MAX_MACHINES);
     }
 }

@@ -33,8 +33,9 @@ use muster_sys::edge::http::web::Web;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use self::api::{
-    Api, CachedToken, CloudRequest, MAX_PAGES, METADATA, accept, accept_json, base, bearer, endless,
-    error_text, ip, is_host_part, items, next_page, read_json, read_text, secret_file, text,
+    Api, CachedToken, CloudRequest, MAX_PAGES, METADATA_URL, base_url, bearer, error_text, ip_at,
+    is_host_part, items_at, next_page, read_json, read_secret_file, read_text, require_json, require_success,
+    text_at, too_many_pages,
 };
 use self::machines::Machines;
 use super::{Facts, Failure, Found, LookupContext, MAX_PER_SOURCE, Origin, Source, SourceKind};
@@ -56,11 +57,11 @@ const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// A list that is due within this time is requested now, because jitter makes lookups come up to a fifth early.
 const EARLY_LOOKUP_MARGIN: Duration = Duration::from_secs(5);
-const MOST_ALONE: Duration = Duration::from_secs(600);
+const MAX_REQUESTED_PAUSE: Duration = Duration::from_secs(600);
 /// How long an earlier answer stays valid while new requests fail.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
-pub use self::credentials::store_access;
+pub use self::credentials::fetch_store_access;
 pub use self::instances::InstanceLookup;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,12 +86,12 @@ struct CloudMachine {
 struct OwnInstance {
     zone: Option<String>,
     /// The notice that this machine will be taken away, if there is one. After a failure it is unknown.
-    ending: Result<Option<String>, Failure>,
+    termination_notice: Result<Option<String>, Failure>,
 }
 
 impl OwnInstance {
-    fn of(zone: Option<String>) -> Self {
-        Self { zone, ending: Ok(None) }
+    fn without_notice(zone: Option<String>) -> Self {
+        Self { zone, termination_notice: Ok(None) }
     }
 }
 
@@ -147,7 +148,7 @@ pub struct Cloud {
     api: Result<Api, Failure>,
     provider: Box<dyn Provider>,
     zone: Option<String>,
-    ending: CachedFact<String>,
+    termination_notice: CachedFact<String>,
     group_max: CachedFact<u32>,
     machines: Machines,
     list_state: ListState,
@@ -158,24 +159,24 @@ pub struct Cloud {
 struct ListState {
     requested_at: Option<Instant>,
     /// How many lists were requested since the last time that enough peers were live. It sets the backoff.
-    times: u32,
+    backoff_steps: u32,
     /// The end of the pause that the API requested.
-    left_alone: Option<Instant>,
-    failed: Option<String>,
+    paused_until: Option<Instant>,
+    last_error: Option<String>,
     note: Option<String>,
 }
 
 impl ListState {
     /// `settled_pause` is `None` unless discovery is settled.
     fn is_due(&self, now: Instant, settled_pause: Option<Duration>) -> bool {
-        let doubled = FIRST_PAUSE.saturating_mul(1 << self.times.min(16)).min(LONGEST_PAUSE);
+        let doubled = FIRST_PAUSE.saturating_mul(1 << self.backoff_steps.min(16)).min(LONGEST_PAUSE);
         let pause = settled_pause.unwrap_or(doubled);
-        self.left_alone.is_none_or(|until| now >= until)
+        self.paused_until.is_none_or(|until| now >= until)
             && self.requested_at.is_none_or(|at| now + EARLY_LOOKUP_MARGIN >= at + pause)
     }
 
     fn back_off(&mut self, failure: &Failure) {
-        self.left_alone = failure.again.map(|again| Instant::now() + again.min(MOST_ALONE));
+        self.paused_until = failure.retry_after.map(|again| Instant::now() + again.min(MAX_REQUESTED_PAUSE));
     }
 }
 
@@ -197,9 +198,19 @@ impl Cloud {
             CloudKind::DigitalOcean => Box::new(digitalocean::DigitalOcean { settings: settings.clone() }),
         };
         let api = web.map(|web| Api { web });
-        let machines = Machines::of(settings.kind.word());
+        let machines = Machines::of(settings.kind.config_name());
         let (ending, group_max, list_state) = (CachedFact(None), CachedFact(None), ListState::default());
-        Self { settings, port, api, provider, zone: None, ending, group_max, machines, list_state }
+        Self {
+            settings,
+            port,
+            api,
+            provider,
+            zone: None,
+            termination_notice: ending,
+            group_max,
+            machines,
+            list_state,
+        }
     }
 
     /// The facts that are valid now, even if later requests failed.
@@ -207,9 +218,9 @@ impl Cloud {
         Facts {
             zone: self.zone.clone(),
             group_max: self.group_max.current(),
-            held: self.machines.held.clone(),
-            terminated: self.machines.dead.clone(),
-            ending: self.ending.current(),
+            addresses_in_use: self.machines.addresses_in_use.clone(),
+            terminated: self.machines.dead_addresses.clone(),
+            termination_notice: self.termination_notice.current(),
         }
     }
 
@@ -227,9 +238,9 @@ impl Cloud {
         };
         let running = self.machines.update(&listing.machines);
         let deadline = (Instant::now() + MISSING_LOOKUP_TIMEOUT).min(deadline + TIME_AFTER_LIST / 2);
-        for id in self.machines.missing(&listing.machines) {
+        for id in self.machines.next_missing_ids(&listing.machines) {
             match timeout_at(deadline, self.provider.is_gone(api, &id)).await {
-                Ok(Ok(gone)) => self.machines.set_gone(&id, gone),
+                Ok(Ok(gone)) => self.machines.forget_missing(&id, gone),
                 // A failed request proves nothing. It is repeated after the others.
                 Ok(Err(_)) => {}
                 Err(_) => break,
@@ -246,13 +257,13 @@ impl Source for Cloud {
         // Pauses grow from 2 s to only 10 s, even when settled, because a termination notice may come only 30 s
         // ahead. `ListState` limits the calls to the API separately. `LOOKUP_TIMEOUT` replaces the 0.
         let pace = Pace { timeout: LOOKUP_TIMEOUT, ..Pace::of(0, 2_000, 10, 10) };
-        SourceKind { name: self.settings.kind.word(), origin: Origin::Cloud, pace }
+        SourceKind { name: self.settings.kind.config_name(), origin: Origin::Cloud, pace }
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         let api = self.api.clone().map_err(|cause| Failure::new(format!("no web client: {cause}")))?;
         let began = Instant::now();
-        let settled = *context.enough.borrow();
+        let settled = *context.has_enough_peers.borrow();
         let own_instance = timeout(METADATA_TIMEOUT, self.provider.own_instance(&api)).await;
         let own_instance = own_instance.unwrap_or_else(|_| {
             Err(Failure::new(format!("metadata: no answer within {} s", METADATA_TIMEOUT.as_secs())))
@@ -262,7 +273,7 @@ impl Source for Cloud {
         let metadata_failure = match own_instance {
             Ok(own_instance) => {
                 self.zone = own_instance.zone.or(self.zone.take());
-                self.ending.update(own_instance.ending).err()
+                self.termination_notice.update(own_instance.termination_notice).err()
             }
             Err(failure) => Some(failure),
         };
@@ -279,29 +290,29 @@ impl Source for Cloud {
             };
         }
         if settled {
-            self.list_state.times = 0;
+            self.list_state.backoff_steps = 0;
         }
         let mut addresses = None;
         let has_hourly_quota = matches!(self.settings.kind, CloudKind::Hetzner | CloudKind::DigitalOcean);
         let pause = if has_hourly_quota { SETTLED_PAUSE_WITH_QUOTA } else { SETTLED_PAUSE };
         if self.list_state.is_due(began, settled.then_some(pause)) {
             self.list_state.requested_at = Some(began);
-            self.list_state.times = self.list_state.times.saturating_add(1);
-            self.list_state.left_alone = None;
+            self.list_state.backoff_steps = self.list_state.backoff_steps.saturating_add(1);
+            self.list_state.paused_until = None;
             match self.list(&api, began + LOOKUP_TIMEOUT - TIME_AFTER_LIST).await {
                 Ok(found) => {
                     addresses = Some(found);
-                    self.list_state.failed = None;
+                    self.list_state.last_error = None;
                 }
                 // Back off only from the API. The metadata service is still polled, because a termination notice
                 // may come at any time.
                 Err(failure) => {
                     self.list_state.back_off(&failure);
-                    self.list_state.failed = Some(failure.cause);
+                    self.list_state.last_error = Some(failure.cause);
                 }
             }
         }
-        if let Some(cause) = &self.list_state.failed {
+        if let Some(cause) = &self.list_state.last_error {
             return Err(Failure { facts: Some(Box::new(self.facts())), ..Failure::new(cause) });
         }
         let notes = [self.list_state.note.clone(), metadata_failure.map(|failure| failure.cause)];
@@ -310,6 +321,6 @@ impl Source for Cloud {
         // If no list was due, the answer is partial, so that the caller keeps the addresses of the last list.
         let part = addresses.is_none();
         let addresses = addresses.unwrap_or_default();
-        Ok(Found { addresses, facts: self.facts(), note, part, ..Found::default() })
+        Ok(Found { addresses, facts: self.facts(), note, is_partial: part, ..Found::default() })
     }
 }

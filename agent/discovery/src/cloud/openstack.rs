@@ -12,8 +12,9 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{
-    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA,
-    OwnInstance, Provider, accept_json, base, endless, ip, items, read_json, secret_file, text,
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, MAX_PAGES, METADATA_URL,
+    OwnInstance, Provider, base_url, ip_at, items_at, read_json, read_secret_file, require_json, text_at,
+    too_many_pages,
 };
 
 /// How long a Keystone token is cached. Its stated expiry is ignored, because Keystone's clock may differ from
@@ -33,38 +34,39 @@ impl OpenStack {
 
     /// The cached token, or a new one. Getting a new token also sets `nova_url`.
     async fn token(&mut self, api: &Api) -> Result<Secret, Failure> {
-        if let Some(token) = self.token.good() {
+        if let Some(token) = self.token.get_valid() {
             return Ok(token);
         }
-        let secret = secret_file(&self.settings).await?;
+        let secret = read_secret_file(&self.settings).await?;
         let id = self.settings.credential.as_deref().unwrap_or_default();
         let credential = json!({ "id": id, "secret": secret.expose() });
         let identity = json!({ "methods": ["application_credential"], "application_credential": credential });
         let body = json!({ "auth": { "identity": identity } });
         let what = "keystone";
         let reply = api
-            .ask(&CloudRequest {
+            .send_checked(&CloudRequest {
                 method: Method::POST,
                 headers: vec![("content-type", "application/json"), ("accept", "application/json")],
                 body: Some(body.to_string().into_bytes()),
-                ..CloudRequest::get(what, format!("{}/auth/tokens", base(&self.settings.endpoint, "")))
+                ..CloudRequest::get(what, format!("{}/auth/tokens", base_url(&self.settings.endpoint, "")))
             })
             .await?;
         let token = reply.header("x-subject-token").ok_or_else(|| Failure::new("keystone gave no token"))?;
         let token = Secret::new(token.to_owned());
         let json = read_json(what, &reply)?;
         let compute =
-            items(&json, "/token/catalog").find(|service| text(service, "/type") == Some("compute"));
+            items_at(&json, "/token/catalog").find(|service| text_at(service, "/type") == Some("compute"));
         let wanted_region = self.settings.region.as_deref();
-        let public = compute.into_iter().flat_map(|service| items(service, "/endpoints")).find(|endpoint| {
-            text(endpoint, "/interface") == Some("public")
-                && wanted_region.is_none_or(|region| text(endpoint, "/region") == Some(region))
-        });
-        let url = public.and_then(|endpoint| text(endpoint, "/url"));
+        let public =
+            compute.into_iter().flat_map(|service| items_at(service, "/endpoints")).find(|endpoint| {
+                text_at(endpoint, "/interface") == Some("public")
+                    && wanted_region.is_none_or(|region| text_at(endpoint, "/region") == Some(region))
+            });
+        let url = public.and_then(|endpoint| text_at(endpoint, "/url"));
         let url =
             url.ok_or_else(|| Failure::new("keystone's catalogue has no public compute service here"))?;
         self.nova_url = url.trim_end_matches('/').to_owned();
-        Ok(self.token.keep(token, TOKEN_LIFETIME))
+        Ok(self.token.store(token, TOKEN_LIFETIME))
     }
 
     /// `url` builds the request's URL from Nova's, which is known only once there is a token.
@@ -75,28 +77,30 @@ impl OpenStack {
         url: impl Fn(&str) -> String,
     ) -> Result<HttpResponse, Failure> {
         let reply =
-            api.get_with(("x-auth-token", &self.token(api).await?), what, url(&self.nova_url)).await?;
+            api.get_with_secret(("x-auth-token", &self.token(api).await?), what, url(&self.nova_url)).await?;
         if reply.status != 401 {
             return Ok(reply);
         }
         self.token.forget();
-        api.get_with(("x-auth-token", &self.token(api).await?), what, url(&self.nova_url)).await
+        api.get_with_secret(("x-auth-token", &self.token(api).await?), what, url(&self.nova_url)).await
     }
 }
 
 #[async_trait]
 impl Provider for OpenStack {
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
-        let url = format!("{}/openstack/latest/meta_data.json", base(&self.settings.metadata, METADATA));
-        let json = api.json(&CloudRequest::get("metadata", url)).await?;
-        let id = text(&json, "/uuid").ok_or_else(|| Failure::new("metadata: no uuid"))?;
+        let url =
+            format!("{}/openstack/latest/meta_data.json", base_url(&self.settings.metadata, METADATA_URL));
+        let json = api.fetch_json(&CloudRequest::get("metadata", url)).await?;
+        let id = text_at(&json, "/uuid").ok_or_else(|| Failure::new("metadata: no uuid"))?;
         Ok(format!("openstack:///{id}"))
     }
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
-        let url = format!("{}/openstack/latest/meta_data.json", base(&self.settings.metadata, METADATA));
-        let json = api.json(&CloudRequest::get("metadata", url)).await?;
-        Ok(OwnInstance::of(text(&json, "/availability_zone").map(str::to_owned)))
+        let url =
+            format!("{}/openstack/latest/meta_data.json", base_url(&self.settings.metadata, METADATA_URL));
+        let json = api.fetch_json(&CloudRequest::get("metadata", url)).await?;
+        Ok(OwnInstance::without_notice(text_at(&json, "/availability_zone").map(str::to_owned)))
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
@@ -106,8 +110,8 @@ impl Provider for OpenStack {
         let mut marker = String::new();
         for _ in 0..MAX_PAGES {
             let url = |nova_url: &str| format!("{nova_url}/servers/detail?limit=500{marker}");
-            let json = accept_json(what, self.get(api, what, url).await?)?;
-            for server in items(&json, "/servers") {
+            let json = require_json(what, self.get(api, what, url).await?)?;
+            for server in items_at(&json, "/servers") {
                 let tag_value =
                     server.get("metadata").and_then(|metadata| metadata.get(&key)).and_then(Value::as_str);
                 if tag_value == value.as_deref() {
@@ -115,14 +119,15 @@ impl Provider for OpenStack {
                 }
             }
             // Build the next page's URL from the last id, because Nova's own link is wrong behind a proxy.
-            let has_next_page = items(&json, "/servers_links").any(|link| text(link, "/rel") == Some("next"));
-            let last = items(&json, "/servers").last().and_then(|server| text(server, "/id"));
+            let has_next_page =
+                items_at(&json, "/servers_links").any(|link| text_at(link, "/rel") == Some("next"));
+            let last = items_at(&json, "/servers").last().and_then(|server| text_at(server, "/id"));
             match last {
                 Some(last) if has_next_page => marker = format!("&marker={}", url_encoded(last)),
                 _ => return Ok(listing),
             }
         }
-        Err(endless(what))
+        Err(too_many_pages(what))
     }
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
@@ -131,20 +136,20 @@ impl Provider for OpenStack {
         if reply.status == 404 {
             return read_json("server", &reply).map(|json| json.pointer("/itemNotFound").is_some());
         }
-        let json = accept_json("server", reply)?;
-        Ok(text(&json, "/server/status") == Some("DELETED"))
+        let json = require_json("server", reply)?;
+        Ok(text_at(&json, "/server/status") == Some("DELETED"))
     }
 }
 
 fn parse_machine(server: &Value) -> Option<CloudMachine> {
-    let state = match text(server, "/status")? {
+    let state = match text_at(server, "/status")? {
         "ACTIVE" | "BUILD" | "REBOOT" | "HARD_REBOOT" => InstanceState::Running,
         "DELETED" => InstanceState::Gone,
         _ => InstanceState::Other,
     };
     let nets = server.get("addresses").and_then(Value::as_object).into_iter().flatten();
     let addresses = nets.flat_map(|(_, addresses)| addresses.as_array().into_iter().flatten());
-    let fixed = addresses.filter(|address| text(address, "/OS-EXT-IPS:type") != Some("floating"));
-    let ips = fixed.filter_map(|address| ip(address, "/addr")).collect();
-    Some(CloudMachine { id: text(server, "/id")?.to_owned(), ips, state })
+    let fixed = addresses.filter(|address| text_at(address, "/OS-EXT-IPS:type") != Some("floating"));
+    let ips = fixed.filter_map(|address| ip_at(address, "/addr")).collect();
+    Some(CloudMachine { id: text_at(server, "/id")?.to_owned(), ips, state })
 }

@@ -35,9 +35,9 @@ fn cloud(settings: CloudSettings) -> Cloud {
 
 fn context() -> LookupContext {
     LookupContext {
-        own: ([10, 0, 0, 1], 7846).into(),
-        enough: watch::channel(false).1,
-        tell: mpsc::unbounded_channel().0,
+        own_address: ([10, 0, 0, 1], 7846).into(),
+        has_enough_peers: watch::channel(false).1,
+        address_sender: mpsc::unbounded_channel().0,
     }
 }
 
@@ -49,7 +49,7 @@ async fn lookup(cloud: &mut Cloud) -> Result<Found, Failure> {
 
 /// The remaining pause of the API, in seconds.
 fn left_alone(cloud: &Cloud) -> Option<u64> {
-    cloud.list_state.left_alone.map(|until| (until - Instant::now()).as_secs_f64().ceil() as u64)
+    cloud.list_state.paused_until.map(|until| (until - Instant::now()).as_secs_f64().ceil() as u64)
 }
 
 fn addresses(found: &Found) -> String {
@@ -159,7 +159,7 @@ async fn aws_gives_the_group_page_by_page_signed_with_its_largest_size() {
     let found = lookup(&mut aws).await.unwrap();
     assert_eq!(addresses(&found), "10.0.0.1 10.0.0.2 10.0.0.3");
     assert_eq!((found.facts.zone.as_deref(), found.facts.group_max), (Some("eu-west-1b"), Some(9)));
-    assert_eq!((found.facts.ending, found.facts.terminated.len()), (None, 0));
+    assert_eq!((found.facts.termination_notice, found.facts.terminated.len()), (None, 0));
     let tokens = server.paths().iter().filter(|path| *path == "/latest/api/token").count();
     assert_eq!(tokens, 1, "one token for all of it");
 }
@@ -184,12 +184,12 @@ async fn aws_takes_a_new_token_when_the_old_one_has_ended_and_tells_of_notices()
     })
     .await;
     let mut aws = cloud(settings(CloudKind::Aws, InstanceFilter::Metadata, &server));
-    assert_eq!(lookup(&mut aws).await.unwrap().facts.ending, None);
+    assert_eq!(lookup(&mut aws).await.unwrap().facts.termination_notice, None);
     round.store(1, Ordering::SeqCst);
-    let ending = lookup(&mut aws).await.unwrap().facts.ending.unwrap();
+    let ending = lookup(&mut aws).await.unwrap().facts.termination_notice.unwrap();
     assert_eq!(ending, "autoscaling: this instance is to be terminated");
     round.store(2, Ordering::SeqCst);
-    let ending = lookup(&mut aws).await.unwrap().facts.ending.unwrap();
+    let ending = lookup(&mut aws).await.unwrap().facts.termination_notice.unwrap();
     assert_eq!(ending, "spot: terminate at 2026-11-23T08:22:00Z");
     assert!(server.paths().iter().all(|path| path.starts_with("/latest/")), "no API was asked");
 }
@@ -253,7 +253,7 @@ async fn a_machine_that_comes_back_does_not_leave() {
         })
         .await;
         let mut aws = cloud(settings(CloudKind::Aws, InstanceFilter::Metadata, &server));
-        assert_eq!(lookup(&mut aws).await.unwrap().facts.ending.is_some(), ends, "{action}");
+        assert_eq!(lookup(&mut aws).await.unwrap().facts.termination_notice.is_some(), ends, "{action}");
     }
     for (restart, ends) in [("TRUE", false), ("FALSE", true)] {
         let said = format!(
@@ -261,7 +261,7 @@ async fn a_machine_that_comes_back_does_not_leave() {
         );
         let server = Server::start(None, move |_| google(&said)).await;
         let mut gcp = cloud(settings(CloudKind::Gcp, InstanceFilter::Metadata, &server));
-        assert_eq!(lookup(&mut gcp).await.unwrap().facts.ending.is_some(), ends, "{restart}");
+        assert_eq!(lookup(&mut gcp).await.unwrap().facts.termination_notice.is_some(), ends, "{restart}");
     }
 }
 
@@ -362,7 +362,7 @@ async fn gcp_gives_the_machines_of_its_managed_group_and_its_largest_size() {
     let by = "projects/123/zones/europe-west1-b/instanceGroupManagers/web";
     let first = format!(
         "/compute/v1/projects/p/aggregated/instances?maxResults=250&returnPartialSuccess=true&fields={}",
-        url_encoded(gcp::FIELDS)
+        url_encoded(gcp::LIST_FIELDS)
     );
     let server = Server::start(None, move |seen| {
         if seen.path.starts_with("/computeMetadata") {
@@ -439,7 +439,7 @@ async fn gcp_tells_of_preemption_takes_no_strangers_metadata_and_heeds_throttlin
     assert_eq!(failure.cause, "metadata: the answer is not that of Google's server");
     mode.store(1, Ordering::SeqCst);
     let facts = lookup(&mut near).await.unwrap().facts;
-    assert_eq!(facts.ending.as_deref(), Some("gcp: this instance is preempted"));
+    assert_eq!(facts.termination_notice.as_deref(), Some("gcp: this instance is preempted"));
     mode.store(2, Ordering::SeqCst);
     let mut far = cloud(settings(CloudKind::Gcp, tag("role", "k3s"), &server));
     let failure = lookup(&mut far).await.unwrap_err();
@@ -499,7 +499,7 @@ async fn azure_gives_the_scale_sets_addresses_page_by_page_and_asks_no_other_ser
     assert_eq!(addresses(&found), "10.0.0.1 10.0.0.2 10.0.0.3");
     assert_eq!((found.facts.zone.as_deref(), found.facts.group_max), (Some("westeurope-2"), Some(12)));
     assert_eq!(
-        found.facts.ending.as_deref(),
+        found.facts.termination_notice.as_deref(),
         Some("azure: Preempt, not before Mon, 19 Sep 2026 18:29:47 GMT")
     );
     away.store(1, Ordering::SeqCst);

@@ -110,9 +110,9 @@ fn source(at: SocketAddr, names: &[&str]) -> Dns {
 
 async fn lookup(source: &mut Dns, own: &str) -> Result<Found, Failure> {
     let context = LookupContext {
-        own: own.parse().unwrap(),
-        enough: watch::channel(false).1,
-        tell: mpsc::unbounded_channel().0,
+        own_address: own.parse().unwrap(),
+        has_enough_peers: watch::channel(false).1,
+        address_sender: mpsc::unbounded_channel().0,
     };
     source.lookup(&context).await
 }
@@ -154,7 +154,7 @@ async fn addresses_and_services_are_found_for_as_long_as_the_shortest_time_to_li
     let (at, _) = server(zone()).await;
     let found = lookup(&mut source(at, &["peers.example"]), "10.0.0.9:1").await.unwrap();
     assert_eq!(shown(&found), "10.0.0.1:7846 10.0.0.2:7846");
-    let good = found.good_for.unwrap();
+    let good = found.valid_for.unwrap();
     assert!(good <= Duration::from_secs(7) && good > Duration::from_secs(4), "{good:?}");
     let found = lookup(&mut source(at, &["peers.example"]), "[fd00::9]:1").await.unwrap();
     assert_eq!(shown(&found), "[fd00::7]:7846");
@@ -221,7 +221,7 @@ async fn a_name_or_a_target_that_fails_keeps_the_addresses_it_had_beside_those_t
     let note = found.note.unwrap();
     assert!(note.contains("flaky.example: ") && note.contains("flaky.example.: "), "{note}");
     assert_eq!(note.matches("s ago is still used").count(), 2, "{note}");
-    assert_eq!(found.good_for, Some(Duration::ZERO), "asked again soon");
+    assert_eq!(found.valid_for, Some(Duration::ZERO), "asked again soon");
     // "No such name" is an answer, and removes the earlier addresses.
     records.lock().unwrap().retain(|(name, _), _| *name != "flaky.example");
     let found = lookup(&mut source, "10.0.0.9:1").await.unwrap();

@@ -56,10 +56,10 @@ fn world_of(sources: Vec<Box<dyn Source>>, asked: Vec<Arc<AtomicUsize>>) -> Worl
     let meets = Arc::clone(&met);
     let inputs = DiscoveryInputs {
         own: "10.0.0.1:7846".parse().unwrap(),
-        size: GroupSize { founders: 3, listed: false, servers: 3 },
+        size: GroupSize { founders: 3, are_founders_listed: false, servers: 3 },
         view: seen,
-        meet: Box::new(move |address| lock(&meets).push(address)),
-        dice: Arc::new(|| 20),
+        greet: Box::new(move |address| lock(&meets).push(address)),
+        random: Arc::new(|| 20),
         changed: Arc::default(),
     };
     World { discovery: Discovery::start(sources, inputs), asked, met, view }
@@ -83,7 +83,13 @@ fn peers(count: u8) -> Arc<PeerView> {
         let gossip_address = SocketAddr::from(([10, 0, 1, n], 7846));
         view.peers.insert(
             id,
-            muster_core::gossip::Peer { claim, parameters: None, live: true, gossip_address, quiet: false },
+            muster_core::gossip::Peer {
+                claim,
+                parameters: None,
+                live: true,
+                gossip_address,
+                is_polling: false,
+            },
         );
     }
     Arc::new(view)
@@ -183,7 +189,7 @@ async fn whom_the_slow_check_of_a_settled_group_finds_is_greeted_at_once() {
 async fn a_part_adds_to_the_answer_before_and_an_empty_one_takes_nothing_away() {
     let part = |addresses: &[&str]| {
         let addresses = addresses.iter().map(|text| text.parse().unwrap()).collect();
-        Some(Ok(Found { addresses, note: Some("stopped".to_owned()), part: true, ..Found::default() }))
+        Some(Ok(Found { addresses, note: Some("stopped".to_owned()), is_partial: true, ..Found::default() }))
     };
     let world = world(vec![
         ("one", vec![found(&["10.0.0.2:7846"]), part(&[])]),
@@ -204,8 +210,8 @@ async fn a_part_adds_to_the_answer_before_and_an_empty_one_takes_nothing_away() 
 
 #[tokio::test(start_paused = true)]
 async fn a_source_is_not_asked_again_before_its_answer_has_ended_or_it_wants_to_be() {
-    let ttl = Found { good_for: Some(Duration::from_secs(40)), ..Found::default() };
-    let throttled = Failure { again: Some(Duration::from_secs(90)), ..Failure::new("asked too often") };
+    let ttl = Found { valid_for: Some(Duration::from_secs(40)), ..Found::default() };
+    let throttled = Failure { retry_after: Some(Duration::from_secs(90)), ..Failure::new("asked too often") };
     let world = world(vec![("ttl", vec![Some(Ok(ttl))]), ("throttled", vec![Some(Err(throttled))])]);
     after(39).await;
     assert_eq!(world.asked[0].load(Ordering::SeqCst), 1);
@@ -230,7 +236,7 @@ async fn ten_thousand_addresses_are_greeted_a_few_at_a_time_and_a_bounded_number
     assert!(lock(&world.met).len() <= 2 * MAX_GREETINGS_PER_ROUND);
     after(60).await;
     let met: std::collections::BTreeSet<SocketAddr> = lock(&world.met).iter().copied().collect();
-    assert_eq!(met.len(), merge::MOST, "every candidate had its turn");
+    assert_eq!(met.len(), merge::MAX_CANDIDATES, "every candidate had its turn");
 }
 
 #[tokio::test(start_paused = true)]
@@ -238,7 +244,7 @@ async fn facts_of_a_failing_source_stay_and_a_change_rings() {
     let facts = |ending: Option<&str>| Facts {
         zone: Some("z".to_owned()),
         group_max: Some(9),
-        ending: ending.map(str::to_owned),
+        termination_notice: ending.map(str::to_owned),
         ..Facts::default()
     };
     let first = Found { facts: facts(None), ..Found::default() };
@@ -247,7 +253,7 @@ async fn facts_of_a_failing_source_stay_and_a_change_rings() {
         world(vec![("one", vec![Some(Ok(first)), Some(Err(second)), Some(Err(Failure::new("dead")))])]);
     tokio::time::sleep(Duration::from_millis(500)).await;
     let seen = world.discovery.seen();
-    assert_eq!((seen.zone.as_deref(), seen.group_max, seen.ending), (Some("z"), Some(9), None));
+    assert_eq!((seen.zone.as_deref(), seen.group_max, seen.termination_notice), (Some("z"), Some(9), None));
     after(10).await;
-    assert_eq!(world.discovery.seen().ending.as_deref(), Some("soon"));
+    assert_eq!(world.discovery.seen().termination_notice.as_deref(), Some("soon"));
 }

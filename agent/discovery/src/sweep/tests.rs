@@ -14,10 +14,10 @@ fn network(text: &str, prefix: u8) -> Cidr {
 struct Loopback;
 
 impl Routes for Loopback {
-    fn local(&self, _own: IpAddr) -> Result<(Cidr, u32), Failure> {
+    fn local_network(&self, _own: IpAddr) -> Result<(Cidr, u32), Failure> {
         Ok((network("10.0.0.1", 8), 1))
     }
-    fn source(&self, _to: SocketAddr) -> Option<IpAddr> {
+    fn source_address(&self, _to: SocketAddr) -> Option<IpAddr> {
         Some([127, 0, 0, 1].into())
     }
 }
@@ -52,18 +52,26 @@ async fn sweep(port: u16, networks: Vec<Cidr>) -> Sweep {
     Sweep {
         settings: SweepSettings { networks: vec![SweepNetwork::Local], rate: 10_000 },
         port,
-        prober: Prober::alone(&keys, "lab", any).await.unwrap(),
+        prober: Prober::on_own_socket(&keys, "lab", any).await.unwrap(),
         routes: Box::new(Loopback),
-        dice: Box::new(|| 77),
+        random: Box::new(|| 77),
         order: (!networks.is_empty()).then(|| SweepOrder::over(networks, 77)),
-        met: Vec::new(),
+        responders: Vec::new(),
     }
 }
 
 fn context(enough: bool) -> (LookupContext, watch::Sender<bool>, mpsc::UnboundedReceiver<SocketAddr>) {
     let (set, get) = watch::channel(enough);
     let (tell, told) = mpsc::unbounded_channel();
-    (LookupContext { own: ([127, 0, 0, 1], 7_846).into(), enough: get, tell }, set, told)
+    (
+        LookupContext {
+            own_address: ([127, 0, 0, 1], 7_846).into(),
+            has_enough_peers: get,
+            address_sender: tell,
+        },
+        set,
+        told,
+    )
 }
 
 #[tokio::test]
@@ -111,7 +119,7 @@ async fn a_sweep_stops_when_enough_are_known_and_goes_on_where_it_was() {
         set.send(true).unwrap();
         lookup.await.unwrap()
     };
-    assert!(part.part && part.addresses == [peer], "{part:?}");
+    assert!(part.is_partial && part.addresses == [peer], "{part:?}");
     let gone = sweep.order.as_ref().unwrap().progress().0;
     let note = format!("stopped after {gone} of 254 addresses: enough peers are known");
     assert!((16..254).contains(&gone) && part.note.as_deref() == Some(note.as_str()), "{part:?}");
@@ -134,10 +142,10 @@ async fn a_network_that_is_too_large_is_refused_and_said() {
 struct Subnet;
 
 impl Routes for Subnet {
-    fn local(&self, own: IpAddr) -> Result<(Cidr, u32), Failure> {
+    fn local_network(&self, own: IpAddr) -> Result<(Cidr, u32), Failure> {
         Ok((Cidr::around(own, 24), 1))
     }
-    fn source(&self, _to: SocketAddr) -> Option<IpAddr> {
+    fn source_address(&self, _to: SocketAddr) -> Option<IpAddr> {
         None
     }
 }

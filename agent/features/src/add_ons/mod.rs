@@ -104,7 +104,7 @@ pub enum Pings {
     /// Muster has set them.
     Short,
     /// A user has set them, so Muster leaves them alone.
-    Users,
+    SetByUser,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -124,9 +124,9 @@ pub struct AddOnSeen {
     /// The pods that have not ended, and are not stopping.
     pub pods: Vec<AddOnPod>,
     /// The Nodes that would take one of its pods.
-    pub machines: Vec<String>,
+    pub eligible_nodes: Vec<String>,
     /// Whether the cluster has more Nodes than were read.
-    pub has_more_machines: bool,
+    pub has_unread_nodes: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -152,7 +152,7 @@ impl AddOnSeen {
     }
 
     fn has_room_for(&self, pods: usize) -> bool {
-        self.machines.len() >= pods || self.has_more_machines
+        self.eligible_nodes.len() >= pods || self.has_unread_nodes
     }
 
     fn needs_budget(&self) -> bool {
@@ -180,7 +180,7 @@ impl AddOnSeen {
         let is_due = match self.pings {
             Pings::Default => are_short && self.has_room_for(2),
             Pings::Short => !are_short,
-            Pings::Users => false,
+            Pings::SetByUser => false,
         };
         (is_due && preconditions.may_change_pods)
             .then_some(AddOnStep::SetPings { add_on: self.add_on, are_short })
@@ -277,8 +277,8 @@ impl Spreader {
         }
 
         let has_other_machine =
-            seen.has_more_machines || seen.machines.iter().any(|name| Some(name) != first.node.as_ref());
-        let has_tried = self.machines_at_last_eviction.get(&seen.add_on) == Some(&seen.machines);
+            seen.has_unread_nodes || seen.eligible_nodes.iter().any(|name| Some(name) != first.node.as_ref());
+        let has_tried = self.machines_at_last_eviction.get(&seen.add_on) == Some(&seen.eligible_nodes);
         (has_other_machine && !has_tried)
             .then(|| AddOnStep::Move { add_on: seen.add_on, pod: second.name.clone() })
     }
@@ -296,7 +296,7 @@ impl Spreader {
         if let AddOnStep::Move { add_on, .. } = step
             && let Some(seen) = cluster.add_ons.iter().find(|seen| seen.add_on == *add_on)
         {
-            self.machines_at_last_eviction.insert(*add_on, seen.machines.clone());
+            self.machines_at_last_eviction.insert(*add_on, seen.eligible_nodes.clone());
         }
     }
 }

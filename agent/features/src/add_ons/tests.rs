@@ -24,8 +24,8 @@ pub(super) fn as_deployed(machines: &str) -> AddOnSeen {
         has_budget: false,
         has_users_budget: false,
         pods: Vec::new(),
-        machines: names(machines),
-        has_more_machines: false,
+        eligible_nodes: names(machines),
+        has_unread_nodes: false,
     }
 }
 
@@ -67,8 +67,8 @@ fn pings_follow_fast_failover_unless_a_user_has_set_them() {
     assert_eq!(steps(None, false, Pings::Default), []);
     assert_eq!(steps(Some(true), false, Pings::Default), set(true));
     assert_eq!(steps(Some(false), true, Pings::Short), set(false));
-    assert_eq!(steps(Some(true), true, Pings::Users), []);
-    assert_eq!(steps(Some(false), true, Pings::Users), []);
+    assert_eq!(steps(Some(true), true, Pings::SetByUser), []);
+    assert_eq!(steps(Some(false), true, Pings::SetByUser), []);
 }
 
 #[test]

@@ -58,7 +58,7 @@ pub struct Conditions {
     /// Whether it knows another machine, live or not, that may hold the address.
     pub has_peers: bool,
     /// Whether a server's Muster is silent. That server may come back with the address.
-    pub misses_server: bool,
+    pub has_silent_server: bool,
     /// Whether the MAC address that has the address may belong to a machine of this cluster.
     pub holder_may_be_member: bool,
 }
@@ -83,9 +83,9 @@ pub struct Output {
     /// It replaces a check that is still running.
     pub check: Option<Check>,
     /// Whether to ask for the default gateway's MAC address, and then probe for the floating address.
-    pub probes: bool,
+    pub sends_probe: bool,
     /// If set, announce to the neighbours that the floating address is at this MAC address.
-    pub announces: Option<MacAddress>,
+    pub announced_mac: Option<MacAddress>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,7 +119,7 @@ enum State {
 }
 
 /// One machine's part in the election. In each round, the caller calls [`Self::decide`], adds the address to the
-/// interface or removes it, and then calls [`Self::speak`].
+/// interface or removes it, and then calls [`Self::finish_round`].
 #[derive(Debug)]
 pub struct Election {
     own: Identity,
@@ -183,7 +183,7 @@ impl Election {
         self.monitor.follow(self.peers.holder());
 
         if self.is_held {
-            self.ranking.judge(now, self.peers.is_reached());
+            self.ranking.record_reachability(now, self.peers.is_reached());
         }
         let has_api = conditions.fitness.is_some_and(|fitness| fitness.has_api);
         self.neighbours.follow_partners(now, self.peers.partners().count(), has_api);
@@ -200,7 +200,7 @@ impl Election {
     }
 
     /// Ends the round, and returns what to send. `is_held` says whether the address is on the interface now.
-    pub fn speak(&mut self, now: Instant, is_held: bool) -> Output {
+    pub fn finish_round(&mut self, now: Instant, is_held: bool) -> Output {
         self.now = now;
         let was_held = std::mem::replace(&mut self.is_held, is_held);
         if is_held && !was_held {
@@ -226,8 +226,8 @@ impl Election {
             advert: is_due.then_some(advert),
             // The holder makes no check, because its own kernel would answer it.
             check: if is_held { None } else { self.monitor.take_check(now, self.peers.is_judge()) },
-            probes: self.neighbours.take_probe(now, self.probe_interval()),
-            announces: self.take_announcement(),
+            sends_probe: self.neighbours.take_probe(now, self.probe_interval()),
+            announced_mac: self.take_announcement(),
         }
     }
 
@@ -290,7 +290,11 @@ impl Election {
         };
         Advert {
             from: self.own,
-            rank: if self.is_held { self.ranking.as_holder(self.now) } else { self.ranking.proven(self.now) },
+            rank: if self.is_held {
+                self.ranking.as_holder(self.now)
+            } else {
+                self.ranking.as_candidate(self.now)
+            },
             holds: self.is_held,
             successor,
             sees_holder: self.vouches_for_holder() || successor.is_some(),
@@ -386,13 +390,13 @@ impl Election {
             Heard::Router(_) => true,
             // If no peer hears this machine, only the router's answer shows that it can send.
             Heard::Advert(_) | Heard::InUse(_) | Heard::Noise => {
-                !(self.peers.are_all_deaf() && self.neighbours.knows_router())
+                !(self.peers.none_hears_this_machine() && self.neighbours.knows_router())
             }
         }
     }
 
     fn probe_interval(&self) -> Option<Duration> {
-        let may_have_rival = self.is_held && self.conditions.misses_server;
+        let may_have_rival = self.is_held && self.conditions.has_silent_server;
         let may_be_cut_off =
             self.is_held && self.conditions.has_peers && self.peers.partners().next().is_none();
         let lacks_mac = match self.holder() {

@@ -13,11 +13,11 @@ pub struct Address {
     pub floating: Option<AddressSeen>,
     pub traffic: TrafficSeen,
     /// The duties that this run of Muster has not handed to the init system yet.
-    pub open_duties: BTreeSet<Duty>,
+    pub pending_duties: BTreeSet<Duty>,
     /// The duties whose init files are installed, by this run of Muster or an earlier one.
-    pub given_duties: BTreeSet<Duty>,
+    pub installed_duties: BTreeSet<Duty>,
     /// The programs (Keepalived, HAProxy) whose configuration file this run or an earlier one has replaced.
-    pub taken_programs: BTreeSet<Program>,
+    pub managed_programs: BTreeSet<Program>,
     /// For how long this run has had no health check from a load balancer.
     pub unchecked_for: Duration,
 }
@@ -26,7 +26,7 @@ pub struct Address {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AddressSeen {
     /// Whether it takes part in the election of the holder.
-    pub works: bool,
+    pub takes_part: bool,
     /// The MAC address of the network interface with which it takes part.
     pub mac: Option<MacAddress>,
     /// The MAC address of another machine that has the address.

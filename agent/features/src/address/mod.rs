@@ -33,7 +33,7 @@ impl Feature for Address {
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<AddressStep> {
         let fallbacks = Duty::ALL.into_iter().filter_map(|duty| choose_fallback_step(seen, settings, duty));
         let unwanted =
-            seen.own.taken_programs.iter().filter(|program| !needs_program(seen, settings, **program));
+            seen.own.managed_programs.iter().filter(|program| !needs_program(seen, settings, **program));
         let mut steps = Vec::from_iter(unwanted.map(|program| AddressStep::GiveBack(*program)));
 
         match choose_election_step(seen, settings) {
@@ -64,12 +64,12 @@ impl Feature for Address {
 fn choose_election_step(seen: View<'_, Address>, settings: &Settings) -> Option<AddressStep> {
     let address = seen.own.floating?;
     let should_take_part = takes_part(seen, address, settings);
-    (should_take_part != address.works).then_some(AddressStep::Hold { may: should_take_part })
+    (should_take_part != address.takes_part).then_some(AddressStep::Hold { may: should_take_part })
 }
 
 fn choose_fallback_step(seen: View<'_, Address>, settings: &Settings, duty: Duty) -> Option<AddressStep> {
     if needs_fallback(seen, settings, duty) {
-        return seen.own.open_duties.contains(&duty).then_some(AddressStep::ArrangeFallback(duty));
+        return seen.own.pending_duties.contains(&duty).then_some(AddressStep::ArrangeFallback(duty));
     }
 
     // Removal has a stricter test, because `needs_fallback` is also false for a while during a restore (a server is
@@ -78,7 +78,7 @@ fn choose_fallback_step(seen: View<'_, Address>, settings: &Settings, duty: Duty
         Duty::KeepAddress => settings.floating_address.is_none() || seen.record.role() == Some(Role::Agent),
         Duty::AnswerChecks => seen.own.unchecked_for >= BALANCER_GONE_AFTER,
     };
-    (is_obsolete && seen.own.given_duties.contains(&duty)).then_some(AddressStep::RemoveFallback(duty))
+    (is_obsolete && seen.own.installed_duties.contains(&duty)).then_some(AddressStep::RemoveFallback(duty))
 }
 
 fn needs_fallback(seen: View<'_, Address>, settings: &Settings, duty: Duty) -> bool {
@@ -93,19 +93,21 @@ fn needs_fallback(seen: View<'_, Address>, settings: &Settings, duty: Duty) -> b
 /// running, because clients may use them.
 fn needs_program(seen: View<'_, Address>, settings: &Settings, program: Program) -> bool {
     let is_chosen = match program {
-        Program::Keepalived => settings.engine == Engine::HaproxyKeepalived,
-        Program::Haproxy => settings.engine != Engine::Muster,
+        Program::Keepalived => settings.balancer_engine == Engine::HaproxyKeepalived,
+        Program::Haproxy => settings.balancer_engine != Engine::Muster,
     };
     is_chosen && is_balancer(seen, settings) && !has_resigned(seen)
 }
 
 /// Whether a balancer must stop carrying traffic: it leaves, is being terminated, or its cluster was superseded.
 fn has_resigned(seen: View<'_, Address>) -> bool {
-    seen.requests.leave.is_some() || seen.discovery.ending.is_some() || is_outranked(seen.record, seen.peers)
+    seen.requests.leave.is_some()
+        || seen.discovery.termination_notice.is_some()
+        || is_outranked(seen.record, seen.peers)
 }
 
 fn is_balancer(seen: View<'_, Address>, settings: &Settings) -> bool {
-    settings.balances && seen.record.data == Data::None
+    settings.is_balancer && seen.record.data == Data::None
 }
 
 fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings) -> bool {
@@ -119,7 +121,7 @@ fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings
     // A server is no member during a restore or a recovery, but its pods keep serving, so it stays in the election.
     let may_serve_site =
         seen.own.traffic.is_web_open != Some(false) && seen.record.role() != Some(Role::Agent);
-    let keeps_taking_part = address.works && may_serve_site && seen.requests.leave.is_none();
+    let keeps_taking_part = address.takes_part && may_serve_site && seen.requests.leave.is_none();
     seen.record.is_member_server() || keeps_taking_part
 }
 
@@ -131,7 +133,7 @@ pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditi
         fitness: Some(judge_fitness(seen, settings)),
         lacks_carrier: false,
         has_peers: list_other_voters(seen).next().is_some() || seen.heard().any(may_hold),
-        misses_server: list_silent_voters(seen).next().is_some(),
+        has_silent_server: list_silent_voters(seen).next().is_some(),
         holder_may_be_member: holder.is_some_and(|mac| may_be_member(seen, mac)),
     }
 }
@@ -170,7 +172,7 @@ fn may_hold(claim: &Claim) -> bool {
 fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Fitness {
     let unfit = Fitness { is_web_open: Some(false), ..Fitness::default() };
     if is_balancer(seen, settings) {
-        return Fitness { stays: true, ..unfit };
+        return Fitness { is_staying: true, ..unfit };
     }
     // A drill that simulates this holder's failure moves the address away.
     if seen.requests.drill.is_some_and(|hold| hold.off == DrillTarget::Address) {
@@ -179,9 +181,9 @@ fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Fitness {
 
     let unit = &seen.k3s.server_unit;
     Fitness {
-        balances: false,
+        is_working_balancer: false,
         is_web_open: seen.own.traffic.is_web_open,
-        stays: traffic::stays(seen),
+        is_staying: traffic::stays(seen),
         runs_k3s: matches!(unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting) | Known::Unknown(_)),
         has_api: seen.core.serves(),
     }

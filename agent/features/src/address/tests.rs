@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use muster_core::decide::Observed;
-use muster_core::decide::heal::{Hold, LeaveRequest};
+use muster_core::decide::heal::{DrillRequest, LeaveRequest};
 
 use super::*;
 use crate::testing::{certified, facts_of, heal_of, hears, record, server, settings, view_of};
@@ -51,7 +51,8 @@ fn a_server_takes_part_while_it_is_a_member_or_its_site_answers() {
         let mut seen = serving(&ours);
         changes.iter().for_each(|change| change(&mut seen));
         for (works, may) in [false, true].into_iter().zip(*expected) {
-            facts_of::<Address>(&mut seen).floating = Some(AddressSeen { works, ..AddressSeen::default() });
+            facts_of::<Address>(&mut seen).floating =
+                Some(AddressSeen { takes_part: works, ..AddressSeen::default() });
             let act = (may != works).then_some(AddressStep::Hold { may });
             assert_eq!(choose_election_step(view_of(&seen), &ours), act, "{what}, works: {works}");
         }
@@ -64,23 +65,23 @@ fn a_server_takes_part_while_it_is_a_member_or_its_site_answers() {
 fn a_server_that_is_about_to_go_offers_less() {
     let ours = settings(&[]);
     let drills: Change = |seen| {
-        let hold = Hold::begin(DrillTarget::Address, seen.now, Duration::from_secs(9));
+        let hold = DrillRequest::begin(DrillTarget::Address, seen.now, Duration::from_secs(9));
         heal_of(seen).requests.drill = Some(hold);
     };
     let stops: Change = |seen| facts_of::<Address>(seen).traffic.is_stopping = true;
     let shuts_down: Change = |seen| seen.k3s.ready = Known::Yes(false);
 
-    assert!(judge_fitness(view_of(&serving(&ours)), &ours).stays);
+    assert!(judge_fitness(view_of(&serving(&ours)), &ours).is_staying);
     for change in [leaves, stops, shuts_down, drills] {
         let mut seen = serving(&ours);
         change(&mut seen);
-        assert!(!judge_fitness(view_of(&seen), &ours).stays);
+        assert!(!judge_fitness(view_of(&seen), &ours).is_staying);
     }
 }
 
 #[test]
 fn a_balancer_may_hold_it_while_it_knows_a_cluster_and_stays() {
-    let ours = Settings { balances: true, ..settings(&[]) };
+    let ours = Settings { is_balancer: true, ..settings(&[]) };
     let mut seen = serving(&ours);
     has_no_cluster(&mut seen);
     assert_eq!(choose_election_step(view_of(&seen), &ours), Some(AddressStep::Hold { may: true }));
@@ -95,7 +96,7 @@ fn a_balancer_may_hold_it_while_it_knows_a_cluster_and_stays() {
 fn the_answers_for_a_balancer_go_after_an_hour_without_a_check() {
     let ours = settings(&[]);
     let mut seen = serving(&ours);
-    facts_of::<Address>(&mut seen).given_duties = [Duty::AnswerChecks].into();
+    facts_of::<Address>(&mut seen).installed_duties = [Duty::AnswerChecks].into();
 
     for (minutes, step) in [(59, None), (60, Some(AddressStep::RemoveFallback(Duty::AnswerChecks)))] {
         facts_of::<Address>(&mut seen).unchecked_for = Duration::from_secs(minutes * 60);

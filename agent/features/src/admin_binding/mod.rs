@@ -24,13 +24,13 @@ const WRITES: &[Write] = &[Write {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdminBinding {
     /// The public ID of the cluster token that this machine currently uses.
-    pub token: Option<String>,
-    pub bound: Bound,
+    pub token_id: Option<String>,
+    pub bound: BoundSubject,
 }
 
 /// Whom the ClusterRoleBinding grants its rights to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Bound {
+pub enum BoundSubject {
     #[default]
     Unknown,
     /// There is no binding.
@@ -76,24 +76,24 @@ impl Feature for AdminBinding {
 }
 
 pub fn is_managed_here(seen: View<'_, AdminBinding>) -> bool {
-    seen.record.is_member_server() && seen.core.serves() && seen.record.adopting().is_none()
+    seen.record.is_member_server() && seen.core.serves() && seen.record.pending_adoption_step().is_none()
 }
 
 fn find_step(seen: View<'_, AdminBinding>, settings: &Settings) -> Option<BindingStep> {
-    if !is_managed_here(seen) || seen.peers.retired {
+    if !is_managed_here(seen) || seen.peers.is_token_retired {
         return None;
     }
-    let group = admin_group(seen.own.token.as_ref()?);
+    let group = admin_group(seen.own.token_id.as_ref()?);
 
     // Replace the binding only if a majority of the servers, and all live ones, use this token. Otherwise a server
     // that was off during a rotation would bring the old group back.
     let is_agreed = is_used_by_most(seen.shared(), settings)
-        && seen.other_servers().all(|claim| claim.token.uses == seen.own.token);
+        && seen.other_servers().all(|claim| claim.token.uses == seen.own.token_id);
     match &seen.own.bound {
-        Bound::Unknown => None,
-        Bound::Nobody => Some(BindingStep::Create { group }),
-        Bound::Group(bound) if *bound == group => None,
-        Bound::Group(_) | Bound::Other => is_agreed.then_some(BindingStep::Replace { group }),
+        BoundSubject::Unknown => None,
+        BoundSubject::Nobody => Some(BindingStep::Create { group }),
+        BoundSubject::Group(bound) if *bound == group => None,
+        BoundSubject::Group(_) | BoundSubject::Other => is_agreed.then_some(BindingStep::Replace { group }),
     }
 }
 
@@ -103,10 +103,10 @@ mod tests {
     use crate::testing::{decide, facts_of, find_step, healer, settings, view};
 
     /// The step of a server with the token `own`. A server beyond the list is silent.
-    fn step(bound: Bound, others: &[&str]) -> Option<BindingStep> {
+    fn step(bound: BoundSubject, others: &[&str]) -> Option<BindingStep> {
         let ours = settings(&[]);
         let (mut seen, _) = healer(&ours);
-        *facts_of::<AdminBinding>(&mut seen) = AdminBinding { token: Some("own".into()), bound };
+        *facts_of::<AdminBinding>(&mut seen) = AdminBinding { token_id: Some("own".into()), bound };
         for (at, peer) in view(&mut seen).peers.values_mut().enumerate() {
             peer.live = at < others.len();
             peer.claim_mut().token.uses = others.get(at).map(|id| (*id).to_owned());
@@ -116,19 +116,19 @@ mod tests {
 
     #[test]
     fn only_a_server_whose_token_the_others_use_replaces_the_binding() {
-        let other = || Bound::Group(admin_group("other"));
+        let other = || BoundSubject::Group(admin_group("other"));
         let replace = Some(BindingStep::Replace { group: admin_group("own") });
         assert_eq!(step(other(), &["own", "own"]), replace);
         assert_eq!(step(other(), &["own"]), replace);
-        assert_eq!(step(Bound::Other, &["own", "own"]), replace);
+        assert_eq!(step(BoundSubject::Other, &["own", "own"]), replace);
         assert_eq!(step(other(), &["own", "other"]), None, "the rotation is not over");
         assert_eq!(step(other(), &[]), None, "it may have missed a rotation");
     }
 
     #[test]
     fn a_binding_is_created_only_if_it_is_known_to_be_missing() {
-        assert_eq!(step(Bound::Nobody, &[]), Some(BindingStep::Create { group: admin_group("own") }));
-        assert_eq!(step(Bound::Unknown, &["own", "own"]), None);
-        assert_eq!(step(Bound::Group(admin_group("own")), &["own", "own"]), None);
+        assert_eq!(step(BoundSubject::Nobody, &[]), Some(BindingStep::Create { group: admin_group("own") }));
+        assert_eq!(step(BoundSubject::Unknown, &["own", "own"]), None);
+        assert_eq!(step(BoundSubject::Group(admin_group("own")), &["own", "own"]), None);
     }
 }

@@ -9,7 +9,7 @@ use muster_core::types::{Instant, Rule};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Backups {
     /// `None` if backups are off, and on a machine that has only a worker token.
-    pub here: Option<BackupsSeen>,
+    pub local: Option<BackupsSeen>,
     /// Since when this server has been an etcd voter with a ready API.
     pub serving_since: Option<Instant>,
 }
@@ -19,19 +19,19 @@ pub struct Backups {
 pub struct BackupsSeen {
     /// The wall clock, in seconds since 1970. The names of backups use it.
     pub now_unix: i64,
-    pub started_unix: i64,
+    pub muster_started_unix: i64,
     /// Whether a step runs in the background.
-    pub busy: bool,
+    pub is_busy: bool,
     /// The newest backup on this disk, and the last one that passed a test here.
-    pub own: BackupClaim,
+    pub local_backups: BackupClaim,
     /// Whether the directory has changed since it was pruned.
-    pub changed: bool,
+    pub needs_pruning: bool,
     /// The newest backup that was made here, until it is uploaded to the store.
-    pub unstored: Option<String>,
+    pub pending_upload: Option<String>,
     /// When the last attempt to make or copy a backup ended, and how many have failed in a row.
-    pub attempted: Option<(Instant, u32)>,
+    pub last_attempt: Option<(Instant, u32)>,
     /// When the last upload failed, and the ID of its backup.
-    pub upload_failed: Option<(Instant, String)>,
+    pub last_failed_upload: Option<(Instant, String)>,
     /// The last check of the store, and when it ended.
     pub store_check: Option<(Instant, StoreCheck)>,
     /// The number of the last completed change of the cluster's settings, and since when Muster has known of it.
@@ -40,7 +40,7 @@ pub struct BackupsSeen {
     pub tested_unix: Option<i64>,
     /// Whether that test has failed, even if the machine was too busy for it.
     pub has_test_failed: bool,
-    pub began: Instant,
+    pub step_began_at: Instant,
     /// The causes of the last attempts that failed. The fields above have their times.
     pub causes: BackupCauses,
     /// `None` without a store.

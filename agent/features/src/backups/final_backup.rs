@@ -45,7 +45,7 @@ impl Stage {
     }
 
     /// Whether the `earlier` stage's backup is enough. One from `Stuck` does for `Last`, as no time is left.
-    pub fn continues(self, earlier: Self) -> bool {
+    pub fn can_reuse_backup_of(self, earlier: Self) -> bool {
         self == earlier || (earlier, self) == (Self::Stuck, Self::Last)
     }
 }
@@ -67,7 +67,7 @@ pub(super) fn is_due(seen: View<'_, Backups>) -> bool {
 
 /// The backup's progress, if this is a server that ends in a cluster with etcd and a store. Otherwise `None`.
 fn progress_if_ending(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
-    let progress = seen.own.here.as_ref()?.final_backup.as_ref()?;
+    let progress = seen.own.local.as_ref()?.final_backup.as_ref()?;
     let is_ending = seen.core.is_unattended() && seen.record.is_member_server();
 
     // A peer's cluster of a later era has replaced this one, so this old data must not become the newest backup.
@@ -86,7 +86,7 @@ fn progress_if_last_server(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> 
 }
 
 /// Plans a snapshot if this server ends and no other one stays. The snapshot runs in the background.
-pub(super) fn store_snapshot(seen: View<'_, Backups>) -> Option<FinalStep> {
+pub(super) fn plan_snapshot(seen: View<'_, Backups>) -> Option<FinalStep> {
     let progress = progress_if_ending(seen)?;
     let is_needed = seen.core.serves() && !progress.has_snapshot && !seen.core.has_staying_server();
 
@@ -98,7 +98,7 @@ fn may_begin(seen: View<'_, Backups>, progress: &FinalBackupSeen) -> bool {
 }
 
 /// Holds the last server back while k3s serves, and stops k3s once the store has a snapshot.
-pub(super) fn begin(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
+pub(super) fn hold_until_snapshot(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
     let progress = progress_if_last_server(seen)?;
     if !is_only_voter(seen.k3s.members.yes()?, &seen.node.name) {
         return None;
@@ -109,9 +109,9 @@ pub(super) fn begin(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
 
 /// Uploads the database once k3s is down. k3s stays down until the machine boots again, or its termination notice
 /// is withdrawn.
-pub(super) fn finish(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
+pub(super) fn hold_until_database(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
     let progress = progress_if_last_server(seen)?;
-    let has_server_to_join = seen.core.find_target().is_some();
+    let has_server_to_join = seen.core.find_join_server().is_some();
     if !has_stopped(seen) || has_server_to_join {
         return None;
     }

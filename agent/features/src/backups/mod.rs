@@ -17,7 +17,7 @@ use muster_core::status::Status;
 pub use facts::{BackupCauses, Backups, BackupsSeen, FailedAttempt, FinalBackupSeen};
 pub use roster::build_roster;
 pub use step::{BackupStep, FinalStep, RoutineStep};
-pub use warnings::not_stored;
+pub use warnings::warn_not_stored;
 
 impl Feature for Backups {
     const NAME: &str = "backups";
@@ -28,13 +28,13 @@ impl Feature for Backups {
     }
 
     fn plan(seen: View<'_, Self>, settings: &Settings, situation: Situation<'_>) -> Work<BackupStep> {
-        let snapshot = if situation.remains_server { final_backup::store_snapshot(seen) } else { None };
+        let snapshot = if situation.remains_server { final_backup::plan_snapshot(seen) } else { None };
         let routine = schedule::next_step(seen, settings, situation);
         Work::of(snapshot.map(BackupStep::Final).into_iter().chain(routine.map(BackupStep::Routine)))
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
-        Some(ClaimPart::Backups(seen.own.here.as_ref()?.own.clone()))
+        Some(ClaimPart::Backups(seen.own.local.as_ref()?.local_backups.clone()))
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {
@@ -42,13 +42,13 @@ impl Feature for Backups {
     }
 
     fn report_condition(&self, condition: &mut Condition) {
-        condition.backups = self.here.as_ref().map(|here| here.own.clone());
+        condition.backups = self.local.as_ref().map(|here| here.local_backups.clone());
     }
 
     fn hold(seen: View<'_, Self>, checkpoint: Checkpoint) -> Option<Hold<BackupStep>> {
         match checkpoint {
-            Checkpoint::GiveUpVote => final_backup::begin(seen),
-            Checkpoint::StartToLeave => final_backup::finish(seen),
+            Checkpoint::GiveUpVote => final_backup::hold_until_snapshot(seen),
+            Checkpoint::StartToLeave => final_backup::hold_until_database(seen),
             _ => None,
         }
     }

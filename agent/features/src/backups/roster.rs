@@ -9,7 +9,7 @@ use muster_core::config::Settings;
 use muster_core::feature::View;
 use muster_core::gossip::Role;
 use muster_core::types::Instance;
-use muster_core::types::recovery::number;
+use muster_core::types::recovery::recovery_number;
 
 /// Builds the roster; `None` while this machine knows no cluster. A server whose instance is unknown is listed as
 /// unidentified, so that no cloud can ever prove it gone.
@@ -40,7 +40,7 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
     let identify = |(instance, name): (Option<&Instance>, &str)| {
         (instance.cloned().unwrap_or_else(|| Instance::unidentified(name)), name.to_owned())
     };
-    let recovery = number(seen.record.recovery.as_ref());
+    let recovery = recovery_number(seen.record.recovery.as_ref());
     // After a restore, the roster also says to which backup the cluster has gone back, and since which recovery.
     let since = DataVersion { era: certificate.era, recovery, revision: 0 };
     let restored_backup = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.clone());

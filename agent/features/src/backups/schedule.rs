@@ -60,7 +60,7 @@ pub(super) fn next_step(
     if super::final_backup::is_due(seen) {
         return None;
     }
-    let here = seen.own.here.as_ref().filter(|here| !here.busy)?;
+    let here = seen.own.local.as_ref().filter(|here| !here.is_busy)?;
     seen.record.certificate.as_ref()?;
     let others = seen.live_members().filter_map(|claim| {
         Some(Holder {
@@ -73,7 +73,7 @@ pub(super) fn next_step(
         })
     });
     let own = Holder {
-        backups: &here.own,
+        backups: &here.local_backups,
         id: &seen.node.id,
         address: seen.node.address,
         zone: seen.core.zone(settings),
@@ -86,7 +86,7 @@ pub(super) fn next_step(
 
 fn prune(inputs: &Inputs<'_>) -> Option<RoutineStep> {
     let has_listened = inputs.seen.core.running_for() >= FIRST_PRUNE_DELAY;
-    (inputs.here.changed && has_listened)
+    (inputs.here.needs_pruning && has_listened)
         .then(|| RoutineStep::Prune { keep: find_last_tested(&inputs.holders) })
 }
 
@@ -97,7 +97,7 @@ fn make_or_copy(inputs: &Inputs<'_>) -> Option<RoutineStep> {
         1 => FIRST_RETRY_DELAY,
         _ => RETRY_DELAY,
     };
-    if here.attempted.is_some_and(|(at, failures)| seen.age(at) < backoff(failures)) {
+    if here.last_attempt.is_some_and(|(at, failures)| seen.age(at) < backoff(failures)) {
         return None;
     }
     if find_overdue(inputs).is_some_and(|overdue| has_turn_to_make(&seen.node.id, holders, overdue)) {
@@ -117,7 +117,8 @@ fn test(inputs: &Inputs<'_>) -> Option<RoutineStep> {
         return None;
     }
     let has_tested_today = here.tested_unix.is_some_and(|at| here.now_unix.saturating_sub(at) < DAY);
-    if has_tested_today || !has_turn_to_test(&seen.node.id, holders, here.started_unix, here.now_unix) {
+    if has_tested_today || !has_turn_to_test(&seen.node.id, holders, here.muster_started_unix, here.now_unix)
+    {
         return None;
     }
     let id = newest(holders, here.now_unix)?;
@@ -130,9 +131,9 @@ fn is_removed(inputs: &Inputs<'_>) -> bool {
 }
 
 fn upload(inputs: &Inputs<'_>) -> Option<RoutineStep> {
-    let id = inputs.here.unstored.as_ref()?;
+    let id = inputs.here.pending_upload.as_ref()?;
     // The backoff applies only to the backup that failed, and ends once a later check finds the store writable.
-    let failed = inputs.here.upload_failed.as_ref().filter(|(_, failed)| failed == id);
+    let failed = inputs.here.last_failed_upload.as_ref().filter(|(_, failed)| failed == id);
     let worked_at =
         inputs.here.store_check.as_ref().filter(|(_, check)| check.can_write()).map(|(at, _)| *at);
     let is_backing_off =

@@ -43,7 +43,7 @@ pub struct EtcdSpace {
     pub alarms: Vec<Alarm>,
     pub running: Option<SpaceStep>,
     /// Whether a failed step is in its backoff. Other servers may go first meanwhile.
-    pub is_resting: bool,
+    pub is_backing_off: bool,
     least_use_since_compaction: Option<u64>,
     defragmented: Option<Defragmented>,
     measured_at: Option<Instant>,
@@ -137,7 +137,7 @@ impl EtcdSpace {
     }
 
     fn is_idle(&self) -> bool {
-        self.running.is_none() && !self.is_resting
+        self.running.is_none() && !self.is_backing_off
     }
 
     /// Whether the alarm is raised, and a defragmentation here may help.
@@ -172,7 +172,9 @@ impl EtcdSpace {
 
 /// Whether Muster frees space on this machine, or only reports.
 pub fn is_enabled(seen: View<'_, EtcdSpace>) -> bool {
-    seen.record.is_member_server() && seen.record.adopting().is_none() && !seen.k3s.damage.only_reports
+    seen.record.is_member_server()
+        && seen.record.pending_adoption_step().is_none()
+        && !seen.k3s.damage.is_healing_off
 }
 
 /// The usage, unless no step may begin now.

@@ -67,7 +67,7 @@ fn a_fragmented_file_waits_for_the_usual_turn() {
             NO_TURN,
             PAUSED,
             ("little is free", |seen| read(seen, usage(85, 78), &[])),
-            ("it has just restarted", |seen| heal_of(seen).restart.restarted = Some(seen.now)),
+            ("it has just restarted", |seen| heal_of(seen).restart.restarted_at = Some(seen.now)),
         ],
     );
 
@@ -93,8 +93,8 @@ fn under_the_alarm_the_claims_give_the_order_and_k3s_need_not_serve() {
             }),
             ("a lower identity waits", |seen| seen.node.id = id(9)),
             ("the others may not know its claim", |seen| space(seen).waiting_since = Some(seen.now)),
-            ("healing is off", |seen| seen.k3s.damage.only_reports = true),
-            ("it has just failed", |seen| space(seen).is_resting = true),
+            ("healing is off", |seen| seen.k3s.damage.is_healing_off = true),
+            ("it has just failed", |seen| space(seen).is_backing_off = true),
         ],
     );
 

@@ -17,7 +17,7 @@ pub struct MachineSeen {
     pub name: String,
     pub address: IpAddr,
     /// The version of its kubelet's Lease.
-    pub lease: Option<String>,
+    pub lease_version: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct PodSeen {
     pub uid: String,
     pub is_ready: bool,
     /// Whether the pod has a PersistentVolumeClaim.
-    pub has_claim: bool,
+    pub has_volume_claim: bool,
 }
 
 /// An EndpointSlice that Kubernetes computes from pod readiness. Others are left out: nothing would undo a mark.
@@ -94,7 +94,7 @@ impl Backends {
                 let pod = self.pods.iter().find(|pod| Some(&pod.uid) == endpoint.pod_uid.as_ref());
                 let Some(pod) = pod else { continue };
                 // Skip pods with a PVC: a database operator may react with a failover that cannot be undone.
-                if pod.has_claim || spared.contains(&pod.uid) {
+                if pod.has_volume_claim || spared.contains(&pod.uid) {
                     continue;
                 }
                 if pod.is_ready {

@@ -37,7 +37,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 pub enum Origin {
     /// It has just been created, and has no annotation yet.
     Young,
-    Marked,
+    Annotated,
     Older,
 }
 
@@ -50,9 +50,9 @@ pub struct Failover {
     /// Whether this machine has noted that it created a cluster. An older Muster notes nothing. `None` if unknown.
     pub is_creator: Option<bool>,
     /// On a server: the Nodes whose kubelet has missed a renewal of its Lease.
-    pub overdue: BTreeSet<String>,
+    pub overdue_nodes: BTreeSet<String>,
     /// On an agent: the API servers that have stopped acknowledging its packets.
-    pub stalled: BTreeSet<IpAddr>,
+    pub stalled_servers: BTreeSet<IpAddr>,
     /// The suspects that have answered this machine earlier, and now do not even refuse a connection.
     pub unreachable: BTreeSet<IpAddr>,
     /// `None` until the unreachable machines' pods have been read, and again after a step.
@@ -75,10 +75,10 @@ impl Feature for Failover {
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
         self.renewals.clone_from(&earlier.renewals);
         for machine in self.backends.iter().flat_map(|backends| &backends.machines) {
-            let first = Renewal { version: machine.lease.clone(), changed_at: None };
+            let first = Renewal { version: machine.lease_version.clone(), changed_at: None };
             let last = self.renewals.entry(machine.address).or_insert(first);
-            if last.version != machine.lease {
-                *last = Renewal { version: machine.lease.clone(), changed_at: Some(seen.now) };
+            if last.version != machine.lease_version {
+                *last = Renewal { version: machine.lease_version.clone(), changed_at: Some(seen.now) };
             }
         }
         self.renewals.retain(|address, _| self.unreachable.contains(address));
@@ -124,7 +124,7 @@ fn is_creating(seen: View<'_, Failover>) -> bool {
 
 /// Whether fast failover is on: by the setting, or else by the cluster's origin. `None` while that is unknown.
 pub fn is_on(seen: View<'_, Failover>) -> Option<bool> {
-    if !seen.record.is_member() || seen.record.adopting().is_some() {
+    if !seen.record.is_member() || seen.record.pending_adoption_step().is_some() {
         return None;
     }
     if seen.own.setting.is_some() {
@@ -135,7 +135,7 @@ pub fn is_on(seen: View<'_, Failover>) -> Option<bool> {
         return seen.other_servers().any(|server| server.failover.is_some()).then_some(true);
     }
     match seen.own.origin? {
-        Origin::Marked => Some(true),
+        Origin::Annotated => Some(true),
         Origin::Young => seen.own.is_creator,
         Origin::Older => Some(false),
     }
@@ -164,7 +164,7 @@ pub fn list_targets(seen: View<'_, Failover>) -> Targets {
             continue;
         }
         targets.all.insert(claim.address);
-        targets.has_workers |= peer.quiet;
+        targets.has_workers |= peer.is_polling;
         if is_server && is_suspect(seen, peer) {
             targets.suspects.insert(claim.address, claim.name.clone());
         }
@@ -176,7 +176,7 @@ pub fn list_targets(seen: View<'_, Failover>) -> Targets {
 }
 
 fn is_suspect(seen: View<'_, Failover>, peer: &Peer) -> bool {
-    !peer.live || (peer.quiet && seen.own.overdue.contains(&peer.claim.name))
+    !peer.live || (peer.is_polling && seen.own.overdue_nodes.contains(&peer.claim.name))
 }
 
 fn plan_marks(seen: View<'_, Failover>) -> Option<FailoverStep> {
@@ -214,7 +214,7 @@ fn find_witness(seen: View<'_, Failover>, address: IpAddr) -> Option<&Claim> {
 /// server that the agent cannot reach is of no use to it.
 fn plan_disconnect(seen: View<'_, Failover>) -> Option<FailoverStep> {
     let unreachable = &seen.own.unreachable;
-    let server = *seen.own.stalled.intersection(unreachable).next()?;
+    let server = *seen.own.stalled_servers.intersection(unreachable).next()?;
     let has_another = seen.other_servers().any(|other| !unreachable.contains(&other.address));
     has_another.then_some(FailoverStep::Disconnect { server })
 }

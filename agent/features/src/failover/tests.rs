@@ -8,7 +8,7 @@ use crate::testing::{
 };
 
 fn machine(n: u8) -> MachineSeen {
-    MachineSeen { name: format!("node{n}"), address: address(n), lease: Some("1".into()) }
+    MachineSeen { name: format!("node{n}"), address: address(n), lease_version: Some("1".into()) }
 }
 
 /// A Service with the pod `web-N` on each of these machines.
@@ -24,7 +24,7 @@ fn service(name: &str, machines: &[u8]) -> SliceSeen {
 }
 
 fn backends() -> Backends {
-    let pod = PodSeen { name: "web-3".into(), uid: "uid-3".into(), is_ready: true, has_claim: false };
+    let pod = PodSeen { name: "web-3".into(), uid: "uid-3".into(), is_ready: true, has_volume_claim: false };
     Backends { machines: vec![machine(3)], pods: vec![pod], slices: vec![service("web", &[2, 3])] }
 }
 
@@ -34,7 +34,7 @@ fn after_power_cut() -> Observed {
     view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
     peer(&mut seen, 2).failover = Some(Box::new(FailoverClaim { unreachable: vec![address(3)] }));
     *facts(&mut seen) = Failover {
-        origin: Some(Origin::Marked),
+        origin: Some(Origin::Annotated),
         unreachable: [address(3)].into(),
         backends: Some(backends()),
         ..Failover::default()
@@ -104,7 +104,7 @@ fn a_kubelet_that_renews_its_lease_keeps_its_pods() {
     for version in ["1", "2"] {
         let earlier = facts(&mut seen).clone();
         let mut now = earlier.clone();
-        now.backends.as_mut().unwrap().machines[0].lease = Some(version.into());
+        now.backends.as_mut().unwrap().machines[0].lease_version = Some(version.into());
         now.recall(&earlier, seen.view());
         *facts(&mut seen) = now;
     }
@@ -118,7 +118,7 @@ fn a_kubelet_that_renews_its_lease_keeps_its_pods() {
 fn a_pod_is_spared_if_a_false_alarm_could_do_harm() {
     type Change = fn(&mut Backends);
     let reasons: [(&str, Change); 6] = [
-        ("it has a claim", |all| all.pods[0].has_claim = true),
+        ("it has a claim", |all| all.pods[0].has_volume_claim = true),
         ("it is the last", |all| all.slices = vec![service("web", &[3])]),
         ("it is the last of another Service", |all| all.slices.push(service("admin", &[3]))),
         ("the other one is unreachable, too", |all| all.machines.push(machine(2))),
@@ -147,11 +147,11 @@ fn endpoints_follow_a_pod_that_is_marked_already_and_a_dead_api() {
 #[test]
 fn a_worker_is_probed_only_while_its_lease_is_overdue() {
     let (mut seen, _) = healer(&settings(&[]));
-    view(&mut seen).peers.get_mut(&id(3)).unwrap().quiet = true;
+    view(&mut seen).peers.get_mut(&id(3)).unwrap().is_polling = true;
     let targets = list_targets(view_of(&seen));
     assert!(targets.has_workers && targets.suspects.is_empty());
 
-    facts(&mut seen).overdue = ["node3".into()].into();
+    facts(&mut seen).overdue_nodes = ["node3".into()].into();
     assert_eq!(list_targets(view_of(&seen)).suspects, [(address(3), "node3".into())].into());
 }
 
@@ -162,7 +162,7 @@ fn an_agent_leaves_an_unreachable_server_unless_it_reaches_none() {
     record(&mut seen).data = Data::member(Role::Agent, &born);
     assert_eq!(steps(&seen), [], "no connection waits for it");
 
-    facts(&mut seen).stalled = [address(3)].into();
+    facts(&mut seen).stalled_servers = [address(3)].into();
     assert_eq!(steps(&seen), [FailoverStep::Disconnect { server: address(3) }]);
 
     facts(&mut seen).unreachable.insert(address(2));

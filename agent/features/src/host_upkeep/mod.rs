@@ -11,7 +11,7 @@ use muster_core::types::Rule;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostUpkeep {
     /// The names of the host checks that no longer pass, and that Muster may be able to correct.
-    pub changed: BTreeSet<&'static str>,
+    pub failing_checks: BTreeSet<&'static str>,
     /// Whether a running pod has lost the packet rules of its host ports.
     pub lacks_host_ports: bool,
 }
@@ -22,10 +22,10 @@ impl Feature for HostUpkeep {
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<CorrectHost> {
         let mut steps = Vec::new();
-        if !seen.own.changed.is_empty() {
+        if !seen.own.failing_checks.is_empty() {
             steps.push(CorrectHost::Settings);
         }
-        if seen.own.lacks_host_ports && seen.record.adopting().is_none() {
+        if seen.own.lacks_host_ports && seen.record.pending_adoption_step().is_none() {
             steps.push(CorrectHost::HostPorts);
         }
         if is_watched(seen) { Work::of(steps) } else { Work::default() }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use muster_core::config::Settings;
 use muster_core::decide::UPGRADE_FAILURES;
 use muster_core::decide::admission::Operation;
-use muster_core::decide::change::turn_waits::{just_restarted, leaves_it_to_a_person, outside_its_slot};
+use muster_core::decide::change::turn_waits::{wait_after_restart, wait_for_agent_slot, wait_for_operator};
 use muster_core::decide::heal::quorum::{restart_stops_api, voters};
 use muster_core::feature::{
     CATCH_UP_TIMEOUT, Checkpoint, ClaimPart, Due, Feature, Hold, RequiredServers, Saved, Situation, View,
@@ -22,7 +22,7 @@ use muster_core::founding::Certificate;
 use muster_core::gossip::{Claim, Role};
 use muster_core::k3s::step::Release;
 use muster_core::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
-use muster_core::types::{Known, Phase, Planned, QueueEntry, QueueState, Rule, Upgrade, Why};
+use muster_core::types::{Known, Phase, PlannedOperation, QueueEntry, QueueState, Rule, Upgrade, Why};
 
 pub use step::FetchImages;
 
@@ -32,16 +32,16 @@ const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(180);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct K3sUpgrade {
     /// The minor version of etcd's cluster. It rises when every member has run a newer etcd.
-    pub etcd: Option<u32>,
+    pub etcd_minor_version: Option<u32>,
     /// Why this host must not start the staged release.
-    pub unfit: Option<String>,
+    pub unfit_reason: Option<String>,
     /// The newest release whose container images are here. `None` on a machine that pulls its images instead of
     /// using an archive.
-    pub images: Option<String>,
+    pub images_release: Option<String>,
     /// Whether the first attempt to fetch a missing archive has not ended yet.
     pub fetches_images: bool,
     /// The step for a missing archive, once an attempt to fetch it may begin.
-    pub lacks_images: Option<FetchImages>,
+    pub due_image_fetch: Option<FetchImages>,
     /// After a restore: the release that the backup needed, if this machine's image had another one.
     pub restored_release: Option<String>,
     /// The request of `muster upgrade k3s` on this machine.
@@ -53,7 +53,7 @@ impl Feature for K3sUpgrade {
     type Step = FetchImages;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<FetchImages> {
-        Work::of(seen.own.lacks_images.clone())
+        Work::of(seen.own.due_image_fetch.clone())
     }
 
     fn plan_while_serving(seen: View<'_, Self>, role: Role) -> Work<FetchImages> {
@@ -66,13 +66,15 @@ impl Feature for K3sUpgrade {
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
-        Some(ClaimPart::K3sUpgrade { images: seen.own.images.clone(), etcd: etcd_claim(seen) })
+        Some(ClaimPart::K3sUpgrade { images: seen.own.images_release.clone(), etcd: etcd_claim(seen) })
     }
 
     /// Reports a failed upgrade to the command. The receipt's key is the machine's name, because agents follow the
     /// servers' release and do not know the request's number.
     fn issue_receipts(seen: View<'_, Self>, reasons: &[&Why]) -> Vec<Receipt> {
-        let Some(why) = reasons.iter().find(|why| why.is_any(&UPGRADE_FAILURES)) else { return Vec::new() };
+        let Some(why) = reasons.iter().find(|why| why.has_any_rule(&UPGRADE_FAILURES)) else {
+            return Vec::new();
+        };
         let blocker = Blocker::from_reason(Cause::Failed, why).needing_person();
         vec![Receipt::new(OrderId::new(OrderKind::UpgradeK3s, &seen.node.name), State::Waiting(blocker))]
     }
@@ -84,17 +86,17 @@ impl Feature for K3sUpgrade {
     /// A release that has failed or was withdrawn is no longer staged, so it leaves the queue.
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
         let own = &seen.restart.release;
-        let mut staged = Vec::from_iter(own.next.as_ref());
+        let mut staged = Vec::from_iter(own.staged.as_ref());
         staged.extend(seen.trusted_members().filter_map(|claim| claim.restart.next.as_ref()));
         if staged.is_empty() {
             return Known::Absent;
         }
 
         let mut running =
-            seen.other_servers().filter_map(|claim| claim.k3s_version.as_ref()).chain(&own.runs);
+            seen.other_servers().filter_map(|claim| claim.k3s_version.as_ref()).chain(&own.running);
         let has_begun = running.any(|release| staged.contains(&release));
         let state = if has_begun { QueueState::Running } else { QueueState::Waiting };
-        Known::Yes(QueueEntry { state, operation: Planned::UpgradeK3s, machines_left: staged.len() })
+        Known::Yes(QueueEntry { state, operation: PlannedOperation::UpgradeK3s, machines_left: staged.len() })
     }
 
     fn hold(seen: View<'_, Self>, checkpoint: Checkpoint) -> Option<Hold<FetchImages>> {
@@ -123,30 +125,30 @@ fn find_newer_request(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> 
     let all = voting.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.own.request);
     let restored = recall_lost_request(seen, certificate);
     let newest = all.chain(&restored).filter(|wanted| wanted.cluster == *cluster).max()?;
-    (Some(newest) > seen.record.wanted()).then(|| newest.clone())
+    (Some(newest) > seen.record.wanted_upgrade()).then(|| newest.clone())
 }
 
 /// After a restore, recreates the upgrade request that was lost with the servers. It tells machines from the old
 /// image that their `k3s.version` and image archive are out of date. Its number is 0, so any real request wins.
 fn recall_lost_request(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgrade> {
     let release = seen.own.restored_release.as_ref()?;
-    let is_running = seen.restart.release.runs.as_ref() == Some(release);
+    let is_running = seen.restart.release.running.as_ref() == Some(release);
     is_running.then(|| Upgrade::new(0, release, certificate.cluster_id.clone()))
 }
 
 /// The version of etcd's cluster. It is gossiped while another server is not Ready, which may need it to roll back.
 pub fn etcd_claim(seen: View<'_, K3sUpgrade>) -> Option<u32> {
     let is_not_ready = |claim: &Claim| claim.ready != Some(true);
-    if seen.other_servers().any(is_not_ready) { seen.own.etcd } else { None }
+    if seen.other_servers().any(is_not_ready) { seen.own.etcd_minor_version } else { None }
 }
 
 /// Asks for a restart if a release is staged. `hold` says why the restart must still wait.
 fn find_due_restart(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchImages>> {
     let release = &seen.restart.release;
-    let (runs, next) = release.runs.as_ref().zip(release.next.as_ref())?;
+    let (runs, next) = release.running.as_ref().zip(release.staged.as_ref())?;
     // Without a request, an operator may be upgrading by hand, and restart a server at the same time as Muster.
-    let is_requested = seen.record.wanted().is_some_and(|wanted| wanted.release == *next);
-    let wait_for_operator = || if is_requested { None } else { leaves_it_to_a_person(seen.shared()) };
+    let is_requested = seen.record.wanted_upgrade().is_some_and(|wanted| wanted.release == *next);
+    let wait_for_operator = || if is_requested { None } else { wait_for_operator(seen.shared()) };
     Some(Due {
         operation: Operation::UpgradeK3s,
         rule: Rule::K3sUpgrade,
@@ -155,8 +157,8 @@ fn find_due_restart(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchI
         hold: predict_failure(seen, role, next).or_else(|| match role {
             Role::Server => find_missing_agreement(seen, next)
                 .or_else(wait_for_operator)
-                .or_else(|| just_restarted(seen.shared())),
-            _ => just_restarted(seen.shared()).or_else(|| find_wait_for_agents(seen)),
+                .or_else(|| wait_after_restart(seen.shared())),
+            _ => wait_after_restart(seen.shared()).or_else(|| find_wait_for_agents(seen)),
         }),
         required_servers: RequiredServers::All,
         act: None,
@@ -167,28 +169,28 @@ fn find_due_restart(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchI
 /// restart. The others then follow in their time slots.
 fn find_wait_for_agents(seen: View<'_, K3sUpgrade>) -> Option<Cow<'static, str>> {
     let named_by_servers = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
-    let has_waited = seen.restart.ready_since.is_none_or(|since| seen.age(since) >= FIRST_AGENT_TIMEOUT);
+    let has_waited = seen.restart.files_changed_at.is_none_or(|since| seen.age(since) >= FIRST_AGENT_TIMEOUT);
     match named_by_servers.filter(|agent| agent.first).map(|agent| &agent.name).min() {
         Some(first) if *first == seen.node.name => None,
         Some(first) if !has_waited => Some(format!("waits until {first} has tried it").into()),
-        _ => outside_its_slot(seen.shared(), Role::Agent),
+        _ => wait_for_agent_slot(seen.shared(), Role::Agent),
     }
 }
 
 /// A reason, known beforehand, why the trial of a release would fail.
 fn predict_failure(seen: View<'_, K3sUpgrade>, role: Role, next: &str) -> Option<Cow<'static, str>> {
-    if let Some(unfit) = &seen.own.unfit {
+    if let Some(unfit) = &seen.own.unfit_reason {
         return Some(unfit.clone().into());
     }
     // A server needs the images on every machine, because it applies the release's manifests, whose pods go anywhere.
     let others = seen.live_members().filter(|_| role == Role::Server);
     let others = others.map(|claim| (&claim.name, &claim.restart.images));
     let are_too_old = |images: &String| Release::parse(images) < Release::parse(next);
-    let mut all = [(&seen.node.name, &seen.own.images)].into_iter().chain(others);
+    let mut all = [(&seen.node.name, &seen.own.images_release)].into_iter().chain(others);
     if let Some((name, _)) = all.find(|(_, images)| images.as_ref().is_some_and(are_too_old)) {
         return Some(format!("waits until {name} has the images of {next}: see muster why there").into());
     }
-    let stopped_workload = seen.restart.health.stopped.as_ref()?;
+    let stopped_workload = seen.restart.health.stopped_workload.as_ref()?;
     Some(format!("waits for {stopped_workload}, which has stopped running, for 10 minutes at most").into())
 }
 
@@ -196,7 +198,7 @@ fn predict_failure(seen: View<'_, K3sUpgrade>, role: Role, next: &str) -> Option
 /// staged this release. So one machine with a different configuration or default cannot start an upgrade.
 fn find_missing_agreement(seen: View<'_, K3sUpgrade>, next: &str) -> Option<Cow<'static, str>> {
     let is_outage_accepted =
-        seen.record.wanted().is_some_and(|wanted| wanted.outage && wanted.release == next);
+        seen.record.wanted_upgrade().is_some_and(|wanted| wanted.outage && wanted.release == next);
     if restart_stops_api(voters(seen.core.members()).count()) && !is_outage_accepted {
         let text = format!(
             "waits for a third server, since the API is down for a few seconds otherwise. To begin anyway: muster upgrade k3s {next} \

@@ -10,18 +10,18 @@ use muster_core::types::Rule;
 pub struct FetchImages {
     pub release: String,
     /// Whether the cluster runs that release already.
-    pub catches_up: bool,
+    pub is_current_release: bool,
 }
 
 impl Step for FetchImages {
     fn declare(&self) -> Declaration {
         // Retry rarely if the cluster runs the release already: the operator's own archive may then have its images.
-        let pause = Duration::from_secs(if self.catches_up { 600 } else { 30 });
+        let pause = Duration::from_secs(if self.is_current_release { 600 } else { 30 });
         Declaration {
             admission: None,
             guard: Guard::Managed,
             log: None,
-            failure: if self.catches_up { Rule::K3sImagesOld } else { Rule::K3sImagesMissing },
+            failure: if self.is_current_release { Rule::K3sImagesOld } else { Rule::K3sImagesMissing },
             retry: Retry::After(pause),
             writes: &[],
         }

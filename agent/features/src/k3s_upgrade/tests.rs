@@ -29,13 +29,17 @@ fn a_release_begins_when_every_server_has_it_and_the_others_are_well() {
         ("one is ready and not well", |seen| other(seen).restart.unhealthy = Some(no_dns()), false),
         ("one lacks the images", |seen| other(seen).restart.images = Some(OLD.into()), false),
         ("one has the images", |seen| other(seen).restart.images = Some(NEW.into()), true),
-        ("it lacks the images", |seen| facts_of::<K3sUpgrade>(seen).images = Some(OLD.into()), false),
+        ("it lacks the images", |seen| facts_of::<K3sUpgrade>(seen).images_release = Some(OLD.into()), false),
         (
             "its host cannot run it",
-            |seen| facts_of::<K3sUpgrade>(seen).unfit = Some("cgroup v1".into()),
+            |seen| facts_of::<K3sUpgrade>(seen).unfit_reason = Some("cgroup v1".into()),
             false,
         ),
-        ("DNS has just stopped", |seen| heal_of(seen).restart.health.stopped = Some("coredns".into()), false),
+        (
+            "DNS has just stopped",
+            |seen| heal_of(seen).restart.health.stopped_workload = Some("coredns".into()),
+            false,
+        ),
         ("one has another release", |seen| other(seen).restart.next = Some("v1.38.0+k3s1".into()), false),
         ("one has the old one alone", |seen| other(seen).restart.next = None, false),
         (
@@ -71,12 +75,12 @@ fn a_release_begins_when_every_server_has_it_and_the_others_are_well() {
         (
             "it leads etcd, and another one is due",
             |seen| {
-                heal_of(seen).restart.leads = true;
+                heal_of(seen).restart.is_etcd_leader = true;
                 other(seen).restart.due = true;
             },
             false,
         ),
-        ("it leads etcd, and is the last", |seen| heal_of(seen).restart.leads = true, true),
+        ("it leads etcd, and is the last", |seen| heal_of(seen).restart.is_etcd_leader = true, true),
     ];
     for (what, change, may) in cases {
         let mut seen = seen.clone();
@@ -89,7 +93,7 @@ fn a_release_begins_when_every_server_has_it_and_the_others_are_well() {
 fn a_restart_for_other_certificates_starts_no_release_that_waits() {
     let ours = settings(&[]);
     let mut seen = all_ready(&ours);
-    heal_of(&mut seen).restart.leaf_ends = Known::Yes(20 * 86_400);
+    heal_of(&mut seen).restart.certificate_secs_left = Known::Yes(20 * 86_400);
     assert!(restarts(&seen, &ours), "both at once");
     other(&mut seen).restart.next = None;
     let acts = decide(&seen, &ours).acts;
@@ -130,7 +134,7 @@ pub fn upgrading() -> Observed {
     let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
     record(&mut seen).upgrade = Some(muster_core::types::Upgrade::new(1, NEW, cluster));
     let release = &mut heal_of(&mut seen).restart.release;
-    (release.runs, release.next) = (Some("v1.36.3+k3s1".into()), Some(NEW.into()));
+    (release.running, release.staged) = (Some("v1.36.3+k3s1".into()), Some(NEW.into()));
     [2, 3].into_iter().for_each(|number| peer(&mut seen, number).restart.next = Some(NEW.into()));
     seen
 }
@@ -154,13 +158,14 @@ fn no_server_restarts_while_another_one_leaves() {
 #[test]
 fn changed_settings_pass_their_trial_before_a_release_is_started() {
     let changed: Obstacle =
-        ("settings have changed", |seen| heal_of(seen).restart.changed = vec!["tls-san".into()]);
-    let tried: Obstacle = ("they are on trial", |seen| heal_of(seen).restart.settings.tried = Some(seen.now));
+        ("settings have changed", |seen| heal_of(seen).restart.changed_settings = vec!["tls-san".into()]);
+    let tried: Obstacle =
+        ("they are on trial", |seen| heal_of(seen).restart.settings.trial_started_at = Some(seen.now));
     let mut seen = upgrading();
     happens_unless(&seen, upgrades, &[changed, tried]);
 
     changed.1(&mut seen);
-    heal_of(&mut seen).restart.ready_since = Some(seen.now);
+    heal_of(&mut seen).restart.files_changed_at = Some(seen.now);
     let applies = |seen: &Observed| acts(seen).contains(&Act::Restart { role: Role::Server, next: false });
     assert!(applies(&seen), "the order for the upgrade ends the operator's time");
     seen.k3s.members = Known::Yes(seen.view().core.members()[..2].to_vec());
@@ -172,7 +177,8 @@ fn changed_settings_pass_their_trial_before_a_release_is_started() {
 
 #[test]
 fn unknown_settings_are_recorded_by_a_restart_before_a_release_is_started() {
-    let lost: Obstacle = ("the record is lost", |seen| heal_of(seen).restart.settings.unrecorded = true);
+    let lost: Obstacle =
+        ("the record is lost", |seen| heal_of(seen).restart.settings.is_start_record_lost = true);
     let mut seen = upgrading();
     happens_unless(&seen, upgrades, &[lost]);
     lost.1(&mut seen);
@@ -180,9 +186,9 @@ fn unknown_settings_are_recorded_by_a_restart_before_a_release_is_started() {
         &seen,
         |act| *act == Act::Restart { role: Role::Server, next: false },
         &[
-            ("no release waits", |seen| heal_of(seen).restart.release.next = None),
+            ("no release waits", |seen| heal_of(seen).restart.release.staged = None),
             ("a restart has not helped", |seen| {
-                heal_of(seen).restart.restarted = Some(seen.now - Duration::from_secs(90));
+                heal_of(seen).restart.restarted_at = Some(seen.now - Duration::from_secs(90));
             }),
         ],
     );
@@ -193,7 +199,7 @@ fn a_restored_cluster_requests_the_release_of_its_backup_and_no_downgrade() {
     let (mut seen, born) = healer(&settings(&[]));
     facts_of::<K3sUpgrade>(&mut seen).restored_release = Some("v1.37.1+k3s1".into());
     let mut request_while_running = |release: &str| {
-        heal_of(&mut seen).restart.release.runs = Some(release.into());
+        heal_of(&mut seen).restart.release.running = Some(release.into());
         find_newer_request(view_of(&seen), &born).map(|request| request.release)
     };
 

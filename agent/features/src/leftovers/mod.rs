@@ -18,7 +18,7 @@ pub struct Leftovers {
     /// The short-lived objects in the API, including those of pod tests that still run.
     pub found: Vec<Leftover>,
     /// Whether this server has asked for a pod test.
-    pub is_tested: bool,
+    pub asks_for_pod_test: bool,
 }
 
 impl Feature for Leftovers {
@@ -41,7 +41,7 @@ fn is_needed(seen: View<'_, Leftovers>, found: &Leftover) -> bool {
         return false;
     }
     if found.node == seen.node.name {
-        return seen.own.is_tested;
+        return seen.own.asks_for_pod_test;
     }
     let asks_for_test = |claim: &Claim| claim.name == found.node && claim.restart.pod_test.is_some();
     seen.live_members().any(asks_for_test)

@@ -43,7 +43,7 @@ pub struct LocalVolumes {
     /// None on an agent, and while the list cannot be read.
     pub list: Option<Arc<ClaimList>>,
     /// The claims that are listed on this machine's Node.
-    pub named_here: Known<Vec<String>>,
+    pub claims_on_own_node: Known<Vec<String>>,
     /// Whether this machine's Node was read, and has no list, not even an empty one.
     pub is_unconfirmed: bool,
 }
@@ -66,7 +66,7 @@ impl Feature for LocalVolumes {
 
     /// Reports the claims of each node, and the instances whose termination would let a claim be replaced.
     fn report_condition(&self, condition: &mut Condition) {
-        condition.local_claims = self.list.as_deref().map(ClaimList::group_by_node);
+        condition.local_pvcs = self.list.as_deref().map(ClaimList::group_by_node);
 
         let claims = self.list.iter().flat_map(|list| &list.claims).filter(|claim| claim.is_expendable);
         let former = claims.filter_map(LocalClaim::find_former_instance);
@@ -137,7 +137,7 @@ pub struct ClaimList {
     /// The claims that are not expendable, and whose replicas are all on the cluster's own disks.
     pub replicated: Vec<String>,
     /// The claims that are listed on each Node. An empty list confirms that a machine that ends has none.
-    pub named: BTreeMap<String, Vec<String>>,
+    pub listed_on_nodes: BTreeMap<String, Vec<String>>,
     pub interrupted: Vec<InterruptedRebind>,
     /// Whether it was read while a machine ends, and so is only seconds old.
     pub is_recent: bool,
@@ -177,7 +177,7 @@ pub fn list_own_claims(seen: View<'_, LocalVolumes>) -> &[String] {
     if seen.discovery.group.in_warm_pool {
         return &[];
     }
-    match seen.own.named_here.yes() {
+    match seen.own.claims_on_own_node.yes() {
         Some(claims) if seen.record.is_member() => claims,
         _ => &seen.record.local_claims,
     }
@@ -193,7 +193,7 @@ fn are_claims_unknown(seen: View<'_, LocalVolumes>) -> bool {
         return seen.record.are_claims_unknown;
     }
 
-    let is_unconfirmed = if volumes.named_here.yes().is_some() {
+    let is_unconfirmed = if volumes.claims_on_own_node.yes().is_some() {
         volumes.is_unconfirmed
     } else {
         seen.record.are_claims_unknown
@@ -208,7 +208,7 @@ fn are_claims_unknown(seen: View<'_, LocalVolumes>) -> bool {
 fn plan_ledger_update(seen: View<'_, LocalVolumes>, situation: Situation<'_>) -> Option<Saved> {
     // An operator who takes this machine out was shown its volumes by the command, and has accepted the loss.
     let is_accepted = situation.discarded_by == Some(Rule::Leaving) && !seen.core.is_unattended();
-    let claims = match seen.own.named_here.yes() {
+    let claims = match seen.own.claims_on_own_node.yes() {
         _ if is_accepted => &[][..],
         Some(claims) if seen.record.is_member() => claims,
         _ => return None,
@@ -272,21 +272,22 @@ fn record_volume_holder(list: &ClaimList) -> Option<VolumeStep> {
 /// (`None`), unless its machine ends: an empty list then confirms that the machine may go.
 fn correct_node_list(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Option<VolumeStep> {
     let mut wanted: BTreeMap<&str, Option<Vec<String>>> =
-        list.named.keys().map(|node| (&**node, is_ending(seen, node).then(Vec::new))).collect();
+        list.listed_on_nodes.keys().map(|node| (&**node, is_ending(seen, node).then(Vec::new))).collect();
     if list.is_recent {
         wanted.extend(list_waiting_machines(seen).map(|node| (node, Some(Vec::new()))));
     }
 
     // Lists matter only in a cloud, because only an autoscaling group asks a machine whether it may go.
-    let needs_list =
-        |node: &str| seen.instances.own.is_some() || list.named.contains_key(node) || is_ending(seen, node);
+    let needs_list = |node: &str| {
+        seen.instances.own.is_some() || list.listed_on_nodes.contains_key(node) || is_ending(seen, node)
+    };
     let protected_claims = list.claims.iter().filter(|claim| claim.is_in_cluster() && !claim.is_expendable);
     for claim in protected_claims.filter(|claim| needs_list(&claim.node)) {
         wanted.entry(&claim.node).or_default().get_or_insert_default().push(claim.name.clone());
     }
 
     let (node, claims) =
-        wanted.into_iter().find(|(node, claims)| list.named.get(*node) != claims.as_ref())?;
+        wanted.into_iter().find(|(node, claims)| list.listed_on_nodes.get(*node) != claims.as_ref())?;
     Some(VolumeStep::Name { node: node.to_owned(), claims })
 }
 

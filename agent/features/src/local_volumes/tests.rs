@@ -36,7 +36,7 @@ fn with_claim(node: &str, has_node: bool, is_expendable: bool) -> Observed {
 
 fn name_on(seen: &mut Observed, node: &str) {
     let list = Arc::make_mut(facts_of::<LocalVolumes>(seen).list.as_mut().unwrap());
-    list.named.insert(node.into(), vec![CLAIM.into()]);
+    list.listed_on_nodes.insert(node.into(), vec![CLAIM.into()]);
 }
 
 fn plan_step(seen: &Observed) -> Option<VolumeStep> {
@@ -100,7 +100,7 @@ fn a_volume_is_tied_to_its_instance_once() {
 #[test]
 fn a_new_instance_under_an_old_name_has_lost_the_claims() {
     let mut precious = with_holder(Some("aws i-0"), false);
-    heal_of(&mut precious).instances.fates.insert("aws i-0".into(), InstanceStatus::Terminated);
+    heal_of(&mut precious).instances.statuses.insert("aws i-0".into(), InstanceStatus::Terminated);
     assert_eq!(list_rules(&precious), ["volume-stranded"]);
     assert_eq!(plan_step(&precious), None, "the claim does not hold the new machine");
 
@@ -110,7 +110,7 @@ fn a_new_instance_under_an_old_name_has_lost_the_claims() {
     assert_eq!(plan_step(&expendable), None, "the old instance may still run");
     assert_eq!(list_rules(&expendable), ["volume-stranded"]);
 
-    heal_of(&mut expendable).instances.fates.insert("aws i-0".into(), InstanceStatus::Terminated);
+    heal_of(&mut expendable).instances.statuses.insert("aws i-0".into(), InstanceStatus::Terminated);
     assert!(matches!(plan_step(&expendable), Some(VolumeStep::Free { .. })));
     assert!(list_rules(&expendable).is_empty());
 }
@@ -208,7 +208,7 @@ fn a_machine_with_a_claim_waits_and_never_says_that_it_may_go() {
     let heal = heal_of(&mut seen);
     heal.requests.notice = Some("it ends".into());
     heal.requests.leave = Some(LeaveRequest::unattended("it ends"));
-    facts_of::<LocalVolumes>(&mut seen).named_here = Known::Yes(vec![CLAIM.into()]);
+    facts_of::<LocalVolumes>(&mut seen).claims_on_own_node = Known::Yes(vec![CLAIM.into()]);
     let objects =
         |plan: &Plan| plan.why.iter().any(|why| why.rule == Rule::LeaveRefused && why.detail.contains(CLAIM));
 
@@ -217,7 +217,7 @@ fn a_machine_with_a_claim_waits_and_never_says_that_it_may_go() {
 
     // Its time was over, and it has left.
     *record(&mut seen) = plan.commit.unwrap().with_data(Data::None);
-    facts_of::<LocalVolumes>(&mut seen).named_here = Known::unknown("its Node", "k3s is stopped");
+    facts_of::<LocalVolumes>(&mut seen).claims_on_own_node = Known::unknown("its Node", "k3s is stopped");
     assert!(!may_go(&seen));
     assert!(objects(&decide(&seen, &ours)));
 
@@ -269,7 +269,7 @@ fn any_server_confirms_from_a_recent_list_that_an_ending_machine_has_no_claim() 
 
         let named = named.iter().map(|node| ((*node).to_owned(), Vec::new())).collect();
         facts_of::<LocalVolumes>(&mut seen).list =
-            Some(Arc::new(ClaimList { named, is_recent, ..ClaimList::default() }));
+            Some(Arc::new(ClaimList { listed_on_nodes: named, is_recent, ..ClaimList::default() }));
         plan_step(&seen)
     };
     let name = |claims| Some(VolumeStep::Name { node: "node2".into(), claims });
@@ -289,7 +289,7 @@ fn a_machine_whose_claims_nobody_confirms_waits_and_never_says_that_it_may_go() 
     heal.requests.notice = Some("it ends".into());
     heal.requests.leave = Some(LeaveRequest::unattended("it ends"));
     *facts_of(&mut seen) =
-        LocalVolumes { list: None, named_here: Known::Yes(Vec::new()), is_unconfirmed: true };
+        LocalVolumes { list: None, claims_on_own_node: Known::Yes(Vec::new()), is_unconfirmed: true };
 
     assert!(hazard(&seen, Hazard::Budget).yes().is_some());
     *record(&mut seen) = *decide(&seen, &ours).commit.unwrap();
@@ -315,7 +315,7 @@ fn a_machine_whose_claims_nobody_confirms_waits_and_never_says_that_it_may_go() 
 fn a_server_that_waits_for_its_successor_names_its_volume_at_once() {
     let mut cluster = Cluster::under_hook().with_spare();
     add_features(&mut cluster.seen);
-    facts_of::<LocalVolumes>(&mut cluster.seen).named_here = Known::Yes(vec!["shop/data".into()]);
+    facts_of::<LocalVolumes>(&mut cluster.seen).claims_on_own_node = Known::Yes(vec!["shop/data".into()]);
     cluster.plan_after(1);
 
     assert!(cluster.find_reason(Rule::LeavingWaits).unwrap().contains("until a successor"));
@@ -328,8 +328,10 @@ fn a_healer_that_ends_names_claims_before_its_remedies_also_while_its_kubelet_sh
         let mut cluster = Cluster::powering_off().with_spare();
         add_features(&mut cluster.seen);
         cluster.seen.k3s.ready = Known::Yes(is_ready);
-        let outdated =
-            ClaimList { named: [("node2".into(), vec!["shop/data".into()])].into(), ..ClaimList::default() };
+        let outdated = ClaimList {
+            listed_on_nodes: [("node2".into(), vec!["shop/data".into()])].into(),
+            ..ClaimList::default()
+        };
         let heal = heal_of(&mut cluster.seen);
         heal.instances.own = Some("aws i-1".into());
         facts_of::<LocalVolumes>(&mut cluster.seen).list = Some(outdated.into());

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use muster_core::decide::admission::{Operation, found};
-use muster_core::decide::change::turn_waits::outside_its_slot;
+use muster_core::decide::change::turn_waits::wait_for_agent_slot;
 use muster_core::decide::shared_settings;
 use muster_core::feature::{
     CATCH_UP_TIMEOUT, Checkpoint, ClaimPart, Due, Feature, Hold, RequiredServers, View, WAITING_TICK, Work,
@@ -17,8 +17,8 @@ use muster_core::feature::{
 use muster_core::gossip::{Claim, Role};
 use muster_core::status::Status;
 use muster_core::types::{
-    Hazard, Known, MusterProgress, MusterRelease, MusterStage, Phase, Planned, QueueEntry, QueueState, Rule,
-    Why,
+    Hazard, Known, MusterProgress, MusterRelease, MusterStage, Phase, PlannedOperation, QueueEntry,
+    QueueState, Rule, Why,
 };
 
 pub use step::MusterStep;
@@ -76,7 +76,7 @@ impl Feature for MusterUpgrade {
             return None;
         }
         // A machine that cannot use the cluster's settings yet may need the newer Muster to understand them.
-        let must_upgrade = shared_settings::lacks(seen.shared()).is_some();
+        let must_upgrade = shared_settings::explain_missing_settings(seen.shared()).is_some();
         if !must_upgrade && seen.core.running_for() >= CATCH_UP_TIMEOUT {
             return None;
         }
@@ -116,7 +116,7 @@ fn summarise_stages(seen: View<'_, MusterUpgrade>) -> Option<QueueEntry> {
     };
 
     stages.retain(|stage| !matches!(stage, MusterStage::Done | MusterStage::Skipped));
-    let entry = QueueEntry { state, operation: Planned::UpgradeMuster, machines_left: stages.len() };
+    let entry = QueueEntry { state, operation: PlannedOperation::UpgradeMuster, machines_left: stages.len() };
     (!stages.is_empty() || state == QueueState::Critical).then_some(entry)
 }
 
@@ -163,8 +163,8 @@ fn plan_fetch(seen: View<'_, MusterUpgrade>, role: Role) -> Work<MusterStep> {
 /// Holds back a machine that has not joined yet, until it has the Muster that all servers run. Its own may be
 /// years older, and not know the cluster's settings. A failed fetch is repeated only with `must_upgrade`.
 fn upgrade_newcomer(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option<Hold<MusterStep>> {
-    let release =
-        find_offered_release(seen, Role::Agent).filter(|release| release.compared_to_own().is_ge())?;
+    let release = find_offered_release(seen, Role::Agent)
+        .filter(|release| release.compare_to_running_version().is_ge())?;
     if seen.core.waits(Operation::UpgradeMuster).is_some()
         || find_wait_for_others(seen, Role::Agent, release).is_some()
     {
@@ -211,7 +211,7 @@ fn explain_wait_for_silent_server(seen: View<'_, MusterUpgrade>) -> Option<Why> 
 #[derive(Clone, Copy)]
 pub enum Installed {
     /// The release has no binary for this architecture.
-    OtherProcessor,
+    OtherArchitecture,
     Already,
     ByPackage,
     ReadOnly,
@@ -224,9 +224,9 @@ pub enum Installed {
 /// with an older one.
 pub fn after_fetching(release: MusterRelease, installed: Installed, failure: Option<&str>) -> MusterProgress {
     let (stage, cause) = match installed {
-        _ if release.compared_to_own().is_lt() => (MusterStage::Done, ""),
+        _ if release.compare_to_running_version().is_lt() => (MusterStage::Done, ""),
         Installed::Already => (MusterStage::Done, ""),
-        Installed::OtherProcessor => {
+        Installed::OtherArchitecture => {
             (MusterStage::Skipped, "the command named no file for this CPU architecture")
         }
         Installed::ByPackage => (MusterStage::Skipped, "a package owns the binary"),
@@ -234,7 +234,7 @@ pub fn after_fetching(release: MusterRelease, installed: Installed, failure: Opt
         Installed::ByHand => (MusterStage::Skipped, "muster up did not install the binary"),
         Installed::ByUp => failure.map_or((MusterStage::Ready, ""), |cause| (MusterStage::Fetching, cause)),
     };
-    release.at(stage, cause)
+    release.into_progress(stage, cause)
 }
 
 fn report(own: &MusterProgress) -> Option<Why> {
@@ -262,7 +262,7 @@ fn find_due_restart(seen: View<'_, MusterUpgrade>, role: Role) -> Option<Due<Mus
         detail: format!("Muster {own}"),
         fix: "Muster restarts with it; k3s keeps running",
         hold: find_wait_for_others(seen, role, &own.release)
-            .or_else(|| outside_its_slot(seen.shared(), role)),
+            .or_else(|| wait_for_agent_slot(seen.shared(), role)),
         required_servers: RequiredServers::All,
         act: Some(MusterStep::Try),
     })

@@ -10,7 +10,7 @@ use crate::testing::{
 pub fn muster(seen: &Observed, stage: MusterStage) -> MusterProgress {
     let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
     let sums = [("amd64".to_owned(), "a".repeat(64))].into();
-    MusterRelease { number: 1, version: "9.0.0".into(), cluster, sums }.at(stage, "")
+    MusterRelease { number: 1, version: "9.0.0".into(), cluster, sums }.into_progress(stage, "")
 }
 
 fn reaches(seen: &mut Observed, number: u8, stage: MusterStage) {
@@ -88,7 +88,7 @@ fn an_agent_says_that_it_waits_for_a_server_that_fell_silent_in_an_upgrade_of_mu
 #[test]
 fn no_server_restarts_for_settings_while_another_one_leaves_or_its_own_muster_is_on_trial() {
     let mut seen = in_its_turn();
-    heal_of(&mut seen).restart.changed = vec!["tls-san".to_owned()];
+    heal_of(&mut seen).restart.changed_settings = vec!["tls-san".to_owned()];
     let leaves: Obstacle =
         ("a server leaves", |seen| peer(seen, 3).asks = Some(muster_core::gossip::Ask::Leaving));
     let tries: Obstacle = ("it tries a new Muster", |seen| {
@@ -105,9 +105,10 @@ fn a_newcomer_takes_the_servers_muster_first_and_joins_without_it_after_a_failur
     let release = MusterRelease { number: 1, version: "99.0.0".into(), cluster, sums: Default::default() };
     let mut upgrade_step = |theirs, own: Option<MusterStage>| {
         let mut server = server(2, &born, &ours);
-        server.restart.muster = Some(Box::new(release.clone().at(theirs, "")));
+        server.restart.muster = Some(Box::new(release.clone().into_progress(theirs, "")));
         hears(&mut seen, server, &ours);
-        facts_of::<MusterUpgrade>(&mut seen).progress = own.map(|stage| release.clone().at(stage, ""));
+        facts_of::<MusterUpgrade>(&mut seen).progress =
+            own.map(|stage| release.clone().into_progress(stage, ""));
 
         find_step(&decide(&seen, &ours))
     };

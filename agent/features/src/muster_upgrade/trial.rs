@@ -14,7 +14,7 @@ const DEADLINE: Duration = Duration::from_secs(180);
 pub struct TrialStatus<'a> {
     pub serves: bool,
     /// Whether it knows the cluster, and is on its way into it.
-    pub joins: bool,
+    pub is_joining: bool,
     pub hears_peers: bool,
     /// When it was written, in seconds since 1970.
     pub written_unix: Option<i64>,
@@ -38,14 +38,14 @@ impl MusterTrial {
         Self {
             began_at: now,
             had_peers: installed.hears_peers,
-            was_joining: installed.joins,
+            was_joining: installed.is_joining,
             serves_since: None,
         }
     }
 
     /// The verdict, with the cause of a failure; `None` while the trial lasts.
     pub fn observe(&mut self, now: Instant, status: TrialStatus<'_>) -> Option<Result<(), String>> {
-        let works = status.serves || (status.joins && self.was_joining);
+        let works = status.serves || (status.is_joining && self.was_joining);
         let serves = works && (status.hears_peers || !self.had_peers);
         self.serves_since = serves.then(|| self.serves_since.unwrap_or((now, status.written_unix)));
         // The timestamp must have changed, because a binary that hangs leaves its last status behind.

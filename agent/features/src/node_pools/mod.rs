@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use muster_core::config::Settings;
-use muster_core::config::compared::list_other_parts;
+use muster_core::config::compared::list_differing_parts;
 use muster_core::decide::shared_settings;
 use muster_core::feature::{Declaration, Feature, Guard, Retry, Situation, Step, View, Work};
 use muster_core::footprint::{Field, Purpose, Write, patch};
@@ -38,12 +38,12 @@ const WRITES: &[Write] = &[Write {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodePools {
     /// The Nodes that need a change. Only the healer looks for them.
-    pub outdated: Vec<String>,
+    pub outdated_nodes: Vec<String>,
     /// How this machine's Node differs from its settings.
     pub differences: Vec<String>,
     pub differs_since: Option<Instant>,
     /// The taints that this Node has with a weaker effect than configured, so that they evict or strand no pod.
-    pub weakened: Vec<String>,
+    pub weakened_taints: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,10 +79,10 @@ impl Feature for NodePools {
 
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<UpdateNodes> {
         let is_due = seen.manages_objects()
-            && !seen.own.outdated.is_empty()
-            && shared_settings::lacks(seen.shared()).is_none();
-        let work = Work::of(is_due.then(|| UpdateNodes(seen.own.outdated.clone())));
-        if seen.record.adopting().is_some() {
+            && !seen.own.outdated_nodes.is_empty()
+            && shared_settings::explain_missing_settings(seen.shared()).is_none();
+        let work = Work::of(is_due.then(|| UpdateNodes(seen.own.outdated_nodes.clone())));
+        if seen.record.pending_adoption_step().is_some() {
             return work;
         }
         work.explained(report_difference(seen, settings)).explained(report_weakened(seen))
@@ -92,9 +92,9 @@ impl Feature for NodePools {
 /// Whether labels and taints may be removed. The live servers must agree on the pools (the part "labels" of their
 /// settings' digests), because this server's configuration may otherwise be the wrong one.
 pub fn may_remove(seen: View<'_, NodePools>) -> bool {
-    let Some(own) = shared_settings::own(seen.shared()) else { return true };
-    let mut others = seen.other_servers().filter_map(shared_settings::of);
-    others.all(|other| !list_other_parts(&own.digests, &other.digests, false).contains(&"labels"))
+    let Some(own) = shared_settings::own_revision(seen.shared()) else { return true };
+    let mut others = seen.other_servers().filter_map(shared_settings::revision_of);
+    others.all(|other| !list_differing_parts(&own.digests, &other.digests, false).contains(&"labels"))
 }
 
 fn report_difference(seen: View<'_, NodePools>, settings: &Settings) -> Option<Why> {
@@ -124,7 +124,7 @@ fn report_difference(seen: View<'_, NodePools>, settings: &Settings) -> Option<W
 }
 
 fn report_weakened(seen: View<'_, NodePools>) -> Option<Why> {
-    let (name, taint) = (&seen.node.name, seen.own.weakened.first()?);
+    let (name, taint) = (&seen.node.name, seen.own.weakened_taints.first()?);
     let detail =
         format!("{name} has the taint {taint} with a weaker effect, because it would evict or strand pods");
     let next =
@@ -171,7 +171,7 @@ mod tests {
             let claim =
                 |digest: &str| RevisionClaim { digests: digest.repeat(8), progress, ..Default::default() };
             let (mut seen, _) = healer(&ours);
-            facts_of::<NodePools>(&mut seen).outdated = vec!["node4".to_owned()];
+            facts_of::<NodePools>(&mut seen).outdated_nodes = vec!["node4".to_owned()];
             for peer in view(&mut seen).peers.values_mut() {
                 peer.claim_mut().restart.revision = Some(Box::new(claim(their_digest)));
             }

@@ -15,7 +15,7 @@ pub use step::Protect;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeProtection {
     /// Whether this server has looked for the policy, and has not found it in force.
-    pub is_in_doubt: bool,
+    pub is_policy_unconfirmed: bool,
     /// Whether this machine's Node has an order that is ignored because the policy is not in force.
     pub ignores_orders: bool,
 }
@@ -26,18 +26,18 @@ impl Feature for NodeProtection {
     type Step = Protect;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<Protect> {
-        let is_due = keeps_policy(seen) && seen.own.is_in_doubt;
+        let is_due = keeps_policy(seen) && seen.own.is_policy_unconfirmed;
         Work::of(is_due.then_some(Protect)).explained(report_ignored_orders(seen))
     }
 
     fn report_condition(&self, condition: &mut Condition) {
-        condition.are_orders_ignored = self.is_in_doubt;
+        condition.are_orders_ignored = self.is_policy_unconfirmed;
     }
 }
 
 /// Whether this server maintains the policy. It does not in a cluster that Muster has not taken over yet.
 pub fn keeps_policy(seen: View<'_, NodeProtection>) -> bool {
-    seen.core.serves() && seen.record.adopting().is_none()
+    seen.core.serves() && seen.record.pending_adoption_step().is_none()
 }
 
 fn report_ignored_orders(seen: View<'_, NodeProtection>) -> Option<Why> {

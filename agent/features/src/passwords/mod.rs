@@ -19,11 +19,11 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use muster_core::decide::admission::Operation;
-use muster_core::decide::change::turn_waits::just_restarted;
+use muster_core::decide::change::turn_waits::wait_after_restart;
 use muster_core::feature::{ClaimPart, Condition, Due, Feature, RequiredServers, View, Work};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
-use muster_core::types::{Known, Planned, QueueEntry, QueueState, Rule, Why};
+use muster_core::types::{Known, PlannedOperation, QueueEntry, QueueState, Rule, Why};
 
 pub use step::PasswordStep;
 
@@ -49,7 +49,7 @@ impl Feature for Passwords {
     }
 
     fn report_condition(&self, condition: &mut Condition) {
-        condition.newest_password = self.ids.as_ref().and_then(|ids| ids.known.first().cloned());
+        condition.newest_password = self.ids.as_ref().and_then(|ids| ids.in_token.first().cloned());
     }
 
     fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<PasswordStep>> {
@@ -58,8 +58,8 @@ impl Feature for Passwords {
 
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
         let Some(own) = &seen.own.ids else { return Known::Absent };
-        let Some(stored) = &own.stored else { return Known::unknown("k3s's entries in etcd", "no answer") };
-        let has_old_entry = own.known.iter().skip(1).any(|old| stored.contains(old));
+        let Some(stored) = &own.in_etcd else { return Known::unknown("k3s's entries in etcd", "no answer") };
+        let has_old_entry = own.in_token.iter().skip(1).any(|old| stored.contains(old));
         let has_several_entries = stored.len() > 1;
 
         // Two entries make the rotation critical, because k3s cannot save a key for Secrets while they exist.
@@ -72,7 +72,7 @@ impl Feature for Passwords {
             (false, true) => QueueState::Waiting,
             (false, false) => return Known::Absent,
         };
-        Known::Yes(QueueEntry { state, operation: Planned::RotatePasswords, machines_left: 0 })
+        Known::Yes(QueueEntry { state, operation: PlannedOperation::RotatePasswords, machines_left: 0 })
     }
 }
 
@@ -80,41 +80,41 @@ impl Feature for Passwords {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PasswordsSeen {
     /// All passwords of the token, newest first.
-    pub known: Vec<String>,
+    pub in_token: Vec<String>,
     /// The password in k3s's token file.
     pub configured: Option<String>,
     /// The password that k3s last started with as a server.
     pub running: Option<String>,
     /// The passwords under which the local etcd has the keys on disk, if it answered.
-    pub stored: Option<BTreeSet<String>>,
+    pub in_etcd: Option<BTreeSet<String>>,
 }
 
 impl PasswordsSeen {
     /// The password that a server accepts. A server that gossips none has only ever had the oldest one.
     pub fn of_server<'a>(&'a self, claim: &'a Claim) -> Option<&'a String> {
-        claim.token.password.as_ref().or(self.known.last())
+        claim.token.password.as_ref().or(self.in_token.last())
     }
 }
 
 /// The password to write into k3s's files here: the newest that is safe. `None` if the token has only one.
-pub fn to_configure(seen: View<'_, Passwords>) -> Option<&str> {
+pub fn choose_password_for_files(seen: View<'_, Passwords>) -> Option<&str> {
     let own = seen.own.ids.as_ref()?;
-    let wanted = own.known.first()?;
-    let of_join_target = seen.core.find_target().and_then(|server| own.of_server(server));
+    let wanted = own.in_token.first()?;
+    let of_join_target = seen.core.find_join_server().and_then(|server| own.of_server(server));
     let configured = own.configured.as_ref();
     let running = own.running.as_ref();
     let allowed = match seen.record.data {
         Data::Member { role: Role::Server, .. } => [
             configured,
             running,
-            Some(wanted).filter(|id| own.stored.as_ref().is_some_and(|all| all.contains(*id))),
+            Some(wanted).filter(|id| own.in_etcd.as_ref().is_some_and(|all| all.contains(*id))),
         ],
         // The backup that this machine restores was prepared for one of these two.
         Data::Recovering { .. } | Data::Provisional { .. } => [configured, running, None],
         // Any other machine needs the password of the server that it joins, and never goes back to an older one.
         _ => [of_join_target.or(configured), running, None],
     };
-    Some(own.known.iter().find(|id| allowed.contains(&Some(id))).unwrap_or(wanted))
+    Some(own.in_token.iter().find(|id| allowed.contains(&Some(id))).unwrap_or(wanted))
 }
 
 /// Asks for a restart if this server's files have another password than the one that k3s runs with.
@@ -128,7 +128,7 @@ fn find_due_restart(seen: View<'_, Passwords>, role: Role) -> Option<Due<Passwor
         rule: Rule::K3sPasswordsChanging,
         detail: "k3s on this server still accepts the old passwords".to_owned(),
         fix: "k3s is restarted with the new ones; pods keep running",
-        hold: just_restarted(seen.shared()),
+        hold: wait_after_restart(seen.shared()),
         required_servers: RequiredServers::All,
         act: None,
     })
@@ -137,8 +137,8 @@ fn find_due_restart(seen: View<'_, Passwords>, role: Role) -> Option<Due<Passwor
 /// The next step for etcd on a server that serves, or the reason for a wait.
 fn plan_etcd_step(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
     let own = seen.own.ids.as_ref()?;
-    let (wanted, old) = own.known.split_first()?;
-    let stored = own.stored.as_ref()?;
+    let (wanted, old) = own.in_token.split_first()?;
+    let stored = own.in_etcd.as_ref()?;
     if !seen.record.is_member_server() || !old.iter().any(|old| stored.contains(old)) {
         return None;
     }

@@ -27,10 +27,10 @@ fn cluster(ours: &Settings, running: [&str; 3], stored: &[&str]) -> Observed {
         hears(&mut seen, claim, ours);
     }
     facts_of::<Passwords>(&mut seen).ids = Some(PasswordsSeen {
-        known: vec!["new".to_owned(), "old".to_owned()],
+        in_token: vec!["new".to_owned(), "old".to_owned()],
         configured: Some(running[0].to_owned()),
         running: Some(running[0].to_owned()),
-        stored: Some(stored.iter().map(|id| (*id).to_owned()).collect()),
+        in_etcd: Some(stored.iter().map(|id| (*id).to_owned()).collect()),
     });
     derive_condition(&mut seen);
     seen
@@ -45,18 +45,18 @@ fn a_server_switches_only_when_its_own_etcd_has_the_new_entry() {
     let ours = settings(&[]);
     let before = cluster(&ours, ["old", "new", "new"], &["old"]);
     assert_eq!(
-        (to_configure(view_of(&before)), step(&before, &ours)),
+        (choose_password_for_files(view_of(&before)), step(&before, &ours)),
         (Some("old"), Some(PasswordStep::AddPassword))
     );
-    assert_eq!(to_configure(view_of(&cluster(&ours, ["old"; 3], &["old", "new"]))), Some("new"));
+    assert_eq!(choose_password_for_files(view_of(&cluster(&ours, ["old"; 3], &["old", "new"]))), Some("new"));
 }
 
 #[test]
 fn a_server_that_has_switched_does_not_go_back_while_its_etcd_is_down() {
     let mut seen = cluster(&settings(&[]), ["old"; 3], &[]);
     let own = facts_of::<Passwords>(&mut seen).ids.as_mut().unwrap();
-    (own.configured, own.stored) = (Some("new".to_owned()), None);
-    assert_eq!(to_configure(view_of(&seen)), Some("new"));
+    (own.configured, own.in_etcd) = (Some("new".to_owned()), None);
+    assert_eq!(choose_password_for_files(view_of(&seen)), Some("new"));
 }
 
 #[test]
@@ -101,8 +101,8 @@ fn a_newcomer_uses_the_newest_password_that_a_server_accepts() {
         let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
         Arc::make_mut(&mut seen.record).data = Data::Joining { role: Role::Server, cluster };
         let own = facts_of::<Passwords>(&mut seen).ids.as_mut().unwrap();
-        (own.configured, own.running, own.stored) = (None, None, None);
-        assert_eq!(to_configure(view_of(&seen)), Some(wanted));
+        (own.configured, own.running, own.in_etcd) = (None, None, None);
+        assert_eq!(choose_password_for_files(view_of(&seen)), Some(wanted));
     }
 }
 
@@ -110,7 +110,7 @@ fn a_newcomer_uses_the_newest_password_that_a_server_accepts() {
 fn a_step_towards_a_new_key_waits_unless_etcd_shows_one_entry() {
     let is_held = |stored: Option<&[&str]>| {
         let mut seen = cluster(&settings(&[]), ["new"; 3], stored.unwrap_or_default());
-        facts_of::<Passwords>(&mut seen).ids.as_mut().unwrap().stored.take_if(|_| stored.is_none());
+        facts_of::<Passwords>(&mut seen).ids.as_mut().unwrap().in_etcd.take_if(|_| stored.is_none());
         seen.view().core.waits(Operation::RotateKey).is_some()
     };
     assert_eq!([Some(&["new"][..]), Some(&["old", "new"]), None].map(is_held), [false, true, true]);
@@ -125,7 +125,7 @@ fn lacks_a_server() -> Observed {
     let (old, new) = (Some("old".to_owned()), Some("new".to_owned()));
     facts_of::<Passwords>(&mut seen).ids =
         Some(PasswordsSeen { configured: new, running: old, ..Default::default() });
-    heal_of(&mut seen).restart.servers = 3;
+    heal_of(&mut seen).restart.wanted_servers = 3;
     heal_of(&mut seen).since.wrong_count = Some(seen.now);
     seen
 }
@@ -136,7 +136,7 @@ fn one_of_two_servers_restarts_only_if_no_third_one_is_coming() {
     assert!(!restarts(&lacks_a_server()));
     let reasons: [Obstacle; 3] = [
         ("there is no spare", |seen| peer(seen, 3).eligible = false),
-        ("no third one is wanted", |seen| heal_of(seen).restart.servers = 2),
+        ("no third one is wanted", |seen| heal_of(seen).restart.wanted_servers = 2),
         ("the spare was not promoted in time", |seen| {
             seen.now += Duration::from_secs(600);
             let until = Some(seen.now + Duration::from_secs(5));

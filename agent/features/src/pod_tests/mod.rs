@@ -102,7 +102,7 @@ pub struct PodAnswer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Runtime {
     /// Changes with every start of k3s.
-    pub start: i64,
+    pub start_id: i64,
     /// The one image that every machine with pods has.
     pub pause_image: String,
 }
@@ -113,7 +113,7 @@ pub struct PodReading {
     pub runtime: Option<Runtime>,
     pub answer: Option<PodAnswer>,
     /// A taint or a stuck pod that casts doubt on this machine. Each new one opens another test.
-    pub suspect: Option<String>,
+    pub suspicion: Option<String>,
     pub log: LogClues,
     /// `None` with a network plug-in other than k3s's, whose policies Muster cannot read.
     pub flannel_backend: Option<String>,
@@ -144,7 +144,7 @@ pub struct PodsSeen {
 /// The state of the pod test since k3s last started.
 #[derive(Debug, Clone, Default)]
 struct PodTest {
-    /// The `Runtime::start` to which this state belongs.
+    /// The `Runtime::start_id` to which this state belongs.
     start: Option<i64>,
     result: PodResult,
     open_since_unix: Option<i64>,
@@ -160,16 +160,16 @@ impl PodTest {
             *self = Self::default();
             return PodsSeen::default();
         };
-        if seen.record.adopting().is_some() || (*role == Role::Agent && has_no_tester(seen)) {
+        if seen.record.pending_adoption_step().is_some() || (*role == Role::Agent && has_no_tester(seen)) {
             return PodsSeen::default();
         }
-        if self.start != Some(runtime.start) {
-            *self = Self { start: Some(runtime.start), result: PodResult::Pending, ..Self::default() };
+        if self.start != Some(runtime.start_id) {
+            *self = Self { start: Some(runtime.start_id), result: PodResult::Pending, ..Self::default() };
         }
 
         if seen.core.is_ready(*role) {
-            let has_new_suspect = reading.suspect.is_some() && reading.suspect != self.suspect;
-            self.suspect = reading.suspect;
+            let has_new_suspect = reading.suspicion.is_some() && reading.suspicion != self.suspect;
+            self.suspect = reading.suspicion;
             if self.open_since_unix.is_none() && (self.result == PodResult::Pending || has_new_suspect) {
                 self.open_since_unix = Some(reading.now_unix);
                 self.opened_at = seen.now;
@@ -238,7 +238,10 @@ fn has_no_tester(seen: View<'_>) -> bool {
 
 /// The tests that this server must run. Each server tests itself, and the first by name also tests the agents.
 pub fn list_assignments(seen: View<'_, PodTests>) -> Vec<Assignment> {
-    if !seen.record.is_member_server() || seen.record.adopting().is_some() || !seen.core.runs(Role::Server) {
+    if !seen.record.is_member_server()
+        || seen.record.pending_adoption_step().is_some()
+        || !seen.core.runs(Role::Server)
+    {
         return Vec::new();
     }
     let assign = |node: &str, request: &PodTestClaim| Assignment {
@@ -319,7 +322,7 @@ fn report_failed_part(seen: View<'_, PodTests>, cause: &str) -> Why {
     }
 
     let next = match pods.failed_part.unwrap_or_default() {
-        Part::Start if seen.own.reading.suspect.as_deref() == Some(DISK_PRESSURE) => format!(
+        Part::Start if seen.own.reading.suspicion.as_deref() == Some(DISK_PRESSURE) => format!(
             "free space on {name}, until 15 % of the kubelet's and k3s's file systems are free. The taint goes five \
              minutes later. To see them: df -h /var/lib/kubelet /var/lib/rancher"
         ),

@@ -62,7 +62,7 @@ pub struct Policies {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Round {
-    pub began: Instant,
+    pub began_at: Instant,
     /// The pod from whose network the probes were sent. Without one, the machine has sent them.
     pub source: Option<String>,
     pub policies: Policies,
@@ -145,7 +145,7 @@ impl NetworkTest {
     /// Judges the latest round of probes. `backend` is flannel's backend, which the advice depends on.
     pub(super) fn observe(&mut self, seen: View<'_>, backend: &str, round: Option<&Round>) -> NetworkSeen {
         let began = *self.began.get_or_insert(seen.now);
-        let Some(round) = round.filter(|round| round.began >= began) else {
+        let Some(round) = round.filter(|round| round.began_at >= began) else {
             self.is_wait_over |= seen.age(began) >= ROUND_TIMEOUT;
             let reach = if self.is_wait_over { Reach::Enough } else { Reach::Unproven };
             return NetworkSeen { is_probed: true, reach, ..NetworkSeen::default() };
@@ -193,7 +193,7 @@ impl NetworkTest {
     }
 
     fn count_failures(&mut self, round: &Round) {
-        if self.last_round_began_at.replace(round.began) == Some(round.began) {
+        if self.last_round_began_at.replace(round.began_at) == Some(round.began_at) {
             return;
         }
 
@@ -202,7 +202,7 @@ impl NetworkTest {
 
         let before = std::mem::take(&mut self.streaks);
         for ProbeResult { target, .. } in round.list_failures() {
-            let streak = before.get(target).copied().unwrap_or(Streak { since: round.began, rounds: 0 });
+            let streak = before.get(target).copied().unwrap_or(Streak { since: round.began_at, rounds: 0 });
             self.streaks.insert(target.clone(), Streak { rounds: streak.rounds + 1, ..streak });
         }
     }
@@ -212,9 +212,9 @@ impl NetworkTest {
         let is_unambiguous = *target == Target::OutsideNames && !self.streaks.contains_key(&Target::Dns);
         let delay = if is_unambiguous { Duration::ZERO } else { FAILURE_DELAY };
 
-        self.streaks
-            .get(target)
-            .is_some_and(|streak| streak.rounds >= MIN_FAILED_ROUNDS && round.began - streak.since >= delay)
+        self.streaks.get(target).is_some_and(|streak| {
+            streak.rounds >= MIN_FAILED_ROUNDS && round.began_at - streak.since >= delay
+        })
     }
 }
 

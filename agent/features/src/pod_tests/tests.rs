@@ -9,7 +9,7 @@ use crate::testing::{
 
 fn reading(start: i64, now_unix: i64) -> PodReading {
     PodReading {
-        runtime: Some(Runtime { start, pause_image: "pause".into() }),
+        runtime: Some(Runtime { start_id: start, pause_image: "pause".into() }),
         now_unix,
         ..Default::default()
     }
@@ -45,7 +45,7 @@ fn a_stuck_pod_opens_one_more_test_and_is_no_failure_itself() {
     let mut test = PodTest::default();
     test.observe(seen.view(), reading(1, 100));
     test.observe(seen.view(), answered(1, 100, PodResult::Passed));
-    let stuck = |reading| PodReading { suspect: Some("web".into()), ..reading };
+    let stuck = |reading| PodReading { suspicion: Some("web".into()), ..reading };
 
     let again = test.observe(seen.view(), stuck(reading(1, 200)));
     assert!(again.request.is_some() && again.result == PodResult::Passed);
@@ -152,7 +152,7 @@ fn a_lasting_fault_of_the_network_is_reported_and_fails_the_test_if_it_is_this_m
             seen.now += Duration::from_secs(20);
             let reading = PodReading {
                 flannel_backend: backend.map(str::to_owned),
-                round: Some(Round { began: seen.now, results: vec![failure.clone()], ..Round::default() }),
+                round: Some(Round { began_at: seen.now, results: vec![failure.clone()], ..Round::default() }),
                 ..answered(1, 100, PodResult::Passed)
             };
             let pods = test.observe(seen.view(), reading);

@@ -16,7 +16,7 @@ pub use step::{Prune, PruneStep};
 pub struct Pruning {
     /// The redundant data on this disk that is due for deletion.
     pub due: Option<Prune>,
-    pub has_unused_programs: bool,
+    pub has_unused_binaries: bool,
 }
 
 impl Feature for Pruning {
@@ -24,7 +24,7 @@ impl Feature for Pruning {
     type Step = PruneStep;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<PruneStep> {
-        let is_due = seen.own.has_unused_programs && manages_binaries(seen);
+        let is_due = seen.own.has_unused_binaries && manages_binaries(seen);
         Work::of(is_due.then_some(PruneStep::DeletePrograms))
     }
 
@@ -36,13 +36,13 @@ impl Feature for Pruning {
 
 /// Whether Muster may delete k3s's binaries here. It may not before it has taken another tool's k3s over.
 pub fn manages_binaries(seen: View<'_, Pruning>) -> bool {
-    seen.record.is_member() && seen.record.adopting().is_none()
+    seen.record.is_member() && seen.record.pending_adoption_step().is_none()
 }
 
 /// The branch whose redundant data may be deleted now.
 pub fn find_deletable(seen: View<'_, Pruning>) -> Option<Branch> {
     let Data::Member { role, .. } = seen.record.data else { return None };
-    let may_heal = !seen.k3s.damage.only_reports && seen.core.waits(Operation::Heal).is_none();
+    let may_heal = !seen.k3s.damage.is_healing_off && seen.core.waits(Operation::Heal).is_none();
     if seen.core.is_ready(role) && may_heal { seen.record.branch() } else { None }
 }
 

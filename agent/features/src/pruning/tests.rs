@@ -1,5 +1,5 @@
 use muster_core::decide::admission::admit_act;
-use muster_core::decide::guard::{GuardFacts, holds};
+use muster_core::decide::guard::{GuardFacts, confirm_step};
 use muster_core::types::Known;
 
 use super::*;
@@ -14,8 +14,8 @@ fn pruning_is_an_act_that_the_table_and_the_ledger_must_allow() {
     assert!(muster_core::decide::decide(&seen, &settings(&[])).acts.contains(&act));
 
     let facts = GuardFacts::new(&seen);
-    assert!(holds(&act, &seen.record, &facts).is_ok());
-    assert!(holds(&act, &seen.record.with_data(Data::None), &facts).is_err());
+    assert!(confirm_step(&act, &seen.record, &facts).is_ok());
+    assert!(confirm_step(&act, &seen.record.with_data(Data::None), &facts).is_err());
 
     heal_of(&mut seen).pause = pause();
     assert!(

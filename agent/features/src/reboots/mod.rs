@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use muster_core::decide::admission::Operation;
-use muster_core::decide::change::turn_waits::{server_is_missing, too_few_servers};
+use muster_core::decide::change::turn_waits::{too_few_servers, wait_for_missing_server};
 use muster_core::decide::heal::quorum::voters;
 use muster_core::decide::heal::{Advice, NodeSeen, Order, Remedy};
 use muster_core::feature::{
@@ -27,7 +27,7 @@ use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
 use muster_core::types::{
-    Hazard, Instant, Known, Phase, Planned, QueueEntry, QueueState, Rule, Unread, Why, brief,
+    Hazard, Instant, Known, Phase, PlannedOperation, QueueEntry, QueueState, Rule, Unread, Why, brief,
 };
 
 pub use step::Reboot;
@@ -50,7 +50,7 @@ pub struct Reboots {
     /// Whether `muster reboot` asks for a reboot, or the system does and the configuration leaves that to Muster.
     pub is_needed: bool,
     /// Whether it reboots even if pods cannot move.
-    pub forced: bool,
+    pub is_forced: bool,
     /// The program that forbids a reboot at the moment, such as a package manager.
     pub inhibitor: Option<String>,
     /// Muster's earlier reboots of this machine. Read only while the system needs a reboot.
@@ -70,7 +70,7 @@ impl Feature for Reboots {
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
         Some(ClaimPart::Reboots {
             asks: asks_for_reboot(seen),
-            is_forced: seen.own.is_needed && seen.own.forced,
+            is_forced: seen.own.is_needed && seen.own.is_forced,
         })
     }
 
@@ -95,7 +95,7 @@ impl Feature for Reboots {
             (0, _) => QueueState::Waiting,
             _ => QueueState::Running,
         };
-        Known::Yes(QueueEntry { state, operation: Planned::Reboot, machines_left })
+        Known::Yes(QueueEntry { state, operation: PlannedOperation::Reboot, machines_left })
     }
 
     fn advise_healer(seen: View<'_, Self>, healer_phase: HealerPhase<'_>) -> Option<Advice> {
@@ -154,7 +154,7 @@ fn wants_reboot(claim: &Claim) -> bool {
 
 /// Whether this is etcd's leader and another server asks. It goes last, so that etcd elects only once.
 fn lets_others_go_first(seen: View<'_, Reboots>) -> bool {
-    seen.restart.leads && seen.live().any(|claim| claim.role == Role::Server && claim.restart.reboot)
+    seen.restart.is_etcd_leader && seen.live().any(|claim| claim.role == Role::Server && claim.restart.reboot)
 }
 
 /// Why this machine must not reboot now.
@@ -166,9 +166,9 @@ fn find_objection(seen: View<'_, Reboots>, role: Role) -> Option<Cow<'static, st
         return Some(limit.into());
     }
     if let Some(manual_reboot_advice) = too_few_servers(role, voters(seen.core.members()).count()) {
-        return server_is_missing(seen.shared()).or(Some(manual_reboot_advice.into()));
+        return wait_for_missing_server(seen.shared()).or(Some(manual_reboot_advice.into()));
     }
-    if seen.restart.release.replaced {
+    if seen.restart.release.is_binary_replaced {
         return Some("waits for the upgrade of k3s: a reboot would start the new release too early".into());
     }
     seen.core.waits_to_ask(Operation::Reboot)
@@ -267,7 +267,7 @@ fn explain_blocked_drain(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
         "Muster retries within {} minutes. Give the pod a ready replica on another machine. To reboot anyway, \
          which can take down the last replica of a database or volume, set host.reboots = \"forced\" on {name}, \
          and restart Muster there",
-        held.wait(seen.now)?.as_secs().div_ceil(300) * 5
+        held.time_until_retry(seen.now)?.as_secs().div_ceil(300) * 5
     );
     Some(Why::new(Rule::RebootHeld, format!("{name} needs a reboot, but {}", held.cause), next))
 }
@@ -275,14 +275,14 @@ fn explain_blocked_drain(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
 /// Whether a machine's own configuration lets it reboot even if its pods cannot move.
 fn is_forced(seen: View<'_, Reboots>, name: &str) -> bool {
     if name == seen.node.name {
-        return seen.own.forced;
+        return seen.own.is_forced;
     }
     seen.live().any(|claim| claim.name == name && claim.restart.forced)
 }
 
 fn give_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Advice {
     let detail = format!("{name} needs a reboot");
-    if let Some(holder) = Hazard::Busy.assumed(seen.core.hazard(Hazard::Busy)) {
+    if let Some(holder) = Hazard::Busy.reason_unless_absent(seen.core.hazard(Hazard::Busy)) {
         return Advice::wait(Why::new(Rule::RebootDue, detail, holder.next));
     }
     if let Some((other, unhealthy)) = healer.unhealthy.iter().find(|(other, _)| *other != name) {

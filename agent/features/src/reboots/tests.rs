@@ -46,7 +46,7 @@ fn a_server_reboots_only_if_it_asked_and_the_others_are_healthy() {
             ("it has no order", |seen| facts_of::<Reboots>(seen).order = RebootOrder::Absent),
             ("it did not ask", |seen| facts_of::<Reboots>(seen).is_needed = false),
             ("a package manager runs", |seen| facts_of::<Reboots>(seen).inhibitor = Some("dpkg runs".into())),
-            ("another k3s would start", |seen| heal_of(seen).restart.release.replaced = true),
+            ("another k3s would start", |seen| heal_of(seen).restart.release.is_binary_replaced = true),
         ],
     );
 }
@@ -100,8 +100,8 @@ fn next_to_reboot(seen: &Observed) -> Option<(String, bool)> {
 fn held(earlier: u32) -> Observed {
     let mut seen = in_its_turn();
     peer(&mut seen, 2).restart.reboot = true;
-    let held = HeldDrain { cause: "a budget holds db-0".into(), at: seen.now, earlier };
-    heal_of(&mut seen).held.insert("node2".into(), held);
+    let held = HeldDrain { cause: "a budget holds db-0".into(), at: seen.now, earlier_attempts: earlier };
+    heal_of(&mut seen).held_drains.insert("node2".into(), held);
     seen
 }
 
@@ -117,7 +117,7 @@ fn a_held_reboot_is_reported_and_the_next_machine_goes() {
 
 #[test]
 fn a_held_reboot_is_published_for_the_command_that_waits() {
-    let report = muster_core::decide::Report { plan: decide(&held(0), &settings(&[])), done: Vec::new() };
+    let report = muster_core::decide::Report { plan: decide(&held(0), &settings(&[])), outcomes: Vec::new() };
     let receipts = muster_core::decide::issue_receipts(&held(0), &settings(&[]), &report, &[]);
     let receipt = receipts.iter().find(|receipt| receipt.id.key == "node2").unwrap();
     let blocker = receipt.state.blocker().unwrap();
@@ -155,10 +155,10 @@ fn nobody_is_told_to_restart_a_server_while_another_one_is_missing() {
     seen.k3s.members = seen.k3s.members.clone().map(|members| members[..2].to_vec());
     view(&mut seen).peers.remove(&id(3));
     let restart = &mut heal_of(&mut seen).restart;
-    (restart.changed, restart.servers) = (vec!["tls-san".into()], 3);
+    (restart.changed_settings, restart.wanted_servers) = (vec!["tls-san".into()], 3);
     facts_of::<Reboots>(&mut seen).is_needed = true;
     assert_eq!(by_hand(&seen), 0, "the third server is being replaced");
-    heal_of(&mut seen).restart.servers = 2;
+    heal_of(&mut seen).restart.wanted_servers = 2;
     assert_eq!(by_hand(&seen), 2, "the cluster is meant to have two");
     view(&mut seen).peers.get_mut(&id(2)).unwrap().live = false;
     assert_eq!(by_hand(&seen), 0, "the other one of two is silent");

@@ -39,9 +39,9 @@ pub struct RemovedMachines {
     /// Whether that file is there and cannot be read. `saved` is empty then.
     pub is_file_unreadable: bool,
     /// The record in the ConfigMap, if that was read lately.
-    pub listed: Option<Removals>,
+    pub in_config_map: Option<Removals>,
     /// The identities whose entry in the ConfigMap cannot be parsed.
-    pub unreadable: BTreeSet<NodeId>,
+    pub unreadable_entries: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,13 +74,13 @@ impl Feature for RemovedMachines {
     type Step = RemovalStep;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RemovalStep> {
-        let Some(listed) = &seen.own.listed else { return Work::default() };
+        let Some(listed) = &seen.own.in_config_map else { return Work::default() };
         let record = merge_record(seen);
         if record != seen.own.saved || seen.own.is_file_unreadable {
             return Work::of([RemovalStep::Save]);
         }
         // Publish nothing while an entry is unreadable, because it may be newer than the saved one.
-        if let Some(id) = seen.own.unreadable.first() {
+        if let Some(id) = seen.own.unreadable_entries.first() {
             return Work::default().explained([report_unreadable_entry(id)]);
         }
         Work::of((record != *listed && seen.manages_objects()).then_some(RemovalStep::Publish))
@@ -107,7 +107,7 @@ impl Feature for RemovedMachines {
 /// The saved record merged with the ConfigMap's, and trimmed.
 pub fn merge_record(seen: View<'_, RemovedMachines>) -> Removals {
     let mut record = seen.own.saved.clone();
-    if let Some(listed) = &seen.own.listed {
+    if let Some(listed) = &seen.own.in_config_map {
         record.merge(listed);
     }
     // Trimming prefers to keep the entries of machines that are still known.
@@ -117,10 +117,10 @@ pub fn merge_record(seen: View<'_, RemovedMachines>) -> Removals {
 
 /// The machines that this server refuses to serve. `None` if that is unknown, in which case all are refused.
 pub fn list_refused(seen: View<'_, RemovedMachines>) -> Option<BTreeSet<NodeId>> {
-    if seen.own.is_file_unreadable && seen.own.listed.is_none() {
+    if seen.own.is_file_unreadable && seen.own.in_config_map.is_none() {
         return None;
     }
-    let mut refused = seen.own.unreadable.clone();
+    let mut refused = seen.own.unreadable_entries.clone();
     refused.extend(merge_record(seen).list_removed().into_iter().cloned());
     // This machine never refuses itself: only another server's announcement makes it leave.
     refused.remove(&seen.node.id);
@@ -144,7 +144,7 @@ fn is_live(seen: View<'_, RemovedMachines>, id: &NodeId) -> bool {
 /// The identities to announce: the latest and the live ones first. A server announces none before it has read the
 /// ConfigMap: a removal may have been cancelled while the server was off, and an announced machine leaves.
 fn list_announced(seen: View<'_, RemovedMachines>) -> Vec<NodeId> {
-    if seen.own.listed.is_none() {
+    if seen.own.in_config_map.is_none() {
         return Vec::new();
     }
 
@@ -172,7 +172,7 @@ mod tests {
         facts_of::<RemovedMachines>(&mut seen).saved = record;
         assert!(list_announced(view_of(&seen)).is_empty(), "a removal may have been cancelled");
 
-        facts_of::<RemovedMachines>(&mut seen).listed = Some(Removals::default());
+        facts_of::<RemovedMachines>(&mut seen).in_config_map = Some(Removals::default());
         let announced = list_announced(view_of(&seen));
         assert_eq!(announced.len(), MAX_ANNOUNCED);
         assert!(announced.contains(&id(2)) && announced.contains(&id(199)), "{announced:?}");
@@ -187,7 +187,7 @@ mod tests {
         facts_of::<RemovedMachines>(&mut seen).is_file_unreadable = true;
         assert_eq!(list_refused(view_of(&seen)), None);
 
-        facts_of::<RemovedMachines>(&mut seen).listed = Some(Removals::default());
+        facts_of::<RemovedMachines>(&mut seen).in_config_map = Some(Removals::default());
         assert_eq!(list_refused(view_of(&seen)), Some(BTreeSet::new()));
         assert_eq!(find_step(&decide(&seen, &ours)), Some(RemovalStep::Save));
     }
@@ -198,8 +198,8 @@ mod tests {
         let (mut seen, _) = healer(&ours);
         let facts = facts_of::<RemovedMachines>(&mut seen);
         facts.saved.set(id(2), "node2", false, 10);
-        facts.listed = Some(Removals::default());
-        facts.unreadable = [id(2)].into();
+        facts.in_config_map = Some(Removals::default());
+        facts.unreadable_entries = [id(2)].into();
 
         assert_eq!(list_refused(view_of(&seen)), Some([id(2)].into()));
         assert!(list_announced(view_of(&seen)).is_empty());

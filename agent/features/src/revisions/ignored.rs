@@ -3,7 +3,7 @@
 //! is upgraded only on request. Each server gossips the facts in its `RevisionClaim`.
 
 use muster_core::config::revisions::RevisionClaim;
-use muster_core::decide::shared_settings::{of, own};
+use muster_core::decide::shared_settings::{own_revision, revision_of};
 use muster_core::feature::View;
 use muster_core::k3s::step::Release;
 use muster_core::types::{Rule, Why};
@@ -13,8 +13,8 @@ pub(super) fn report(seen: View<'_>) -> Option<Why> {
     if !seen.record.is_member_server() {
         return None;
     }
-    let own = own(seen)?;
-    let others: Vec<&RevisionClaim> = seen.other_servers().map(of).collect::<Option<_>>()?;
+    let own = own_revision(seen)?;
+    let others: Vec<&RevisionClaim> = seen.other_servers().map(revision_of).collect::<Option<_>>()?;
     if others.len() + 1 < seen.record.voters.len() {
         return None;
     }
@@ -39,8 +39,8 @@ fn report_release(seen: View<'_>, own: &RevisionClaim, others: &[&RevisionClaim]
     let oldest = images.into_iter().min_by_key(|release| Release::parse(release))?;
 
     // Do not warn if an upgrade to that release was requested, because the upgrade reports its own progress.
-    let runs = seen.restart.release.runs.as_deref()?;
-    let requested = seen.record.wanted().and_then(|wanted| Release::parse(&wanted.release));
+    let runs = seen.restart.release.running.as_deref()?;
+    let requested = seen.record.wanted_upgrade().and_then(|wanted| Release::parse(&wanted.release));
     if Release::parse(oldest) <= Release::parse(runs).max(requested) {
         return None;
     }

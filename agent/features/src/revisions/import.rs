@@ -2,7 +2,7 @@
 //! cluster, or when all servers have the same new files. No rollout is needed, as all already run with those files.
 
 use muster_core::config::revisions::{RevisionClaim, Stage};
-use muster_core::decide::shared_settings::of;
+use muster_core::decide::shared_settings::revision_of;
 use muster_core::feature::View;
 
 /// Whether this server has just created a cluster. A restored or adopted one keeps the settings that it had.
@@ -10,7 +10,7 @@ pub fn has_just_founded(seen: View<'_>) -> bool {
     let record = seen.record;
     let is_founder =
         record.certificate.as_ref().is_some_and(|certificate| certificate.founder == seen.node.id);
-    let is_new = record.restored.is_none() && record.adopting().is_none();
+    let is_new = record.restored.is_none() && record.pending_adoption_step().is_none();
 
     is_founder && is_new && record.is_member_server() && !record.served
 }
@@ -24,8 +24,8 @@ pub fn is_agreed(seen: View<'_>, own: &RevisionClaim) -> bool {
 
     let mut servers = 1;
     for other in seen.other_servers() {
-        let agrees =
-            of(other).is_some_and(|theirs| theirs.new_files == own.new_files && theirs.stamp == own.stamp);
+        let agrees = revision_of(other)
+            .is_some_and(|theirs| theirs.new_files == own.new_files && theirs.stamp == own.stamp);
         if !agrees || other.name < seen.node.name {
             return false;
         }

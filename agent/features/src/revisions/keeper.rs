@@ -72,7 +72,7 @@ pub struct RevisionKeeper {
     pub running_import: Option<Imported>,
     pub claim: RevisionClaim,
     /// Whether k3s is unhealthy, and so restarts without waiting for its turn, for settings that may cure it.
-    pub runs_failed: bool,
+    pub must_restart_now: bool,
     /// The last request of a command, if this server has refused it.
     pub refused: Option<RefusedChange>,
     /// Since when this machine has waited for a newer copy, or for the end of a change.
@@ -136,7 +136,11 @@ impl RevisionKeeper {
         if requested > claim.stamp.as_ref().max(claim.refuses.as_ref()) {
             (claim.stamp, claim.progress) = (requested.cloned(), Progress::Receiving);
         }
-        RevisionSeen { claim: Some(claim), ordered: self.is_applying_change(), runs_failed: self.runs_failed }
+        RevisionSeen {
+            claim: Some(claim),
+            is_restart_ordered: self.is_applying_change(),
+            runs_failed_settings: self.must_restart_now,
+        }
     }
 
     /// Whether there is a change that this machine has not finished applying.
@@ -145,13 +149,13 @@ impl RevisionKeeper {
     }
 
     /// Whether Muster must restart to read changed settings.
-    pub fn is_outdated(&self, now: Instant) -> bool {
+    pub fn must_reload(&self, now: Instant) -> bool {
         self.reloads_at.is_some_and(|at| now >= at)
     }
 
     /// The machines to ask for a newer copy.
     pub fn sources(&self, seen: View<'_>) -> Vec<(IpAddr, Stamp)> {
-        progress::sources(seen, self.newest_checked_stamp(seen))
+        progress::list_sources(seen, self.newest_checked_stamp(seen))
     }
 
     /// The newest copy that this machine has, or has just refused.
@@ -184,11 +188,11 @@ impl RevisionKeeper {
             copy.checked_by.extend(shared_settings::members(seen).map(|claim| claim.name.clone()));
         }
 
-        self.take(seen, store, copy)
+        self.save_if_newer(seen, store, copy)
     }
 
     /// Saves a copy if it is newer, and if this machine can use the settings that it puts in force.
-    pub fn take<S: RevisionStore>(
+    pub fn save_if_newer<S: RevisionStore>(
         &mut self,
         seen: View<'_>,
         store: &mut S,
@@ -246,7 +250,7 @@ impl RevisionKeeper {
             let was_checked =
                 rolling.is_some_and(|since| Some(since.at(Stage::Proposed)) == self.applied.worked_at);
             let worked_before = was_checked || Self::is_healthy(seen);
-            let failed_before = seen.restart.settings.failed.is_some();
+            let failed_before = seen.restart.settings.failure_cause.is_some();
             let applied = Applied { since, worked_before, failed_before, ..Applied::default() };
             store.save_applied(&applied)?;
             self.applied = applied;
@@ -300,12 +304,12 @@ impl RevisionKeeper {
         let Some(stored) = &self.stored else { return Ok(()) };
         let Some(result) = self.rollout.find_result(seen, &self.claim, stored) else { return Ok(()) };
         let ended = stored.clone().end(result);
-        self.take(seen, store, ended)
+        self.save_if_newer(seen, store, ended)
     }
 
     /// Whether a fault from now on may be blamed on a change.
     fn is_healthy(seen: View<'_>) -> bool {
-        progress::works(seen) && !urgent_restart::is_broken(seen)
+        progress::is_working(seen) && !urgent_restart::is_broken(seen)
     }
 
     /// Whether the settings in force may cure this machine: they are earlier ones, etcd is full, or the machine
@@ -321,13 +325,13 @@ impl RevisionKeeper {
     /// Advances the trial, saves its milestones, and puts the progress into the claim.
     fn advance_trial<S: RevisionStore>(&mut self, seen: View<'_>, store: &mut S) -> Result<(), S::Error> {
         let (progress, cause) = if self.is_applying_change() {
-            let has_failed = seen.restart.settings.failed.is_some() && !self.applied.failed_before;
-            self.trial.restarts |= self.applied.restarts;
+            let has_failed = seen.restart.settings.failure_cause.is_some() && !self.applied.failed_before;
+            self.trial.restarts_k3s |= self.applied.restarts;
             self.trial.observe(seen, self.applied.worked_before || has_failed)
         } else {
             Default::default()
         };
-        if self.trial.restarts && !self.applied.restarts {
+        if self.trial.restarts_k3s && !self.applied.restarts {
             let applied = Applied { restarts: true, ..self.applied.clone() };
             store.save_applied(&applied)?;
             self.applied = applied;
@@ -345,8 +349,8 @@ impl RevisionKeeper {
         // would never get a turn while it is down.
         let is_undone = self.applied.since.as_ref().is_some_and(|since| since.stage == Stage::Undone);
         let is_repair = self.urgent_restart.is_due(seen) && self.may_repair(seen);
-        let is_down_after_undo = is_undone && !progress::works(seen);
-        self.runs_failed = progress == Progress::Waiting && (is_repair || is_down_after_undo);
+        let is_down_after_undo = is_undone && !progress::is_working(seen);
+        self.must_restart_now = progress == Progress::Waiting && (is_repair || is_down_after_undo);
         Ok(())
     }
 }

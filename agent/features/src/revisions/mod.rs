@@ -14,7 +14,7 @@ use muster_core::config::Settings;
 use muster_core::config::revisions::{Progress, Stage, Stamp};
 use muster_core::feature::{ClaimPart, Condition, Feature, RevisionSeen, Situation, View, Work};
 use muster_core::gossip::Role;
-use muster_core::types::{Known, Planned, QueueEntry, QueueState};
+use muster_core::types::{Known, PlannedOperation, QueueEntry, QueueState};
 
 pub use keeper::{Applied, RevisionKeeper, RevisionStore};
 pub use step::RevisionStep;
@@ -23,7 +23,7 @@ pub use step::RevisionStep;
 pub struct ClusterSettings {
     pub revision: RevisionSeen,
     /// The newest copy that another machine has, and that this one has neither fetched nor refused.
-    pub lacks_copy: Option<Stamp>,
+    pub missing_copy: Option<Stamp>,
 }
 
 impl Feature for ClusterSettings {
@@ -33,7 +33,7 @@ impl Feature for ClusterSettings {
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RevisionStep> {
         let Some(own) = &seen.own.revision.claim else { return Work::default() };
         if seen.record.certificate.is_some() {
-            let fetch = seen.own.lacks_copy.clone().map(RevisionStep::Fetch);
+            let fetch = seen.own.missing_copy.clone().map(RevisionStep::Fetch);
             return Work::of([RevisionStep::Follow].into_iter().chain(fetch));
         }
         Work::of((seen.record.is_new() && own.stamp.is_none()).then_some(RevisionStep::RemoveFiles))
@@ -55,7 +55,7 @@ impl Feature for ClusterSettings {
         claims.retain(|claim| claim.stamp.as_ref() != newest || claim.progress != Progress::Applied);
         Known::Yes(QueueEntry {
             state: QueueState::Running,
-            operation: Planned::Revision,
+            operation: PlannedOperation::Revision,
             machines_left: claims.len(),
         })
     }

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use muster_core::config::revisions::{Progress, RevisionClaim, Stage, Stamp};
 use muster_core::decide::change::settings::{PROVEN_AFTER, may_have_changed};
-use muster_core::decide::change::trial_limits::{can_pass, limit_and_cause};
-use muster_core::decide::shared_settings::{lacks, members, of, own, stamp};
+use muster_core::decide::change::trial_limits::{has_enough_servers_for_trial, limit_and_cause};
+use muster_core::decide::shared_settings::{
+    explain_missing_settings, members, own_revision, revision_of, stamp,
+};
 use muster_core::feature::View;
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
@@ -28,7 +30,7 @@ const CHANGED_BY_REFRESH: [&str; 4] = [
 ];
 
 /// The machines that have a newer copy than `own_stamp`, each with its stamp.
-pub fn sources(seen: View<'_>, own_stamp: Option<&Stamp>) -> Vec<(IpAddr, Stamp)> {
+pub fn list_sources(seen: View<'_>, own_stamp: Option<&Stamp>) -> Vec<(IpAddr, Stamp)> {
     let newer = members(seen).filter(|claim| !claim.token.worker && stamp(claim) > own_stamp);
     newer.filter_map(|claim| Some((claim.address, stamp(claim)?.clone()))).collect()
 }
@@ -48,7 +50,7 @@ pub fn have_earlier_servers_reloaded(seen: View<'_>, copy: Option<&Stamp>) -> bo
     let elects_holder = servers.iter().any(|claim| claim.traffic.mac.is_some());
 
     servers.iter().filter(|claim| claim.name < seen.node.name).all(|claim| {
-        let has_reloaded = of(claim).is_some_and(|revision| {
+        let has_reloaded = revision_of(claim).is_some_and(|revision| {
             revision.stamp.as_ref() == copy && revision.progress != Progress::Receiving
         });
         let is_back_in_election = claim.traffic.mac.is_some() || !elects_holder;
@@ -57,9 +59,9 @@ pub fn have_earlier_servers_reloaded(seen: View<'_>, copy: Option<&Stamp>) -> bo
 }
 
 /// Whether this machine is ready, and k3s has not rejected its settings. A later fault may then be due to a change.
-pub fn works(seen: View<'_>) -> bool {
+pub fn is_working(seen: View<'_>) -> bool {
     matches!(seen.record.data, Data::Member { role, .. } if seen.core.is_ready(role))
-        && seen.restart.settings.failed.is_none()
+        && seen.restart.settings.failure_cause.is_none()
 }
 
 /// Watches this machine's health once its files and its Muster have the new settings.
@@ -68,7 +70,7 @@ pub struct RevisionTrial {
     began_at: Option<Instant>,
     healthy_since: Option<Instant>,
     /// Whether k3s restarts for the change.
-    pub(super) restarts: bool,
+    pub(super) restarts_k3s: bool,
     is_needless: bool,
 }
 
@@ -82,14 +84,14 @@ impl RevisionTrial {
     pub fn observe(&mut self, seen: View<'_>, worked_before: bool) -> (Progress, String) {
         let restart = seen.restart;
         let Data::Member { role, .. } = seen.record.data else { return Default::default() };
-        if worked_before && let Some(cause) = &restart.settings.failed {
+        if worked_before && let Some(cause) = &restart.settings.failure_cause {
             return (Progress::Failed, cause.clone());
         }
-        let cannot_be_judged = seen.k3s.stopped_by_hand || !can_pass(seen, role);
-        let must_restart = !restart.changed.is_empty() || may_have_changed(seen);
+        let cannot_be_judged = seen.k3s.stopped_by_hand || !has_enough_servers_for_trial(seen, role);
+        let must_restart = !restart.changed_settings.is_empty() || may_have_changed(seen);
         // The trial starts over once k3s has restarted, and enough servers are up for it to become healthy.
         if must_restart || cannot_be_judged {
-            *self = Self { restarts: self.restarts || must_restart, ..Self::default() };
+            *self = Self { restarts_k3s: self.restarts_k3s || must_restart, ..Self::default() };
             let waits = must_restart || seen.k3s.stopped_by_hand;
             return (if waits { Progress::Waiting } else { Progress::Trying }, String::new());
         }
@@ -104,12 +106,12 @@ impl RevisionTrial {
             };
         }
         let healthy_for = seen.age(*self.healthy_since.get_or_insert(seen.now));
-        let is_proven = if self.restarts {
+        let is_proven = if self.restarts_k3s {
             healthy_for >= PROVEN_AFTER
         } else {
             self.is_needless || trial_age >= SHORTEST_TRIAL
         };
-        let is_over = is_proven && restart.settings.tried.is_none();
+        let is_over = is_proven && restart.settings.trial_started_at.is_none();
         (if is_over { Progress::Applied } else { Progress::Trying }, String::new())
     }
 }
@@ -129,9 +131,9 @@ pub fn differences(seen: View<'_>, claim: &Claim) -> Vec<String> {
 
 /// Whether a change should be making progress. One that this machine has refused is not expected to.
 pub fn is_change_pending(seen: View<'_>) -> bool {
-    let Some(own) = own(seen).filter(|own| own.refuses <= own.stamp) else { return false };
+    let Some(own) = own_revision(seen).filter(|own| own.refuses <= own.stamp) else { return false };
     let is_rolling = own.stamp.as_ref().is_some_and(|stamp| stamp.stage == Stage::Rolling);
-    (is_rolling && !seen.core.is_paused()) || lacks(seen).is_some()
+    (is_rolling && !seen.core.is_paused()) || explain_missing_settings(seen).is_some()
 }
 
 pub fn describe_stall(warning: &Why) -> Why {
@@ -141,8 +143,8 @@ pub fn describe_stall(warning: &Why) -> Why {
 
 /// What the status says about the cluster's settings.
 pub fn warning(seen: View<'_>) -> Option<Why> {
-    let stamp = own(seen)?.stamp.as_ref();
-    if let Some(why) = lacks(seen) {
+    let stamp = own_revision(seen)?.stamp.as_ref();
+    if let Some(why) = explain_missing_settings(seen) {
         return (seen.record.data != Data::None).then_some(why);
     }
     if let Some(stamp) = stamp.filter(|stamp| stamp.stage == Stage::Rolling) {
@@ -159,12 +161,13 @@ fn report_difference(seen: View<'_>, stamp: Option<&Stamp>) -> Option<Why> {
             && revision.stamp.as_ref() == stamp
             && revision.progress == Progress::Applied
     };
-    if !seen.record.is_member_server() || !own(seen).is_some_and(is_settled) {
+    if !seen.record.is_member_server() || !own_revision(seen).is_some_and(is_settled) {
         return None;
     }
 
     // Peers with unusable settings are skipped, because a new machine reports that itself.
-    let others = members(seen).filter(|claim| of(claim).is_some_and(is_settled) && claim.unusable.is_none());
+    let others =
+        members(seen).filter(|claim| revision_of(claim).is_some_and(is_settled) && claim.unusable.is_none());
     let (other, keys) =
         others.map(|claim| (claim, differences(seen, claim))).find(|(_, keys)| !keys.is_empty())?;
     let detail = format!("{} and this server differ in {}", other.name, brief(&keys.join(", ")));

@@ -74,7 +74,7 @@ pub fn describe_progress(machine: &Machine, copy: &Stamp) -> Option<String> {
 
 impl Snapshot<'_> {
     /// Whether the change was turned down only for now. Muster keeps no request, so the command must repeat it.
-    pub fn is_held(&self) -> bool {
+    pub fn is_postponed(&self) -> bool {
         let hazard = self.find_refusal().and_then(|blocker| blocker.hazard);
         hazard.is_some_and(|hazard| Operation::ChangeSettings.under(hazard) == Verdict::Wait)
     }
@@ -114,7 +114,7 @@ impl Snapshot<'_> {
             let detail = format!("another change was made on {}, and that one counts", saved.stamp.by);
             State::Refused(Blocker::new(Cause::Cancelled, detail).with_advice("see muster config history"))
         } else if let Some(blocker) = self.find_refusal().cloned() {
-            if self.is_held() {
+            if self.is_postponed() {
                 State::Waiting(blocker.with_advice("it begins when that is over. Keep this command running"))
             } else {
                 State::Refused(blocker)
@@ -177,7 +177,7 @@ impl Snapshot<'_> {
             {
                 let blocker = |verb| {
                     Blocker::new(Cause::Failed, format!("Revision {number} {verb} back. {machine}: {cause}"))
-                        .on(machine)
+                        .on_machine(machine)
                 };
                 if have_all_finished {
                     State::Refused(blocker("was taken"))
@@ -220,7 +220,7 @@ impl Snapshot<'_> {
 
 fn blame_machine(cause: Cause, name: &str, state: &str) -> Blocker {
     Blocker::new(cause, format!("{name} {state}"))
-        .on(name)
+        .on_machine(name)
         .with_advice(format!("if this lasts, run muster why on {name}"))
 }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use muster_core::config::revisions::{Failure, Progress, RevisionClaim, Revisions, Stage, Stamp};
 use muster_core::decide::admission::{Admitted, to};
-use muster_core::decide::change::trial_limits::can_pass;
-use muster_core::decide::shared_settings::{members, of, stamp};
+use muster_core::decide::change::trial_limits::has_enough_servers_for_trial;
+use muster_core::decide::shared_settings::{members, revision_of, stamp};
 use muster_core::feature::View;
 use muster_core::gossip::{Ask, Claim, Role};
 use muster_core::types::receipt::{Blocker, Cause};
@@ -39,7 +39,7 @@ impl Vote {
 }
 
 pub fn describe_objection(name: &str, claim: &RevisionClaim) -> Blocker {
-    Blocker::new(Cause::Machine, format!("{name} objects: {}", brief(&claim.cause))).on(name)
+    Blocker::new(Cause::Machine, format!("{name} objects: {}", brief(&claim.cause))).on_machine(name)
 }
 
 /// The names and revision claims of the live machines, this one included. An older Muster has no such claim.
@@ -47,14 +47,14 @@ fn list_claims<'a>(
     seen: View<'a>,
     own: &'a RevisionClaim,
 ) -> impl Iterator<Item = (&'a str, &'a RevisionClaim)> {
-    let others = members(seen).filter_map(|claim| Some((&*claim.name, of(claim)?)));
+    let others = members(seen).filter_map(|claim| Some((&*claim.name, revision_of(claim)?)));
     others.chain([(&*seen.node.name, own)])
 }
 
 pub fn admit_change(seen: View<'_>, overrides_pause: bool) -> Result<Admitted<to::ChangeSettings>, Blocker> {
     let admitted = seen.core.admit_revision(overrides_pause)?;
 
-    if !can_pass(seen, Role::Server) {
+    if !has_enough_servers_for_trial(seen, Role::Server) {
         return Err(Blocker::new(Cause::Silent, "this server hears fewer than a majority of the servers"));
     }
     Ok(admitted)
@@ -101,7 +101,7 @@ pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str
 
     for (claim, is_live) in seen.claims() {
         let has_applied =
-            has_copy(claim) && of(claim).is_some_and(|theirs| theirs.progress == Progress::Applied);
+            has_copy(claim) && revision_of(claim).is_some_and(|theirs| theirs.progress == Progress::Applied);
         let is_out = claim.asks() == Some(Ask::Leaving) || claim.role == Role::Undecided;
         // Only a recent stamp counts, because an older one may be from an earlier machine of the same name.
         let has_left = is_out && stamp(claim).is_some_and(|theirs| theirs.number + 1 >= copy.stamp.number);
@@ -143,7 +143,7 @@ impl Rollout {
         }
 
         // A server that is cut off must not blame the others, so it keeps restarting their timers.
-        let is_cut_off = !can_pass(seen, Role::Server) && !seen.core.serves();
+        let is_cut_off = !has_enough_servers_for_trial(seen, Role::Server) && !seen.core.serves();
         let awaited = list_awaited(seen, copy);
         self.silent_since.retain(|name, _| awaited.contains(&**name) && !is_cut_off);
 

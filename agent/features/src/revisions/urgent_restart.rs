@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use muster_core::config::revisions::Progress;
-use muster_core::decide::shared_settings::of;
+use muster_core::decide::shared_settings::revision_of;
 use muster_core::feature::View;
 use muster_core::gossip::{Claim, Role};
 use muster_core::types::{Hazard, Instant};
@@ -59,7 +59,8 @@ fn waits_for_earlier_server(seen: View<'_>) -> bool {
             || claim.restart.unhealthy.is_some()
     };
     let must_restart = |claim: &Claim| {
-        of(claim).is_some_and(|revision| matches!(revision.progress, Progress::Receiving | Progress::Waiting))
+        revision_of(claim)
+            .is_some_and(|revision| matches!(revision.progress, Progress::Receiving | Progress::Waiting))
     };
     seen.other_servers().any(|claim| claim.name < seen.node.name && is_broken(claim) && must_restart(claim))
 }

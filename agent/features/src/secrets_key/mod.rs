@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
-use muster_core::decide::change::turn_waits::just_restarted;
-use muster_core::decide::heal::quorum::{has_vote, lists, restart_stops_api, voters};
+use muster_core::decide::change::turn_waits::wait_after_restart;
+use muster_core::decide::heal::quorum::{has_member, has_vote, restart_stops_api, voters};
 use muster_core::decide::track_since;
 use muster_core::feature::{ClaimPart, Due, Feature, RequiredServers, Situation, View, Work};
 use muster_core::gossip::{KeysClaim, Role};
 use muster_core::types::{
-    Hazard, Instant, KeyState, KeyStep, Known, Phase, Planned, QueueEntry, QueueState, Rule, Why,
+    Hazard, Instant, KeyState, KeyStep, Known, Phase, PlannedOperation, QueueEntry, QueueState, Rule, Why,
 };
 
 pub use step::{KeysRequest, KeysStep};
@@ -86,7 +86,7 @@ impl Feature for SecretsKey {
         let own = keys_claim(seen);
         let others = seen.other_servers().filter_map(|claim| claim.restart.keys.as_ref());
         let Some(state) = others.chain(&own).map(state_of_driver).min() else { return Known::Absent };
-        Known::Yes(QueueEntry { state, operation: Planned::RotateKey, machines_left: 0 })
+        Known::Yes(QueueEntry { state, operation: PlannedOperation::RotateKey, machines_left: 0 })
     }
 
     fn find_hazard(seen: View<'_, Self>, hazard: Hazard) -> Known<Why> {
@@ -106,14 +106,20 @@ pub struct KeysSeen {
     /// How many keys are on the disk; absent without a file.
     pub count: Known<usize>,
     /// Whether the settings ask for encryption.
-    pub wanted: bool,
+    pub is_encryption_wanted: bool,
     /// Why k3s cannot take the steps here.
     pub obstacle: Option<&'static str>,
 }
 
 impl Default for KeysSeen {
     fn default() -> Self {
-        Self { on_disk: None, at_start: None, count: Known::Absent, wanted: false, obstacle: None }
+        Self {
+            on_disk: None,
+            at_start: None,
+            count: Known::Absent,
+            is_encryption_wanted: false,
+            obstacle: None,
+        }
     }
 }
 
@@ -177,7 +183,7 @@ fn keys_awaiting_driver(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
     let state = keys.on_disk.as_ref()?;
     // A single key identifies the first change, because every later change has two keys until it ends.
     let is_half_done = keys.count == Known::Yes(1) && state.next_step() != Some(KeyStep::Prepare);
-    let is_wanted = keys.wanted && keys.count == Known::Yes(0);
+    let is_wanted = keys.is_encryption_wanted && keys.count == Known::Yes(0);
     (seen.record.is_member_server() && !is_driven(seen) && (is_half_done || is_wanted)).then_some(state)
 }
 
@@ -307,7 +313,7 @@ fn describe_straggler(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Co
         );
     }
     // k3s compares the Nodes of former servers, too.
-    let former = nodes.iter().filter(|node| node.server && !lists(members, &node.name));
+    let former = nodes.iter().filter(|node| node.server && !has_member(members, &node.name));
     let name = &former.into_iter().find(|node| node.keys.as_ref().is_some_and(|keys| keys != state))?.name;
     Some(
         format!(
@@ -336,9 +342,9 @@ fn find_due_action(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysSte
         act: step.map(KeysStep::Change),
     };
     if let Some(since) = seen.own.since.keys_behind {
-        let has_restarted = restart.restarted.is_some_and(|at| at > since);
+        let has_restarted = restart.restarted_at.is_some_and(|at| at > since);
         let restart_did_not_help = "k3s has restarted, and still has the old ones. See journalctl -u k3s, then: systemctl restart k3s";
-        let lacks_setting = seen.own.keys.count == Known::Yes(0) && !seen.own.keys.wanted;
+        let lacks_setting = seen.own.keys.count == Known::Yes(0) && !seen.own.keys.is_encryption_wanted;
         let hold = if lacks_setting {
             Some("set secrets-encryption on this server, too")
         } else {
@@ -354,7 +360,7 @@ fn find_due_action(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysSte
     if seen.own.since.rewriting.is_some_and(|since| seen.age(since) >= REWRITE_TIMEOUT) {
         return Some(due(
             "k3s has not finished rewriting the Secrets, and must begin again",
-            just_restarted(seen.shared()),
+            wait_after_restart(seen.shared()),
             None,
         ));
     }
@@ -365,10 +371,10 @@ fn find_due_action(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysSte
         _ => "step 1 of 3: the servers get a new key for Secrets",
     };
     if find_loaded_keys(seen, request).is_none() {
-        let hold = if restart.ready_since.is_some_and(|at| seen.age(at) < SAVE_DELAY) {
+        let hold = if restart.files_changed_at.is_some_and(|at| seen.age(at) < SAVE_DELAY) {
             Some("k3s saves the keys".into())
-        } else if restart.restarted > restart.ready_since {
-            just_restarted(seen.shared())
+        } else if restart.restarted_at > restart.files_changed_at {
+            wait_after_restart(seen.shared())
         } else {
             None
         };

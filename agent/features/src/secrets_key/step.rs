@@ -17,7 +17,7 @@ pub struct KeysRequest {
 }
 
 impl Expires for KeysRequest {
-    fn counts(&self, record: &Record, _: ReadAt) -> bool {
+    fn is_still_valid(&self, record: &Record, _: ReadAt) -> bool {
         record.is_member_server()
     }
 }

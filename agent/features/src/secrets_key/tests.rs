@@ -28,7 +28,7 @@ fn servers(count: usize, shown: [&str; 3]) -> Observed {
     (heal.lease, heal.turn) = (holder.clone(), holder);
     let (on_disk, at_start) = (state(shown[0]), state(shown[0]));
     facts_of::<SecretsKey>(&mut seen).keys =
-        KeysSeen { on_disk, at_start, count: Known::Yes(count), wanted: true, obstacle: None };
+        KeysSeen { on_disk, at_start, count: Known::Yes(count), is_encryption_wanted: true, obstacle: None };
     let nodes = (1..).zip(shown).map(|(number, keys)| NodeSeen { keys: state(keys), ..node(number) });
     heal_of(&mut seen).nodes = Known::Yes(nodes.collect());
     facts_of::<SecretsKey>(&mut seen).since.keys_differ = Some(Instant::ZERO);
@@ -52,7 +52,7 @@ fn the_first_key_is_made_when_every_server_runs_with_the_flag() {
 #[test]
 fn no_first_key_is_made_against_the_settings_or_by_two_servers() {
     let changes: [fn(&mut Observed); 4] = [
-        |seen| facts_of::<SecretsKey>(seen).keys.wanted = false,
+        |seen| facts_of::<SecretsKey>(seen).keys.is_encryption_wanted = false,
         |seen| facts_of::<SecretsKey>(seen).keys.obstacle = Some("too old"),
         |seen| heal_of(seen).lease = Known::Absent,
         |seen| {
@@ -87,7 +87,7 @@ fn servers_with_different_keys_need_a_person_and_are_not_restarted() {
         (["reencrypt_finished-b", "start-a", "start-a"], "restart k3s on the others"),
     ] {
         let mut seen = servers(1, shown);
-        heal_of(&mut seen).restart.changed = vec!["debug".into()];
+        heal_of(&mut seen).restart.changed_settings = vec!["debug".into()];
         let plan = decide(&seen, &settings(&[]));
         assert_eq!((plan.phase, rule(&plan)), (Phase::Degraded, "secrets-keys-differ"), "{shown:?}");
         assert!(plan.acts.iter().all(|act| !matches!(act, Act::Restart { .. })), "{plan:?}");

@@ -29,7 +29,7 @@ impl Feature for StrandedPods {
 
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<RestartPods> {
         let is_due = !seen.own.addresses.is_empty();
-        let may_repair = !seen.k3s.damage.only_reports && !seen.core.is_paused();
+        let may_repair = !seen.k3s.damage.is_healing_off && !seen.core.is_paused();
         Work::of((is_due && may_repair).then_some(RestartPods)).explained(report(seen))
     }
 }
@@ -48,7 +48,7 @@ fn report(seen: View<'_, StrandedPods>) -> Option<Why> {
     }
 
     let example = pods.addresses.first()?;
-    let obstacle = if seen.k3s.damage.only_reports {
+    let obstacle = if seen.k3s.damage.is_healing_off {
         "healing.mode is \"off\"".to_owned()
     } else if seen.core.is_paused() {
         "repairs are paused".to_owned()

@@ -17,7 +17,7 @@ fn stranded_pods_are_restarted_or_else_reported() {
     assert_eq!(restarts_and_reports(&seen), (true, false));
 
     let mut without_healing = seen.clone();
-    without_healing.k3s.damage.only_reports = true;
+    without_healing.k3s.damage.is_healing_off = true;
     assert_eq!(restarts_and_reports(&without_healing), (false, true));
 
     let mut paused = seen.clone();

@@ -9,7 +9,7 @@ use muster_core::decide::heal::{Order, Remedy};
 use muster_core::decide::testing::upgrade::{NEW, OLD};
 use muster_core::decide::{Act, Observed};
 use muster_core::gossip::{KeysClaim, Role};
-use muster_core::types::{KeyState, MusterStage, Planned, QueueState};
+use muster_core::types::{KeyState, MusterStage, PlannedOperation, QueueState};
 
 use crate::k3s_upgrade::tests::{upgrades, upgrading};
 use crate::muster_upgrade::tests::muster;
@@ -29,7 +29,8 @@ const PLANNED: [Operation; 6] = [
 fn store_passwords(seen: &mut Observed, stored: &[&str]) {
     let known = vec!["new".to_owned(), "old".to_owned()];
     let stored = Some(stored.iter().map(ToString::to_string).collect());
-    facts_of::<Passwords>(seen).ids = Some(PasswordsSeen { known, stored, ..PasswordsSeen::default() });
+    facts_of::<Passwords>(seen).ids =
+        Some(PasswordsSeen { in_token: known, in_etcd: stored, ..PasswordsSeen::default() });
 }
 
 /// Three servers, between two steps of this operation.
@@ -98,7 +99,7 @@ fn an_operation_that_has_not_begun_or_has_failed_holds_nothing() {
 #[test]
 fn a_stalled_operation_gives_up_the_lock_until_it_advances() {
     let (mut seen, mut timer) = (in_the_middle_of(Operation::UpgradeK3s), StallTimer::default());
-    heal_of(&mut seen).restart.release.next = Some(NEW.into());
+    heal_of(&mut seen).restart.release.staged = Some(NEW.into());
     wait(&mut seen, &mut timer, Duration::ZERO);
     wait(&mut seen, &mut timer, STALL_LIMIT - Duration::from_secs(1));
     assert_eq!(list_admitted(&seen), [Operation::UpgradeK3s]);
@@ -135,7 +136,7 @@ fn the_response_to_a_leak_takes_the_lock() {
 
         seen.condition.has_token_leaked = true;
         assert_eq!(list_admitted(&seen), [Operation::AddPasswords]);
-        assert_eq!(queue::list(&seen)[0].operation, Planned::RotatePasswords);
+        assert_eq!(queue::list(&seen)[0].operation, PlannedOperation::RotatePasswords);
     }
 }
 
@@ -188,8 +189,8 @@ fn k3s_and_muster_are_never_on_trial_together() {
         &seen,
         |act| step_of(act) == Some(MusterStep::Try),
         &[
-            ("k3s has just restarted", |seen| heal_of(seen).restart.restarted = Some(seen.now)),
-            ("its release is on trial", |seen| heal_of(seen).since.tried = Some(seen.now)),
+            ("k3s has just restarted", |seen| heal_of(seen).restart.restarted_at = Some(seen.now)),
+            ("its release is on trial", |seen| heal_of(seen).since.release_on_trial = Some(seen.now)),
         ],
     );
 }

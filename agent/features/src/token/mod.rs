@@ -63,13 +63,13 @@ impl Feature for Token {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TokenSeen {
     /// The token with which this Muster process started.
-    pub began: String,
+    pub id_at_start: String,
     /// The new token on its disk.
     pub next: Option<TokenChange>,
     /// A token that a server has just sent, and whether it is a successor of the token on the disk.
     pub received: Option<(TokenChange, bool)>,
     /// Whether a restart is scheduled.
-    pub restarts: bool,
+    pub is_restart_scheduled: bool,
 }
 
 /// A [`NextToken`] without its secret.
@@ -159,8 +159,10 @@ fn list_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<
     let next = own.next.as_ref().filter(|next| next.members.is_empty())?;
     // Include machines that are off: they ask when they return.
     let cluster = &seen.record.certificate.as_ref()?.cluster_id;
-    let heard =
-        seen.heard().filter(|claim| claim.is_of(cluster) && !claim.token.worker).map(|claim| &claim.owner);
+    let heard = seen
+        .heard()
+        .filter(|claim| claim.is_in_cluster(cluster) && !claim.token.worker)
+        .map(|claim| &claim.owner);
     let is_live = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.live);
     let must_be_live = |id: &&NodeId| next.leaked || next.left_out.contains(*id);
     // The ledger still remembers a machine after it was given a worker token, so workers are filtered out.
@@ -175,7 +177,7 @@ fn list_newcomers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Optio
     let next = own.next.as_ref().filter(|next| next.stage != Stage::Done && !next.leaked)?;
     let cluster = &seen.record.certificate.as_ref()?.cluster_id;
     let may_join =
-        |claim: &&Claim| !claim.token.worker && (claim.certificate.is_none() || claim.is_of(cluster));
+        |claim: &&Claim| !claim.token.worker && (claim.certificate.is_none() || claim.is_in_cluster(cluster));
     let live: BTreeSet<NodeId> = seen.live().filter(may_join).map(|claim| claim.owner.clone()).collect();
     let live = &live - &seen.peers.removed;
 
@@ -192,7 +194,7 @@ fn list_workers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<
     for (claim, is_live) in seen.claims() {
         let is_joining = is_live && claim.certificate.is_none();
         if claim.token.worker
-            && (claim.is_of(cluster) || is_joining)
+            && (claim.is_in_cluster(cluster) || is_joining)
             && !seen.peers.removed.contains(&claim.owner)
         {
             workers.insert(claim.owner.clone());
@@ -214,7 +216,7 @@ fn advance_stage(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) ->
 
 /// Schedules Muster's restart once the change is done, staggered by node ID.
 fn schedule_restart(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
-    let next = own.next.as_ref().filter(|next| next.stage == Stage::Done && next.id != own.began)?;
+    let next = own.next.as_ref().filter(|next| next.stage == Stage::Done && next.id != own.id_at_start)?;
     // A machine that has not joined restarts at once: only the restart gives it k3s's new passwords, and the
     // servers may have deleted the old ones by the time it joins.
     if matches!(seen.record.data, Data::None | Data::Joining { .. }) {
@@ -222,7 +224,7 @@ fn schedule_restart(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Opt
     }
     let place = list_awaited(seen, next).iter().filter(|claim| claim.owner < seen.node.id).count();
     let wait = RESTART_SPACING * (1 + u32::try_from(place.min(9)).unwrap_or_default());
-    (!own.restarts).then_some(TokenStep::RestartAfter(wait))
+    (!own.is_restart_scheduled).then_some(TokenStep::RestartAfter(wait))
 }
 
 /// Requests a token that others have and this machine lacks.
@@ -230,7 +232,7 @@ fn ask_for_token(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) ->
     let is_newer = |id: &String| match &own.next {
         Some(next) if next.stage == Stage::Known => *id > next.id,
         Some(next) => *id != next.id,
-        None => *id != own.began,
+        None => *id != own.id_at_start,
     };
     let offers =
         |claim: &&Claim| claim.role == Role::Server && claim.token.knows.as_ref().is_some_and(is_newer);
@@ -238,7 +240,7 @@ fn ask_for_token(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) ->
     let mut addresses =
         Vec::from_iter(servers.map(|claim| SocketAddr::new(claim.address, settings.gossip_port)));
     // With a retired token this machine gets no gossip, so it asks the peers in its ledger.
-    if seen.peers.retired {
+    if seen.peers.is_token_retired {
         addresses.extend(seen.record.peers.values().map(|peer| peer.address));
     }
     (!addresses.is_empty()).then_some(TokenStep::Ask(addresses))
@@ -246,7 +248,8 @@ fn ask_for_token(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) ->
 
 fn ask_for_worker_token(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let addresses: Vec<SocketAddr> = seen.record.peers.values().map(|peer| peer.address).collect();
-    (seen.peers.retired && !own.restarts && !addresses.is_empty()).then_some(TokenStep::Ask(addresses))
+    (seen.peers.is_token_retired && !own.is_restart_scheduled && !addresses.is_empty())
+        .then_some(TokenStep::Ask(addresses))
 }
 
 /// Names the machines that a change waits for.
@@ -302,7 +305,7 @@ fn list_members_behind(stage: Stage, id: &str, group: &RotationView<'_>) -> Vec<
 
 /// The machines from which this one accepts a token: those that it knew as servers. An agent keeps no list of
 /// voters, so it trusts every peer in its ledger.
-pub fn trusted(record: &Record) -> BTreeSet<NodeId> {
+pub fn list_trusted_senders(record: &Record) -> BTreeSet<NodeId> {
     let is_agent = matches!(record.data, Data::Member { role: Role::Agent, .. });
     let known = record.peers.iter().filter(|(_, peer)| is_agent || peer.voter).map(|(id, _)| id);
     let first = record.certificate.iter().flat_map(|certificate| &certificate.first_servers);
@@ -313,7 +316,8 @@ pub fn trusted(record: &Record) -> BTreeSet<NodeId> {
 /// machine cannot hold it up. Agents that fall behind learn that their token is retired, and ask for the new one.
 fn is_awaited(claim: &Claim, next: &TokenChange, record: &Record) -> bool {
     next.members.contains(&claim.owner)
-        && (!next.leaked || (claim.role == Role::Server && trusted(record).contains(&claim.owner)))
+        && (!next.leaked
+            || (claim.role == Role::Server && list_trusted_senders(record).contains(&claim.owner)))
 }
 
 #[cfg(test)]

@@ -110,7 +110,7 @@ pub(super) fn change_to(token: &str, stage: Stage) -> TokenChange {
 fn step(own: TokenSeen, others: &[Option<Stage>]) -> Option<TokenStep> {
     let ours = settings(&[]);
     let (mut seen, _) = healer(&ours);
-    facts_of::<Token>(&mut seen).tokens = Some(TokenSeen { began: "old".into(), ..own });
+    facts_of::<Token>(&mut seen).tokens = Some(TokenSeen { id_at_start: "old".into(), ..own });
     for (at, peer) in view(&mut seen).peers.values_mut().enumerate() {
         peer.live = at < others.len();
         peer.claim_mut().token = said(others.get(at).copied().flatten()).token;
@@ -131,7 +131,7 @@ fn a_server_goes_from_asking_to_its_restart() {
     assert_eq!(step(at(Stage::Used), &[used, known]), None);
     assert_eq!(step(at(Stage::Used), &[used, used]), Some(TokenStep::Reach(Stage::Done)));
     assert_eq!(step(at(Stage::Done), &[used, used]), Some(TokenStep::RestartAfter(RESTART_SPACING)));
-    assert_eq!(step(TokenSeen { restarts: true, ..at(Stage::Done) }, &[used, used]), None);
+    assert_eq!(step(TokenSeen { is_restart_scheduled: true, ..at(Stage::Done) }, &[used, used]), None);
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn a_worker_never_gets_the_new_token() {
         hears(&mut seen, Claim { role: Role::Agent, token, ..server(4, &born, &ours) }, &ours);
         let next = Some(TokenChange { members: listed, ..change_to(NEW, Stage::Known) });
         facts_of::<Token>(&mut seen).tokens = Some(TokenSeen { next, ..TokenSeen::default() });
-        view(&mut seen).peers.get_mut(&id(4)).unwrap().quiet = true;
+        view(&mut seen).peers.get_mut(&id(4)).unwrap().is_polling = true;
 
         assert_eq!(find_step(&decide(&seen, &ours)), Some(TokenStep::List((1..=3).map(id).collect())));
     }

@@ -74,7 +74,13 @@ impl FailureDetector {
 
     /// Records a heartbeat. With `may_be_old`, as in an idle group, an advance is no sign of life, because it may
     /// be many intervals old. The node must then answer a ping.
-    pub(super) fn beat(&mut self, now: Instant, id: &ChitchatId, heartbeat: u64, may_be_old: bool) {
+    pub(super) fn record_heartbeat(
+        &mut self,
+        now: Instant,
+        id: &ChitchatId,
+        heartbeat: u64,
+        may_be_old: bool,
+    ) {
         let answer_timeout = self.answer_timeout;
         match self.beats.get_mut(id) {
             Some(beat) if heartbeat > beat.heartbeat => {
@@ -121,7 +127,7 @@ impl FailureDetector {
     }
 
     /// Gives the long timeout to the members that others watch, and the short one to the rest.
-    pub(super) fn leave(&mut self, now: Instant, is_watched_by_others: impl Fn(&ChitchatId) -> bool) {
+    pub(super) fn set_watched(&mut self, now: Instant, is_watched_by_others: impl Fn(&ChitchatId) -> bool) {
         let short = self.interval.mul_f64(SUSPECT_INTERVALS);
         let long = self.interval * UNWATCHED_SUSPECT_INTERVALS;
         for (id, beat) in &mut self.beats {
@@ -132,7 +138,7 @@ impl FailureDetector {
     }
 
     /// Makes every member a suspect, so that it is pinged. Called when another member has raised the alarm.
-    pub(super) fn alarm(&mut self, now: Instant) {
+    pub(super) fn suspect_all(&mut self, now: Instant) {
         for beat in self.beats.values_mut() {
             beat.suspect_at = beat.suspect_at.min(now);
         }
@@ -157,7 +163,7 @@ impl FailureDetector {
     }
 
     /// An answer to a ping keeps a live member live. It revives a dead one only if its heartbeat has also advanced.
-    pub(super) fn answered(&mut self, now: Instant, has_answered: impl Fn(&ChitchatId) -> bool) {
+    pub(super) fn record_answers(&mut self, now: Instant, has_answered: impl Fn(&ChitchatId) -> bool) {
         let answer_timeout = self.answer_timeout;
         let counts = |beat: &MemberState| beat.is_live(now, answer_timeout) || beat.seems_back;
         for (_, beat) in self.beats.iter_mut().filter(|(id, beat)| counts(beat) && has_answered(id)) {
@@ -166,7 +172,7 @@ impl FailureDetector {
     }
 
     /// The next deadline: a member becomes a suspect, needs another ping, or counts as dead.
-    pub(super) fn due(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let deadline_of = |beat: &MemberState| {
             if !beat.is_live(now, self.answer_timeout) {
                 return beat.needs_return_ping().then_some(beat.next_ping_at.max(now));
@@ -188,7 +194,7 @@ impl FailureDetector {
         self.beats.values().any(is_stranger)
     }
 
-    pub(super) fn greeted(&mut self, id: &ChitchatId) {
+    pub(super) fn record_greeting(&mut self, id: &ChitchatId) {
         if let Some(beat) = self.beats.get_mut(id) {
             beat.greetings = beat.greetings.saturating_add(1);
         }
@@ -217,7 +223,7 @@ mod tests {
 
     /// Adds a member whose heartbeat was seen to advance.
     fn live(detector: &mut FailureDetector, now: Instant, node: &str) {
-        (1..=3).for_each(|heartbeat| detector.beat(now, &id(node), heartbeat, false));
+        (1..=3).for_each(|heartbeat| detector.record_heartbeat(now, &id(node), heartbeat, false));
     }
 
     #[test]
@@ -225,14 +231,14 @@ mod tests {
         let start = Instant::now();
         let mut detector = FailureDetector::new(SECOND);
         for (heartbeat, live) in [(7, false), (7, false), (9, false), (9, false), (10, true)] {
-            detector.beat(start, &id("a"), heartbeat, false);
+            detector.record_heartbeat(start, &id("a"), heartbeat, false);
             assert_eq!(detector.is_beating(start, &id("a")), live, "{heartbeat}");
         }
-        detector.beat(start + SECOND, &id("a"), 4, false);
+        detector.record_heartbeat(start + SECOND, &id("a"), 4, false);
         assert!(detector.is_beating(start + 3 * SECOND, &id("a")));
         assert!(!detector.is_beating(start + 3 * SECOND + MS, &id("a")), "a lower heartbeat is no advance");
         detector.retain(&HashSet::new());
-        detector.beat(start, &id("a"), 11, false);
+        detector.record_heartbeat(start, &id("a"), 11, false);
         assert!(!detector.is_beating(start, &id("a")));
     }
 
@@ -241,9 +247,9 @@ mod tests {
         let start = Instant::now();
         let mut detector = FailureDetector::new(SECOND);
         live(&mut detector, start, "silent");
-        detector.beat(start, &id("heard of"), 9, false);
+        detector.record_heartbeat(start, &id("heard of"), 9, false);
         let (mut now, mut unanswered_pings) = (start, 0);
-        while let Some(due) = detector.due(now) {
+        while let Some(due) = detector.next_deadline(now) {
             assert!(due > now, "time goes on");
             now = due;
             for suspect_at in detector.suspects(now) {
@@ -254,7 +260,7 @@ mod tests {
         assert_eq!(unanswered_pings, 13, "from 1.5 s on, eight times a second, and when it is over");
         assert_eq!(now, start + 3 * SECOND + MS);
         assert!(!detector.is_beating(now, &id("silent")));
-        detector.beat(now, &id("silent"), 4, false);
+        detector.record_heartbeat(now, &id("silent"), 4, false);
         assert!(detector.suspects(now).is_empty() && detector.is_beating(now, &id("silent")));
     }
 
@@ -265,9 +271,9 @@ mod tests {
         assert_eq!(detector.count_ping(start, &silent), u8::MAX, "who is not known is not asked lightly");
         live(&mut detector, start, "silent");
         assert_eq!((detector.count_ping(start, &silent), detector.count_ping(start, &silent)), (1, 2));
-        detector.beat(start, &silent, 4, false);
+        detector.record_heartbeat(start, &silent, 4, false);
         assert_eq!(detector.count_ping(start, &silent), 1);
-        detector.answered(start, |_| true);
+        detector.record_answers(start, |_| true);
         assert_eq!(detector.count_ping(start, &silent), 1);
     }
 
@@ -277,13 +283,13 @@ mod tests {
         let mut detector = FailureDetector::new(SECOND);
         live(&mut detector, start, "live");
         live(&mut detector, start, "other");
-        detector.beat(start, &id("heard of"), 9, false);
-        detector.answered(start + 2 * SECOND, |id| &*id.node_id != "other");
+        detector.record_heartbeat(start, &id("heard of"), 9, false);
+        detector.record_answers(start + 2 * SECOND, |id| &*id.node_id != "other");
         let later = start + 4 * SECOND;
         assert!(detector.is_beating(later, &id("live")) && detector.suspects(later).len() == 1);
         assert!(!detector.is_beating(later, &id("other")), "nobody named it");
         assert!(!detector.is_beating(later, &id("heard of")), "its heartbeat was never seen to advance");
-        detector.answered(later, |_| true);
+        detector.record_answers(later, |_| true);
         assert!(!detector.is_beating(later, &id("other")), "the dead must show their heartbeat");
     }
 
@@ -292,20 +298,20 @@ mod tests {
         let start = Instant::now();
         let mut detector = FailureDetector::new(SECOND);
         live(&mut detector, start, "left");
-        detector.leave(start, |_| true);
+        detector.set_watched(start, |_| true);
         let second = start + 2 * SECOND;
         assert_eq!(
             detector.suspects(second).len(),
             1,
             "what was silent before it was left is asked once more"
         );
-        detector.answered(second, |_| true);
+        detector.record_answers(second, |_| true);
         assert!(detector.suspects(start + 61 * SECOND).is_empty());
         assert_eq!(detector.suspects(start + 62 * SECOND).len(), 1);
         let third = start + 10 * SECOND;
-        detector.alarm(third);
+        detector.suspect_all(third);
         assert_eq!(detector.suspects(third).len(), 1);
-        detector.alarm(third + SECOND);
+        detector.suspect_all(third + SECOND);
         assert!(detector.is_beating(third + SECOND, &id("left")));
         assert!(!detector.is_beating(third + 2 * SECOND, &id("left")), "a second alarm gives no more time");
     }
@@ -316,21 +322,25 @@ mod tests {
         let mut detector = FailureDetector::new(SECOND);
         live(&mut detector, start, "dead");
         for heartbeat in 4..7 {
-            detector.beat(start + 2 * SECOND, &id("dead"), heartbeat, true);
+            detector.record_heartbeat(start + 2 * SECOND, &id("dead"), heartbeat, true);
         }
         assert!(!detector.is_beating(start + 4 * SECOND, &id("dead")));
         let later = start + 4 * SECOND;
-        assert!(detector.suspects(later).is_empty() && detector.due(later).is_none());
-        detector.beat(later, &id("dead"), 7, true);
+        assert!(detector.suspects(later).is_empty() && detector.next_deadline(later).is_none());
+        detector.record_heartbeat(later, &id("dead"), 7, true);
         assert!(!detector.is_beating(later, &id("dead")));
-        assert_eq!((detector.suspects(later).len(), detector.due(later)), (1, Some(later)), "it may be back");
+        assert_eq!(
+            (detector.suspects(later).len(), detector.next_deadline(later)),
+            (1, Some(later)),
+            "it may be back"
+        );
         assert_eq!(
             (0..RETURN_PINGS).map(|_| detector.count_ping(later, &id("dead"))).last(),
             Some(RETURN_PINGS)
         );
-        assert!(detector.suspects(later).is_empty() && detector.due(later).is_none(), "it is not");
-        detector.beat(later, &id("dead"), 8, true);
-        detector.answered(later, |_| true);
+        assert!(detector.suspects(later).is_empty() && detector.next_deadline(later).is_none(), "it is not");
+        detector.record_heartbeat(later, &id("dead"), 8, true);
+        detector.record_answers(later, |_| true);
         assert!(detector.is_beating(later, &id("dead")));
     }
 
@@ -341,7 +351,7 @@ mod tests {
         live(&mut detector, start, "silent");
         let (mut unanswered_pings, mut now) = (0, start);
         while detector.is_beating(now, &id("silent")) {
-            detector.alarm(now);
+            detector.suspect_all(now);
             for suspect_at in detector.suspects(now) {
                 unanswered_pings = detector.count_ping(now, &suspect_at);
             }
@@ -368,13 +378,13 @@ mod tests {
     fn who_is_not_left_any_more_is_asked_soon() {
         let start = Instant::now();
         let mut detector = FailureDetector::new(SECOND);
-        detector.beat(start, &id("left"), 1, false);
-        detector.leave(start, |_| true);
+        detector.record_heartbeat(start, &id("left"), 1, false);
+        detector.set_watched(start, |_| true);
         live(&mut detector, start, "left");
-        (4..6).for_each(|heartbeat| detector.beat(start, &id("left"), heartbeat, false));
+        (4..6).for_each(|heartbeat| detector.record_heartbeat(start, &id("left"), heartbeat, false));
         let later = start + 30 * SECOND;
         assert!(detector.suspects(later).is_empty());
-        detector.leave(later, |_| false);
+        detector.set_watched(later, |_| false);
         assert!(detector.suspects(later + SECOND).is_empty());
         assert_eq!(detector.suspects(later + 2 * SECOND).len(), 1);
         assert!(!detector.is_beating(later + 4 * SECOND, &id("left")));
@@ -384,14 +394,14 @@ mod tests {
     fn a_stranger_is_greeted_three_times_or_until_it_is_live() {
         let now = Instant::now();
         let mut detector = FailureDetector::new(SECOND);
-        detector.beat(now, &id("dead"), 7, false);
-        detector.beat(now, &id("new"), 1, false);
+        detector.record_heartbeat(now, &id("dead"), 7, false);
+        detector.record_heartbeat(now, &id("new"), 1, false);
         for round in 0..3 {
             assert_eq!(detector.strangers().len(), if round < 2 { 2 } else { 1 });
             for stranger in detector.strangers() {
-                detector.greeted(&stranger);
+                detector.record_greeting(&stranger);
             }
-            detector.beat(now, &id("new"), 2 + round, false);
+            detector.record_heartbeat(now, &id("new"), 2 + round, false);
         }
         assert!(!detector.has_strangers());
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::seal::ping::Incarnation;
+use crate::seal::ping::IncarnationMark;
 
 /// Gossip intervals without news after which a group is idle.
 const IDLE_AFTER: u32 = 10;
@@ -36,7 +36,7 @@ impl Idle {
     }
 
     /// Decides and records whether this member is idle now.
-    pub(super) fn is_idle(&mut self, now: Instant, may_group_idle: bool) -> bool {
+    pub(super) fn update(&mut self, now: Instant, may_group_idle: bool) -> bool {
         let is_idle = may_group_idle && now.duration_since(self.disturbed_at) >= self.interval * IDLE_AFTER;
         if is_idle {
             self.last_idle_at = Some(now);
@@ -51,7 +51,7 @@ impl Idle {
     }
 
     /// Records that a member has left `ping_count` pings unanswered, and returns whether to alert all other members.
-    pub(super) fn unanswered(&mut self, now: Instant, ping_count: u8) -> bool {
+    pub(super) fn record_unanswered_pings(&mut self, now: Instant, ping_count: u8) -> bool {
         if ping_count >= ALARM_THRESHOLD {
             self.disturb(now);
         }
@@ -62,7 +62,10 @@ impl Idle {
 
 /// The members that this one watches: its successors in the ring of live members. So each has a watcher,
 /// whichever others fail.
-pub(super) fn followers(own: Incarnation, live: &BTreeSet<Incarnation>) -> BTreeSet<Incarnation> {
+pub(super) fn choose_watched(
+    own: IncarnationMark,
+    live: &BTreeSet<IncarnationMark>,
+) -> BTreeSet<IncarnationMark> {
     let successors = live.range(own..).chain(live.range(..own));
     successors.filter(|member| **member != own).take(WATCHERS).copied().collect()
 }
@@ -77,11 +80,11 @@ mod tests {
     fn a_group_rests_ten_intervals_after_the_last_news() {
         let start = Instant::now();
         let mut idle = Idle::new(start, SECOND);
-        assert!(!idle.is_idle(start + 9 * SECOND, true));
-        assert!(!idle.is_idle(start + 10 * SECOND, false), "somebody cannot");
-        assert!(idle.is_idle(start + 10 * SECOND, true));
+        assert!(!idle.update(start + 9 * SECOND, true));
+        assert!(!idle.update(start + 10 * SECOND, false), "somebody cannot");
+        assert!(idle.update(start + 10 * SECOND, true));
         idle.disturb(start + 11 * SECOND);
-        assert!(!idle.is_idle(start + 12 * SECOND, true));
+        assert!(!idle.update(start + 12 * SECOND, true));
         assert!(idle.was_idle_recently(start + 20 * SECOND) && !idle.was_idle_recently(start + 21 * SECOND));
     }
 
@@ -90,18 +93,19 @@ mod tests {
         let start = Instant::now();
         let mut idle = Idle::new(start, SECOND);
         let later = start + 10 * SECOND;
-        assert!(idle.is_idle(later, true));
-        let reported: Vec<u8> = (1..20).filter(|ping_count| idle.unanswered(later, *ping_count)).collect();
+        assert!(idle.update(later, true));
+        let reported: Vec<u8> =
+            (1..20).filter(|ping_count| idle.record_unanswered_pings(later, *ping_count)).collect();
         assert_eq!(reported, [5, 7]);
-        assert!(!idle.is_idle(later + SECOND, true));
+        assert!(!idle.update(later + SECOND, true));
     }
 
     #[test]
     fn two_members_look_out_for_each_one() {
         for count in 2..12_u8 {
-            let all: BTreeSet<Incarnation> = (0..count).map(|n| [n.wrapping_mul(37); 16]).collect();
+            let all: BTreeSet<IncarnationMark> = (0..count).map(|n| [n.wrapping_mul(37); 16]).collect();
             for one in &all {
-                let watchers = all.iter().filter(|own| followers(**own, &all).contains(one)).count();
+                let watchers = all.iter().filter(|own| choose_watched(**own, &all).contains(one)).count();
                 assert_eq!(watchers, WATCHERS.min(usize::from(count) - 1), "{count}");
             }
         }

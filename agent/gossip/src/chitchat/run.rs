@@ -10,19 +10,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chitchat::{Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
-use muster_core::gossip::{GossipCounters, MOST_MEMBERS};
+use muster_core::gossip::{GossipCounters, MAX_GOSSIP_MEMBERS};
 use muster_core::types::NodeId;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::failure_detector::FailureDetector;
-use super::idle::{Idle, followers};
+use super::idle::{Idle, choose_watched};
 use super::transport::{PollMessage, SealedTransport, sleep_until};
 use crate::knowledge::{CLAIM, Knowledge, OfferResult, PARAMETERS};
 use crate::network::Wire;
-use crate::pace::{Dice, FANOUT, QUESTIONS, Renewal, Rounds, successor, worth_greeting};
+use crate::pace::{
+    Dice, ExtraRounds, FANOUT, MAX_CONCURRENT_PINGS, SessionRenewal, candidates_to_greet, successor,
+};
 use crate::quiet::messages::PollReply;
-use crate::seal::ping::{Incarnation, mark};
+use crate::seal::ping::{IncarnationMark, mark};
 use crate::state::{Ended, GossipCommand, Run};
 use crate::system;
 
@@ -70,7 +72,7 @@ struct Driver {
     chitchat: Arc<Mutex<Chitchat>>,
     handle: ChitchatHandle,
     own: ChitchatId,
-    rounds: Rounds,
+    rounds: ExtraRounds,
     detector: FailureDetector,
     idle: Idle,
     detector_due_at: Option<Instant>,
@@ -85,7 +87,7 @@ struct Driver {
     live: HashSet<SocketAddr>,
     ticks: u64,
     reminder_count: u64,
-    renewal: Renewal,
+    renewal: SessionRenewal,
     drops_logged_at: Instant,
     logged_counters: GossipCounters,
 }
@@ -97,9 +99,9 @@ pub(crate) async fn run(
 ) -> Ended {
     let mut commands = commands.lock().await;
     let shared = Arc::clone(&run.shared);
-    let mut post = shared.post.lock().await;
+    let mut post = shared.poll_queue.lock().await;
     let mut gossips = shared.gossips.subscribe();
-    let transport = SealedTransport { link: Arc::clone(&shared.link), wire };
+    let transport = SealedTransport { link: Arc::clone(&shared.transport), wire };
     let config = config(&run);
     let own = config.chitchat_id.clone();
     let values = shared.published().map(|published| published.values.map(|(k, v)| (k.to_owned(), v)));
@@ -108,17 +110,17 @@ pub(crate) async fn run(
         Err(error) => return Ended::NotStarted(error),
     };
     drop(transport);
-    shared.link.sealer().set_mark(incarnation_of(&own));
+    shared.transport.sealer().set_mark(incarnation_of(&own));
     let now = Instant::now();
     let mut driver = Driver {
         chitchat: handle.chitchat(),
-        rounds: Rounds::new(now, shared.interval),
+        rounds: ExtraRounds::new(now, shared.interval),
         detector: FailureDetector::new(shared.interval),
         idle: Idle::new(now, shared.interval),
         detector_due_at: None,
         next_pings_at: now,
         refreshed_at: now,
-        dice: Dice(run.dice),
+        dice: Dice(run.seed),
         run,
         handle,
         own,
@@ -127,9 +129,9 @@ pub(crate) async fn run(
         live: HashSet::new(),
         ticks: 0,
         reminder_count: 0,
-        renewal: Renewal::new(system::now(), system::wall_milliseconds()),
+        renewal: SessionRenewal::new(system::now(), system::wall_milliseconds()),
         drops_logged_at: now,
-        logged_counters: *shared.link.counters(),
+        logged_counters: *shared.transport.counters(),
     };
     let ended = driver.handle.termination_watcher();
     tokio::pin!(ended);
@@ -139,14 +141,14 @@ pub(crate) async fn run(
     loop {
         if !*gossips.borrow_and_update() {
             let _ = driver.handle.shutdown().await;
-            return Ended::Turned;
+            return Ended::ModeSwitched;
         }
         let due = driver.rounds.due();
         let detector_due_at = driver.detector_due_at;
         let outcome = tokio::select! {
-            result = &mut ended => return result.map_or_else(Ended::Chitchat, |()| Ended::Silently),
+            result = &mut ended => return result.map_or_else(Ended::Chitchat, |()| Ended::WithoutError),
             () = shared.republished.notified() => driver.publish().await,
-            () = shared.link.processed.notified() => driver.refresh().await,
+            () = shared.transport.processed.notified() => driver.refresh().await,
             () = sleep_until(due) => {
                 driver.round();
                 Ok(())
@@ -154,7 +156,7 @@ pub(crate) async fn run(
             () = sleep_until(detector_due_at) => driver.ping_suspects().await,
             _ = gossips.changed() => Ok(()),
             Some(poll_message) = post.recv() => {
-                if let Some(answer) = shared.serve(&poll_message, true).await {
+                if let Some(answer) = shared.handle_poll_message(&poll_message, true).await {
                     driver.handle_poll_reply(&poll_message, &answer);
                 }
                 Ok(())
@@ -167,7 +169,7 @@ pub(crate) async fn run(
                 // Wait for chitchat's task, because it owns the socket.
                 Some(GossipCommand::Shutdown) | None => {
                     let _ = driver.handle.shutdown().await;
-                    return Ended::Asked;
+                    return Ended::ShutdownRequested;
                 }
             },
             _ = interval.tick() => driver.tick().await,
@@ -179,7 +181,7 @@ pub(crate) async fn run(
 }
 
 /// The short identifier of one run of a node, by which pings address it.
-fn incarnation_of(id: &ChitchatId) -> Incarnation {
+fn incarnation_of(id: &ChitchatId) -> IncarnationMark {
     mark(&id.node_id, id.generation_id, id.gossip_advertise_addr)
 }
 
@@ -212,7 +214,7 @@ impl Driver {
         let mut chitchat = self.chitchat.lock().await;
         let state = chitchat.self_node_state();
         if state.max_version() > MAX_VERSION {
-            return Err(Ended::Poisoned);
+            return Err(Ended::VersionsExhausted);
         }
         let before = state.max_version();
         for (key, value) in published.values {
@@ -223,7 +225,7 @@ impl Driver {
         if changed {
             let now = Instant::now();
             self.idle.disturb(now);
-            self.rounds.want(now, Duration::ZERO);
+            self.rounds.schedule(now, Duration::ZERO);
         }
         self.run.shared.prompt_clients().await;
         Ok(())
@@ -238,7 +240,7 @@ impl Driver {
         }
         let snapshot = self.take_snapshot().await;
         if snapshot.poisoned {
-            return Err(Ended::Poisoned);
+            return Err(Ended::VersionsExhausted);
         }
         let shared = Arc::clone(&self.run.shared);
         let mut knowledge = shared.knowledge();
@@ -247,61 +249,61 @@ impl Driver {
             match knowledge.offer(node, key, value) {
                 OfferResult::New => news = true,
                 OfferResult::Known => {}
-                OfferResult::Ignored => shared.link.counters().ignored_claims += 1,
+                OfferResult::Ignored => shared.transport.counters().ignored_claims += 1,
             }
         }
         // In an idle group a heartbeat spreads slowly, so an advance may be old, and is no sign of life.
         let may_be_old = self.is_small() && self.idle.was_idle_recently(now);
         for (id, heartbeat) in &snapshot.heartbeats {
             let may_be_old = may_be_old && knowledge.has_claim(&id.node_id);
-            self.detector.beat(now, id, *heartbeat, may_be_old);
+            self.detector.record_heartbeat(now, id, *heartbeat, may_be_old);
         }
-        let answered_pings = shared.link.take_pongs();
+        let answered_pings = shared.transport.take_pongs();
         if !answered_pings.is_empty() {
-            self.detector.answered(now, |id| answered_pings.contains(&incarnation_of(id)));
+            self.detector.record_answers(now, |id| answered_pings.contains(&incarnation_of(id)));
         }
-        if shared.link.take_alarm() && self.is_small() {
-            self.detector.alarm(now);
+        if shared.transport.take_alarm() && self.is_small() {
+            self.detector.suspect_all(now);
             // Leave the idle state, so that a member whose own path to a peer is broken still gets that peer's
             // heartbeat through the others.
             self.idle.disturb(now);
         }
-        self.detector_due_at = self.detector.due(now).map(|due| due.max(self.next_pings_at));
+        self.detector_due_at = self.detector.next_deadline(now).map(|due| due.max(self.next_pings_at));
         let (live, addresses) = self.judge_liveness(now, &snapshot, &knowledge);
         let changed = knowledge.set_live(&live, &addresses);
         drop(knowledge);
         if news {
-            self.rounds.want(now, Duration::from_millis(1 + self.dice.roll() % FORWARD_MS));
+            self.rounds.schedule(now, Duration::from_millis(1 + self.dice.roll() % FORWARD_MS));
         }
         if self.detector.has_strangers() {
-            self.rounds.want(now, GREETING_INTERVAL);
+            self.rounds.schedule(now, GREETING_INTERVAL);
         }
         let shown = Arc::clone(&shared.view.borrow());
-        if news || changed || shared.link.read_refusals() != (shown.retired, shown.orphan) {
+        if news || changed || shared.transport.read_refusals() != (shown.is_token_retired, shown.orphan) {
             self.idle.disturb(now);
-            shared.show();
+            shared.refresh_view();
         }
         Ok(())
     }
 
     /// Whether all members can be pinged at once. A larger group is never idle.
     fn is_small(&self) -> bool {
-        self.live.len() <= QUESTIONS
+        self.live.len() <= MAX_CONCURRENT_PINGS
     }
 
     /// Decides whether the group is idle. If so, this member watches only a few others, and gossips less.
     fn update_idle_state(&mut self) {
         let now = Instant::now();
         let live = self.known.iter().filter(|id| self.detector.is_beating(now, id));
-        let live: BTreeSet<Incarnation> = live.map(incarnation_of).collect();
+        let live: BTreeSet<IncarnationMark> = live.map(incarnation_of).collect();
         let may_group_idle = !live.is_empty()
             && self.is_small()
             && !self.detector.has_strangers()
             && self.run.shared.knowledge().has_all_claims();
-        let is_idle = self.idle.is_idle(now, may_group_idle);
-        let watched = followers(incarnation_of(&self.own), &live);
-        self.detector.leave(now, |id| is_idle && !watched.contains(&incarnation_of(id)));
-        self.run.shared.link.set_idle(is_idle);
+        let is_idle = self.idle.update(now, may_group_idle);
+        let watched = choose_watched(incarnation_of(&self.own), &live);
+        self.detector.set_watched(now, |id| is_idle && !watched.contains(&incarnation_of(id)));
+        self.run.shared.transport.set_idle(is_idle);
     }
 
     /// Copies the changes out of chitchat's state, so that its lock is held as briefly as possible.
@@ -360,7 +362,7 @@ impl Driver {
             }
         }
         if live_addresses != self.live {
-            self.run.shared.link.set_live(live_addresses.clone());
+            self.run.shared.transport.set_live(live_addresses.clone());
             self.live = live_addresses;
         }
         let (mut live, mut addresses) = (HashSet::new(), BTreeMap::new());
@@ -384,7 +386,7 @@ impl Driver {
         let strangers = self.dice.choose(self.detector.strangers(), FANOUT);
         let mut targets: HashSet<SocketAddr> = strangers.iter().map(|id| id.gossip_advertise_addr).collect();
         for stranger in &strangers {
-            self.detector.greeted(stranger);
+            self.detector.record_greeting(stranger);
         }
         targets.extend(successor(self.own.gossip_advertise_addr, &self.live));
         let others = self.live.difference(&targets).copied().collect();
@@ -393,31 +395,32 @@ impl Driver {
             self.greet(target);
         }
         if self.detector.has_strangers() {
-            self.rounds.want(Instant::now(), GREETING_INTERVAL);
+            self.rounds.schedule(Instant::now(), GREETING_INTERVAL);
         }
     }
 
-    /// Pings or greets up to [`QUESTIONS`] suspects, and alerts the other members if one keeps failing to answer.
+    /// Pings or greets up to [`MAX_CONCURRENT_PINGS`] suspects, and alerts the other members if one keeps failing to answer.
     async fn ping_suspects(&mut self) -> Result<(), Ended> {
         let now = Instant::now();
         let is_idle_group = self.is_small() && self.idle.was_idle_recently(now);
         let mut greeted_count = 0;
         let mut alarm = false;
         let suspects = self.detector.suspects(now);
-        if suspects.len() > QUESTIONS {
+        if suspects.len() > MAX_CONCURRENT_PINGS {
             self.next_pings_at = now + self.run.shared.interval / 8;
         }
-        for suspect in self.dice.choose(suspects, QUESTIONS) {
+        for suspect in self.dice.choose(suspects, MAX_CONCURRENT_PINGS) {
             let address = suspect.gossip_advertise_addr;
             let ping_count = self.detector.count_ping(now, &suspect);
-            alarm |= self.detector.is_beating(now, &suspect) && self.idle.unanswered(now, ping_count);
+            alarm |=
+                self.detector.is_beating(now, &suspect) && self.idle.record_unanswered_pings(now, ping_count);
             let ping_suffices =
                 ping_count <= PINGS_BEFORE_GREETING || (is_idle_group && ping_count.is_multiple_of(2));
             // In a busy group the first suspect gets a full greeting, which also brings news of the others.
             let must_greet = !is_idle_group && greeted_count == 0;
             if ping_suffices && !must_greet {
                 // A ping that cannot be sent is retried shortly.
-                let _ = self.run.shared.link.ping(address, incarnation_of(&suspect)).await;
+                let _ = self.run.shared.transport.ping(address, incarnation_of(&suspect)).await;
             } else if greeted_count < FANOUT {
                 greeted_count += 1;
                 self.greet(address);
@@ -425,10 +428,13 @@ impl Driver {
         }
         // Raise the alarm even if this member is not idle, because others may be. The size limit is doubled,
         // because they may see a smaller group.
-        if alarm && self.live.len() <= 2 * QUESTIONS && self.run.shared.knowledge().has_all_claims() {
+        if alarm
+            && self.live.len() <= 2 * MAX_CONCURRENT_PINGS
+            && self.run.shared.knowledge().has_all_claims()
+        {
             for address in &self.live {
                 // A lost alarm is tolerable, because it is sent twice, and by a second watcher, too.
-                let _ = self.run.shared.link.alarm(*address).await;
+                let _ = self.run.shared.transport.alarm(*address).await;
             }
         }
         self.refresh().await
@@ -439,9 +445,9 @@ impl Driver {
         let shared = &self.run.shared;
         if answer.quiet
             && let Some((_, claim)) = answer.values.first()
-            && shared.clients().hear_answer(&shared.cluster, Instant::now(), poll_message, claim)
+            && shared.clients().record_reply(&shared.cluster, Instant::now(), poll_message, claim)
         {
-            shared.show();
+            shared.refresh_view();
         }
         for listed in answer.list.iter().filter(|listed| !listed.quiet && !self.live.contains(&listed.at)) {
             self.greet(listed.at);
@@ -452,7 +458,7 @@ impl Driver {
         if address == self.own.gossip_advertise_addr {
             return;
         }
-        self.run.shared.link.ask(address);
+        self.run.shared.transport.allow_greeting(address);
         // An error means that chitchat has ended, which its watcher reports.
         let _ = self.handle.gossip(address);
     }
@@ -462,7 +468,7 @@ impl Driver {
         let mut forgotten = self.run.shared.knowledge().addresses();
         forgotten.retain(|(_, address)| !self.known.iter().any(|id| id.gossip_advertise_addr == *address));
         self.reminder_count += 1;
-        for address in self.dice.choose(worth_greeting(forgotten, self.reminder_count), wanted) {
+        for address in self.dice.choose(candidates_to_greet(forgotten, self.reminder_count), wanted) {
             self.greet(address);
         }
     }
@@ -482,14 +488,14 @@ impl Driver {
             self.greet_clients();
         }
         if self.renewal.is_due(system::now(), system::wall_milliseconds()) {
-            self.run.shared.link.renew();
+            self.run.shared.transport.renew();
             if self.is_small() {
                 // Greet every peer, because a peer accepts no answer from a session that it does not know.
                 self.live.iter().for_each(|address| self.greet(*address));
             }
         }
-        if self.run.shared.clients().settle(Instant::now()) {
-            self.run.shared.show();
+        if self.run.shared.clients().expire_overdue(Instant::now()) {
+            self.run.shared.refresh_view();
         }
         // Publish again, because a member may have overwritten this node's state, and only the disk counts.
         self.publish().await?;
@@ -509,7 +515,7 @@ impl Driver {
         if self.drops_logged_at.elapsed() < DROP_LOG_INTERVAL {
             return;
         }
-        let now = *self.run.shared.link.counters();
+        let now = *self.run.shared.transport.counters();
         let before = std::mem::replace(&mut self.logged_counters, now);
         self.drops_logged_at = Instant::now();
         let unopened = now.dropped_unopened - before.dropped_unopened;
@@ -518,7 +524,7 @@ impl Driver {
         let ignored = now.ignored_claims - before.ignored_claims;
         if now.dropped_crowded > before.dropped_crowded {
             tracing::warn!(
-                most = MOST_MEMBERS,
+                most = MAX_GOSSIP_MEMBERS,
                 "this cluster has more machines than gossip carries, so they do not hear each other: make smaller clusters"
             );
         }

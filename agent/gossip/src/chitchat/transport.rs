@@ -16,7 +16,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
-use muster_core::gossip::{GossipCounters, MOST_MEMBERS};
+use muster_core::gossip::{GossipCounters, MAX_GOSSIP_MEMBERS};
 use muster_core::types;
 use muster_core::types::lock;
 use tokio::sync::{Notify, broadcast, mpsc};
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use crate::keys::GossipKeys;
 use crate::network::Wire;
 use crate::quiet::messages::is_poll_message;
-use crate::seal::ping::Incarnation;
+use crate::seal::ping::IncarnationMark;
 use crate::seal::{Datagram, MAX_DATAGRAM, Opened, Sealer};
 use crate::system;
 
@@ -141,9 +141,9 @@ pub(crate) struct TransportState {
     /// the next run.
     wire: Mutex<Option<Weak<dyn Wire>>>,
     /// Announces the addresses that have answered a probe.
-    here: broadcast::Sender<SocketAddr>,
+    subscribe_to_probe_answers: broadcast::Sender<SocketAddr>,
     /// Incarnations that answered a ping since the last refresh.
-    pongs: Mutex<HashSet<Incarnation>>,
+    pongs: Mutex<HashSet<IncarnationMark>>,
     /// Whether a member raised the alarm since the last refresh.
     alarmed: AtomicBool,
     /// The members that have reported this node's token as retired, and whether each was an orphan the last time.
@@ -167,7 +167,7 @@ impl TransportState {
             post,
             mail: broadcast::Sender::new(MAX_MAIL),
             wire: Mutex::new(None),
-            here: broadcast::Sender::new(MAX_OUTBOX),
+            subscribe_to_probe_answers: broadcast::Sender::new(MAX_OUTBOX),
             pongs: Mutex::default(),
             alarmed: AtomicBool::new(false),
             refusals: Mutex::default(),
@@ -206,7 +206,7 @@ impl TransportState {
     }
 
     /// The scope that workers can read, too. On a machine with only a worker token, that is its `Group` key.
-    pub(crate) fn common_lane(&self) -> KeyScope {
+    pub(crate) fn common_key_scope(&self) -> KeyScope {
         if self.worker_sealer.is_some() { KeyScope::Workers } else { KeyScope::Group }
     }
 
@@ -235,8 +235,8 @@ impl TransportState {
 
     /// When the missing fragments of a partial message must next be requested.
     fn next_fragment_request_at(&self) -> Option<Instant> {
-        let due_for_workers = self.worker_sealer().and_then(|sealer| sealer.due());
-        let due = self.sealer().due().into_iter().chain(due_for_workers).min()?;
+        let due_for_workers = self.worker_sealer().and_then(|sealer| sealer.next_request_at());
+        let due = self.sealer().next_request_at().into_iter().chain(due_for_workers).min()?;
         Some(self.started_at + due.since_origin())
     }
 
@@ -254,7 +254,7 @@ impl TransportState {
     }
 
     /// Exempts the next greeting to this address from the throttle.
-    pub(crate) fn ask(&self, address: SocketAddr) {
+    pub(crate) fn allow_greeting(&self, address: SocketAddr) {
         *self.throttle().requested_greetings.entry(address).or_default() += 1;
     }
 
@@ -272,7 +272,7 @@ impl TransportState {
         self.send(probe).await
     }
 
-    pub(crate) async fn ping(&self, to: SocketAddr, mark: Incarnation) -> io::Result<()> {
+    pub(crate) async fn ping(&self, to: SocketAddr, mark: IncarnationMark) -> io::Result<()> {
         let ping = self.sealer().ping(self.now(), to, mark).map_err(io::Error::other)?;
         self.send(ping).await
     }
@@ -325,7 +325,7 @@ impl TransportState {
         Ok(())
     }
 
-    fn record_pong(&self, mark: Incarnation) {
+    fn record_pong(&self, mark: IncarnationMark) {
         let mut pongs = lock(&self.pongs);
         // Expect no more answers than pings between two refreshes, and ignore the excess.
         if pongs.len() < MAX_OUTBOX {
@@ -336,16 +336,16 @@ impl TransportState {
     }
 
     /// The incarnations that answered a ping since the last call.
-    pub(crate) fn take_pongs(&self) -> HashSet<Incarnation> {
+    pub(crate) fn take_pongs(&self) -> HashSet<IncarnationMark> {
         std::mem::take(&mut *lock(&self.pongs))
     }
 
-    pub(crate) fn here(&self) -> broadcast::Receiver<SocketAddr> {
-        self.here.subscribe()
+    pub(crate) fn subscribe_to_probe_answers(&self) -> broadcast::Receiver<SocketAddr> {
+        self.subscribe_to_probe_answers.subscribe()
     }
 
     /// Forgets the greetings requested from a chitchat that has ended.
-    pub(crate) fn forget_asked(&self) {
+    pub(crate) fn forget_requested_greetings(&self) {
         self.throttle().requested_greetings.clear();
     }
 
@@ -407,7 +407,7 @@ impl SealedSocket {
         let now = self.link.now();
         let mut opened = self.link.sealer().open(now, from, &self.buffer[..length], &mut replies);
         // If the group's key does not fit, try the workers' key. `Partial` then stands for "nothing left to do".
-        if opened == Opened::Unopened
+        if opened == Opened::Unreadable
             && let Some(mut worker_sealer) = self.link.worker_sealer()
         {
             opened = worker_sealer.open(now, from, &self.buffer[..length], &mut replies);
@@ -428,28 +428,28 @@ impl SealedSocket {
                 None => self.link.counters().dropped_undecoded += 1,
             },
             Opened::Challenged => self.link.counters().challenged += 1,
-            Opened::Unopened | Opened::Refused => self.link.counters().dropped_unopened += 1,
-            Opened::Replayed => self.link.counters().dropped_replayed += 1,
+            Opened::Unreadable | Opened::Refused => self.link.counters().dropped_unopened += 1,
+            Opened::Dropped => self.link.counters().dropped_replayed += 1,
             Opened::Probed => self.link.counters().probed += 1,
             // The error is ignored, because there is no receiver while no network scan runs.
-            Opened::Here(address) => drop(self.link.here.send(address)),
-            Opened::Asked => self.link.counters().said_again += 1,
-            Opened::Lives(mark) => self.link.record_pong(mark),
+            Opened::PeerFound(address) => drop(self.link.subscribe_to_probe_answers.send(address)),
+            Opened::FragmentsRequested => self.link.counters().said_again += 1,
+            Opened::Pong(mark) => self.link.record_pong(mark),
             Opened::Alarm => {
                 self.link.alarmed.store(true, Ordering::Relaxed);
                 self.link.processed.notify_one();
             }
             Opened::Retired { by_orphan } => self.link.record_refusal(from.ip().to_canonical(), by_orphan),
-            Opened::Partial | Opened::Answered | Opened::Pinged | Opened::Own => {}
+            Opened::Partial | Opened::ChallengeAnswered | Opened::Pinged | Opened::FromSelf => {}
         }
         None
     }
 
     fn request_missing_fragments(&mut self) {
         let mut requests = Vec::new();
-        self.link.sealer().ask(self.link.now(), &mut requests);
+        self.link.sealer().request_missing(self.link.now(), &mut requests);
         if let Some(mut worker_sealer) = self.link.worker_sealer() {
-            worker_sealer.ask(self.link.now(), &mut requests);
+            worker_sealer.request_missing(self.link.now(), &mut requests);
         }
         let room = MAX_OUTBOX.saturating_sub(self.outbox.len());
         self.outbox.extend(requests.into_iter().take(room));
@@ -541,7 +541,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
 fn is_crowded(bytes: &[u8]) -> bool {
     // Magic number, protocol version, type; SYN and SYN-ACK continue with the number of members in the
     // digest.
-    matches!(bytes, [_, _, _, 0 | 1, low, high, ..] if u16::from_le_bytes([*low, *high]) > MOST_MEMBERS)
+    matches!(bytes, [_, _, _, 0 | 1, low, high, ..] if u16::from_le_bytes([*low, *high]) > MAX_GOSSIP_MEMBERS)
 }
 
 /// Counts the compressed blocks of a message without unpacking any; `None` if the message is truncated.

@@ -94,7 +94,7 @@ fn the_own_echo_is_the_highest_and_a_twin_is_noticed() {
     let mut knowledge = knowledge();
     let id = signer(1).node_id().clone();
     let mine = claim(&id, 4, 7);
-    knowledge.say(&mine, &serde_json::to_string(&mine).unwrap());
+    knowledge.record_own_claim(&mine, &serde_json::to_string(&mine).unwrap());
     let mut hear = |claim: &Claim| {
         knowledge.offer(id.as_str(), CLAIM, &signed_claim(1, claim));
         (knowledge.echo.map(|echo| (echo.generation, echo.counter)), knowledge.twin)

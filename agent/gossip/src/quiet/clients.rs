@@ -13,7 +13,7 @@ use muster_core::gossip::{Claim, Peer, PeerView, Role, WantedRole, signed};
 use muster_core::types::NodeId;
 use tokio::time::Instant;
 
-use super::messages::{PollRequest, name_of};
+use super::messages::{PollRequest, digest_of_value};
 use crate::chitchat::transport::{KeyScope, PollMessage};
 
 const MAX_CLIENTS: usize = 10_000;
@@ -49,7 +49,7 @@ pub(crate) enum Recognition {
     Unknown,
     /// This different claim of the same identity is known, with the same or a later version. So the machine was
     /// copied, or its disk was rolled back.
-    Other(Arc<str>),
+    Conflicting(Arc<str>),
 }
 
 #[derive(Default)]
@@ -62,7 +62,7 @@ pub(crate) struct Clients {
 
 impl Clients {
     /// Records that the sender of a poll is live, and stores its claim if the poll includes one.
-    pub(crate) fn hear(
+    pub(crate) fn record_poll(
         &mut self,
         cluster: &str,
         now: Instant,
@@ -94,12 +94,12 @@ impl Clients {
                     if claim_version(&known.claim) >= claim_version(&claim)
                         && &*known.value != value.as_str() =>
                 {
-                    return Recognition::Other(Arc::clone(&known.value));
+                    return Recognition::Conflicting(Arc::clone(&known.value));
                 }
                 Some(known) => self.changed |= !known.live || &*known.value != value.as_str(),
                 None => self.changed = true,
             }
-            let digest = name_of(value);
+            let digest = digest_of_value(value);
             let trusted = key_scope == KeyScope::Group;
             if !trusted {
                 restrict_to_worker(&mut claim);
@@ -139,14 +139,14 @@ impl Clients {
 
     /// Records the claim in another machine's reply, and returns whether the list changed. A member polls under
     /// the group's key, so a reply under the workers' key is a replay and is ignored.
-    pub(crate) fn hear_answer(
+    pub(crate) fn record_reply(
         &mut self,
         cluster: &str,
         now: Instant,
         &(from, _, key_scope): &PollMessage,
         value: &str,
     ) -> bool {
-        let Ok((owner, _)) = signed::open(cluster, crate::knowledge::CLAIM, value) else {
+        let Ok((owner, _)) = signed::verify_signed(cluster, crate::knowledge::CLAIM, value) else {
             return false;
         };
         if key_scope == KeyScope::Workers {
@@ -155,14 +155,14 @@ impl Clients {
         // Treat the reply as a poll that promises the next one within 120 seconds.
         let poll = PollRequest { claim: Some(value.to_owned()), again: 120, ..PollRequest::default() };
         let had_changed = std::mem::take(&mut self.changed);
-        self.hear(cluster, now, (&owner, from, key_scope), &poll);
+        self.record_poll(cluster, now, (&owner, from, key_scope), &poll);
         let has_changed_now = self.changed;
         self.changed |= had_changed;
         has_changed_now
     }
 
     /// Records that every live machine should poll now.
-    pub(crate) fn note_news(&mut self) {
+    pub(crate) fn schedule_prompts(&mut self) {
         for client in self.list.values_mut().filter(|client| client.live) {
             client.prompts_left = MAX_PROMPTS;
         }
@@ -188,7 +188,7 @@ impl Clients {
     }
 
     /// Marks overdue machines as silent, and returns whether anything changed since the last call.
-    pub(crate) fn settle(&mut self, now: Instant) -> bool {
+    pub(crate) fn expire_overdue(&mut self, now: Instant) -> bool {
         for client in self.list.values_mut().filter(|client| client.live && client.silent_after < now) {
             client.live = false;
             self.changed = true;
@@ -210,13 +210,13 @@ impl Clients {
 
     /// Up to four signed claims of live machines that may be copies of `owner`, because they share its name, its
     /// address or an identity hash.
-    pub(crate) fn like(&self, owner: &NodeId) -> Vec<(Arc<str>, SocketAddr)> {
+    pub(crate) fn find_possible_clones(&self, owner: &NodeId) -> Vec<(Arc<str>, SocketAddr)> {
         let Some(original) = self.list.get(owner).map(|client| &client.claim) else { return Vec::new() };
         let alike = |claim: &Claim| {
             let label = "";
             claim.name == original.name
                 || claim.address == original.address
-                || !claim.identity_hashes.shared([(label, &original.identity_hashes)]).is_empty()
+                || !claim.identity_hashes.find_shared([(label, &original.identity_hashes)]).is_empty()
         };
         let others =
             self.list.iter().filter(|(id, client)| *id != owner && client.live && alike(&client.claim));
@@ -234,7 +234,7 @@ impl Clients {
 
     /// Adds the clients to the view. A machine that is already there from gossip is replaced only if it has gone
     /// silent in gossip, still polls, and polled with a claim that is at least as new.
-    pub(crate) fn join(&self, view: &mut PeerView, own_id: &NodeId, member_claims: &[Arc<Claim>]) {
+    pub(crate) fn add_to_view(&self, view: &mut PeerView, own_id: &NodeId, member_claims: &[Arc<Claim>]) {
         for (id, client) in &self.list {
             let gossip_wins = |peer: &Peer| {
                 peer.live || !client.live || claim_version(&peer.claim) > claim_version(&client.claim)
@@ -251,7 +251,7 @@ impl Clients {
                 parameters: None,
                 live: client.live,
                 gossip_address: client.at,
-                quiet: true,
+                is_polling: true,
             };
             view.peers.insert(id.clone(), peer);
         }
@@ -274,7 +274,7 @@ fn has_changed_its_token(cluster: &str, owner: &NodeId, poll: &PollRequest, know
 
 /// Parses a signed claim, if `owner` signed it, it is about `owner`, and its format (`v`) is known.
 fn parse_claim(cluster: &str, owner: &NodeId, value: &str) -> Option<Claim> {
-    let (signer, text) = signed::open(cluster, crate::knowledge::CLAIM, value).ok()?;
+    let (signer, text) = signed::verify_signed(cluster, crate::knowledge::CLAIM, value).ok()?;
     let claim = serde_json::from_str::<Claim>(text).ok()?;
     (signer == *owner && claim.owner == *owner && claim.v == 1).then_some(claim)
 }
@@ -317,7 +317,7 @@ mod tests {
 
     fn asks(seed: u8, claim: &Claim) -> PollRequest {
         let value = signer(seed).sign("lab", "c", &serde_json::to_string(claim).unwrap());
-        PollRequest { n: 1, digest: name_of(&value), claim: Some(value), have: vec![], again: 60 }
+        PollRequest { n: 1, digest: digest_of_value(&value), claim: Some(value), have: vec![], again: 60 }
     }
 
     #[tokio::test(start_paused = true)]
@@ -326,20 +326,20 @@ mod tests {
         let poll = asks(1, &claim(&id, 1, 1));
         let short = PollRequest { claim: None, ..poll.clone() };
         let who = (&id, at(1), KeyScope::Workers);
-        assert_eq!(clients.hear("lab", Instant::now(), who, &short), Recognition::Unknown);
-        assert_eq!(clients.hear("lab", Instant::now(), who, &poll), Recognition::Known);
-        assert!(clients.settle(Instant::now()));
+        assert_eq!(clients.record_poll("lab", Instant::now(), who, &short), Recognition::Unknown);
+        assert_eq!(clients.record_poll("lab", Instant::now(), who, &poll), Recognition::Known);
+        assert!(clients.expire_overdue(Instant::now()));
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!(clients.hear("lab", Instant::now(), who, &short), Recognition::Known);
-        assert!(!clients.settle(Instant::now()), "nothing new");
+        assert_eq!(clients.record_poll("lab", Instant::now(), who, &short), Recognition::Known);
+        assert!(!clients.expire_overdue(Instant::now()), "nothing new");
         let shown = |clients: &Clients| {
             let mut view = PeerView::default();
-            clients.join(&mut view, signer(9).node_id(), &[]);
-            (view.peers[&id].live, view.peers[&id].quiet)
+            clients.add_to_view(&mut view, signer(9).node_id(), &[]);
+            (view.peers[&id].live, view.peers[&id].is_polling)
         };
         assert_eq!(shown(&clients), (true, true));
         tokio::time::advance(Duration::from_secs(80)).await;
-        assert!(clients.settle(Instant::now()));
+        assert!(clients.expire_overdue(Instant::now()));
         assert_eq!(shown(&clients), (false, true));
     }
 
@@ -348,19 +348,19 @@ mod tests {
         let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
         let later = asks(1, &claim(&id, 2, 5));
         assert_eq!(
-            clients.hear("lab", Instant::now(), (&id, at(1), KeyScope::Workers), &later),
+            clients.record_poll("lab", Instant::now(), (&id, at(1), KeyScope::Workers), &later),
             Recognition::Known
         );
         let earlier = asks(1, &claim(&id, 2, 4));
         let known = later.claim.as_deref().unwrap().into();
         assert_eq!(
-            clients.hear("lab", Instant::now(), (&id, at(2), KeyScope::Workers), &earlier),
-            Recognition::Other(known)
+            clients.record_poll("lab", Instant::now(), (&id, at(2), KeyScope::Workers), &earlier),
+            Recognition::Conflicting(known)
         );
         // No machine can send a claim for another one.
         let other = signer(2).node_id().clone();
         assert_eq!(
-            clients.hear("lab", Instant::now(), (&other, at(2), KeyScope::Workers), &later),
+            clients.record_poll("lab", Instant::now(), (&other, at(2), KeyScope::Workers), &later),
             Recognition::Unknown
         );
     }
@@ -370,7 +370,7 @@ mod tests {
         for (key_scope, is_worker) in [(KeyScope::Workers, true), (KeyScope::Group, false)] {
             let mut clients = Clients::default();
             let id = signer(1).node_id().clone();
-            clients.hear("lab", Instant::now(), (&id, at(1), key_scope), &asks(1, &claim(&id, 1, 1)));
+            clients.record_poll("lab", Instant::now(), (&id, at(1), key_scope), &asks(1, &claim(&id, 1, 1)));
             assert_eq!(clients.claim(&id).unwrap().token.worker, is_worker);
         }
     }
@@ -381,11 +381,11 @@ mod tests {
         let certified =
             Claim { certificate: Some(muster_core::founding::testing::certificate(1)), ..claim(&id, 1, 1) };
         let poll = asks(1, &certified);
-        clients.hear("lab", Instant::now(), (&id, at(1), KeyScope::Group), &poll);
+        clients.record_poll("lab", Instant::now(), (&id, at(1), KeyScope::Group), &poll);
         // Its poll is recorded, and replayed under the workers' key from another address.
-        clients.hear("lab", Instant::now(), (&id, at(2), KeyScope::Workers), &poll);
+        clients.record_poll("lab", Instant::now(), (&id, at(2), KeyScope::Workers), &poll);
         let mut view = PeerView::default();
-        clients.join(&mut view, signer(9).node_id(), &[]);
+        clients.add_to_view(&mut view, signer(9).node_id(), &[]);
         let peer = &view.peers[&id];
         assert_eq!((peer.gossip_address, &*peer.claim), (at(1), &certified), "its cluster is still heard of");
     }
@@ -399,20 +399,20 @@ mod tests {
             let client = &clients.list[&id];
             (client.claim.generation, client.at, client.trusted)
         };
-        assert_eq!(clients.hear("lab", now, group, &known), Recognition::Known);
+        assert_eq!(clients.record_poll("lab", now, group, &known), Recognition::Known);
         // It was a worker before, and an attacker recorded its poll from that time. All workers know its
         // latest claim from replies.
-        clients.hear("lab", now, workers, &earlier);
-        clients.hear("lab", now, workers, &PollRequest { claim: None, ..earlier });
+        clients.record_poll("lab", now, workers, &earlier);
+        clients.record_poll("lab", now, workers, &PollRequest { claim: None, ..earlier });
         let answer = (at(2), Vec::new(), KeyScope::Workers);
-        assert!(!clients.hear_answer("lab", now, &answer, later.claim.as_deref().unwrap()));
+        assert!(!clients.record_reply("lab", now, &answer, later.claim.as_deref().unwrap()));
         assert_eq!(shown(&clients), (2, at(1), true));
         // It sends its claim on request.
         let short = PollRequest { claim: None, ..later.clone() };
-        assert_eq!(clients.hear("lab", now, workers, &short), Recognition::Unknown);
-        assert_eq!(clients.hear("lab", now, workers, &later), Recognition::Known);
+        assert_eq!(clients.record_poll("lab", now, workers, &short), Recognition::Unknown);
+        assert_eq!(clients.record_poll("lab", now, workers, &later), Recognition::Known);
         assert_eq!(shown(&clients), (3, at(2), false));
-        assert_eq!(clients.hear("lab", now, workers, &short), Recognition::Known);
+        assert_eq!(clients.record_poll("lab", now, workers, &short), Recognition::Known);
     }
 
     #[test]

@@ -23,7 +23,7 @@ const POLL_LABEL: &str = "q";
 const REPLY_LABEL: &str = "a";
 
 /// The 32-bit digest that identifies a signed value. It can be short, as a signer gains nothing from a collision.
-pub(crate) fn name_of(value: &str) -> u64 {
+pub(crate) fn digest_of_value(value: &str) -> u64 {
     let sum = digest(&SHA256, value.as_bytes());
     let first = sum.as_ref().first_chunk::<4>().copied().unwrap_or_default();
     u64::from(u32::from_be_bytes(first))
@@ -95,7 +95,7 @@ pub(crate) fn is_poll_message(bytes: &[u8]) -> bool {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Heard {
+pub(crate) enum PollOrReply {
     /// A poll and its sender.
     Asked(NodeId, PollRequest),
     Answered(PollReply),
@@ -116,21 +116,21 @@ impl PollReply {
 }
 
 /// Parses a message and verifies its signature; `None` if it is invalid. A reply must be signed by `directory`.
-pub(crate) fn read(cluster: &str, directory: &NodeId, bytes: &[u8]) -> Option<Heard> {
+pub(crate) fn parse_message(cluster: &str, directory: &NodeId, bytes: &[u8]) -> Option<PollOrReply> {
     let (kind, value) = bytes.split_at_checked(POLL_PREFIX.len())?;
     let value = std::str::from_utf8(value).ok()?;
     if kind == POLL_PREFIX {
-        let (owner, text) = signed::open(cluster, POLL_LABEL, value).ok()?;
-        return Some(Heard::Asked(owner, serde_json::from_str(text).ok()?));
+        let (owner, text) = signed::verify_signed(cluster, POLL_LABEL, value).ok()?;
+        return Some(PollOrReply::Asked(owner, serde_json::from_str(text).ok()?));
     }
     if kind != REPLY_PREFIX {
         return None;
     }
-    let (signer, text) = signed::open(cluster, REPLY_LABEL, value).ok()?;
+    let (signer, text) = signed::verify_signed(cluster, REPLY_LABEL, value).ok()?;
     if signer != *directory {
         return None;
     }
-    serde_json::from_str(text).ok().map(Heard::Answered)
+    serde_json::from_str(text).ok().map(PollOrReply::Answered)
 }
 
 #[cfg(test)]
@@ -144,19 +144,22 @@ mod tests {
         let (worker, directory) = (signer(1), signer(9));
         let answer = PollReply { n: 7, come: true, ..PollReply::default() };
         let good = answer.signed("lab", &directory).unwrap();
-        assert_eq!(read("lab", directory.node_id(), &good), Some(Heard::Answered(answer.clone())));
-        assert_eq!(read("other", directory.node_id(), &good), None, "of another cluster");
+        assert_eq!(
+            parse_message("lab", directory.node_id(), &good),
+            Some(PollOrReply::Answered(answer.clone()))
+        );
+        assert_eq!(parse_message("other", directory.node_id(), &good), None, "of another cluster");
         let forged = answer.signed("lab", &worker).unwrap();
-        assert_eq!(read("lab", directory.node_id(), &forged), None, "another worker made it");
+        assert_eq!(parse_message("lab", directory.node_id(), &forged), None, "another worker made it");
         let question = PollRequest { n: 7, ..PollRequest::default() }.signed("lab", &worker).unwrap();
         assert!(
-            matches!(read("lab", directory.node_id(), &question), Some(Heard::Asked(who, _)) if who == *worker.node_id())
+            matches!(parse_message("lab", directory.node_id(), &question), Some(PollOrReply::Asked(who, _)) if who == *worker.node_id())
         );
         // A signed poll is not accepted as a reply, whatever its prefix.
         let turned = [REPLY_PREFIX, &question[8..]].concat();
-        assert_eq!(read("lab", worker.node_id(), &turned), None);
+        assert_eq!(parse_message("lab", worker.node_id(), &turned), None);
         for cut in [0, 7, 8, good.len() - 1] {
-            assert_eq!(read("lab", directory.node_id(), &good[..cut]), None);
+            assert_eq!(parse_message("lab", directory.node_id(), &good[..cut]), None);
         }
     }
 }

@@ -26,7 +26,7 @@ use super::keys::GossipKeys;
 /// The keys for polls and their replies. The "directory key" signs replies, and is derived from the cluster token.
 pub struct DirectoryKeys {
     /// The encryption keys for talking to workers. `None` on a worker, whose ordinary gossip keys are these keys.
-    pub seal: Option<GossipKeys>,
+    pub workers_keys: Option<GossipKeys>,
     /// The identity that must sign replies.
     pub id: NodeId,
     /// Signs replies; none on a machine that has only a worker token.
@@ -37,11 +37,11 @@ impl DirectoryKeys {
     /// The keys of a machine with the cluster token.
     pub fn of_member(seal: GossipKeys, seed: &[u8; 32]) -> Option<Self> {
         let signer = Signer::new(Ed25519KeyPair::from_seed_unchecked(seed).ok()?);
-        Some(Self { seal: Some(seal), id: signer.node_id().clone(), signer: Some(signer) })
+        Some(Self { workers_keys: Some(seal), id: signer.node_id().clone(), signer: Some(signer) })
     }
 
     /// The keys of a machine with a worker token. `id` comes from that token, and identifies the directory key.
     pub fn of_worker(id: NodeId) -> Self {
-        Self { seal: None, id, signer: None }
+        Self { workers_keys: None, id, signer: None }
     }
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::Instant;
 
-use super::messages::{Listed, PollReply, PollRequest, name_of};
+use super::messages::{Listed, PollReply, PollRequest, digest_of_value};
 use crate::chitchat::transport::{KeyScope, SealedTransport, sleep_until};
 use crate::network::Wire;
-use crate::pace::{Dice, Renewal};
+use crate::pace::{Dice, SessionRenewal};
 use crate::state::{Ended, GossipCommand, GossipState, Run};
 use crate::system;
 
@@ -70,20 +70,20 @@ pub(crate) async fn run(
 ) -> Ended {
     let mut commands = commands.lock().await;
     let shared = Arc::clone(&run.shared);
-    let mut poll_queue = shared.post.lock().await;
+    let mut poll_queue = shared.poll_queue.lock().await;
     let mut gossips = shared.gossips.subscribe();
     // Stop answering the members' pings, because this machine is no longer a gossip member.
-    shared.link.sealer().forget_mark();
-    let transport = SealedTransport { link: Arc::clone(&shared.link), wire };
+    shared.transport.sealer().forget_mark();
+    let transport = SealedTransport { link: Arc::clone(&shared.transport), wire };
     let mut socket = match chitchat::transport::Transport::open(&transport, run.listen).await {
         Ok(socket) => socket,
         Err(error) => return Ended::NotStarted(error),
     };
     drop(transport);
-    let mut renewal = Renewal::new(system::now(), system::wall_milliseconds());
+    let mut renewal = SessionRenewal::new(system::now(), system::wall_milliseconds());
     let mut poller = MemberPoller {
         shared: Arc::clone(&shared),
-        dice: Dice(run.dice),
+        dice: Dice(run.seed),
         discovered: VecDeque::new(),
         open: BTreeMap::new(),
         repeats: BTreeMap::new(),
@@ -98,10 +98,10 @@ pub(crate) async fn run(
     poller.announce_claim().await;
     loop {
         if *gossips.borrow_and_update() {
-            return Ended::Turned;
+            return Ended::ModeSwitched;
         }
         if renewal.is_due(system::now(), system::wall_milliseconds()) {
-            shared.link.renew();
+            shared.transport.renew();
         }
         let due = poller.due();
         tokio::select! {
@@ -112,16 +112,16 @@ pub(crate) async fn run(
             Some(poll_message) = poll_queue.recv() => {
                 let (from, ..) = poll_message;
                 let is_member = false;
-                if let Some(reply) = shared.serve(&poll_message, is_member).await {
+                if let Some(reply) = shared.handle_poll_message(&poll_message, is_member).await {
                     poller.handle_reply(from, &reply).await;
                 }
             }
             () = shared.republished.notified() => poller.announce_claim().await,
-            () = shared.link.processed.notified() => shared.show(),
+            () = shared.transport.processed.notified() => shared.refresh_view(),
             _ = gossips.changed() => {}
             command = commands.recv() => match command {
                 Some(GossipCommand::Meet(address)) => poller.meet(address).await,
-                Some(GossipCommand::Shutdown) | None => return Ended::Asked,
+                Some(GossipCommand::Shutdown) | None => return Ended::ShutdownRequested,
             },
             () = sleep_until(Some(due)) => poller.poll_due().await,
         }
@@ -141,8 +141,8 @@ impl MemberPoller {
     /// Each server's address and generation, which grows whenever the server restarts.
     fn server_generations(&self) -> Vec<(SocketAddr, u64)> {
         let members = self.shared.knowledge().members();
-        let servers = members.iter().filter(|member| !member.quiet && member.serves());
-        servers.map(|member| (member.at, member.claim.generation)).collect()
+        let servers = members.iter().filter(|member| !member.polls && member.is_server());
+        servers.map(|member| (member.address, member.claim.generation)).collect()
     }
 
     fn awaits_reply(&self, from: SocketAddr) -> bool {
@@ -157,7 +157,7 @@ impl MemberPoller {
         }
         let knowledge = self.shared.knowledge();
         let all: Vec<_> =
-            knowledge.members().iter().filter(|member| !member.quiet).map(|member| member.at).collect();
+            knowledge.members().iter().filter(|member| !member.polls).map(|member| member.address).collect();
         if !all.is_empty() {
             return all;
         }
@@ -192,15 +192,15 @@ impl MemberPoller {
         self.note_unanswered(&silent);
         if self.gossip_fallback_at <= now && self.shared.set_unanswered(true) {
             tracing::info!("no member has answered this machine for a while");
-            self.shared.show();
+            self.shared.refresh_view();
         }
         let targets = self.targets();
         if !timed_out.is_empty() && self.open.is_empty() {
             self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
             let target_count = u32::try_from(targets.len()).unwrap_or(u32::MAX);
             // Once every target has failed, no member counts as live.
-            if self.failures_in_a_row >= target_count && self.shared.knowledge().list(&[]) {
-                self.shared.show();
+            if self.failures_in_a_row >= target_count && self.shared.knowledge().set_live_members(&[]) {
+                self.shared.refresh_view();
             }
             // Try every target once, then back off exponentially. A member that returns answers in the next round.
             let rounds = (self.failures_in_a_row / target_count.max(1)).min(8);
@@ -268,15 +268,15 @@ impl MemberPoller {
         let again = longest * servers * 3 / 2;
         let poll = PollRequest {
             n: self.dice.roll() >> 12,
-            digest: name_of(claim),
+            digest: digest_of_value(claim),
             claim: (own_claim == OwnClaim::Whole).then(|| claim.clone()),
-            have: self.shared.knowledge().names(),
+            have: self.shared.knowledge().claim_digests(),
             again: u32::try_from(again.as_secs()).unwrap_or(u32::MAX).max(10),
         };
         self.open.insert(poll.n, (at, Instant::now()));
         if let Some(bytes) = poll.signed(&self.shared.cluster, &self.shared.signer) {
             // A poll that cannot be sent times out and is retried elsewhere.
-            let _ = self.shared.link.write(at, &bytes, KeyScope::Group).await;
+            let _ = self.shared.transport.write(at, &bytes, KeyScope::Group).await;
         }
     }
 
@@ -318,7 +318,7 @@ impl MemberPoller {
         self.gossip_fallback_at = Instant::now() + IDLE_INTERVAL + self.jittered(ANSWER_TIMEOUT);
         changed |= self.shared.set_invited(reply.come) | self.shared.set_unanswered(false);
         if changed {
-            self.shared.show();
+            self.shared.refresh_view();
         }
         let has_more_to_fetch = reply.more || (lacks_claim && !reply.values.is_empty());
         if reply.tell {
@@ -333,15 +333,19 @@ impl MemberPoller {
     /// Removes a machine that no longer gossips from the members. It still answers, so it never times out.
     fn forget_member(&self, at: SocketAddr) {
         let mut members = self.shared.knowledge().members();
-        members.retain(|member| member.quiet || member.at != at);
+        members.retain(|member| member.polls || member.address != at);
 
         let remaining: Vec<Listed> = members
             .iter()
-            .map(|member| Listed { digest: name_of(&member.value), at: member.at, quiet: member.quiet })
+            .map(|member| Listed {
+                digest: digest_of_value(&member.value),
+                at: member.address,
+                quiet: member.polls,
+            })
             .collect();
-        let has_changed = self.shared.knowledge().list(&remaining);
+        let has_changed = self.shared.knowledge().set_live_members(&remaining);
         if has_changed {
-            self.shared.show();
+            self.shared.refresh_view();
         }
     }
 
@@ -355,17 +359,17 @@ impl MemberPoller {
         if reply.same {
             return (changed, false);
         }
-        changed |= knowledge.list(&reply.list);
-        let names = knowledge.names();
+        changed |= knowledge.set_live_members(&reply.list);
+        let names = knowledge.claim_digests();
         (changed, reply.list.iter().any(|member| !names.contains(&member.digest)))
     }
 
     /// Answers an unknown machine that tries to gossip with this one, with the known members and cluster.
     async fn redirect(&self, from: SocketAddr) {
-        let known = self.shared.knowledge().members().iter().any(|member| member.at == from);
-        if !known && let Some(reply) = self.shared.pointer(from) {
+        let known = self.shared.knowledge().members().iter().any(|member| member.address == from);
+        if !known && let Some(reply) = self.shared.build_redirect(from) {
             // The peer greets again if this is lost.
-            let _ = self.shared.link.write(from, &reply, KeyScope::Group).await;
+            let _ = self.shared.transport.write(from, &reply, KeyScope::Group).await;
         }
     }
 

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use muster_core::gossip::{Claim, RestartClaim, Role, SPARES, WantedRole};
+use muster_core::gossip::{Claim, MAX_GOSSIPING_SPARES, RestartClaim, Role, WantedRole};
 use muster_core::types::NodeId;
 use tokio::time::Instant;
 
 use super::clients::Recognition;
-use super::messages::{Heard, Listed, PollReply, PollRequest, name_of, read};
+use super::messages::{Listed, PollOrReply, PollReply, PollRequest, digest_of_value, parse_message};
 use crate::chitchat::transport::{KeyScope, PollMessage};
 use crate::knowledge::{CLAIM, PARAMETERS};
 use crate::state::GossipState;
@@ -44,19 +44,23 @@ impl GossipState {
 
         for (at, key_scope) in prompts {
             // A failed send is harmless, because the prompt is repeated in the next interval.
-            let _ = self.link.write(at, &bytes, key_scope).await;
+            let _ = self.transport.write(at, &bytes, key_scope).await;
         }
     }
 
     /// Handles a received message: answers it if it is a poll, and returns it if it is a reply.
-    pub(crate) async fn serve(&self, poll_message: &PollMessage, gossips: bool) -> Option<PollReply> {
+    pub(crate) async fn handle_poll_message(
+        &self,
+        poll_message: &PollMessage,
+        gossips: bool,
+    ) -> Option<PollReply> {
         let (from, bytes, key_scope) = poll_message;
-        match read(&self.cluster, &self.directory.as_ref()?.id, bytes)? {
-            Heard::Answered(reply) => Some(reply),
-            Heard::Asked(owner, poll) => {
+        match parse_message(&self.cluster, &self.directory.as_ref()?.id, bytes)? {
+            PollOrReply::Answered(reply) => Some(reply),
+            PollOrReply::Asked(owner, poll) => {
                 if let Some(bytes) = self.build_reply((&owner, *from, *key_scope), &poll, gossips) {
                     // A lost reply is requested again.
-                    let _ = self.link.write(*from, &bytes, *key_scope).await;
+                    let _ = self.transport.write(*from, &bytes, *key_scope).await;
                 }
                 None
             }
@@ -64,7 +68,7 @@ impl GossipState {
     }
 
     /// A quiet machine's reply to a peer that tries to gossip with it: its own claim and the members that it knows.
-    pub(crate) fn pointer(&self, to: SocketAddr) -> Option<Vec<u8>> {
+    pub(crate) fn build_redirect(&self, to: SocketAddr) -> Option<Vec<u8>> {
         let gossips = false;
         self.build_reply((&self.node, to, KeyScope::Group), &PollRequest::default(), gossips)
     }
@@ -84,10 +88,10 @@ impl GossipState {
         let mut list = Vec::new();
         let known_members = self.knowledge().members();
         let mut clients = self.clients();
-        match clients.hear(&self.cluster, now, client, poll) {
+        match clients.record_poll(&self.cluster, now, client, poll) {
             Recognition::Known => {}
             Recognition::Unknown => reply.tell = true,
-            Recognition::Other(value) => values.push((CLAIM, value.to_string())),
+            Recognition::Conflicting(value) => values.push((CLAIM, value.to_string())),
         }
         let client_claim = clients.claim(owner);
         // A twin is a member with the client's identity. If its claim is at least as new, send it, so that the client
@@ -95,18 +99,18 @@ impl GossipState {
         let version = |claim: &Claim| (claim.generation, claim.counter);
         let twin = known_members
             .iter()
-            .find(|member| member.claim.owner == *owner && name_of(&member.value) != poll.digest);
+            .find(|member| member.claim.owner == *owner && digest_of_value(&member.value) != poll.digest);
         if let (Some(twin), Some(claim)) = (twin, &client_claim)
             && version(&twin.claim) >= version(claim)
         {
             values.push((CLAIM, twin.value.to_string()));
         }
-        let possible_clones = clients.like(owner);
+        let possible_clones = clients.find_possible_clones(owner);
         drop(clients);
         if let Some(published) = self.published() {
             let [(_, claim), (_, parameters)] = published.values;
-            list.push(Listed { digest: name_of(&claim), at: self.address, quiet: !gossips });
-            if !poll.have.contains(&name_of(&claim)) {
+            list.push(Listed { digest: digest_of_value(&claim), at: self.address, quiet: !gossips });
+            if !poll.have.contains(&digest_of_value(&claim)) {
                 values.insert(0, (CLAIM, claim));
                 values.push((PARAMETERS, parameters));
             }
@@ -115,32 +119,32 @@ impl GossipState {
             };
             let is_spare = |claim: &Claim| claim.role != Role::Server;
             let own_claim = published.claim;
-            let other_spares = known_members.iter().filter(|member| !member.quiet && is_spare(&member.claim));
+            let other_spares = known_members.iter().filter(|member| !member.polls && is_spare(&member.claim));
             let spare_zones: BTreeSet<&str> =
                 other_spares.clone().map(|spare| spare.claim.zone.as_str()).collect();
             let mut spares = other_spares.count() + usize::from(is_spare(&own_claim));
-            // Even at the limit of `SPARES`, leave one place for a client from a zone without a spare, unless the
+            // Even at the limit of `MAX_GOSSIPING_SPARES`, leave one place for a client from a zone without a spare, unless the
             // spares already cover that many zones.
             let adds_zone =
                 |claim: &Claim| !claim.zone.is_empty() && !spare_zones.contains(claim.zone.as_str());
-            if spare_zones.len() < SPARES && client_claim.as_deref().is_some_and(adds_zone) {
-                spares = spares.min(SPARES - 1);
+            if spare_zones.len() < MAX_GOSSIPING_SPARES && client_claim.as_deref().is_some_and(adds_zone) {
+                spares = spares.min(MAX_GOSSIPING_SPARES - 1);
             }
             reply.come = gossips
                 && own_claim.certificate.is_some()
                 && client_claim.is_some_and(|claim| may_be_server(&claim))
-                && self.invited().wants(now, owner, spares);
+                && self.invited().try_invite(now, owner, spares);
         }
         let mut members: Vec<_> = known_members
             .into_iter()
-            .filter(|member| !member.quiet && member.claim.owner != *owner)
+            .filter(|member| !member.polls && member.claim.owner != *owner)
             .collect();
         members.sort_by_key(|member| (member.claim.role != Role::Server, member.claim.certificate.is_none()));
         members.truncate(MAX_LISTED_MEMBERS);
-        let members = members.into_iter().map(|member| (member.value, member.at, member.quiet));
+        let members = members.into_iter().map(|member| (member.value, member.address, member.polls));
         let possible_clones = possible_clones.into_iter().map(|(value, at)| (value, at, true));
         for (value, at, quiet) in members.chain(possible_clones) {
-            let digest = name_of(&value);
+            let digest = digest_of_value(&value);
             list.push(Listed { digest, at, quiet });
             if poll.have.contains(&digest) {
                 continue;

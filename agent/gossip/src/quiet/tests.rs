@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use muster_core::founding::testing::certificate;
 use muster_core::gossip::testing::{claim, parameters, signer};
-use muster_core::gossip::{Claim, PeerView, Role, SPARES};
+use muster_core::gossip::{Claim, MAX_GOSSIPING_SPARES, PeerView, Role};
 use muster_core::types::Phase;
 use tokio::time::Instant;
 
@@ -77,7 +77,7 @@ async fn group(network: &MemoryNetwork, workers: u8) -> (Vec<Gossip>, Vec<Gossip
 }
 
 fn live(view: &PeerView, quiet: bool) -> usize {
-    view.peers.values().filter(|peer| peer.live && peer.quiet == quiet).count()
+    view.peers.values().filter(|peer| peer.live && peer.is_polling == quiet).count()
 }
 
 #[tokio::test(start_paused = true)]
@@ -186,7 +186,7 @@ async fn when_all_members_are_gone_a_worker_knows_it_and_finds_them_again() {
     until(&workers[0], "it knows that they are gone", |view| live(view, false) == 0).await;
     assert_eq!(workers[0].view().borrow().peers.len(), 3, "they are not forgotten");
     let took = until(&workers[0], "it is to gossip, so that new machines hear of its cluster", |view| {
-        view.unanswered
+        view.are_polls_unanswered
     })
     .await;
     assert!(took < Duration::from_secs(180), "{took:?}");
@@ -203,12 +203,12 @@ async fn a_machine_becomes_a_member_and_is_quiet_again() {
     let id = workers[0].node_id().clone();
     let is = |quiet: bool| {
         let id = id.clone();
-        move |view: &PeerView| view.peers.get(&id).is_some_and(|peer| peer.live && peer.quiet == quiet)
+        move |view: &PeerView| view.peers.get(&id).is_some_and(|peer| peer.live && peer.is_polling == quiet)
     };
-    until(&workers[0], "it is invited", |view| view.invited).await;
+    until(&workers[0], "it is invited", |view| view.is_invited).await;
     until(&servers[2], "it is quiet", is(true)).await;
     for (gossips, generation) in [(true, 2), (false, 2), (true, 3)] {
-        workers[0].speak(gossips);
+        workers[0].set_gossiping(gossips);
         let next = Claim { generation, ..said(&workers[0], 10, Role::Agent, 5 + generation) };
         // The gossip takes the new generation by itself.
         workers[0].publish(&next, &parameters()).unwrap();
@@ -224,8 +224,8 @@ async fn no_more_spares_are_invited_than_are_needed() {
     let network = MemoryNetwork::default();
     let (_servers, workers) = group(&network, 20).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let invited = workers.iter().filter(|worker| worker.view().borrow().invited).count();
-    assert!((1..=3 * SPARES).contains(&invited), "{invited}");
+    let invited = workers.iter().filter(|worker| worker.view().borrow().is_invited).count();
+    assert!((1..=3 * MAX_GOSSIPING_SPARES).contains(&invited), "{invited}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -295,14 +295,14 @@ async fn a_new_server_hears_of_a_quiet_machine_as_soon_as_that_hears_of_it() {
 async fn a_worker_whose_only_member_stops_gossiping_finds_the_servers() {
     let network = MemoryNetwork::default();
     let former = node(&network, 10, Role::Agent, keys()).await;
-    former.speak(true);
+    former.set_gossiping(true);
     let worker = node(&network, 11, Role::Agent, keys()).await;
     let joining = Claim { phase: Phase::Joining, ..said(&worker, 11, Role::Agent, 2) };
     worker.publish(&joining, &parameters()).unwrap();
     worker.meet(at(10));
     until(&worker, "it knows the member", |view| live(view, false) == 1).await;
 
-    former.speak(false);
+    former.set_gossiping(false);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let _servers = group(&network, 0).await;
     worker.meet(at(1));
@@ -320,8 +320,8 @@ async fn machines_that_have_polled_each_other_meet_when_they_begin_to_gossip() {
     second.meet(at(10));
     tokio::time::sleep(Duration::from_secs(3)).await;
 
-    first.speak(true);
-    second.speak(true);
+    first.set_gossiping(true);
+    second.set_gossiping(true);
 
     let took = until(&first, "they gossip", |view| live(view, false) == 1).await;
     assert!(took < Duration::from_secs(3), "{took:?}");

@@ -34,12 +34,12 @@ pub(crate) fn fragments(data: &[u8]) {
             }
             assert!(rest.is_empty(), "more came out than went in");
         }
-        let missing = reassembly.missing(now);
+        let missing = reassembly.take_due_requests(now);
         assert!(reassembly.due().is_none_or(|due| due > now), "what was asked for is due again at once");
         for (session, Missing { message, fragments }) in missing {
             let partial = &reassembly.partials[&(session, message)];
             assert!(fragments != 0 && fragments & partial.received_mask == 0, "asked for what is there");
-            assert!(partial.requests_sent <= QUESTIONS && partial.next_request_at > now);
+            assert!(partial.requests_sent <= MAX_RESEND_REQUESTS && partial.next_request_at > now);
         }
         let held: usize = reassembly.partials.values().map(|partial| partial.bytes).sum();
         assert_eq!(held, reassembly.bytes);

@@ -44,7 +44,7 @@ impl World {
         let opened = self.nodes[node].open(self.now, from, bytes, &mut out);
         let Some(sender) = sealed_by else {
             assert!(
-                matches!(opened, Opened::Unopened | Opened::Own),
+                matches!(opened, Opened::Unreadable | Opened::FromSelf),
                 "{opened:?} of bytes that nobody sealed"
             );
             assert!(out.is_empty(), "a reply to junk");
@@ -66,8 +66,8 @@ impl World {
                 assert_eq!(out.len(), 1);
                 assert!(out[0].bytes.len() <= 3 * bytes.len(), "a challenge amplifies");
             }
-            Opened::Answered => assert!(!out.is_empty()),
-            Opened::Asked => {
+            Opened::ChallengeAnswered => assert!(!out.is_empty()),
+            Opened::FragmentsRequested => {
                 assert!(self.taken.insert((node, bytes.to_vec())), "a question answered twice");
                 assert!(out.len() <= 64);
             }
@@ -81,7 +81,7 @@ impl World {
                 assert!(out[0].bytes.len() <= bytes.len(), "an answer amplifies");
                 assert!(self.taken.insert((node, bytes.to_vec())), "a question answered twice");
             }
-            Opened::Lives(mark) => {
+            Opened::Pong(mark) => {
                 assert!(out.is_empty());
                 assert!(self.taken.insert((node, bytes.to_vec())), "an answer counted twice");
                 assert!(self.lied || mark == [sender as u8; 16], "a mark that nobody has");
@@ -90,11 +90,13 @@ impl World {
                 assert!(out.is_empty());
                 assert!(self.taken.insert((node, bytes.to_vec())), "an alarm heard twice");
             }
-            Opened::Here(_) | Opened::Retired { .. } => assert!(out.is_empty()),
+            Opened::PeerFound(_) | Opened::Retired { .. } => assert!(out.is_empty()),
             Opened::Refused => {
                 assert!(out.iter().all(|reply| reply.bytes.len() <= 3 * bytes.len()), "a refusal amplifies");
             }
-            Opened::Unopened | Opened::Replayed | Opened::Own => assert!(out.is_empty(), "a reply to noise"),
+            Opened::Unreadable | Opened::Dropped | Opened::FromSelf => {
+                assert!(out.is_empty(), "a reply to noise")
+            }
         }
         assert!(self.nodes[node].sessions() <= MAX_SESSIONS);
         self.send(node, out);
@@ -178,7 +180,7 @@ pub(crate) fn datagram(data: &[u8]) {
                 // milliseconds.
                 world.now += Duration::from_millis(if wait < 100 { wait } else { (wait - 99) * 100 });
                 let mut questions = Vec::new();
-                world.nodes[from].ask(world.now, &mut questions);
+                world.nodes[from].request_missing(world.now, &mut questions);
                 assert!(questions.len() <= 4 * NODES, "a question for each unfinished message");
                 world.send(from, questions);
                 let seal = 1 + tape.below(3) as u8;

@@ -42,12 +42,13 @@ use zeroize::Zeroize;
 
 pub use super::envelope::MAX_DATAGRAM;
 use super::envelope::{
-    COOKIE, HASH_MASK, HEADER, KIND_ALARM, KIND_ANSWER, KIND_CHALLENGE, KIND_FRAGMENT, KIND_MISSING,
-    KIND_PING, KIND_PONG, KIND_PROBE, KIND_RETIRED, KIND_RETIRED_BY_ORPHAN, KIND_WHOLE, PIECE, SessionRef,
-    TAG, Unsealed, VERSION, WITH_COOKIE, nonce, read_header, read_plain, sequence, unseal,
+    COOKIE_LENGTH, HASH_MASK, HEADER_LENGTH, KIND_ALARM, KIND_ANSWER, KIND_CHALLENGE, KIND_FRAGMENT,
+    KIND_MISSING, KIND_PING, KIND_PONG, KIND_PROBE, KIND_RETIRED, KIND_RETIRED_BY_ORPHAN, KIND_WHOLE,
+    MAX_PAYLOAD, SessionRef, TAG_LENGTH, Unsealed, VERSION, WITH_COOKIE, nonce, read_header, read_plain,
+    sequence, unseal,
 };
 use super::keys::{GossipKeys, Ring, RingKeyId};
-use super::pending::Pending;
+use super::pending::PendingMessages;
 use super::rate_limit::RateLimit;
 use super::reassembly::{FragmentPosition, MAX_FRAGMENTS, Reassembly};
 use super::window::{ReplayWindow, SessionId};
@@ -89,17 +90,17 @@ pub enum Opened {
     /// Valid, but its session or address is new. A challenge is sent, and nothing is delivered.
     Challenged,
     /// A challenge of a recently sent message, which is resent with the cookie.
-    Answered,
+    ChallengeAnswered,
     /// A request for lost fragments, which are resent if they are still kept.
-    Asked,
+    FragmentsRequested,
     /// A discovery probe. It was answered if this node has an address to advertise.
     Probed,
     /// The answer to a recent probe: a peer is at this address, and should be greeted.
-    Here(SocketAddr),
+    PeerFound(SocketAddr),
     /// A ping, which was answered.
     Pinged,
     /// The answer to a recent ping: this run of a peer is live.
-    Lives(ping::Incarnation),
+    Pong(ping::IncarnationMark),
     /// A report that some member fell silent.
     Alarm,
     /// A message or probe under the key of a replaced token. It got only a refusal.
@@ -107,11 +108,11 @@ pub enum Opened {
     /// A member of the cluster reports that this node's own token is retired.
     Retired { by_orphan: bool },
     /// Malformed, or no key decrypts it: dropped, no reply.
-    Unopened,
+    Unreadable,
     /// A replay, or otherwise stale, unexpected or rate-limited: dropped, no reply.
-    Replayed,
+    Dropped,
     /// Sent by this node itself: dropped, no reply.
-    Own,
+    FromSelf,
 }
 
 /// A peer's session that has passed a challenge. Its key is derived again for every datagram, because the keys of
@@ -134,7 +135,7 @@ pub struct Sealer {
     /// The local secret for cookies and for the hash in the counter.
     mac: hmac::Key,
     sessions: HashMap<SessionRef, PeerSession>,
-    pending: Pending,
+    pending: PendingMessages,
     reassembly: Reassembly<SessionRef>,
     sent: repair::SentMessages,
     next_message: u32,
@@ -143,7 +144,7 @@ pub struct Sealer {
     /// Whether this node is no server, and knows of no live one. Its refusals say so.
     pub(crate) is_orphan: bool,
     probes: probe::Probes,
-    mark: Option<ping::Incarnation>,
+    mark: Option<ping::IncarnationMark>,
 }
 
 impl Sealer {
@@ -163,7 +164,7 @@ impl Sealer {
             counter: 0,
             mac,
             sessions: HashMap::new(),
-            pending: Pending::default(),
+            pending: PendingMessages::default(),
             reassembly: Reassembly::new(MAX_MESSAGE),
             sent: repair::SentMessages::default(),
             next_message: 0,
@@ -188,7 +189,7 @@ impl Sealer {
         self.own_key = self.ring.sealing().session(&self.cluster, &session);
         self.previous_session = Some(std::mem::replace(&mut self.session, session));
         self.counter = 0;
-        self.pending = Pending::default();
+        self.pending = PendingMessages::default();
     }
 
     pub fn sessions(&self) -> usize {
@@ -218,7 +219,7 @@ impl Sealer {
         }
         let first = self.counter + 1;
         self.seal_message(now, to, None, message, out)?;
-        self.pending.sent(now, to, first..=self.counter, message);
+        self.pending.record_sent(now, to, first..=self.counter, message);
         Ok(())
     }
 
@@ -231,17 +232,17 @@ impl Sealer {
         datagram: &[u8],
         out: &mut Vec<Datagram>,
     ) -> Opened {
-        let Some((sender, counter)) = read_header(datagram) else { return Opened::Unopened };
+        let Some((sender, counter)) = read_header(datagram) else { return Opened::Unreadable };
         let (key_id, session_id) = sender;
         if session_id == self.session || Some(session_id) == self.previous_session {
-            return Opened::Own;
+            return Opened::FromSelf;
         }
         let Some(ring_key) = self.ring.by_id(&key_id) else { return self.refuse(now, from, datagram, out) };
-        let mut buffer = datagram[HEADER..].to_vec();
+        let mut buffer = datagram[HEADER_LENGTH..].to_vec();
         let key = ring_key.session(&self.cluster, &session_id);
-        let plain = key.and_then(|key| unseal(&key, counter, &datagram[..HEADER], &mut buffer));
+        let plain = key.and_then(|key| unseal(&key, counter, &datagram[..HEADER_LENGTH], &mut buffer));
         let Some(received) = plain.and_then(|plain| read_plain(sender, counter, plain)) else {
-            return Opened::Unopened;
+            return Opened::Unreadable;
         };
         // These kinds have their own checks instead of the replay window. When two nodes contact each other at once, a
         // peer's resent message can overtake that peer's challenge, and the window would then reject the challenge.
@@ -253,14 +254,14 @@ impl Sealer {
             _ => {}
         }
         if self.sessions.get(&sender).is_some_and(|session| !session.window.is_fresh(sequence(counter))) {
-            return Opened::Replayed;
+            return Opened::Dropped;
         }
         if received.cookie.is_some_and(|cookie| self.is_cookie(now, &session_id, from, cookie)) {
-            self.admit(now, received.known, from, counter);
+            self.admit(now, received.sender, from, counter);
         } else if self.sessions.get(&sender).is_none_or(|session| session.address != from) {
             // Only established sessions send these kinds, so a challenge would be useless.
             if matches!(received.kind, KIND_MISSING | KIND_PING | KIND_PONG | KIND_ALARM) {
-                return Opened::Replayed;
+                return Opened::Dropped;
             }
             return self.challenge(now, from, &received, out);
         } else if let Some(session) = self.sessions.get_mut(&sender) {
@@ -281,10 +282,10 @@ impl Sealer {
         if received.kind == KIND_WHOLE {
             return Opened::Message(received.body.to_vec());
         }
-        let Some((head, part)) = received.body.split_at_checked(6) else { return Opened::Unopened };
+        let Some((head, part)) = received.body.split_at_checked(6) else { return Opened::Unreadable };
         let message = u32::from_be_bytes([head[0], head[1], head[2], head[3]]);
         let position = FragmentPosition { message, index: head[4], count: head[5] };
-        self.reassembly.add(now, received.known, position, part).map_or(Opened::Partial, Opened::Message)
+        self.reassembly.add(now, received.sender, position, part).map_or(Opened::Partial, Opened::Message)
     }
 
     /// Admits a session, or updates its address.
@@ -317,14 +318,14 @@ impl Sealer {
     ) -> Opened {
         // Challenge only the first fragment of a message. Byte 4 is the fragment's index.
         if received.kind == KIND_FRAGMENT && received.body.get(4) != Some(&0) {
-            return Opened::Replayed;
+            return Opened::Dropped;
         }
         let expected = self.pending.has_written_to(now, &from);
         if !self.challenges.allow(now, from.ip(), expected) {
-            return Opened::Replayed;
+            return Opened::Dropped;
         }
         let mut plain = vec![KIND_CHALLENGE | WITH_COOKIE];
-        let (_, session_id) = &received.known;
+        let (_, session_id) = &received.sender;
         plain.extend_from_slice(&self.cookie(ticks(now), session_id, from));
         plain.extend_from_slice(session_id);
         plain.extend_from_slice(&received.counter.to_be_bytes());
@@ -340,24 +341,24 @@ impl Sealer {
         out: &mut Vec<Datagram>,
     ) -> Opened {
         let Some((session, counter)) = received.body.split_first_chunk::<16>() else {
-            return Opened::Unopened;
+            return Opened::Unreadable;
         };
         let (Ok(counter), Some(cookie)) = (<[u8; 8]>::try_from(counter), received.cookie) else {
-            return Opened::Unopened;
+            return Opened::Unreadable;
         };
         if *session != self.session {
-            return Opened::Replayed;
+            return Opened::Dropped;
         }
-        let Some(message) = self.pending.resend(now, from, u64::from_be_bytes(counter)) else {
-            return Opened::Replayed;
+        let Some(message) = self.pending.take_for_resend(now, from, u64::from_be_bytes(counter)) else {
+            return Opened::Dropped;
         };
-        self.admit(now, received.known, from, received.counter);
+        self.admit(now, received.sender, from, received.counter);
         let first = self.counter + 1;
         if self.seal_message(now, from, Some(cookie), &message, out).is_err() {
-            return Opened::Replayed;
+            return Opened::Dropped;
         }
-        self.pending.resent(now, from, first..=self.counter, message);
-        Opened::Answered
+        self.pending.record_resent(now, from, first..=self.counter, message);
+        Opened::ChallengeAnswered
     }
 
     fn seal_message(
@@ -369,7 +370,7 @@ impl Sealer {
         out: &mut Vec<Datagram>,
     ) -> Result<(), SealError> {
         // An unfragmented message needs no fragment header, so 6 more bytes fit.
-        if message.len() <= PIECE + 6 {
+        if message.len() <= MAX_PAYLOAD + 6 {
             let mut plain = start_plaintext(KIND_WHOLE, cookie);
             plain.extend_from_slice(message);
             let bytes = self.seal_one(&mut plain)?;
@@ -392,9 +393,9 @@ impl Sealer {
         fragment_mask: u64,
         out: &mut Vec<Datagram>,
     ) -> Result<(), SealError> {
-        let count = message.len().div_ceil(PIECE);
+        let count = message.len().div_ceil(MAX_PAYLOAD);
         let count = u8::try_from(count).map_err(|_| SealError::TooLarge(message.len()))?;
-        let fragments = (0_u8..count).zip(message.chunks(PIECE));
+        let fragments = (0_u8..count).zip(message.chunks(MAX_PAYLOAD));
         for (index, part) in fragments.filter(|(index, _)| fragment_mask & (1 << index) != 0) {
             let mut plain = start_plaintext(KIND_FRAGMENT, cookie);
             plain.extend_from_slice(&number.to_be_bytes());
@@ -414,7 +415,7 @@ impl Sealer {
         opened: Opened,
         out: &mut Vec<Datagram>,
     ) -> Opened {
-        let Ok(bytes) = self.seal_one(&mut plain) else { return Opened::Replayed };
+        let Ok(bytes) = self.seal_one(&mut plain) else { return Opened::Dropped };
         out.push(Datagram { to, bytes });
         opened
     }
@@ -442,7 +443,7 @@ impl Sealer {
         Ok(self.counter)
     }
 
-    fn cookie(&self, tick: u64, session: &SessionId, from: SocketAddr) -> [u8; COOKIE] {
+    fn cookie(&self, tick: u64, session: &SessionId, from: SocketAddr) -> [u8; COOKIE_LENGTH] {
         let mut context = hmac::Context::with_key(&self.mac);
         context.update(&tick.to_be_bytes());
         context.update(session);
@@ -451,8 +452,8 @@ impl Sealer {
             IpAddr::V6(ip) => context.update(&ip.octets()),
         }
         context.update(&from.port().to_be_bytes());
-        let mut cookie = [0; COOKIE];
-        cookie.copy_from_slice(&context.sign().as_ref()[..COOKIE]);
+        let mut cookie = [0; COOKIE_LENGTH];
+        cookie.copy_from_slice(&context.sign().as_ref()[..COOKIE_LENGTH]);
         cookie
     }
 
@@ -473,12 +474,12 @@ fn seal_under(
     counter: u64,
     plain: &mut Vec<u8>,
 ) -> Result<Vec<u8>, SealError> {
-    let mut bytes = Vec::with_capacity(HEADER + plain.len() + TAG);
+    let mut bytes = Vec::with_capacity(HEADER_LENGTH + plain.len() + TAG_LENGTH);
     bytes.push(VERSION);
     bytes.extend_from_slice(id);
     bytes.extend_from_slice(session);
     bytes.extend_from_slice(&counter.to_be_bytes());
-    key.seal_in_place_append_tag(nonce(counter), Aad::from(&bytes[..HEADER]), plain)
+    key.seal_in_place_append_tag(nonce(counter), Aad::from(&bytes[..HEADER_LENGTH]), plain)
         .map_err(|_| SealError::Exhausted)?;
     bytes.append(plain);
     Ok(bytes)
@@ -496,4 +497,4 @@ fn ticks(now: Instant) -> u64 {
     now.since_origin().as_secs() / COOKIE_TICK.as_secs()
 }
 
-const _: () = assert!(MAX_MESSAGE.div_ceil(PIECE) <= MAX_FRAGMENTS as usize);
+const _: () = assert!(MAX_MESSAGE.div_ceil(MAX_PAYLOAD) <= MAX_FRAGMENTS as usize);

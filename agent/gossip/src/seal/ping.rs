@@ -20,7 +20,7 @@ use ring::digest;
 use super::{Datagram, KIND_ALARM, KIND_PING, KIND_PONG, Opened, SealError, Sealer, SocketAddr, Unsealed};
 
 /// The mark of one incarnation of a node.
-pub type Incarnation = [u8; 16];
+pub type IncarnationMark = [u8; 16];
 
 /// The size of the body of a ping and of a pong: mark, timestamp and session.
 const BODY_BYTES: usize = 16 + 8 + 16;
@@ -28,7 +28,7 @@ const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
 
 /// Hashes a node's ID, generation and address into its mark. The address is included because copies of one disk
 /// may share the other two.
-pub fn mark(node: &str, generation: u64, address: SocketAddr) -> Incarnation {
+pub fn mark(node: &str, generation: u64, address: SocketAddr) -> IncarnationMark {
     let mut text = digest::Context::new(&digest::SHA256);
     text.update(b"muster incarnation\0");
     text.update(&generation.to_be_bytes());
@@ -46,7 +46,7 @@ fn millis(now: Instant) -> u64 {
 
 impl Sealer {
     /// Sets this node's incarnation. Pings for any other get no answer.
-    pub fn set_mark(&mut self, mark: Incarnation) {
+    pub fn set_mark(&mut self, mark: IncarnationMark) {
         self.mark = Some(mark);
     }
 
@@ -54,7 +54,12 @@ impl Sealer {
         self.mark = None;
     }
 
-    pub fn ping(&mut self, now: Instant, to: SocketAddr, mark: Incarnation) -> Result<Datagram, SealError> {
+    pub fn ping(
+        &mut self,
+        now: Instant,
+        to: SocketAddr,
+        mark: IncarnationMark,
+    ) -> Result<Datagram, SealError> {
         let mut plain = vec![KIND_PING];
         plain.extend_from_slice(&mark);
         plain.extend_from_slice(&millis(now).to_be_bytes());
@@ -75,30 +80,30 @@ impl Sealer {
         out: &mut Vec<Datagram>,
     ) -> Opened {
         if received.body.len() != BODY_BYTES {
-            return Opened::Unopened;
+            return Opened::Unreadable;
         }
         if self.mark.is_none_or(|own| own != received.body[..16]) {
-            return Opened::Replayed;
+            return Opened::Dropped;
         }
         let mut plain = vec![KIND_PONG];
         // Echo the mark (16 bytes) and the timestamp (8), then add the asker's session.
         plain.extend_from_slice(&received.body[..24]);
-        let (_, askers_session) = &received.known;
+        let (_, askers_session) = &received.sender;
         plain.extend_from_slice(askers_session);
         self.reply(from, plain, Opened::Pinged, out)
     }
 
     /// Accepts a pong only if it answers a recent ping of this session.
     pub(super) fn read_pong(&self, now: Instant, received: &Unsealed<'_>) -> Opened {
-        let Some((mark, rest)) = received.body.split_first_chunk::<16>() else { return Opened::Unopened };
-        let Some((asked, session)) = rest.split_first_chunk::<8>() else { return Opened::Unopened };
+        let Some((mark, rest)) = received.body.split_first_chunk::<16>() else { return Opened::Unreadable };
+        let Some((asked, session)) = rest.split_first_chunk::<8>() else { return Opened::Unreadable };
         let asked = u64::from_be_bytes(*asked);
         let age = millis(now).checked_sub(asked);
         let is_late = age.is_none_or(|age| u128::from(age) > ANSWER_LIFETIME.as_millis());
         if *session != self.session || is_late {
-            return Opened::Replayed;
+            return Opened::Dropped;
         }
-        Opened::Lives(*mark)
+        Opened::Pong(*mark)
     }
 }
 
@@ -114,7 +119,7 @@ mod tests {
         SocketAddr::from(([10, 0, 0, host], 7846))
     }
 
-    fn own(host: u8) -> Incarnation {
+    fn own(host: u8) -> IncarnationMark {
         mark(&format!("node{host}"), 7, at(host))
     }
 
@@ -148,9 +153,9 @@ mod tests {
         let (opened, out) = open(&mut b, NOW, at(1), &ping.bytes);
         assert_eq!((opened, out.len(), out[0].to), (Opened::Pinged, 1, at(1)));
         assert_eq!(out[0].bytes.len(), ping.bytes.len());
-        assert_eq!(open(&mut b, NOW, at(1), &ping.bytes), (Opened::Replayed, vec![]), "twice");
-        assert_eq!(open(&mut a, NOW, at(2), &out[0].bytes), (Opened::Lives(own(2)), vec![]));
-        assert_eq!(open(&mut a, NOW, at(2), &out[0].bytes), (Opened::Replayed, vec![]), "an answer twice");
+        assert_eq!(open(&mut b, NOW, at(1), &ping.bytes), (Opened::Dropped, vec![]), "twice");
+        assert_eq!(open(&mut a, NOW, at(2), &out[0].bytes), (Opened::Pong(own(2)), vec![]));
+        assert_eq!(open(&mut a, NOW, at(2), &out[0].bytes), (Opened::Dropped, vec![]), "an answer twice");
     }
 
     #[test]
@@ -158,7 +163,7 @@ mod tests {
         let (mut a, mut b) = met();
         for other in [own(3), mark("node2", 6, at(2)), mark("node2", 8, at(2)), mark("node2", 7, at(3))] {
             let ping = a.ping(NOW, at(2), other).unwrap();
-            assert_eq!(open(&mut b, NOW, at(1), &ping.bytes), (Opened::Replayed, vec![]));
+            assert_eq!(open(&mut b, NOW, at(1), &ping.bytes), (Opened::Dropped, vec![]));
         }
     }
 
@@ -170,46 +175,46 @@ mod tests {
             open(b, NOW, at(1), &ping.bytes).1.remove(0).bytes
         };
         let (first, second, third) = (pong(&mut a, &mut b), pong(&mut a, &mut b), pong(&mut a, &mut b));
-        assert_eq!(open(&mut a, LATER, at(2), &first).0, Opened::Replayed, "held back");
+        assert_eq!(open(&mut a, LATER, at(2), &first).0, Opened::Dropped, "held back");
         assert_eq!(
             open(&mut a, NOW - ANSWER_LIFETIME, at(2), &second).0,
-            Opened::Replayed,
+            Opened::Dropped,
             "from what is to come"
         );
-        assert_eq!(open(&mut a, NOW, at(9), &third), (Opened::Replayed, vec![]), "from elsewhere");
+        assert_eq!(open(&mut a, NOW, at(9), &third), (Opened::Dropped, vec![]), "from elsewhere");
         // A third node, which also has a session with the second, receives the answer meant for the first.
         let mut c = node(3);
         let mut out = Vec::new();
         c.seal(NOW, at(2), b"hello", &mut out).unwrap();
         let challenge = open(&mut b, NOW, at(3), &out[0].bytes).1.remove(0);
-        assert_eq!(open(&mut c, NOW, at(2), &challenge.bytes).0, Opened::Answered);
+        assert_eq!(open(&mut c, NOW, at(2), &challenge.bytes).0, Opened::ChallengeAnswered);
         let fourth = pong(&mut a, &mut b);
-        assert_eq!(open(&mut c, NOW, at(2), &fourth), (Opened::Replayed, vec![]), "to somebody else");
+        assert_eq!(open(&mut c, NOW, at(2), &fourth), (Opened::Dropped, vec![]), "to somebody else");
     }
 
     #[test]
     fn an_alarm_is_heard_once_and_from_those_who_have_met() {
         let (mut a, mut b) = met();
         let alarm = a.alarm(at(2)).unwrap();
-        assert_eq!(open(&mut b, NOW, at(9), &alarm.bytes), (Opened::Replayed, vec![]), "from elsewhere");
+        assert_eq!(open(&mut b, NOW, at(9), &alarm.bytes), (Opened::Dropped, vec![]), "from elsewhere");
         assert_eq!(open(&mut b, NOW, at(1), &alarm.bytes), (Opened::Alarm, vec![]));
-        assert_eq!(open(&mut b, NOW, at(1), &alarm.bytes), (Opened::Replayed, vec![]), "twice");
+        assert_eq!(open(&mut b, NOW, at(1), &alarm.bytes), (Opened::Dropped, vec![]), "twice");
         let stranger = node(3).alarm(at(2)).unwrap();
-        assert_eq!(open(&mut b, NOW, at(3), &stranger.bytes), (Opened::Replayed, vec![]));
+        assert_eq!(open(&mut b, NOW, at(3), &stranger.bytes), (Opened::Dropped, vec![]));
     }
 
     #[test]
     fn who_has_not_met_is_neither_answered_nor_challenged() {
         let (mut a, mut b) = (node(1), node(2));
         let ping = a.ping(NOW, at(2), own(2)).unwrap();
-        assert_eq!(open(&mut b, NOW, at(1), &ping.bytes), (Opened::Replayed, vec![]));
+        assert_eq!(open(&mut b, NOW, at(1), &ping.bytes), (Opened::Dropped, vec![]));
         let (mut a, mut b) = met();
         let ping = a.ping(NOW, at(2), own(2)).unwrap();
-        assert_eq!(open(&mut b, NOW, at(9), &ping.bytes), (Opened::Replayed, vec![]), "from elsewhere");
+        assert_eq!(open(&mut b, NOW, at(9), &ping.bytes), (Opened::Dropped, vec![]), "from elsewhere");
         // A body of another length is not a ping.
         let short = a.seal_one(&mut [&[KIND_PING][..], &own(2)].concat()).unwrap();
-        assert_eq!(open(&mut b, NOW, at(1), &short), (Opened::Unopened, vec![]));
+        assert_eq!(open(&mut b, NOW, at(1), &short), (Opened::Unreadable, vec![]));
         let short = b.seal_one(&mut [&[KIND_PONG][..], &own(2)].concat()).unwrap();
-        assert_eq!(open(&mut a, NOW, at(2), &short), (Opened::Unopened, vec![]));
+        assert_eq!(open(&mut a, NOW, at(2), &short), (Opened::Unreadable, vec![]));
     }
 }

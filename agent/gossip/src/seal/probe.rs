@@ -16,8 +16,8 @@ use std::net::Ipv6Addr;
 use muster_core::types::Instant;
 
 use super::{
-    COOKIE, Datagram, IpAddr, KIND_ANSWER, KIND_PROBE, Opened, SealError, Sealer, SessionId, SocketAddr,
-    Unsealed, WITH_COOKIE, ticks,
+    COOKIE_LENGTH, Datagram, IpAddr, KIND_ANSWER, KIND_PROBE, Opened, SealError, Sealer, SessionId,
+    SocketAddr, Unsealed, WITH_COOKIE, ticks,
 };
 
 /// Bytes after the cookie, in a probe as in its answer.
@@ -86,7 +86,7 @@ impl Sealer {
         let mut plain = vec![KIND_PROBE | WITH_COOKIE];
         plain.extend_from_slice(&self.cookie(ticks(now), &self.session, to));
         plain.extend_from_slice(&bytes_of(source));
-        plain.resize(1 + COOKIE + BODY_BYTES, 0);
+        plain.resize(1 + COOKIE_LENGTH + BODY_BYTES, 0);
         Ok(Datagram { to, bytes: self.seal_one(&mut plain)? })
     }
 
@@ -98,14 +98,14 @@ impl Sealer {
         received: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
     ) -> Opened {
-        let Some(cookie) = cookie_if_well_formed(received) else { return Opened::Unopened };
-        let (_, probers_session) = received.known;
+        let Some(cookie) = cookie_if_well_formed(received) else { return Opened::Unreadable };
+        let (_, probers_session) = received.sender;
         if received.body[..16] != bytes_of(from.ip()) {
-            return Opened::Replayed;
+            return Opened::Dropped;
         }
         let Some(own_address) = self.probes.own_address else { return Opened::Probed };
         if !self.probes.try_admit(now, (probers_session, received.counter)) {
-            return Opened::Replayed;
+            return Opened::Dropped;
         }
         let mut plain = vec![KIND_ANSWER | WITH_COOKIE];
         plain.extend_from_slice(cookie);
@@ -117,21 +117,21 @@ impl Sealer {
 
     /// Returns the peer's gossip address, if the answer's cookie is from a recent probe of this session.
     pub(super) fn read_answer(&self, now: Instant, from: SocketAddr, received: &Unsealed<'_>) -> Opened {
-        let Some(cookie) = cookie_if_well_formed(received) else { return Opened::Unopened };
+        let Some(cookie) = cookie_if_well_formed(received) else { return Opened::Unreadable };
         let (session, address) = received.body.split_at(16);
         let was_probed = |at: SocketAddr| self.is_cookie(now, &self.session, at, cookie);
         let is_cookie_valid = was_probed(from) || self.probes.group.is_some_and(was_probed);
         if session != self.session || !is_cookie_valid {
-            return Opened::Replayed;
+            return Opened::Dropped;
         }
-        let Some((ip, port)) = address.split_first_chunk::<16>() else { return Opened::Unopened };
-        let Ok(port) = <[u8; 2]>::try_from(port) else { return Opened::Unopened };
+        let Some((ip, port)) = address.split_first_chunk::<16>() else { return Opened::Unreadable };
+        let Ok(port) = <[u8; 2]>::try_from(port) else { return Opened::Unreadable };
         let advertised =
             SocketAddr::new(IpAddr::V6(Ipv6Addr::from(*ip)).to_canonical(), u16::from_be_bytes(port));
         // A multicast probe is answered from a link-local address, so use the advertised one. An advertised
         // address of another family may not be reachable from here.
         let uses_advertised = from.ip().is_ipv6() && advertised.ip().is_ipv6();
-        Opened::Here(if uses_advertised { advertised } else { from })
+        Opened::PeerFound(if uses_advertised { advertised } else { from })
     }
 }
 
@@ -167,7 +167,7 @@ mod tests {
         let (opened, out) = open(&mut b, NOW, at(1), &probe.bytes);
         assert_eq!((opened, out.len(), out[0].to), (Opened::Probed, 1, at(1)));
         assert!(out[0].bytes.len() <= probe.bytes.len(), "{} for {}", out[0].bytes.len(), probe.bytes.len());
-        assert_eq!(open(&mut a, NOW, at(2), &out[0].bytes), (Opened::Here(at(2)), vec![]));
+        assert_eq!(open(&mut a, NOW, at(2), &out[0].bytes), (Opened::PeerFound(at(2)), vec![]));
         assert_eq!((a.sessions(), b.sessions()), (0, 0));
     }
 
@@ -175,12 +175,12 @@ mod tests {
     fn a_stranger_gets_no_answer_and_a_recorded_probe_is_of_no_use() {
         let (mut a, mut b, mut stranger) = (node(1, 1), node(1, 2), node(2, 3));
         let foreign = stranger.probe(NOW, at(3).ip(), at(2)).unwrap();
-        assert_eq!(open(&mut b, NOW, at(3), &foreign.bytes), (Opened::Unopened, vec![]));
+        assert_eq!(open(&mut b, NOW, at(3), &foreign.bytes), (Opened::Unreadable, vec![]));
         let probe = a.probe(NOW, at(1).ip(), at(2)).unwrap();
-        assert_eq!(open(&mut b, NOW, at(9), &probe.bytes), (Opened::Replayed, vec![]), "from elsewhere");
+        assert_eq!(open(&mut b, NOW, at(9), &probe.bytes), (Opened::Dropped, vec![]), "from elsewhere");
         assert_eq!(open(&mut b, NOW, at(1), &probe.bytes).0, Opened::Probed);
-        assert_eq!(open(&mut b, NOW, at(1), &probe.bytes), (Opened::Replayed, vec![]), "twice");
-        assert_eq!(open(&mut a, NOW, at(1), &probe.bytes), (Opened::Own, vec![]));
+        assert_eq!(open(&mut b, NOW, at(1), &probe.bytes), (Opened::Dropped, vec![]), "twice");
+        assert_eq!(open(&mut a, NOW, at(1), &probe.bytes), (Opened::FromSelf, vec![]));
     }
 
     #[test]
@@ -188,12 +188,12 @@ mod tests {
         let (mut a, mut b) = (node(1, 1), node(1, 2));
         let probe = a.probe(NOW, at(1).ip(), at(2)).unwrap();
         let answer = open(&mut b, NOW, at(1), &probe.bytes).1.remove(0).bytes;
-        assert_eq!(open(&mut a, NOW, at(7), &answer).0, Opened::Replayed, "from elsewhere");
+        assert_eq!(open(&mut a, NOW, at(7), &answer).0, Opened::Dropped, "from elsewhere");
         let late = NOW + Duration::from_secs(30);
-        assert_eq!(open(&mut a, late, at(2), &answer).0, Opened::Replayed, "too late");
+        assert_eq!(open(&mut a, late, at(2), &answer).0, Opened::Dropped, "too late");
         let mut other = node(1, 4);
-        assert_eq!(open(&mut other, NOW, at(2), &answer).0, Opened::Replayed, "of another's probe");
-        assert_eq!(open(&mut a, NOW, at(2), &answer).0, Opened::Here(at(2)));
+        assert_eq!(open(&mut other, NOW, at(2), &answer).0, Opened::Dropped, "of another's probe");
+        assert_eq!(open(&mut a, NOW, at(2), &answer).0, Opened::PeerFound(at(2)));
     }
 
     #[test]
@@ -223,6 +223,6 @@ mod tests {
         let probe = a.probe(NOW, six("[fe80::1]:0").ip(), group).unwrap();
         let (_, out) = open(&mut b, NOW, six("[fe80::1%3]:7846"), &probe.bytes);
         let (opened, _) = open(&mut a, NOW, six("[fe80::2%3]:7846"), &out[0].bytes);
-        assert_eq!(opened, Opened::Here(six("[fd00::2]:7846")));
+        assert_eq!(opened, Opened::PeerFound(six("[fd00::2]:7846")));
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! Requests go only to an established session (one that has answered a challenge), at its address. Only an
 //! established session gets fragments resent, and only of a message that was recently sent to its address.
-//! [`QUESTIONS`](crate::reassembly::QUESTIONS) limits both the requests and the resends for each message.
+//! [`MAX_CONCURRENT_PINGS`](crate::reassembly::QUESTIONS) limits both the requests and the resends for each message.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use std::time::Duration;
 use muster_core::types::Instant;
 
 use super::{Datagram, KIND_MISSING, Opened, Sealer, SocketAddr, start_plaintext};
-use crate::reassembly::QUESTIONS;
+use crate::reassembly::MAX_RESEND_REQUESTS;
 
 /// How long a message's fragments may be requested. By then its receiver has given up on the message.
 const KEPT_FOR: Duration = Duration::from_secs(3);
@@ -55,7 +55,7 @@ impl SentMessages {
     fn take_resend(&mut self, now: Instant, to: SocketAddr, number: u32) -> Option<&[u8]> {
         let message =
             self.messages.iter_mut().rfind(|message| message.number == number && message.to == to)?;
-        if message.resend_count >= QUESTIONS || now - message.at > KEPT_FOR {
+        if message.resend_count >= MAX_RESEND_REQUESTS || now - message.at > KEPT_FOR {
             return None;
         }
         message.resend_count += 1;
@@ -64,14 +64,14 @@ impl SentMessages {
 }
 
 impl Sealer {
-    /// When [`ask`](Self::ask) has something to do; none while nothing is missing.
-    pub fn due(&self) -> Option<Instant> {
+    /// When [`request_missing`](Self::ask) has something to do; none while nothing is missing.
+    pub fn next_request_at(&self) -> Option<Instant> {
         self.reassembly.due()
     }
 
     /// Adds requests for the missing fragments of partial messages.
-    pub fn ask(&mut self, now: Instant, out: &mut Vec<Datagram>) {
-        for (sender, missing) in self.reassembly.missing(now) {
+    pub fn request_missing(&mut self, now: Instant, out: &mut Vec<Datagram>) {
+        for (sender, missing) in self.reassembly.take_due_requests(now) {
             let Some(to) = self.sessions.get(&sender).map(|session| session.address) else { continue };
             let mut plain = start_plaintext(KIND_MISSING, None);
             plain.extend_from_slice(&missing.message.to_be_bytes());
@@ -88,15 +88,15 @@ impl Sealer {
         body: &[u8],
         out: &mut Vec<Datagram>,
     ) -> Opened {
-        let Some((number, fragments)) = body.split_first_chunk::<4>() else { return Opened::Unopened };
-        let Ok(fragments) = <[u8; 8]>::try_from(fragments) else { return Opened::Unopened };
+        let Some((number, fragments)) = body.split_first_chunk::<4>() else { return Opened::Unreadable };
+        let Ok(fragments) = <[u8; 8]>::try_from(fragments) else { return Opened::Unreadable };
         let number = u32::from_be_bytes(*number);
         let Some(message) = self.sent.take_resend(now, from, number).map(<[u8]>::to_vec) else {
-            return Opened::Replayed;
+            return Opened::Dropped;
         };
         match self.seal_fragments(from, None, number, &message, u64::from_be_bytes(fragments), out) {
-            Ok(()) => Opened::Asked,
-            Err(_) => Opened::Replayed,
+            Ok(()) => Opened::FragmentsRequested,
+            Err(_) => Opened::Dropped,
         }
     }
 }
@@ -132,7 +132,7 @@ mod tests {
 
     fn ask(node: &mut Sealer, now: Instant) -> Vec<Datagram> {
         let mut out = Vec::new();
-        node.ask(now, &mut out);
+        node.request_missing(now, &mut out);
         out
     }
 
@@ -159,15 +159,15 @@ mod tests {
             assert_eq!(open(&mut b, NOW, 1, &fragment.bytes), (Opened::Partial, vec![]));
         }
         assert_eq!(ask(&mut b, NOW), [], "more may be on its way");
-        let due = b.due().unwrap();
+        let due = b.next_request_at().unwrap();
         let questions = ask(&mut b, due);
         assert_eq!((questions.len(), questions[0].to), (1, at(1)));
         let (opened, sent) = open(&mut a, due, 2, &questions[0].bytes);
-        assert_eq!((opened, sent.len()), (Opened::Asked, 3));
+        assert_eq!((opened, sent.len()), (Opened::FragmentsRequested, 3));
         assert_eq!(open(&mut b, due, 1, &sent[0].bytes).0, Opened::Partial);
         assert_eq!(open(&mut b, due, 1, &sent[1].bytes).0, Opened::Partial);
         assert_eq!(open(&mut b, due, 1, &sent[2].bytes).0, Opened::Message(message));
-        assert_eq!(b.due(), None);
+        assert_eq!(b.next_request_at(), None);
     }
 
     #[test]
@@ -179,11 +179,11 @@ mod tests {
         for round in 0..200 {
             let mut now = NOW + Duration::from_secs(round * 10);
             let mut wire: Vec<_> = say(&mut a, now, 2, &[7; MAX_MESSAGE - 1]);
-            for _ in 0..QUESTIONS {
+            for _ in 0..MAX_RESEND_REQUESTS {
                 wire.retain(|_| !is_lost());
                 let opened = wire.iter().map(|datagram| open(&mut b, now, 1, &datagram.bytes).0);
                 whole += opened.filter(|opened| matches!(opened, Opened::Message(_))).count();
-                let Some(due) = b.due() else { break };
+                let Some(due) = b.next_request_at() else { break };
                 now = due;
                 let mut questions = ask(&mut b, now);
                 questions.retain(|_| !is_lost());
@@ -199,31 +199,31 @@ mod tests {
         let (mut a, mut b) = met();
         let fragments = say(&mut a, NOW, 2, &[7; 5_000]);
         open(&mut b, NOW, 1, &fragments[0].bytes);
-        let due = b.due().unwrap();
+        let due = b.next_request_at().unwrap();
         let question = ask(&mut b, due).remove(0).bytes;
-        assert_eq!(open(&mut a, due, 9, &question), (Opened::Replayed, vec![]), "from elsewhere");
-        assert_eq!(open(&mut node(3), due, 2, &question), (Opened::Replayed, vec![]), "asked of a stranger");
+        assert_eq!(open(&mut a, due, 9, &question), (Opened::Dropped, vec![]), "from elsewhere");
+        assert_eq!(open(&mut node(3), due, 2, &question), (Opened::Dropped, vec![]), "asked of a stranger");
         let mut now = due;
         let mut answered = 0;
-        for _ in 0..2 * QUESTIONS {
+        for _ in 0..2 * MAX_RESEND_REQUESTS {
             let mut plain = start_plaintext(KIND_MISSING, None);
             plain.extend_from_slice(&1_u32.to_be_bytes());
             plain.extend_from_slice(&u64::MAX.to_be_bytes());
             let bytes = b.seal_one(&mut plain).unwrap();
             let (opened, sent) = open(&mut a, now, 2, &bytes);
-            answered += usize::from(opened == Opened::Asked);
+            answered += usize::from(opened == Opened::FragmentsRequested);
             assert!(sent.len() <= fragments.len());
-            assert_eq!(open(&mut a, now, 2, &bytes), (Opened::Replayed, vec![]), "the same question");
+            assert_eq!(open(&mut a, now, 2, &bytes), (Opened::Dropped, vec![]), "the same question");
             now += Duration::from_millis(1);
         }
-        assert_eq!(answered, usize::from(QUESTIONS), "however often it is asked");
+        assert_eq!(answered, usize::from(MAX_RESEND_REQUESTS), "however often it is asked");
         say(&mut a, now, 2, &[7; 5_000]);
         let mut plain = start_plaintext(KIND_MISSING, None);
         plain.extend_from_slice(&2_u32.to_be_bytes());
         plain.extend_from_slice(&1_u64.to_be_bytes());
         let bytes = b.seal_one(&mut plain).unwrap();
         let late = now + KEPT_FOR + Duration::from_millis(1);
-        assert_eq!(open(&mut a, late, 2, &bytes), (Opened::Replayed, vec![]), "too late");
+        assert_eq!(open(&mut a, late, 2, &bytes), (Opened::Dropped, vec![]), "too late");
     }
 
     #[test]

@@ -14,8 +14,8 @@
 use muster_core::types::Instant;
 
 use super::{
-    Datagram, HEADER, KIND_FRAGMENT, KIND_PROBE, KIND_RETIRED, KIND_RETIRED_BY_ORPHAN, KIND_WHOLE, Opened,
-    Sealer, SocketAddr, Unsealed, read_header, read_plain, seal_under, unseal,
+    Datagram, HEADER_LENGTH, KIND_FRAGMENT, KIND_PROBE, KIND_RETIRED, KIND_RETIRED_BY_ORPHAN, KIND_WHOLE,
+    Opened, Sealer, SocketAddr, Unsealed, read_header, read_plain, seal_under, unseal,
 };
 
 impl Sealer {
@@ -27,12 +27,12 @@ impl Sealer {
         datagram: &[u8],
         out: &mut Vec<Datagram>,
     ) -> Opened {
-        let Some((sender, counter)) = read_header(datagram) else { return Opened::Unopened };
+        let Some((sender, counter)) = read_header(datagram) else { return Opened::Unreadable };
         let (key_id, peer_session) = sender;
-        let Some(retired) = self.ring.retired(&key_id) else { return Opened::Unopened };
-        let Some(peer_key) = retired.session(&self.cluster, &peer_session) else { return Opened::Unopened };
-        let mut buffer = datagram[HEADER..].to_vec();
-        let plain = unseal(&peer_key, counter, &datagram[..HEADER], &mut buffer);
+        let Some(retired) = self.ring.retired(&key_id) else { return Opened::Unreadable };
+        let Some(peer_key) = retired.session(&self.cluster, &peer_session) else { return Opened::Unreadable };
+        let mut buffer = datagram[HEADER_LENGTH..].to_vec();
+        let plain = unseal(&peer_key, counter, &datagram[..HEADER_LENGTH], &mut buffer);
         let received = plain.and_then(|plain| read_plain(sender, counter, plain));
         let is_greeting = received.is_some_and(|received| match received.kind {
             KIND_WHOLE | KIND_PROBE => true,
@@ -41,9 +41,9 @@ impl Sealer {
             _ => false,
         });
         if !is_greeting {
-            return Opened::Unopened;
+            return Opened::Unreadable;
         }
-        let Some(key) = retired.session(&self.cluster, &self.session) else { return Opened::Unopened };
+        let Some(key) = retired.session(&self.cluster, &self.session) else { return Opened::Unreadable };
         // Refusals have their own rate limit, so that replayed greetings cannot block the handshakes of real peers.
         let is_sender_expected = false;
         if !self.refusals.allow(now, from.ip(), is_sender_expected) {
@@ -60,13 +60,13 @@ impl Sealer {
 
     /// Accepts a refusal only for this node's current or previous session, and under the current key.
     pub(super) fn read_refusal(&self, refusal: &Unsealed<'_>) -> Opened {
-        let (key_id, _) = refusal.known;
+        let (key_id, _) = refusal.sender;
         let own_sessions = [Some(&self.session), self.previous_session.as_ref()];
         let is_for_this_node = own_sessions.into_iter().flatten().any(|session| session[..] == *refusal.body);
         if is_for_this_node && key_id == self.ring.sealing().id {
             Opened::Retired { by_orphan: refusal.kind == KIND_RETIRED_BY_ORPHAN }
         } else {
-            Opened::Replayed
+            Opened::Dropped
         }
     }
 }
@@ -124,15 +124,15 @@ mod tests {
         let (mut thief, mut member) = (node(3, [9; 32], &[], &[OLD]), node(2, NEW, &[], &[]));
         let mut victim = node(2, OLD, &[], &[]);
         let forged = open(&mut thief, at(2), &greeting(&mut victim, at(3))).1.remove(0).bytes;
-        assert_eq!(open(&mut member, at(3), &forged).0, Opened::Unopened);
+        assert_eq!(open(&mut member, at(3), &forged).0, Opened::Unreadable);
         // It also fails during a change, while both tokens open.
         let mut between = node(2, NEW, &[OLD], &[]);
-        assert_eq!(open(&mut between, at(3), &forged).0, Opened::Replayed);
+        assert_eq!(open(&mut between, at(3), &forged).0, Opened::Dropped);
         // A machine that still seals with the old token gets a refusal that is true.
         assert_eq!(open(&mut victim, at(3), &forged).0, Opened::Retired { by_orphan: false });
         // The refusal applied only to that run.
         let mut next = node(4, OLD, &[], &[]);
-        assert_eq!(open(&mut next, at(3), &forged).0, Opened::Replayed);
+        assert_eq!(open(&mut next, at(3), &forged).0, Opened::Dropped);
     }
 
     #[test]
@@ -140,12 +140,12 @@ mod tests {
         let (mut one, mut other) = (node(1, NEW, &[], &[OLD]), node(2, NEW, &[], &[OLD]));
         let mut old = node(3, OLD, &[], &[]);
         let refusal = open(&mut one, at(3), &greeting(&mut old, at(1))).1.remove(0).bytes;
-        assert_eq!(open(&mut other, at(1), &refusal), (Opened::Unopened, vec![]));
+        assert_eq!(open(&mut other, at(1), &refusal), (Opened::Unreadable, vec![]));
         let alarm = old.alarm(at(1)).unwrap().bytes;
-        assert_eq!(open(&mut one, at(3), &alarm), (Opened::Unopened, vec![]));
+        assert_eq!(open(&mut one, at(3), &alarm), (Opened::Unreadable, vec![]));
         let mut torn = greeting(&mut old, at(1));
         *torn.last_mut().unwrap() ^= 1;
-        assert_eq!(open(&mut one, at(3), &torn), (Opened::Unopened, vec![]));
+        assert_eq!(open(&mut one, at(3), &torn), (Opened::Unreadable, vec![]));
     }
 
     #[test]

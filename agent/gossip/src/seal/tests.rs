@@ -119,7 +119,7 @@ fn any_flipped_bit_is_dropped_without_a_reply() {
         let mut bad = good.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
         let opened = wire.nodes[1].open(NOW, address(1), &bad, &mut out);
-        assert_eq!((opened, out.len()), (Opened::Unopened, 0), "bit {bit}");
+        assert_eq!((opened, out.len()), (Opened::Unreadable, 0), "bit {bit}");
     }
     assert_eq!(wire.nodes[1].open(NOW, address(1), &good, &mut out), Opened::Message(b"hello".to_vec()));
 }
@@ -136,7 +136,7 @@ fn replays_bring_nothing_and_cost_nothing() {
             let to = usize::from(datagram.to.port()) - 1;
             let mut out = Vec::new();
             let opened = wire.nodes[to].open(NOW, source, &datagram.bytes, &mut out);
-            assert!(matches!(opened, Opened::Replayed), "{opened:?}");
+            assert!(matches!(opened, Opened::Dropped), "{opened:?}");
             assert!(out.is_empty());
         }
     }
@@ -155,7 +155,7 @@ fn after_a_restart_replays_are_only_challenged() {
         for datagram in &captured {
             let mut out = Vec::new();
             let opened = restarted.open(NOW, source, datagram, &mut out);
-            assert!(matches!(opened, Opened::Challenged | Opened::Replayed), "{opened:?}");
+            assert!(matches!(opened, Opened::Challenged | Opened::Dropped), "{opened:?}");
             let bytes: usize = out.iter().map(|reply| reply.bytes.len()).sum();
             assert!(bytes <= 3 * datagram.len());
             sent += out.len();
@@ -170,7 +170,7 @@ fn after_a_restart_replays_are_only_challenged() {
     assert_eq!(wire.delivered, [(1, b"again".to_vec())]);
     for datagram in &captured {
         let mut out = Vec::new();
-        assert_eq!(wire.nodes[1].open(NOW, address(1), datagram, &mut out), Opened::Replayed);
+        assert_eq!(wire.nodes[1].open(NOW, address(1), datagram, &mut out), Opened::Dropped);
         assert!(out.is_empty());
     }
 }
@@ -181,7 +181,7 @@ fn a_cookie_is_bound_to_its_address_and_its_time() {
     let (mut to_b, mut to_a, mut answer) = (Vec::new(), Vec::new(), Vec::new());
     a.seal(NOW, address(2), b"syn", &mut to_b).unwrap();
     b.open(NOW, address(1), &to_b[0].bytes, &mut to_a);
-    assert_eq!(a.open(NOW, address(2), &to_a[0].bytes, &mut answer), Opened::Answered);
+    assert_eq!(a.open(NOW, address(2), &to_a[0].bytes, &mut answer), Opened::ChallengeAnswered);
     let mut out = Vec::new();
     assert_eq!(b.open(NOW, address(77), &answer[0].bytes, &mut out), Opened::Challenged, "another address");
     let late = NOW + 2 * COOKIE_TICK;
@@ -197,15 +197,11 @@ fn a_challenge_nobody_asked_for_moves_nothing() {
     a.seal(NOW, address(2), b"for b", &mut to_b).unwrap();
     b.open(NOW, address(1), &to_b[0].bytes, &mut challenge);
     let challenge = &challenge[0].bytes;
-    assert_eq!(
-        a.open(NOW, address(66), challenge, &mut out),
-        Opened::Replayed,
-        "from where nothing was sent"
-    );
-    assert_eq!(c.open(NOW, address(2), challenge, &mut out), Opened::Replayed, "for another session");
+    assert_eq!(a.open(NOW, address(66), challenge, &mut out), Opened::Dropped, "from where nothing was sent");
+    assert_eq!(c.open(NOW, address(2), challenge, &mut out), Opened::Dropped, "for another session");
     assert_eq!((out.len(), a.sessions(), c.sessions()), (0, 0, 0));
-    assert_eq!(a.open(NOW, address(2), challenge, &mut out), Opened::Answered);
-    assert_eq!(a.open(NOW, address(2), challenge, &mut out), Opened::Replayed, "twice");
+    assert_eq!(a.open(NOW, address(2), challenge, &mut out), Opened::ChallengeAnswered);
+    assert_eq!(a.open(NOW, address(2), challenge, &mut out), Opened::Dropped, "twice");
     assert_eq!(out.len(), 1);
 }
 
@@ -220,7 +216,10 @@ fn a_new_address_of_a_known_session_is_challenged_first() {
     assert_eq!(wire.nodes[1].open(NOW, moved, &out[0].bytes, &mut challenge), Opened::Challenged);
     assert_eq!(challenge[0].to, moved);
     let mut answer = Vec::new();
-    assert_eq!(wire.nodes[0].open(NOW, address(2), &challenge[0].bytes, &mut answer), Opened::Answered);
+    assert_eq!(
+        wire.nodes[0].open(NOW, address(2), &challenge[0].bytes, &mut answer),
+        Opened::ChallengeAnswered
+    );
     let mut none = Vec::new();
     assert_eq!(
         wire.nodes[1].open(NOW, moved, &answer[0].bytes, &mut none),
@@ -267,7 +266,15 @@ fn keys_rotate_without_a_gap() {
 #[test]
 fn large_messages_are_split_and_put_together() {
     let mut wire = Wire::new(vec![sealer(1, 1), sealer(1, 2)]);
-    for length in [PIECE + 5, PIECE + 6, PIECE + 7, 2 * PIECE, 2 * PIECE + 1, 40_000, MAX_MESSAGE] {
+    for length in [
+        MAX_PAYLOAD + 5,
+        MAX_PAYLOAD + 6,
+        MAX_PAYLOAD + 7,
+        2 * MAX_PAYLOAD,
+        2 * MAX_PAYLOAD + 1,
+        40_000,
+        MAX_MESSAGE,
+    ] {
         wire.delivered.clear();
         let message: Vec<u8> = (0..length).map(|n| (n % 251) as u8).collect();
         wire.say(0, 1, &message);
@@ -284,7 +291,7 @@ fn its_own_datagrams_are_dropped() {
     let mut out = Vec::new();
     a.seal(NOW, address(1), b"me", &mut out).unwrap();
     let mine = out.remove(0);
-    assert_eq!(a.open(NOW, address(1), &mine.bytes, &mut out), Opened::Own);
+    assert_eq!(a.open(NOW, address(1), &mine.bytes, &mut out), Opened::FromSelf);
     assert!(out.is_empty());
 }
 
@@ -371,7 +378,7 @@ fn a_restored_snapshot_seals_no_other_text_under_a_used_nonce() {
         }
         let counters: Vec<u64> = out.iter().map(|sent| read_header(&sent.bytes).unwrap().1).collect();
         assert!(counters.is_sorted(), "0.7.0 drops a counter that is lower than an earlier one");
-        headers.extend(out.iter().map(|sent| sent.bytes[..HEADER].to_vec()));
+        headers.extend(out.iter().map(|sent| sent.bytes[..HEADER_LENGTH].to_vec()));
     }
     assert_eq!(headers.len(), 2_000);
 }
@@ -402,7 +409,11 @@ fn after_a_new_session_peers_go_on_and_nothing_old_counts() {
     wire.say(1, 0, b"back");
     assert_eq!(wire.delivered, [(1, b"after".to_vec()), (0, b"back".to_vec())]);
     let mut out = Vec::new();
-    assert_eq!(wire.nodes[0].open(NOW, address(9), &before, &mut out), Opened::Own, "its own former one");
+    assert_eq!(
+        wire.nodes[0].open(NOW, address(9), &before, &mut out),
+        Opened::FromSelf,
+        "its own former one"
+    );
     let mut sealed = Vec::new();
     wire.nodes[0].seal(NOW, address(2), b"x", &mut sealed).unwrap();
     assert_eq!(sealed[0].bytes[5..21], [77; 16], "the session stands in the header");
@@ -414,7 +425,7 @@ proptest! {
         let mut receiver = sealer(1, 1);
         let mut out = Vec::new();
         for (port, bytes) in datagrams {
-            prop_assert_eq!(receiver.open(NOW, address(port), &bytes, &mut out), Opened::Unopened);
+            prop_assert_eq!(receiver.open(NOW, address(port), &bytes, &mut out), Opened::Unreadable);
         }
         prop_assert!(out.is_empty());
         prop_assert_eq!(receiver.sessions(), 0);

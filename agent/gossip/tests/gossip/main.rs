@@ -115,7 +115,7 @@ async fn converges(network: Arc<dyn Network>, addresses: &[SocketAddr]) -> Durat
     }
     for node in nodes {
         assert_eq!(node.view().borrow().echo, None);
-        assert!(!node.view().borrow().twin);
+        assert!(!node.view().borrow().has_twin);
         let address = node.address();
         node.shutdown().await;
         assert!(network.bind(address).await.is_ok(), "its socket is closed");
@@ -238,9 +238,9 @@ async fn cloned_nodes_notice_each_other() {
     second.publish(&other, &parameters()).unwrap();
     first.meet(witness.address());
     second.meet(witness.address());
-    until(&first, "the twin is heard", |view| view.twin).await;
-    until(&second, "the twin is heard", |view| view.twin).await;
-    assert!(!witness.view().borrow().twin);
+    until(&first, "the twin is heard", |view| view.has_twin).await;
+    until(&second, "the twin is heard", |view| view.has_twin).await;
+    assert!(!witness.view().borrow().has_twin);
 }
 
 #[tokio::test(start_paused = true)]
@@ -286,7 +286,7 @@ async fn a_retired_token_learns_from_an_agent_whether_a_server_is_live() {
         let usual = config(seed, Arc::new(network.clone()), memory_address(seed));
         let old = start(GossipConfig { keys: GossipKeys::single([6; 32]), ..usual }).await;
         old.meet(member.address());
-        until(&old, "it is refused", |view| view.retired).await;
+        until(&old, "it is refused", |view| view.is_token_retired).await;
         assert_eq!(old.view().borrow().orphan, None);
         outsiders.push(old);
     }
@@ -305,7 +305,7 @@ async fn what_others_would_ignore_is_refused() {
     let node = start(config(1, Arc::new(UdpNetwork), any)).await;
     let mine = |counter| claim(node.node_id(), 1, counter);
     let other = signer(2).node_id().clone();
-    assert_eq!(node.publish(&claim(&other, 1, 5), &parameters()), Err(PublishError::Foreign(other)));
+    assert_eq!(node.publish(&claim(&other, 1, 5), &parameters()), Err(PublishError::WrongOwner(other)));
     node.publish(&mine(5), &parameters()).unwrap();
     node.publish(&mine(5), &parameters()).unwrap();
     let refused = Err(PublishError::NotLater { generation: 1, counter: 4 });

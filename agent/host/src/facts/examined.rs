@@ -10,12 +10,12 @@ use muster_sys::edge::net::path::PathMtu;
 use serde::Serialize;
 use x509_parser::pem::Pem;
 
-use super::super::Measured;
+use super::super::MachineMeasurements;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Examined {
+pub struct SlowCheckResults {
     /// Disk latency, memory, processors.
-    pub measured: Known<Measured>,
+    pub measured: Known<MachineMeasurements>,
     /// Free space in k3s's data directory, in MiB.
     pub disk_free_mib: Known<u64>,
     /// The largest directories in k3s's data directory, with their sizes. Empty unless space is short.
@@ -25,14 +25,14 @@ pub struct Examined {
     /// How the ports of the peers on the command line answered.
     pub peers: Vec<PeerAnswer>,
     /// The path MTU to each peer, whether given on the command line or remembered.
-    pub paths: Vec<PathSeen>,
+    pub paths: Vec<PeerPathMtu>,
     /// Certificates of k3s; absent before it has any.
-    pub certificates: Known<Vec<CertificateSeen>>,
+    pub certificates: Known<Vec<CertificateValidity>>,
 }
 
 /// The path to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct PathSeen {
+pub struct PeerPathMtu {
     /// The peer as it was given.
     pub peer: String,
     /// The largest packet that reaches the peer.
@@ -72,7 +72,7 @@ impl PeerAnswer {
 
 /// The validity of a certificate of k3s.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct CertificateSeen {
+pub struct CertificateValidity {
     pub path: String,
     /// The start of the validity, in seconds since 1970.
     pub begins: i64,
@@ -80,7 +80,7 @@ pub struct CertificateSeen {
     pub ends: i64,
 }
 
-impl CertificateSeen {
+impl CertificateValidity {
     pub fn is_ca(&self) -> bool {
         authority::is_ca(&self.path)
     }
@@ -100,7 +100,7 @@ pub fn parse_validity(pem: &[u8]) -> anyhow::Result<(i64, i64)> {
 
 /// The limits for disk latency, free space and clock offset that the machine violates. Unknown values violate
 /// none.
-pub fn shortcomings(examined: &Examined, limits: &Limits) -> Vec<Why> {
+pub fn shortcomings(examined: &SlowCheckResults, limits: &Limits) -> Vec<Why> {
     let limit_checks = [
         examined.measured.yes().map(|disk| latency(disk.fdatasync_p99_micros, disk.writes, limits)),
         examined.disk_free_mib.yes().map(|free| free_space(*free, &examined.largest, limits)),
@@ -111,7 +111,7 @@ pub fn shortcomings(examined: &Examined, limits: &Limits) -> Vec<Why> {
 
 /// The machine's fitness as a server, from 0 to 3 (best), which it gossips. A machine that violates a limit gets
 /// 0, so that others are preferred. `None` before the first measurement.
-pub fn fitness(examined: &Examined, limits: &Limits) -> Option<u8> {
+pub fn fitness(examined: &SlowCheckResults, limits: &Limits) -> Option<u8> {
     let class = super::super::class(examined.measured.yes()?);
     Some(if shortcomings(examined, limits).is_empty() { class } else { 0 })
 }
@@ -120,10 +120,10 @@ pub fn fitness(examined: &Examined, limits: &Limits) -> Option<u8> {
 mod tests {
     use super::*;
 
-    const GOOD: Measured = Measured::GOOD;
+    const GOOD: MachineMeasurements = MachineMeasurements::GOOD;
 
-    fn examined() -> Examined {
-        Examined {
+    fn examined() -> SlowCheckResults {
+        SlowCheckResults {
             measured: Known::Yes(GOOD),
             disk_free_mib: Known::Yes(20_000),
             largest: vec![],
@@ -138,27 +138,27 @@ mod tests {
     fn a_limit_that_is_crossed_makes_the_lowest_class_and_says_so() {
         let limits = Limits::default();
         assert_eq!((fitness(&examined(), &limits), shortcomings(&examined(), &limits)), (Some(3), vec![]));
-        let slow = Measured { fdatasync_p99_micros: 40_000, ..GOOD };
+        let slow = MachineMeasurements { fdatasync_p99_micros: 40_000, ..GOOD };
         let unsynchronised = ClockSync { synchronised: false, offset_micros: 9_000_000 };
         let off = ClockSync { synchronised: true, offset_micros: 9_000_000 };
         for (seen, rule) in [
-            (Examined { measured: Known::Yes(slow), ..examined() }, Some("host.disk.latency")),
-            (Examined { disk_free_mib: Known::Yes(100), ..examined() }, Some("host.disk.free")),
-            (Examined { clock: Known::Yes(off), ..examined() }, Some("host.time.offset")),
-            (Examined { clock: Known::Yes(unsynchronised), ..examined() }, None),
-            (Examined { disk_free_mib: Known::unknown("it", "blinded"), ..examined() }, None),
+            (SlowCheckResults { measured: Known::Yes(slow), ..examined() }, Some("host.disk.latency")),
+            (SlowCheckResults { disk_free_mib: Known::Yes(100), ..examined() }, Some("host.disk.free")),
+            (SlowCheckResults { clock: Known::Yes(off), ..examined() }, Some("host.time.offset")),
+            (SlowCheckResults { clock: Known::Yes(unsynchronised), ..examined() }, None),
+            (SlowCheckResults { disk_free_mib: Known::unknown("it", "blinded"), ..examined() }, None),
         ] {
             let messages = shortcomings(&seen, &limits);
             assert_eq!(messages.first().map(|why| &*why.rule), rule);
             assert_eq!(fitness(&seen, &limits), Some(if rule.is_some() { 0 } else { 3 }), "{seen:?}");
         }
         // The operator sets the limit. With another limit, the same disk has a middle class.
-        let slow = Examined { measured: Known::Yes(slow), ..examined() };
+        let slow = SlowCheckResults { measured: Known::Yes(slow), ..examined() };
         assert_eq!(fitness(&slow, &Limits { max_fsync_ms: 50, ..limits }), Some(1));
         let text = &shortcomings(&slow, &limits)[0].detail;
         assert_eq!(text, "P99 of fdatasync 40.0 ms over 30 writes, limit 30 ms");
         assert_eq!(
-            fitness(&Examined { measured: Known::unknown("it", "blinded"), ..examined() }, &limits),
+            fitness(&SlowCheckResults { measured: Known::unknown("it", "blinded"), ..examined() }, &limits),
             None
         );
     }

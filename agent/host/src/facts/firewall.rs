@@ -19,7 +19,7 @@ pub struct SavedRules {
     pub firewall: Firewall,
     /// The file with the rules, or the firewall's name if it is configured through commands.
     pub place: String,
-    pub closed: Vec<ClosedChain>,
+    pub closed_chains: Vec<ClosedChain>,
 }
 
 /// The plain rules of ufw's `user.rules`, as `ufw allow` takes them: `6443/tcp`, `2379:2380/tcp`,

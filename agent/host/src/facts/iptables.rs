@@ -17,10 +17,10 @@ pub struct ClosedChain {
     /// `INPUT` or `FORWARD`.
     pub name: &'static str,
     /// Its name in the firewall's own syntax, such as `inet filter input`.
-    pub own_name: String,
+    pub native_name: String,
     pub ipv6: bool,
     /// The chain's final verdict: `REJECT`, `DROP` or `policy DROP`.
-    pub end: String,
+    pub final_verdict: String,
     /// The rules that accept new connections before that end.
     accepts: Vec<Match>,
 }
@@ -111,7 +111,7 @@ pub fn closed_chains(text: &str, ipv6: bool) -> Vec<ClosedChain> {
     input.into_iter().chain(closed_chain(&rules, "FORWARD", "FORWARD", ipv6, forward_drops)).collect()
 }
 
-/// Evaluates the chain `own_name`, which acts as the built-in chain `name`. `None` unless it refuses the packets
+/// Evaluates the chain `native_name`, which acts as the built-in chain `name`. `None` unless it refuses the packets
 /// that no rule accepts. `drops` says whether its policy is DROP.
 pub(super) fn closed_chain(
     rules: &[impl AsRef<str>],
@@ -131,9 +131,9 @@ pub(super) fn closed_chain(
     };
     Some(ClosedChain {
         name,
-        own_name: own_name.to_owned(),
+        native_name: own_name.to_owned(),
         ipv6,
-        end: end.to_owned(),
+        final_verdict: end.to_owned(),
         accepts: walk.accepts,
     })
 }
@@ -232,7 +232,7 @@ mod tests {
     }
 
     fn ends(rules: &str) -> Vec<String> {
-        chains(rules).iter().map(|chain| format!("{} {}", chain.name, chain.end)).collect()
+        chains(rules).iter().map(|chain| format!("{} {}", chain.name, chain.final_verdict)).collect()
     }
 
     #[test]

@@ -54,7 +54,7 @@ pub fn parse_module_paths(text: &str) -> BTreeSet<String> {
 }
 
 /// Explains an error of modprobe whose own text is not enough.
-pub fn refusal(stderr: &str) -> Option<&'static str> {
+pub fn explain_modprobe_error(stderr: &str) -> Option<&'static str> {
     let has = |words: &str| stderr.contains(words);
     Some(if has("Key was rejected by service") || has("Required key not available") {
         "the kernel takes only signed modules (Secure Boot or lockdown): sign it and enrol the key, use the distribution's own \
@@ -164,9 +164,12 @@ mod tests {
             ("modprobe: can't change directory to '6.6.31-0-virt': No such file or directory", "reboot"),
             ("modprobe: ERROR: could not insert 'x': Unknown symbol in module", "reboot"),
         ] {
-            assert!(refusal(stderr_text).is_some_and(|meaning| meaning.contains(word)), "{stderr_text}");
+            assert!(
+                explain_modprobe_error(stderr_text).is_some_and(|meaning| meaning.contains(word)),
+                "{stderr_text}"
+            );
         }
-        assert_eq!(refusal("modprobe: ERROR: out of memory"), None);
+        assert_eq!(explain_modprobe_error("modprobe: ERROR: out of memory"), None);
     }
 
     #[test]

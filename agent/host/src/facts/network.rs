@@ -78,13 +78,13 @@ const CLOUD_RESOLVER: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 
 /// Whether pods can use all name servers of a resolver file. k3s gives CoreDNS the first file for which this
 /// holds.
-pub fn all_reach_pods(servers: &[String], accepts_cloud_resolver: bool) -> bool {
-    !servers.is_empty() && servers.iter().all(|server| reaches_pods(server, accepts_cloud_resolver))
+pub fn all_usable_by_pods(servers: &[String], accepts_cloud_resolver: bool) -> bool {
+    !servers.is_empty() && servers.iter().all(|server| is_usable_by_pods(server, accepts_cloud_resolver))
 }
 
 /// Whether a pod could use this name server. By k3s's own rule it must not be loopback, link-local, multicast or
 /// unspecified. `accepts_cloud_resolver` says that k3s accepts 169.254.169.254, as it does from v1.33.4 on.
-pub fn reaches_pods(server: &str, accepts_cloud_resolver: bool) -> bool {
+pub fn is_usable_by_pods(server: &str, accepts_cloud_resolver: bool) -> bool {
     match server.split('%').next().unwrap_or_default().parse::<IpAddr>() {
         Ok(IpAddr::V4(CLOUD_RESOLVER)) => accepts_cloud_resolver,
         Ok(IpAddr::V4(v4)) => {
@@ -131,8 +131,8 @@ mod tests {
             ("2001:db8::1", true),
             ("x", false),
         ] {
-            assert_eq!(reaches_pods(server, true), good, "{server}");
+            assert_eq!(is_usable_by_pods(server, true), good, "{server}");
         }
-        assert!(reaches_pods("169.254.169.254", true) && !reaches_pods("169.254.169.254", false));
+        assert!(is_usable_by_pods("169.254.169.254", true) && !is_usable_by_pods("169.254.169.254", false));
     }
 }

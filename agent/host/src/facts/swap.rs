@@ -41,7 +41,7 @@ pub enum FstabLine<'a> {
     /// An entry of type `swap`, with its first field.
     Swap(&'a str),
     /// A line with fewer than three fields. No program can read it, so it is ignored.
-    Nonsense,
+    Malformed,
 }
 
 /// The lines of an fstab with their line ends, each as bytes and as text. A byte that is not UTF-8 (a comment
@@ -59,7 +59,7 @@ pub fn fstab_line(line: &str) -> FstabLine<'_> {
         (Some(first), ..) if first.starts_with('#') => FstabLine::Comment,
         (Some(spec), Some(_), Some("swap")) => FstabLine::Swap(spec),
         (Some(_), Some(_), Some(_)) => FstabLine::Other,
-        _ => FstabLine::Nonsense,
+        _ => FstabLine::Malformed,
     }
 }
 
@@ -181,7 +181,7 @@ mod tests {
             ("/dev/sda2 none swap\r", FstabLine::Swap("/dev/sda2")),
             ("/dev/sdb1 /srv/swap ext4 defaults 0 2", FstabLine::Other),
             ("//nas/swap /mnt cifs password=swap 0 0", FstabLine::Other),
-            ("/dev/sda2 swap", FstabLine::Nonsense),
+            ("/dev/sda2 swap", FstabLine::Malformed),
             ("/dev/sda2 none swapfs", FstabLine::Other),
         ] {
             assert_eq!(fstab_line(line), wanted, "{line:?}");

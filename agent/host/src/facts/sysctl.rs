@@ -9,7 +9,7 @@ pub struct SysctlFile {
     /// Its name, which orders it among all directories.
     pub name: String,
     /// The assignments as (key, value, line number). Keys are paths below `/proc/sys`.
-    pub sets: Vec<(String, String, usize)>,
+    pub assignments: Vec<(String, String, usize)>,
 }
 
 /// The directories, in order of precedence for files of the same name, highest first.
@@ -39,13 +39,13 @@ pub fn parse_file(text: &str) -> Vec<(String, String, usize)> {
         }
         let Some((key, value)) = line.split_once('=') else { continue };
         let key = key.trim();
-        sets.push((key_path(key.strip_prefix('-').unwrap_or(key)), plain(value), number + 1));
+        sets.push((key_path(key.strip_prefix('-').unwrap_or(key)), collapse_whitespace(value), number + 1));
     }
     sets
 }
 
 /// Collapses whitespace in a value, because the kernel and the files may write the same value with tabs or spaces.
-pub fn plain(value: &str) -> String {
+pub fn collapse_whitespace(value: &str) -> String {
     value.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -92,7 +92,7 @@ mod tests {
         let file = |path: &str| SysctlFile {
             path: path.into(),
             name: path.rsplit('/').next().unwrap().into(),
-            sets: vec![],
+            assignments: vec![],
         };
         let ordered = in_order(vec![
             file("/etc/sysctl.d/50-a.conf"),

@@ -7,7 +7,7 @@ use std::path::Path;
 use muster_sys::edge::fs;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Runner {
+pub struct RunningProcess {
     pub pid: u32,
     /// Its name, as the kernel keeps it: at most 15 bytes.
     pub name: String,
@@ -20,7 +20,7 @@ pub struct Runner {
 /// # Errors
 /// When `/proc` cannot be read: it is then unknown whether anything runs.
 #[expect(clippy::disallowed_methods, reason = "a process may end between two reads")]
-pub fn runners(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<Runner>> {
+pub fn list_processes(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<RunningProcess>> {
     let mut all = Vec::new();
     for entry in std::fs::read_dir(proc)? {
         let entry = entry?;
@@ -31,7 +31,7 @@ pub fn runners(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<Runner>> {
         let Ok(Some(name)) = fs::read_text(&entry.path().join("comm")) else { continue };
         let within =
             std::fs::metadata(entry.path().join("root/.")).is_ok_and(|at| (at.dev(), at.ino()) == root);
-        all.push(Runner { pid, name: name.trim_end().to_owned(), within });
+        all.push(RunningProcess { pid, name: name.trim_end().to_owned(), within });
     }
     all.sort_by_key(|runner| runner.pid);
     Ok(all)
@@ -42,9 +42,9 @@ pub fn refusal(
     is_running_root: bool,
     this_machine: bool,
     own_pid: u32,
-    runners: &[Runner],
+    runners: &[RunningProcess],
 ) -> Option<String> {
-    let in_image: Vec<&Runner> =
+    let in_image: Vec<&RunningProcess> =
         runners.iter().filter(|runner| runner.within && runner.pid != own_pid).collect();
     if !is_running_root {
         let runner = in_image.first()?;
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn a_node_is_never_sealed_and_this_machine_only_when_it_is_named() {
-        let runner = |pid, name: &str, within| Runner { pid, name: name.into(), within };
+        let runner = |pid, name: &str, within| RunningProcess { pid, name: name.into(), within };
         let quiet = [runner(1, "systemd", true), runner(9, "muster", true), runner(50, "k3s-server", false)];
         for (what, live, this_machine, runners, words) in [
             ("an image nobody runs from", false, false, vec![runner(1, "systemd", false)], None),
@@ -116,8 +116,8 @@ mod tests {
     #[test]
     fn this_process_runs_from_this_root() {
         let at = std::fs::metadata("/").unwrap();
-        let all = runners(Path::new("/proc"), (at.dev(), at.ino())).unwrap();
+        let all = list_processes(Path::new("/proc"), (at.dev(), at.ino())).unwrap();
         assert!(all.iter().any(|runner| runner.pid == std::process::id() && runner.within));
-        assert!(runners(Path::new("/no/such/proc"), (0, 0)).is_err());
+        assert!(list_processes(Path::new("/no/such/proc"), (0, 0)).is_err());
     }
 }

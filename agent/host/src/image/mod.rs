@@ -25,11 +25,11 @@ use muster_core::types::chain;
 use muster_sys::edge::fs;
 use serde::Serialize;
 
-pub use self::live::{Runner, refusal, runners};
+pub use self::live::{RunningProcess, list_processes, refusal};
 pub use self::mounts::ImageMounts;
 pub use self::render::{render_sealed, render_verified};
 pub use self::rows::{Class, ImageRow, PathPattern, ROWS, document_table};
-pub use self::scan::{Scan, ScanFor, SealAction, Skipped, Violation, survey};
+pub use self::scan::{Scan, ScanOptions, SealAction, UninspectedPath, Violation, scan_image};
 pub use self::tree::{EntryKind, ImageTree, TreeEntry, TreeError};
 
 /// The most scans in one sealing.
@@ -109,13 +109,13 @@ pub struct Verified {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct SealReport {
     /// Removed or replaced, in this order.
-    pub done: Vec<Done>,
+    pub done: Vec<SealedPath>,
     /// The result of verifying the image afterwards.
     pub verified: Verified,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Done {
+pub struct SealedPath {
     pub row: &'static str,
     /// The path within the image.
     pub path: PathBuf,
@@ -137,7 +137,8 @@ impl OpenImage {
         let keep = options.keep.iter().map(|name| find_row_to_keep(name)).collect::<Result<_, _>>()?;
         let secret = options.secret_file.as_deref().map(read_secret).transpose()?;
         let tree = ImageTree::open(&options.root)?;
-        let is_running_root = tree.number()? == ImageTree::open(Path::new("/"))?.number()?;
+        let is_running_root =
+            tree.device_and_inode()? == ImageTree::open(Path::new("/"))?.device_and_inode()?;
         let root = if is_running_root { Path::new("/") } else { tree.root() };
         let mountinfo = "/proc/self/mountinfo";
         let text = fs::read(Path::new(mountinfo)).map_err(|error| std::io::Error::from(error.io().kind()));
@@ -148,8 +149,9 @@ impl OpenImage {
     }
 
     fn survey(&self) -> Scan {
-        let wanted = ScanFor { keep: &self.keep, secret: self.secret.as_deref(), live: self.is_running_root };
-        survey(&self.tree, &self.mounts, &wanted)
+        let wanted =
+            ScanOptions { keep: &self.keep, secret: self.secret.as_deref(), live: self.is_running_root };
+        scan_image(&self.tree, &self.mounts, &wanted)
     }
 
     fn verified(&self, failed: &[(PathBuf, String)]) -> Verified {
@@ -183,7 +185,7 @@ fn seal_with_sync(
     sync: impl FnOnce(&ImageTree) -> Result<(), TreeError>,
 ) -> Result<SealReport, ImageError> {
     let opened = OpenImage::of(options)?;
-    let processes = runners(Path::new("/proc"), opened.tree.number()?)
+    let processes = list_processes(Path::new("/proc"), opened.tree.device_and_inode()?)
         .map_err(|source| ImageError::Machine { what: "/proc", source })?;
     if let Some(reason) =
         refusal(opened.is_running_root, options.this_machine, std::process::id(), &processes)
@@ -218,20 +220,20 @@ fn seal_with_sync(
     Ok(SealReport { done, verified: opened.verified(&failed) })
 }
 
-fn perform(tree: &ImageTree, violation: &Violation) -> Result<Option<Done>, TreeError> {
+fn perform(tree: &ImageTree, violation: &Violation) -> Result<Option<SealedPath>, TreeError> {
     let what = match violation.act {
         SealAction::Remove => {
             tree.remove(&violation.path)?;
             "removed"
         }
-        SealAction::Put(text) => {
+        SealAction::ReplaceWith(text) => {
             // The empty file is the machine ID, which is world-readable. The iSCSI initiator name is not.
             tree.put(&violation.path, text, if text.is_empty() { 0o444 } else { 0o600 })?;
             "replaced"
         }
-        SealAction::Name(_) => return Ok(None),
+        SealAction::Report(_) => return Ok(None),
     };
-    Ok(Some(Done { row: violation.row.name, path: violation.path.clone(), what }))
+    Ok(Some(SealedPath { row: violation.row.name, path: violation.path.clone(), what }))
 }
 
 /// The findings for a scan's violations and unreadable paths. `failed` has the paths that sealing could not
@@ -243,11 +245,11 @@ fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
             failed.iter().find(|(path, _)| *path == violation.path).map(|(_, cause)| cause.as_str());
         let (what, next) = match (violation.act, failure) {
             (_, Some(cause)) => (cause.to_owned(), "fix that and seal again".to_owned()),
-            (SealAction::Remove | SealAction::Put(_), None) => {
+            (SealAction::Remove | SealAction::ReplaceWith(_), None) => {
                 (violation.row.reason.to_owned(), "`muster image seal` removes it".to_owned())
             }
             // The text is "problem: advice", or only the kind of token that was found.
-            (SealAction::Name(text), None) => match text.split_once(": ") {
+            (SealAction::Report(text), None) => match text.split_once(": ") {
                 Some((what, next)) => (what.to_owned(), next.to_owned()),
                 None => (
                     text.to_owned(),
@@ -293,9 +295,9 @@ fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
 
 fn find_row_to_keep(name: &str) -> Result<&'static ImageRow, ImageError> {
     let fail = |reason: String| ImageError::Keep { name: name.to_owned(), reason };
-    let keepable: Vec<&str> = ROWS.iter().filter(|row| row.class.may_stay()).map(|row| row.name).collect();
+    let keepable: Vec<&str> = ROWS.iter().filter(|row| row.class.may_be_kept()).map(|row| row.name).collect();
     match ROWS.iter().find(|row| row.name == name) {
-        Some(row) if row.class.may_stay() => Ok(row),
+        Some(row) if row.class.may_be_kept() => Ok(row),
         Some(row) => Err(fail(format!(
             "a {} is never kept in an image; {} may be",
             row.class.word(),

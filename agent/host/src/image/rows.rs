@@ -28,7 +28,7 @@ impl Class {
     }
 
     /// Whether `--keep` may excuse it.
-    pub fn may_stay(self) -> bool {
+    pub fn may_be_kept(self) -> bool {
         self == Class::Trace
     }
 }
@@ -37,9 +37,9 @@ impl Class {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathPattern {
     /// Nothing may be here; a file, a link and a directory with all that is in it are removed.
-    Gone(&'static str),
+    Absent(&'static str),
     /// A directory that must be empty, except for the listed paths.
-    Bare(&'static str, &'static [&'static str]),
+    EmptyExcept(&'static str, &'static [&'static str]),
     /// A directory may be here, with directories in it, but no file.
     NoFiles(&'static str),
     /// A file that must be absent, empty or the word `uninitialized`. Anything else is replaced by an empty file.
@@ -48,7 +48,7 @@ pub enum PathPattern {
     LinkTo(&'static str, &'static str),
     /// (path, placeholder, unit file), for a file that the distribution regenerates at boot. If the unit exists, it
     /// does that, so the file is removed. Otherwise the file gets the placeholder text, which requests a new one.
-    Renewed(&'static str, &'static str, &'static str),
+    Regenerated(&'static str, &'static str, &'static str),
     /// k3s's configuration directory. Settings for all machines may stay, but nothing from one machine or cluster.
     K3sSettings(&'static str),
     /// A registries.yaml, which is removed if it has a name or password for a registry.
@@ -67,7 +67,7 @@ pub struct ImageRow {
     /// Its name, for `--keep` and for people.
     pub name: &'static str,
     pub class: Class,
-    pub places: &'static [PathPattern],
+    pub patterns: &'static [PathPattern],
     /// Why it must not be in an image.
     pub reason: &'static str,
 }
@@ -78,8 +78,8 @@ pub const K3S_STAYS: &[&str] = &["agent/images", "agent/pod-manifests", "server/
 pub const STATE_STAYS: &[&str] = &["host-journal.jsonl"];
 
 use PathPattern::{
-    Bare, Blank, ConfiguredState, ConfiguredTokens, Gone, K3sSettings, LinkTo, NoFiles, NoLogin, Renewed,
-    TokenText,
+    Absent, Blank, ConfiguredState, ConfiguredTokens, EmptyExcept, K3sSettings, LinkTo, NoFiles, NoLogin,
+    Regenerated, TokenText,
 };
 
 const fn row(
@@ -88,7 +88,7 @@ const fn row(
     places: &'static [PathPattern],
     reason: &'static str,
 ) -> ImageRow {
-    ImageRow { name, class, places, reason }
+    ImageRow { name, class, patterns: places, reason }
 }
 
 /// The rows in sealing order, most dangerous first. The text search comes last, so that it reports nothing
@@ -98,11 +98,11 @@ pub const ROWS: &[ImageRow] = &[
         "token",
         Class::Secret,
         &[
-            Gone("/etc/muster/token"),
-            Gone("/var/lib/muster/token"),
-            Gone("/etc/credstore/muster.token"),
-            Gone("/etc/credstore.encrypted/muster.token"),
-            Gone("/usr/lib/credstore/muster.token"),
+            Absent("/etc/muster/token"),
+            Absent("/var/lib/muster/token"),
+            Absent("/etc/credstore/muster.token"),
+            Absent("/etc/credstore.encrypted/muster.token"),
+            Absent("/usr/lib/credstore/muster.token"),
             ConfiguredTokens,
         ],
         "anyone who can read the image, a snapshot or a backup of it owns the cluster; the token comes at \
@@ -111,7 +111,7 @@ pub const ROWS: &[ImageRow] = &[
     row(
         "kubeconfig",
         Class::Secret,
-        &[K3sSettings("/etc/rancher/k3s"), Gone("/root/.kube"), Gone("/home/*/.kube")],
+        &[K3sSettings("/etc/rancher/k3s"), Absent("/root/.kube"), Absent("/home/*/.kube")],
         "a kubeconfig gives full access to the cluster, and tokens are next to it; Muster writes k3s's \
          config.yaml again on each machine",
     ),
@@ -119,16 +119,16 @@ pub const ROWS: &[ImageRow] = &[
         "ledger",
         Class::Identity,
         &[
-            Bare("/var/lib/muster", STATE_STAYS),
+            EmptyExcept("/var/lib/muster", STATE_STAYS),
             ConfiguredState,
-            Gone("/etc/systemd/system/muster.service.d/answer-checks.conf"),
+            Absent("/etc/systemd/system/muster.service.d/answer-checks.conf"),
         ],
         "the node's key, cluster and counters: two machines with one ledger are one node to the others, and park (identity-cloned)",
     ),
     row(
         "node-password",
         Class::Identity,
-        &[Gone("/etc/rancher/node")],
+        &[Absent("/etc/rancher/node")],
         "k3s knows a node by name and this password: copies would replace each other, or be refused",
     ),
     row(
@@ -136,12 +136,12 @@ pub const ROWS: &[ImageRow] = &[
         Class::K3s,
         &[
             // List these separately and first, because each may link to its own disk.
-            Gone("/var/lib/rancher/k3s/server/db/etcd"),
-            Gone("/var/lib/rancher/k3s/server/db"),
-            Gone("/var/lib/rancher/k3s/server/tls"),
-            Gone("/var/lib/rancher/k3s/server/cred"),
-            Bare("/var/lib/rancher/k3s", K3S_STAYS),
-            Gone("/var/lib/rancher/k3s-discarded-*"),
+            Absent("/var/lib/rancher/k3s/server/db/etcd"),
+            Absent("/var/lib/rancher/k3s/server/db"),
+            Absent("/var/lib/rancher/k3s/server/tls"),
+            Absent("/var/lib/rancher/k3s/server/cred"),
+            EmptyExcept("/var/lib/rancher/k3s", K3S_STAYS),
+            Absent("/var/lib/rancher/k3s-discarded-*"),
         ],
         "a copy would be a member of a cluster that it never joined; Muster creates and joins no cluster \
          over such data",
@@ -150,23 +150,28 @@ pub const ROWS: &[ImageRow] = &[
         "k3s-units",
         Class::K3s,
         &[
-            Gone("/etc/systemd/system/k3s.service"),
-            Gone("/etc/systemd/system/k3s-agent.service"),
-            Gone("/etc/systemd/system/k3s.service.env"),
-            Gone("/etc/systemd/system/k3s-agent.service.env"),
-            Gone("/etc/systemd/system/*.wants/k3s.service"),
-            Gone("/etc/systemd/system/*.wants/k3s-agent.service"),
-            Gone("/etc/init.d/k3s"),
-            Gone("/etc/init.d/k3s-agent"),
-            Gone("/etc/runlevels/*/k3s"),
-            Gone("/etc/runlevels/*/k3s-agent"),
+            Absent("/etc/systemd/system/k3s.service"),
+            Absent("/etc/systemd/system/k3s-agent.service"),
+            Absent("/etc/systemd/system/k3s.service.env"),
+            Absent("/etc/systemd/system/k3s-agent.service.env"),
+            Absent("/etc/systemd/system/*.wants/k3s.service"),
+            Absent("/etc/systemd/system/*.wants/k3s-agent.service"),
+            Absent("/etc/init.d/k3s"),
+            Absent("/etc/init.d/k3s-agent"),
+            Absent("/etc/runlevels/*/k3s"),
+            Absent("/etc/runlevels/*/k3s-agent"),
         ],
         "a k3s that starts by itself on an empty data directory is a cluster of its own; Muster makes the units once it knows the role",
     ),
     row(
         "kubelet",
         Class::K3s,
-        &[Gone("/var/lib/kubelet"), Gone("/var/lib/cni"), Gone("/var/log/pods"), Gone("/var/log/containers")],
+        &[
+            Absent("/var/lib/kubelet"),
+            Absent("/var/lib/cni"),
+            Absent("/var/log/pods"),
+            Absent("/var/log/containers"),
+        ],
         "pods, volumes and addresses of another node",
     ),
     row(
@@ -178,7 +183,7 @@ pub const ROWS: &[ImageRow] = &[
     row(
         "ssh-host-keys",
         Class::Identity,
-        &[Gone("/etc/ssh/ssh_host_*")],
+        &[Absent("/etc/ssh/ssh_host_*")],
         "anyone who has the image could pose as every machine made from it; cloud-init or `ssh-keygen -A` at \
          boot makes new ones",
     ),
@@ -186,28 +191,28 @@ pub const ROWS: &[ImageRow] = &[
         "random-seed",
         Class::Identity,
         &[
-            Gone("/var/lib/systemd/random-seed"),
-            Gone("/var/lib/urandom/random-seed"),
-            Gone("/var/lib/seedrng"),
-            Gone("/boot/loader/random-seed"),
-            Gone("/boot/efi/loader/random-seed"),
-            Gone("/efi/loader/random-seed"),
+            Absent("/var/lib/systemd/random-seed"),
+            Absent("/var/lib/urandom/random-seed"),
+            Absent("/var/lib/seedrng"),
+            Absent("/boot/loader/random-seed"),
+            Absent("/boot/efi/loader/random-seed"),
+            Absent("/efi/loader/random-seed"),
         ],
         "copies would begin with the same entropy, and might make the same keys",
     ),
     row(
         "credential-secret",
         Class::Identity,
-        &[Gone("/var/lib/systemd/credential.secret")],
+        &[Absent("/var/lib/systemd/credential.secret")],
         "it opens the credentials that systemd sealed for one machine",
     ),
     row(
         "cloud-init",
         Class::Identity,
         &[
-            Bare("/var/lib/cloud", &[]),
-            Gone("/var/log/cloud-init*.log"),
-            Gone("/etc/cloud/cloud.cfg.d/99-installer.cfg"),
+            EmptyExcept("/var/lib/cloud", &[]),
+            Absent("/var/log/cloud-init*.log"),
+            Absent("/etc/cloud/cloud.cfg.d/99-installer.cfg"),
         ],
         "an instance that is known is not set up again; user-data with a token stays in it; `cloud-init clean` leaves some",
     ),
@@ -215,14 +220,14 @@ pub const ROWS: &[ImageRow] = &[
         "dhcp",
         Class::Identity,
         &[
-            Bare("/var/lib/dhcp", &[]),
-            Bare("/var/lib/dhclient", &[]),
-            Bare("/var/lib/dhcpcd", &[]),
-            Gone("/etc/dhcpcd.duid"),
-            Bare("/var/lib/systemd/network", &[]),
-            Gone("/var/lib/NetworkManager/*.lease"),
-            Gone("/var/lib/NetworkManager/secret_key"),
-            Gone("/var/lib/NetworkManager/timestamps"),
+            EmptyExcept("/var/lib/dhcp", &[]),
+            EmptyExcept("/var/lib/dhclient", &[]),
+            EmptyExcept("/var/lib/dhcpcd", &[]),
+            Absent("/etc/dhcpcd.duid"),
+            EmptyExcept("/var/lib/systemd/network", &[]),
+            Absent("/var/lib/NetworkManager/*.lease"),
+            Absent("/var/lib/NetworkManager/secret_key"),
+            Absent("/var/lib/NetworkManager/timestamps"),
         ],
         "leases and client ids: copies would ask for one address",
     ),
@@ -230,14 +235,14 @@ pub const ROWS: &[ImageRow] = &[
         "network-names",
         Class::Identity,
         &[
-            Gone("/etc/udev/rules.d/70-persistent-net.rules"),
+            Absent("/etc/udev/rules.d/70-persistent-net.rules"),
             // The files that `cloud-init clean --configs network` removes.
-            Gone("/etc/netplan/50-cloud-init.yaml"),
-            Gone("/etc/NetworkManager/conf.d/99-cloud-init.conf"),
-            Gone("/etc/NetworkManager/conf.d/30-cloud-init-ip6-addr-gen-mode.conf"),
-            Gone("/etc/NetworkManager/system-connections/cloud-init-*.nmconnection"),
-            Gone("/etc/systemd/network/10-cloud-init-*.network"),
-            Gone("/etc/network/interfaces.d/50-cloud-init.cfg"),
+            Absent("/etc/netplan/50-cloud-init.yaml"),
+            Absent("/etc/NetworkManager/conf.d/99-cloud-init.conf"),
+            Absent("/etc/NetworkManager/conf.d/30-cloud-init-ip6-addr-gen-mode.conf"),
+            Absent("/etc/NetworkManager/system-connections/cloud-init-*.nmconnection"),
+            Absent("/etc/systemd/network/10-cloud-init-*.network"),
+            Absent("/etc/network/interfaces.d/50-cloud-init.cfg"),
         ],
         "they may hold the hardware address of the machine that the image was made on: copies come up without a network",
     ),
@@ -245,26 +250,26 @@ pub const ROWS: &[ImageRow] = &[
         "storage-names",
         Class::Identity,
         &[
-            Renewed(
+            Regenerated(
                 "/etc/iscsi/initiatorname.iscsi",
                 "GenerateName=yes\n",
                 "/usr/lib/systemd/system/iscsi-init.service",
             ),
-            Gone("/etc/nvme/hostnqn"),
-            Gone("/etc/nvme/hostid"),
+            Absent("/etc/nvme/hostnqn"),
+            Absent("/etc/nvme/hostid"),
         ],
         "two initiators of one name corrupt the volumes that they share",
     ),
     row(
         "host-name",
         Class::Identity,
-        &[Gone("/etc/hostname")],
+        &[Absent("/etc/hostname")],
         "two machines of one name replace each other in Kubernetes; mmdebstrap copies the builder's",
     ),
     row(
         "authorized-keys",
         Class::Trace,
-        &[Gone("/root/.ssh"), Gone("/home/*/.ssh")],
+        &[Absent("/root/.ssh"), Absent("/home/*/.ssh")],
         "keys of the person who made the image open every machine made from it",
     ),
     row(
@@ -278,10 +283,10 @@ pub const ROWS: &[ImageRow] = &[
         "logs",
         Class::Trace,
         &[
-            Bare("/var/log/journal", &[]),
+            EmptyExcept("/var/log/journal", &[]),
             NoFiles("/var/log"),
-            Bare("/var/lib/systemd/coredump", &[]),
-            Bare("/var/crash", &[]),
+            EmptyExcept("/var/lib/systemd/coredump", &[]),
+            EmptyExcept("/var/crash", &[]),
         ],
         "they describe another machine, and may hold what was typed or dumped there",
     ),
@@ -289,20 +294,20 @@ pub const ROWS: &[ImageRow] = &[
         "histories",
         Class::Trace,
         &[
-            Gone("/root/.*_history"),
-            Gone("/home/*/.*_history"),
-            Gone("/root/.viminfo"),
-            Gone("/home/*/.viminfo"),
-            Gone("/root/.lesshst"),
-            Gone("/home/*/.lesshst"),
-            Gone("/root/.wget-hsts"),
+            Absent("/root/.*_history"),
+            Absent("/home/*/.*_history"),
+            Absent("/root/.viminfo"),
+            Absent("/home/*/.viminfo"),
+            Absent("/root/.lesshst"),
+            Absent("/home/*/.lesshst"),
+            Absent("/root/.wget-hsts"),
         ],
         "a token that was once typed",
     ),
     row(
         "temporary",
         Class::Trace,
-        &[Bare("/tmp", &[]), Bare("/var/tmp", &[])],
+        &[EmptyExcept("/tmp", &[]), EmptyExcept("/var/tmp", &[])],
         "scripts and copies of the person who made the image",
     ),
     row(
@@ -318,13 +323,13 @@ impl PathPattern {
         let list =
             |names: &[&str]| names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
         match self {
-            Gone(path) => format!("`{path}`"),
-            Bare(path, []) => format!("what is in `{path}`"),
-            Bare(path, exceptions) => format!("what is in `{path}`, except {}", list(exceptions)),
+            Absent(path) => format!("`{path}`"),
+            EmptyExcept(path, []) => format!("what is in `{path}`"),
+            EmptyExcept(path, exceptions) => format!("what is in `{path}`, except {}", list(exceptions)),
             NoFiles(path) => format!("files below `{path}`"),
             Blank(path) => format!("`{path}`, unless it is empty or `uninitialized`: becomes empty"),
             LinkTo(path, target) => format!("`{path}`, unless it is a link to `{target}`"),
-            Renewed(path, text, unit_file) => {
+            Regenerated(path, text, unit_file) => {
                 format!("`{path}`: becomes `{}`, or is removed where `{unit_file}` exists", text.trim_end())
             }
             K3sSettings(path) => format!(
@@ -347,7 +352,7 @@ impl PathPattern {
 pub fn document_table() -> String {
     let mut text = String::from("| row | kind | what `seal` removes |\n|---|---|---|\n");
     for row in ROWS {
-        let places: Vec<String> = row.places.iter().map(PathPattern::describe).collect();
+        let places: Vec<String> = row.patterns.iter().map(PathPattern::describe).collect();
         let _ = writeln!(text, "| `{}` | {} | {} |", row.name, row.class.word(), places.join("; "));
     }
     text

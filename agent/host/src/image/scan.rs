@@ -10,7 +10,7 @@ use muster_k3s::config::config_file::MARK;
 use muster_k3s::config::permanent;
 
 use crate::image::rows::{Class, ImageRow, K3S_STAYS, PathPattern, ROWS};
-use crate::image::secrets::{self, Configured};
+use crate::image::secrets::{self, ConfiguredPaths};
 use crate::image::{EntryKind, ImageMounts, ImageTree, TreeEntry, TreeError};
 
 /// Largest file that is searched for the text of a token.
@@ -32,9 +32,9 @@ pub enum SealAction {
     /// It is removed, with everything in it.
     Remove,
     /// A file with this text takes its place.
-    Put(&'static str),
+    ReplaceWith(&'static str),
     /// The path is only reported, with this text, because an operator must act.
-    Name(&'static str),
+    Report(&'static str),
 }
 
 /// One path that violates a row of the table.
@@ -48,7 +48,7 @@ pub struct Violation {
 
 /// A path that could not be read, so the image is not known to be clean.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Skipped {
+pub struct UninspectedPath {
     pub row: &'static ImageRow,
     /// The path within the image.
     pub path: PathBuf,
@@ -60,11 +60,11 @@ pub struct Skipped {
 pub struct Scan {
     /// In the order of the table.
     pub violations: Vec<Violation>,
-    pub uninspected: Vec<Skipped>,
+    pub uninspected: Vec<UninspectedPath>,
 }
 
 #[derive(Debug, Default)]
-pub struct ScanFor<'a> {
+pub struct ScanOptions<'a> {
     /// Rows that are not scanned, from `--keep`.
     pub keep: &'a [&'static ImageRow],
     /// A secret that must not be anywhere in the image.
@@ -74,20 +74,20 @@ pub struct ScanFor<'a> {
     pub live: bool,
 }
 
-pub fn survey(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanFor) -> Scan {
+pub fn scan_image(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanOptions) -> Scan {
     let mut scanner = Scanner {
         tree,
         mounts,
         wanted,
         row: &ROWS[0],
         found: Scan::default(),
-        configured: Configured::default(),
+        configured: ConfiguredPaths::default(),
         kept: resolve_kept_paths(tree),
     };
     scanner.read_configuration();
     for row in ROWS.iter().filter(|row| !wanted.keep.iter().any(|kept| kept.name == row.name)) {
         scanner.row = row;
-        for place in row.places {
+        for place in row.patterns {
             scanner.check_pattern(place);
         }
     }
@@ -98,8 +98,8 @@ pub fn survey(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanFor) -> Scan 
 /// link.
 fn resolve_kept_paths(tree: &ImageTree) -> Vec<PathBuf> {
     let mut kept = Vec::new();
-    for place in ROWS.iter().flat_map(|row| row.places) {
-        if let PathPattern::Bare(directory, stays) = place {
+    for place in ROWS.iter().flat_map(|row| row.patterns) {
+        if let PathPattern::EmptyExcept(directory, stays) = place {
             kept.extend(
                 stays.iter().filter_map(|stay| resolve_parent(tree, &Path::new(directory).join(stay))),
             );
@@ -110,16 +110,16 @@ fn resolve_kept_paths(tree: &ImageTree) -> Vec<PathBuf> {
 
 /// Follows all links of a path, except its last component.
 fn resolve_parent(tree: &ImageTree, path: &Path) -> Option<PathBuf> {
-    Some(tree.real(path.parent()?).ok()??.join(path.file_name()?))
+    Some(tree.canonicalize(path.parent()?).ok()??.join(path.file_name()?))
 }
 
 struct Scanner<'a> {
     tree: &'a ImageTree,
     mounts: &'a ImageMounts,
-    wanted: &'a ScanFor<'a>,
+    wanted: &'a ScanOptions<'a>,
     row: &'static ImageRow,
     found: Scan,
-    configured: Configured,
+    configured: ConfiguredPaths,
     kept: Vec<PathBuf>,
 }
 
@@ -133,7 +133,7 @@ impl Scanner<'_> {
     }
 
     fn add_uninspected(&mut self, path: &Path, cause: String) {
-        self.found.uninspected.push(Skipped { row: self.row, path: path.to_owned(), cause });
+        self.found.uninspected.push(UninspectedPath { row: self.row, path: path.to_owned(), cause });
     }
 
     /// Returns the value, or records that it could not be read.
@@ -152,7 +152,7 @@ impl Scanner<'_> {
     }
 
     fn names(&mut self, path: &Path) -> Vec<TreeEntry> {
-        self.note_failure(path, self.tree.names(path)).unwrap_or_default()
+        self.note_failure(path, self.tree.list_entries(path)).unwrap_or_default()
     }
 
     /// Whether a volatile mount hides the path. Unless the image is the running machine, that is reported as
@@ -191,16 +191,16 @@ impl Scanner<'_> {
 
     fn check_pattern(&mut self, place: &PathPattern) {
         match *place {
-            PathPattern::Gone(pattern) => {
+            PathPattern::Absent(pattern) => {
                 for path in self.expand_pattern(pattern) {
                     self.require_absent(path);
                 }
             }
-            PathPattern::Bare(path, stays) => self.require_only(Path::new(path), "", stays),
+            PathPattern::EmptyExcept(path, stays) => self.require_only(Path::new(path), "", stays),
             PathPattern::NoFiles(path) => self.require_no_files(Path::new(path), 0),
             PathPattern::Blank(path) => self.require_blank(Path::new(path)),
             PathPattern::LinkTo(path, target) => self.check_link(Path::new(path), Path::new(target)),
-            PathPattern::Renewed(path, text, unit_file) => {
+            PathPattern::Regenerated(path, text, unit_file) => {
                 self.check_renewed(Path::new(path), text, Path::new(unit_file))
             }
             PathPattern::K3sSettings(path) => self.check_k3s_settings(Path::new(path)),
@@ -256,7 +256,7 @@ impl Scanner<'_> {
     /// unless the row is about k3s's data. A target directory outside the link's own directory may hold anything, so
     /// it is only reported, and the link stays for the next scan to find.
     fn check_link_target(&mut self, link: &Path) -> bool {
-        let Some(real) = self.note_failure(link, self.tree.real(link)) else { return false };
+        let Some(real) = self.note_failure(link, self.tree.canonicalize(link)) else { return false };
         match self.kind(&real) {
             Some(EntryKind::File) if self.row.class != Class::K3s && !self.check_hidden(&real) => {
                 self.add_violation(real, SealAction::Remove);
@@ -265,7 +265,7 @@ impl Scanner<'_> {
             Some(EntryKind::Directory) if !link.parent().is_some_and(|parent| real.starts_with(parent)) => {
                 self.add_violation(
                     link.to_owned(),
-                    SealAction::Name("a link to a directory elsewhere: remove both"),
+                    SealAction::Report("a link to a directory elsewhere: remove both"),
                 );
                 true
             }
@@ -372,14 +372,14 @@ impl Scanner<'_> {
     /// Checks a file that must be empty, like the machine ID.
     fn require_blank(&mut self, path: &Path) {
         // systemd follows a link there, so its target counts.
-        let Some(real) = self.note_failure(path, self.tree.real(path)) else { return };
+        let Some(real) = self.note_failure(path, self.tree.canonicalize(path)) else { return };
         if self.check_hidden(&real) {
             return;
         }
         // If the link leads to a file into which another row writes a text, the two rows would overwrite each other
         // forever. So replace the link itself with an empty file.
         if self.is_renewed(&real) {
-            return self.add_violation(path.to_owned(), SealAction::Put(""));
+            return self.add_violation(path.to_owned(), SealAction::ReplaceWith(""));
         }
         match self.kind(&real) {
             None => return,
@@ -392,16 +392,16 @@ impl Scanner<'_> {
         }
         let Some(bytes) = self.note_failure(&real, self.tree.read(&real, SMALL_FILE_BYTES)) else { return };
         if !matches!(bytes.as_slice(), b"" | b"uninitialized" | b"uninitialized\n") {
-            self.add_violation(real, SealAction::Put(""));
+            self.add_violation(real, SealAction::ReplaceWith(""));
         }
     }
 
     /// Whether some row writes its own text to this file. A row whose path cannot be resolved reports that
     /// itself.
     fn is_renewed(&self, real: &Path) -> bool {
-        ROWS.iter().flat_map(|row| row.places).any(|place| match place {
-            PathPattern::Renewed(path, ..) => {
-                self.tree.real(Path::new(path)).is_ok_and(|renewed| renewed.as_deref() == Some(real))
+        ROWS.iter().flat_map(|row| row.patterns).any(|place| match place {
+            PathPattern::Regenerated(path, ..) => {
+                self.tree.canonicalize(Path::new(path)).is_ok_and(|renewed| renewed.as_deref() == Some(real))
             }
             _ => false,
         })
@@ -411,9 +411,9 @@ impl Scanner<'_> {
     fn check_link(&mut self, path: &Path, target: &Path) {
         let Some(kind) = self.kind(path) else { return };
         if kind == EntryKind::Link {
-            let real = self.tree.real(path);
+            let real = self.tree.canonicalize(path);
             let real = self.note_failure(path, real);
-            let wanted = self.tree.real(target).ok().flatten();
+            let wanted = self.tree.canonicalize(target).ok().flatten();
             let link_target = self.tree.target(path).ok().flatten();
             if (real.is_some() && real == wanted) || link_target.as_deref() == Some(target) {
                 return;
@@ -437,7 +437,7 @@ impl Scanner<'_> {
             }
             self.add_violation(
                 path.to_owned(),
-                if kind == EntryKind::Directory { SealAction::Remove } else { SealAction::Put(text) },
+                if kind == EntryKind::Directory { SealAction::Remove } else { SealAction::ReplaceWith(text) },
             );
         }
     }
@@ -521,14 +521,14 @@ impl Scanner<'_> {
             if self.note_failure(path, file_matches) == Some(true) {
                 return self.add_violation(
                     path.to_owned(),
-                    SealAction::Name("the secret of --secret-file: remove it"),
+                    SealAction::Report("the secret of --secret-file: remove it"),
                 );
             }
         }
         if !in_usr && size <= TOKEN_SEARCH_BYTES {
             let bytes = self.note_failure(path, self.tree.read(path, TOKEN_SEARCH_BYTES));
             if let Some(what) = bytes.as_deref().and_then(secrets::token_in) {
-                self.add_violation(path.to_owned(), SealAction::Name(what));
+                self.add_violation(path.to_owned(), SealAction::Report(what));
             }
         }
     }

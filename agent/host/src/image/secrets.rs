@@ -138,7 +138,7 @@ fn sets_yaml_key(bytes: &[u8], key: &[u8]) -> bool {
 
 /// The paths of secrets and state in an image's configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Configured {
+pub struct ConfiguredPaths {
     pub tokens: Vec<String>,
     /// Every other path that a value holds, such as `audit-policy-file=/etc/rancher/k3s/audit.yaml`.
     pub paths: Vec<String>,
@@ -148,7 +148,7 @@ pub struct Configured {
     pub data_dirs: Vec<String>,
 }
 
-impl Configured {
+impl ConfiguredPaths {
     /// Adds one file. Later files do not override earlier ones, because any of them may take effect.
     ///
     /// # Errors
@@ -256,12 +256,12 @@ mod tests {
 
     #[test]
     fn the_configuration_names_token_files_and_directories() {
-        let mut all = Configured::default();
+        let mut all = ConfiguredPaths::default();
         all.add("token-file = \"/srv/t\"\nstate-dir = \"/data/m\"\n[k3s]\ntoken-file = \"/srv/k\"\ndata-dir = \"/data/k\"")
             .unwrap();
         all.add("token-file = \"relative\"\nservers = 3\n").unwrap();
         let text = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-        let wanted = Configured {
+        let wanted = ConfiguredPaths {
             tokens: text(&["/srv/t", "/srv/k"]),
             paths: text(&["/data/k", "/data/m"]),
             state_dirs: text(&["/data/m"]),

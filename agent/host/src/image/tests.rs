@@ -62,15 +62,17 @@ fn rows(verified: &Verified) -> Vec<&'static str> {
 fn every_place_of_every_row_is_found_alone_and_gone_after_sealing() {
     let mut tried = 0;
     for row in ROWS {
-        for place in row.places {
+        for place in row.patterns {
             let path = match place {
-                PathPattern::Gone(pattern) => pattern.replace('*', "x"),
-                PathPattern::Bare(path, _) | PathPattern::NoFiles(path) | PathPattern::K3sSettings(path) => {
+                PathPattern::Absent(pattern) => pattern.replace('*', "x"),
+                PathPattern::EmptyExcept(path, _)
+                | PathPattern::NoFiles(path)
+                | PathPattern::K3sSettings(path) => {
                     format!("{path}/some/thing")
                 }
-                PathPattern::Blank(path) | PathPattern::LinkTo(path, _) | PathPattern::Renewed(path, ..) => {
-                    (*path).to_owned()
-                }
+                PathPattern::Blank(path)
+                | PathPattern::LinkTo(path, _)
+                | PathPattern::Regenerated(path, ..) => (*path).to_owned(),
                 PathPattern::ConfiguredTokens
                 | PathPattern::ConfiguredState
                 | PathPattern::TokenText

@@ -88,7 +88,7 @@ impl ImageTree {
     }
 
     /// The device and inode of the root, which identify the directory whatever its path.
-    pub fn number(&self) -> Result<(u64, u64), TreeError> {
+    pub fn device_and_inode(&self) -> Result<(u64, u64), TreeError> {
         let stat = fstat(&self.root).map_err(|errno| error("look at", Path::new("/"), errno))?;
         Ok((stat.st_dev, stat.st_ino))
     }
@@ -127,7 +127,7 @@ impl ImageTree {
     }
 
     /// The sorted entries of a directory. `None` if there is no such directory.
-    pub fn names(&self, path: &Path) -> Result<Option<Vec<TreeEntry>>, TreeError> {
+    pub fn list_entries(&self, path: &Path) -> Result<Option<Vec<TreeEntry>>, TreeError> {
         let fail = |errno| error("list", path, errno);
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
         let Some(directory) = self.resolve(path, flags).map_err(fail)? else { return Ok(None) };
@@ -135,7 +135,7 @@ impl ImageTree {
     }
 
     /// The canonical path within the image, with all links followed. `None` if the target does not exist.
-    pub fn real(&self, path: &Path) -> Result<Option<PathBuf>, TreeError> {
+    pub fn canonicalize(&self, path: &Path) -> Result<Option<PathBuf>, TreeError> {
         let fail = |source| TreeError { doing: "follow", path: path.to_owned(), source };
         let Some(fd) = self.resolve(path, OFlag::O_PATH).map_err(|errno| fail(errno.into()))? else {
             return Ok(None);

@@ -9,10 +9,10 @@ use muster_core::profile::{Check, Protocol};
 use muster_core::types::{Known, Rule};
 
 use super::{
-    AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, minor, minor_and_patch, modules,
+    AS_ROOT, HostRequirements, HostVerdict, RowResult, machine, measured, minor, minor_and_patch, modules,
     networks, pod_network, runtime, shadowed_ports,
 };
-use crate::facts::network::all_reach_pods;
+use crate::facts::network::all_usable_by_pods;
 use crate::{Cgroups, FileFacts, HostFacts, Listener, LiveFacts};
 
 /// 1980-01-01T00:00:00Z: k3s exits when its clock is before it.
@@ -23,7 +23,7 @@ const USUAL_DATA_DIR: &str = "/var/lib/rancher/k3s";
 /// The controllers without which k3s or the kubelet exits.
 const CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
 
-pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostRequirements) -> Option<RowResult> {
     let files = &facts.files;
     // `live` is `None` when an OS image is prepared, so each `live?` leaves out a row that needs a running machine.
     let live = facts.live.as_ref();
@@ -34,21 +34,21 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
     match check {
         Check::NmCloudSetup => nm_cloud_setup(files),
         Check::Multipath => runtime::multipath(files, wanted),
-        Check::MachineId => unless_duplicate(machine::machine_id(facts), Rule::MachineIdShared, wanted),
-        Check::Configuration => measured::configuration(wanted),
+        Check::MachineId => unless_duplicate(machine::judge_machine_id(facts), Rule::MachineIdShared, wanted),
+        Check::Configuration => measured::judge_configuration(wanted),
         Check::FastFailover => wanted.lacks_fast_failover.then(|| {
             RowResult::missing(
                 "fast failover is off, so requests go to a dead machine for about a minute",
                 "this replaces the pods of Traefik and CoreDNS once: muster config set healing.fast-failover on",
             )
         }),
-        Check::OddServers => measured::odd_servers(wanted),
+        Check::OddServers => measured::judge_server_count(wanted),
         Check::OtherK3s => other_k3s(live?, wanted),
         Check::NodeAddress => live.and(wanted.no_address.as_ref()).map(to_finding),
         Check::FloatingAddress => live.and(wanted.foreign.as_ref()).map(to_finding),
-        Check::MemoryReserve => live.and(wanted.missing_reserve).map(machine::memory_reserve),
-        Check::AutomaticReboot => machine::automatic_reboot(facts, wanted),
-        Check::SudoPath => machine::sudo_path(facts),
+        Check::MemoryReserve => live.and(wanted.missing_reserve).map(machine::report_missing_reserve),
+        Check::AutomaticReboot => machine::judge_automatic_reboot(facts, wanted),
+        Check::SudoPath => machine::judge_sudo_path(facts),
         Check::Discarded => live.and(wanted.aside.as_ref()).map(|aside| {
             RowResult::missing(
                 format!("data that was moved aside takes {aside}"),
@@ -61,8 +61,8 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::Programs => programs(live?, wanted),
         Check::KernelMessages => kernel_messages(live?, wanted),
         Check::DefaultRoute => Some(default_route(live?, wanted)),
-        Check::NetworkOverlap => networks::overlap(live?, wanted),
-        Check::NetworkRoutes => networks::routes(live?, wanted),
+        Check::NetworkOverlap => networks::judge_overlap(live?, wanted),
+        Check::NetworkRoutes => networks::judge_routes(live?, wanted),
         Check::PodNetwork => pod_network::judge(live?, wanted),
         Check::HostName => Some(host_name(live?, wanted)),
         Check::Memory(least) => Some(memory(live?, least)),
@@ -74,7 +74,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::CgroupControllers => Some(controllers(live?)),
         Check::CgroupVersion => Some(cgroup_version(live?, wanted)),
         Check::Vxlan => modules::vxlan(files, live?, wanted),
-        Check::FlannelInterface => networks::flannel_interface(live?, wanted),
+        Check::FlannelInterface => networks::judge_flannel_interface(live?, wanted),
         Check::ServerFiles if wanted.lacking_files.is_empty() => None,
 Check::ServerFiles => live.map(|_| {
             RowResult::missing(
@@ -95,11 +95,11 @@ Check::RouterAdvertisements => advertisements(live?),
         Check::NameServers => name_servers(live?, wanted),
         Check::Selinux => selinux(files, live?, wanted),
         Check::AppArmor => apparmor(files, live?),
-        Check::OpenFiles => machine::open_files(live?),
-        Check::Mtu => machine::mtu(live?, wanted),
-        Check::ProductUuid => unless_duplicate(machine::product_uuid(live?), Rule::ProductUuidShared, wanted),
+        Check::OpenFiles => machine::judge_open_files(live?),
+        Check::Mtu => machine::judge_mtu(live?, wanted),
+        Check::ProductUuid => unless_duplicate(machine::judge_product_uuid(live?), Rule::ProductUuidShared, wanted),
         Check::HardwareAddress => {
-            unless_duplicate(machine::hardware_address(live?, wanted), Rule::HardwareAddressShared, wanted)
+            unless_duplicate(machine::judge_hardware_address(live?, wanted), Rule::HardwareAddressShared, wanted)
         }
         Check::DiskLatency
         | Check::DiskFree
@@ -113,7 +113,7 @@ Check::RouterAdvertisements => advertisements(live?),
 
 /// For an identifier that must be unique: a duplicate that the running Muster has seen on a peer overrides the
 /// local result.
-fn unless_duplicate(judged: Option<RowResult>, rule: Rule, wanted: &HostWanted) -> Option<RowResult> {
+fn unless_duplicate(judged: Option<RowResult>, rule: Rule, wanted: &HostRequirements) -> Option<RowResult> {
     match wanted.shared.iter().find(|why| why.rule == rule) {
         Some(why) => Some(RowResult::missing(why.detail.clone(), why.next.clone())),
         None => judged,
@@ -121,7 +121,7 @@ fn unless_duplicate(judged: Option<RowResult>, rule: Rule, wanted: &HostWanted) 
 }
 
 /// Reports a k3s that runs here while the ledger records no k3s data.
-fn other_k3s(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+fn other_k3s(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     if wanted.k3s_runs {
         return None;
     }
@@ -137,7 +137,7 @@ fn other_k3s(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     ))
 }
 
-fn executable(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+fn executable(live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
     let place = wanted.data_dir.as_deref().unwrap_or(Path::new(USUAL_DATA_DIR)).display();
     let Some(mount) = try_fact!(live.noexec) else { return RowResult::ok("k3s can run its binaries") };
     let remount = format!("mount {mount} without noexec (/etc/fstab)");
@@ -156,11 +156,11 @@ fn executable(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
 
 /// Checks that there is a writable place for the k3s binary, if `/usr/local/bin` is read-only and k3s does not run
 /// yet.
-fn programs(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+fn programs(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     if wanted.k3s_runs {
         return None;
     }
-    let (directory, writable) = live.programs.yes()?;
+    let (directory, writable) = live.fallback_bin_dir.yes()?;
     Some(if *writable {
         RowResult::ok(format!("/usr/local/bin is read-only: k3s is put into {directory}"))
     } else {
@@ -170,7 +170,7 @@ fn programs(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
 }
 
 /// Checks that a container has `/dev/kmsg`, which the kubelet needs. A real machine always has it.
-fn kernel_messages(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+fn kernel_messages(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     if live.container.is_absent() || wanted.k3s_runs {
         return None;
     }
@@ -186,7 +186,7 @@ fn kernel_messages(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     })
 }
 
-fn default_route(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+fn default_route(live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
     let judged = match (&live.route4, &live.route6) {
         (Known::Yes(interface), _) | (_, Known::Yes(interface)) => {
             return RowResult::ok(format!("by {interface}"));
@@ -198,10 +198,10 @@ fn default_route(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
         ),
     };
     // k3s runs without a default route if its address is configured.
-    if wanted.node_address_given { judged.harmless() } else { judged }
+    if wanted.node_address_given { judged.only_warn() } else { judged }
 }
 
-fn host_name(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+fn host_name(live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
     if wanted.node_name_given {
         return RowResult::ok("the node name is configured");
     }
@@ -276,7 +276,7 @@ fn controllers(live: &LiveFacts) -> RowResult {
     RowResult::missing(format!("version {version} without {}", lacking.join(", ")), next)
 }
 
-fn cgroup_version(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+fn cgroup_version(live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
     match (&live.cgroups, minor(&wanted.k3s_version)) {
         (Known::Yes(Cgroups::V2(_)), _) => RowResult::ok("version 2"),
         (Known::Yes(Cgroups::V1(_)), Some(minor)) if minor < 35 => {
@@ -295,7 +295,7 @@ fn cgroup_version(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     }
 }
 
-fn port_is_free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+fn port_is_free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
     let mut listeners = try_fact!(live.listeners).into_iter().flatten();
     let holds = |listener: &&Listener| listener.protocol == protocol && listener.port == port;
     let Some(listener) = listeners.find(holds) else { return RowResult::ok("free") };
@@ -327,9 +327,9 @@ fn advertisements(live: &LiveFacts) -> Option<RowResult> {
             "there is no IPv6 default route, and {uplink} ignores router advertisements while k3s runs"
         );
         let next = format!("if your router advertises one, set net.ipv6.conf.{uplink}.accept_ra = 2");
-        return Some(RowResult::with_finding(HostVerdict::Unknown, detail, next).harmless());
+        return Some(RowResult::with_finding(HostVerdict::Unknown, detail, next).only_warn());
     }
-    let learned = try_fact!(live.advertised).filter(|learned| !learned.is_empty())?;
+    let learned = try_fact!(live.ra_interfaces).filter(|learned| !learned.is_empty())?;
     Some(match learned.iter().find(|(_, accept)| accept.trim() != "2") {
         None => RowResult::ok("accept_ra is 2"),
         Some((interface, accept)) => RowResult::missing(
@@ -346,11 +346,11 @@ fn advertisements(live: &LiveFacts) -> Option<RowResult> {
 
 /// Checks that reverse-path filtering is not strict. The kernel uses the larger of the `all` value and the
 /// interface's own; 1 is strict, and 2 is loose.
-fn reverse_path(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+fn reverse_path(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     let all = live.sysctls.get(LiveFacts::RP_FILTER)?;
     let interface_key =
         machine::interface_name(live, wanted).map(|name| format!("net.ipv4.conf.{name}.rp_filter"));
-    let interface_value = machine::interface(live, wanted).and_then(|(_, link)| link.rp_filter.clone());
+    let interface_value = machine::node_interface(live, wanted).and_then(|(_, link)| link.rp_filter.clone());
     if [all, &interface_value].into_iter().any(|value| value.yes().is_some_and(|value| value == "2")) {
         return Some(RowResult::ok("loose"));
     }
@@ -371,14 +371,14 @@ fn reverse_path(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     ))
 }
 
-fn name_servers(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+fn name_servers(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     let accepts_cloud_resolvers =
         minor_and_patch(&wanted.k3s_version).is_some_and(|version| version >= (33, 4));
     let Some(files) = try_fact!(live.name_servers).filter(|files| !files.is_empty()) else {
         let next = "add /etc/resolv.conf, or set resolv-conf for k3s";
         return Some(RowResult::missing("there is no resolver file", next));
     };
-    Some(match files.iter().find(|(_, servers)| all_reach_pods(servers, accepts_cloud_resolvers)) {
+    Some(match files.iter().find(|(_, servers)| all_usable_by_pods(servers, accepts_cloud_resolvers)) {
         Some((path, _)) => RowResult::ok(path.clone()),
         None => {
             let servers: Vec<&str> =
@@ -395,7 +395,7 @@ fn name_servers(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
 }
 
 fn nm_cloud_setup(files: &FileFacts) -> Option<RowResult> {
-    let enabled = files.enabled.yes()?;
+    let enabled = files.enabled_units.yes()?;
     let unit = ["nm-cloud-setup.service", "nm-cloud-setup.timer"]
         .into_iter()
         .find(|unit| enabled.contains(*unit))?;
@@ -405,7 +405,7 @@ fn nm_cloud_setup(files: &FileFacts) -> Option<RowResult> {
     ))
 }
 
-fn selinux(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+fn selinux(files: &FileFacts, live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     if !*try_fact!(live.selinux)? {
         return Some(RowResult::ok("permissive"));
     }
@@ -420,7 +420,7 @@ fn selinux(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> Option<R
 }
 
 /// k3s's policy labels only the usual directory, and k3s supports no other under SELinux.
-fn selinux_data_dir(wanted: &HostWanted) -> RowResult {
+fn selinux_data_dir(wanted: &HostRequirements) -> RowResult {
     match &wanted.data_dir {
         Some(other) if other != Path::new(USUAL_DATA_DIR) => RowResult::missing(
             format!("k3s's SELinux policy does not cover {}, so pods may fail", other.display()),
@@ -484,7 +484,7 @@ mod tests {
     fn a_container_without_the_kernels_messages_cannot_run_the_kubelet() {
         let tree = copy_of("debian-12.nspawn.by-hand");
         let judged = |k3s_runs| {
-            let wanted = HostWanted { k3s_runs, ..HostWanted::default() };
+            let wanted = HostRequirements { k3s_runs, ..HostRequirements::default() };
             let judged = plan(&probe_as(&Tree::new(tree.path()), Scope::Live), &wanted);
             judged.findings.into_iter().find(|finding| finding.row == "kmsg").map(|finding| finding.blocks)
         };
@@ -496,7 +496,7 @@ mod tests {
 
     /// The rows about cgroups that keep k3s 1.36 from running, each with its observation and its advice.
     fn list_blockers(root: &Path) -> Vec<String> {
-        let wanted = HostWanted { k3s_version: "v1.36.3+k3s1".into(), ..HostWanted::default() };
+        let wanted = HostRequirements { k3s_version: "v1.36.3+k3s1".into(), ..HostRequirements::default() };
         let findings = plan(&probe_as(&Tree::new(root), Scope::Live), &wanted).findings;
         let blocking =
             findings.iter().filter(|one| one.row.starts_with("cgroup.") && one.blocks == Blocks::Everything);

@@ -6,15 +6,16 @@ mod advice;
 use muster_core::types::Known;
 
 use super::managed_file::managed_file;
-use super::{HostAct, HostVerdict, HostWanted, RowResult, node_networks};
+use super::{HostAct, HostRequirements, HostVerdict, RowResult, node_networks};
 use crate::facts::firewall::Firewall;
 use crate::ports::opens_node_port;
 use crate::{FIREWALLD_FILES, HostFacts, OpenPorts, render};
 
 /// Judges the host's firewall. `None` if no firewall is enabled, unless the settings ask to open one.
-pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn judge(facts: &HostFacts, wanted: &HostRequirements) -> Option<RowResult> {
     let files = &facts.files;
-    let has_firewalld = try_fact!(files.enabled).is_some_and(|enabled| enabled.contains("firewalld.service"));
+    let has_firewalld =
+        try_fact!(files.enabled_units).is_some_and(|enabled| enabled.contains("firewalld.service"));
     let has_ufw = try_fact!(files.ufw).is_some();
     // The nodes' addresses are unknown in an OS image, so the ports that only nodes may reach are opened at boot.
     let live = if wanted.opening.is_some() { facts.live.as_ref() } else { None };
@@ -96,7 +97,7 @@ fn plan_ufw_rules(facts: &HostFacts, rules: &[String]) -> RowResult {
 
 /// Plans to delete Muster's own ufw rules that open VXLAN or etcd to others than the current nodes.
 fn plan_ufw_deletions(facts: &HostFacts, rules: &[String]) -> RowResult {
-    let musters_rules = try_fact!(facts.files.ufw_own_rules);
+    let musters_rules = try_fact!(facts.files.ufw_muster_rules);
     // ufw cannot change the rules of an OS image.
     let deletable = if facts.live.is_some() { musters_rules } else { None };
     let surplus =
@@ -118,17 +119,17 @@ mod tests {
     use crate::testing::{PlayedMachine, copy_of, put};
     use crate::{FileState, Scope, Tree, plan, probe_as};
 
-    fn wanted(open_firewall: bool) -> HostWanted {
+    fn wanted(open_firewall: bool) -> HostRequirements {
         let opening = OpenPorts::new(WantedRole::Auto, "vxlan", 7846, &["10.42.0.0/16", "10.43.0.0/16"]);
-        HostWanted {
+        HostRequirements {
             opening: Some(opening),
             open_firewall,
             peers: Known::Yes([[10, 0, 0, 2].into()].into()),
-            ..HostWanted::default()
+            ..HostRequirements::default()
         }
     }
 
-    fn row(root: &std::path::Path, wanted: &HostWanted) -> (Vec<String>, Vec<String>) {
+    fn row(root: &std::path::Path, wanted: &HostRequirements) -> (Vec<String>, Vec<String>) {
         let judged = plan(&probe_as(&Tree::new(root), Scope::Live), wanted);
         let steps =
             judged.steps.iter().filter(|step| step.row == "firewall").map(|step| step.act.to_string());
@@ -195,7 +196,7 @@ mod tests {
         assert_eq!((judged.steps.len(), judged.verdict), (0, super::super::HostVerdict::Unknown));
         let link: FileState = FileState::null_link();
         facts.files.ufw = Known::Absent;
-        facts.files.enabled = Known::Yes(["firewalld.service".to_owned()].into());
+        facts.files.enabled_units = Known::Yes(["firewalld.service".to_owned()].into());
         facts.files.firewalld_policies = [Known::Yes(link), Known::Absent];
         let judged = judge(&facts, &wanted(true)).unwrap();
         assert_eq!(judged.steps.len(), 1, "a link in the place of the file stays");
@@ -299,7 +300,7 @@ mod tests {
         live.addresses =
             Known::Yes(vec![address("10.0.16.5", 20), address("203.0.113.5", 24), address("fe80::5", 64)]);
         live.vxlan_peers = Known::Yes(vec![[10, 0, 20, 9].into(), [203, 0, 113, 9].into()]);
-        let wanted = HostWanted { interface: Some("eth0".into()), ..wanted(true) };
+        let wanted = HostRequirements { interface: Some("eth0".into()), ..wanted(true) };
 
         let nodes = node_networks::list(&live, &wanted).unwrap();
         assert_eq!(Vec::from_iter(nodes), ["10.0.0.0/24", "10.0.16.0/20", "203.0.113.9"]);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use muster_core::profile::{FORWARDING, SYSCTL_FILE};
 
-use super::{HostWanted, machine};
+use super::{HostRequirements, machine};
 use crate::probe::is_bridge_of_pods;
 use crate::{LiveFacts, SysctlFile};
 
@@ -23,13 +23,13 @@ fn interface_of<'a>(path: &'a str, family: &str) -> Option<&'a str> {
 }
 
 /// The switches that are off on interfaces that receive k3s's packets, as sysctl keys.
-pub(super) fn closed(key: &str, live: &LiveFacts, wanted: &HostWanted) -> Vec<String> {
+pub(super) fn list_disabled_switches(key: &str, live: &LiveFacts, wanted: &HostRequirements) -> Vec<String> {
     let node_interface = machine::interface_name(live, wanted);
-    live.forwarding.yes().map(|all| closed_among(key, all, node_interface)).unwrap_or_default()
+    live.forwarding.yes().map(|all| list_disabled_among(key, all, node_interface)).unwrap_or_default()
 }
 
-/// Like `closed`, for switches given by their paths.
-pub(crate) fn closed_among(
+/// Like `list_disabled_switches`, for switches given by their paths.
+pub(crate) fn list_disabled_among(
     key: &str,
     switches: &BTreeMap<String, String>,
     node_interface: Option<&str>,
@@ -46,7 +46,7 @@ pub(crate) fn closed_among(
 
 /// Replays the sysctl files in boot order, with Muster's own at its place. Returns the file, line and key that
 /// leave forwarding off in the end, if any do.
-pub(super) fn off_at_boot<'a>(
+pub(super) fn find_disabling_line<'a>(
     key: &str,
     others: &'a [SysctlFile],
 ) -> Option<(&'a SysctlFile, usize, &'a str)> {
@@ -65,7 +65,7 @@ pub(super) fn off_at_boot<'a>(
             interface_off_by.clear();
         }
         let Some(file) = others.get(position) else { break };
-        for (path, value, line) in &file.sets {
+        for (path, value, line) in &file.assignments {
             let turns_on = value != "0";
             let off_by = if turns_on { None } else { Some((file, *line, path.as_str())) };
             let writes_switch_for_all = match interface_of(path, family) {
@@ -103,7 +103,7 @@ mod tests {
 
     fn file(name: &str, text: &str) -> SysctlFile {
         let name = name.to_owned();
-        SysctlFile { path: format!("/etc/sysctl.d/{name}"), name, sets: parse_file(text) }
+        SysctlFile { path: format!("/etc/sysctl.d/{name}"), name, assignments: parse_file(text) }
     }
 
     #[test]
@@ -172,7 +172,7 @@ mod tests {
                 Some(1),
             ),
         ] {
-            assert_eq!(off_at_boot(key, &files).map(|(_, line, _)| line), found, "{what}");
+            assert_eq!(find_disabling_line(key, &files).map(|(_, line, _)| line), found, "{what}");
         }
     }
 
@@ -189,13 +189,16 @@ mod tests {
         .map(|(path, value)| (path.to_owned(), value.to_owned()))
         .into();
         assert_eq!(
-            closed_among(FORWARDING, &switches, Some("eth0.100")),
+            list_disabled_among(FORWARDING, &switches, Some("eth0.100")),
             [
                 "net.ipv4.conf.default.forwarding",
                 "net/ipv4/conf/eth0.100/forwarding",
                 "net/ipv4/conf/flannel.1/forwarding"
             ]
         );
-        assert_eq!(closed_among(IPV6_FORWARDING, &switches, Some("eth1")), ["net.ipv6.conf.eth1.forwarding"]);
+        assert_eq!(
+            list_disabled_among(IPV6_FORWARDING, &switches, Some("eth1")),
+            ["net.ipv6.conf.eth1.forwarding"]
+        );
     }
 }

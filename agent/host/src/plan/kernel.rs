@@ -10,16 +10,16 @@ use muster_core::profile::{
 use muster_core::types::{Known, Unread, try_known};
 use muster_sys::edge::fs::mounts::Mount;
 
-use super::forwarding::{closed, is_read_after_musters, off_at_boot};
+use super::forwarding::{find_disabling_line, is_read_after_musters, list_disabled_switches};
 use super::managed_file::managed_file;
 use super::modules::advise_extra_modules;
-use super::{HostAct, HostVerdict, HostWanted, RowResult, few};
-use crate::facts::sysctl::{key_path, plain};
+use super::{HostAct, HostRequirements, HostVerdict, RowResult, abbreviate_list};
+use crate::facts::sysctl::{collapse_whitespace, key_path};
 use crate::{FileFacts, FileState, HostFacts, LiveFacts, SysctlFile, render};
 
-pub(super) fn module(name: &'static str, files: &FileFacts, live: &LiveFacts) -> Option<RowResult> {
-    if try_fact!(*live.effects.get(name)?).is_some() {
-        let is_loaded = live.loaded.yes().is_some_and(|loaded| loaded.contains(name));
+pub(super) fn judge_module(name: &'static str, files: &FileFacts, live: &LiveFacts) -> Option<RowResult> {
+    if try_fact!(*live.module_features.get(name)?).is_some() {
+        let is_loaded = live.loaded_modules.yes().is_some_and(|loaded| loaded.contains(name));
         return Some(RowResult::ok(if is_loaded { "loaded" } else { "built in" }));
     }
     let Some(manager) = try_fact!(live.container) else { return Some(plan_module_load(name, files)) };
@@ -43,14 +43,15 @@ fn plan_module_load(name: &'static str, files: &FileFacts) -> RowResult {
 }
 
 /// Plans the file of modules to load at boot: the required ones that are not built in.
-pub(super) fn keep_modules(facts: &HostFacts, wanted: &HostWanted) -> RowResult {
+pub(super) fn plan_modules_file(facts: &HostFacts, wanted: &HostRequirements) -> RowResult {
     let before = try_fact!(facts.files.modules_file);
     let in_file = |name: &str| {
         before.and_then(FileState::text).is_some_and(|text| text.lines().any(|line| line.trim() == name))
     };
     let mut unread = None;
     let mut to_persist = Vec::new();
-    let is_required = |row: &&muster_core::profile::Row| !wanted.skip.contains(row.name) && wanted.asks(row);
+    let is_required =
+        |row: &&muster_core::profile::Row| !wanted.skip.contains(row.name) && wanted.requires(row);
     for row in ROWS.iter().filter(is_required) {
         let RowKind::Module(name, _) = row.kind else { continue };
         match built_in(name, facts) {
@@ -80,7 +81,7 @@ fn built_in(name: &str, facts: &HostFacts) -> Known<()> {
         return listed;
     }
     let Some(live) = &facts.live else { return listed };
-    match (live.effects.get(name), &live.loaded) {
+    match (live.module_features.get(name), &live.loaded_modules) {
         (Some(Known::Yes(())), Known::Yes(loaded)) if loaded.contains(name) => Known::Absent,
         // The feature works although no such module is loaded, so it is built in.
         (Some(Known::Yes(())), Known::Yes(_) | Known::Absent) => Known::Yes(()),
@@ -93,17 +94,17 @@ fn built_in(name: &str, facts: &HostFacts) -> Known<()> {
 }
 
 /// Judges a sysctl of the running kernel. A key that appears only once a planned module is loaded is no fault.
-pub(super) fn sysctl(
+pub(super) fn judge_sysctl(
     key: &'static str,
     wanted_value: SysctlValue,
     facts: &HostFacts,
-    wanted: &HostWanted,
+    wanted: &HostRequirements,
 ) -> Option<RowResult> {
     let live = facts.live.as_ref()?;
     let value = match live.sysctls.get(key)? {
-        Known::Yes(value) => plain(value),
+        Known::Yes(value) => collapse_whitespace(value),
         Known::Absent if comes_with_planned_module(key, live, wanted) => {
-            return Some(RowResult::ok("comes with its module").harmless());
+            return Some(RowResult::ok("comes with its module").only_warn());
         }
         Known::Absent => {
             return Some(RowResult::missing(
@@ -152,15 +153,20 @@ pub(super) fn sysctl(
 }
 
 /// Checks forwarding on each interface that receives k3s's packets. Called once the global switch is on.
-fn judge_interfaces(key: &'static str, value: &str, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+fn judge_interfaces(
+    key: &'static str,
+    value: &str,
+    live: &LiveFacts,
+    wanted: &HostRequirements,
+) -> RowResult {
     if let Known::Unknown(unread) = &live.forwarding {
         return RowResult::unknown(unread);
     }
-    let off_keys = closed(key, live, wanted);
+    let off_keys = list_disabled_switches(key, live, wanted);
     if off_keys.is_empty() {
         return RowResult::ok(value);
     }
-    let detail = format!("{} is 0, wanted 1", few(&off_keys));
+    let detail = format!("{} is 0, wanted 1", abbreviate_list(&off_keys));
     let turn_on = |key: String| HostAct::SetSysctl { key, before: "0".to_owned(), after: "1".to_owned() };
     plan_if_writable(detail, off_keys.into_iter().map(turn_on).collect(), live)
 }
@@ -186,7 +192,7 @@ fn plan_if_writable(detail: String, steps: Vec<HostAct>, live: &LiveFacts) -> Ro
 /// The interface that would lose its default route: with IPv6 forwarding on, the kernel ignores router
 /// advertisements unless `accept_ra` is 2.
 fn find_advertised_route(live: &LiveFacts) -> Known<String> {
-    live.advertised.as_ref().and_then(|learned| {
+    live.ra_interfaces.as_ref().and_then(|learned| {
         let first = learned.iter().find(|(_, accept)| accept.trim() != "2");
         first.map_or(Known::Absent, |(interface, _)| Known::Yes(interface.clone()))
     })
@@ -209,26 +215,26 @@ fn module_of(key: &str) -> Option<(&'static str, &'static str)> {
 }
 
 /// Whether a step of this plan loads the module that makes the key.
-fn comes_with_planned_module(key: &str, live: &LiveFacts, wanted: &HostWanted) -> bool {
+fn comes_with_planned_module(key: &str, live: &LiveFacts, wanted: &HostRequirements) -> bool {
     let Some((row, module)) = module_of(key) else { return false };
     !wanted.skip.contains(row)
         && live.container.is_absent()
-        && live.effects.get(module).is_some_and(Known::is_absent)
+        && live.module_features.get(module).is_some_and(Known::is_absent)
 }
 
 /// Keys that the kernel lets only the machine's own network namespace set.
 const HOST_NAMESPACE_KEYS: [&str; 1] = ["net.netfilter.nf_conntrack_max"];
 
 /// Plans Muster's sysctl file, and reports later files that override its values at boot.
-pub(super) fn keep_sysctls(facts: &HostFacts, wanted: &HostWanted) -> RowResult {
+pub(super) fn plan_sysctl_file(facts: &HostFacts, wanted: &HostRequirements) -> RowResult {
     let before = try_fact!(facts.files.sysctl_file);
-    let others = try_fact!(facts.files.sysctl_others).map_or(&[][..], Vec::as_slice);
+    let others = try_fact!(facts.files.other_sysctl_files).map_or(&[][..], Vec::as_slice);
     let musters_lines =
         before.and_then(FileState::text).map(crate::facts::sysctl::parse_file).unwrap_or_default();
     let mut to_persist = Vec::new();
     let mut unread = None;
     let mut overridden = Vec::new();
-    for row in ROWS.iter().filter(|row| !wanted.skip.contains(row.name) && wanted.asks(row)) {
+    for row in ROWS.iter().filter(|row| !wanted.skip.contains(row.name) && wanted.requires(row)) {
         let RowKind::Sysctl(key, wanted_value) = row.kind else { continue };
         let musters_value =
             musters_lines.iter().find(|(path, ..)| *path == key_path(key)).map(|(_, value, _)| value.clone());
@@ -259,12 +265,12 @@ pub(super) fn keep_sysctls(facts: &HostFacts, wanted: &HostWanted) -> RowResult 
     let judged = managed_file(SYSCTL_FILE, &facts.files.sysctl_file, text, facts.owner, unread.as_ref());
     overridden
         .into_iter()
-        .fold(judged, |judged, (detail, next)| judged.also(HostVerdict::Missing, detail, next))
+        .fold(judged, |judged, (detail, next)| judged.add_finding(HostVerdict::Missing, detail, next))
 }
 
 /// Whether a key may be written into Muster's file. procps fails on a missing key, so the key must exist now, or
 /// come with a module that Muster will load.
-fn can_persist(key: &'static str, facts: &HostFacts, wanted: &HostWanted) -> Known<()> {
+fn can_persist(key: &'static str, facts: &HostFacts, wanted: &HostRequirements) -> Known<()> {
     let Some(live) = &facts.live else {
         // The kernel of an image is unknown.
         return Known::Yes(());
@@ -318,7 +324,7 @@ fn is_met_without_muster(
 fn find_last_assignment<'a>(key: &str, files: &'a [SysctlFile]) -> Option<(&'a str, &'a str, usize)> {
     let path = key_path(key);
     files.iter().rev().find_map(|file| {
-        let (_, value, line) = file.sets.iter().rev().find(|(set, ..)| *set == path)?;
+        let (_, value, line) = file.assignments.iter().rev().find(|(set, ..)| *set == path)?;
         Some((file.path.as_str(), value.as_str(), *line))
     })
 }
@@ -326,7 +332,7 @@ fn find_last_assignment<'a>(key: &str, files: &'a [SysctlFile]) -> Option<(&'a s
 /// The larger of the wanted value and those in other files, because Muster must not lower it.
 fn largest_value(key: &str, minimum: u64, others: &[SysctlFile]) -> u64 {
     let path = key_path(key);
-    let set = others.iter().flat_map(|file| &file.sets).filter(|(set, ..)| *set == path);
+    let set = others.iter().flat_map(|file| &file.assignments).filter(|(set, ..)| *set == path);
     set.filter_map(|(_, value, _)| value.parse().ok()).max().unwrap_or(0).max(minimum)
 }
 
@@ -334,7 +340,7 @@ fn largest_value(key: &str, minimum: u64, others: &[SysctlFile]) -> u64 {
 fn later_override(key: &str, wanted_value: SysctlValue, others: &[SysctlFile]) -> Option<(String, String)> {
     let next = || format!("remove the line, or leave this row to others: host.skip = [\"sysctl.{key}\"]");
     if matches!(key, FORWARDING | IPV6_FORWARDING) {
-        let (file, line, path) = off_at_boot(key, others)?;
+        let (file, line, path) = find_disabling_line(key, others)?;
         let set = if path.contains('.') { path.to_owned() } else { path.replace('/', ".") };
         let detail = format!("line {line} of {} sets {set} to 0 at boot: forwarding is off then", file.path);
         return Some((detail, next()));
@@ -351,7 +357,7 @@ fn later_override(key: &str, wanted_value: SysctlValue, others: &[SysctlFile]) -
 }
 
 /// Makes NetworkManager leave k3s's interfaces alone. No row if it is not installed.
-pub(super) fn network_manager(facts: &HostFacts) -> Option<RowResult> {
+pub(super) fn plan_network_manager(facts: &HostFacts) -> Option<RowResult> {
     try_fact!(facts.files.network_manager)?;
     let text = Some(render::network_manager_file());
     Some(managed_file(NETWORK_MANAGER_FILE, &facts.files.network_manager_file, text, facts.owner, None))

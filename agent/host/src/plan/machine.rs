@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use muster_core::identity::hashes::tells_nothing;
+use muster_core::identity::hashes::is_placeholder_id;
 use muster_core::profile::{LOGIND_FILE, Package};
 use muster_core::types::{Known, try_yes};
 use muster_k3s::config::memory_reserve::MissingReserve;
 
 use super::managed_file::managed_file;
-use super::{HostWanted, RowResult};
+use super::{HostRequirements, RowResult};
 use crate::{HostAct, HostFacts, Link, LiveFacts, render};
 
 /// The limit of open files in k3s's unit.
@@ -17,7 +17,7 @@ const OPEN_FILES: u64 = 1_048_576;
 /// The smallest MTU that IPv6 allows.
 const MIN_MTU: u32 = 1_280;
 
-pub(super) fn machine_id(facts: &HostFacts) -> Option<RowResult> {
+pub(super) fn judge_machine_id(facts: &HostFacts) -> Option<RowResult> {
     let id = try_fact!(facts.files.machine_id).map_or("", String::as_str);
     let is_id_empty = matches!(id, "" | "uninitialized");
     Some(match (&facts.live, is_id_empty) {
@@ -43,10 +43,10 @@ pub(super) fn machine_id(facts: &HostFacts) -> Option<RowResult> {
 
 /// Plans the drop-in that lets logind delay a shutdown until the pods have ended. If the operator has set that
 /// limit in another file, Muster writes no drop-in, and removes an earlier one.
-pub(super) fn logind(facts: &HostFacts, period: Duration) -> Option<RowResult> {
+pub(super) fn plan_logind(facts: &HostFacts, period: Duration) -> Option<RowResult> {
     let files = &facts.files;
     try_fact!(files.logind)?;
-    let operators_file = try_fact!(files.logind_own);
+    let operators_file = try_fact!(files.operators_logind_file);
     if files.logind_file.is_absent()
         && let Some(path) = operators_file
     {
@@ -56,7 +56,7 @@ pub(super) fn logind(facts: &HostFacts, period: Duration) -> Option<RowResult> {
     Some(managed_file(LOGIND_FILE, &files.logind_file, wanted_text, facts.owner, None))
 }
 
-pub(super) fn automatic_reboot(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn judge_automatic_reboot(facts: &HostFacts, wanted: &HostRequirements) -> Option<RowResult> {
     if !wanted.reboots_in_turn {
         return None;
     }
@@ -68,7 +68,7 @@ pub(super) fn automatic_reboot(facts: &HostFacts, wanted: &HostWanted) -> Option
 }
 
 /// Warns if sudo's `secure_path` hides Muster. Says nothing if sudo's files cannot be read, as without root.
-pub(super) fn sudo_path(facts: &HostFacts) -> Option<RowResult> {
+pub(super) fn judge_sudo_path(facts: &HostFacts) -> Option<RowResult> {
     let path = facts.files.sudo_path_file.yes()?;
     Some(RowResult::missing(
         "sudo finds neither muster nor k3s, because its secure_path lacks /usr/local/bin",
@@ -78,7 +78,7 @@ pub(super) fn sudo_path(facts: &HostFacts) -> Option<RowResult> {
     ))
 }
 
-pub(super) fn memory_reserve(cause: MissingReserve) -> RowResult {
+pub(super) fn report_missing_reserve(cause: MissingReserve) -> RowResult {
     let next = match cause {
         MissingReserve::Off => {
             "this gives pods less memory, and restarts k3s on one machine at a time: muster config set \
@@ -92,10 +92,10 @@ pub(super) fn memory_reserve(cause: MissingReserve) -> RowResult {
     RowResult::missing("the kubelet keeps no memory for k3s, so a pod that leaks memory can stop it", next)
 }
 
-pub(super) fn product_uuid(live: &LiveFacts) -> Option<RowResult> {
+pub(super) fn judge_product_uuid(live: &LiveFacts) -> Option<RowResult> {
     // Many small boards and containers have no firmware tables.
     let uuid = try_fact!(live.product_uuid)?.to_ascii_lowercase();
-    Some(if tells_nothing(&uuid) {
+    Some(if is_placeholder_id(&uuid) {
         RowResult::missing(
             format!("the maker's uuid {uuid} is a filler that other machines have too"),
             "nothing to do while the machine-ids differ; else set it with the maker's tool",
@@ -106,19 +106,22 @@ pub(super) fn product_uuid(live: &LiveFacts) -> Option<RowResult> {
 }
 
 /// The interface of the node's address: the configured one, or that of the default route.
-pub(super) fn interface_name<'a>(live: &'a LiveFacts, wanted: &'a HostWanted) -> Option<&'a str> {
+pub(super) fn interface_name<'a>(live: &'a LiveFacts, wanted: &'a HostRequirements) -> Option<&'a str> {
     let routes = [&live.route4, &live.route6];
     wanted.interface.as_ref().or_else(|| routes.into_iter().find_map(Known::yes)).map(String::as_str)
 }
 
 /// The node's interface, as `interface_name` chooses it, with its properties.
-pub(super) fn interface<'a>(live: &'a LiveFacts, wanted: &'a HostWanted) -> Known<(&'a str, &'a Link)> {
+pub(super) fn node_interface<'a>(
+    live: &'a LiveFacts,
+    wanted: &'a HostRequirements,
+) -> Known<(&'a str, &'a Link)> {
     let Some(name) = interface_name(live, wanted) else { return Known::Absent };
     try_yes!(live.links.as_ref()).get(name).map_or(Known::Absent, |link| Known::Yes((name, link)))
 }
 
-pub(super) fn mtu(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
-    let (name, link) = *try_fact!(interface(live, wanted))?;
+pub(super) fn judge_mtu(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
+    let (name, link) = *try_fact!(node_interface(live, wanted))?;
     if link.mtu >= MIN_MTU {
         return Some(RowResult::ok(format!("{} on {name}", link.mtu)));
     }
@@ -128,8 +131,8 @@ pub(super) fn mtu(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     ))
 }
 
-pub(super) fn hardware_address(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
-    let (name, link) = *try_fact!(interface(live, wanted))?;
+pub(super) fn judge_hardware_address(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
+    let (name, link) = *try_fact!(node_interface(live, wanted))?;
     // A tunnel has no MAC address, so there is nothing to judge.
     let first_byte = link.mac.split(':').next().and_then(|part| u8::from_str_radix(part, 16).ok())?;
     let is_zero = link.mac.bytes().all(|byte| matches!(byte, b'0' | b':'));
@@ -141,7 +144,7 @@ pub(super) fn hardware_address(live: &LiveFacts, wanted: &HostWanted) -> Option<
     Some(RowResult::ok(format!("{} on {name}", link.mac)))
 }
 
-pub(super) fn open_files(live: &LiveFacts) -> Option<RowResult> {
+pub(super) fn judge_open_files(live: &LiveFacts) -> Option<RowResult> {
     let limits = try_fact!(live.init_limits)?;
     Some(match limits.open_files {
         _ if limits.may_raise => RowResult::ok("services get what they ask for"),
@@ -155,7 +158,7 @@ pub(super) fn open_files(live: &LiveFacts) -> Option<RowResult> {
 }
 
 /// Plans to install an optional package, unless what it provides is already there.
-pub(super) fn package(package: Package, facts: &HostFacts) -> RowResult {
+pub(super) fn plan_package(package: Package, facts: &HostFacts) -> RowResult {
     if try_fact!(*facts.files.packages.get(&package).unwrap_or(&Known::Absent)).is_some() {
         return RowResult::ok("installed");
     }
@@ -163,7 +166,7 @@ pub(super) fn package(package: Package, facts: &HostFacts) -> RowResult {
         let next = "install it where the image is built: its package manager may not run here";
         return RowResult::missing(format!("{} is not in this image", package.word()), next);
     }
-    let Some(&manager) = try_fact!(facts.files.manager) else {
+    let Some(&manager) = try_fact!(facts.files.package_manager) else {
         let detail = format!("{} is not installed, and no package manager is known here", package.word());
         return RowResult::missing(detail, "install it by hand; apt-get, dnf, zypper and apk are known");
     };

@@ -54,7 +54,7 @@ pub(super) fn managed_file(
         }
     };
     match unreadable_input {
-        Some(unread) => judged.also(
+        Some(unread) => judged.add_finding(
             HostVerdict::Unknown,
             unread.to_string(),
             "fix the cause; until then the line stays as it is",

@@ -5,25 +5,27 @@ use muster_core::decide::shortcoming::{WithinLimit, free_space, latency, offset,
 use muster_core::profile::Check;
 use muster_core::types::{Known, Why};
 
-use super::{HostVerdict, HostWanted, RowResult};
-use crate::{CertificateSeen, Examined, LiveFacts, PEER_PORTS, PathSeen, PeerAnswer, PortAnswer};
+use super::{HostRequirements, HostVerdict, RowResult};
+use crate::{
+    CertificateValidity, LiveFacts, PEER_PORTS, PeerAnswer, PeerPathMtu, PortAnswer, SlowCheckResults,
+};
 
 /// A certificate with fewer days left is reported. k3s renews those within 120 days of expiry (90 in older
 /// releases) when it starts, so this happens only if it has not restarted for most of a year.
 const RENEW_DAYS: i64 = 30;
 const SECONDS_PER_DAY: i64 = 86_400;
 
-pub(super) fn configuration(wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn judge_configuration(wanted: &HostRequirements) -> Option<RowResult> {
     let (problem, lacks_only_token) = wanted.misconfigured.as_ref()?;
     let judged = RowResult::missing(
         problem.clone(),
         "correct what is named; muster config show prints every value and where it is set",
     );
     // The doctor may run before the machine has its token.
-    Some(if *lacks_only_token { judged.harmless() } else { judged })
+    Some(if *lacks_only_token { judged.only_warn() } else { judged })
 }
 
-pub(super) fn odd_servers(wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn judge_server_count(wanted: &HostRequirements) -> Option<RowResult> {
     // The configuration refuses an even number of servers. etcd may still have an even number of voters, between
     // two membership changes or after a manual one.
     if let Some(voters) = wanted.voters.filter(|voters| *voters > 0) {
@@ -50,9 +52,9 @@ pub(super) fn odd_servers(wanted: &HostWanted) -> Option<RowResult> {
 
 pub(super) fn judge(
     check: Check,
-    seen: &Examined,
+    seen: &SlowCheckResults,
     live: &LiveFacts,
-    wanted: &HostWanted,
+    wanted: &HostRequirements,
 ) -> Option<RowResult> {
     let limits = &wanted.limits;
     Some(match check {
@@ -82,10 +84,10 @@ fn check_limit<T>(seen: &Known<T>, judge: impl FnOnce(&T) -> WithinLimit) -> Row
     }
 }
 
-fn certificates(seen: &Known<Vec<CertificateSeen>>, clock: &Known<i64>) -> Option<RowResult> {
+fn certificates(seen: &Known<Vec<CertificateValidity>>, clock: &Known<i64>) -> Option<RowResult> {
     let seen = try_fact!(*seen)?;
     let now = *try_fact!(*clock)?;
-    let expires_soon = |certificate: &CertificateSeen| {
+    let expires_soon = |certificate: &CertificateValidity| {
         certificate.is_ca_ending(now) || certificate.ends - now < RENEW_DAYS * SECONDS_PER_DAY
     };
     // A CA has its own warning period, so prefer a certificate that needs a warning to one that only expires earlier.
@@ -140,13 +142,13 @@ fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
         RowResult::missing(detail, next)
     } else {
         let reached: Vec<_> = asked.iter().filter(|answer| answer.is_reached()).map(describe).collect();
-        RowResult::ok(reached.join("; ")).also(HostVerdict::Missing, detail, next).harmless()
+        RowResult::ok(reached.join("; ")).add_finding(HostVerdict::Missing, detail, next).only_warn()
     })
 }
 
 /// Judges the path MTU to each peer. A path narrower than the interface breaks pod traffic, because flannel
 /// derives the pods' MTU from the interface.
-fn paths(seen: &[PathSeen]) -> Option<RowResult> {
+fn paths(seen: &[PeerPathMtu]) -> Option<RowResult> {
     let mut passed = Vec::new();
     let mut judged: Vec<(HostVerdict, String, String)> = Vec::new();
     for path in seen {
@@ -172,12 +174,12 @@ fn paths(seen: &[PathSeen]) -> Option<RowResult> {
     Some(RowResult { verdict, findings: judged, ..RowResult::ok(detail) })
 }
 
-fn check_path_mtu(PathSeen { peer, mtu }: &PathSeen) -> Known<WithinLimit> {
+fn check_path_mtu(PeerPathMtu { peer, mtu }: &PeerPathMtu) -> Known<WithinLimit> {
     mtu.bytes.clone().map(|bytes| path_mtu(peer, bytes, mtu.own.unwrap_or(bytes), mtu.silent))
 }
 
 /// The warning for a path whose MTU is too small. `None` if it is large enough or unknown.
-pub fn narrow(seen: &PathSeen) -> Option<Why> {
+pub fn warn_of_small_mtu(seen: &PeerPathMtu) -> Option<Why> {
     check_path_mtu(seen).assume_absent("a path that could not be measured gets no warning")?.err()
 }
 
@@ -214,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_way_that_is_narrower_than_the_interface_is_named_and_a_silent_one_says_what_is_lost() {
-        let seen = |peer: &str, bytes: Option<u32>, own, silent| PathSeen {
+        let seen = |peer: &str, bytes: Option<u32>, own, silent| PeerPathMtu {
             peer: peer.into(),
             mtu: PathMtu {
                 bytes: bytes
@@ -259,12 +261,12 @@ mod tests {
     #[test]
     fn certificates_are_judged_by_the_first_that_ends() {
         let now = 1_800_000_000;
-        let seen = |path: &str, begins: i64, ends: i64| CertificateSeen {
+        let seen = |path: &str, begins: i64, ends: i64| CertificateValidity {
             path: path.into(),
             begins: now + begins * SECONDS_PER_DAY,
             ends: now + ends * SECONDS_PER_DAY,
         };
-        let judged = |all: &[CertificateSeen]| {
+        let judged = |all: &[CertificateValidity]| {
             let judged = certificates(&Known::Yes(all.to_vec()), &Known::Yes(now)).unwrap();
             (judged.verdict, judged.detail)
         };
@@ -286,7 +288,7 @@ mod tests {
     #[test]
     fn an_even_number_of_voters_is_told_whatever_was_configured() {
         let judged = |counts, voters| {
-            odd_servers(&HostWanted { counts, voters, ..HostWanted::default() })
+            judge_server_count(&HostRequirements { counts, voters, ..HostRequirements::default() })
                 .map(|judged| (judged.verdict, judged.detail))
         };
         let counts = Some((3, 3));

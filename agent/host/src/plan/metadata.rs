@@ -35,27 +35,27 @@ mod tests {
 
     use super::*;
     use crate::testing::copy_of;
-    use crate::{HostPlan, HostWanted, Scope, Tree, plan, probe_as};
+    use crate::{HostPlan, HostRequirements, Scope, Tree, plan, probe_as};
 
-    fn plan_with(block: Known<MetadataBlock>, wanted: &HostWanted) -> HostPlan {
+    fn plan_with(block: Known<MetadataBlock>, wanted: &HostRequirements) -> HostPlan {
         let tree = copy_of("debian-12.cloud-vm.by-hand");
         let mut facts = probe_as(&Tree::new(tree.path()), Scope::Live);
         facts.live.as_mut().unwrap().metadata_block = block;
         plan(&facts, wanted)
     }
 
-    fn acts(block: MetadataBlock, wanted: &HostWanted) -> Vec<HostAct> {
+    fn acts(block: MetadataBlock, wanted: &HostRequirements) -> Vec<HostAct> {
         let steps = plan_with(Known::Yes(block), wanted).steps;
         steps.into_iter().filter(|step| step.row == METADATA_ROW).map(|step| step.act).collect()
     }
 
-    fn skipping() -> HostWanted {
-        HostWanted { skip: [METADATA_ROW.to_owned()].into(), ..HostWanted::default() }
+    fn skipping() -> HostRequirements {
+        HostRequirements { skip: [METADATA_ROW.to_owned()].into(), ..HostRequirements::default() }
     }
 
     #[test]
     fn the_block_is_set_by_default_and_removed_when_its_row_is_skipped() {
-        let default = HostWanted::default();
+        let default = HostRequirements::default();
         assert_eq!(acts(MetadataBlock::Missing, &default), [HostAct::BlockMetadata(true)]);
         assert_eq!(acts(MetadataBlock::Partial, &default), [HostAct::BlockMetadata(true)]);
         assert_eq!(acts(MetadataBlock::Complete, &default), []);
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn a_kernel_without_routing_rules_runs_no_k3s_unless_the_row_is_skipped() {
         let unsupported = || Known::unknown("the routing rules", "Operation not supported");
-        assert!(!plan_with(unsupported(), &HostWanted::default()).may_run());
+        assert!(!plan_with(unsupported(), &HostRequirements::default()).may_run());
         assert!(plan_with(unsupported(), &skipping()).may_run());
     }
 }

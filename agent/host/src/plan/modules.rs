@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use muster_core::profile::Manager;
 use muster_core::types::Known;
 
-use super::{HostVerdict, HostWanted, RowResult};
+use super::{HostRequirements, HostVerdict, RowResult};
 use crate::{FileFacts, LiveFacts};
 
 /// k3s's iptables rules need one module of each group; the first group is the nf_tables or the legacy backend.
@@ -16,7 +16,7 @@ const IPTABLES_MODULES: [&[&str]; 4] =
 const IPTABLES_VARIANTS: [(&str, &str); 2] = [("nft", "nft_compat"), ("legacy", "ip_tables")];
 
 /// With flannel's default backend, k3s exits on a kernel without VXLAN.
-pub(super) fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     if !matches!(wanted.flannel_backend.as_str(), "" | "vxlan") {
         return None;
     }
@@ -32,12 +32,12 @@ pub(super) fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) ->
     let is_certain = !files.builtin.is_absent()
         && !wanted.options.is_set("flannel-conf")
         && !wanted.options.is_set("flannel-backend");
-    Some(if is_certain { judged } else { judged.harmless() })
+    Some(if is_certain { judged } else { judged.only_warn() })
 }
 
-pub(super) fn iptables(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+pub(super) fn iptables(files: &FileFacts, live: &LiveFacts, wanted: &HostRequirements) -> RowResult {
     let is_available = |name: &&str| {
-        let feature_works = live.effects.get(name).is_some_and(|effect| effect.yes().is_some());
+        let feature_works = live.module_features.get(name).is_some_and(|effect| effect.yes().is_some());
         feature_works || find(name, files, live).is_some() || wanted.skip.contains(&format!("module.{name}"))
     };
     let unmet = IPTABLES_MODULES.iter().filter(|group| !group.iter().any(is_available));
@@ -61,14 +61,14 @@ pub(super) fn iptables(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted)
         && live.container.is_absent()
         && wanted.flannel_backend != "none"
         && !wanted.options.is_set("flannel-backend");
-    if is_certain { judged } else { judged.harmless() }
+    if is_certain { judged } else { judged.only_warn() }
 }
 
 /// If the kernel lacks the module for the host's variant of iptables, returns that module and the other variant.
 /// k3s's bundled iptables needs no check, because it chooses a variant by itself.
 fn find_unsupported_variant(
     files: &FileFacts,
-    wanted: &HostWanted,
+    wanted: &HostRequirements,
     is_available: impl Fn(&&str) -> bool,
 ) -> Option<(&'static str, &'static str)> {
     if wanted.options.is_set("prefer-bundled-bin") {
@@ -82,7 +82,7 @@ fn find_unsupported_variant(
 }
 
 pub(super) fn advise_extra_modules(files: &FileFacts) -> &'static str {
-    match files.manager.yes() {
+    match files.package_manager.yes() {
         // Without the version, dnf installs the modules of the newest kernel, which may not be running.
         Some(Manager::Dnf) => {
             "run: dnf install kernel-modules-extra-$(uname -r). If that version is gone, install kernel and \
@@ -98,14 +98,17 @@ pub(super) fn advise_extra_modules(files: &FileFacts) -> &'static str {
 /// Whether a module is loaded, built in or loadable, in words. `None` if none of the kernel's three lists has it.
 fn find(name: &str, files: &FileFacts, live: &LiveFacts) -> Option<&'static str> {
     let lists_it = |list: &Known<BTreeSet<String>>| list.yes().is_some_and(|list| list.contains(name));
-    let lists =
-        [(&live.loaded, "loaded"), (&files.builtin, "built in"), (&files.loadable, "loaded on demand")];
+    let lists = [
+        (&live.loaded_modules, "loaded"),
+        (&files.builtin, "built in"),
+        (&files.loadable, "loaded on demand"),
+    ];
     lists.into_iter().find(|(list, _)| lists_it(list)).map(|(_, how)| how)
 }
 
 /// The result for modules that no list names.
 fn judge_unlisted(names: &str, files: &FileFacts, live: &LiveFacts, next: &str) -> RowResult {
-    match (&files.loadable, &live.loaded) {
+    match (&files.loadable, &live.loaded_modules) {
         (Known::Yes(_), Known::Yes(_)) => {
             RowResult::missing(format!("this kernel has no module {names}"), next)
         }
@@ -140,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_kernel_without_its_extra_modules_is_refused_with_their_package() {
-        let judged = plan(&without_extra_modules(), &HostWanted::default());
+        let judged = plan(&without_extra_modules(), &HostRequirements::default());
         let worst = judged.worst().unwrap();
 
         assert_eq!((worst.row.as_str(), worst.blocks), ("module.iptables", Blocks::Everything));
@@ -153,8 +156,8 @@ mod tests {
 
     #[test]
     fn missing_modules_do_not_block_a_member_or_another_network_plugin() {
-        let member = HostWanted { k3s_runs: true, ..HostWanted::default() };
-        let own_plugin = HostWanted { flannel_backend: "none".into(), ..HostWanted::default() };
+        let member = HostRequirements { k3s_runs: true, ..HostRequirements::default() };
+        let own_plugin = HostRequirements { flannel_backend: "none".into(), ..HostRequirements::default() };
 
         for wanted in [member, own_plugin] {
             assert!(plan(&without_extra_modules(), &wanted).may_run(), "{wanted:?}");
@@ -167,14 +170,14 @@ mod tests {
             |facts| facts.files.builtin = Known::Absent,
             |facts| facts.files.loadable = Known::Absent,
             |facts| facts.files.loadable = Known::unknown("modules.dep", "denied"),
-            |facts| facts.live.as_mut().unwrap().loaded = Known::Absent,
+            |facts| facts.live.as_mut().unwrap().loaded_modules = Known::Absent,
             |facts| facts.live.as_mut().unwrap().container = Known::Yes("docker".into()),
         ];
 
         for (at, doubt) in doubts.into_iter().enumerate() {
             let mut facts = without_extra_modules();
             doubt(&mut facts);
-            let judged = iptables(&facts.files, facts.live.as_ref().unwrap(), &HostWanted::default());
+            let judged = iptables(&facts.files, facts.live.as_ref().unwrap(), &HostRequirements::default());
             assert!(!judged.blocks, "doubt {at}");
         }
     }
@@ -190,7 +193,7 @@ mod tests {
         built_in.files.builtin = debians;
 
         for facts in [loadable, built_in] {
-            let judged = iptables(&facts.files, facts.live.as_ref().unwrap(), &HostWanted::default());
+            let judged = iptables(&facts.files, facts.live.as_ref().unwrap(), &HostRequirements::default());
             assert_eq!(judged.verdict, HostVerdict::Ok, "{}", judged.detail);
         }
     }
@@ -202,7 +205,7 @@ mod tests {
         loadable.remove("vxlan");
 
         for (backend, blocks) in [("vxlan", Blocks::Everything), ("host-gw", Blocks::Nothing)] {
-            let wanted = HostWanted { flannel_backend: backend.into(), ..HostWanted::default() };
+            let wanted = HostRequirements { flannel_backend: backend.into(), ..HostRequirements::default() };
             assert_eq!(plan(&facts, &wanted).blocks(), blocks, "{backend}");
         }
     }
@@ -224,9 +227,9 @@ mod tests {
             let modules =
                 [module, "xt_comment", "xt_conntrack", "br_netfilter", "vxlan", "overlay", "nf_conntrack"];
             facts.files.loadable = Known::Yes(modules.map(String::from).into());
-            facts.live.as_mut().unwrap().loaded = Known::Yes(BTreeSet::new());
+            facts.live.as_mut().unwrap().loaded_modules = Known::Yes(BTreeSet::new());
 
-            let judged = plan(&facts, &HostWanted::default());
+            let judged = plan(&facts, &HostRequirements::default());
             let finding = judged
                 .findings
                 .iter()

@@ -10,7 +10,7 @@ use muster_sys::edge::net::link::{LinkKind, kind_of};
 use muster_sys::edge::net::netif::routes::Route;
 
 use super::machine::interface_name;
-use super::{HostWanted, RowResult, few};
+use super::{HostRequirements, RowResult, abbreviate_list};
 use crate::LiveFacts;
 
 /// Name prefixes of the bridges that other container engines and hypervisors create.
@@ -68,7 +68,7 @@ struct UsedNetwork {
 
 /// Checks that the pod and service networks contain no address that this machine needs, because k3s would make it
 /// unreachable. For an existing cluster this is only a warning.
-pub(super) fn overlap(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn judge_overlap(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     let networks = &wanted.networks;
     if networks.services.is_empty() {
         return None;
@@ -77,7 +77,7 @@ pub(super) fn overlap(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult
     let found = find_conflicts(&used, live, wanted);
     Some(match (&live.addresses, &live.routes) {
         _ if !found.is_empty() && wanted.knows_cluster => {
-            report(&found, wanted, "network.overlap").harmless()
+            report(&found, wanted, "network.overlap").only_warn()
         }
         _ if !found.is_empty() => report(&found, wanted, "network.overlap"),
         (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => RowResult::unknown(unread),
@@ -86,7 +86,7 @@ pub(super) fn overlap(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult
 }
 
 /// Reports other routes into the pod and service networks. They may be deliberate, so they block nothing.
-pub(super) fn routes(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn judge_routes(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     // Other network plugins create interfaces and routes of any name.
     if !has_flannel(wanted) {
         return None;
@@ -108,7 +108,7 @@ pub(super) fn routes(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult>
 }
 
 /// Checks that the interface named in k3s's `flannel-iface` flag has an address.
-pub(super) fn flannel_interface(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn judge_flannel_interface(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     // With `vpn-auth`, k3s creates the interface itself.
     if !has_flannel(wanted) || wanted.options.is_set("vpn-auth") || wanted.options.is_set("vpn-auth-file") {
         return None;
@@ -126,16 +126,16 @@ pub(super) fn flannel_interface(live: &LiveFacts, wanted: &HostWanted) -> Option
     let judged = RowResult::missing(
         format!(
             "flannel-iface is {name:?}, and no interface of that name has an address here (found: {})",
-            few(&others)
+            abbreviate_list(&others)
         ),
         "bring that interface up, or correct flannel-iface in muster.toml or /etc/rancher/k3s/config.yaml and run \
          muster up. Without flannel-iface, flannel uses the interface of the node's address",
     );
     // Only warn if the flag is right, or unset, for one of the roles that this machine may take.
-    Some(if missing_by_role.iter().all(Option::is_some) { judged } else { judged.harmless() })
+    Some(if missing_by_role.iter().all(Option::is_some) { judged } else { judged.only_warn() })
 }
 
-pub(super) fn has_flannel(wanted: &HostWanted) -> bool {
+pub(super) fn has_flannel(wanted: &HostRequirements) -> bool {
     wanted.flannel_backend != "none"
 }
 
@@ -148,13 +148,13 @@ pub(super) fn is_of_cluster(interface: &str) -> bool {
 
 /// Whether an interface certainly belongs to the machine, and not to a cluster. Other plugins than flannel create
 /// interfaces of any name, so with them only the node's interface is certain.
-fn is_of_machine(interface: &str, live: &LiveFacts, wanted: &HostWanted) -> bool {
+fn is_of_machine(interface: &str, live: &LiveFacts, wanted: &HostRequirements) -> bool {
     let has_machine_name = kind_of(interface) == LinkKind::Machine && !is_of_cluster(interface);
     interface_name(live, wanted) == Some(interface) || (has_flannel(wanted) && has_machine_name)
 }
 
 /// The addresses and networks that the machine cannot do without.
-fn list_essential_addresses(live: &LiveFacts, wanted: &HostWanted) -> Vec<UsedNetwork> {
+fn list_essential_addresses(live: &LiveFacts, wanted: &HostRequirements) -> Vec<UsedNetwork> {
     let address =
         |label: &str, ip: IpAddr| UsedNetwork { label: format!("{label} {ip}"), network: ip.into() };
     let mut used = Vec::new();
@@ -190,7 +190,7 @@ struct Conflict {
 
 /// Finds the pod and service networks that contain something in `used`. A wider route, such as 10.0.0.0/8 over a
 /// VPN, is no conflict, because the cluster's routes are more specific.
-fn find_conflicts(used: &[UsedNetwork], live: &LiveFacts, wanted: &HostWanted) -> Vec<Conflict> {
+fn find_conflicts(used: &[UsedNetwork], live: &LiveFacts, wanted: &HostRequirements) -> Vec<Conflict> {
     // Without flannel, pods may take their addresses from the machines' network by design.
     let pods = if has_flannel(wanted) { wanted.networks.pods.as_slice() } else { &[] };
     let mut found = Vec::new();
@@ -212,7 +212,7 @@ fn find_conflicts(used: &[UsedNetwork], live: &LiveFacts, wanted: &HostWanted) -
             false => old.to_string(),
         };
         found.push(Conflict {
-            detail: format!("the {name} network {network} (k3s.{key}) contains {}", few(&inside)),
+            detail: format!("the {name} network {network} (k3s.{key}) contains {}", abbreviate_list(&inside)),
             remedy: format!("{key} = \"{}\"", networks.iter().map(replace).collect::<Vec<_>>().join(",")),
         });
     }
@@ -224,7 +224,7 @@ fn find_free(
     old: IpNet,
     choices: &[&'static str],
     live: &LiveFacts,
-    wanted: &HostWanted,
+    wanted: &HostRequirements,
 ) -> Option<&'static str> {
     let routes = live.routes.yes().into_iter().flatten().map(|route| route.destination);
     let taken: Vec<IpNet> =
@@ -238,7 +238,7 @@ fn find_free(
     choices.iter().copied().find(|candidate| candidate.parse().is_ok_and(is_free))
 }
 
-fn report(found: &[Conflict], wanted: &HostWanted, row: &str) -> RowResult {
+fn report(found: &[Conflict], wanted: &HostRequirements, row: &str) -> RowResult {
     let details: Vec<&str> = found.iter().map(|item| item.detail.as_str()).collect();
     let remedies: Vec<&str> = found.iter().map(|item| item.remedy.as_str()).collect();
     let existing = format!(
@@ -267,8 +267,8 @@ mod tests {
     use crate::testing::copy_of;
     use crate::{HostFacts, HostFinding, K3sOptions, Scope, Tree, plan, probe_as};
 
-    fn wanted(env: &[(&str, &str)]) -> HostWanted {
-        HostWanted { networks: ClusterNetworks::of(&settings(env)), ..HostWanted::default() }
+    fn wanted(env: &[(&str, &str)]) -> HostRequirements {
+        HostRequirements { networks: ClusterNetworks::of(&settings(env)), ..HostRequirements::default() }
     }
 
     /// A machine with its default route on eth0, and these addresses with their connected routes.
@@ -301,7 +301,7 @@ mod tests {
         facts
     }
 
-    fn finding(facts: &HostFacts, wanted: &HostWanted) -> Option<HostFinding> {
+    fn finding(facts: &HostFacts, wanted: &HostRequirements) -> Option<HostFinding> {
         plan(facts, wanted).findings.into_iter().find(|finding| finding.row.starts_with("network."))
     }
 
@@ -320,7 +320,7 @@ mod tests {
         let mut moved = settings(&[]);
         moved.k3s.service_cidr = "172.29.0.0/16".into();
         assert_eq!(
-            finding(&facts, &HostWanted { networks: ClusterNetworks::of(&moved), ..wanted(&[]) }),
+            finding(&facts, &HostRequirements { networks: ClusterNetworks::of(&moved), ..wanted(&[]) }),
             None
         );
     }
@@ -328,7 +328,7 @@ mod tests {
     #[test]
     fn a_machine_of_an_existing_cluster_is_only_warned() {
         for (k3s_runs, knows_cluster) in [(true, true), (false, true)] {
-            let wanted = HostWanted { k3s_runs, knows_cluster, ..wanted(&[]) };
+            let wanted = HostRequirements { k3s_runs, knows_cluster, ..wanted(&[]) };
             let found = finding(&machine(&[("eth0", "10.42.0.5/24")]), &wanted).unwrap();
             assert_eq!(found.blocks, Blocks::Nothing);
             assert!(!found.why.next.contains("cluster-cidr ="), "{found:?}");
@@ -379,7 +379,10 @@ mod tests {
     fn the_routes_of_host_gw_and_of_other_plugins_are_no_conflict() {
         let facts = with_route(machine(&[]), "eth0", "10.42.1.0/24", Some("192.168.1.12"));
         for backend in ["host-gw", "none"] {
-            assert_eq!(finding(&facts, &HostWanted { flannel_backend: backend.into(), ..wanted(&[]) }), None);
+            assert_eq!(
+                finding(&facts, &HostRequirements { flannel_backend: backend.into(), ..wanted(&[]) }),
+                None
+            );
         }
     }
 
@@ -387,7 +390,8 @@ mod tests {
     fn a_missing_flannel_interface_blocks_if_every_role_names_it() {
         let facts = machine(&[("ens18", "192.168.1.5/24")]);
         let blocks = |roles: &[&str]| {
-            let wanted = HostWanted { options: K3sOptions::of_roles(roles), ..HostWanted::default() };
+            let wanted =
+                HostRequirements { options: K3sOptions::of_roles(roles), ..HostRequirements::default() };
             let mut findings = plan(&facts, &wanted).findings.into_iter();
             findings.find(|finding| finding.row == "flannel-iface").map(|finding| finding.blocks)
         };

@@ -12,7 +12,7 @@ use muster_core::ledger::Record;
 use muster_core::types::Unread;
 use muster_sys::edge::net::netif::Address;
 
-use super::HostWanted;
+use super::HostRequirements;
 use crate::LiveFacts;
 
 /// The other machines that the settings name, or that gossip has found. Gossip can find a new machine before the
@@ -32,7 +32,7 @@ pub(super) fn list_peers(settings: &Settings, record: Option<&Record>) -> BTreeS
 }
 
 /// The subnets and single addresses that cover all known nodes, and this machine's private addresses.
-pub(super) fn list(live: &LiveFacts, wanted: &HostWanted) -> Result<BTreeSet<String>, Unread> {
+pub(super) fn list(live: &LiveFacts, wanted: &HostRequirements) -> Result<BTreeSet<String>, Unread> {
     // If the peers cannot be read, mere advice can do without them. Changing the firewall cannot, because it would
     // delete the rules that admit them.
     let peers = match wanted.peers.clone().into_result() {

@@ -1,10 +1,10 @@
 //! Finds the programs of the host that have taken over the interfaces or the routes of pods.
 
 use super::networks::{has_flannel, is_of_cluster};
-use super::{HostWanted, RowResult};
+use super::{HostRequirements, RowResult};
 use crate::LiveFacts;
 
-pub(super) fn judge(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn judge(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     if !has_flannel(wanted) {
         return None;
     }
@@ -45,8 +45,10 @@ mod tests {
     const VM: &str = "debian-12.cloud-vm.by-hand";
 
     fn find_advice(facts: &HostFacts, backend: &str) -> Option<String> {
-        let wanted =
-            HostWanted { flannel_backend: backend.into(), ..HostWanted::of(&settings(&[]), true, true) };
+        let wanted = HostRequirements {
+            flannel_backend: backend.into(),
+            ..HostRequirements::of(&settings(&[]), true, true)
+        };
         let finding = plan(facts, &wanted).findings.into_iter().find(|finding| finding.row == "network.pods");
         finding.map(|finding| finding.why.next.to_string())
     }

@@ -3,25 +3,25 @@
 use muster_core::profile::Package;
 use muster_core::types::Known;
 
-use super::{HostWanted, RowResult, minor};
+use super::{HostRequirements, RowResult, minor};
 use crate::{FileFacts, LiveFacts};
 
 /// From k3s 1.36 on, and perhaps earlier, a containerd template cannot use the old flannel fields.
 const MINOR_WITHOUT_FLANNEL_FIELDS: u32 = 36;
 
-fn uses_bundled_containerd(wanted: &HostWanted) -> bool {
+fn uses_bundled_containerd(wanted: &HostRequirements) -> bool {
     !wanted.options.is_set("docker") && !wanted.options.is_set("container-runtime-endpoint")
 }
 
 /// Checks that a custom template for containerd's configuration works with this k3s. `None` if there is none.
-pub(super) fn containerd_template(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn containerd_template(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     if !uses_bundled_containerd(wanted) {
         return None;
     }
     let template = match &live.containerd_template {
         Known::Yes(template) => template,
         Known::Absent => return None,
-        Known::Unknown(unread) => return Some(RowResult::unknown(unread).harmless()),
+        Known::Unknown(unread) => return Some(RowResult::unknown(unread).only_warn()),
     };
     let path = &template.path;
     let restart = if wanted.k3s_runs { ". Then restart k3s" } else { "" };
@@ -43,20 +43,20 @@ pub(super) fn containerd_template(live: &LiveFacts, wanted: &HostWanted) -> Opti
             ),
             next,
         )
-        .harmless(),
+        .only_warn(),
         None if !template.configures_cni && wanted.flannel_backend != "none" => RowResult::missing(
             format!(
                 "{path} does not tell containerd where k3s's network plugins are, so the Node stays NotReady"
             ),
             next,
         )
-        .harmless(),
+        .only_warn(),
         None => RowResult::ok(path.clone()),
     })
 }
 
 /// Reports a data directory on a file system that cannot hold overlayfs. A running k3s reports that itself.
-pub(super) fn snapshotter(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn snapshotter(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     let uses_overlays =
         wanted.options.values("snapshotter").all(|name| name.is_none_or(|name| name == "overlayfs"));
     if wanted.k3s_runs || !uses_overlays || !uses_bundled_containerd(wanted) {
@@ -73,18 +73,18 @@ pub(super) fn snapshotter(live: &LiveFacts, wanted: &HostWanted) -> Option<RowRe
          under [k3s.server-config] and [k3s.agent-config] in muster.toml, which needs more space",
     );
     // In a container this is only a warning: its root is usually an overlay, and k3s may never be meant to run there.
-    Some(if mount.kind == "overlay" && !live.container.is_absent() { judged.harmless() } else { judged })
+    Some(if mount.kind == "overlay" && !live.container.is_absent() { judged.only_warn() } else { judged })
 }
 
 /// Checks that multipathd will not claim iSCSI volumes. `None` unless iSCSI is wanted and multipathd is enabled.
-pub(super) fn multipath(files: &FileFacts, wanted: &HostWanted) -> Option<RowResult> {
-    let enabled = files.enabled.yes()?;
+pub(super) fn multipath(files: &FileFacts, wanted: &HostRequirements) -> Option<RowResult> {
+    let enabled = files.enabled_units.yes()?;
     let starts_at_boot =
         ["multipathd.service", "multipathd.socket"].iter().any(|unit| enabled.contains(*unit));
     if !starts_at_boot || !wanted.packages.contains(Package::Iscsi.word()) {
         return None;
     }
-    if *try_fact!(files.multipath_spares_disks)? {
+    if *try_fact!(files.multipath_excludes_disks)? {
         return Some(RowResult::ok("multipathd has a blacklist, or takes only disks with several paths"));
     }
     Some(RowResult::missing(
@@ -102,18 +102,22 @@ mod tests {
     use muster_core::profile::Blocks;
 
     use crate::testing::{copy_of, put};
-    use crate::{HostFinding, HostWanted, K3sOptions, Scope, Tree, plan, probe_with};
+    use crate::{HostFinding, HostRequirements, K3sOptions, Scope, Tree, plan, probe_with};
 
     const VM: &str = "debian-12.cloud-vm.by-hand";
     const OLD_TEMPLATE: &str = "{{ if not .NodeConfig.NoFlannel }}# settings for the GPU{{ end }}";
 
-    fn finding(root: &Path, row: &str, wanted: &HostWanted) -> Option<HostFinding> {
+    fn finding(root: &Path, row: &str, wanted: &HostRequirements) -> Option<HostFinding> {
         let facts = probe_with(&Tree::new(root), Scope::Live, wanted.data_dir.as_deref());
         plan(&facts, wanted).findings.into_iter().find(|finding| finding.row == row)
     }
 
-    fn release(version: &str) -> HostWanted {
-        HostWanted { k3s_version: version.into(), data_dir: Some("/srv/k3s".into()), ..HostWanted::default() }
+    fn release(version: &str) -> HostRequirements {
+        HostRequirements {
+            k3s_version: version.into(),
+            data_dir: Some("/srv/k3s".into()),
+            ..HostRequirements::default()
+        }
     }
 
     #[test]
@@ -132,7 +136,7 @@ mod tests {
         let tree = copy_of(VM);
         let wanted = release("v1.36.3+k3s1");
         put(tree.path(), "/srv/k3s/agent/etc/containerd/config.toml.tmpl", OLD_TEMPLATE);
-        let docker = HostWanted { options: K3sOptions::of_roles(&["docker: true"]), ..wanted.clone() };
+        let docker = HostRequirements { options: K3sOptions::of_roles(&["docker: true"]), ..wanted.clone() };
         assert_eq!(finding(tree.path(), "containerd.template", &docker), None);
         put(tree.path(), "/srv/k3s/agent/etc/containerd/config-v3.toml.tmpl", "{{ template \"base\" . }}");
         assert_eq!(finding(tree.path(), "containerd.template", &wanted), None);
@@ -151,8 +155,8 @@ mod tests {
         let tree = copy_of(VM);
         put(tree.path(), "/etc/systemd/system/sysinit.target.wants/multipathd.service", "");
         put(tree.path(), "/etc/multipath.conf", "defaults {\n    user_friendly_names yes\n}\n");
-        assert_eq!(finding(tree.path(), "multipath", &HostWanted::default()), None);
-        let iscsi = HostWanted { packages: ["iscsi".to_owned()].into(), ..HostWanted::default() };
+        assert_eq!(finding(tree.path(), "multipath", &HostRequirements::default()), None);
+        let iscsi = HostRequirements { packages: ["iscsi".to_owned()].into(), ..HostRequirements::default() };
         let next = finding(tree.path(), "multipath", &iscsi).unwrap().why.next;
         let lines = next.rsplit_once(": ").unwrap().1.replace("; ", "\n");
         put(tree.path(), "/etc/multipath/conf.d/longhorn.conf", &lines);
@@ -165,7 +169,8 @@ mod tests {
             let tree = copy_of(VM);
             put(tree.path(), "/proc/self/mountinfo", &format!("9 1 0:20 / / rw - {kind} a rw\n"));
             let blocks = |roles: &[&str]| {
-                let wanted = HostWanted { options: K3sOptions::of_roles(roles), ..HostWanted::default() };
+                let wanted =
+                    HostRequirements { options: K3sOptions::of_roles(roles), ..HostRequirements::default() };
                 finding(tree.path(), "disk.snapshotter", &wanted).map(|found| found.blocks)
             };
             assert_eq!(blocks(&["docker: false"]), Some(Blocks::Everything));

@@ -5,7 +5,7 @@ use muster_core::profile::Protocol;
 use muster_core::types::Known;
 use muster_k3s::service::host_ports::HostPort;
 
-use super::{HostWanted, RowResult};
+use super::{HostRequirements, RowResult};
 use crate::{K3sOptions, Listener, LiveFacts};
 
 const INGRESS_ADD_ONS: [&str; 2] = ["traefik", "servicelb"];
@@ -19,7 +19,7 @@ pub(super) fn has_ingress(disabled: &[String], options: &K3sOptions) -> bool {
     !INGRESS_ADD_ONS.iter().any(is_disabled)
 }
 
-pub(super) fn judge(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+pub(super) fn judge(live: &LiveFacts, wanted: &HostRequirements) -> Option<RowResult> {
     // Predict a conflict only while the ingress is yet to start. Afterwards its pods show which ports it really
     // uses.
     let is_disabled_now = INGRESS_ADD_ONS.iter().any(|name| live.disabled_add_ons.contains(name));
@@ -74,7 +74,7 @@ mod tests {
     }
 
     fn find(facts: &HostFacts, has_ingress: bool, k3s_runs: bool) -> Option<HostFinding> {
-        let wanted = HostWanted { has_ingress, k3s_runs, ..HostWanted::default() };
+        let wanted = HostRequirements { has_ingress, k3s_runs, ..HostRequirements::default() };
         plan(facts, &wanted).findings.into_iter().find(|finding| finding.row == "port.shadowed")
     }
 
@@ -86,9 +86,9 @@ mod tests {
         assert_eq!(find(&listening(Protocol::Udp, 443), true, false), None);
 
         let mut settings = settings(&[]);
-        assert!(HostWanted::of(&settings, false, true).has_ingress);
+        assert!(HostRequirements::of(&settings, false, true).has_ingress);
         settings.k3s.disable.push("servicelb".into());
-        assert!(!HostWanted::of(&settings, false, true).has_ingress);
+        assert!(!HostRequirements::of(&settings, false, true).has_ingress);
         assert!(!has_ingress(&[], &K3sOptions::of_roles(&["disable: [traefik]"])));
     }
 

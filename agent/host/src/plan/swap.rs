@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use muster_core::types::Known;
 
-use super::{HostAct, HostVerdict, RowResult, few};
+use super::{HostAct, HostVerdict, RowResult, abbreviate_list};
 use crate::facts::swap::{FstabLine, device_of, fstab_line, fstab_lines, swap_unit};
 use crate::{Content, FSTAB, FileFacts, FileState, HostFacts, LiveFacts, render};
 
@@ -51,14 +51,17 @@ fn plan_swapoff(live: &LiveFacts, judged: &mut RowResult, details: &mut Vec<Stri
     let Some(swaps) = value_or_report(&live.swaps, judged).filter(|swaps| !swaps.is_empty()) else { return };
     let paths: Vec<&str> = swaps.iter().map(|swap| swap.path.as_str()).collect();
     if let Some(manager) = value_or_report(&live.container, judged) {
-        details.push(format!("active on {}, outside this {manager} container", few(&paths)));
+        details.push(format!("active on {}, outside this {manager} container", abbreviate_list(&paths)));
         judged.findings.push((
             HostVerdict::Missing,
-            format!("swap on {} belongs to the machine outside this {manager} container", few(&paths)),
+            format!(
+                "swap on {} belongs to the machine outside this {manager} container",
+                abbreviate_list(&paths)
+            ),
             "turn it off there if you want it off; k3s runs with it".into(),
         ));
     } else if live.container.is_absent() {
-        details.push(format!("active on {}", few(&paths)));
+        details.push(format!("active on {}", abbreviate_list(&paths)));
         for swap in swaps {
             judged.steps.push(HostAct::SwapOff { path: swap.path.clone(), priority: swap.priority });
         }
@@ -86,7 +89,7 @@ fn plan_fstab_edit(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<
                 let line = text.trim_end();
                 lines.extend([format!("-{line}"), format!("+{}{line}", render::FSTAB_MARK)]);
             }
-            FstabLine::Nonsense => malformed_lines.push(format!("line {}", number + 1)),
+            FstabLine::Malformed => malformed_lines.push(format!("line {}", number + 1)),
             FstabLine::Comment | FstabLine::Other => {}
         }
     }
@@ -95,7 +98,7 @@ fn plan_fstab_edit(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<
             HostVerdict::Unknown,
             format!(
                 "{} of {FSTAB}: fewer than three fields; nothing was changed there",
-                few(&malformed_lines)
+                abbreviate_list(&malformed_lines)
             ),
             "correct it, or put # in front".into(),
         ));
@@ -103,7 +106,7 @@ fn plan_fstab_edit(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<
     if swap_lines.is_empty() {
         return false;
     }
-    let swap_lines = few(&swap_lines);
+    let swap_lines = abbreviate_list(&swap_lines);
     details.push(format!("{FSTAB} has {swap_lines}"));
     judged.steps.push(HostAct::PutFile {
         path: FSTAB.into(),
@@ -144,7 +147,7 @@ fn plan_masks(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<Strin
         }
     }
     if !masked.is_empty() {
-        details.push(format!("started again by {}", few(&masked)));
+        details.push(format!("started again by {}", abbreviate_list(&masked)));
     } else if masks_zram_file {
         details.push("made by the zram generator".into());
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 
-use muster_core::profile::{Effect, Protocol, ROWS, RowKind};
+use muster_core::profile::{ModuleEvidence, Protocol, ROWS, RowKind};
 use muster_core::types::{Known, try_known, try_yes};
 use muster_k3s::Paths;
 use muster_k3s::config::config_file::musters_keys;
@@ -41,13 +41,13 @@ pub(super) fn live(tree: &Tree, known_listeners: Option<Known<Vec<Listener>>>) -
 }
 
 fn all_but_listeners(tree: &Tree) -> LiveFacts {
-    let file_systems = tree.text("/proc/filesystems").map(|text| kernel::parse_filesystems(&text));
+    let file_systems = tree.read_text("/proc/filesystems").map(|text| kernel::parse_filesystems(&text));
     let mut effects = BTreeMap::new();
     let mut sysctls = BTreeMap::new();
     for row in ROWS {
         match row.kind {
             RowKind::Module(name, effect) => {
-                effects.insert(name, effect_seen(tree, effect, &file_systems));
+                effects.insert(name, probe_module_effect(tree, effect, &file_systems));
             }
             RowKind::Sysctl(key, _) => {
                 sysctls.insert(key, sysctl_value(tree, key));
@@ -62,22 +62,22 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
     LiveFacts {
         container: container(tree),
         swaps: parsed(tree, "/proc/swaps", swap::parse_swaps),
-        loaded: tree.text("/proc/modules").map(|text| kernel::parse_modules(&text)),
-        effects,
+        loaded_modules: tree.read_text("/proc/modules").map(|text| kernel::parse_modules(&text)),
+        module_features: effects,
         sysctls,
         proc_mounts: proc_mounts(tree),
-        advertised: advertised(tree, &routes6),
+        ra_interfaces: advertised(tree, &routes6),
         uplink_accept_ra: route4
             .as_ref()
-            .and_then(|name| tree.text(&format!("/proc/sys/net/ipv6/conf/{name}/accept_ra"))),
+            .and_then(|name| tree.read_text(&format!("/proc/sys/net/ipv6/conf/{name}/accept_ra"))),
         k3s: k3s_process(tree),
         forwarding: forwarding(tree),
         noexec: noexec(tree, Path::new(DEFAULT_DATA_DIR)),
         images_mount: images_mount(tree, Path::new(DEFAULT_DATA_DIR)),
         containerd_template: containerd_template(tree, Path::new(DEFAULT_DATA_DIR)),
-        programs: fallback_bin_dir(tree),
-        kmsg: tree.there("/dev/kmsg"),
-        host_name: tree.text("/proc/sys/kernel/hostname").map(|name| name.trim().to_owned()),
+        fallback_bin_dir: fallback_bin_dir(tree),
+        kmsg: tree.exists("/dev/kmsg"),
+        host_name: tree.read_text("/proc/sys/kernel/hostname").map(|name| name.trim().to_owned()),
         memory_kib: parsed(tree, "/proc/meminfo", |text| {
             kernel::parse_memory_kib(text).ok_or("it has no MemTotal")
         }),
@@ -102,21 +102,23 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         host_ports: list_host_ports(tree.root()),
         disabled_add_ons: k3s_config.get("disable").map(ToString::to_string).unwrap_or_default(),
         name_servers: name_servers(tree),
-        selinux: tree.text("/sys/fs/selinux/enforce").map(|text| text.trim() == "1"),
-        apparmor: tree.text("/sys/module/apparmor/parameters/enabled").map(|text| text.trim() == "Y"),
+        selinux: tree.read_text("/sys/fs/selinux/enforce").map(|text| text.trim() == "1"),
+        apparmor: tree.read_text("/sys/module/apparmor/parameters/enabled").map(|text| text.trim() == "Y"),
         init_limits: init_limits(tree),
         links: links(tree),
-        product_uuid: tree.text("/sys/class/dmi/id/product_uuid").map(|uuid| uuid.trim().to_owned()),
+        product_uuid: tree.read_text("/sys/class/dmi/id/product_uuid").map(|uuid| uuid.trim().to_owned()),
     }
 }
 
 fn cgroups(tree: &Tree) -> Known<Cgroups> {
-    if tree.names("/sys/fs/cgroup").yes().is_some_and(Vec::is_empty) {
+    if tree.list_names("/sys/fs/cgroup").yes().is_some_and(Vec::is_empty) {
         return Known::Yes(Cgroups::Unmounted);
     }
-    tree.text("/sys/fs/cgroup/cgroup.controllers")
+    tree.read_text("/sys/fs/cgroup/cgroup.controllers")
         .map(|text| Cgroups::V2(kernel::parse_controllers(&text)))
-        .or_else(|| tree.text("/proc/cgroups").map(|text| Cgroups::V1(kernel::parse_proc_cgroups(&text))))
+        .or_else(|| {
+            tree.read_text("/proc/cgroups").map(|text| Cgroups::V1(kernel::parse_proc_cgroups(&text)))
+        })
 }
 
 /// The Raspberry Pi's file with the kernel command line. Newer locations come first, because Raspberry Pi OS 12
@@ -124,7 +126,7 @@ fn cgroups(tree: &Tree) -> Known<Cgroups> {
 fn command_line_file(tree: &Tree) -> Option<&'static str> {
     ["/boot/firmware/current/cmdline.txt", "/boot/firmware/cmdline.txt", "/boot/cmdline.txt"]
         .into_iter()
-        .find(|path| tree.there(path).yes().is_some())
+        .find(|path| tree.exists(path).yes().is_some())
 }
 
 pub(crate) fn routes(tree: &Tree, table: RouteTable) -> Known<Vec<Route>> {
@@ -174,17 +176,21 @@ fn flatten<T>(known: Known<Option<T>>) -> Known<T> {
 }
 
 /// Looks for a module's "effect": the path or file system type that exists once the module is loaded or built in.
-pub(crate) fn effect_seen(tree: &Tree, effect: Effect, file_systems: &Known<BTreeSet<String>>) -> Known<()> {
+pub(crate) fn probe_module_effect(
+    tree: &Tree,
+    effect: ModuleEvidence,
+    file_systems: &Known<BTreeSet<String>>,
+) -> Known<()> {
     match (effect, file_systems) {
-        (Effect::Path(path), _) => tree.there(path),
-        (Effect::FileSystem(name), Known::Yes(names)) if names.contains(name) => Known::Yes(()),
-        (Effect::FileSystem(_), Known::Yes(_) | Known::Absent) => Known::Absent,
-        (Effect::FileSystem(_), Known::Unknown(unread)) => Known::Unknown(unread.clone()),
+        (ModuleEvidence::Path(path), _) => tree.exists(path),
+        (ModuleEvidence::FileSystem(name), Known::Yes(names)) if names.contains(name) => Known::Yes(()),
+        (ModuleEvidence::FileSystem(_), Known::Yes(_) | Known::Absent) => Known::Absent,
+        (ModuleEvidence::FileSystem(_), Known::Unknown(unread)) => Known::Unknown(unread.clone()),
     }
 }
 
 pub(crate) fn sysctl_value(tree: &Tree, key: &str) -> Known<String> {
-    tree.text(&format!("/proc/sys/{}", sysctl::key_path(key))).map(|value| value.trim().to_owned())
+    tree.read_text(&format!("/proc/sys/{}", sysctl::key_path(key))).map(|value| value.trim().to_owned())
 }
 
 /// The PID namespace of the machine itself; the kernel gives it this number at boot.
@@ -195,7 +201,7 @@ const FIRST_PID_NAMESPACE: &str = "pid:[4026531836]";
 /// virtual machine.
 pub fn container(tree: &Tree) -> Known<String> {
     for path in ["/run/systemd/container", "/run/host/container-manager"] {
-        match tree.text(path) {
+        match tree.read_text(path) {
             Known::Absent => {}
             known => return known.map(|name| name.trim().to_owned()),
         }
@@ -205,7 +211,7 @@ pub fn container(tree: &Tree) -> Known<String> {
         return Known::Absent;
     }
     for (path, name) in [("/.dockerenv", "docker"), ("/run/.containerenv", "podman")] {
-        match tree.there(path) {
+        match tree.exists(path) {
             Known::Absent => {}
             known => return known.map(|()| name.to_owned()),
         }
@@ -221,7 +227,7 @@ fn fallback_bin_dir(tree: &Tree) -> Known<(String, bool)> {
     if tree.root() != Path::new("/") {
         return Known::Absent;
     }
-    let Some(directory) = muster_k3s::other_programs() else { return Known::Absent };
+    let Some(directory) = muster_k3s::fallback_bin_dir() else { return Known::Absent };
     Known::Yes((directory.to_owned(), !muster_k3s::is_read_only(Path::new(directory))))
 }
 
@@ -229,7 +235,7 @@ fn fallback_bin_dir(tree: &Tree) -> Known<(String, bool)> {
 /// a sandboxed unit its own `/proc`, which is writable even in a container whose `/proc` is not. Writing there
 /// would change the host's settings.
 fn proc_mounts(tree: &Tree) -> Known<Vec<Mount>> {
-    let read = |path| tree.text(path).map(|text| Mount::parse_all(text.as_bytes()));
+    let read = |path| tree.read_text(path).map(|text| Mount::parse_all(text.as_bytes()));
     read("/proc/self/mountinfo").map(|process_mounts| {
         let mut mounts = read("/proc/1/mountinfo").yes().cloned().unwrap_or_default();
         mounts.extend(process_mounts);
@@ -253,7 +259,7 @@ pub(super) fn images_mount(tree: &Tree, data_dir: &Path) -> Known<Mount> {
 pub(super) fn containerd_template(tree: &Tree, data_dir: &Path) -> Known<ContainerdTemplate> {
     for name in ["config-v3.toml.tmpl", "config.toml.tmpl"] {
         let path = data_dir.join("agent/etc/containerd").join(name).display().to_string();
-        match tree.text(&path) {
+        match tree.read_text(&path) {
             Known::Absent => {}
             text => return text.map(|text| ContainerdTemplate::parse(path, &text)),
         }
@@ -263,15 +269,15 @@ pub(super) fn containerd_template(tree: &Tree, data_dir: &Path) -> Known<Contain
 
 /// The mount that holds a path, or will hold it once it exists.
 fn mount_of(tree: &Tree, path: &Path) -> Known<Mount> {
-    tree.real(path).and_then(|real| {
-        let mounts = tree.text("/proc/self/mountinfo").map(|text| Mount::parse_all(text.as_bytes()));
+    tree.real_path(path).and_then(|real| {
+        let mounts = tree.read_text("/proc/self/mountinfo").map(|text| Mount::parse_all(text.as_bytes()));
         flatten(mounts.map(|mounts| Mount::covering(&mounts, Path::new(&real)).cloned()))
     })
 }
 
 /// Whether a k3s process is a server or an agent, rather than a short command such as `k3s kubectl`.
 fn is_daemon(tree: &Tree, pid: &str, name: &str) -> bool {
-    match tree.text(&format!("/proc/{pid}/cmdline")) {
+    match tree.read_text(&format!("/proc/{pid}/cmdline")) {
         // k3s rewrites its command line as one title, so split at spaces too.
         Known::Yes(line) if name == "k3s" => {
             line.split(['\0', ' ']).any(|word| matches!(word, "server" | "agent"))
@@ -280,15 +286,15 @@ fn is_daemon(tree: &Tree, pid: &str, name: &str) -> bool {
         Known::Yes(line) => !line.is_empty(),
         Known::Absent => false,
         // The read also fails if the process has just ended, so check whether it still exists.
-        Known::Unknown(_) => !tree.text(&format!("/proc/{pid}/comm")).is_absent(),
+        Known::Unknown(_) => !tree.read_text(&format!("/proc/{pid}/comm")).is_absent(),
     }
 }
 
 /// A process of k3s on this machine. A process in a container has a second PID there, and does not count.
 pub fn k3s_process(tree: &Tree) -> Known<String> {
-    let processes = try_yes!(tree.names("/proc"));
+    let processes = try_yes!(tree.list_names("/proc"));
     for pid in processes.iter().filter(|name| name.bytes().all(|byte| byte.is_ascii_digit())) {
-        let name = tree.text(&format!("/proc/{pid}/comm"));
+        let name = tree.read_text(&format!("/proc/{pid}/comm"));
         // The names that k3s gives itself; its scripts and its short-lived commands have others.
         let Some(name @ ("k3s" | "k3s-server" | "k3s-agent")) = name.yes().map(|name| name.trim()) else {
             continue;
@@ -296,7 +302,7 @@ pub fn k3s_process(tree: &Tree) -> Known<String> {
         if !is_daemon(tree, pid, name) {
             continue;
         }
-        let status = tree.text(&format!("/proc/{pid}/status"));
+        let status = tree.read_text(&format!("/proc/{pid}/status"));
         let pids = status.yes().and_then(|text| text.lines().find_map(|line| line.strip_prefix("NSpid:")));
         if pids.is_none_or(|pids| pids.split_whitespace().count() == 1) {
             return Known::Yes(format!("{name}, process {pid}"));
@@ -310,13 +316,13 @@ pub(crate) fn forwarding(tree: &Tree) -> Known<BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
     for family in ["ipv4", "ipv6"] {
         let directory = format!("/proc/sys/net/{family}/conf");
-        let Some(names) = try_known!(tree.names(&directory)) else { continue };
+        let Some(names) = try_known!(tree.list_names(&directory)) else { continue };
         let is_of_single_pod = |name: &str| kind_of(name) == LinkKind::Container && !is_bridge_of_pods(name);
         for name in
             names.iter().filter(|name| !matches!(name.as_str(), "all" | "lo") && !is_of_single_pod(name))
         {
             // The file is absent if the interface has just disappeared.
-            if let Some(value) = try_known!(tree.text(&format!("{directory}/{name}/forwarding"))) {
+            if let Some(value) = try_known!(tree.read_text(&format!("{directory}/{name}/forwarding"))) {
                 all.insert(format!("net/{family}/conf/{name}/forwarding"), value.trim().to_owned());
             }
         }
@@ -330,8 +336,8 @@ pub(crate) fn is_bridge_of_pods(name: &str) -> bool {
 }
 
 fn init_limits(tree: &Tree) -> Known<InitLimits> {
-    let limits = try_known!(tree.text("/proc/1/limits"));
-    let status = try_yes!(tree.text("/proc/1/status"));
+    let limits = try_known!(tree.read_text("/proc/1/limits"));
+    let status = try_yes!(tree.read_text("/proc/1/status"));
     limits.map_or(Known::Absent, |limits| {
         Known::of_result("/proc/1/limits", parse_init_limits(&limits, &status))
     })
@@ -339,17 +345,18 @@ fn init_limits(tree: &Tree) -> Known<InitLimits> {
 
 fn links(tree: &Tree) -> Known<BTreeMap<String, Link>> {
     const CLASS: &str = "/sys/class/net";
-    let names = try_yes!(tree.names(CLASS));
+    let names = try_yes!(tree.list_names(CLASS));
     let mut links = BTreeMap::new();
     for name in names.into_iter().filter(|name| kind_of(name) != LinkKind::Container) {
         // `bonding_masters` is a file among the directories, and a link may disappear between two reads.
-        let (Known::Yes(mtu), Known::Yes(mac)) =
-            (tree.text(&format!("{CLASS}/{name}/mtu")), tree.text(&format!("{CLASS}/{name}/address")))
-        else {
+        let (Known::Yes(mtu), Known::Yes(mac)) = (
+            tree.read_text(&format!("{CLASS}/{name}/mtu")),
+            tree.read_text(&format!("{CLASS}/{name}/address")),
+        ) else {
             continue;
         };
         let Ok(mtu) = mtu.trim().parse() else { continue };
-        let rp_filter = tree.text(&format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"));
+        let rp_filter = tree.read_text(&format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"));
         let rp_filter = rp_filter.map(|value| value.trim().to_owned());
         links.insert(name, Link { mtu, mac: mac.trim().to_owned(), rp_filter });
     }
@@ -363,7 +370,7 @@ fn advertised(tree: &Tree, routes: &Known<Vec<Route>>) -> Known<Vec<(String, Str
     for route in routes.iter().filter(|route| route.is_default() && route.advertised) {
         // The file is absent if the interface has just disappeared.
         if let Some(value) =
-            try_known!(tree.text(&format!("/proc/sys/net/ipv6/conf/{}/accept_ra", route.interface)))
+            try_known!(tree.read_text(&format!("/proc/sys/net/ipv6/conf/{}/accept_ra", route.interface)))
         {
             learned.push((route.interface.clone(), value.trim().to_owned()));
         }
@@ -405,7 +412,7 @@ fn listeners(tree: &Tree) -> Known<Vec<Listener>> {
 fn name_servers(tree: &Tree) -> Known<Vec<(String, Vec<String>)>> {
     let mut files = Vec::new();
     for path in ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"] {
-        if let Some(text) = try_known!(tree.text(path)) {
+        if let Some(text) = try_known!(tree.read_text(path)) {
             files.push((path.to_owned(), network::parse_name_servers(&text)));
         }
     }

@@ -26,8 +26,8 @@ const IPTABLES_FILES: [(&str, bool, &str); 8] = [
 ];
 
 /// The rules of every firewall that starts at boot. Only "closed" chains are kept: those that end by dropping or
-/// rejecting packets. `enabled` holds the units that start at boot.
-pub(super) fn firewalls(
+/// rejecting packets. `read_enabled_units` holds the units that start at boot.
+pub(super) fn read_firewalls(
     tree: &Tree,
     enabled: &Known<BTreeSet<String>>,
     ufw: &Known<()>,
@@ -47,24 +47,24 @@ pub(super) fn firewalls(
 }
 
 fn saved_ufw(tree: &Tree) -> Known<SavedRules> {
-    let defaults = try_known!(tree.text("/etc/default/ufw")).unwrap_or_default();
+    let defaults = try_known!(tree.read_text("/etc/default/ufw")).unwrap_or_default();
     let mut closed = Vec::new();
     for (path, ipv6) in [("/etc/ufw/user.rules", false), ("/etc/ufw/user6.rules", true)] {
         closed.extend(firewall::ufw_chains(
-            &try_known!(tree.text(path)).unwrap_or_default(),
+            &try_known!(tree.read_text(path)).unwrap_or_default(),
             &defaults,
             ipv6,
         ));
     }
-    Known::Yes(SavedRules { firewall: Firewall::Ufw, place: "ufw".to_owned(), closed })
+    Known::Yes(SavedRules { firewall: Firewall::Ufw, place: "ufw".to_owned(), closed_chains: closed })
 }
 
 fn saved_firewalld(tree: &Tree) -> Known<SavedRules> {
     let read_zone = |zone: &str| {
-        let in_etc = tree.text(&format!("/etc/firewalld/zones/{zone}.xml"));
-        in_etc.or_else(|| tree.text(&format!("/usr/lib/firewalld/zones/{zone}.xml")))
+        let in_etc = tree.read_text(&format!("/etc/firewalld/zones/{zone}.xml"));
+        in_etc.or_else(|| tree.read_text(&format!("/usr/lib/firewalld/zones/{zone}.xml")))
     };
-    let settings = try_known!(tree.text("/etc/firewalld/firewalld.conf")).unwrap_or_default();
+    let settings = try_known!(tree.read_text("/etc/firewalld/firewalld.conf")).unwrap_or_default();
     let zone = try_known!(read_zone(firewall::setting(&settings, "DefaultZone").unwrap_or("public")))
         .unwrap_or_default();
     let trusted = try_known!(read_zone("trusted")).unwrap_or_default();
@@ -72,7 +72,11 @@ fn saved_firewalld(tree: &Tree) -> Known<SavedRules> {
         .into_iter()
         .filter_map(|ipv6| firewall::firewalld_chain(&zone, &trusted, ipv6))
         .collect();
-    Known::Yes(SavedRules { firewall: Firewall::Firewalld, place: "firewalld".to_owned(), closed })
+    Known::Yes(SavedRules {
+        firewall: Firewall::Firewalld,
+        place: "firewalld".to_owned(),
+        closed_chains: closed,
+    })
 }
 
 /// The saved iptables rules that are loaded at boot. A file is left out only if its service is installed and
@@ -87,12 +91,16 @@ fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<S
             format!("/etc/init.d/{service}"),
         ];
         let is_disabled = enabled.yes().is_some_and(|enabled| !enabled.contains(&unit));
-        if is_disabled && service_files.iter().any(|file| tree.there(file).yes().is_some()) {
+        if is_disabled && service_files.iter().any(|file| tree.exists(file).yes().is_some()) {
             continue;
         }
-        if let Some(text) = try_known!(tree.text(path)) {
+        if let Some(text) = try_known!(tree.read_text(path)) {
             let closed = iptables::closed_chains(&text, ipv6);
-            files.push(SavedRules { firewall: Firewall::Iptables, place: path.to_owned(), closed });
+            files.push(SavedRules {
+                firewall: Firewall::Iptables,
+                place: path.to_owned(),
+                closed_chains: closed,
+            });
         }
     }
     Known::Yes(files)
@@ -106,7 +114,7 @@ pub(super) fn multipath_spares_disks(tree: &Tree) -> Known<bool> {
         .map(String::as_str)
         .chain(["/etc/multipath.conf"])
     {
-        match tree.text(path).map(|text| multipath::spares_disks(&text)) {
+        match tree.read_text(path).map(|text| multipath::spares_disks(&text)) {
             Known::Yes(false) => found = Known::Yes(false),
             Known::Absent => {}
             yes_or_unknown => return yes_or_unknown,
@@ -120,7 +128,7 @@ fn matching_files(tree: &Tree, pattern: &str) -> Vec<String> {
     let parts =
         pattern.rsplit_once('/').and_then(|(directory, name)| Some((directory, name.split_once('*')?)));
     let Some((directory, (start, end))) = parts else { return vec![pattern.to_owned()] };
-    let names = tree.names(directory);
+    let names = tree.list_names(directory);
     let names =
         names.yes().into_iter().flatten().filter(|name| name.starts_with(start) && name.ends_with(end));
     names.map(|name| format!("{directory}/{name}")).collect()
@@ -130,11 +138,11 @@ fn matching_files(tree: &Tree, pattern: &str) -> Vec<String> {
 fn saved_nftables(tree: &Tree) -> Known<Vec<SavedRules>> {
     let mut files = Vec::new();
     for main in NFTABLES {
-        let Some(text) = try_known!(tree.text(main)) else { continue };
+        let Some(text) = try_known!(tree.read_text(main)) else { continue };
         let included = firewall::nftables_includes(&text);
         for place in included.iter().flat_map(|path| matching_files(tree, path)).chain([main.to_owned()]) {
-            let closed = nftables::closed_chains(&try_known!(tree.text(&place)).unwrap_or_default());
-            files.push(SavedRules { firewall: Firewall::Nftables, place, closed });
+            let closed = nftables::closed_chains(&try_known!(tree.read_text(&place)).unwrap_or_default());
+            files.push(SavedRules { firewall: Firewall::Nftables, place, closed_chains: closed });
         }
     }
     Known::Yes(files)
@@ -144,11 +152,11 @@ fn saved_nftables(tree: &Tree) -> Known<Vec<SavedRules>> {
 /// runlevels start nothing.
 fn runlevels(tree: &Tree) -> Known<BTreeSet<String>> {
     const RUNLEVELS: &str = "/etc/runlevels";
-    let levels = try_yes!(tree.names(RUNLEVELS));
+    let levels = try_yes!(tree.list_names(RUNLEVELS));
     let mut enabled = BTreeSet::new();
     for level in levels {
         // An entry that is not a directory is skipped.
-        if let Some(names) = try_known!(tree.names(&format!("{RUNLEVELS}/{level}"))) {
+        if let Some(names) = try_known!(tree.list_names(&format!("{RUNLEVELS}/{level}"))) {
             enabled.extend(names.into_iter().map(|name| format!("{name}.service")));
         }
     }
@@ -156,18 +164,18 @@ fn runlevels(tree: &Tree) -> Known<BTreeSet<String>> {
 }
 
 pub(super) fn is_openrc(tree: &Tree) -> bool {
-    ["/usr/lib/systemd/system", "/lib/systemd/system"].into_iter().all(|path| tree.there(path).is_absent())
+    ["/usr/lib/systemd/system", "/lib/systemd/system"].into_iter().all(|path| tree.exists(path).is_absent())
 }
 
-pub(super) fn enabled(tree: &Tree) -> Known<BTreeSet<String>> {
-    if is_openrc(tree) && !tree.there("/etc/runlevels").is_absent() {
+pub(super) fn read_enabled_units(tree: &Tree) -> Known<BTreeSet<String>> {
+    if is_openrc(tree) && !tree.exists("/etc/runlevels").is_absent() {
         return runlevels(tree);
     }
-    let directories = try_yes!(tree.names(FileFacts::UNITS));
+    let directories = try_yes!(tree.list_names(FileFacts::UNITS));
     let mut enabled = BTreeSet::new();
     for directory in directories.iter().filter(|name| name.ends_with(".wants") || name.ends_with(".requires"))
     {
-        if let Some(names) = try_known!(tree.names(&format!("{}/{directory}", FileFacts::UNITS))) {
+        if let Some(names) = try_known!(tree.list_names(&format!("{}/{directory}", FileFacts::UNITS))) {
             enabled.extend(names);
         }
     }

@@ -69,7 +69,7 @@ fn an_unknown_distribution_gets_everything_but_packages() {
         let steps = |plan: &HostPlan| plan.steps.iter().map(|step| step.act.to_string()).collect::<Vec<_>>();
         assert_eq!(steps(&judged), steps(&known), "{os_release:?}");
         assert_eq!(judged.blocks(), known.blocks(), "{os_release:?}");
-        let asked = HostWanted { packages: ["nfs".to_owned()].into(), ..wanted() };
+        let asked = HostRequirements { packages: ["nfs".to_owned()].into(), ..wanted() };
         let judged = plan(&probe_as(&Tree::new(tree.path()), Scope::Live), &asked);
         let finding = judged.findings.iter().find(|finding| finding.row == "package.nfs").unwrap();
         assert!(finding.why.detail.contains("no package manager is known here"), "{finding:?}");

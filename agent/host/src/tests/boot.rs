@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn plan_of(root: &Path, wanted: &HostWanted) -> HostPlan {
+fn plan_of(root: &Path, wanted: &HostRequirements) -> HostPlan {
     plan(&probe_as(&Tree::new(root), Scope::Live), wanted)
 }
 
@@ -59,7 +59,7 @@ fn no_line_of_the_sysctl_file_fails_at_the_boot() {
             );
             put(one.path(), "/lib/modules/6.1.0-56-cloud-amd64/modules.builtin", "kernel/fs/ext4/ext4.ko\n");
         }
-        let asked = HostWanted { skip: [skip.to_owned()].into(), ..wanted() };
+        let asked = HostRequirements { skip: [skip.to_owned()].into(), ..wanted() };
         let text = written(&plan_of(one.path(), &asked), SYSCTL_FILE);
         assert!(!text.contains("net.bridge") && text.contains("ip_forward"), "{skip}: {text}");
     }
@@ -91,7 +91,7 @@ fn ipv6_forwarding_is_asked_for_by_ipv6_and_waits_until_the_default_route_would_
     put(root, "/proc/sys/net/ipv6/conf/all/forwarding", "0\n");
     assert_eq!(row_of(&plan_of(root, &wanted()), KEY), None);
     assert!(!written(&plan_of(root, &wanted()), SYSCTL_FILE).contains("ipv6"));
-    let six = HostWanted { ipv6: true, ..wanted() };
+    let six = HostRequirements { ipv6: true, ..wanted() };
     let sets = |judged: &HostPlan| judged.steps.iter().any(|step| step.row == KEY);
     let line = "net.ipv6.conf.all.forwarding=1";
 
@@ -200,11 +200,11 @@ fn the_kubelet_of_1_35_refuses_control_groups_of_version_1() {
         ("v1.35.0+k3s1", HostVerdict::Missing, Blocks::Everything),
         ("v1.36.2+k3s1", HostVerdict::Missing, Blocks::Everything),
     ] {
-        let judged = plan_of(root, &HostWanted { k3s_version: version.into(), ..wanted() });
+        let judged = plan_of(root, &HostRequirements { k3s_version: version.into(), ..wanted() });
         assert_eq!(row_of(&judged, "cgroup.version").unwrap().0, verdict, "{version}");
         assert_eq!(judged.blocks(), blocks, "{version}: {:#?}", judged.findings);
     }
-    let told = HostWanted {
+    let told = HostRequirements {
         k3s_version: "v1.35.0+k3s1".into(),
         skip: ["cgroup.version".to_owned()].into(),
         ..wanted()
@@ -259,7 +259,7 @@ fn a_machine_booted_from_a_prepared_image_changes_no_file_that_the_image_could_k
 #[test]
 fn an_ipv6_default_route_that_may_be_lost_is_mentioned_and_blocks_nothing() {
     let tree = copy_of(VM);
-    let six = HostWanted { ipv6: true, ..wanted() };
+    let six = HostRequirements { ipv6: true, ..wanted() };
     for (accept, expected) in [("1\n", Some(muster_core::profile::Blocks::Nothing)), ("2\n", None)] {
         let mut facts = probe_as(&Tree::new(tree.path()), Scope::Live);
         let live = facts.live.as_mut().unwrap();

@@ -239,7 +239,7 @@ impl Bolt {
     }
 
     /// Calls a function for every key of a bucket with its value, in order.
-    pub fn each(&self, bucket: &BoltBucket, each: EntryVisitor<'_>) -> Result<(), BoltError> {
+    pub fn for_each_entry(&self, bucket: &BoltBucket, each: EntryVisitor<'_>) -> Result<(), BoltError> {
         self.walk(self.root_page(&bucket.root)?, &mut |(_, key, value)| each(key, value))
     }
 
@@ -515,7 +515,7 @@ mod tests {
         for (bucket, wanted) in found.iter().zip([&[][..], &many, &large]) {
             assert_eq!(bucket.sequence, 7);
             let mut read = Vec::new();
-            bolt.each(bucket, &mut |key, value| {
+            bolt.for_each_entry(bucket, &mut |key, value| {
                 read.push((key.to_vec(), value.to_vec()));
                 Ok(())
             })
@@ -537,7 +537,7 @@ mod tests {
             let bolt = Bolt::open(file, bytes.len() as u64)?;
             let mut count = 0;
             for bucket in bolt.buckets()? {
-                bolt.each(&bucket, &mut |_, _| {
+                bolt.for_each_entry(&bucket, &mut |_, _| {
                     count += 1;
                     Ok(())
                 })?;

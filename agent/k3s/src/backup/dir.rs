@@ -8,7 +8,7 @@ use muster_core::types::{CaHash, ClusterId, Known, try_known};
 use muster_sys::edge::fs::{self, FsError};
 use tempfile::TempDir;
 
-use super::pack::{self, About, PackError};
+use super::pack::{self, BackupHeader, PackError};
 use super::rule;
 
 const BACKUP_EXTENSION: &str = ".muster-backup";
@@ -84,9 +84,9 @@ impl BackupDir {
     }
 
     /// All backups, the latest last, with the sizes of their files. Files that cannot be read are left out.
-    pub fn list(&self) -> Known<Vec<(About, u64)>> {
+    pub fn list(&self) -> Known<Vec<(BackupHeader, u64)>> {
         let Some(names) = try_known!(fs::known_names(&self.0)) else { return Known::Yes(Vec::new()) };
-        let mut found: Vec<(About, u64)> = names
+        let mut found: Vec<(BackupHeader, u64)> = names
             .iter()
             .filter_map(|name| {
                 let path = self.path(name.strip_suffix(BACKUP_EXTENSION)?)?;
@@ -113,9 +113,9 @@ impl BackupDir {
     /// Returns their IDs. Backups of other clusters stay, whatever their age.
     pub fn prune(&self, ca: &CaHash, now_unix: i64, except: Option<&str>) -> Vec<String> {
         let Known::Yes(found) = self.list() else { return Vec::new() };
-        let with_this_ca: Vec<About> =
+        let with_this_ca: Vec<BackupHeader> =
             found.into_iter().map(|(about, _)| about).filter(|about| about.ca == *ca).collect();
-        let kept = rule::kept(&with_this_ca, now_unix);
+        let kept = rule::select_retained(&with_this_ca, now_unix);
         let expired = with_this_ca
             .iter()
             .filter(|about| !kept.contains(about.id.as_str()) && except != Some(&about.id));
@@ -130,7 +130,7 @@ impl BackupDir {
     }
 
     /// Checks that the disk has room for `bytes` more bytes.
-    pub fn has_room(&self, bytes: u64) -> anyhow::Result<()> {
+    pub fn ensure_room(&self, bytes: u64) -> anyhow::Result<()> {
         let dir =
             self.0.ancestors().find(|dir| !fs::known_metadata(dir).is_absent()).unwrap_or(Path::new("/"));
         let Ok(disk) = nix::sys::statvfs::statvfs(dir) else { return Ok(()) };
@@ -152,12 +152,12 @@ impl BackupDir {
 }
 
 /// Checks that a file is a complete backup of this cluster with this name.
-pub fn proven(
+pub fn verify_backup(
     path: &Path,
     id: &str,
     cluster: &ClusterId,
     key: &muster_core::identity::BackupKey,
-) -> Result<About, PackError> {
+) -> Result<BackupHeader, PackError> {
     let (about, _) = pack::open(path, key, None)?;
     if about.id == id && about.cluster_id == *cluster {
         Ok(about)
@@ -186,8 +186,8 @@ mod tests {
             let scratch = backup_dir.scratch_dir().unwrap();
             let file = scratch.path().join("one");
             backup(&file, &header, token, 1_000);
-            assert_eq!(proven(&file, &header.id, &header.cluster_id, &key(token)).unwrap(), header);
-            assert!(proven(&file, "another", &header.cluster_id, &key(token)).is_err());
+            assert_eq!(verify_backup(&file, &header.id, &header.cluster_id, &key(token)).unwrap(), header);
+            assert!(verify_backup(&file, "another", &header.cluster_id, &key(token)).is_err());
             backup_dir.put(&header.id, &file).unwrap();
             names.push(header.id);
         }
@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(backup_dir.prune(&ca, now, None), names[..1]);
         assert_eq!(listed(&backup_dir), names[2..]);
         assert!(path.with_file_name("notes.txt").exists());
-        assert!(backup_dir.has_room(1).is_ok());
-        assert!(backup_dir.has_room(1 << 60).unwrap_err().to_string().contains("MiB free"));
+        assert!(backup_dir.ensure_room(1).is_ok());
+        assert!(backup_dir.ensure_room(1 << 60).unwrap_err().to_string().contains("MiB free"));
     }
 }

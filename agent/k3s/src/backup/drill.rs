@@ -23,14 +23,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::pack::{self, PackError, SNAPSHOT};
-use super::rehearsal::{LAST_ARGUMENT, Rehearsal};
+use super::rehearsal::{Rehearsal, SENTINEL_ARGUMENT};
 use super::sandbox_flags::SandboxFlags;
 use super::sandbox_load::Load;
 use super::sandbox_lock::lock_sandbox;
 use super::verify::verify_database;
 use super::{Finder, sandbox_limits, snapshot};
 use crate::config::place;
-use crate::config::render::{UNSET, WantedFile, unit_path};
+use crate::config::render::{UNSET_VARIABLES, WantedFile, unit_path};
 use crate::etcd::bootstrap;
 use crate::passwords::PasswordHistory;
 use crate::service::logtext;
@@ -77,14 +77,14 @@ pub struct DrillResult {
 /// A drill has failed with this cause, and the machine's load may be the reason.
 #[derive(Debug, thiserror::Error)]
 #[error("this machine was too busy for the sandbox: {0}")]
-pub struct Starved(String);
+pub struct MachineTooBusy(String);
 
 /// The result of the last drill on this machine.
-pub const LAST: StateFile<DrillResult> =
+pub const LAST_DRILL: StateFile<DrillResult> =
     StateFile::json("drill.json", "the next test of a backup writes it again");
 
 /// When this machine last verified a backup because it could not run a drill, in seconds since 1970.
-pub const VERIFIED: StateFile<i64> =
+pub const LAST_VERIFIED_AT: StateFile<i64> =
     StateFile::json("backup-verified.json", "the next test of a backup writes it again");
 
 /// The backup on which a sandbox starts.
@@ -114,10 +114,10 @@ pub async fn run(
     let (objects, failed) = match outcome {
         Ok(objects) => (objects, None),
         // This machine could not run the drill. Unless it was only overloaded, verify the backup without k3s.
-        Err(SandboxFailure::CannotTest(cause)) if cause.is::<Starved>() => return Err(cause),
+        Err(SandboxFailure::CannotTest(cause)) if cause.is::<MachineTooBusy>() => return Err(cause),
         Err(SandboxFailure::CannotTest(cause)) => match verify_copy(finder, id, peers).await {
             Ok(objects) => {
-                VERIFIED.replace(&settings.state_dir, &at_unix)?;
+                LAST_VERIFIED_AT.replace(&settings.state_dir, &at_unix)?;
                 bail!(
                     "{cause:#}. Muster has verified it without k3s instead: its checksums are right, and its database has all {objects} objects"
                 );
@@ -128,14 +128,14 @@ pub async fn run(
         Err(SandboxFailure::Bad(cause)) => (0, Some(cause)),
     };
     let drilled = DrillResult { id: id.to_owned(), at_unix, objects, seconds, failed };
-    LAST.replace(&settings.state_dir, &drilled)?;
+    LAST_DRILL.replace(&settings.state_dir, &drilled)?;
     Ok(drilled)
 }
 
 /// Checks a backup's checksums and database without starting k3s. Returns the number of its objects.
 async fn verify_copy(finder: &Finder, id: &str, peers: &[SocketAddr]) -> Result<u64, SandboxFailure> {
     let scratch = finder.backup_dir.scratch_dir()?;
-    let file = finder.find_copy(id, peers, scratch.path()).await?;
+    let file = finder.find_preferring_remote(id, peers, scratch.path()).await?;
     let key = finder.key.clone();
 
     let verify = move || {
@@ -166,7 +166,7 @@ pub async fn rehearse(
     // Arguments that need the machine's files or addresses cannot work in the sandbox. So first check, without
     // data, that k3s at least knows their names.
     let [changed, _] = rehearsals;
-    if changed.checks_names()
+    if changed.has_local_arguments()
         && let Some(cause) = try_rehearsal(settings, None, init, &changed.with_local_arguments()).await?
         && is_refused_argument(&cause)
     {
@@ -190,14 +190,14 @@ pub async fn rehearse_flags(
 ) -> anyhow::Result<Option<String>> {
     let _lock = lock_sandbox(&settings.state_dir, REHEARSAL_SERVICE).await?;
 
-    match (rehearse_control_plane(settings, init, flags).await?, flags.of_node()) {
+    match (rehearse_control_plane(settings, init, flags).await?, flags.kubelet_rehearsal()) {
         (None, Some(node)) => rehearse_node(settings, init, &node).await,
         (failure, _) => Ok(failure),
     }
 }
 
 /// Returns the cause if the kubelet or kube-proxy refuses one of the operator's arguments. The run always fails,
-/// because the last argument is the invalid `LAST_ARGUMENT`. If that one is refused, all others were accepted.
+/// because the last argument is the invalid `SENTINEL_ARGUMENT`. If that one is refused, all others were accepted.
 async fn rehearse_node(
     settings: &Settings,
     init: &dyn Init,
@@ -206,7 +206,7 @@ async fn rehearse_node(
     let cause = try_rehearsal(settings, None, init, node).await?.unwrap_or_default();
     ensure!(is_refused_argument(&cause), "the kubelet has not read its arguments: {cause}");
 
-    Ok(Some(cause).filter(|cause| !cause.contains(LAST_ARGUMENT)))
+    Ok(Some(cause).filter(|cause| !cause.contains(SENTINEL_ARGUMENT)))
 }
 
 fn is_refused_argument(cause: &str) -> bool {
@@ -273,7 +273,7 @@ async fn compare_rehearsals(
 
 /// Three times as long as the last drill took, within limits, because an operator waits for a rehearsal.
 fn find_rehearsal_timeout(settings: &Settings) -> Duration {
-    let last = LAST.read(&settings.state_dir).assume_absent("the shortest time applies");
+    let last = LAST_DRILL.read(&settings.state_dir).assume_absent("the shortest time applies");
     let usual = Duration::from_secs(last.map_or(0, |last| last.seconds));
     usual.saturating_mul(3).clamp(REHEARSAL_TIMEOUT, DRILL_TIMEOUT)
 }
@@ -370,7 +370,7 @@ async fn prepare_and_run(
     // A drill prefers a remote copy of the backup, because a restore after a disaster depends on those.
     let found = match (backup, rehearsal) {
         (Some(Backup { finder, id, peers }), None) => {
-            Some((finder.clone(), finder.find_copy(id, peers, sandbox).await.map_err(bad)?))
+            Some((finder.clone(), finder.find_preferring_remote(id, peers, sandbox).await.map_err(bad)?))
         }
         (Some(Backup { finder, id, peers }), Some(_)) => {
             Some((finder.clone(), finder.find(id, peers, sandbox).await?))
@@ -397,7 +397,7 @@ async fn prepare_and_run(
     match start_and_count(init, sandbox, rehearsal, &start_line, timeout, free).await {
         // Only a drill checks the load, because a rehearsal's control run already reveals a slow machine.
         Err(SandboxFailure::Bad(cause)) if rehearsal.is_none() && Load::read().was_starved_since(&load) => {
-            Err(Starved(cause).into())
+            Err(MachineTooBusy(cause).into())
         }
         result => result,
     }
@@ -435,7 +435,7 @@ async fn start_and_count(
         }
         // A rehearsal of the kubelet ignores the count, because the API may serve before the kubelet reads its
         // arguments.
-        if !rehearsal.is_some_and(Rehearsal::is_of_node)
+        if !rehearsal.is_some_and(Rehearsal::is_kubelet_rehearsal)
             && let Known::Yes(text) = fs::known_text(&counted)
         {
             return match serde_json::from_str(&text)? {
@@ -498,20 +498,27 @@ fn unpack(
     fs::create_directory(&open, 0o700)?;
     let (_, manifest) = pack::open(file, &finder.key, Some(&open)).map_err(bad)?;
     let from = open.join(SNAPSHOT);
-    let length = snapshot::checked(&from).map_err(bad)?;
+    let length = snapshot::verify_checksum(&from).map_err(bad)?;
     let needed = sandbox_limits::estimate_memory_mib(length);
     // A quarter of the free memory stays with the machine's own work.
     let free = require_memory(needed * 4 / 3)?;
     let unpacks_programs = rehearsal.is_some_and(|rehearsal| rehearsal.binary.is_some());
-    finder.backup_dir.has_room(length * 3 + if unpacks_programs { PROGRAMS_BYTES } else { 0 })?;
+    finder.backup_dir.ensure_room(length * 3 + if unpacks_programs { PROGRAMS_BYTES } else { 0 })?;
     let target = sandbox.join("snapshot");
     let to = fs::create_new(&target)?;
     let history = PasswordHistory::of(settings);
     let passwords = history.newest();
     let rekey = |entries| bootstrap::for_restore(entries, &[passwords], &history);
-    snapshot::raised(&from, length, snapshot::RAISE, &sandbox_limits::is_left_out, &rekey, to)
-        .map_err(bad)?;
-    let length = snapshot::checked(&target).map_err(bad)?;
+    snapshot::write_with_raised_revision(
+        &from,
+        length,
+        snapshot::REVISION_INCREMENT,
+        &sandbox_limits::is_left_out,
+        &rekey,
+        to,
+    )
+    .map_err(bad)?;
+    let length = snapshot::verify_checksum(&target).map_err(bad)?;
     let snapshot::Summary { objects, encryption, .. } = snapshot::summary(&target, length).map_err(bad)?;
     let flags = SandboxFlags::read(&open, &manifest, encryption)?;
     Ok(SandboxData { snapshot_bytes: Some(length), objects, flags, needed_mib: needed, free_mib: free })
@@ -613,7 +620,7 @@ fn config(
             keys[flag.replace("kube-", "disable-").replace("-arg", "")] = Value::Bool(false);
         }
     }
-    if rehearsal.is_some_and(Rehearsal::is_of_node) {
+    if rehearsal.is_some_and(Rehearsal::is_kubelet_rehearsal) {
         keys["disable-agent"] = Value::Bool(false);
         // The native snapshotter works on every file system, and no container runs here.
         keys["snapshotter"] = json!("native");
@@ -664,7 +671,7 @@ Description=Muster tries a backup in a closed sandbox
 
 [Service]
 Type=exec
-UnsetEnvironment={UNSET}
+UnsetEnvironment={UNSET_VARIABLES}
 UMask=0077
 PrivateNetwork=yes
 PrivateTmp=yes

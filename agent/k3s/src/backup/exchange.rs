@@ -36,7 +36,7 @@ fn signed_text(challenge: &str, id: &str) -> String {
 }
 
 /// Serves the backups of this directory. Without a key it serves none.
-pub fn answers(backup_dir: BackupDir, key: Option<BackupKey>) -> Handler {
+pub fn request_handler(backup_dir: BackupDir, key: Option<BackupKey>) -> Handler {
     let challenges = Challenges::default();
     Arc::new(move |request| respond_now(answer(request, &backup_dir, key.as_ref(), &challenges)))
 }
@@ -53,7 +53,7 @@ fn answer<T>(
         return response(StatusCode::NOT_FOUND, "there are only backups\n");
     };
     let verified =
-        challenges.verify(request, |challenge, proof| key.proves(&signed_text(challenge, id), proof));
+        challenges.verify(request, |challenge, proof| key.verifies(&signed_text(challenge, id), proof));
     if verified.is_none() {
         return challenges.issue();
     }
@@ -83,7 +83,7 @@ async fn fetch_authorization(
     key: &BackupKey,
     timeout: Duration,
 ) -> anyhow::Result<String> {
-    let challenge = challenge::challenge(http, url, timeout).await?;
+    let challenge = challenge::request_challenge(http, url, timeout).await?;
     Ok(format!("Muster {challenge}:{}", key.proof(&signed_text(&challenge, id))))
 }
 
@@ -118,7 +118,7 @@ pub async fn fetch(
         bytes += part.len() as u64;
         if bytes >= next_check_bytes {
             next_check_bytes = bytes + CHECK_EVERY_BYTES;
-            backup_dir.has_room(CHECK_EVERY_BYTES).map_err(std::io::Error::other)?;
+            backup_dir.ensure_room(CHECK_EVERY_BYTES).map_err(std::io::Error::other)?;
         }
         to.write_all(part)?;
         // Return how long to pause, to stay within the rate limit.
@@ -137,7 +137,7 @@ mod tests {
     use muster_sys::edge::fs;
     use muster_sys::edge::http::serve::HttpServer;
 
-    use super::super::dir::proven;
+    use super::super::dir::verify_backup;
     use super::super::pack::testing::{about, backup, key};
     use super::super::rule;
     use super::*;
@@ -151,7 +151,7 @@ mod tests {
         let scratch = backup_dir.scratch_dir().unwrap();
         backup(&scratch.path().join("one"), &said, token, 300_000);
         backup_dir.put(&said.id, &scratch.path().join("one")).unwrap();
-        let answers = answers(backup_dir, Some(key(token)));
+        let answers = request_handler(backup_dir, Some(key(token)));
         let served = HttpServer::start(([127, 0, 0, 1], 0).into(), answers, CONNECTION_TIMEOUT);
         let at = served.address().await;
         let http = Http::new();
@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(list(&http, at, &key(token)).await.unwrap(), [said.id.as_str()]);
         assert!(list(&http, at, &key("another-token-of-this-size")).await.is_err());
         get(&said.id, token, "one").await.unwrap();
-        assert_eq!(proven(&file("one"), &said.id, &said.cluster_id, &key(token)).unwrap(), said);
+        assert_eq!(verify_backup(&file("one"), &said.id, &said.cluster_id, &key(token)).unwrap(), said);
         assert!(
             get(&said.id, "another-token-of-this-size", "two").await.unwrap_err().to_string().contains("401")
         );

@@ -29,14 +29,19 @@ impl Finder {
     pub async fn find(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
         match self.find_local(id)? {
             Some(path) => Ok(path),
-            None => self.fetched(id, peers, scratch).await,
+            None => self.fetch_copy(id, peers, scratch).await,
         }
     }
 
     /// Like [`Finder::find`], but prefers a copy from a peer or the store, so that a test covers those copies.
-    pub async fn find_copy(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
+    pub async fn find_preferring_remote(
+        &self,
+        id: &str,
+        peers: &[SocketAddr],
+        scratch: &Path,
+    ) -> anyhow::Result<PathBuf> {
         let local_path = self.find_local(id)?;
-        self.fetched(id, peers, scratch).await.or_else(|error| local_path.ok_or(error))
+        self.fetch_copy(id, peers, scratch).await.or_else(|error| local_path.ok_or(error))
     }
 
     fn find_local(&self, id: &str) -> anyhow::Result<Option<PathBuf>> {
@@ -47,7 +52,12 @@ impl Finder {
     }
 
     /// Fetches a copy from the first of these peers that delivers it, or else from the store.
-    pub async fn fetched(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
+    pub async fn fetch_copy(
+        &self,
+        id: &str,
+        peers: &[SocketAddr],
+        scratch: &Path,
+    ) -> anyhow::Result<PathBuf> {
         let file = scratch.join("backup");
         let mut last_error = anyhow!("no machine that answers has it");
         for peer in peers {
@@ -62,7 +72,7 @@ impl Finder {
         let stored = store.list().await?;
         let stored = stored.into_iter().rev().find(|backup| backup.id == id);
         let stored = stored.with_context(|| format!("{last_error:#}, and it is not in the bucket"))?;
-        self.backup_dir.has_room(stored.bytes)?;
+        self.backup_dir.ensure_room(stored.bytes)?;
         fs::remove(&file)?;
         let mut to = fs::create_new(&file)?;
         store.fetch(&stored, &mut to).await?;

@@ -24,8 +24,8 @@ use muster_kube::KubeReader;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::{clock, fs};
 
-use super::dir::proven;
-use super::pack::{self, About, Manifest, Reason};
+use super::dir::verify_backup;
+use super::pack::{self, BackupHeader, Manifest, Reason};
 use super::store::Store;
 use super::{BackupDir, rule, snapshot};
 use crate::Paths;
@@ -94,7 +94,7 @@ impl BackupMaker {
     }
 
     /// Makes later sequence numbers continue after that of the newest backup in the status.
-    pub fn follow(&self, status: &Status) {
+    pub fn note_reported_sequence(&self, status: &Status) {
         if let Some(sequence) = status.backup.as_ref().and_then(|backup| backup.sequence) {
             self.reported_sequence.fetch_max(sequence, Ordering::Relaxed);
         }
@@ -128,11 +128,11 @@ impl BackupMaker {
         certificate: &Certificate,
         k3s: &str,
         why: Reason,
-    ) -> anyhow::Result<About> {
+    ) -> anyhow::Result<BackupHeader> {
         let database = self.paths.data_dir.join("server/db/etcd/member/snap/db");
         let size = fs::known_metadata(&database).into_result()?.map_or(0, |found| found.len());
         // Room for the snapshot and for the backup.
-        self.backup_dir.has_room(size.saturating_mul(2))?;
+        self.backup_dir.ensure_room(size.saturating_mul(2))?;
         let scratch = self.backup_dir.scratch_dir()?;
         let sequences = self.list_sequences(&certificate.cluster_id).await;
         // Avoid two backups in one second: an older Muster orders them by name, and the names would sort randomly.
@@ -157,7 +157,7 @@ impl BackupMaker {
         let revisions = revision::FILE.read(&self.paths.state_dir).into_result()?;
         // Three bytes for the name, and 16 for the salt.
         let random: [u8; 19] = clock::random()?;
-        let about = About {
+        let about = BackupHeader {
             id: rule::name(taken_unix, [random[0], random[1], random[2]]),
             cluster: self.cluster.clone(),
             cluster_id: certificate.cluster_id.clone(),
@@ -173,7 +173,7 @@ impl BackupMaker {
             salt: hex::encode(&random[3..]),
             token: self.key.age(),
             sequence: Some(next_sequence(taken_unix, sequences)),
-            key_mark: Some(self.key.mark()),
+            key_mark: Some(self.key.folder_id()),
             settings: revisions.map(|revisions| revisions.settled_number()),
             reserves_memory: memory_reserve::is_on(&self.paths).yes() == Some(&true),
         };
@@ -204,11 +204,11 @@ impl BackupMaker {
         &self,
         scratch: &tempfile::TempDir,
         file: Option<&Path>,
-        mut about: About,
+        mut about: BackupHeader,
         mut manifest: Manifest,
-    ) -> anyhow::Result<About> {
+    ) -> anyhow::Result<BackupHeader> {
         if let Some(file) = file {
-            let length = snapshot::checked(file)?;
+            let length = snapshot::verify_checksum(file)?;
             let summary = snapshot::summary(file, length)?;
             (manifest.objects, manifest.tokens, about.revision) =
                 (summary.objects, summary.tokens, summary.revision);
@@ -225,7 +225,7 @@ impl BackupMaker {
         }
         pack::write(to, &about, &self.key, file, &files, manifest)?;
         // A backup that cannot be read again is worthless.
-        proven(&backup_file, &about.id, &about.cluster_id, &self.key)?;
+        verify_backup(&backup_file, &about.id, &about.cluster_id, &self.key)?;
         self.backup_dir.put(&about.id, &backup_file)?;
         Ok(about)
     }

@@ -26,4 +26,4 @@ pub mod verify;
 pub use dir::BackupDir;
 pub use find::Finder;
 pub use make::BackupMaker;
-pub use pack::{About, Manifest, PackError, Reason};
+pub use pack::{BackupHeader, Manifest, PackError, Reason};

@@ -54,7 +54,7 @@ pub enum Reason {
 
 /// The description of a backup, which is not encrypted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
+pub struct BackupHeader {
     /// Its name: the time when it was made, and some random digits.
     pub id: String,
     pub cluster: String,
@@ -94,7 +94,7 @@ pub struct About {
     pub key_mark: Option<String>,
 }
 
-impl About {
+impl BackupHeader {
     pub fn version(&self) -> DataVersion {
         DataVersion { era: self.era, recovery: self.recovery.unwrap_or_default(), revision: self.revision }
     }
@@ -103,11 +103,11 @@ impl About {
         Rank { era: self.era, sequence: self.sequence.unwrap_or(self.taken_unix), id: &self.id }
     }
 
-    /// Explains why this key cannot decrypt the backup, after a [`PackError::Sealed`].
-    pub fn explain_seal(&self, key: &BackupKey) -> &'static str {
+    /// Explains why this key cannot decrypt the backup, after a [`PackError::Authenticated`].
+    pub fn explain_decryption_failure(&self, key: &BackupKey) -> &'static str {
         match &self.key_mark {
-            Some(mark) if *mark != key.mark() => "the token is not that of its cluster",
-            _ if key.of_file(self.token.as_deref(), "").is_none() => {
+            Some(mark) if *mark != key.folder_id() => "the token is not that of its cluster",
+            _ if key.derive_file_key(self.token.as_deref(), "").is_none() => {
                 "it needs another token, which muster token rotate has made"
             }
             Some(_) => "the token is right, but the file is damaged or cut off",
@@ -147,7 +147,7 @@ pub struct Manifest {
 
 impl Manifest {
     /// Whether the backup has etcd's snapshot. If an external database has the cluster, the backup has only files.
-    pub fn has_cluster(&self) -> bool {
+    pub fn has_snapshot(&self) -> bool {
         self.files.contains_key(SNAPSHOT)
     }
 
@@ -164,13 +164,13 @@ pub enum PackError {
     Io(io::Error),
     /// The file is not a backup.
     #[error("it is no backup of Muster")]
-    Foreign,
+    NotABackup,
     /// Its format is newer.
     #[error("a newer version of Muster wrote it: {0}")]
     Newer(String),
     /// No key fits, or the file was modified.
     #[error("it cannot be decrypted with this cluster's token, or it is damaged")]
-    Sealed,
+    Undecryptable,
     /// It ends too early, or a file in it has changed.
     #[error("it is damaged: {0}")]
     Damaged(String),
@@ -182,7 +182,7 @@ impl From<io::Error> for PackError {
         while let Some(cause) = next {
             // Recover these two errors, which the tar and zstd readers pass on wrapped in I/O errors.
             match cause.downcast_ref::<PackError>() {
-                Some(PackError::Sealed) => return PackError::Sealed,
+                Some(PackError::Undecryptable) => return PackError::Undecryptable,
                 Some(PackError::Damaged(what)) => return PackError::Damaged(what.clone()),
                 _ => {}
             }
@@ -201,9 +201,9 @@ fn nonce(number: u64, is_last: bool) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-fn cipher(key: &BackupKey, about: &About, lines: &str) -> io::Result<LessSafeKey> {
-    let bytes = key.of_file(about.token.as_deref(), lines);
-    let bytes = bytes.ok_or_else(|| io::Error::other(PackError::Sealed))?;
+fn cipher(key: &BackupKey, about: &BackupHeader, lines: &str) -> io::Result<LessSafeKey> {
+    let bytes = key.derive_file_key(about.token.as_deref(), lines);
+    let bytes = bytes.ok_or_else(|| io::Error::other(PackError::Undecryptable))?;
     let key = UnboundKey::new(&CHACHA20_POLY1305, &bytes[..]);
     key.map(LessSafeKey::new).map_err(|_| io::Error::other("the key has another length"))
 }
@@ -276,7 +276,7 @@ impl<R: BufRead> DecryptingReader<R> {
             // If an earlier chunk has decrypted, the key is right, so an unreadable last chunk was cut, too.
             let is_truncated = is_last && (self.number > 0 || decrypt(false, chunk).is_some());
             let ends_early = PackError::Damaged("its end is missing".to_owned());
-            return Err(io::Error::other(if is_truncated { ends_early } else { PackError::Sealed }));
+            return Err(io::Error::other(if is_truncated { ends_early } else { PackError::Undecryptable }));
         };
         self.chunk = opened;
         self.position = 0;
@@ -331,7 +331,7 @@ impl<R: Read> Read for HashingReader<R> {
 /// A write error. The file is then not a valid backup.
 pub fn write(
     to: File,
-    about: &About,
+    about: &BackupHeader,
     key: &BackupKey,
     snapshot: Option<&Path>,
     files: &[(String, Vec<u8>)],
@@ -375,12 +375,12 @@ pub fn write(
 }
 
 /// Reads the two header lines. Returns the description, and the lines' text, from which the key is derived.
-fn read_header(from: &mut impl BufRead) -> Result<(About, String), PackError> {
+fn read_header(from: &mut impl BufRead) -> Result<(BackupHeader, String), PackError> {
     let mut lines = String::new();
     let mut line = |max_bytes: u64| {
         // If it is not text, it is another kind of file.
         (&mut *from).take(max_bytes).read_line(&mut lines).map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => PackError::Foreign,
+            io::ErrorKind::InvalidData => PackError::NotABackup,
             _ => PackError::Io(error),
         })
     };
@@ -390,7 +390,7 @@ fn read_header(from: &mut impl BufRead) -> Result<(About, String), PackError> {
     let Some(rest) = lines.strip_prefix(MAGIC) else {
         return Err(match lines.lines().next().and_then(|line| line.strip_prefix("muster-backup ")) {
             Some(version) => PackError::Newer(format!("format {version}")),
-            None => PackError::Foreign,
+            None => PackError::NotABackup,
         });
     };
     if !rest.ends_with('\n') {
@@ -401,21 +401,25 @@ fn read_header(from: &mut impl BufRead) -> Result<(About, String), PackError> {
 }
 
 /// The largest size of a backup's description, in bytes.
-pub const START: usize = MAGIC.len() + MAX_LINE_BYTES as usize;
+pub const HEADER_READ_BYTES: usize = MAGIC.len() + MAX_LINE_BYTES as usize;
 
 /// Reads the description from the beginning of a backup.
-pub fn about_in(mut start: &[u8]) -> Result<About, PackError> {
+pub fn about_in(mut start: &[u8]) -> Result<BackupHeader, PackError> {
     read_header(&mut start).map(|(about, _)| about)
 }
 
 /// Reads the description of a file. This needs no key.
-pub fn about(path: &Path) -> Result<About, PackError> {
+pub fn about(path: &Path) -> Result<BackupHeader, PackError> {
     read_header(&mut BufReader::new(File::open(path)?)).map(|(about, _)| about)
 }
 
 /// Reads a whole backup, and compares every file with its checksum. With a directory, the files are written
 /// there.
-pub fn open(path: &Path, key: &BackupKey, into: Option<&Path>) -> Result<(About, Manifest), PackError> {
+pub fn open(
+    path: &Path,
+    key: &BackupKey,
+    into: Option<&Path>,
+) -> Result<(BackupHeader, Manifest), PackError> {
     let mut from = BufReader::with_capacity(1 << 20, File::open(path)?);
     let (about, lines) = read_header(&mut from)?;
     let key = cipher(key, &about, &lines)?;
@@ -499,8 +503,8 @@ pub mod testing {
         BackupKey::derive("muster", &Secret::new(token.to_owned()))
     }
 
-    pub fn about(id: &str, taken_unix: i64) -> About {
-        About {
+    pub fn about(id: &str, taken_unix: i64) -> BackupHeader {
+        BackupHeader {
             id: id.to_owned(),
             cluster: "muster".to_owned(),
             cluster_id: ClusterId::from_digest(&[1; 32]),
@@ -536,7 +540,7 @@ pub mod testing {
     }
 
     /// Writes a backup with a snapshot of `size` bytes.
-    pub fn backup(path: &Path, about: &About, token: &str, size: usize) {
+    pub fn backup(path: &Path, about: &BackupHeader, token: &str, size: usize) {
         let directory = tempfile::tempdir().unwrap();
         let snapshot = directory.path().join("snapshot");
         // Data that compresses badly fills more than one chunk.
@@ -594,7 +598,10 @@ mod tests {
             assert_eq!(std::fs::metadata(into.join(SNAPSHOT)).unwrap().len(), size as u64);
             let config = std::fs::read_to_string(into.join("files/etc/rancher/k3s/config.yaml")).unwrap();
             assert_eq!(config, "write-kubeconfig-mode: 0600\n");
-            assert!(matches!(open(&path, &key("another-token-of-this-size"), None), Err(PackError::Sealed)));
+            assert!(matches!(
+                open(&path, &key("another-token-of-this-size"), None),
+                Err(PackError::Undecryptable)
+            ));
         }
     }
 
@@ -606,10 +613,10 @@ mod tests {
         let to = File::create(&path).unwrap();
         write(to, &sample("one", 5), &key(TOKEN), None, &files, Manifest::default()).unwrap();
         let (_, manifest) = open(&path, &key(TOKEN), None).unwrap();
-        assert!(!manifest.has_cluster());
+        assert!(!manifest.has_snapshot());
         assert_eq!(manifest.files.keys().collect::<Vec<_>>(), ["files/etc/muster/muster.toml"]);
         backup(&path, &sample("one", 5), TOKEN, 1);
-        assert!(open(&path, &key(TOKEN), None).unwrap().1.has_cluster());
+        assert!(open(&path, &key(TOKEN), None).unwrap().1.has_snapshot());
     }
 
     /// The reader in the manual opens what this version writes.
@@ -649,7 +656,7 @@ mod tests {
         assert!(read(&whole).is_ok());
         for chunks in [0, 1, 2] {
             let cut = read(&whole[..start + chunks * (CHUNK_BYTES + TAG_BYTES)]).unwrap_err();
-            assert!(matches!(cut, PackError::Damaged(_) | PackError::Sealed), "{chunks}: {cut:?}");
+            assert!(matches!(cut, PackError::Damaged(_) | PackError::Undecryptable), "{chunks}: {cut:?}");
         }
         for at in (0..whole.len()).step_by(4_001).chain([20, start, whole.len() - 1]) {
             let mut changed = whole.clone();
@@ -658,7 +665,7 @@ mod tests {
         }
         assert!(matches!(read(b"muster-backup 2\n{}\n"), Err(PackError::Newer(_))));
         for other in [&b""[..], b"PK\x03\x04", b"\xff\xfe\n\n", b"\n\n\n"] {
-            assert!(matches!(read(other), Err(PackError::Foreign)), "{other:?}");
+            assert!(matches!(read(other), Err(PackError::NotABackup)), "{other:?}");
         }
     }
 }

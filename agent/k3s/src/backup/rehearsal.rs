@@ -24,7 +24,7 @@ const KUBELET: &str = "kubelet-arg";
 const NODE_FLAGS: [&str; 2] = [KUBELET, "kube-proxy-arg"];
 /// A sentinel that no kubelet knows, so that none starts in the sandbox. k3s sorts the arguments, and the kubelet
 /// reports the first one that it refuses. If it reports the sentinel, it has accepted all others.
-pub(super) const LAST_ARGUMENT: &str = "zz-no-such-flag";
+pub(super) const SENTINEL_ARGUMENT: &str = "zz-no-such-flag";
 
 #[derive(Clone, Default)]
 pub struct Rehearsal {
@@ -121,22 +121,22 @@ impl Rehearsal {
 
     /// A rehearsal in which the kubelet and kube-proxy only parse their arguments, and k3s then exits. `None` if a
     /// k3s agent has all these arguments too, so that they are already tested.
-    pub(super) fn of_node(&self) -> Option<Self> {
+    pub(super) fn kubelet_rehearsal(&self) -> Option<Self> {
         if self.node_arguments.is_empty() {
             return None;
         }
         let mut arguments = self.node_arguments.clone();
-        arguments.entry(KUBELET.to_owned()).or_default().push(LAST_ARGUMENT.to_owned());
+        arguments.entry(KUBELET.to_owned()).or_default().push(SENTINEL_ARGUMENT.to_owned());
 
         Some(Self { arguments, ..Self::default() })
     }
 
-    pub(super) fn is_of_node(&self) -> bool {
+    pub(super) fn is_kubelet_rehearsal(&self) -> bool {
         self.arguments.contains_key(KUBELET)
     }
 
     /// Whether it has arguments of which the sandbox can check only the names.
-    pub fn checks_names(&self) -> bool {
+    pub fn has_local_arguments(&self) -> bool {
         !self.local_arguments.is_empty()
     }
 
@@ -210,7 +210,7 @@ mod tests {
 
         let whole = rehearsal.with_local_arguments();
         assert_eq!((whole.arguments.len(), whole.arguments["kube-apiserver-arg"].len()), (2, 4));
-        assert!(!whole.is_of_node());
+        assert!(!whole.is_kubelet_rehearsal());
     }
 
     #[test]
@@ -223,7 +223,7 @@ mod tests {
         let rehearsal = Rehearsal::of_arguments([(API.to_owned(), oidc.map(str::to_owned).into())].into());
 
         assert_eq!(rehearsal.arguments[API], oidc);
-        assert!(rehearsal.skipped.is_empty() && !rehearsal.checks_names());
+        assert!(rehearsal.skipped.is_empty() && !rehearsal.has_local_arguments());
     }
 
     #[test]
@@ -233,11 +233,16 @@ mod tests {
         };
         let rehearse = |of_servers| {
             let node_arguments = list_node_arguments(&of_servers, &of(KUBELET, &["max-pods=9"]));
-            Rehearsal { node_arguments, ..Rehearsal::default() }.of_node().map(|node| node.arguments)
+            Rehearsal { node_arguments, ..Rehearsal::default() }
+                .kubelet_rehearsal()
+                .map(|node| node.arguments)
         };
 
         assert_eq!(rehearse(of(KUBELET, &["max-pods=9", "config=/etc/rancher/kubelet.yaml"])), None);
-        assert_eq!(rehearse(of(KUBELET, &["max-pods=9", "v=2"])), Some(of(KUBELET, &["v=2", LAST_ARGUMENT])));
-        assert_eq!(rehearse(of("kube-proxy-arg", &["v=2"])).unwrap()[KUBELET], [LAST_ARGUMENT]);
+        assert_eq!(
+            rehearse(of(KUBELET, &["max-pods=9", "v=2"])),
+            Some(of(KUBELET, &["v=2", SENTINEL_ARGUMENT]))
+        );
+        assert_eq!(rehearse(of("kube-proxy-arg", &["v=2"])).unwrap()[KUBELET], [SENTINEL_ARGUMENT]);
     }
 }

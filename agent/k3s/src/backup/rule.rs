@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_core::backup::DAY;
 use muster_sys::edge::clock;
 
-use super::pack::{About, Reason};
+use super::pack::{BackupHeader, Reason};
 
 /// The name of a backup that is made at the time `unix`.
 pub fn name(unix: i64, random: [u8; 3]) -> String {
@@ -17,17 +17,23 @@ fn is_recent_and_manual(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
 }
 
 /// Selects the backups to keep, among those of one cluster and its restores: the latest, and those of
-/// `kept_by_age`.
-pub fn kept<'a>(all: impl IntoIterator<Item = &'a About> + Clone, now_unix: i64) -> BTreeSet<&'a str> {
-    let newest = all.clone().into_iter().map(About::rank).max();
-    let mut kept = kept_by_age(all, now_unix);
+/// `select_by_age`.
+pub fn select_retained<'a>(
+    all: impl IntoIterator<Item = &'a BackupHeader> + Clone,
+    now_unix: i64,
+) -> BTreeSet<&'a str> {
+    let newest = all.clone().into_iter().map(BackupHeader::rank).max();
+    let mut kept = select_by_age(all, now_unix);
     kept.extend(newest.map(|rank| rank.id));
     kept
 }
 
 /// The retention policy. It keeps all backups for a day, the last of each day for a week, the last of each week
 /// for four weeks, and manual ones for two weeks.
-pub(super) fn kept_by_age<'a>(all: impl IntoIterator<Item = &'a About>, now_unix: i64) -> BTreeSet<&'a str> {
+pub(super) fn select_by_age<'a>(
+    all: impl IntoIterator<Item = &'a BackupHeader>,
+    now_unix: i64,
+) -> BTreeSet<&'a str> {
     let mut kept = BTreeSet::new();
     // The time and ID of each period's last backup, by the period's length and number.
     let mut last_of_period: BTreeMap<(i64, i64), (i64, &str)> = BTreeMap::new();
@@ -51,7 +57,7 @@ pub(super) fn kept_by_age<'a>(all: impl IntoIterator<Item = &'a About>, now_unix
 
 /// Muster 0.4.0 did not record the number of the cluster's latest recovery in a backup. This fills it in from the
 /// previous backup of the same cluster. `all` must be sorted by time.
-pub(super) fn inherit_recoveries<'a>(all: impl IntoIterator<Item = &'a mut About>) {
+pub(super) fn inherit_recoveries<'a>(all: impl IntoIterator<Item = &'a mut BackupHeader>) {
     let mut last = BTreeMap::new();
     for about in all {
         let previous_recovery = last.entry(about.cluster_id.clone()).or_insert(None);
@@ -91,7 +97,10 @@ mod tests {
 
     #[test]
     fn a_backup_of_an_older_muster_is_not_older_for_lack_of_a_recovery() {
-        let mut all = [About { recovery: Some(1), ..about("a", 0) }, About { revision: 9, ..about("b", 1) }];
+        let mut all = [
+            BackupHeader { recovery: Some(1), ..about("a", 0) },
+            BackupHeader { revision: 9, ..about("b", 1) },
+        ];
         inherit_recoveries(&mut all);
         assert!(all[1].version() > all[0].version());
     }
@@ -99,20 +108,20 @@ mod tests {
     #[test]
     fn a_day_a_week_and_a_month_are_kept_and_the_newest_always() {
         let made = |ago: i64| about(&named(ago), NOW - ago);
-        let hourly: Vec<About> = (0..24 * 60).map(|hours| made(hours * HOUR)).collect();
-        let kept = |all: &[About]| -> BTreeSet<String> {
-            super::kept(all, NOW).into_iter().map(str::to_owned).collect()
+        let hourly: Vec<BackupHeader> = (0..24 * 60).map(|hours| made(hours * HOUR)).collect();
+        let kept = |all: &[BackupHeader]| -> BTreeSet<String> {
+            super::select_retained(all, NOW).into_iter().map(str::to_owned).collect()
         };
         let kept_now = kept(&hourly);
         assert!((24 + 6..=24 + 7 + 5).contains(&kept_now.len()), "{}", kept_now.len());
         assert!((0..24).all(|hours| kept_now.contains(&named(hours * HOUR))));
         let old = [made(90 * DAY), made(91 * DAY)];
         assert_eq!(kept(&old), [old[0].id.clone()].into());
-        let slow_clock = [made(90 * DAY), About { sequence: Some(NOW), ..made(91 * DAY) }];
+        let slow_clock = [made(90 * DAY), BackupHeader { sequence: Some(NOW), ..made(91 * DAY) }];
         assert_eq!(kept(&slow_clock), [slow_clock[1].id.clone()].into());
-        let rolled_back = [made(90 * DAY), About { revision: 900, ..made(91 * DAY) }];
+        let rolled_back = [made(90 * DAY), BackupHeader { revision: 900, ..made(91 * DAY) }];
         assert_eq!(kept(&rolled_back), [rolled_back[0].id.clone()].into());
-        let by_hand = [made(0), About { why: Reason::Hand, ..made(13 * DAY) }, made(29 * DAY)];
+        let by_hand = [made(0), BackupHeader { why: Reason::Hand, ..made(13 * DAY) }, made(29 * DAY)];
         assert!(kept(&by_hand).contains(&by_hand[1].id));
     }
 }

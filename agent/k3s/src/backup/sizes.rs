@@ -23,7 +23,7 @@ pub fn find_largest_kinds(database: &Path) -> Result<Vec<KindSize>, BoltError> {
     let changes = changes.ok_or(BoltError::Damaged("it has no keys"))?;
 
     let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
-    let scan_result = bolt.each(&changes, &mut |_, change| {
+    let scan_result = bolt.for_each_entry(&changes, &mut |_, change| {
         let kind = match key_of(change).and_then(kind) {
             Some(kind) if kind == "minions" => "nodes".to_owned(),
             Some(kind) => kind,

@@ -25,7 +25,7 @@ const CHECKSUM_BYTES: u64 = 32;
 /// The key of a deletion (a tombstone) has one more byte, `t`.
 const REVISION_KEY_BYTES: usize = 17;
 /// By how much a restore raises the revision: more than can be written since the snapshot.
-pub const RAISE: u64 = 1_000_000_000;
+pub const REVISION_INCREMENT: u64 = 1_000_000_000;
 /// The prefix of the keys that hold k3s's CAs. It is followed by the first digits of the SHA-256 of the
 /// password that decrypts them.
 const BOOTSTRAP: &[u8] = bootstrap::PREFIX.as_bytes();
@@ -50,7 +50,7 @@ pub enum SnapshotError {
     Checksum,
     /// A part that etcd always writes is missing.
     #[error("the snapshot is none of etcd: {0}")]
-    Foreign(&'static str),
+    NotEtcd(&'static str),
     #[error("{0}")]
     Passwords(String),
 }
@@ -98,7 +98,7 @@ pub(super) fn estimate_copy_time(bytes: u64) -> Duration {
 }
 
 /// Checks the checksum at the end of a file. Returns the length of the database.
-pub fn checked(path: &Path) -> Result<u64, SnapshotError> {
+pub fn verify_checksum(path: &Path) -> Result<u64, SnapshotError> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len().checked_sub(CHECKSUM_BYTES).ok_or(SnapshotError::Checksum)?;
     let sum = digest(&mut file, length)?;
@@ -191,19 +191,19 @@ pub(super) fn kind(key: &[u8]) -> Option<String> {
     Some(kind)
 }
 
-/// `length` is the length of its database, as `checked` returns it.
+/// `length` is the length of its database, as `verify_checksum` returns it.
 pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
     let bolt = Bolt::open(File::open(path)?, length)?;
     let buckets = bolt.buckets()?;
     let changes = buckets.iter().find(|bucket| bucket.name == b"key");
-    let changes = changes.ok_or(SnapshotError::Foreign("it has no keys"))?;
+    let changes = changes.ok_or(SnapshotError::NotEtcd("it has no keys"))?;
     let mut summary = Summary::default();
     let mut kinds: Vec<String> = Vec::new();
     let mut kind_indices: HashMap<String, u32> = HashMap::new();
     // The kind's index and the encryption of each existing object, by a hash of its key, as there may be millions.
     let mut live_objects: HashMap<u64, (u32, Encryption)> = HashMap::new();
     let mut is_malformed = false;
-    bolt.each(changes, &mut |revision, value| {
+    bolt.for_each_entry(changes, &mut |revision, value| {
         let (Some(number), Some(key)) = (number_of(revision), key_of(value)) else {
             is_malformed = true;
             return Ok(());
@@ -232,7 +232,7 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
         Ok(())
     })?;
     if is_malformed {
-        return Err(SnapshotError::Foreign("a change has another form"));
+        return Err(SnapshotError::NotEtcd("a change has another form"));
     }
     for (index, encryption) in live_objects.into_values() {
         summary.encryption = summary.encryption.max(encryption);
@@ -246,20 +246,20 @@ fn open_bucket(path: &Path, name: &[u8]) -> Result<(Bolt, BoltBucket), SnapshotE
     let length = file.metadata()?.len();
     let bolt = Bolt::open(file, length)?;
     let bucket = bolt.buckets()?.into_iter().find(|bucket| bucket.name == name);
-    Ok((bolt, bucket.ok_or(SnapshotError::Foreign("a bucket is missing"))?))
+    Ok((bolt, bucket.ok_or(SnapshotError::NotEtcd("a bucket is missing"))?))
 }
 
 /// The last revision in a snapshot, or in the database of an etcd that takes no writes.
 pub fn read_revision(path: &Path) -> Result<u64, SnapshotError> {
     let (bolt, changes) = open_bucket(path, b"key")?;
-    bolt.last_key(&changes)?.as_deref().and_then(number_of).ok_or(SnapshotError::Foreign("it has no keys"))
+    bolt.last_key(&changes)?.as_deref().and_then(number_of).ok_or(SnapshotError::NotEtcd("it has no keys"))
 }
 
 /// The names of the Nodes whose servers were members of etcd in a snapshot.
 pub fn list_members(path: &Path) -> Result<BTreeSet<String>, SnapshotError> {
     let (bolt, members) = open_bucket(path, b"members")?;
     let mut names = BTreeSet::new();
-    bolt.each(&members, &mut |_, value| {
+    bolt.for_each_entry(&members, &mut |_, value| {
         let member: serde_json::Value = serde_json::from_slice(value).unwrap_or_default();
         // k3s appends random digits to the name of the Node.
         names.extend(member["name"].as_str().and_then(|name| Some(name.rsplit_once('-')?.0.to_owned())));
@@ -272,7 +272,7 @@ pub fn list_members(path: &Path) -> Result<BTreeSet<String>, SnapshotError> {
 pub fn list_node_addresses(path: &Path) -> Result<BTreeSet<IpAddr>, SnapshotError> {
     let (bolt, changes) = open_bucket(path, b"key")?;
     let mut nodes = HashMap::new();
-    bolt.each(&changes, &mut |_, change| {
+    bolt.for_each_entry(&changes, &mut |_, change| {
         if let Some(name) = name_of_node(key_of(change).unwrap_or_default()) {
             // A deletion has no value.
             nodes.insert(name.to_owned(), field_of(change, VALUE).and_then(read_node_address));
@@ -324,12 +324,20 @@ pub fn prepare(
     should_delete: &dyn Fn(&[u8]) -> bool,
     rekey: Rekey<'_>,
 ) -> Result<(), SnapshotError> {
-    let length = checked(from)?;
+    let length = verify_checksum(from)?;
     if let Some(parent) = target.parent() {
         fs::remove_tree(parent)?;
         fs::create_directory(parent, 0o700)?;
     }
-    raised(from, length, RAISE, should_delete, rekey, fs::create_new(target)?).map(drop)
+    write_with_raised_revision(
+        from,
+        length,
+        REVISION_INCREMENT,
+        should_delete,
+        rekey,
+        fs::create_new(target)?,
+    )
+    .map(drop)
 }
 
 /// Rewrites a snapshot with a revision that is higher by `increment`, and marks everything before it as compacted. A
@@ -337,7 +345,7 @@ pub fn prepare(
 /// this it would miss writes without an error. `etcdutl snapshot restore --bump-revision --mark-compacted`
 /// does the same. Keys for which `should_delete` is true are deleted, and local-path's hostPath volumes stop
 /// creating missing directories.
-pub fn raised(
+pub fn write_with_raised_revision(
     from: &Path,
     length: u64,
     increment: u64,
@@ -358,7 +366,7 @@ pub fn raised(
                 let mut to_delete: BTreeSet<Vec<u8>> = BTreeSet::new();
                 let mut entries = Entries::new();
                 // Copy every change, and note which bootstrap entries and which `should_delete` keys exist at the end.
-                bolt.each(bucket, &mut |change_key, change| {
+                bolt.for_each_entry(bucket, &mut |change_key, change| {
                     last_revision = number_of(change_key);
                     if let Some(id) = key_of(change).and_then(|key| key.strip_prefix(BOOTSTRAP)) {
                         let id = String::from_utf8_lossy(id).into_owned();
@@ -378,7 +386,7 @@ pub fn raised(
                 })?;
                 revision = last_revision.and_then(|last| last.checked_add(increment)).unwrap_or_default();
                 if i64::try_from(revision).is_err() {
-                    return Err(SnapshotError::Foreign("its counter of changes is too high"));
+                    return Err(SnapshotError::NotEtcd("its counter of changes is too high"));
                 }
                 // Append one transaction at the new revision, with the deletions and the new bootstrap entries.
                 let at = |index| revision_key(revision, index);
@@ -400,7 +408,7 @@ pub fn raised(
             }
             b"meta" => {
                 let mut metadata: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
-                bolt.each(bucket, &mut |key, value| {
+                bolt.for_each_entry(bucket, &mut |key, value| {
                     metadata.insert(key.to_vec(), value.to_vec());
                     Ok(())
                 })?;
@@ -409,12 +417,12 @@ pub fn raised(
                     tree.put(key, value)?;
                 }
             }
-            _ => bolt.each(bucket, &mut |key, value| tree.put(key, value))?,
+            _ => bolt.for_each_entry(bucket, &mut |key, value| tree.put(key, value))?,
         }
         tree.finish()?;
     }
     if revision == 0 {
-        return Err(SnapshotError::Foreign("it has no keys"));
+        return Err(SnapshotError::NotEtcd("it has no keys"));
     }
     let (mut file, length) = writer.finish()?;
     file.seek(SeekFrom::Start(0))?;
@@ -425,7 +433,7 @@ pub fn raised(
 }
 
 /// Writes a database without keys, from which a new etcd counts its revisions upwards.
-pub fn empty_at(revision: u64, to: File) -> Result<(), SnapshotError> {
+pub fn write_empty_database(revision: u64, to: File) -> Result<(), SnapshotError> {
     let mut writer = Writer::new(to)?;
     let mut tree = writer.bucket(&BoltBucket::new("meta"));
     for key in ["finishedCompactRev", "scheduledCompactRev"] {
@@ -447,8 +455,10 @@ pub fn fuzz(input: &[u8]) {
     let length = input.len() as u64;
     let Ok(seen) = summary(from.path(), length) else { return };
     let Ok(target) = File::options().read(true).write(true).open(to.path()) else { return };
-    let Ok(revision) = raised(from.path(), length, 1, &|_| false, &Ok, target) else { return };
-    let again = checked(to.path()).and_then(|length| summary(to.path(), length));
+    let Ok(revision) = write_with_raised_revision(from.path(), length, 1, &|_| false, &Ok, target) else {
+        return;
+    };
+    let again = verify_checksum(to.path()).and_then(|length| summary(to.path(), length));
     let again = again.expect("what was written can be read");
     assert_eq!((again.revision, again.objects), (revision, seen.objects));
 }
@@ -539,7 +549,7 @@ mod tests {
             ([(one, Some("k8s:enc:aescbc:v1:mine:x")), (two, of_k3s)], Encryption::Other),
         ] {
             testing::snapshot(file.path(), &changes);
-            let found = summary(file.path(), checked(file.path()).unwrap()).unwrap();
+            let found = summary(file.path(), verify_checksum(file.path()).unwrap()).unwrap();
             assert_eq!(found.encryption, wanted, "{changes:?}");
         }
     }
@@ -549,7 +559,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (one, two) = (directory.path().join("one"), directory.path().join("two"));
         testing::snapshot(&one, &CHANGES);
-        let length = checked(&one).unwrap();
+        let length = verify_checksum(&one).unwrap();
         let seen = summary(&one, length).unwrap();
         assert_eq!(seen.revision, 11);
         let objects: Vec<_> = seen.objects.iter().map(|(kind, count)| (kind.as_str(), *count)).collect();
@@ -559,10 +569,13 @@ mod tests {
         let again = |gone: &dyn Fn(&[u8]) -> bool| {
             let _ = std::fs::remove_file(&two);
             let file = muster_sys::edge::fs::create_new(&two).unwrap();
-            assert_eq!(raised(&one, length, RAISE, gone, &Ok, file).unwrap(), 11 + RAISE);
-            summary(&two, checked(&two).unwrap()).unwrap()
+            assert_eq!(
+                write_with_raised_revision(&one, length, REVISION_INCREMENT, gone, &Ok, file).unwrap(),
+                11 + REVISION_INCREMENT
+            );
+            summary(&two, verify_checksum(&two).unwrap()).unwrap()
         };
-        assert_eq!(again(&|_| false), Summary { revision: 11 + RAISE, ..seen.clone() });
+        assert_eq!(again(&|_| false), Summary { revision: 11 + REVISION_INCREMENT, ..seen.clone() });
         // The keys of lost machines are removed with them.
         assert_eq!(read_revision(&one).unwrap(), 11);
         assert_eq!(again(&|key| is_of_a_machine(key, |name| name == "node")).objects, seen.objects);
@@ -572,9 +585,9 @@ mod tests {
         let mut bytes = std::fs::read(&one).unwrap();
         bytes[9_000] ^= 1;
         std::fs::write(&one, &bytes).unwrap();
-        assert!(matches!(checked(&one), Err(SnapshotError::Checksum)));
+        assert!(matches!(verify_checksum(&one), Err(SnapshotError::Checksum)));
         std::fs::write(&one, b"").unwrap();
-        assert!(matches!(checked(&one), Err(SnapshotError::Checksum)));
+        assert!(matches!(verify_checksum(&one), Err(SnapshotError::Checksum)));
     }
 
     #[test]
@@ -588,7 +601,10 @@ mod tests {
             Ok(new.clone())
         };
         prepare(&from, &to, &|_| false, &exchange).unwrap();
-        assert_eq!(summary(&to, checked(&to).unwrap()).unwrap().tokens, ["ba9876543210".to_owned()].into());
+        assert_eq!(
+            summary(&to, verify_checksum(&to).unwrap()).unwrap().tokens,
+            ["ba9876543210".to_owned()].into()
+        );
         let is_new =
             |entries: Entries| if entries == new { Ok(entries) } else { anyhow::bail!("another entry") };
         prepare(&to, &again, &|_| false, &is_new).unwrap();

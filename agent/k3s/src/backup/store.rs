@@ -29,7 +29,7 @@ use muster_sys::edge::http::web::Web;
 use muster_sys::edge::store::{Bucket, PutResult, StoreError, Version, WriteIf, failed};
 
 use self::credentials::CredentialSource;
-use super::pack::{self, About, PackError};
+use super::pack::{self, BackupHeader, PackError};
 use super::rule;
 
 const BACKUP_EXTENSION: &str = ".muster-backup";
@@ -48,26 +48,26 @@ pub struct StoredBackup {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClaimResult {
     /// This machine has the right to restore.
-    Ours,
+    Granted,
     /// Another machine has restored it, or is about to.
-    By(Restorer),
+    HeldBy(Restorer),
     /// The store ignores conditional writes, so the result is unknown.
     Unknown,
 }
 
 /// The descriptions that were read before, by key and size; `None` for a damaged one. A backup never changes.
 #[derive(Default)]
-pub struct DescriptionCache(BTreeMap<(String, u64), Option<About>>);
+pub struct DescriptionCache(BTreeMap<(String, u64), Option<BackupHeader>>);
 
 /// A listed backup. `about` is `None` if the backup is damaged, or if reading it has ended in a `failure`.
 struct DescribedBackup {
     stored: StoredBackup,
-    about: Option<About>,
+    about: Option<BackupHeader>,
     failure: Option<String>,
 }
 
 fn list_intact(all: &[DescribedBackup]) -> Vec<BackupInfo> {
-    all.iter().filter_map(|backup| backup.about.as_ref()).map(About::info).collect()
+    all.iter().filter_map(|backup| backup.about.as_ref()).map(BackupHeader::info).collect()
 }
 
 /// Treats a denied read as an empty result, because the credentials may be write-only.
@@ -91,7 +91,7 @@ impl Store {
             return Ok(None);
         };
         let read = |path: &Path| fs::read(path)?.with_context(|| format!("{} is not there", path.display()));
-        let authority = wanted.authority.as_deref().map(read).transpose()?;
+        let authority = wanted.ca_file.as_deref().map(read).transpose()?;
         let web = Web::trusting(authority.as_deref())?;
         Ok(Some(Self::build(wanted, web, &settings.cluster, &key, &settings.discovery.clouds)))
     }
@@ -123,7 +123,7 @@ impl Store {
             access: Box::new(access),
             web,
         };
-        Self { bucket, root: format!("{folder}{cluster}-{}", key.mark()), name }
+        Self { bucket, root: format!("{folder}{cluster}-{}", key.folder_id()), name }
     }
 
     /// The store's location, as the settings name it.
@@ -136,7 +136,7 @@ impl Store {
     }
 
     /// Puts a backup into the store.
-    pub async fn keep(&self, about: &About, file: &Path) -> Result<(), StoreError> {
+    pub async fn upload(&self, about: &BackupHeader, file: &Path) -> Result<(), StoreError> {
         let key = format!("{}/{}/{}{BACKUP_EXTENSION}", self.root, folder(&about.cluster_id), about.id);
         self.bucket.upload(&key, File::open(file).map_err(failed)?).await
     }
@@ -160,15 +160,15 @@ impl Store {
     }
 
     /// Reads the description of a backup; `None` if it is damaged.
-    pub async fn about(&self, stored: &StoredBackup) -> Result<Option<About>, StoreError> {
+    pub async fn about(&self, stored: &StoredBackup) -> Result<Option<BackupHeader>, StoreError> {
         if stored.bytes == 0 {
             return Ok(None);
         }
-        let start = self.bucket.get(&self.object_key(stored), 0, pack::START).await?;
+        let start = self.bucket.get(&self.object_key(stored), 0, pack::HEADER_READ_BYTES).await?;
         let start = start.ok_or_else(|| failed(format!("{} is gone", stored.id)))?;
         match pack::about_in(&start) {
             Ok(about) => Ok(Some(about).filter(|about| about.id == stored.id)),
-            Err(PackError::Foreign | PackError::Damaged(_)) => Ok(None),
+            Err(PackError::NotABackup | PackError::Damaged(_)) => Ok(None),
             Err(error) => Err(failed(format!("{}: {error}", stored.id))),
         }
     }
@@ -252,13 +252,13 @@ impl Store {
         let all = unless_denied(self.describe_all(&mut DescriptionCache::default()).await)?;
         let contents = StoreContents::of_lineage(list_intact(&all), heartbeat, Some(ca));
 
-        let lineage: Vec<(&StoredBackup, &About)> = all
+        let lineage: Vec<(&StoredBackup, &BackupHeader)> = all
             .iter()
             .filter_map(|backup| {
                 Some((&backup.stored, backup.about.as_ref().filter(|about| about.ca == *ca)?))
             })
             .collect();
-        let mut kept = rule::kept_by_age(lineage.iter().map(|(_, about)| *about), now_unix);
+        let mut kept = rule::select_by_age(lineage.iter().map(|(_, about)| *about), now_unix);
         // Whatever their age, keep the latest backup, and those of rival clusters that clients may have used since.
         kept.extend(
             contents.lineage.first().into_iter().chain(contents.list_rivals()).map(|backup| &*backup.id),
@@ -295,7 +295,7 @@ impl Store {
         };
 
         let mut folder = FolderSeen { heartbeat, ..FolderSeen::default() };
-        if !folder.names(cluster) {
+        if !folder.is_owned_by(cluster) {
             folder.backups = list_intact(&unless_denied(self.describe_all(cache).await)?);
             folder.markers = unless_denied(self.list_markers().await)?;
         }
@@ -326,7 +326,7 @@ impl Store {
         let Some(reply) = self.bucket.get_whole(&self.heartbeat_key()).await? else {
             return Ok(None);
         };
-        let (Some(now), Some(modified)) = (reply.read, reply.written) else {
+        let (Some(now), Some(modified)) = (reply.read_at, reply.written_at) else {
             return Err(failed("the bucket does not say what time it is"));
         };
 
@@ -346,7 +346,7 @@ impl Store {
     ///
     /// # Errors
     /// If the store fails. It is then unknown whether this machine has the lock, and a second call finds out.
-    pub async fn claim(
+    pub async fn claim_restore(
         &self,
         cluster: &str,
         me: &Restorer,
@@ -361,30 +361,30 @@ impl Store {
         if let Some((other, _)) = found.as_ref().filter(|(other, _)| other.node != me.node)
             && !other.yields_to(me, heard, replaces)
         {
-            return Ok(ClaimResult::By(other.clone()));
+            return Ok(ClaimResult::HeldBy(other.clone()));
         }
         let mut put = self.bucket.put(&key, &text, WriteIf::Absent).await?;
         // Write it again as a test. Only a store that refuses this second write enforces conditions.
         if put == PutResult::Done && found.is_none() {
             put = match self.bucket.put(&key, &text, WriteIf::Absent).await? {
-                PutResult::Unmet => return Ok(ClaimResult::Ours),
+                PutResult::ConditionFailed => return Ok(ClaimResult::Granted),
                 other => other,
             };
         }
         // A marker exists by now, so any answer but a refusal shows that the store ignores conditions.
-        if put != PutResult::Unmet {
+        if put != PutResult::ConditionFailed {
             return Ok(ClaimResult::Unknown);
         }
         let Some((other, version)) = found else {
             return Err(failed("another machine wrote its mark at the same moment"));
         };
         if other.covers(me) {
-            return Ok(ClaimResult::Ours);
+            return Ok(ClaimResult::Granted);
         }
         Ok(match self.bucket.put(&key, &text, WriteIf::Same(&version)).await? {
-            PutResult::Done => ClaimResult::Ours,
-            PutResult::Unmet => ClaimResult::By(other),
-            PutResult::Unconditional => ClaimResult::Unknown,
+            PutResult::Done => ClaimResult::Granted,
+            PutResult::ConditionFailed => ClaimResult::HeldBy(other),
+            PutResult::ConditionUnsupported => ClaimResult::Unknown,
         })
     }
 
@@ -396,22 +396,22 @@ impl Store {
     }
 
     /// Makes this machine's lock permanent, before the machines vote to accept the restored cluster.
-    pub async fn seal(&self, cluster: &str, node: &str) -> Result<ClaimResult, StoreError> {
+    pub async fn seal_marker(&self, cluster: &str, node: &str) -> Result<ClaimResult, StoreError> {
         let key = self.marker_key(cluster);
         let (holder, version) = self.read_marker(&key).await?.ok_or_else(|| failed("its mark is gone"))?;
         if holder.node != node {
-            return Ok(ClaimResult::By(holder));
+            return Ok(ClaimResult::HeldBy(holder));
         }
         if holder.sealed {
-            return Ok(ClaimResult::Ours);
+            return Ok(ClaimResult::Granted);
         }
         let sealed = Restorer { sealed: true, ..holder };
         let text = serde_json::to_vec(&sealed).map_err(failed)?;
         match self.bucket.put(&key, &text, WriteIf::Same(&version)).await? {
-            PutResult::Done => Ok(ClaimResult::Ours),
-            PutResult::Unmet => Err(failed("its mark has changed")),
+            PutResult::Done => Ok(ClaimResult::Granted),
+            PutResult::ConditionFailed => Err(failed("its mark has changed")),
             // On a store without conditions no machine takes a marker over by itself, so a plain write will do.
-            PutResult::Unconditional => {
+            PutResult::ConditionUnsupported => {
                 self.claim_for_operator(cluster, &sealed).await.map(|()| ClaimResult::Unknown)
             }
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
-use muster_config::files::file_kinds::{DROP_INS, FileKind, PACKAGED, path_of};
+use muster_config::files::file_kinds::{DROP_INS, FileKind, PACKAGED_ADD_ONS, path_of};
 use muster_config::refused_k3s_keys;
 use muster_core::config::k3s_flags::is_for_agents;
 use muster_core::config::revisions::Revision;
@@ -19,7 +19,7 @@ use super::place;
 use super::render::WantedFile;
 use crate::Paths;
 
-const MAX_BYTES: usize = text::MOST;
+const MAX_BYTES: usize = text::MAX_TEXT_BYTES;
 /// What [`PLACED`] has for a file that was pruned.
 const PRUNED: &str = "pruned";
 
@@ -49,7 +49,7 @@ pub fn check(paths: &Paths, name: &str, text: &str) -> anyhow::Result<()> {
     path_without_links(paths, name)?;
     ensure!(text.len() <= MAX_BYTES, "{name} is larger than 1 MiB");
     let stem = name.strip_prefix(FileKind::Manifest.prefix()).and_then(|file| file.strip_suffix(".yaml"));
-    let is_packaged_with_k3s = stem.is_some_and(|stem| PACKAGED.contains(&stem));
+    let is_packaged_with_k3s = stem.is_some_and(|stem| PACKAGED_ADD_ONS.contains(&stem));
     ensure!(!is_packaged_with_k3s, "k3s overwrites {name}. Choose another name");
     if name.starts_with(DROP_INS) {
         let keys = read_mapping(text).ok().with_context(|| format!("{name} is not a list of k3s's flags"))?;
@@ -172,7 +172,7 @@ mod tests {
             fs::create_directory(directory, 0o700).unwrap();
         }
         let mut pruning = Revision::default();
-        pruning.complete([REGISTRIES.to_owned()].into());
+        pruning.make_complete([REGISTRIES.to_owned()].into());
 
         for own in ["from the user-data", "written again by hand"] {
             fs::write_atomic(&file, own.as_bytes(), 0o600).unwrap();

@@ -52,7 +52,7 @@ pub fn parse_config(text: &str) -> Result<ConfigFile, YamlError> {
         token_file: text_of("token-file").map(PathBuf::from),
         inline_token: ["token", "t", "agent-token"].iter().any(|key| text_of(key).is_some()),
         cluster_reset: map.iter().any(|(key, value)| key.starts_with("cluster-reset") && !is_false(value)),
-        argument: map.iter().find_map(|(key, value)| deciding(key, value)),
+        argument: map.iter().find_map(|(key, value)| find_deciding_argument(key, value)),
         datastore: text_of("datastore-endpoint").map_or(Datastore::Etcd, |_| Datastore::Database),
         data_dir: text_of("data-dir").or_else(|| text_of("d")).map(PathBuf::from),
         node_name: text_of("node-name"),
@@ -63,7 +63,7 @@ pub fn parse_config(text: &str) -> Result<ConfigFile, YamlError> {
 
 /// Finds an argument in this key's value that decides which cluster the node is in, such as `etcd-arg:
 /// force-new-cluster`.
-pub fn deciding(key: &str, value: &Value) -> Option<String> {
+pub fn find_deciding_argument(key: &str, value: &Value) -> Option<String> {
     deciding_argument(key, value).map(|argument| format!("{key}: {argument}"))
 }
 
@@ -120,7 +120,7 @@ mod tests {
             assert_eq!(file.server.as_deref(), Some("https://10.77.0.2:6443"));
             assert_eq!(file.token_file, Some(PathBuf::from("/t")));
             assert_eq!(file.node_ip, ["10.77.0.1", "fd00::1"]);
-            assert!(file.is(text) && !file.is("other"));
+            assert!(file.has_text(text) && !file.has_text("other"));
         }
     }
 

@@ -13,8 +13,8 @@ use muster_core::types::{Known, Rule, Why, url_host};
 use serde_json::Value;
 
 use super::config_file::read_mapping;
-use super::extra_files::{extra_config_files, text_for_k3s, variables};
-use super::own::users_file;
+use super::extra_files::{extra_config_files, parse_k3s_variables, text_for_k3s};
+use super::own::find_operators_file;
 use super::render::is_musters_service;
 use crate::Paths;
 use crate::facts::critical_keys_of;
@@ -89,7 +89,9 @@ fn find_conflicts(
 
     let mut conflicts = Vec::new();
     let mut users_keys = BTreeMap::new();
-    if let Some((path, text)) = users_file(paths).into_result().map_err(|unread| unread.to_string())? {
+    if let Some((path, text)) =
+        find_operators_file(paths).into_result().map_err(|unread| unread.to_string())?
+    {
         users_keys =
             read_mapping(&text).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         conflicts.extend(check(&path, &users_keys, is_conflict));
@@ -104,7 +106,9 @@ fn find_conflicts(
                 conflicts.extend(check(path, &keys, |key| key == "datastore-endpoint"));
                 conflicts.extend(list_refused_in_drop_in(path, &text));
             }
-            ForeignKind::Environment => conflicts.extend(check(path, &variables(&text), is_conflict)),
+            ForeignKind::Environment => {
+                conflicts.extend(check(path, &parse_k3s_variables(&text), is_conflict))
+            }
             ForeignKind::UnitDropIn => {}
         }
     }
@@ -113,7 +117,7 @@ fn find_conflicts(
     if let Known::Yes(text) = text_for_k3s(&unit)
         && !is_musters_service(&text)
     {
-        let flags = flags(&text);
+        let flags = parse_unit_flags(&text);
         conflicts.extend(check(&unit, &flags, |_| true));
 
         let is_configured = |key: &&String| {
@@ -214,7 +218,7 @@ fn find_foreign_server(
 }
 
 /// The flags with which another installer's service starts k3s, as keys.
-pub fn flags(unit: &str) -> BTreeMap<String, Value> {
+pub fn parse_unit_flags(unit: &str) -> BTreeMap<String, Value> {
     let text = unit.replace("\\\n", " ");
     let commands = text.lines().filter_map(|line| line.trim().strip_prefix("ExecStart="));
     let words = commands.flat_map(str::split_whitespace).map(|word| word.trim_matches(['"', '\'']));

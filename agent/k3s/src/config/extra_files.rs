@@ -61,7 +61,7 @@ fn as_k3s_reads(bytes: &[u8]) -> String {
 }
 
 /// The `K3S_*` variables of an environment file, under their names in `config.yaml`. `K3S_URL` keeps its name.
-pub fn variables(text: &str) -> BTreeMap<String, Value> {
+pub fn parse_k3s_variables(text: &str) -> BTreeMap<String, Value> {
     let parse_line = |line: &str| {
         let (name, value) = line.trim().trim_start_matches("export ").split_once('=')?;
         let key = match name.trim() {

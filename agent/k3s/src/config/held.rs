@@ -53,7 +53,7 @@ fn value_in(keys: &Keys, procedure: &Procedure) -> Vec<String> {
 }
 
 /// Whether going from one set of keys to the other needs more than a restart.
-pub(super) fn differ(before: &Keys, after: &Keys) -> bool {
+pub(super) fn needs_manual_procedure(before: &Keys, after: &Keys) -> bool {
     procedures().any(|procedure| value_in(before, &procedure) != value_in(after, &procedure))
 }
 

@@ -19,10 +19,10 @@ use super::{held, permanent, unreadable};
 use crate::Paths;
 use crate::secrets::key_file;
 
-pub const GOOD: StateFile<Flags> =
+pub const GOOD_FLAGS_FILE: StateFile<Flags> =
     StateFile::json("k3s-good-settings.json", "the configured flags then apply, with no way back");
 /// The flags that failed. Never cached, because an operator deletes the file to try the same flags again.
-pub const FAILED: StateFile<Failed> =
+pub const FAILED_FLAGS_FILE: StateFile<Failed> =
     StateFile::json("k3s-failed-settings.json", "the configured flags are then tried again");
 
 /// The keys of `config.yaml` that can be rolled back. No `Debug`, because the values may be secret.
@@ -55,7 +55,7 @@ impl Flags {
 impl last_good::Flags for Flags {
     /// Whether a rollback is possible: the role is the same, and no flag differs that needs more than a restart.
     fn can_replace(&self, other: &Self) -> bool {
-        self.role == other.role && !held::differ(&self.keys, &other.keys)
+        self.role == other.role && !held::needs_manual_procedure(&self.keys, &other.keys)
     }
 }
 
@@ -86,8 +86,11 @@ impl LastGood {
     /// The error of the first unreadable state file, among those needed to judge a change of settings.
     fn find_damaged_state(&self) -> Option<Unread> {
         let state = &self.paths.state_dir;
-        let files =
-            [GOOD.read(state).map(drop), FAILED.read(state).map(drop), permanent::FILE.read(state).map(drop)];
+        let files = [
+            GOOD_FLAGS_FILE.read(state).map(drop),
+            FAILED_FLAGS_FILE.read(state).map(drop),
+            permanent::FILE.read(state).map(drop),
+        ];
         files.into_iter().find_map(|file| file.into_result().err())
     }
 
@@ -96,7 +99,7 @@ impl LastGood {
     /// # Errors
     /// When the operator's file cannot be read, and Muster has written no settings for this role.
     pub fn choose(&mut self, wanted: &K3sSpec) -> Result<K3sSpec, Unread> {
-        match unreadable::of_users_file(&self.paths) {
+        match unreadable::find_operators_file_fault(&self.paths) {
             Some(fault) => with_written_settings(wanted, &self.paths).ok_or(fault),
             None if self.find_damaged_state().is_some() => {
                 Ok(with_written_settings(wanted, &self.paths).unwrap_or_else(|| wanted.clone()))
@@ -109,12 +112,13 @@ impl LastGood {
     fn instead_of(&mut self, wanted: &K3sSpec) -> K3sSpec {
         let flags = Flags::of(wanted);
         let mut spec = wanted.clone();
-        let failed =
-            FAILED.read(&self.paths.state_dir).assume_absent("`choose` has checked that it is readable");
+        let failed = FAILED_FLAGS_FILE
+            .read(&self.paths.state_dir)
+            .assume_absent("`choose` has checked that it is readable");
         let has_failed = failed.is_some();
         let good = self.good();
         if let Some(good) =
-            self.written.instead_of(&flags, good, failed.map(|failure| (failure.flags, failure.cause)))
+            self.written.choose_fallback(&flags, good, failed.map(|failure| (failure.flags, failure.cause)))
         {
             spec.keys.retain(|key, _| !can_roll_back(key));
             spec.keys.extend(good.keys);
@@ -127,15 +131,17 @@ impl LastGood {
 
     fn forget_failure(&self) {
         let state = &self.paths.state_dir;
-        if !FAILED.read(state).is_unknown()
-            && let Err(error) = fs::remove(&FAILED.path(state))
+        if !FAILED_FLAGS_FILE.read(state).is_unknown()
+            && let Err(error) = fs::remove(&FAILED_FLAGS_FILE.path(state))
         {
             tracing::debug!(error = %chain(&error), "the record of failed settings could not be deleted");
         }
     }
 
     fn good(&self) -> Option<Flags> {
-        GOOD.read(&self.paths.state_dir).assume_absent("k3s keeps its settings while the file is damaged")
+        GOOD_FLAGS_FILE
+            .read(&self.paths.state_dir)
+            .assume_absent("k3s keeps its settings while the file is damaged")
     }
 
     /// Records that this configuration is in k3s's files.
@@ -149,7 +155,7 @@ impl LastGood {
     }
 
     pub fn untried(&self) -> Option<UntestedSettings> {
-        self.written.untried(self.good().as_ref(), || self.runs_written_flags())
+        self.written.find_untested(self.good().as_ref(), || self.runs_written_flags())
     }
 
     /// The state of the settings, without their trial, which `muster_core` times.
@@ -162,8 +168,8 @@ impl LastGood {
             let damage = self.find_damaged_state()?;
             if self.runs_written_flags() { None } else { Some(damage) }
         };
-        let unreadable = unreadable::for_k3s(&self.paths).into_iter().next().or_else(damaged_state);
-        SettingsSeen { unreadable, unrecorded: Started::read(&self.paths).is_none(), ..seen }
+        let unreadable = unreadable::list_k3s_faults(&self.paths).into_iter().next().or_else(damaged_state);
+        SettingsSeen { unreadable, is_start_record_lost: Started::read(&self.paths).is_none(), ..seen }
     }
 
     /// Saves the verdict on the written flags. If saving fails, the next observation repeats the verdict.
@@ -172,10 +178,10 @@ impl LastGood {
         let Some(flags) = self.written.flags().cloned() else { return };
         let state = &self.paths.state_dir;
         match verdict {
-            SettingsVerdict::Good => _ = GOOD.try_write(state, &flags),
+            SettingsVerdict::Good => _ = GOOD_FLAGS_FILE.try_write(state, &flags),
             SettingsVerdict::Retry => self.forget_failure(),
             SettingsVerdict::Failed(cause) => {
-                if FAILED.try_write(state, &Failed { flags, cause }) {
+                if FAILED_FLAGS_FILE.try_write(state, &Failed { flags, cause }) {
                     self.written.note_failure();
                 }
             }
@@ -221,7 +227,7 @@ mod tests {
         let expected =
             json!({ "server": "new", "secrets-encryption": true, "kubelet-arg": ["max-pods=200"] });
         assert_eq!(json!(kept.instead_of(&bad).keys), expected);
-        assert_eq!(kept.read().failed.as_deref(), Some("no DNS"));
+        assert_eq!(kept.read().failure_cause.as_deref(), Some("no DNS"));
     }
 
     #[test]
@@ -232,7 +238,7 @@ mod tests {
         let mut kept = LastGood::load(&paths);
         assert_ne!(kept.instead_of(&bad), bad);
         assert_eq!(kept.instead_of(&corrected), corrected);
-        assert_eq!(kept.read().failed, None);
+        assert_eq!(kept.read().failure_cause, None);
         assert_eq!(kept.instead_of(&bad), bad, "it may be tried again");
     }
 

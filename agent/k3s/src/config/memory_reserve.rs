@@ -33,7 +33,7 @@ const AGENT_STEPS: [(u64, u64); 5] = [(700, 250), (1_400, 350), (3_000, 500), (6
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
     /// `host.memory-reserve` says so.
-    Set(bool),
+    FromSetting(bool),
     /// Without that setting, the choice made at the cluster's creation applies.
     Inherited(bool),
 }
@@ -67,14 +67,14 @@ pub(super) fn read_if_set(paths: &Paths) -> Result<Option<String>, fs::FsError> 
 }
 
 /// Writes the drop-in, or removes it if the cluster uses no reserve. Call it after k3s's configuration is written.
-pub fn put(paths: &Paths, role: K3sRole, choice: Choice) -> anyhow::Result<()> {
+pub fn write_drop_in(paths: &Paths, role: K3sRole, choice: Choice) -> anyhow::Result<()> {
     let choice_comments = match choice {
         Choice::Inherited(false) => return Ok(fs::remove(&path(paths))?),
         Choice::Inherited(true) => String::new(),
-        Choice::Set(true) => format!("{SET_ON}{}", note_earlier_choice(paths)?),
-        Choice::Set(false) => format!("{SET_OFF}{}", note_earlier_choice(paths)?),
+        Choice::FromSetting(true) => format!("{SET_ON}{}", note_earlier_choice(paths)?),
+        Choice::FromSetting(false) => format!("{SET_OFF}{}", note_earlier_choice(paths)?),
     };
-    let fields = if choice == Choice::Set(false) { Ok(String::new()) } else { render(paths, role) };
+    let fields = if choice == Choice::FromSetting(false) { Ok(String::new()) } else { render(paths, role) };
 
     // A new machine must record the choice even while the operator's kubelet configuration cannot be read.
     if fields.is_err() && fs::known_there(&path(paths)).is_absent() {
@@ -190,11 +190,11 @@ mod tests {
         let (_root, paths) = machine(&[], &[]);
         for (choice, reserves, restarts) in [
             (Choice::Inherited(true), true, false),
-            (Choice::Set(false), false, true),
-            (Choice::Set(true), true, true),
+            (Choice::FromSetting(false), false, true),
+            (Choice::FromSetting(true), true, true),
             (Choice::Inherited(false), false, false),
         ] {
-            put(&paths, K3sRole::Server, choice).unwrap();
+            write_drop_in(&paths, K3sRole::Server, choice).unwrap();
             assert_eq!(is_on(&paths), Known::Yes(reserves), "{choice:?}");
             assert_eq!(text(&paths).contains("kubeReserved"), reserves, "{choice:?}");
             assert_eq!(read_if_set(&paths).unwrap().is_some(), restarts, "{choice:?}");
@@ -217,7 +217,7 @@ mod tests {
             (&["kube-reserved=cpu=1", "system-reserved=cpu=1"], ["", ""]),
         ] {
             let (_root, paths) = machine(flags, &files);
-            put(&paths, K3sRole::Agent, Choice::Inherited(true)).unwrap();
+            write_drop_in(&paths, K3sRole::Agent, Choice::Inherited(true)).unwrap();
 
             let fields = effective(&paths);
             let reserved =
@@ -233,8 +233,10 @@ mod tests {
     fn without_the_setting_a_machine_has_what_it_had_before() {
         for before in [true, false] {
             let (_root, paths) = machine(&[], &[("/var/lib/rancher/k3s/agent/client-kubelet.crt", "")]);
-            for choice in [Choice::Inherited(before), Choice::Set(before), Choice::Set(!before)] {
-                put(&paths, K3sRole::Agent, choice).unwrap();
+            for choice in
+                [Choice::Inherited(before), Choice::FromSetting(before), Choice::FromSetting(!before)]
+            {
+                write_drop_in(&paths, K3sRole::Agent, choice).unwrap();
                 assert_eq!(is_on_without_setting(&paths).unwrap(), before, "{choice:?}");
             }
         }
@@ -243,7 +245,7 @@ mod tests {
     #[test]
     fn a_broken_file_of_the_owners_does_not_lose_the_choice() {
         let (_root, paths) = machine(&[], &[("50-own.conf", "maxPods: [")]);
-        assert!(put(&paths, K3sRole::Agent, Choice::Inherited(true)).is_err());
+        assert!(write_drop_in(&paths, K3sRole::Agent, Choice::Inherited(true)).is_err());
         assert_eq!(is_on(&paths), Known::Yes(true));
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use muster_config::{
-    OperatorsFile, is_for_group, is_permanent, list_conflicting_keys, refused_k3s_keys, texts,
+    OperatorsFile, is_cluster_wide_flag, is_permanent, list_conflicting_keys, refused_k3s_keys, texts,
 };
 use muster_core::config::K3sSettings;
 use muster_core::k3s::facts::{ConfigFile, ForeignKind};
@@ -15,7 +15,7 @@ use muster_sys::edge::fs::{self, FsError};
 use serde_json::Value;
 
 use super::config_file::{MARK, is_edited, is_musters, musters_keys, read_mapping};
-use super::extra_files::{extra_config_files, text_for_k3s, variables};
+use super::extra_files::{extra_config_files, parse_k3s_variables, text_for_k3s};
 use super::render::yaml;
 use crate::Paths;
 
@@ -52,7 +52,7 @@ fn list_overrides(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
         |key: &str| written_keys.as_ref().and_then(|keys| keys.get(key)).map(texts).unwrap_or_default();
     // k3s puts the node's own name and addresses on the certificate anyway.
     let node_identity = [written("node-ip"), written("node-name")].concat();
-    let sans = [written("tls-san"), settings.tls_san.clone(), settings.own_tls_san.clone()].concat();
+    let sans = [written("tls-san"), settings.tls_san.clone(), settings.local_tls_san.clone()].concat();
     let sans: BTreeSet<String> = sans.into_iter().filter(|name| !node_identity.contains(name)).collect();
     let files = drop_ins(paths);
     let mut warnings = Vec::new();
@@ -119,7 +119,9 @@ fn describe_shared_key(file: &Path, key: &str, values: Option<(String, String)>,
 
 /// Warnings about the keys of the operator's `config.yaml` that Muster sets itself.
 fn list_ignored_keys(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
-    let Some(OperatorsFile { path, mut keys, text, .. }) = read_users_file(paths) else { return Vec::new() };
+    let Some(OperatorsFile { path, mut keys, text, .. }) = read_operators_file(paths) else {
+        return Vec::new();
+    };
     keys.remove("tls-san");
     let mut warnings = Vec::new();
     // `node-name` and `node-ip` apply only to a new node. An existing node keeps those that Muster wrote.
@@ -137,7 +139,7 @@ fn list_ignored_keys(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
         }
     }
     let (cluster_wide_keys, keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        keys.into_iter().partition(|(key, _)| is_for_group(key));
+        keys.into_iter().partition(|(key, _)| is_cluster_wide_flag(key));
     for key in list_conflicting_keys(&cluster_wide_keys, settings).into_iter().map(|conflict| conflict.key) {
         let file_value = brief(&texts(&cluster_wide_keys[&key]).join(","));
         let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == key);
@@ -176,19 +178,19 @@ pub fn write_kept(paths: &Paths, keys: &BTreeMap<String, Value>) -> Result<(), F
 }
 
 /// Parses the operator's file. `None` if it is missing or unreadable; `unreadable.rs` reports an unreadable file.
-pub fn read_users_file(paths: &Paths) -> Option<OperatorsFile> {
-    let (path, text) = users_file(paths).assume_absent("unreadable.rs reports it")?;
+pub fn read_operators_file(paths: &Paths) -> Option<OperatorsFile> {
+    let (path, text) = find_operators_file(paths).assume_absent("unreadable.rs reports it")?;
     Some(OperatorsFile { path, keys: read_mapping(&text).ok()?, is_drop_in: false, text })
 }
 
 /// The operator's configuration, for the node's name and address.
-pub fn users_config(paths: &Paths) -> Option<ConfigFile> {
-    let file = users_file(paths);
+pub fn parse_operators_config(paths: &Paths) -> Option<ConfigFile> {
+    let file = find_operators_file(paths);
     crate::parse_config(&file.yes()?.1).ok()
 }
 
 /// The operator's newest file: `config.yaml` until Muster writes its own, then the kept copy.
-pub fn users_file(paths: &Paths) -> Known<(PathBuf, String)> {
+pub fn find_operators_file(paths: &Paths) -> Known<(PathBuf, String)> {
     let path = paths.config();
     match text_for_k3s(&path) {
         Known::Yes(text) if !is_musters(&text) && !is_wiped(text.as_bytes()) => {
@@ -213,11 +215,11 @@ pub fn operators_files(paths: &Paths) -> Vec<OperatorsFile> {
     let environment = environment.filter_map(|(_, path)| {
         let text = text_for_k3s(path).assume_absent("the gate reports it")?;
         // Of the cluster-wide flags that Muster imports, only `data-dir` has an environment variable.
-        let mut keys = variables(&text);
+        let mut keys = parse_k3s_variables(&text);
         keys.retain(|key, _| key == "data-dir");
         Some(OperatorsFile { path: path.clone(), keys, is_drop_in: false, text })
     });
-    environment.chain(read_users_file(paths)).chain(drop_ins(paths)).collect()
+    environment.chain(read_operators_file(paths)).chain(drop_ins(paths)).collect()
 }
 
 /// The drop-ins in the order in which k3s reads them.
@@ -232,7 +234,7 @@ pub fn drop_ins(paths: &Paths) -> Vec<OperatorsFile> {
 }
 
 /// Whether Muster's `config.yaml` sets `flannel-iface`. `None` if Muster has not written that file.
-pub fn names_interface(paths: &Paths) -> Option<bool> {
+pub fn sets_flannel_interface(paths: &Paths) -> Option<bool> {
     let text = text_for_k3s(&paths.config()).assume_absent("unreadable.rs reports it")?;
     is_musters(&text).then(|| read_mapping(&text).is_ok_and(|keys| keys.contains_key("flannel-iface")))
 }
@@ -241,7 +243,7 @@ pub fn names_interface(paths: &Paths) -> Option<bool> {
 ///
 /// # Errors
 /// When it cannot be renamed, or its author cannot be determined. It stays in place then.
-pub fn keep(config: &Path) -> Result<(), FsError> {
+pub fn preserve_operators_config(config: &Path) -> Result<(), FsError> {
     match fs::read(config)?.filter(|text| !is_wiped(text)) {
         Some(text) if !text.starts_with(MARK.as_bytes()) => {
             let kept = config.with_file_name(KEPT_FILE);
@@ -258,8 +260,8 @@ pub fn keep(config: &Path) -> Result<(), FsError> {
 
 /// Removes the configuration, so that an accidental start neither creates nor joins a cluster. An operator's
 /// file is kept.
-pub fn disarm(paths: &Paths) -> Result<(), FsError> {
-    keep(&paths.config())?;
+pub fn remove_config(paths: &Paths) -> Result<(), FsError> {
+    preserve_operators_config(&paths.config())?;
     fs::remove(&paths.config())
 }
 
@@ -308,9 +310,9 @@ pub(crate) mod tests {
     #[test]
     fn a_node_that_has_its_name_keeps_it_and_says_so() {
         let (_root, paths) = host("node-name: k3s-m1\nnode-ip: 10.0.0.11\n");
-        assert_eq!(users_config(&paths).unwrap().node_name.as_deref(), Some("k3s-m1"));
+        assert_eq!(parse_operators_config(&paths).unwrap().node_name.as_deref(), Some("k3s-m1"));
         assert_eq!(list_ignored(&settings(), &paths), []);
-        keep(&paths.config()).unwrap();
+        preserve_operators_config(&paths.config()).unwrap();
         let ours = format!("{MARK}\nnode-name: node1\nnode-ip: 10.0.0.11\n");
         fs::write_atomic(&paths.config(), ours.as_bytes(), 0o600).unwrap();
         let reported = rules(&list_ignored(&settings(), &paths));
@@ -322,16 +324,16 @@ pub(crate) mod tests {
         let (_root, paths) = host(WRITTEN);
         let ours = format!("{MARK} for k3s server; changes are overwritten.\n");
         let wanted = WantedFile { path: paths.config(), content: Secret::new(ours.clone()), mode: 0o600 };
-        let first = read_users_file(&paths).unwrap().keys;
+        let first = read_operators_file(&paths).unwrap().keys;
         place::put(std::slice::from_ref(&wanted)).unwrap();
         let kept = paths.config_dir().join(KEPT_FILE);
         assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
         assert_eq!(fs::read_text(&paths.config()).unwrap(), Some(ours));
-        assert_eq!(read_users_file(&paths).unwrap().keys, first);
+        assert_eq!(read_operators_file(&paths).unwrap().keys, first);
         // Only the operator's file is kept. Muster's own file is replaced without a trace.
         place::put(&[WantedFile { content: Secret::new(format!("{MARK} again\n")), ..wanted }]).unwrap();
         assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
-        disarm(&paths).unwrap();
+        remove_config(&paths).unwrap();
         assert!(fs::known_there(&paths.config()).is_absent() && fs::known_there(&kept).yes().is_some());
     }
 
@@ -339,7 +341,7 @@ pub(crate) mod tests {
     fn lines_that_were_appended_to_musters_file_are_kept_and_named() {
         let ours = with_checksum(&format!("{MARK}\ndebug: false\n"));
         let (_root, paths) = host(&ours);
-        keep(&paths.config()).unwrap();
+        preserve_operators_config(&paths.config()).unwrap();
         assert_eq!(list_ignored(&settings(), &paths), []);
         let edited = format!("{ours}kube-apiserver-arg: [oidc-client-id=k3s]\n");
         write(&paths, "etc/rancher/k3s/config.yaml", &edited);
@@ -389,14 +391,14 @@ pub(crate) mod tests {
         let (_root, paths) = host("");
         fs::remove(&paths.config()).unwrap();
         nix::unistd::mkfifo(&paths.config(), nix::sys::stat::Mode::S_IRWXU).unwrap();
-        assert!(rules(&unreadable::reasons(&paths)).contains("not a regular file"));
+        assert!(rules(&unreadable::list_warnings(&paths)).contains("not a regular file"));
     }
 
     #[test]
     fn a_file_that_nobody_can_read_is_kept_and_named() {
         let (_root, paths) = host("tls-san: [\n");
-        assert_eq!(unreadable::reasons(&paths)[0].rule, "k3s-file-unreadable");
-        disarm(&paths).unwrap();
+        assert_eq!(unreadable::list_warnings(&paths)[0].rule, "k3s-file-unreadable");
+        remove_config(&paths).unwrap();
         assert!(fs::known_there(&paths.config_dir().join(KEPT_FILE)).yes().is_some());
     }
 
@@ -405,8 +407,8 @@ pub(crate) mod tests {
         for wiped in ["", "\0\0\0\0"] {
             let (_root, paths) = host(wiped);
             write(&paths, "etc/rancher/k3s/config.user.yaml", WRITTEN);
-            assert!(read_users_file(&paths).unwrap().keys.contains_key("kubelet-arg"));
-            keep(&paths.config()).unwrap();
+            assert!(read_operators_file(&paths).unwrap().keys.contains_key("kubelet-arg"));
+            preserve_operators_config(&paths.config()).unwrap();
             assert_eq!(fs::read_text(&kept_file(&paths)).unwrap().as_deref(), Some(WRITTEN));
         }
     }

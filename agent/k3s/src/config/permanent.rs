@@ -64,24 +64,25 @@ impl Permanent {
     }
 
     /// Whether a CA is the cluster's: its first CA, or a rotated one.
-    pub fn has(&self, ca: &CaHash) -> bool {
+    pub fn has_ca(&self, ca: &CaHash) -> bool {
         self.certificate == *ca || self.cas.contains(ca)
     }
 
     /// Maps a rotated CA to the cluster's first CA. A foreign CA is returned unchanged.
-    pub fn certified(&self, ca: CaHash) -> CaHash {
-        if self.has(&ca) { self.certificate.clone() } else { ca }
+    pub fn to_first_ca(&self, ca: CaHash) -> CaHash {
+        if self.has_ca(&ca) { self.certificate.clone() } else { ca }
     }
 
     /// The CA that k3s's tokens must name now.
-    pub fn newest(&self) -> &CaHash {
+    pub fn newest_ca(&self) -> &CaHash {
         self.cas.last().unwrap_or(&self.certificate)
     }
 
     /// Accepts a CA that a known one has signed, as `k3s certificate rotate-ca` requires. Returns whether it
     /// is new.
-    pub fn learn(&mut self, bundle: &CaBundle) -> bool {
-        let is_new = !self.has(bundle.hash()) && bundle.signers().iter().any(|signer| self.has(signer));
+    pub fn learn_rotated_ca(&mut self, bundle: &CaBundle) -> bool {
+        let is_new =
+            !self.has_ca(bundle.hash()) && bundle.signer_hashes().iter().any(|signer| self.has_ca(signer));
         if is_new {
             self.cas.push(bundle.hash().clone());
         }
@@ -91,7 +92,7 @@ impl Permanent {
     /// Records the permanent keys from a working server's files, once, and returns whether it did. `pod_cidrs` are its
     /// Node's pod CIDRs. If one lies outside `cluster-cidr`, the files were edited under the running cluster and
     /// are ignored.
-    pub fn keep(&mut self, paths: &Paths, pod_cidrs: &[String]) -> bool {
+    pub fn record_keys(&mut self, paths: &Paths, pod_cidrs: &[String]) -> bool {
         if self.keys.is_some() {
             return false;
         }
@@ -115,7 +116,7 @@ impl Permanent {
 
     /// Records the flags of a k3s that serves, unless its files have changed since it started. Returns
     /// whether anything is new.
-    pub fn keep_flags(&mut self, paths: &Paths, role: K3sRole) -> bool {
+    pub fn record_flags(&mut self, paths: &Paths, role: K3sRole) -> bool {
         let Some(written) = held::written(paths, role) else { return false };
         if written == self.flags {
             return false;
@@ -139,7 +140,7 @@ impl Permanent {
     }
 
     /// Reports a drop-in that contradicts the cluster. k3s would read it at its next start.
-    pub fn contradicted(&self, paths: &Paths) -> Option<StartHazard> {
+    pub fn find_contradiction(&self, paths: &Paths) -> Option<StartHazard> {
         let keys = self.keys.as_ref()?;
         let (path, key) = read_drop_in_keys(paths).into_iter().find_map(|(path, in_file)| {
             let (key, _) = in_file.iter().find(|(key, value)| keys.get(*key) != Some(*value))?;
@@ -214,12 +215,12 @@ mod tests {
         let (_root, paths) = host(FOUNDED);
         let mut kept = Permanent::read(&paths.state_dir, &ca(1));
         assert_eq!(kept.clone().into_keys(), None, "nothing is known before the cluster serves");
-        assert!(kept.keep(&paths, &["10.42.3.0/24".into()]));
+        assert!(kept.record_keys(&paths, &["10.42.3.0/24".into()]));
         assert!(kept.save(&paths.state_dir));
 
         fs::write_atomic(&paths.config(), FOUNDED.replace("10.4", "10.5").as_bytes(), 0o600).unwrap();
         let mut again = Permanent::read(&paths.state_dir, &ca(1));
-        assert!(!again.keep(&paths, &[]));
+        assert!(!again.record_keys(&paths, &[]));
         assert_eq!(again.into_keys().unwrap()["cluster-cidr"], "10.42.0.0/16");
         assert_eq!(Permanent::read(&paths.state_dir, &ca(2)).into_keys(), None);
     }
@@ -241,16 +242,19 @@ mod tests {
         assert_eq!(seen(&ca(1)), Known::Yes(new.hash().clone()), "and no other cluster's");
 
         let mut kept = Permanent::read(&paths.state_dir, old.hash());
-        assert!(kept.learn(&new) && !kept.learn(&new));
-        assert_eq!((kept.newest(), kept.certified(new.hash().clone())), (new.hash(), old.hash().clone()));
-        assert!(!Permanent::read(&paths.state_dir, &ca(1)).learn(&new));
+        assert!(kept.learn_rotated_ca(&new) && !kept.learn_rotated_ca(&new));
+        assert_eq!(
+            (kept.newest_ca(), kept.to_first_ca(new.hash().clone())),
+            (new.hash(), old.hash().clone())
+        );
+        assert!(!Permanent::read(&paths.state_dir, &ca(1)).learn_rotated_ca(&new));
     }
 
     #[test]
     fn files_that_were_changed_under_a_running_cluster_prove_nothing() {
         let (_root, paths) = host(&FOUNDED.replace("10.42", "10.52"));
         let mut kept = Permanent::read(&paths.state_dir, &ca(1));
-        assert!(!kept.keep(&paths, &["10.42.3.0/24".into()]));
+        assert!(!kept.record_keys(&paths, &["10.42.3.0/24".into()]));
         assert_eq!(kept.into_keys(), None, "who puts the networks back is not hindered");
     }
 
@@ -259,12 +263,12 @@ mod tests {
         let (_root, paths) = host(FOUNDED);
         super::super::own::tests::write(&paths, "usr/local/bin/k3s", "");
         let mut kept = Permanent::read(&paths.state_dir, &ca(1));
-        Started::note(&paths);
-        assert!(kept.keep_flags(&paths, K3sRole::Server) && kept.flags()["docker"].is_empty());
+        Started::record_start(&paths);
+        assert!(kept.record_flags(&paths, K3sRole::Server) && kept.flags()["docker"].is_empty());
         fs::write_atomic(&paths.config(), format!("{FOUNDED}docker: true\n").as_bytes(), 0o600).unwrap();
-        assert!(!kept.keep_flags(&paths, K3sRole::Server));
-        Started::note(&paths);
-        assert!(kept.keep_flags(&paths, K3sRole::Server) && kept.flags()["docker"] == ["true"]);
+        assert!(!kept.record_flags(&paths, K3sRole::Server));
+        Started::record_start(&paths);
+        assert!(kept.record_flags(&paths, K3sRole::Server) && kept.flags()["docker"] == ["true"]);
     }
 
     #[test]
@@ -273,9 +277,9 @@ mod tests {
         let other = paths.config_dir().join("config.yaml.d/10.yaml");
         fs::write_atomic(&other, b"cluster-cidr: 10.52.0.0/16\n", 0o644).unwrap();
         let mut kept = Permanent::read(&paths.state_dir, &ca(1));
-        assert!(kept.keep(&paths, &["10.52.0.0/24".into()]));
-        assert_eq!(kept.contradicted(&paths), None);
+        assert!(kept.record_keys(&paths, &["10.52.0.0/24".into()]));
+        assert_eq!(kept.find_contradiction(&paths), None);
         fs::write_atomic(&other, b"cluster-cidr: 10.62.0.0/16\n", 0o644).unwrap();
-        assert_eq!(kept.contradicted(&paths).unwrap().why().rule, "k3s-file-contradicts");
+        assert_eq!(kept.find_contradiction(&paths).unwrap().why().rule, "k3s-file-contradicts");
     }
 }

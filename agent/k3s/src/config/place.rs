@@ -32,7 +32,7 @@ pub fn put(files: &[WantedFile]) -> Result<Vec<PathBuf>, FsError> {
             let is_shared = is_world_readable || directory.ends_with("etc/rancher/k3s");
             fs::create_directory(directory, if is_shared { 0o755 } else { 0o700 })?;
             if file.path.ends_with("k3s/config.yaml") {
-                own::keep(&file.path)?;
+                own::preserve_operators_config(&file.path)?;
             }
             fs::write_atomic(&file.path, file.content.expose().as_bytes(), file.mode)?;
         }

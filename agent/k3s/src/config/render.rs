@@ -81,11 +81,15 @@ fn extra_san_flags(spec: &K3sSpec, addresses: &[Address]) -> String {
 }
 
 /// The total time that pods have to terminate when the machine shuts down.
-pub const GRACE: Duration = Duration::from_secs(90);
+pub const DEFAULT_SHUTDOWN_GRACE: Duration = Duration::from_secs(90);
 
 /// The time that the kubelet may delay a shutdown on a machine in these clouds.
 pub fn shutdown_grace(clouds: &[CloudSettings]) -> Duration {
-    if clouds.iter().any(|cloud| cloud.kind == CloudKind::Gcp) { GCP_KUBELET_GRACE } else { GRACE }
+    if clouds.iter().any(|cloud| cloud.kind == CloudKind::Gcp) {
+        GCP_KUBELET_GRACE
+    } else {
+        DEFAULT_SHUTDOWN_GRACE
+    }
 }
 
 pub fn config_text(spec: &K3sSpec) -> String {
@@ -139,7 +143,7 @@ fn quoted(text: &str) -> String {
 /// Variables of k3s that would contradict Muster's decisions: cluster, token, name, ports and the
 /// kubeconfig's path. They must not be passed in from outside. All others, such as proxies, are left to the
 /// operator.
-pub const UNSET: &str = "K3S_URL K3S_TOKEN K3S_TOKEN_FILE K3S_AGENT_TOKEN K3S_AGENT_TOKEN_FILE K3S_CLUSTER_INIT \
+pub const UNSET_VARIABLES: &str = "K3S_URL K3S_TOKEN K3S_TOKEN_FILE K3S_AGENT_TOKEN K3S_AGENT_TOKEN_FILE K3S_CLUSTER_INIT \
 K3S_CLUSTER_RESET K3S_CLUSTER_RESET_RESTORE_PATH K3S_CONFIG_FILE K3S_DATA_DIR K3S_DATASTORE_ENDPOINT K3S_DATASTORE_CAFILE \
 K3S_DATASTORE_CERTFILE K3S_DATASTORE_KEYFILE K3S_NODE_NAME K3S_KUBECONFIG_OUTPUT K3S_KUBECONFIG_MODE K3S_LB_SERVER_PORT \
 K3S_SUPERVISOR_PORT K3S_APISERVER_PORT K3S_APISERVER_BIND_ADDRESS";
@@ -184,7 +188,7 @@ StartLimitIntervalSec=0
 
 [Service]
 Type=notify
-{environment}UnsetEnvironment={UNSET}
+{environment}UnsetEnvironment={UNSET_VARIABLES}
 ExecCondition={muster} gate {role} --state-dir {state} --k3s-data-dir {data}
 ExecStartPre=-/sbin/modprobe br_netfilter
 ExecStartPre=-/sbin/modprobe overlay
@@ -228,7 +232,7 @@ description="k3s {role}, under the gate of muster"
 supervisor=supervise-daemon
 name={service}
 command=/bin/sh
-command_args="-c 'unset {UNSET}; {gate} && exec {k3s} {role}{flags}'"
+command_args="-c 'unset {UNSET_VARIABLES}; {gate} && exec {k3s} {role}{flags}'"
 output_log=/var/log/{service}.log
 error_log=/var/log/{service}.log
 pidfile=/run/{service}.pid

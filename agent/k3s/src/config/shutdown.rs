@@ -82,7 +82,7 @@ fn parse_go_duration(text: &str) -> Option<Duration> {
 mod tests {
     use super::*;
     use crate::config::kubelet::tests::{effective, machine};
-    use crate::config::render::GRACE;
+    use crate::config::render::DEFAULT_SHUTDOWN_GRACE;
 
     #[test]
     fn both_periods_and_loginds_limit_follow_the_owner() {
@@ -100,7 +100,7 @@ mod tests {
             let before = (SHUTDOWN_FILE, "shutdownGracePeriod: 90s");
             let (_root, paths) = machine(&[], &[(LOGIND_FILE, ""), before, ("01-own.conf", own)]);
 
-            assert_eq!(put(&paths, GRACE).unwrap().as_secs(), limit, "{own}");
+            assert_eq!(put(&paths, DEFAULT_SHUTDOWN_GRACE).unwrap().as_secs(), limit, "{own}");
             let fields = effective(&paths);
             assert_eq!(
                 [TOTAL_FIELD, CRITICAL_FIELD].map(|field| fields[field].as_str().unwrap_or_default()),
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn the_file_goes_with_musters_limit_for_logind() {
         let (_root, paths) = machine(&[], &[(SHUTDOWN_FILE, "shutdownGracePeriod: 90s")]);
-        put(&paths, GRACE).unwrap();
+        put(&paths, DEFAULT_SHUTDOWN_GRACE).unwrap();
         assert!(!path(&paths).exists());
     }
 }

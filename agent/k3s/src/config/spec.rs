@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use muster_config::{key_of, node_name, refused_k3s_keys};
+use muster_config::{displayable_key, node_name, refused_k3s_keys};
 use muster_core::config::K3sSettings;
 use muster_core::config::k3s_flags::plain_key;
 use muster_core::k3s::K3sRole;
@@ -27,7 +27,7 @@ pub struct NodeNames {
     /// The node's IP address, which is pinned as `node-ip`.
     pub address: IpAddr,
     /// The node's address of the other IP family, in a dual-stack cluster.
-    pub second: Option<IpAddr>,
+    pub second_address: Option<IpAddr>,
     /// The interface that has the address. Pods' traffic between nodes goes through it. By default k3s's
     /// flannel uses the interface of the default route, whatever the node's address is.
     pub interface: Option<String>,
@@ -98,7 +98,7 @@ impl K3sSpec {
     /// A server that cannot create a cluster: it has no `cluster-init`, and it has `peer` as its `server`, so that
     /// it can only join after its disk is wiped. Without a peer it starts from the data on disk. If that is
     /// missing too, the gate refuses the start.
-    pub fn disarmed_server(
+    pub fn joining_server(
         node: &NodeNames,
         settings: &K3sSettings,
         paths: &Paths,
@@ -154,7 +154,7 @@ impl K3sSpec {
             self.keys.remove(key);
         }
         self.keys.insert("datastore-endpoint".into(), json!(database.endpoint().expose()));
-        let (certificate, key) = database.client.clone().unzip();
+        let (certificate, key) = database.client_certificate.clone().unzip();
         for (name, path) in [("cafile", database.ca_file()), ("certfile", certificate), ("keyfile", key)] {
             self.keys
                 .extend(path.map(|path| (format!("datastore-{name}"), json!(path.display().to_string()))));
@@ -166,7 +166,7 @@ impl K3sSpec {
 impl NodeNames {
     /// Its addresses, in the order in which k3s takes them.
     fn addresses(&self) -> Vec<String> {
-        std::iter::once(self.address).chain(self.second).map(|address| address.to_string()).collect()
+        std::iter::once(self.address).chain(self.second_address).map(|address| address.to_string()).collect()
     }
 }
 
@@ -231,7 +231,7 @@ fn file_name(path: &std::path::Path) -> String {
 
 fn tls_names(node: &NodeNames, settings: &K3sSettings) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
-    let configured = settings.tls_san.iter().chain(&settings.own_tls_san);
+    let configured = settings.tls_san.iter().chain(&settings.local_tls_san);
     for name in node.addresses().iter().chain([&node.name]).chain(&node.api_names).chain(configured) {
         if !names.contains(name) {
             names.push(name.clone());
@@ -254,7 +254,7 @@ fn add_operator_keys(
     extras: &BTreeMap<String, Value>,
 ) -> Result<(), SpecError> {
     if let Some((key, reason)) = refused_k3s_keys(extras).into_iter().next() {
-        return Err(SpecError::Key { table, key: key_of(key), reason });
+        return Err(SpecError::Key { table, key: displayable_key(key), reason });
     }
     keys.extend(extras.iter().map(|(key, value)| (plain_key(key).to_owned(), value.clone())));
     Ok(())

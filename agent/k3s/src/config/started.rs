@@ -46,7 +46,7 @@ pub struct Started(BTreeMap<String, String>);
 
 impl Started {
     /// The settings that k3s would start with now. `None` if any of them cannot be read.
-    pub fn now(paths: &Paths) -> Option<Self> {
+    pub fn from_current_files(paths: &Paths) -> Option<Self> {
         let mut entries = BTreeMap::new();
         let mut config = read_mapping(text_for_k3s(&paths.config()).yes()?).ok()?;
         ignore_startup_taint(&mut config);
@@ -97,7 +97,7 @@ impl Started {
     }
 
     /// The state of the keys that encrypt Secrets, as recorded.
-    pub fn keys(&self) -> Option<KeyState> {
+    pub fn key_state(&self) -> Option<KeyState> {
         self.0.get(KEYS_ENTRY).cloned().map(KeyState)
     }
 
@@ -107,7 +107,7 @@ impl Started {
     }
 
     /// The warning for a k3s that runs without a record of its start.
-    pub fn lost(paths: &Paths) -> Option<Why> {
+    pub fn warn_if_missing(paths: &Paths) -> Option<Why> {
         let Known::Absent = FILE.read(&paths.state_dir) else { return None };
         let file = FILE.path(&paths.state_dir);
         Some(Why::new(
@@ -119,12 +119,12 @@ impl Started {
 
     /// Whether k3s was started with the files as they are. `None` if either is unknown.
     pub fn is_current(paths: &Paths) -> Option<bool> {
-        Some(Self::read(paths)?.changed(&Self::now(paths)?).is_empty())
+        Some(Self::read(paths)?.list_changes(&Self::from_current_files(paths)?).is_empty())
     }
 
     /// Records that k3s starts now. If the write fails, the outdated record is deleted.
-    pub fn note(paths: &Paths) {
-        if Self::now(paths).is_some_and(|now| now.save(paths)) {
+    pub fn record_start(paths: &Paths) {
+        if Self::from_current_files(paths).is_some_and(|now| now.save(paths)) {
             return;
         }
         if let Err(error) = fs::remove(&FILE.path(&paths.state_dir)) {
@@ -146,7 +146,7 @@ impl Started {
 
     /// Saves the installed binary's version, because after the binary is replaced only a responding k3s could
     /// report which version still runs.
-    pub fn remember(&self, paths: &Paths, release: &str) {
+    pub fn remember_release(&self, paths: &Paths, release: &str) {
         let Some(binary) = self.0.get(BINARY_ENTRY) else { return };
         let mut releases = read_releases(paths);
         if releases.get(binary).is_some_and(|known| known == release) {
@@ -165,8 +165,8 @@ impl Started {
         read_releases(paths).remove(self.0.get(BINARY_ENTRY)?)
     }
 
-    /// The names of the settings that differ between this record and `now`.
-    pub fn changed(&self, now: &Self) -> Vec<String> {
+    /// The names of the settings that differ between this record and `from_current_files`.
+    pub fn list_changes(&self, now: &Self) -> Vec<String> {
         let added = now.0.keys().filter(|key| !self.0.contains_key(*key));
         let settings = self.0.keys().chain(added).filter(|key| *key != BINARY_ENTRY && *key != KEYS_ENTRY);
         settings
@@ -176,7 +176,7 @@ impl Started {
     }
 
     /// Whether k3s was started from the binary that is there now.
-    pub fn is_of(&self, now: &Self) -> bool {
+    pub fn has_same_binary(&self, now: &Self) -> bool {
         self.0.get(BINARY_ENTRY) == now.0.get(BINARY_ENTRY)
     }
 }
@@ -221,15 +221,15 @@ mod tests {
             );
             put("config.yaml", &text);
         };
-        let changed = || Some(Started::read(&paths)?.changed(&Started::now(&paths)?));
+        let changed = || Some(Started::read(&paths)?.list_changes(&Started::from_current_files(&paths)?));
         fs::create_directory(&paths.state_dir, 0o700).unwrap();
         fs::create_directory(paths.binary.parent().unwrap(), 0o755).unwrap();
         fs::write_atomic(&paths.binary, b"one", 0o755).unwrap();
         config("https://10.0.0.2:6443", "10.0.0.1", "api");
         assert_eq!(changed(), None, "a k3s that an older gate started");
-        assert!(Started::lost(&paths).is_some());
-        Started::note(&paths);
-        assert_eq!(Started::lost(&paths), None);
+        assert!(Started::warn_if_missing(&paths).is_some());
+        Started::record_start(&paths);
+        assert_eq!(Started::warn_if_missing(&paths), None);
         assert_eq!(changed(), Some(vec![]));
         config("https://10.0.0.3:6443", "10.0.0.9", "api");
         assert_eq!(changed(), Some(vec![]), "another server or address is no setting");
@@ -238,7 +238,7 @@ mod tests {
         put("config.yaml.d/50-mine.yaml", "debug: true\n");
         let all = ["tls-san", "50-mine.yaml", "registries.yaml"].map(str::to_owned).to_vec();
         assert_eq!(changed(), Some(all));
-        Started::note(&paths);
+        Started::record_start(&paths);
         assert_eq!(changed(), Some(vec![]));
         put("config.yaml", "server: [\n");
         assert_eq!(changed(), None, "what cannot be read is not known to differ");
@@ -253,15 +253,15 @@ mod tests {
         }
         fs::write_atomic(&paths.config(), b"debug: true\n", 0o600).unwrap();
         fs::write_atomic(&paths.binary, b"one", 0o755).unwrap();
-        let before = Started::now(&paths).unwrap();
-        assert!(before.is_of(&Started::now(&paths).unwrap()));
+        let before = Started::from_current_files(&paths).unwrap();
+        assert!(before.has_same_binary(&Started::from_current_files(&paths).unwrap()));
         fs::create_directory(&paths.state_dir, 0o700).unwrap();
-        Started::note(&paths);
-        before.remember(&paths, "v1.36.4+k3s1");
+        Started::record_start(&paths);
+        before.remember_release(&paths, "v1.36.4+k3s1");
         fs::write_atomic(&paths.binary, b"another", 0o755).unwrap();
-        let now = Started::now(&paths).unwrap();
-        assert!(!before.is_of(&now) && before.changed(&now).is_empty());
-        now.remember(&paths, "v1.37.1+k3s1");
+        let now = Started::from_current_files(&paths).unwrap();
+        assert!(!before.has_same_binary(&now) && before.list_changes(&now).is_empty());
+        now.remember_release(&paths, "v1.37.1+k3s1");
         let release = |of: &Started| of.release(&paths);
         assert_eq!(
             release(&Started::read(&paths).unwrap()).as_deref(),

@@ -10,11 +10,11 @@ use muster_sys::edge::fs;
 
 use super::config_file;
 use super::extra_files::{extra_config_files, text_for_k3s};
-use super::own::users_file;
+use super::own::find_operators_file;
 use crate::Paths;
 
 /// The faults in the files that k3s reads itself: `config.yaml`, its drop-ins and `registries.yaml`.
-pub fn for_k3s(paths: &Paths) -> Vec<Unread> {
+pub fn list_k3s_faults(paths: &Paths) -> Vec<Unread> {
     let mut faults = Vec::new();
     let extra_files = extra_config_files(paths).into_result().unwrap_or_else(|unread| {
         faults.push(unread);
@@ -23,7 +23,9 @@ pub fn for_k3s(paths: &Paths) -> Vec<Unread> {
     let drop_ins = extra_files.into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
     // The operator's file counts only while it is `config.yaml`, because k3s does not read Muster's kept copy.
     // Muster rewrites `config.yaml`, so it must only parse, and its encoding is not checked.
-    faults.extend(of_users_file(paths).filter(|fault| fault.what == paths.config().display().to_string()));
+    faults.extend(
+        find_operators_file_fault(paths).filter(|fault| fault.what == paths.config().display().to_string()),
+    );
     for (_, path) in drop_ins {
         let dangling = || fs::known_there(&path).and_then(|()| unknown(&path, "it is a link to nothing"));
         faults.extend(check(&path).or_else(dangling).into_result().err());
@@ -33,17 +35,17 @@ pub fn for_k3s(paths: &Paths) -> Vec<Unread> {
 }
 
 /// The fault in the file whose keys Muster adds to `config.yaml`.
-pub fn of_users_file(paths: &Paths) -> Option<Unread> {
+pub fn find_operators_file_fault(paths: &Paths) -> Option<Unread> {
     let parse = |(path, text): (PathBuf, String)| {
         Known::of_result(path.display().to_string(), config_file::read_mapping(&text))
     };
-    users_file(paths).and_then(parse).into_result().err()
+    find_operators_file(paths).and_then(parse).into_result().err()
 }
 
 /// One warning for each unreadable file.
-pub fn reasons(paths: &Paths) -> Vec<Why> {
-    let faults = for_k3s(paths);
-    let kept_copy_fault = of_users_file(paths).filter(|fault| !faults.contains(fault));
+pub fn list_warnings(paths: &Paths) -> Vec<Why> {
+    let faults = list_k3s_faults(paths);
+    let kept_copy_fault = find_operators_file_fault(paths).filter(|fault| !faults.contains(fault));
     let advice = "correct that file. Until then k3s keeps the settings that it has";
     let warning = kept_copy_fault.map(|unread| Why::new(Rule::K3sFileUnreadable, unread.to_string(), advice));
     faults.into_iter().map(|fault| K3sFault::Unreadable(fault).why()).chain(warning).collect()
@@ -85,7 +87,7 @@ mod tests {
         let (_root, paths) = host(&format!("{MARK}\n"));
         write(&paths, "etc/rancher/k3s/config.yaml.d/directory.yaml/file", "k3s skips a directory");
         fs::write_atomic(&paths.config_dir().join(file), content, 0o600).unwrap();
-        (reasons(&paths), !for_k3s(&paths).is_empty())
+        (list_warnings(&paths), !list_k3s_faults(&paths).is_empty())
     }
 
     #[test]
@@ -121,7 +123,7 @@ mod tests {
         write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "");
         std::os::unix::fs::symlink("nowhere", paths.config_dir().join(DROP_IN)).unwrap();
         std::fs::OpenOptions::new().write(true).open(paths.config()).unwrap().set_len(1 << 40).unwrap();
-        let causes: Vec<_> = for_k3s(&paths).into_iter().map(|fault| fault.cause).collect();
+        let causes: Vec<_> = list_k3s_faults(&paths).into_iter().map(|fault| fault.cause).collect();
         assert_eq!(causes, [yaml::TOO_LARGE, "it is a link to nothing"]);
     }
 }

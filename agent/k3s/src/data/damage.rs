@@ -67,13 +67,13 @@ const KUBELET_CHECKPOINTS: [&str; 6] = [
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Scope {
     /// Check a server's files, too. Only for a server that has been a member, because a joining one lacks some.
-    pub server: bool,
+    pub is_member_server: bool,
     /// The large files, too: etcd's data and the programs.
-    pub large: bool,
+    pub reads_large_files: bool,
     /// k3s is Ready, so it has read its files. Only the programs that it runs later, such as `runc`, are checked.
-    pub ready: bool,
+    pub is_ready: bool,
     /// k3s has crashed since it was last Ready.
-    pub crashed: bool,
+    pub has_crashed: bool,
 }
 
 /// Whether the content of a small file is whole.
@@ -94,7 +94,7 @@ pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     let data = &paths.data_dir;
     let mut seen = DamageSeen::default();
     let mut checks = Vec::new();
-    if !scope.ready {
+    if !scope.is_ready {
         checks = check_small_files(paths, scope);
         checks.push(check_password(paths));
         checks.extend(check_dir(&data.join(CONTAINERD), |part| [check_containerd(&part)]));
@@ -105,10 +105,10 @@ pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     checks.extend(check_dir(&data.join("data"), |path| {
         (name(&path).len() == 64).then(|| check_release(path, scope))
     }));
-    if scope.server && !scope.ready {
+    if scope.is_member_server && !scope.is_ready {
         // Other files are repaired from etcd, so check etcd fully if any of them is damaged.
-        let large = scope.large || checks.iter().any(|check| matches!(check, Ok(Some(_))));
-        let checked = check_etcd(data, Scope { large, ..scope });
+        let large = scope.reads_large_files || checks.iter().any(|check| matches!(check, Ok(Some(_))));
+        let checked = check_etcd(data, Scope { reads_large_files: large, ..scope });
         seen.is_log_in_doubt = !checked.as_ref().is_ok_and(|check| check.is_wal_verified);
         checks.insert(0, checked.map(|check| check.damage));
     }
@@ -168,7 +168,7 @@ fn check_small_files(paths: &Paths, scope: Scope) -> Vec<Checked> {
 
     let mut checks = check_dir(&data.join("agent"), check_key_file);
     checks.extend(KUBELET_CHECKPOINTS.map(|name| check_small_file(kubelet.join(name), is_json)));
-    if scope.server {
+    if scope.is_member_server {
         let is_live_directory =
             |path: &Path| !name(path).starts_with("discarded-") && !fs::known_directory(path).is_absent();
         checks.extend(check_dir(&data.join("server/tls"), |path| match check_key_file(path.clone()) {
@@ -307,7 +307,7 @@ fn query<T>(path: &Path, ask: impl FnOnce(&Bolt) -> Result<T, BoltError>) -> Res
 fn read_value(database: &Bolt, bucket: &str, key: &str) -> Result<Vec<u8>, BoltError> {
     let mut found = Vec::new();
     for bucket in database.buckets()?.iter().filter(|candidate| candidate.name == bucket.as_bytes()) {
-        database.each(bucket, &mut |entry_key, value| {
+        database.for_each_entry(bucket, &mut |entry_key, value| {
             if entry_key == key.as_bytes() {
                 found.extend(value.iter());
             }
@@ -370,8 +370,8 @@ fn check_etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     });
     let are_headers_sound = applied.as_ref().is_ok_and(|applied| *applied >= Some(required_index))
         && broken_snapshot.is_none()
-        && wal::own_id(&log).map_err(unread(&log))?.is_some();
-    if are_headers_sound && !scope.large {
+        && wal::read_member_id(&log).map_err(unread(&log))?.is_some();
+    if are_headers_sound && !scope.reads_large_files {
         return Ok(EtcdCheck { damage: None, is_wal_verified: true });
     }
     let required_log_end =
@@ -381,7 +381,7 @@ fn check_etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     // so a log that is only behind the database counts as damage only if k3s has crashed.
     let is_behind = log_end < Some(required_log_end);
     let ends_before_snapshot = log_end < Some(required_index);
-    if ends_before_snapshot || (is_behind && scope.crashed) {
+    if ends_before_snapshot || (is_behind && scope.has_crashed) {
         let damage = Some((log, "lacks entries that etcd has applied"));
         return Ok(EtcdCheck { damage, is_wal_verified: false });
     }
@@ -417,7 +417,7 @@ fn find_newest_snapshot(files: &[PathBuf]) -> Result<(u64, Option<PathBuf>), Unr
     Ok((newest, broken))
 }
 
-/// Compares an unpacked release with its checksums. Without `large`, only empty files are compared.
+/// Compares an unpacked release with its checksums. Without `reads_large_files`, only empty files are compared.
 fn check_release(path: PathBuf, scope: Scope) -> Checked {
     let list = path.join("bin/.sha256sums");
     let metadata = |path: &Path| fs::known_metadata(path).into_result();
@@ -426,7 +426,8 @@ fn check_release(path: PathBuf, scope: Scope) -> Checked {
     for (wanted, file) in String::from_utf8_lossy(&sums).lines().filter_map(|line| line.split_once(' ')) {
         let program = list.with_file_name(file.trim_start());
         if !is_damaged
-            && let Some(found) = metadata(&program)?.filter(|found| scope.large || found.len() == 0)
+            && let Some(found) =
+                metadata(&program)?.filter(|found| scope.reads_large_files || found.len() == 0)
         {
             // A file that is newer than the list was replaced by an operator: k3s dates the unpacked files to
             // its build, and disk damage changes no mtime.
@@ -481,7 +482,7 @@ fn is_damaged_program(path: &Path) -> Result<bool, Unread> {
 }
 
 /// Whether this machine's pods must be stopped before these files are moved aside.
-pub fn ends_pods(paths: &Paths, files: &[DamagedFile]) -> bool {
+pub fn needs_pods_stopped(paths: &Paths, files: &[DamagedFile]) -> bool {
     resets_containerd(paths, files)
         || files.iter().any(|file| file.path.starts_with(paths.root.join(KUBELET)))
 }
@@ -516,7 +517,7 @@ fn measure_database(path: &Path) -> u64 {
 fn delete_layers(part: &Path, mounts: &Mounts) -> anyhow::Result<()> {
     for name in ["blobs", "ingest", "snapshots", "snapshotter/snapshots"] {
         let Some(layers) = discard::resolved(&part.join(name))? else { continue };
-        anyhow::ensure!(!mounts.beneath(&layers), "something is mounted in {}", layers.display());
+        anyhow::ensure!(!mounts.has_mount_beneath(&layers), "something is mounted in {}", layers.display());
         fs::remove_tree(&part.join(name))?;
     }
     Ok(())
@@ -529,13 +530,13 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
     else {
         anyhow::bail!("{} is not there", paths.data_dir.display());
     };
-    let aside = discard::spare(&data, "discarded", &mounts)?;
+    let aside = discard::find_free_path(&data, "discarded", &mounts)?;
     let move_away = |from: &Path| -> anyhow::Result<()> {
         let part = from.strip_prefix(&paths.data_dir).or_else(|_| from.strip_prefix(&paths.root))?;
         let move_to = |to: PathBuf| discard::perform(&[Rename { from: from.to_owned(), to }]);
         match move_to(aside.join(part)) {
             Err(error) if error.io().kind() == ErrorKind::CrossesDevices => {
-                move_to(discard::within(fs::directory_of(from))?.join(name(from)))?
+                move_to(discard::find_free_path_in(fs::directory_of(from))?.join(name(from)))?
             }
             moved => moved?,
         };

@@ -30,7 +30,7 @@ pub fn missing(paths: &Paths) -> Option<MissingMount> {
     let unrecorded = |path| MissingMount { path, recorded_in: None, unread: None };
     let from_record = |path| MissingMount { path, recorded_in: Some(file.clone()), unread: None };
     if let Some(path) =
-        IDENTITY_DIRECTORIES.iter().find_map(|part| discard::leads_nowhere(&paths.data_dir.join(part)))
+        IDENTITY_DIRECTORIES.iter().find_map(|part| discard::find_dangling_link(&paths.data_dir.join(part)))
     {
         let is_recorded = recorded.as_ref().is_ok_and(|points| !points.is_empty());
         return Some(if is_recorded { from_record(path) } else { unrecorded(path) });

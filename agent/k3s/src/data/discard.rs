@@ -40,11 +40,11 @@ pub enum DiscardError {
     Unread(#[from] Unread),
     /// A link whose disk is not there, or was never mounted.
     #[error("{} is a link that leads nowhere; nothing was moved. Mount its disk, or remove the link", .0.display())]
-    Nowhere(PathBuf),
+    DanglingLink(PathBuf),
     /// etcd's log directory is on its own disk. Its content cannot be kept inside it, because etcd replaces the
     /// whole directory at its next start.
     #[error("{} is a mount of its own, where etcd cannot begin a new log; nothing was moved. Unmount it", .0.display())]
-    Log(PathBuf),
+    WalIsMount(PathBuf),
     #[error(transparent)]
     Move(#[from] FsError),
 }
@@ -86,7 +86,7 @@ pub fn plan(paths: &Paths, mounts: &Mounts) -> Result<Vec<Rename>, DiscardError>
 fn plan_parts(paths: &Paths, mounts: &Mounts, parts: &[&str]) -> Result<Vec<Rename>, DiscardError> {
     let mut moves = Vec::new();
     if let Some(data) = resolved(&paths.data_dir)? {
-        let aside = spare(&data, "discarded", mounts)?;
+        let aside = find_free_path(&data, "discarded", mounts)?;
         let mut planner = Planner { data: &data, mounts, moves: &mut moves };
         for part in parts {
             planner.plan_move(Path::new(part), &data.join(part), &aside.join(part))?;
@@ -144,9 +144,11 @@ impl Planner<'_> {
                 return Ok(());
             }
             PathKind::Split => (from.to_owned(), to.to_owned()),
-            PathKind::Elsewhere(disk) if part.ends_with("member/wal") => return Err(DiscardError::Log(disk)),
+            PathKind::Elsewhere(disk) if part.ends_with("member/wal") => {
+                return Err(DiscardError::WalIsMount(disk));
+            }
             PathKind::Elsewhere(disk) => {
-                let aside = within(&disk)?;
+                let aside = find_free_path_in(&disk)?;
                 (disk, aside)
             }
         };
@@ -167,7 +169,7 @@ impl Planner<'_> {
             return match std::fs::canonicalize(path) {
                 Ok(target) if self.is_outside(&target)? => Ok(PathKind::Elsewhere(target)),
                 Err(error) if is_absence(&error) && is_disk_path(part) => {
-                    Err(DiscardError::Nowhere(path.to_owned()))
+                    Err(DiscardError::DanglingLink(path.to_owned()))
                 }
                 _ => Ok(PathKind::Whole),
             };
@@ -175,12 +177,12 @@ impl Planner<'_> {
         if !kind.is_dir() {
             return Ok(PathKind::Whole);
         }
-        if self.mounts.begins(path) {
+        if self.mounts.is_file_system_root(path) {
             return Ok(PathKind::Elsewhere(path.to_owned()));
         }
         let has_staying_entries = STAYING_PATHS.iter().any(|stays| Path::new(stays).starts_with(part));
         let must_stay = has_staying_entries
-            || self.mounts.beneath(path)
+            || self.mounts.has_mount_beneath(path)
             || self.contains_other_disk(part, path, LINK_SEARCH_DEPTH)?;
         Ok(if must_stay { PathKind::Split } else { PathKind::Whole })
     }
@@ -203,7 +205,7 @@ impl Planner<'_> {
                 }
             } else if !metadata.is_dir() {
                 false
-            } else if self.mounts.begins(&path) {
+            } else if self.mounts.is_file_system_root(&path) {
                 true
             } else {
                 depth > 1 && self.contains_other_disk(&part, &path, depth - 1)?
@@ -218,9 +220,9 @@ impl Planner<'_> {
 
 /// A free path on the same file system for keeping some of k3s's data: `k3s-WHAT-N` next to the data
 /// directory, or `WHAT-N` in it if it is a file system of its own. `data` must contain no links.
-pub fn spare(data: &Path, what: &str, mounts: &Mounts) -> Result<PathBuf, DiscardError> {
+pub fn find_free_path(data: &Path, what: &str, mounts: &Mounts) -> Result<PathBuf, DiscardError> {
     let (directory, prefix) = match (data.parent(), data.file_name()) {
-        (Some(parent), Some(name)) if !mounts.begins(data) => {
+        (Some(parent), Some(name)) if !mounts.is_file_system_root(data) => {
             (parent, format!("{}-{what}-", name.to_string_lossy()))
         }
         _ => (data, format!("{what}-")),
@@ -230,7 +232,7 @@ pub fn spare(data: &Path, what: &str, mounts: &Mounts) -> Result<PathBuf, Discar
 }
 
 /// A free `discarded-N` in a directory.
-pub fn within(directory: &Path) -> Result<PathBuf, DiscardError> {
+pub fn find_free_path_in(directory: &Path) -> Result<PathBuf, DiscardError> {
     Ok(directory.join(format!("discarded-{}", next_number(&names(directory)?, "discarded-"))))
 }
 
@@ -238,15 +240,15 @@ pub fn within(directory: &Path) -> Result<PathBuf, DiscardError> {
 pub fn is_mount(path: &Path) -> bool {
     Mounts::now()
         .assume_absent("the answer only decides where copies of snapshots go")
-        .is_some_and(|mounts| mounts.begins(path))
+        .is_some_and(|mounts| mounts.is_file_system_root(path))
 }
 
 /// A directory's path with links resolved, or `None` if it does not exist.
 pub fn resolved(path: &Path) -> Result<Option<PathBuf>, DiscardError> {
     match std::fs::canonicalize(path) {
         Ok(path) => Ok(Some(path)),
-        Err(error) if is_absence(&error) => match leads_nowhere(path) {
-            Some(link) => Err(DiscardError::Nowhere(link)),
+        Err(error) if is_absence(&error) => match find_dangling_link(path) {
+            Some(link) => Err(DiscardError::DanglingLink(link)),
             None => Ok(None),
         },
         Err(error) => Err(unread(path, &error)),
@@ -255,7 +257,7 @@ pub fn resolved(path: &Path) -> Result<Option<PathBuf>, DiscardError> {
 
 /// The dangling link that makes a path seem absent, if any. The link's disk is missing, so the data may still
 /// exist.
-pub fn leads_nowhere(path: &Path) -> Option<PathBuf> {
+pub fn find_dangling_link(path: &Path) -> Option<PathBuf> {
     let ancestor = path.ancestors().find(|ancestor| !fs::known_there(ancestor).is_absent())?;
     fs::known_link(ancestor).assume_absent("the caller's own read of the path then fails, too")?;
     let is_dangling = std::fs::canonicalize(ancestor).is_err_and(|error| is_absence(&error));
@@ -340,7 +342,7 @@ struct Failed {
 
 impl Discarder {
     /// The cause of the last failure, while its backoff lasts. `None` if an attempt may be made now.
-    pub fn waits(&self, now: Instant) -> Option<String> {
+    pub fn backoff_cause(&self, now: Instant) -> Option<String> {
         self.failed.as_ref().filter(|failed| now < failed.retry_at).map(|failed| failed.cause.clone())
     }
 

@@ -12,14 +12,14 @@ use muster_sys::edge::systemd::InitKind;
 
 use super::discard;
 use crate::Paths;
-use crate::config::render::{UNSET, WantedFile, config_text, shell_word, unit_path, with_secrets};
+use crate::config::render::{UNSET_VARIABLES, WantedFile, config_text, shell_word, unit_path, with_secrets};
 use crate::config::spec::K3sSpec;
 
 /// Name of the service that runs the reset. It must not begin with `k3s`, or k3s's own scripts would treat it
 /// as theirs.
 pub const SERVICE: &str = "muster-reset";
 /// k3s's message when the reset is done.
-pub const DONE: &str = "Managed etcd cluster membership has been reset";
+pub const SUCCESS_MESSAGE: &str = "Managed etcd cluster membership has been reset";
 /// How long the reset may run before it is killed.
 const TIMEOUT_SECONDS: u32 = 900;
 
@@ -65,7 +65,7 @@ pub fn files(
 }
 
 /// The path of a backup's snapshot until it is restored.
-pub fn restored(paths: &Paths, backup: &str) -> PathBuf {
+pub fn snapshot_path(paths: &Paths, backup: &str) -> PathBuf {
     paths.state_dir.join("restore").join(format!("{backup}.db"))
 }
 
@@ -86,7 +86,7 @@ Description=k3s resets the members of etcd to this server
 
 [Service]
 Type=simple
-UnsetEnvironment={UNSET}
+UnsetEnvironment={UNSET_VARIABLES}
 UMask=0077
 ExecStart={k3s} server --cluster-reset --config {config}{restore_flags}
 StandardOutput=append:{log}
@@ -107,7 +107,7 @@ fn openrc_script(paths: &Paths, files: &ResetFiles, snapshot: Option<&Path>) -> 
 
 description="k3s resets the members of etcd to this server"
 command=/bin/sh
-command_args="-c 'umask 077; unset {UNSET}; exec timeout {TIMEOUT_SECONDS} {k3s} server --cluster-reset --config {config}{restore_flags}'"
+command_args="-c 'umask 077; unset {UNSET_VARIABLES}; exec timeout {TIMEOUT_SECONDS} {k3s} server --cluster-reset --config {config}{restore_flags}'"
 command_background=yes
 output_log="{log}"
 error_log="{log}"
@@ -130,7 +130,7 @@ pub enum ResetOutcome {
 /// proves nothing, and neither does the flag file that k3s writes before it begins.
 pub fn judge(log: Option<&str>, wal: &Known<()>) -> ResetOutcome {
     let Some(log) = log else { return ResetOutcome::NotRun };
-    if !log.contains(DONE) {
+    if !log.contains(SUCCESS_MESSAGE) {
         let is_error = |line: &&str| line.contains("level=fatal") || line.contains("level=error");
         let last = log.lines().rfind(is_error).or_else(|| log.lines().rfind(|line| !line.trim().is_empty()));
         return ResetOutcome::Failed(match last {
@@ -149,7 +149,7 @@ pub fn judge(log: Option<&str>, wal: &Known<()>) -> ResetOutcome {
 
 /// The directory that the snapshots of a recovery are copied to: next to the data directory, or in it if it
 /// is a file system of its own.
-pub fn kept_snapshots(data: &Path, number: u64, data_is_mount: bool) -> PathBuf {
+pub fn kept_snapshots_directory(data: &Path, number: u64, data_is_mount: bool) -> PathBuf {
     if data_is_mount {
         return data.join(format!("recovery-{number}/snapshots"));
     }
@@ -167,7 +167,7 @@ pub fn keep_snapshots(paths: &Paths, number: u64) -> Result<usize, FsError> {
     let Some(names) = fs::known_names(&from).into_result()? else { return Ok(0) };
     // If the data directory is a link to another disk, keep the copies on that disk, which has the room.
     let data = std::fs::canonicalize(&paths.data_dir).unwrap_or_else(|_| paths.data_dir.clone());
-    let to = kept_snapshots(&data, number, discard::is_mount(&data));
+    let to = kept_snapshots_directory(&data, number, discard::is_mount(&data));
     let mut copied = 0;
     for name in names {
         let target = to.join(&name);
@@ -192,7 +192,8 @@ mod tests {
     #[test]
     fn a_reset_is_judged_by_its_words_and_its_files() {
         let wal = Known::Yes(());
-        let done = format!("level=error msg=\"Shutdown request received: {DONE}, restart without\"\n");
+        let done =
+            format!("level=error msg=\"Shutdown request received: {SUCCESS_MESSAGE}, restart without\"\n");
         assert_eq!(judge(None, &wal), ResetOutcome::NotRun);
         assert_eq!(judge(Some(&done), &wal), ResetOutcome::Succeeded);
         // Hazard 34: the flag was left by an attempt that may not have finished.
@@ -227,7 +228,7 @@ mod tests {
         }
         assert_eq!(keep_snapshots(&paths, 1).unwrap(), 2);
         assert_eq!(keep_snapshots(&paths, 1).unwrap(), 0);
-        let kept = kept_snapshots(&paths.data_dir, 1, false);
+        let kept = kept_snapshots_directory(&paths.data_dir, 1, false);
         assert_eq!(kept, paths.root.join("var/lib/rancher/k3s-recovery-1/snapshots"));
         assert_eq!(fs::read_text(&kept.join("two")).unwrap().as_deref(), Some("two"));
         assert_eq!(fs::read_text(&from.join("two")).unwrap().as_deref(), Some("two"));
@@ -240,7 +241,7 @@ mod tests {
     fn the_service_names_no_secret_and_no_server_and_is_bounded() {
         let paths = Paths::new(Path::new("/var/lib/rancher/k3s"), Path::new("/var/lib/muster"));
         let files = ResetFiles::new(&paths, 2, 1);
-        let backup = restored(&paths, "20261219T210000Z-1a2b3c");
+        let backup = snapshot_path(&paths, "20261219T210000Z-1a2b3c");
         for text in
             [systemd_unit(&paths, &files, Some(&backup)), openrc_script(&paths, &files, Some(&backup))]
         {

@@ -12,7 +12,7 @@ use muster_sys::edge::http::Http;
 use muster_sys::edge::net::netif;
 use serde_json::Value;
 
-use super::{DEADLINE, EtcdApi, EtcdReader, Paths};
+use super::{EtcdApi, EtcdReader, Paths, REQUEST_TIMEOUT};
 
 const PEER_PORT: u16 = 2380;
 const LOOPBACKS: [SocketAddr; 2] = [
@@ -25,11 +25,11 @@ fn peer_port_client<'a>(http: &'a Http, paths: &Paths, at: &[SocketAddr]) -> Kno
 }
 
 /// The id of the local member, if it lists itself as a learner.
-pub async fn own_id(http: &Http, paths: &Paths) -> Option<u64> {
+pub async fn find_own_learner_id(http: &Http, paths: &Paths) -> Option<u64> {
     let Known::Yes(peer) = peer_port_client(http, paths, &LOOPBACKS) else { return None };
     for address in &peer.at {
         let url = format!("https://{address}/members");
-        if let Ok(answer) = http.get(&peer.tls.request(&url, DEADLINE, 64 * 1024)).await {
+        if let Ok(answer) = http.get(&peer.tls.request(&url, REQUEST_TIMEOUT, 64 * 1024)).await {
             return find_own_learner(&answer.body, |address| netif::interface_of(address).is_some());
         }
     }

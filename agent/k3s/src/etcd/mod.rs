@@ -18,7 +18,7 @@ use muster_sys::edge::http::{BodySink, Http, HttpError, HttpResponse, MutualTls,
 use serde_json::{Value, json};
 
 use self::bootstrap::Entries;
-use self::parts::Parts;
+use self::parts::SnapshotDecoder;
 use super::facts::{ListedMember, parse_members};
 use super::vitals::EtcdState;
 use super::{Paths, loopbacks};
@@ -27,7 +27,7 @@ use super::{Paths, loopbacks};
 /// etcd that serves both on one.
 const PORTS: [u16; 2] = [2382, 2379];
 /// The timeout of a request. It allows for a member's removal, which needs a quorum.
-const DEADLINE: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// The base timeout of a snapshot. The caller adds time for the database's size.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -79,7 +79,7 @@ impl<'a> EtcdReader<'a> {
         let mut last_error = anyhow!("no address of etcd is known");
         for at in &self.at {
             let url = format!("https://{at}/v3/maintenance/status");
-            let request = self.tls.request(&url, DEADLINE, 64 * 1024);
+            let request = self.tls.request(&url, REQUEST_TIMEOUT, 64 * 1024);
             let answer = self.http.write(WriteMode::Create, &request, b"{}".to_vec()).await;
             match answer.ok().and_then(|answer| parse(&answer.body)) {
                 Some(found) => return Ok(found),
@@ -91,7 +91,7 @@ impl<'a> EtcdReader<'a> {
 
     /// Writes a snapshot of the database, with its checksum at the end, to a file. The caller must verify it.
     pub async fn snapshot(&self, to: std::fs::File, copy_time: Duration) -> anyhow::Result<()> {
-        let mut decoder = Parts::new(std::io::BufWriter::with_capacity(1 << 20, to));
+        let mut decoder = SnapshotDecoder::new(std::io::BufWriter::with_capacity(1 << 20, to));
         let no_throttling = Duration::ZERO;
         let mut write = |bytes: &[u8]| decoder.push(bytes).map(|()| no_throttling);
         self.send_within(
@@ -138,7 +138,7 @@ impl<'a> EtcdReader<'a> {
     async fn range(&self, range: &Value) -> anyhow::Result<Value> {
         for at in &self.at {
             let url = format!("https://{at}/v3/kv/range");
-            let request = self.tls.request(&url, DEADLINE, 64 << 20);
+            let request = self.tls.request(&url, REQUEST_TIMEOUT, 64 << 20);
             let answer = self.http.write(WriteMode::Create, &request, range.to_string().into_bytes()).await;
             let answer = answer.ok().filter(|answer| answer.status == 200);
             if let Some(page) = answer.and_then(|answer| serde_json::from_slice(&answer.body).ok()) {
@@ -175,7 +175,7 @@ impl<'a> EtcdReader<'a> {
 
     /// Sends one request, to the first address that takes a connection.
     async fn send(&self, path: &str, body: &Value) -> anyhow::Result<(SocketAddr, HttpResponse)> {
-        self.send_within(DEADLINE, path, body, None).await
+        self.send_within(REQUEST_TIMEOUT, path, body, None).await
     }
 
     /// Like `send`, with a timeout. With a `sink`, the response's body is streamed to it instead of returned.

@@ -4,7 +4,7 @@ use std::io::Write;
 
 /// Writes the decoded snapshot to `to`. The input is JSON lines with base64 blobs, in chunks that may end
 /// anywhere.
-pub struct Parts<W> {
+pub struct SnapshotDecoder<W> {
     to: W,
     line: Vec<u8>,
 }
@@ -12,7 +12,7 @@ pub struct Parts<W> {
 /// The longest line accepted. It is generous, because etcd sends 32 KiB at a time.
 const MAX_LINE_BYTES: usize = 8 << 20;
 
-impl<W: Write> Parts<W> {
+impl<W: Write> SnapshotDecoder<W> {
     pub fn new(to: W) -> Self {
         Self { to, line: Vec::new() }
     }
@@ -74,16 +74,16 @@ mod tests {
         let text = "{\"result\":{\"header\":{},\"remaining_bytes\":\"3\",\"blob\":\"YWJj\"}}\n{\"result\":{\"blob\":\"ZGVm\"}}\n\n{\"result\":{}}";
         for size in [1, 7, 1_000] {
             let mut whole = Vec::new();
-            let mut parts = Parts::new(&mut whole);
+            let mut parts = SnapshotDecoder::new(&mut whole);
             for bytes in text.as_bytes().chunks(size) {
                 parts.push(bytes).unwrap();
             }
             parts.finish().unwrap();
             assert_eq!(whole, b"abcdef");
         }
-        let mut parts = Parts::new(Vec::new());
+        let mut parts = SnapshotDecoder::new(Vec::new());
         let error = parts.push(b"{\"error\":{\"message\":\"no space\"}}\n").unwrap_err();
         assert!(error.to_string().contains("no space"));
-        assert!(Parts::new(Vec::new()).push(b"<html>\n").is_err());
+        assert!(SnapshotDecoder::new(Vec::new()).push(b"<html>\n").is_err());
     }
 }

@@ -96,9 +96,9 @@ fn serving() -> K3sFacts {
         config: Known::Absent,
         token: Known::Absent,
         foreign: Known::Absent,
-        strangers: Vec::new(),
-        intruder: None,
-        issued: Known::Yes(()),
+        foreign_services: Vec::new(),
+        competing_service: None,
+        has_issued_certificate: Known::Yes(()),
         disk: DiskFacts {
             wal: Known::Yes(()),
             sqlite: Known::Absent,
@@ -107,7 +107,7 @@ fn serving() -> K3sFacts {
             etcd_name: Known::Yes("node1-0badcafe".into()),
             kubelet_certificate: Known::Yes(()),
         },
-        live: Known::Yes(EndpointFacts {
+        endpoints: Known::Yes(EndpointFacts {
             ping: Known::Yes(()),
             ca: Known::Absent,
             members: Known::Yes(vec![member]),
@@ -124,7 +124,7 @@ fn serving() -> K3sFacts {
 fn a_server_votes_when_its_own_member_is_listed_and_no_learner() {
     fn live(change: fn(&mut EndpointFacts)) -> Known<bool> {
         let mut facts = serving();
-        let Known::Yes(live) = &mut facts.live else { panic!("serving() is live") };
+        let Known::Yes(live) = &mut facts.endpoints else { panic!("serving() is live") };
         change(live);
         facts.voter()
     }
@@ -137,13 +137,14 @@ fn a_server_votes_when_its_own_member_is_listed_and_no_learner() {
         }
     });
     assert_eq!(learner, Known::Yes(false));
-    let stopped = K3sFacts { live: Known::Absent, ..serving() };
+    let stopped = K3sFacts { endpoints: Known::Absent, ..serving() };
     assert_eq!(stopped.voter(), Known::Absent);
 }
 
 #[test]
 fn the_running_role_is_told_only_when_it_is_clear() {
-    let with = |server, agent| K3sFacts { server_unit: server, agent_unit: agent, ..serving() }.running();
+    let with =
+        |server, agent| K3sFacts { server_unit: server, agent_unit: agent, ..serving() }.running_role();
     assert_eq!(with(unit("activating"), Known::Absent), Known::Yes(K3sRole::Server));
     assert_eq!(with(unit("inactive"), unit("active")), Known::Yes(K3sRole::Agent));
     assert_eq!(with(unit("failed"), Known::Absent), Known::Absent);
@@ -156,10 +157,12 @@ fn the_running_role_is_told_only_when_it_is_clear() {
 fn a_k3s_of_somebody_elses_is_told_from_leftovers() {
     let enabled =
         |enabled| Known::Yes(UnitState { active: "inactive".into(), enabled, ..UnitState::default() });
-    let theirs = |facts: K3sFacts| K3sFacts { strangers: vec![K3sRole::Server], ..facts }.stranger();
+    let theirs = |facts: K3sFacts| {
+        K3sFacts { foreign_services: vec![K3sRole::Server], ..facts }.describe_foreign_k3s()
+    };
     let words = "k3s.service, which Muster did not install, runs here and has data of an etcd member";
     assert_eq!(theirs(serving()).as_deref(), Some(words));
-    assert_eq!(serving().stranger(), None, "its service is ours");
+    assert_eq!(serving().describe_foreign_k3s(), None, "its service is ours");
     let stopped = |on| K3sFacts { server_unit: enabled(on), ..serving() };
     assert!(theirs(stopped(true)).is_some_and(|words| words.contains("starts at boot")));
     assert_eq!(theirs(stopped(false)), None, "a service that never starts");
@@ -177,7 +180,7 @@ fn what_a_server_keeps_is_not_gone_while_its_configuration_is_unread() {
     let keys = || Known::Yes(muster_core::types::CaHash::from_digest(&[1; 32]));
     let on_disk = |config: Known<ConfigFile>, wal: Known<()>, ca: Known<muster_core::types::CaHash>| {
         let facts = serving();
-        K3sFacts { config, disk: DiskFacts { wal, ca, ..facts.disk.clone() }, ..facts }.kept()
+        K3sFacts { config, disk: DiskFacts { wal, ca, ..facts.disk.clone() }, ..facts }.server_data()
     };
     let outside = || config("datastore-endpoint: postgres://10.0.0.9/k3s\n");
     assert_eq!(on_disk(outside(), Known::Absent, keys()), Known::Yes(()));
@@ -207,7 +210,7 @@ fn a_ready_condition_from_before_this_start_of_k3s_does_not_count() {
         { "type": "Ready", "status": "True", "lastHeartbeatTime": "1970-01-01T00:01:40Z" },
     ] } });
     let counts = |age, now| {
-        let node = since_start(serde_json::from_value(node.clone()).unwrap(), age, now);
+        let node = discount_stale_ready(serde_json::from_value(node.clone()).unwrap(), age, now);
         ready_in(&node, None) == Known::Yes(true)
     };
     assert!(!counts(Some(9), 110) && !counts(Some(59), 200));

@@ -57,7 +57,7 @@ impl Init for Scripted {
 struct CountsAsks(AtomicUsize);
 
 #[async_trait]
-impl AskVersion for CountsAsks {
+impl BinaryRunner for CountsAsks {
     async fn version_line(&self, _: &Path) -> Result<String, ExecError> {
         self.0.fetch_add(1, Ordering::SeqCst);
         Ok("k3s version v1.33.1+k3s1 (x)".into())
@@ -196,7 +196,7 @@ async fn a_serving_server_is_seen_whole() {
     let facts = probe.read().await;
     let yes = || Known::Yes(true);
     assert_eq!((facts.voter(), facts.api_ready(), facts.node_ready()), (yes(), yes(), yes()), "{facts:?}");
-    let live = facts.live.yes().unwrap();
+    let live = facts.endpoints.yes().unwrap();
     assert_eq!(live.ca.yes(), Some(cluster.bundle().hash()));
     assert_eq!(facts.disk.ca, live.ca);
     let node = live.node.yes().unwrap();
@@ -246,7 +246,7 @@ async fn an_agent_asks_its_balancer_with_the_kubelets_certificate() {
     let ports = Ports { supervisor: 1, balancer: cluster.server.at.port(), etcd_health: 1 };
     let facts = probe(&paths, init, ports).0.read().await;
     assert_eq!((facts.api_ready(), facts.node_ready()), (Known::Yes(true), Known::Yes(true)), "{facts:?}");
-    assert!(facts.live.yes().unwrap().members.is_absent());
+    assert!(facts.endpoints.yes().unwrap().members.is_absent());
     assert!(cluster.server.paths().iter().all(|path| path != "/db/info"));
 }
 
@@ -260,14 +260,14 @@ async fn nothing_is_asked_when_nothing_runs_and_the_journal_when_it_fails() {
     let tail = "msg=\"duplicate node name found, please use a unique name for this node\"";
     let stopped = Scripted { server: unit("inactive"), agent: Known::Absent, tail };
     let facts = probe(&paths, stopped, ports).0.read().await;
-    assert!(facts.live.is_absent() && facts.findings.is_absent());
+    assert!(facts.endpoints.is_absent() && facts.findings.is_absent());
     assert_eq!(cluster.server.paths(), Vec::<String>::new());
     let failed = Scripted { server: unit("failed"), agent: Known::Absent, tail };
     let facts = probe(&paths, failed, ports).0.read().await;
     assert_eq!(facts.findings.yes().unwrap()[0].pattern.number, 6);
     let unknown = Scripted { server: Known::unknown("unit", "no bus"), agent: Known::Absent, tail };
     let facts = probe(&paths, unknown, ports).0.read().await;
-    assert!(facts.live.is_unknown() && facts.voter().is_unknown());
+    assert!(facts.endpoints.is_unknown() && facts.voter().is_unknown());
 }
 
 #[tokio::test]
@@ -278,7 +278,7 @@ async fn a_unit_that_does_not_listen_yet_is_absent_everywhere() {
     let init = Scripted { server: unit("activating"), agent: Known::Absent, tail: "nothing known" };
     let facts =
         probe(&paths, init, Ports { supervisor: gone, balancer: 0, etcd_health: gone }).0.read().await;
-    let live = facts.live.yes().unwrap();
+    let live = facts.endpoints.yes().unwrap();
     assert!(live.ping.is_absent() && live.node.is_absent() && live.members.is_absent(), "{live:?}");
 }
 
@@ -524,11 +524,11 @@ async fn only_a_tombstone_ends_the_wait_for_a_silent_server() {
     let init = Scripted { server: unit("active"), agent: unit("inactive"), tail: "" };
     let (probe, _) = probe(&paths, init, Ports { supervisor: port, balancer: port, etcd_health: port });
 
-    let live = probe.read().await.live;
+    let live = probe.read().await.endpoints;
     assert!(live.yes().unwrap().etcd_healthy.is_unknown());
 
     put(&paths.data_dir.join(TOMBSTONE), "");
-    let live = probe.read().await.live;
+    let live = probe.read().await.endpoints;
     assert_eq!(live.yes().unwrap().etcd_healthy, Known::Yes(false));
     assert!(live.yes().unwrap().members.is_unknown(), "only another server can confirm the removal");
 }

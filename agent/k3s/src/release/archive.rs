@@ -11,10 +11,10 @@ use muster_core::types::{Known, Sha256};
 use muster_sys::edge::fs;
 use tokio::sync::watch;
 
-use super::fetch::{bring, checksum_file, sum_of_file};
+use super::fetch::{checksum_file, sum_of_file, transfer_to_part_file};
 use super::peers::{self, Peers};
 use super::transfer::{AttemptError, Progress, write_error};
-use super::{Arch, Location, Origin, candidate, list_origins, sum_of, verified};
+use super::{Arch, Location, Origin, list_origins, plan_download, sum_of, verified};
 use crate::Paths;
 
 const STEM: &str = "k3s-airgap-images";
@@ -34,7 +34,7 @@ pub fn names(data_dir: &Path) -> Known<Vec<String>> {
 }
 
 /// Whether an archive's name contains this release, with or without its build suffix such as `+k3s1`.
-pub fn is_of(name: &str, release: &str) -> bool {
+pub fn is_of_release(name: &str, release: &str) -> bool {
     let is_whole_version =
         |(_, rest): (&str, &str)| !rest.starts_with(|next: char| next.is_ascii_digit() || next == '+');
     let version = release.split('+').next().unwrap_or(release);
@@ -86,7 +86,7 @@ pub async fn stage(
         verified::remember_file(&paths.state_dir, release, &fetched.name, &fetched.sha256);
         fs::rename(&fetched.part, &locate_staged(data_dir, release, &fetched.name))?;
 
-        let is_needed = |name: &str| is_of(name, running_release) || is_of(name, release);
+        let is_needed = |name: &str| is_of_release(name, running_release) || is_of_release(name, release);
         let archives = names(data_dir).assume_absent("old archives are then not deleted");
         for name in
             archives.iter().flatten().filter(|name| name.starts_with(STAGED_PREFIX) && !is_needed(name))
@@ -116,7 +116,7 @@ async fn try_source(
     data_dir: &Path,
 ) -> Result<Fetched, AttemptError> {
     let binary =
-        candidate(source, super::is_directory(source), settings, arch).map_err(AttemptError::Source)?;
+        plan_download(source, super::is_directory(source), settings, arch).map_err(AttemptError::Source)?;
     let refuse = |cause: &str| AttemptError::Read { place: binary.sums.to_string(), cause: cause.to_owned() };
     // If the binary's checksum is known in advance, Muster does not rely on the mirror for it. Images run as root,
     // so the mirror's checksum file must not vouch for them either.
@@ -135,7 +135,9 @@ async fn try_source(
         let Some(wanted) = sum_of(&sums, &[&name]).filter(|sum| sum.as_str() != binary_sum) else { continue };
         let from = binary.artefact.beside(&name);
         let part = data_dir.join(format!("agent/.muster-images-{}.part", &wanted.as_str()[..16]));
-        if let Err(error) = bring(&from, &part, &watch::Sender::new(Progress::default())).await {
+        if let Err(error) =
+            transfer_to_part_file(&from, &part, &watch::Sender::new(Progress::default())).await
+        {
             failure.get_or_insert(error);
             continue;
         }
@@ -143,12 +145,12 @@ async fn try_source(
             sum_of_file(&part).await.map_err(|error| write_error(&part, error.io()))?.unwrap_or_default();
         if found != wanted.as_str() {
             let _ = fs::remove(&part);
-            return Err(AttemptError::Sum { place: from.to_string(), wanted, found });
+            return Err(AttemptError::WrongChecksum { place: from.to_string(), wanted, found });
         }
         return Ok(Fetched { part, name, sha256: wanted });
     }
     let unlisted =
-        || AttemptError::NoSum { place: binary.sums.to_string(), name: format!("{STEM}-{arch}.tar.zst") };
+        || AttemptError::NotListed { place: binary.sums.to_string(), name: format!("{STEM}-{arch}.tar.zst") };
     Err(failure.unwrap_or_else(unlisted))
 }
 
@@ -238,7 +240,7 @@ mod tests {
     #[test]
     fn a_name_has_a_release_with_or_without_its_build() {
         for (release, has) in [("v1.37.1", true), (NEW, true), ("v1.37.10", false), ("v1.37.1+k3s2", false)] {
-            assert_eq!(is_of(&format!("{STEM}-{release}.tar"), NEW), has, "{release}");
+            assert_eq!(is_of_release(&format!("{STEM}-{release}.tar"), NEW), has, "{release}");
         }
     }
 }

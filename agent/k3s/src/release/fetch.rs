@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use super::peers::{self, Peers};
 pub use super::transfer::{AttemptError, Progress};
 use super::transfer::{copy, download, get, read_error, unreadable, write_error};
-use super::{Arch, Download, Location, Origin, candidate, check_elf, list_origins, sum_of, verified};
+use super::{Arch, Download, Location, Origin, check_elf, list_origins, plan_download, sum_of, verified};
 use crate::facts::parse_version;
 use crate::upgrade::kept;
 
@@ -37,7 +37,7 @@ const MAX_CHECKSUM_FILE_BYTES: usize = 1024 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Installed {
     /// The binary with the wanted sum was there; nothing was written.
-    AlreadySo {
+    AlreadyInstalled {
         sha256: Sha256,
         version: String,
     },
@@ -50,13 +50,13 @@ pub enum Installed {
 
 impl Installed {
     pub fn sha256(&self) -> &Sha256 {
-        let (Self::AlreadySo { sha256, .. } | Self::Done { sha256, .. }) = self;
+        let (Self::AlreadyInstalled { sha256, .. } | Self::Done { sha256, .. }) = self;
         sha256
     }
 
     /// The release that is in place now.
     pub fn version(&self) -> &str {
-        let (Self::AlreadySo { version, .. } | Self::Done { version, .. }) = self;
+        let (Self::AlreadyInstalled { version, .. } | Self::Done { version, .. }) = self;
         version
     }
 }
@@ -83,7 +83,7 @@ fn describe_attempts(attempts: &[(String, AttemptError)]) -> String {
 
 /// Runs commands on a k3s binary: reads its version, and sets its SELinux label.
 #[async_trait]
-pub trait AskVersion: Send + Sync {
+pub trait BinaryRunner: Send + Sync {
     /// The first line of `<path> --version`.
     async fn version_line(&self, path: &Path) -> Result<String, ExecError>;
 
@@ -96,7 +96,7 @@ pub trait AskVersion: Send + Sync {
 pub struct RunBinary;
 
 #[async_trait]
-impl AskVersion for RunBinary {
+impl BinaryRunner for RunBinary {
     async fn version_line(&self, path: &Path) -> Result<String, ExecError> {
         let program = path.display().to_string();
         let run = || async { exec::run(&program, &["--version"], COMMAND_TIMEOUT).await };
@@ -123,7 +123,7 @@ pub struct WantedBinary<'a> {
     /// Version, sources and checksums.
     pub settings: &'a K3sSettings,
     /// Whether a local source may supply any release, because none is configured and no cluster has one yet.
-    pub any_here: bool,
+    pub accepts_any_local_release: bool,
     pub target: &'a Path,
     /// The lock file, in the state directory. Only root may open it, because anyone who can read a file can lock it.
     pub lock: &'a Path,
@@ -133,7 +133,7 @@ pub struct WantedBinary<'a> {
 /// Installs the binary, and the links `kubectl`, `crictl` and `ctr` next to it if these names are free.
 pub async fn install(
     wanted: &WantedBinary<'_>,
-    runner: &dyn AskVersion,
+    runner: &dyn BinaryRunner,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, InstallError> {
     install_with_peers(wanted, None, runner, progress).await
@@ -143,7 +143,7 @@ pub async fn install(
 pub async fn install_with_peers(
     wanted: &WantedBinary<'_>,
     peers: Option<&Peers>,
-    runner: &dyn AskVersion,
+    runner: &dyn BinaryRunner,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, InstallError> {
     let directory = fs::directory_of(wanted.target);
@@ -201,7 +201,7 @@ pub async fn install_with_peers(
 }
 
 /// The binary at the target, if it is the wanted release and was verified earlier.
-async fn find_verified(wanted: &WantedBinary<'_>, runner: &dyn AskVersion) -> Option<Installed> {
+async fn find_verified(wanted: &WantedBinary<'_>, runner: &dyn BinaryRunner) -> Option<Installed> {
     // With `k3s.sha256` set, only that checksum counts, and not the ones verified earlier.
     if wanted.settings.sha256.is_some() {
         return None;
@@ -214,11 +214,11 @@ async fn find_verified(wanted: &WantedBinary<'_>, runner: &dyn AskVersion) -> Op
     }
 
     let version = installed_version(wanted, runner).await?;
-    Some(Installed::AlreadySo { sha256, version })
+    Some(Installed::AlreadyInstalled { sha256, version })
 }
 
 /// The release of the binary at the target, if it is the wanted one.
-async fn installed_version(wanted: &WantedBinary<'_>, runner: &dyn AskVersion) -> Option<String> {
+async fn installed_version(wanted: &WantedBinary<'_>, runner: &dyn BinaryRunner) -> Option<String> {
     let line = runner.version_line(wanted.target).await.ok()?;
     parse_version(&line).filter(|found| *found == wanted.settings.version.as_str()).map(str::to_owned)
 }
@@ -238,10 +238,10 @@ async fn take_from_source(
     source: &BinarySource,
     wanted: &WantedBinary<'_>,
     in_place: Option<&Installed>,
-    runner: &dyn AskVersion,
+    runner: &dyn BinaryRunner,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, AttemptError> {
-    let candidate = candidate(source, super::is_directory(source), wanted.settings, wanted.arch)
+    let candidate = plan_download(source, super::is_directory(source), wanted.settings, wanted.arch)
         .map_err(AttemptError::Source)?;
     let checksum_timeout = if in_place.is_some() { CHECKSUM_TIMEOUT } else { Duration::MAX };
     let answer = tokio::time::timeout(checksum_timeout, wanted_sum(&candidate)).await;
@@ -250,21 +250,22 @@ async fn take_from_source(
         return Ok(installed.clone());
     }
     let place = candidate.artefact.to_string();
-    let accepts_any_release = wanted.any_here && matches!(candidate.artefact, Location::File(_));
+    let accepts_any_release =
+        wanted.accepts_any_local_release && matches!(candidate.artefact, Location::File(_));
     if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {
         // The version check rejects a source that still holds an older release.
         let version = check_version(wanted.target, &place, wanted, accepts_any_release, runner).await?;
-        return Ok(Installed::AlreadySo { sha256, version });
+        return Ok(Installed::AlreadyInstalled { sha256, version });
     }
     let path = part_path(wanted.target, &sha256);
-    bring(&candidate.artefact, &path, progress).await?;
+    transfer_to_part_file(&candidate.artefact, &path, progress).await?;
     put_in_place(&path, place, sha256, wanted, accepts_any_release, runner).await
 }
 
 async fn take_from_servers(
     peers: &Peers,
     wanted: &WantedBinary<'_>,
-    runner: &dyn AskVersion,
+    runner: &dyn BinaryRunner,
     progress: &watch::Sender<Progress>,
 ) -> Result<Option<Installed>, AttemptError> {
     let pinned = read_pinned_sum(wanted).await?;
@@ -282,7 +283,7 @@ async fn take_from_servers(
     if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {
         remove_part_files(wanted.target);
         let version = check_version(wanted.target, peers::NAME, wanted, accepts_any_release, runner).await?;
-        return Ok(Some(Installed::AlreadySo { sha256, version }));
+        return Ok(Some(Installed::AlreadyInstalled { sha256, version }));
     }
     let place = progress.borrow().source.clone();
     put_in_place(&path, place, sha256, wanted, accepts_any_release, runner).await.map(Some)
@@ -296,7 +297,7 @@ async fn read_pinned_sum(wanted: &WantedBinary<'_>) -> Result<Option<Sha256>, At
     }
     let Some(source) = settings.sources.first() else { return Ok(None) };
 
-    let download = candidate(source, super::is_directory(source), settings, wanted.arch);
+    let download = plan_download(source, super::is_directory(source), settings, wanted.arch);
     wanted_sum(&download.map_err(AttemptError::Source)?).await.map(Some)
 }
 
@@ -307,7 +308,7 @@ async fn put_in_place(
     sha256: Sha256,
     wanted: &WantedBinary<'_>,
     accepts_any_release: bool,
-    runner: &dyn AskVersion,
+    runner: &dyn BinaryRunner,
 ) -> Result<Installed, AttemptError> {
     let verified = verify(path, &place, &sha256, wanted, accepts_any_release, runner).await;
     // Do not resume from bytes that failed verification.
@@ -320,7 +321,7 @@ async fn put_in_place(
 }
 
 /// Copies or downloads a file into the part file at `path`.
-pub async fn bring(
+pub async fn transfer_to_part_file(
     from: &Location,
     path: &Path,
     progress: &watch::Sender<Progress>,
@@ -350,7 +351,7 @@ pub async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptError> {
     let place = candidate.sums.to_string();
     let text = checksum_file(candidate).await?;
     let names: Vec<&str> = candidate.names.iter().map(String::as_str).collect();
-    sum_of(&text, &names).ok_or_else(|| AttemptError::NoSum { place, name: names[0].to_owned() })
+    sum_of(&text, &names).ok_or_else(|| AttemptError::NotListed { place, name: names[0].to_owned() })
 }
 
 pub async fn checksum_file(candidate: &Download) -> Result<String, AttemptError> {
@@ -375,14 +376,14 @@ pub async fn checksum_file(candidate: &Download) -> Result<String, AttemptError>
     })
 }
 
-/// The error for a missing checksum file: `NoSums` if the binary lies next to it, else `Missing`.
+/// The error for a missing checksum file: `NoChecksumFile` if the binary lies next to it, else `Missing`.
 fn missing_checksum_error(path: &Path, candidate: &Download) -> AttemptError {
     let place = path.display().to_string();
     let name =
         |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     match &candidate.artefact {
         Location::File(binary) if binary.parent() == path.parent() && !fs::known_file(binary).is_absent() => {
-            AttemptError::NoSums {
+            AttemptError::NoChecksumFile {
                 place,
                 directory: fs::directory_of(path).display().to_string(),
                 file: name(path),
@@ -403,12 +404,12 @@ async fn verify(
     sha256: &Sha256,
     wanted: &WantedBinary<'_>,
     accepts_any_release: bool,
-    runner: &dyn AskVersion,
+    runner: &dyn BinaryRunner,
 ) -> Result<String, AttemptError> {
     let found = sum_of_file(path).await.map_err(|error| write_error(path, error.io()))?.unwrap_or_default();
     let place = place.to_owned();
     if found != sha256.as_str() {
-        return Err(AttemptError::Sum { place, wanted: sha256.clone(), found });
+        return Err(AttemptError::WrongChecksum { place, wanted: sha256.clone(), found });
     }
     let mut head = Vec::new();
     let file = File::open(path).map_err(|error| write_error(path, error))?;
@@ -425,7 +426,7 @@ async fn check_version(
     place: &str,
     wanted: &WantedBinary<'_>,
     accepts_any_release: bool,
-    runner: &dyn AskVersion,
+    runner: &dyn BinaryRunner,
 ) -> Result<String, AttemptError> {
     let version = &wanted.settings.version;
     let found = match runner.version_line(path).await {

@@ -181,7 +181,7 @@ fn list_origins<'a>(sources: &'a [BinarySource], peers: Option<&'a peers::Peers>
 }
 
 /// The mirrors that supply their own checksum. Whoever controls such a mirror has root on every machine.
-pub fn self_verified(settings: &K3sSettings) -> Vec<String> {
+pub fn list_self_verified_mirrors(settings: &K3sSettings) -> Vec<String> {
     let has_independent_sum = |source: &BinarySource| {
         settings.checksums.is_some()
             || Arch::here().is_some_and(|arch| known_sum(settings, source, arch).is_some())
@@ -251,7 +251,7 @@ pub enum SourceError {
     #[error(
         "{url} is not https: set the binary's checksum in k3s.sha256, or its location in k3s.checksums (a path or https)"
     )]
-    Open { url: String },
+    Unencrypted { url: String },
 }
 
 fn is_directory(source: &BinarySource) -> bool {
@@ -260,7 +260,7 @@ fn is_directory(source: &BinarySource) -> bool {
 }
 
 /// The download that a source refers to. `is_directory` says whether a local source is a directory.
-pub fn candidate(
+pub fn plan_download(
     source: &BinarySource,
     is_directory: bool,
     settings: &K3sSettings,
@@ -289,7 +289,7 @@ pub fn candidate(
     if let (Location::Url(url), None) = (&sums, &known_sum)
         && url.starts_with("http://")
     {
-        return Err(SourceError::Open { url: url.clone() });
+        return Err(SourceError::Unencrypted { url: url.clone() });
     }
     let mut names = vec![artefact.file_name()];
     if names[0] != arch.asset() {
@@ -361,16 +361,16 @@ mod tests {
         let show = |c: Download| (c.artefact.to_string(), c.sums.to_string(), c.names.join(","));
         let path = |p: &str| BinarySource::Path(p.into());
         assert_eq!(
-            show(candidate(&path("/opt/k3s"), true, &plain, Arch::Arm64).unwrap()),
+            show(plan_download(&path("/opt/k3s"), true, &plain, Arch::Arm64).unwrap()),
             ("/opt/k3s/k3s-arm64".into(), "/opt/k3s/sha256sum-arm64.txt".into(), "k3s-arm64".into())
         );
         assert_eq!(
-            show(candidate(&path("/opt/k3s-v1.33"), false, &plain, Arch::Amd64).unwrap()),
+            show(plan_download(&path("/opt/k3s-v1.33"), false, &plain, Arch::Amd64).unwrap()),
             ("/opt/k3s-v1.33".into(), "/opt/sha256sum-amd64.txt".into(), "k3s-v1.33,k3s".into())
         );
         let url = BinarySource::Url("https://mirror/k3s/".into());
         assert_eq!(
-            show(candidate(&url, false, &plain, Arch::Amd64).unwrap()),
+            show(plan_download(&url, false, &plain, Arch::Amd64).unwrap()),
             (
                 "https://mirror/k3s/v1.33.1%2Bk3s1/k3s".into(),
                 "https://mirror/k3s/v1.33.1%2Bk3s1/sha256sum-amd64.txt".into(),
@@ -378,20 +378,23 @@ mod tests {
             )
         );
         let own = settings(Some(path("/etc/muster/sums")));
-        assert_eq!(candidate(&url, false, &own, Arch::Amd64).unwrap().sums.to_string(), "/etc/muster/sums");
+        assert_eq!(
+            plan_download(&url, false, &own, Arch::Amd64).unwrap().sums.to_string(),
+            "/etc/muster/sums"
+        );
     }
 
     #[test]
     fn a_sum_that_travels_in_the_open_is_refused() {
         let open = BinarySource::Url("http://mirror".into());
         assert!(matches!(
-            candidate(&open, false, &settings(None), Arch::Amd64),
-            Err(SourceError::Open { .. })
+            plan_download(&open, false, &settings(None), Arch::Amd64),
+            Err(SourceError::Unencrypted { .. })
         ));
         let own = settings(Some(BinarySource::Path("/sums".into())));
-        assert!(candidate(&open, false, &own, Arch::Amd64).is_ok());
+        assert!(plan_download(&open, false, &own, Arch::Amd64).is_ok());
         let odd = BinarySource::Url("ftp://mirror".into());
-        assert!(matches!(candidate(&odd, false, &own, Arch::Amd64), Err(SourceError::Scheme { .. })));
+        assert!(matches!(plan_download(&odd, false, &own, Arch::Amd64), Err(SourceError::Scheme { .. })));
     }
 
     #[test]
@@ -399,7 +402,7 @@ mod tests {
         let sum = "ab".repeat(32);
         let mirror = BinarySource::Url("https://mirror".into());
         let of = |settings: &K3sSettings, source: &BinarySource| {
-            candidate(source, true, settings, Arch::Amd64)
+            plan_download(source, true, settings, Arch::Amd64)
                 .map(|found| found.known_sum.map(|sum| sum.to_string()))
         };
         let known = K3sSettings { version: BUILT_IN_SUMS[0].0.into(), ..settings(None) };
@@ -414,8 +417,11 @@ mod tests {
         let with_sum = K3sSettings { sha256: Some(sum.clone()), ..known };
         assert_eq!(of(&with_sum, &BinarySource::Url("http://mirror".into())), Ok(Some(sum.clone())));
         let other = K3sSettings { sources: vec![mirror.clone()], ..settings(None) };
-        assert_eq!(self_verified(&other), ["https://mirror"]);
-        assert_eq!(self_verified(&K3sSettings { sha256: Some(sum), ..other }), Vec::<String>::new());
+        assert_eq!(list_self_verified_mirrors(&other), ["https://mirror"]);
+        assert_eq!(
+            list_self_verified_mirrors(&K3sSettings { sha256: Some(sum), ..other }),
+            Vec::<String>::new()
+        );
         assert!(BUILT_IN_SUMS.iter().all(|(_, _, sum)| Sha256::parse(sum).is_some()));
     }
 }

@@ -14,7 +14,7 @@ use ring::digest::{Context, SHA256};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::transfer::{AttemptError, BINARY_BYTES, Progress, STALL_TIMEOUT, unreadable, write_error};
+use super::transfer::{AttemptError, MAX_DOWNLOAD_BYTES, Progress, STALL_TIMEOUT, unreadable, write_error};
 use crate::backup::exchange::CONNECTION_TIMEOUT;
 
 pub(super) const PATH: &str = "/k3s/";
@@ -45,7 +45,11 @@ pub(super) async fn fetch_file(
     let mut failed_servers = Vec::new();
     let mut last_error = None;
     let wait = |reason: String, pause: Duration| {
-        progress.send_replace(Progress { source: NAME.into(), waits: Some(reason), ..Progress::default() });
+        progress.send_replace(Progress {
+            source: NAME.into(),
+            wait_reason: Some(reason),
+            ..Progress::default()
+        });
         sleep(pause)
     };
 
@@ -102,7 +106,7 @@ async fn download(
     let mut digest = Context::new(&SHA256);
     let mut write = |chunk: &[u8]| {
         progress.send_modify(|progress| progress.done += chunk.len() as u64);
-        if progress.borrow().done > BINARY_BYTES {
+        if progress.borrow().done > MAX_DOWNLOAD_BYTES {
             return Err(std::io::Error::other("the download is too large"));
         }
         digest.update(chunk);
@@ -122,7 +126,7 @@ async fn download(
     let found = hex::encode(digest.finish());
     match answer.status {
         200 if found == wanted.as_str() => {}
-        200 => return Err(AttemptError::Sum { place, wanted: wanted.clone(), found }),
+        200 => return Err(AttemptError::WrongChecksum { place, wanted: wanted.clone(), found }),
         503 => return Ok(Transfer::Busy),
         _ => return Err(AttemptError::Missing { place }),
     }

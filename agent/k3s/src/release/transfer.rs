@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_core::types::Sha256;
-use muster_sys::edge::http::{web, why_failed};
+use muster_sys::edge::http::{classify_error, web};
 use muster_sys::edge::task::blocking;
 use reqwest::{StatusCode, header};
 use tokio::sync::watch;
@@ -18,7 +18,7 @@ use super::{ElfError, SourceError};
 /// A transfer is aborted after stalling this long. Its total time is unlimited.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size limit of a download: several times the largest release.
-pub(super) const BINARY_BYTES: u64 = 1024 * 1024 * 1024;
+pub(super) const MAX_DOWNLOAD_BYTES: u64 = 1024 * 1024 * 1024;
 /// How often one attempt resumes a transfer that makes progress.
 const MAX_RESUMES: usize = 5;
 
@@ -31,7 +31,7 @@ pub struct Progress {
     /// The total bytes, once known.
     pub total: Option<u64>,
     /// Why nothing is being transferred.
-    pub waits: Option<String>,
+    pub wait_reason: Option<String>,
 }
 
 impl Progress {
@@ -54,15 +54,15 @@ pub enum AttemptError {
     #[error(
         "{place} is not there: {name} needs its checksum next to it. Run: cd {directory} && sha256sum {name} > {file}"
     )]
-    NoSums { place: String, directory: String, file: String, name: String },
+    NoChecksumFile { place: String, directory: String, file: String, name: String },
     /// The source could not be read or fetched completely. The received part is kept for the next attempt.
     #[error("cannot read {place}: {cause}")]
     Read { place: String, cause: String },
     #[error("{place} lists no SHA-256 for {name}")]
-    NoSum { place: String, name: String },
+    NotListed { place: String, name: String },
     /// The bytes do not match the checksum file. They are removed.
     #[error("{place} has SHA-256 {found}, wanted {wanted}")]
-    Sum { place: String, wanted: Sha256, found: String },
+    WrongChecksum { place: String, wanted: Sha256, found: String },
     /// The binary is for another machine, or is not an executable. It is removed.
     #[error("{place} cannot run here: {cause}")]
     Machine { place: String, cause: ElfError },
@@ -83,7 +83,7 @@ pub fn unreadable(place: &str, cause: impl Display) -> AttemptError {
 }
 
 pub fn read_error(url: &str, error: &reqwest::Error) -> AttemptError {
-    unreadable(url, why_failed(url, STALL_TIMEOUT, error))
+    unreadable(url, classify_error(url, STALL_TIMEOUT, error))
 }
 
 /// Copies a file whole, from its beginning.
@@ -167,7 +167,7 @@ async fn download_from_offset(
     progress.send_modify(|progress| (progress.done, progress.total) = (done, total));
     while let Some(chunk) = response.chunk().await.map_err(|error| read_error(url, &error))? {
         done += chunk.len() as u64;
-        if done > BINARY_BYTES {
+        if done > MAX_DOWNLOAD_BYTES {
             return Err(write_error(path, "the download is too large"));
         }
         part.write_all(&chunk).map_err(|error| write_error(path, error))?;

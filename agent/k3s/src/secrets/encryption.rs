@@ -48,7 +48,7 @@ pub fn is_wanted_when_new(settings: &K3sSettings, paths: &Paths) -> bool {
 }
 
 /// Why this k3s cannot rotate keys while Secrets stay readable. `None` if it can.
-pub fn obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<&'static str> {
+pub fn find_rotation_obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<&'static str> {
     if find_server_flag("secrets-encryption-provider", settings, paths)
         .is_some_and(|provider| provider != "aescbc")
     {
@@ -92,14 +92,14 @@ pub struct ServerFlags {
 }
 
 /// Queries a server for the flags with which it runs.
-pub async fn of_server(
+pub async fn fetch_server_flags(
     http: &Http,
     base: &str,
     ca: &CaBundle,
     agent_password: &Secret,
 ) -> anyhow::Result<ServerFlags> {
     let url = format!("{base}/v1-k3s/config");
-    let trust = Trust::Only(ca.pinned());
+    let trust = Trust::Only(ca.pinned_pem());
     let credentials = Credentials::Password { user: "node", password: agent_password };
     let timeout = crate::supervisor::TIMEOUT;
     let request = HttpRequest { url: &url, trust: &trust, credentials, timeout, most_bytes: 1 << 20 };
@@ -114,7 +114,7 @@ pub async fn of_server(
 }
 
 /// Reports that the setting was removed from a cluster that has keys.
-pub fn kept(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
+pub fn warn_if_setting_removed(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
     (has_keys(paths) == Some(true) && !is_wanted_when_new(settings, paths)).then(|| {
         Why::new(
             Rule::ClusterKeeps,
@@ -222,9 +222,11 @@ mod tests {
     #[test]
     fn a_server_with_keys_reports_a_removed_setting() {
         let (_root, paths) = host("");
-        assert_eq!(kept(&settings(), &paths), None);
+        assert_eq!(warn_if_setting_removed(&settings(), &paths), None);
         write(&paths, FILE, ONE_KEY);
-        assert!(kept(&settings(), &paths).unwrap().next.contains("secrets-encryption = true"));
+        assert!(
+            warn_if_setting_removed(&settings(), &paths).unwrap().next.contains("secrets-encryption = true")
+        );
     }
 
     #[tokio::test]
@@ -240,7 +242,7 @@ mod tests {
     #[test]
     fn an_old_k3s_and_secretbox_get_no_first_key() {
         let (_root, paths) = host("");
-        let blocks = |release| obstacle(&settings(), &paths, release).is_some();
+        let blocks = |release| find_rotation_obstacle(&settings(), &paths, release).is_some();
         assert!(!blocks("v1.36.3+k3s1") && blocks("v1.34.5+k3s1"));
         write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "secrets-encryption-provider: secretbox\n");
         assert!(blocks("v1.36.3+k3s1"));

@@ -63,7 +63,7 @@ impl KeyFile {
 
     /// The file's text with the `identity` provider first, so that the keys only decrypt and writes are
     /// unencrypted.
-    pub fn for_reading(mut self) -> String {
+    pub fn into_decrypt_only(mut self) -> String {
         if let Some(providers) = self.0["resources"][0]["providers"].as_array_mut() {
             providers.sort_by_key(|provider| provider.get("identity").is_none());
         }
@@ -188,7 +188,7 @@ pub(crate) mod tests {
 
     #[test]
     fn keys_for_reading_come_after_no_encryption() {
-        let text = KeyFile::parse(ONE_KEY.as_bytes()).unwrap().for_reading();
+        let text = KeyFile::parse(ONE_KEY.as_bytes()).unwrap().into_decrypt_only();
         assert!(text.contains(r#"[{"identity":{}},{"aescbc":{"keys":[{"#), "{text}");
     }
 }

@@ -54,7 +54,7 @@ impl KeyRepair<'_> {
     /// When this server has no key of its own, or k3s does not answer. No key is lost then.
     pub async fn run(&self, say: impl Fn(&str)) -> anyhow::Result<Repaired> {
         let local_keys = self.read_unshared_keys().await?;
-        fs::write_atomic(&key_file::path(self.paths), local_keys.for_reading().as_bytes(), 0o600)?;
+        fs::write_atomic(&key_file::path(self.paths), local_keys.into_decrypt_only().as_bytes(), 0o600)?;
         say("Waiting up to a minute until this server writes Secrets unencrypted.");
         self.await_reload().await?;
         say("Rewriting the Secrets that this server can read.");

@@ -14,9 +14,9 @@ use muster_sys::edge::{clock, exec};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::pod_processes::{Part, PodProcess, Pods, Tracker};
+use super::pod_processes::{PodProcess, Pods, ProcessKind, Tracker};
 use super::{pod_mounts, pod_network};
-use crate::config::render::GRACE;
+use crate::config::render::DEFAULT_SHUTDOWN_GRACE;
 
 const SERVICE: &str = "muster-end-pods";
 /// A cache of the grace periods in seconds, by pod UID. It is needed because neither the API nor containerd
@@ -49,7 +49,7 @@ impl GracePeriods {
     fn load(run_dir: &Path) -> Self {
         let saved = fs::known_json(&run_dir.join(GRACE_FILE))
             .assume_absent("pods then get the grace period of a node shutdown");
-        Self { seconds: saved.unwrap_or_default(), fallback: GRACE }
+        Self { seconds: saved.unwrap_or_default(), fallback: DEFAULT_SHUTDOWN_GRACE }
     }
 
     pub fn save(run_dir: &Path, seconds: &BTreeMap<String, u64>) {
@@ -73,21 +73,21 @@ pub async fn end_processes(pods: Pods, grace: &GracePeriods) -> Result<(), EndPo
     let mut running = tracker.list_running()?;
     let longest_grace = running.iter().map(|process| grace.period_of(process)).max().unwrap_or_default();
 
-    for process in running.iter().filter(|process| process.part == Part::Main) {
+    for process in running.iter().filter(|process| process.kind == ProcessKind::Main) {
         send_signal(process, Signal::SIGTERM);
     }
 
     while let Some(first) = running.first() {
         let waited = clock::now() - started_at;
-        let workload = running.iter().find(|process| process.part != Part::Support);
+        let workload = running.iter().find(|process| process.kind != ProcessKind::Support);
         if waited > longest_grace + KILL_TIMEOUT {
             return Err(EndPodsError::StillRuns(workload.unwrap_or(first).clone()));
         }
 
         for process in &running {
-            let is_due = match process.part {
-                Part::Support => workload.is_none(),
-                Part::Main | Part::Child => waited >= grace.period_of(process),
+            let is_due = match process.kind {
+                ProcessKind::Support => workload.is_none(),
+                ProcessKind::Main | ProcessKind::Child => waited >= grace.period_of(process),
             };
             if is_due {
                 send_signal(process, Signal::SIGKILL);
@@ -136,7 +136,7 @@ impl EndPods {
 
         // Report a container's process rather than a shim or pause process.
         let survivor =
-            tracker.list_running()?.into_iter().min_by_key(|process| process.part == Part::Support);
+            tracker.list_running()?.into_iter().min_by_key(|process| process.kind == ProcessKind::Support);
         survivor.map_or(Ok(()), |process| Err(EndPodsError::StillRuns(process)))
     }
 

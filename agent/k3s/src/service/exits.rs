@@ -14,13 +14,13 @@ const EXIT_MARKS: [&str; 4] =
     [" process exited, code=", ": Deactivated successfully", ": Succeeded.", ": Failed with result"];
 
 #[derive(Debug, Default)]
-pub struct Exits {
+pub struct CrashLoopDetector {
     restarts: Option<u32>,
     exits_in_a_row: u32,
     last_exit_at: Instant,
 }
 
-impl Exits {
+impl CrashLoopDetector {
     /// Takes the unit's count of automatic restarts, and returns whether k3s keeps exiting.
     pub fn observe(&mut self, now: Instant, restarts: u32) -> bool {
         let before = self.restarts.replace(restarts).unwrap_or(restarts);
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn only_exits_that_follow_each_other_closely_count() {
-        let mut exits = Exits::default();
+        let mut exits = CrashLoopDetector::default();
         for (second, restarts, keeps_exiting) in [
             (0, 40, false),
             (10, 41, false),

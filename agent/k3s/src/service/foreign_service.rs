@@ -12,7 +12,7 @@ use crate::Paths;
 use crate::config::render::{WantedFile, is_musters_service};
 
 /// The role of a foreign service that is in use next to Muster's own service of the other role.
-pub fn beside_ours(
+pub fn find_competing_role(
     foreign_roles: &[K3sRole],
     server: &Known<UnitState>,
     agent: &Known<UnitState>,
@@ -104,9 +104,13 @@ mod tests {
         let unit =
             |enabled| Known::Yes(UnitState { active: "inactive".into(), enabled, ..UnitState::default() });
         let server = [K3sRole::Server];
-        assert_eq!(beside_ours(&server, &unit(true), &unit(true)), Some(K3sRole::Server));
-        assert_eq!(beside_ours(&server, &unit(true), &unit(false)), None, "it took the place of Muster's");
-        assert_eq!(beside_ours(&server, &unit(false), &unit(true)), None, "it is out of service");
-        assert_eq!(beside_ours(&[], &unit(true), &unit(true)), None);
+        assert_eq!(find_competing_role(&server, &unit(true), &unit(true)), Some(K3sRole::Server));
+        assert_eq!(
+            find_competing_role(&server, &unit(true), &unit(false)),
+            None,
+            "it took the place of Muster's"
+        );
+        assert_eq!(find_competing_role(&server, &unit(false), &unit(true)), None, "it is out of service");
+        assert_eq!(find_competing_role(&[], &unit(true), &unit(true)), None);
     }
 }

@@ -50,7 +50,7 @@ pub struct Reading<'a> {
     pub role: K3sRole,
     pub unit: &'a Known<UnitState>,
     /// Whether this machine is an etcd voter.
-    pub votes: bool,
+    pub is_voter: bool,
     pub log: Known<LogIdentity>,
 }
 
@@ -83,9 +83,9 @@ impl LastRun {
 
     /// Updates the note from the service's current state. `reading` is `None` on a machine that has no role.
     pub fn update(&mut self, now: Instant, reading: Option<Reading<'_>>) {
-        let Some(Reading { role, unit, votes, log }) = reading else { return self.clear() };
+        let Some(Reading { role, unit, is_voter: votes, log }) = reading else { return self.clear() };
         let unit = match unit {
-            Known::Yes(unit) if unit.was_gated() && unit.is_down() => return self.clear(),
+            Known::Yes(unit) if unit.was_refused_by_gate() && unit.is_down() => return self.clear(),
             Known::Yes(unit) => unit,
             Known::Absent => return self.clear(),
             Known::Unknown(_) => return,
@@ -167,7 +167,7 @@ mod tests {
     fn see(run: &mut LastRun, second: u64, unit: &Known<UnitState>, log: Known<LogIdentity>) {
         run.update(
             Instant::from_secs(second),
-            Some(Reading { role: K3sRole::Server, unit, votes: true, log }),
+            Some(Reading { role: K3sRole::Server, unit, is_voter: true, log }),
         );
         run.save();
     }

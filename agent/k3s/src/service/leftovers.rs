@@ -24,7 +24,7 @@ const RULE_MARKS: [&str; 9] =
     ["KUBE-", "CNI-", "FLANNEL", "flanneld", "CILIUM_", ":cali-", "-A cali-", "-j cali-", "\"cali:"];
 
 /// Removes all leftovers. k3s must be stopped. Returns a message for each that remains until a reboot.
-pub async fn end(data_dir: &Path) -> Vec<String> {
+pub async fn remove_all(data_dir: &Path) -> Vec<String> {
     let programs = programs(data_dir);
     let mut remaining = Vec::new();
     let describe = |error: anyhow::Error| format!("{error:#}");

@@ -4,7 +4,7 @@
 //! Each row of `PATTERNS` has an arbitrary id and a `Rule`, which supplies the explanation and advice for the operator.
 //! Specific rows come before general ones, because k3s wraps one message in another and the first match wins.
 
-use muster_core::k3s::fault::logged;
+use muster_core::k3s::fault::explain_log_line;
 use muster_core::types::{Rule, Why, shorten};
 use muster_kube::quotes::unquote;
 
@@ -29,7 +29,7 @@ pub struct JournalFinding {
 
 impl JournalFinding {
     pub fn why(&self) -> Why {
-        logged(self.pattern.rule, &self.line)
+        explain_log_line(self.pattern.rule, &self.line)
     }
 }
 
@@ -120,7 +120,7 @@ const K3S_STARTING: &str = "Starting k3s ";
 /// The line that the gate logs when it allows a start. k3s may log much later.
 pub const GATE_OPENED: &str = "muster gate: k3s may start";
 /// The start of the gate's line about a proxy.
-pub(super) const PROXIED: &str = "muster gate: HTTPS_PROXY is set, and NO_PROXY lacks";
+pub(super) const PROXY_WARNING: &str = "muster gate: HTTPS_PROXY is set, and NO_PROXY lacks";
 
 /// The index of the last run's first line: the gate's, or k3s's own if no gate line precedes it.
 fn last_start(lines: &[&str]) -> usize {
@@ -148,7 +148,7 @@ pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     let mut found = findings(exit_lines.chain(persistent).chain(&run[recent_start..]).copied());
     // etcd's calls may work through a proxy, so the proxy is blamed only when they time out.
     if found.iter().any(|finding| finding.pattern.rule == Rule::K3sMemberAddTimeout)
-        && let Some(line) = run.iter().find(|line| line.contains(PROXIED))
+        && let Some(line) = run.iter().find(|line| line.contains(PROXY_WARNING))
         && let Some(pattern) = PATTERNS.iter().find(|row| row.rule == Rule::K3sProxy)
     {
         found.retain(|finding| finding.pattern != pattern);
@@ -158,7 +158,7 @@ pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
 }
 
 /// Adds the finding for a crash loop, unless the previous run logged a fatal line, which is a finding already.
-pub fn add_exits(tail: &str, found: &mut Vec<JournalFinding>) {
+pub fn add_crash_loop(tail: &str, found: &mut Vec<JournalFinding>) {
     const EXITS: &LogPattern = &LogPattern { number: 91, rule: Rule::K3sExits, fragments: &[] };
     let lines: Vec<&str> = tail.lines().collect();
     let before = &lines[..last_start(&lines)];
@@ -296,7 +296,7 @@ mod tests {
             let tail = format!("{GATE_OPENED}\n{gate}\n{}{late}\n", start("", ""));
             read_runs(&tail, false).pop().map(|finding| finding.pattern.rule)
         };
-        let (proxied, timeout) = (format!("{PROXIED} 10.0.0.2"), "MemberAdd request timed out");
+        let (proxied, timeout) = (format!("{PROXY_WARNING} 10.0.0.2"), "MemberAdd request timed out");
         assert_eq!(newest(&proxied, timeout), Some(Rule::K3sProxy));
         assert_eq!(newest("", timeout), Some(Rule::K3sMemberAddTimeout));
         assert_eq!(newest(&proxied, ""), None);

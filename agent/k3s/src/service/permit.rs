@@ -22,7 +22,7 @@ pub fn is_granted(paths: &Paths) -> bool {
 }
 
 /// Gives the permit, or takes it back. The file is written only when that changes.
-pub fn give(paths: &Paths, should_grant: bool) -> Result<(), FsError> {
+pub fn set_granted(paths: &Paths, should_grant: bool) -> Result<(), FsError> {
     if should_grant == is_granted(paths) {
         return Ok(());
     }

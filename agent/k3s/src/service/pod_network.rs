@@ -131,7 +131,7 @@ impl Plugins {
             input.path().display().to_string(),
         ];
 
-        let answer = exec::bounded("sh", &arguments, &environment, PLUGIN_BOUNDS).await;
+        let answer = exec::run_bounded("sh", &arguments, &environment, PLUGIN_BOUNDS).await;
         if matches!(answer, Err(BoundedError::Timeout(_))) {
             self.timed_out.insert(name.to_owned());
         }

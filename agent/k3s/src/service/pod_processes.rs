@@ -19,7 +19,7 @@ pub enum Pods {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum ProcessKind {
     /// The first process of a container, which is responsible for stopping the others.
     Main,
     Child,
@@ -32,7 +32,7 @@ pub struct PodProcess {
     pub pid: i32,
     pub name: String,
     pub pod_uid: Option<String>,
-    pub part: Part,
+    pub kind: ProcessKind,
     /// The start time in clock ticks since boot. It tells this process from a later one with the same PID.
     started: u64,
 }
@@ -79,7 +79,7 @@ impl Tracker {
                 pid,
                 name: process.name.clone(),
                 pod_uid: process.container.as_ref().map(|container| container.pod_uid.clone()),
-                part: self.classify_process(process, processes.get(&process.parent)),
+                kind: self.classify_process(process, processes.get(&process.parent)),
                 started: process.started,
             };
             self.known.insert(pid, found);
@@ -106,14 +106,14 @@ impl Tracker {
         lineage.take(processes.len()).any(|process| process.is_shim)
     }
 
-    fn classify_process(&self, process: &Process, parent: Option<&Process>) -> Part {
+    fn classify_process(&self, process: &Process, parent: Option<&Process>) -> ProcessKind {
         if process.is_shim || process.name == "pause" || self.is_sandbox(process) {
-            return Part::Support;
+            return ProcessKind::Support;
         }
 
         let has_parent_inside =
             parent.is_some_and(|parent| !parent.is_shim && parent.container == process.container);
-        if has_parent_inside { Part::Child } else { Part::Main }
+        if has_parent_inside { ProcessKind::Child } else { ProcessKind::Main }
     }
 
     fn is_sandbox(&self, process: &Process) -> bool {
@@ -249,9 +249,9 @@ mod tests {
             self.put(&format!("proc/{pid}/cgroup"), &format!("0::{cgroup}\n"));
         }
 
-        fn list_parts(&self, pods: Pods) -> Vec<(i32, Part)> {
+        fn list_parts(&self, pods: Pods) -> Vec<(i32, ProcessKind)> {
             let running = Tracker::new(self.0.path(), pods).list_running().unwrap();
-            running.iter().map(|process| (process.pid, process.part)).collect()
+            running.iter().map(|process| (process.pid, process.kind)).collect()
         }
     }
 
@@ -282,8 +282,13 @@ mod tests {
         machine.put("proc/30/status", "NSpid:\t30\t7\n");
         machine.start(31, 30, "web", &format!("/docker/k3d{}", container("d")));
 
-        let all =
-            [(10, Part::Support), (11, Part::Support), (12, Part::Main), (20, Part::Main), (21, Part::Child)];
+        let all = [
+            (10, ProcessKind::Support),
+            (11, ProcessKind::Support),
+            (12, ProcessKind::Main),
+            (20, ProcessKind::Main),
+            (21, ProcessKind::Child),
+        ];
         assert_eq!(machine.list_parts(Pods::All), all);
         assert_eq!(machine.list_parts(Pods::OfContainerd), all[..3]);
 

@@ -5,22 +5,22 @@ use std::net::{IpAddr, SocketAddr};
 
 use hyper_util::client::proxy::matcher::Matcher;
 
-use super::logtext::{GATE_OPENED, PROXIED};
+use super::logtext::{GATE_OPENED, PROXY_WARNING};
 use crate::Paths;
 use crate::config::config_file::musters_keys;
 
 /// The warning that the gate logs if this process's environment proxies the node's address. It never holds the
 /// proxy's URL, which may have a password.
 #[expect(clippy::disallowed_methods, reason = "these are k3s's variables, and no setting of Muster")]
-pub fn line(paths: &Paths) -> Option<String> {
+pub fn build_warning(paths: &Paths) -> Option<String> {
     let keys = musters_keys(paths)?;
     let address = keys.get("node-ip")?.as_str()?.split(',').next()?.parse().ok()?;
-    is_proxied(address, |name| std::env::var(name).ok()).then(|| format!("{PROXIED} {address}"))
+    is_proxied(address, |name| std::env::var(name).ok()).then(|| format!("{PROXY_WARNING} {address}"))
 }
 
 /// Whether the gate has logged that warning at the last start in this log.
 pub fn is_logged(log: &str) -> bool {
-    log.rsplit(GATE_OPENED).next().is_some_and(|this_run| this_run.contains(PROXIED))
+    log.rsplit(GATE_OPENED).next().is_some_and(|this_run| this_run.contains(PROXY_WARNING))
 }
 
 /// As in Go, the name in capitals wins unless it is empty, and `ALL_PROXY` means nothing.

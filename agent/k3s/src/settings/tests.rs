@@ -142,7 +142,7 @@ fn the_flags_of_k3s_file_lie_beneath_musters_and_each_has_its_origin() {
     assert_eq!(json!(settings.k3s.server_config), of_servers);
     let of_agents = Vec::from_iter(settings.k3s.agent_config.keys());
     assert_eq!(of_agents, ["kube-proxy-arg", "kubelet-arg"], "an agent exits on a server's flag");
-    assert_eq!(settings.k3s.own_tls_san, ["k3s.example.org"]);
+    assert_eq!(settings.k3s.local_tls_san, ["k3s.example.org"]);
     assert!(values["k3s.server-config.secrets-encryption"].origin.to_string().ends_with("config.yaml:4"));
 }
 
@@ -160,13 +160,13 @@ fn k3s_file_changes_neither_the_parameters_nor_the_known_hosts() {
 fn an_edit_of_k3s_file_gives_the_same_flags_as_a_new_start() {
     let root = with_k3s_file("debug: true\ntls-san: [a.example.org]\n");
     let mut running = root.loaded();
-    let read = || own::read_users_file(&Paths::under(root.0.path()));
+    let read = || own::read_operators_file(&Paths::under(root.0.path()));
     assert!(!running.set_k3s_file(read()));
 
     root.put(K3S_FILE, "v: 2\n");
     assert!(running.set_k3s_file(read()));
     assert_eq!(json!(running.settings.k3s.server_config), json!({ "v": 2 }));
-    assert!(running.settings.k3s.own_tls_san.is_empty() && running.can_switch_to(&root.loaded()));
+    assert!(running.settings.k3s.local_tls_san.is_empty() && running.can_switch_to(&root.loaded()));
 }
 
 /// The invariant: once a server has served, no settings change its cluster's permanent values.
@@ -179,7 +179,7 @@ fn a_cluster_keeps_its_networks_whatever_the_settings_say_later() {
     let kept = json!({ "certificate": record.certificate.unwrap().ca_hash, "keys": keys });
     root.put("/var/lib/muster/k3s-cluster.json", &kept.to_string());
     let founded = root.put_and_load(TOKEN_FILE).k3s;
-    assert_eq!(root.loaded().kept, None);
+    assert_eq!(root.loaded().permanent_warning, None);
 
     let later = "cluster-cidr = '10.52.0.0/16'\nservice-cidr = '10.53.0.0/16'\ncluster-dns = '10.53.0.9'\n\
                  cluster-domain = 'other.example'";
@@ -187,7 +187,7 @@ fn a_cluster_keeps_its_networks_whatever_the_settings_say_later() {
         root.put_and_load(&format!("{TOKEN_FILE}[k3s]\n{later}")).k3s.shared_flags(),
         founded.shared_flags()
     );
-    let Loaded { kept, values, .. } = root.loaded();
+    let Loaded { permanent_warning: kept, values, .. } = root.loaded();
     assert!(kept.unwrap().next.contains("k3s.cluster-cidr = \"10.42.0.0/16\""));
     assert_eq!(values["k3s.cluster-cidr"].origin.to_string(), "the running cluster");
 }

@@ -57,7 +57,7 @@ fn in_cluster(member: bool) -> GateLedger {
 }
 
 fn armed() -> GateLedger {
-    GateLedger { provisional_armed: true, role: Some(K3sRole::Server), ..GateLedger::default() }
+    GateLedger { may_run_provisional: true, role: Some(K3sRole::Server), ..GateLedger::default() }
 }
 
 /// A server about to join for the first time: everything in place, nothing on disk.
@@ -157,7 +157,10 @@ fn what_a_server_may_start_on() {
             "given up by a recovery, or in the middle of one",
             ledger(
                 member(),
-                Known::Yes(GateLedger { fenced: Some("recovery 1".to_owned()), ..in_cluster(true) }),
+                Known::Yes(GateLedger {
+                    recovery_obstacle: Some("recovery 1".to_owned()),
+                    ..in_cluster(true)
+                }),
             ),
             "gate-fenced",
         ),

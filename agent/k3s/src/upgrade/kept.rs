@@ -30,13 +30,18 @@ fn unpacked_link(kept: &Path) -> PathBuf {
 ///
 /// # Errors
 /// When a step fails. The call may be repeated.
-pub fn exchange(target: &Path, data_dir: &Path, running: Option<&str>, next: &str) -> Result<bool, FsError> {
+pub fn swap_in_staged(
+    target: &Path,
+    data_dir: &Path,
+    running: Option<&str>,
+    next: &str,
+) -> Result<bool, FsError> {
     let staged = path(target, next);
     let is_staged = fs::known_there(&staged).into_result()?.is_some();
     if is_staged && let Some(running) = running {
         keep_with(target, data_dir, running, Some(&staged))?;
     }
-    put_back(target, data_dir, next)
+    install_kept(target, data_dir, next)
 }
 
 /// Keeps the installed binary under this release's name, and deletes other kept ones.
@@ -75,7 +80,7 @@ fn keep_with(target: &Path, data_dir: &Path, release: &str, staged: Option<&Path
 ///
 /// # Errors
 /// When a step fails. The call may be repeated.
-pub fn put_back(target: &Path, data_dir: &Path, release: &str) -> Result<bool, FsError> {
+pub fn install_kept(target: &Path, data_dir: &Path, release: &str) -> Result<bool, FsError> {
     let kept = path(target, release);
     if fs::known_there(&kept).into_result()?.is_none() {
         return Ok(false);
@@ -136,23 +141,23 @@ mod tests {
         keep(&target, &data_dir, "v1.36.3+k3s1").unwrap();
         put(&target, b"new one");
         point("new");
-        assert!(!put_back(&target, &data_dir, "v1.35.1+k3s1").unwrap());
-        assert!(put_back(&target, &data_dir, "v1.36.3+k3s1").unwrap());
+        assert!(!install_kept(&target, &data_dir, "v1.35.1+k3s1").unwrap());
+        assert!(install_kept(&target, &data_dir, "v1.36.3+k3s1").unwrap());
         assert_eq!(read(&target).as_deref(), Some("old"));
         assert_eq!(std::fs::read_link(data.join("current")).unwrap(), data.join("old"));
         assert_eq!(std::fs::read_link(data.join("cni/bridge")).unwrap(), data.join("old/bin/cni"));
         assert!(std::fs::read_link(data.join("cni/mine")).is_err());
         // The next release waits next to it until its turn.
         put(&path(&target, "v1.37.1+k3s1"), b"next one");
-        assert!(exchange(&target, &data_dir, Some("v1.36.3+k3s1"), "v1.37.1+k3s1").unwrap());
+        assert!(swap_in_staged(&target, &data_dir, Some("v1.36.3+k3s1"), "v1.37.1+k3s1").unwrap());
         assert_eq!(read(&target).as_deref(), Some("next one"));
-        assert!(put_back(&target, &data_dir, "v1.36.3+k3s1").unwrap());
+        assert!(install_kept(&target, &data_dir, "v1.36.3+k3s1").unwrap());
         assert_eq!(read(&target).as_deref(), Some("old"));
         // One is kept, not every one that ever ran.
         keep(&target, &data_dir, "v1.36.3+k3s1").unwrap();
         put(&target, b"next");
         keep(&target, &data_dir, "v1.37.1+k3s1").unwrap();
-        assert!(!put_back(&target, &data_dir, "v1.36.3+k3s1").unwrap());
+        assert!(!install_kept(&target, &data_dir, "v1.36.3+k3s1").unwrap());
     }
 
     #[test]
@@ -160,7 +165,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let (target, data) = (root.path().join("k3s"), root.path().join("data"));
         let (old, new) = ("v1.36.3+k3s1", "v1.37.1+k3s1");
-        let go = |from, to| assert!(exchange(&target, root.path(), Some(from), to).unwrap());
+        let go = |from, to| assert!(swap_in_staged(&target, root.path(), Some(from), to).unwrap());
         let unpack = |hash: &str| fs::link_atomic(&data.join(hash), &data.join("current")).unwrap();
         fs::create_directory(&data, 0o755).unwrap();
         fs::write_atomic(&target, b"old", 0o755).unwrap();

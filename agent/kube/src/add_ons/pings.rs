@@ -12,20 +12,20 @@ use crate::objects::deployment::Deployment;
 const VARIABLES: [(&str, &str); 2] =
     [("HTTP2_READ_IDLE_TIMEOUT_SECONDS", "2"), ("HTTP2_PING_TIMEOUT_SECONDS", "3")];
 
-/// Who has set the variables: nobody (`Default`), Muster (`Short`), or possibly the user (`Users`).
+/// Who has set the variables: nobody (`Default`), Muster (`Short`), or possibly the user (`SetByUser`).
 pub(super) fn read(deployment: &Deployment) -> Pings {
-    let Some(container) = deployment.first_container() else { return Pings::Users };
+    let Some(container) = deployment.first_container() else { return Pings::SetByUser };
     let find = |name: &str| container.env.iter().find(|variable| variable.name == name);
 
     let was_set_by_muster = deployment.metadata.annotation(FAST_FAILOVER).is_some();
     if was_set_by_muster {
         let is_unchanged =
             |(name, value)| find(name).is_some_and(|found| found.value.as_deref() == Some(value));
-        return if VARIABLES.into_iter().all(is_unchanged) { Pings::Short } else { Pings::Users };
+        return if VARIABLES.into_iter().all(is_unchanged) { Pings::Short } else { Pings::SetByUser };
     }
     // `envFrom` counts as the user's, because Muster's variables would override those from a ConfigMap or Secret.
     let may_be_set = !container.env_from.is_empty() || VARIABLES.iter().any(|(name, _)| find(name).is_some());
-    if may_be_set { Pings::Users } else { Pings::Default }
+    if may_be_set { Pings::SetByUser } else { Pings::Default }
 }
 
 /// Adds or removes the variables. The patch fails if the Deployment has changed since it was read.
@@ -64,10 +64,10 @@ mod tests {
 
         let mut unmarked = patched.clone();
         unmarked["metadata"] = json!({});
-        assert_eq!(read(&stored(unmarked)), Pings::Users);
+        assert_eq!(read(&stored(unmarked)), Pings::SetByUser);
 
         let mut changed = patched;
         changed["spec"]["template"]["spec"]["containers"][0]["env"][0]["value"] = json!("10");
-        assert_eq!(read(&stored(changed)), Pings::Users);
+        assert_eq!(read(&stored(changed)), Pings::SetByUser);
     }
 }

@@ -56,7 +56,7 @@ impl KubeReader<'_> {
     }
 
     /// The scheduled pods that use a PersistentVolumeClaim.
-    pub(super) async fn list_users(&self, namespace: &str, claim: &str) -> Result<Vec<Pod>, KubeError> {
+    pub(super) async fn list_claim_users(&self, namespace: &str, claim: &str) -> Result<Vec<Pod>, KubeError> {
         let path = format!("/api/v1/namespaces/{namespace}/pods");
         let mut pods: List<Pod> = self.read(&path, LIST_BYTES, "the pods").await?;
         pods.items.retain(|pod| pod.spec.node_name.is_some() && pod.list_claims().any(|name| name == claim));
@@ -64,7 +64,7 @@ impl KubeReader<'_> {
     }
 
     /// Updates each claim with what its pods show about its directory. Pods are listed only for claims in doubt.
-    pub(super) async fn add_mounts(&self, claims: &mut [LocalClaim]) -> Result<(), KubeError> {
+    pub(super) async fn check_directories(&self, claims: &mut [LocalClaim]) -> Result<(), KubeError> {
         if claims.is_empty() {
             return Ok(());
         }
@@ -79,7 +79,7 @@ impl KubeReader<'_> {
             if let Some((namespace, name)) = claim.name.split_once('/')
                 && (has_failed || claim.predates_node)
             {
-                let users = self.list_users(namespace, name).await?;
+                let users = self.list_claim_users(namespace, name).await?;
                 judge_directory(claim, &users, &failures);
             }
         }

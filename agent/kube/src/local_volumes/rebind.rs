@@ -145,7 +145,7 @@ impl KubeReader<'_> {
 
         let failures = self.list_failed_mounts().await?;
         let mut pods = Vec::new();
-        for pod in self.list_users(&plan.namespace, &plan.claim).await? {
+        for pod in self.list_claim_users(&plan.namespace, &plan.claim).await? {
             if !pod.has_ended() && !waits_for_directory(&pod, &plan.volume_name, &failures) {
                 pods.push(format!("{}/{}", plan.namespace, pod.metadata.name));
             }

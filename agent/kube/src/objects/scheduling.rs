@@ -74,7 +74,7 @@ impl Scheduling {
         // A term with `matchFields` pins the pod to one Node by name, and counts as not met.
         let is_met = |term: &NodeTerm| {
             term.match_fields.is_empty()
-                && term.match_expressions.iter().all(|requirement| requirement.holds(labels))
+                && term.match_expressions.iter().all(|requirement| requirement.is_met_by(labels))
         };
         let required = self.affinity.node_affinity.required.as_ref();
 

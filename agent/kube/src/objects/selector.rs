@@ -27,7 +27,7 @@ pub fn has_labels(labels: &Labels, wanted: &Labels) -> bool {
 
 impl Requirement {
     /// Whether the labels meet the requirement. The operators `Gt` and `Lt` are not supported, and never match.
-    pub fn holds(&self, labels: &Labels) -> bool {
+    pub fn is_met_by(&self, labels: &Labels) -> bool {
         let label = labels.get(&self.key);
         let is_listed = label.is_some_and(|label| self.values.contains(label));
         match self.operator.as_str() {
@@ -42,6 +42,7 @@ impl Requirement {
 
 impl LabelSelector {
     pub fn selects(&self, labels: &Labels) -> bool {
-        has_labels(labels, &self.match_labels) && self.match_expressions.iter().all(|rule| rule.holds(labels))
+        has_labels(labels, &self.match_labels)
+            && self.match_expressions.iter().all(|rule| rule.is_met_by(labels))
     }
 }

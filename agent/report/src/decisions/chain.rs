@@ -75,7 +75,7 @@ pub fn line(entry: &Entry) -> Result<(String, Head), serde_json::Error> {
 /// Why a line is not valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LineError {
-    NoLine,
+    Malformed,
     /// The line parses, but does not match its hash. Holds the number and the hash that it states.
     Changed(Head),
 }
@@ -87,10 +87,10 @@ pub fn read(line: &[u8]) -> Result<(Entry, Head), LineError> {
         && line[..CONTENT_OFFSET].ends_with(AFTER_HASH)
         && line.ends_with(b"}");
     if !has_shape {
-        return Err(LineError::NoLine);
+        return Err(LineError::Malformed);
     }
     let hash = &line[BEFORE_HASH.len()..BEFORE_HASH.len() + HASH_LENGTH];
-    let hash = std::str::from_utf8(hash).map_err(|_| LineError::NoLine)?.to_owned();
+    let hash = std::str::from_utf8(hash).map_err(|_| LineError::Malformed)?.to_owned();
     let content = [b"{", &line[CONTENT_OFFSET..]].concat();
     let hash_matches = digest(&content) == hash;
     match serde_json::from_slice::<Entry>(&content) {
@@ -100,11 +100,12 @@ pub fn read(line: &[u8]) -> Result<(Entry, Head), LineError> {
         }
         // The hash matches, so the line is not damaged: a newer version wrote it.
         Err(_) if hash_matches => {
-            let position: ChainPosition = serde_json::from_slice(&content).map_err(|_| LineError::NoLine)?;
+            let position: ChainPosition =
+                serde_json::from_slice(&content).map_err(|_| LineError::Malformed)?;
             let head = Head { n: position.n, hash };
             Ok((position.into_placeholder(), head))
         }
-        Err(_) => Err(LineError::NoLine),
+        Err(_) => Err(LineError::Malformed),
     }
 }
 
@@ -114,7 +115,7 @@ pub struct Tail {
     /// The last whole line, if there is one.
     pub head: Option<Head>,
     /// Bytes after it: a line that a crash tore, or an end that was changed.
-    pub torn: usize,
+    pub torn_bytes: usize,
 }
 
 /// Finds the last whole line in the last bytes of a file.
@@ -123,11 +124,11 @@ pub fn tail(bytes: &[u8]) -> Tail {
     while let Some(newline) = bytes[..end].iter().rposition(|&byte| byte == b'\n') {
         let from = bytes[..newline].iter().rposition(|&byte| byte == b'\n').map_or(0, |before| before + 1);
         if let Ok((_, head)) = read(&bytes[from..newline]) {
-            return Tail { head: Some(head), torn: bytes.len() - newline - 1 };
+            return Tail { head: Some(head), torn_bytes: bytes.len() - newline - 1 };
         }
         end = newline;
     }
-    Tail { head: None, torn: bytes.len() }
+    Tail { head: None, torn_bytes: bytes.len() }
 }
 
 /// One thing that is wrong with a chain.
@@ -148,7 +149,7 @@ pub struct CheckedLog {
     pub head: Head,
     /// Bytes of a last line without a line end: it is being written, or a crash interrupted it. That is no
     /// fault, and the next start moves it to another file.
-    pub torn: usize,
+    pub torn_bytes: usize,
     pub faults: Vec<ChainFault>,
 }
 
@@ -170,10 +171,10 @@ pub fn walk(
         walk.check_file(older, &mut visit);
         walk.is_first_file = false;
         // Only the newer file may end in an incomplete line.
-        if walk.result.torn > 0 {
+        if walk.result.torn_bytes > 0 {
             let line = older.bytes.iter().filter(|&&byte| byte == b'\n').count() + 1;
             walk.add_fault(older, line, "has no end".to_owned());
-            walk.result.torn = 0;
+            walk.result.torn_bytes = 0;
             walk.follows_damage = true;
         }
     }
@@ -199,7 +200,7 @@ impl Walk {
         for (index, line) in file.bytes.split_inclusive(|&byte| byte == b'\n').enumerate() {
             let line_no = index + 1;
             let Some(whole) = line.strip_suffix(b"\n") else {
-                self.result.torn = line.len();
+                self.result.torn_bytes = line.len();
                 return;
             };
             match read(whole) {
@@ -222,7 +223,7 @@ impl Walk {
                     self.last = Some(head);
                     self.follows_damage = false;
                 }
-                Err(LineError::NoLine) => {
+                Err(LineError::Malformed) => {
                     self.add_fault(file, line_no, "is damaged: it is not a valid log line".to_owned());
                     self.follows_damage = true;
                 }

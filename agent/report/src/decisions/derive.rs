@@ -29,9 +29,9 @@ pub fn of_record(own_id: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
                 Rule::EraAnnulled.name(),
                 &annulment.reason,
             )
-            .on(format!("said on {}", annulment.by.short()))
-            .on(format!("its cluster: {cluster}"))
-            .on(format!("era now: {}", new.era)),
+            .with_evidence(format!("said on {}", annulment.by.short()))
+            .with_evidence(format!("its cluster: {cluster}"))
+            .with_evidence(format!("era now: {}", new.era)),
         );
     }
     if let Some(promised) = value_if_changed(&old.register.promised, &new.register.promised) {
@@ -66,17 +66,22 @@ pub fn of_record(own_id: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
             _ if pause.is_resume() => (Kind::Operator, "resumed", "muster resume".to_owned()),
             true => (Kind::Verdict, "pause-over", "the time of the pause is over here".to_owned()),
             false => {
-                let detail =
-                    format!("muster pause for {}. {}", muster_core::types::span(pause.seconds), pause.reason);
+                let detail = format!(
+                    "muster pause for {}. {}",
+                    muster_core::types::format_duration(pause.seconds),
+                    pause.reason
+                );
                 (Kind::Operator, Rule::Paused.name(), muster_core::types::brief(&detail))
             }
         };
-        decisions.push(Decision::new(kind, "cluster", rule, detail).on(format!("requested on {}", pause.by)));
+        decisions.push(
+            Decision::new(kind, "cluster", rule, detail).with_evidence(format!("requested on {}", pause.by)),
+        );
     }
     if old.data != new.data {
         decisions.push(
             of_data_change(&old.data, &new.data)
-                .on(format!("directories moved aside so far: {}", new.discarded)),
+                .with_evidence(format!("directories moved aside so far: {}", new.discarded)),
         );
     }
     if new.served && !old.served {
@@ -97,15 +102,18 @@ pub fn of_start(own_id: &NodeId, name: &str, record: &Record) -> Decision {
     let vote = record.register.accepted.as_ref();
     let mut line =
         Decision::new(Kind::Phase, name, "agent-started", format!("version {version}, identity {own_id}"))
-            .on(format!("era {}, generation {}", record.era, record.generation))
-            .on(format!("k3s data: {data}"))
-            .on(format!(
+            .with_evidence(format!("era {}, generation {}", record.era, record.generation))
+            .with_evidence(format!("k3s data: {data}"))
+            .with_evidence(format!(
                 "agreed to: {}",
                 record.register.promised.as_ref().map_or("nothing".to_owned(), ballot)
             ))
-            .on(format!("approved: {}", vote.map_or("nothing".to_owned(), |vote| ballot(&vote.ballot))));
+            .with_evidence(format!(
+                "approved: {}",
+                vote.map_or("nothing".to_owned(), |vote| ballot(&vote.ballot))
+            ));
     if let Some(known) = &record.certificate {
-        line = line.on(format!("certificate: cluster {}", known.cluster_id));
+        line = line.with_evidence(format!("certificate: cluster {}", known.cluster_id));
     }
     line
 }
@@ -117,9 +125,9 @@ fn ballot(ballot: &Ballot) -> String {
 fn certificate(kind: Kind, rule: &str, about: &Certificate) -> Decision {
     let detail = format!("era {}: created by {} at {}", about.era, about.founder_name, about.founder_address);
     Decision::new(kind, format!("cluster {}", about.cluster_id.short()), rule, detail)
-        .on(format!("cluster {}", about.cluster_id))
-        .on(format!("founder {}", about.founder))
-        .on(format!("CA {}", about.ca_hash))
+        .with_evidence(format!("cluster {}", about.cluster_id))
+        .with_evidence(format!("founder {}", about.founder))
+        .with_evidence(format!("CA {}", about.ca_hash))
 }
 
 fn role_name(role: Role) -> &'static str {
@@ -162,7 +170,7 @@ fn of_data_change(old: &Data, new: &Data) -> Decision {
     } else {
         Kind::Verdict
     };
-    Decision::new(kind, "k3s data", rule, detail).on(format!("before: {}", describe_data(old).1))
+    Decision::new(kind, "k3s data", rule, detail).with_evidence(format!("before: {}", describe_data(old).1))
 }
 
 /// Remembers the logged decisions, so that a node that retries every second does not log every second.
@@ -204,7 +212,7 @@ const BLOCKED_REPAIR_RULES: [Rule; 9] = [
 
 impl DecisionFilter {
     /// The line before an irreversible step; none for other steps, or for a repeated one.
-    pub fn before(&self, act: &Act) -> Option<Decision> {
+    pub fn before_act(&self, act: &Act) -> Option<Decision> {
         let (subject, rule, detail) = describe_irreversible(act)?;
         if self.outcomes.contains_key(&key(act)) {
             return None;
@@ -214,7 +222,7 @@ impl DecisionFilter {
 
     /// The lines to log after a tick: the results of irreversible steps, steps that were refused, and a change of
     /// the phase or of the first reason.
-    pub fn after(&mut self, now: Instant, node: &str, report: &Report) -> Vec<Decision> {
+    pub fn after_tick(&mut self, now: Instant, node: &str, report: &Report) -> Vec<Decision> {
         let mut decisions = self.list_outcomes(node, report);
         decisions.extend(self.list_blocked_repairs(now, node, report));
         decisions.extend(self.find_state_change(now, node, report));
@@ -224,7 +232,7 @@ impl DecisionFilter {
     fn list_outcomes(&mut self, node: &str, report: &Report) -> Vec<Decision> {
         let mut decisions = Vec::new();
         let previous_outcomes = std::mem::take(&mut self.outcomes);
-        for (act, outcome) in &report.done {
+        for (act, outcome) in &report.outcomes {
             let outcome_text = match outcome {
                 Outcome::Refused(cause) => format!("refused: {cause}"),
                 Outcome::Failed(cause) => format!("failed, tried again: {cause}"),
@@ -241,7 +249,8 @@ impl DecisionFilter {
             };
             if !was_logged {
                 let kind = if refused { Kind::Refusal } else { Kind::Remedy };
-                decisions.push(Decision::new(kind, subject, rule, outcome_text.clone()).on(detail));
+                decisions
+                    .push(Decision::new(kind, subject, rule, outcome_text.clone()).with_evidence(detail));
             }
             // Remember this outcome too, because a new machine keeps asking for the old Node's removal until it
             // has joined.
@@ -256,7 +265,7 @@ impl DecisionFilter {
     fn list_blocked_repairs(&mut self, now: Instant, node: &str, report: &Report) -> Vec<Decision> {
         let mut decisions = Vec::new();
         let previous_rules = std::mem::take(&mut self.blocked_repairs);
-        for why in report.plan.why.iter().skip(1).filter(|why| why.is_any(&BLOCKED_REPAIR_RULES)) {
+        for why in report.plan.why.iter().skip(1).filter(|why| why.has_any_rule(&BLOCKED_REPAIR_RULES)) {
             let is_new = self.blocked_repairs.insert(why.rule.clone()) && !previous_rules.contains(&why.rule);
             if is_new && self.take_repeat_slot(now) {
                 decisions.push(Decision::new(Kind::Refusal, node, why.rule.clone(), why.detail.clone()));

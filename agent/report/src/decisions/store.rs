@@ -59,8 +59,8 @@ impl DecisionLog {
         let tail = chain::tail(&bytes);
         if let Some(head) = tail.head {
             let mut log = Self { directory: state_dir.to_owned(), file, head, limit };
-            if tail.torn > 0 {
-                log.move_torn_line(&bytes[bytes.len() - tail.torn..])?;
+            if tail.torn_bytes > 0 {
+                log.move_torn_line(&bytes[bytes.len() - tail.torn_bytes..])?;
             }
             return Ok(log);
         }
@@ -125,7 +125,7 @@ impl DecisionLog {
     /// # Errors
     /// When it is not in the log, or possibly not on the disk. The log can be written to again later.
     pub fn append(&mut self, decision: &Decision, sync: bool) -> Result<(), DecisionError> {
-        self.file.settle()?;
+        self.file.catch_up()?;
         let length = self.line(decision)?.0.len() as u64;
         if self.file.length() > 0 && self.file.length() + length > self.limit {
             self.rotate()?;

@@ -11,7 +11,7 @@ use super::chain::{self, ChainFile, CheckedLog, ROTATED, walk};
 use super::{Decision, DecisionLog, Kind, TORN, files};
 
 fn decision(rule: &str) -> Decision {
-    Decision::new(Kind::Verdict, "node1", rule, "words \"with\" \\ and\nlines").on("a fact")
+    Decision::new(Kind::Verdict, "node1", rule, "words \"with\" \\ and\nlines").with_evidence("a fact")
 }
 
 fn write(state: &Path, rules: &[&str]) {
@@ -50,7 +50,7 @@ fn a_chain_goes_on_over_restarts_and_is_for_root_alone() {
     write(state.path(), &["three"]);
     let (walked, rules) = walked(state.path());
     assert_eq!(rules, ["one", "two", "three"]);
-    assert_eq!((walked.lines, walked.first, walked.head.n, walked.torn), (3, Some(1), 3, 0));
+    assert_eq!((walked.lines, walked.first, walked.head.n, walked.torn_bytes), (3, Some(1), 3, 0));
     assert_eq!(walked.faults, []);
     let mode = fs::metadata(state.path().join(files::NEWER)).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
 use muster_core::gossip::Role;
-use muster_core::status::headline::{Cluster, live_names};
+use muster_core::status::headline::{ClusterSummary, live_names};
 use muster_core::status::{Status, StatusPeer};
 use muster_core::types::Phase;
 
@@ -76,7 +76,7 @@ fn describe(phase: Phase, ready: Option<bool>, why: &str) -> (MachineState, Stri
 /// All machines that belong to the cluster or are joining it. Gossip still knows those that were replaced or
 /// have left, so these are filtered out.
 fn machines<'a>(status: &'a Status, own: &'a StatusPeer) -> Vec<MachineRow<'a>> {
-    let cluster = Cluster::of(status);
+    let cluster = ClusterSummary::of(status);
     // The silent machines that still belong to the cluster.
     let away = cluster.servers_away.iter().chain(&cluster.agents_away);
     let away: BTreeSet<&str> = away.map(|(name, _)| *name).collect();
@@ -106,7 +106,7 @@ fn machines<'a>(status: &'a Status, own: &'a StatusPeer) -> Vec<MachineRow<'a>> 
 }
 
 pub(super) fn section(status: &Status) -> Markup {
-    let own = status.own();
+    let own = status.own_as_peer();
     let machines = machines(status, &own);
     let servers = machines.iter().filter(|machine| machine.peer.role == Role::Server).count();
     let agents = machines.iter().filter(|machine| machine.peer.role == Role::Agent).count();

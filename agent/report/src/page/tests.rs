@@ -1,5 +1,5 @@
 use muster_core::status::findings::{FindingContext, findings};
-use muster_core::status::{StatusBackup, StatusEtcd, StatusFloating, StatusPeer, stuck};
+use muster_core::status::{StatusBackup, StatusEtcd, StatusFloating, StatusPeer, parked_status};
 use muster_core::types::{Rule, Why};
 use serde_json::json;
 
@@ -19,7 +19,8 @@ fn peer(number: usize, role: &str) -> StatusPeer {
 
 /// Three servers and some agents, as node1 reports them.
 fn well(machines: usize) -> Status {
-    let mut status = stuck("lab", "node1", vec![Why::new(Rule::Serving, "server of cluster lab", "")], NOW);
+    let mut status =
+        parked_status("lab", "node1", vec![Why::new(Rule::Serving, "server of cluster lab", "")], NOW);
     (status.phase, status.since_seconds) = (Phase::Serving, 7_200.0);
     (status.node.role, status.node.zone) = (Role::Server, "b".to_owned());
     (status.k3s.voter, status.k3s.ready, status.k3s.api) = (Some(true), Some(true), Some(true));
@@ -171,7 +172,8 @@ fn a_database_outside_has_its_own_words_and_no_etcd() {
 
 #[test]
 fn what_is_not_known_is_shown_as_not_known() {
-    let status = stuck("lab", "node1", vec![Why::named("a-rule", "a cause", "do this")], NOW);
+    let status =
+        parked_status("lab", "node1", vec![Why::with_rule_name("a-rule", "a cause", "do this")], NOW);
     assert_contains(
         &words(&shown(&status, &[])),
         &[
@@ -212,8 +214,8 @@ fn nothing_that_others_write_is_markup_and_nothing_is_long() {
     (status.cluster, status.version, status.node.name) = (evil.clone(), evil.clone(), evil.clone());
     (status.node.zone, status.k3s.unit, status.k3s.version) = (evil.clone(), evil.clone(), evil.clone());
     status.k3s.voters.insert(evil.clone(), "10.0.0.9".parse().unwrap());
-    status.why.push(Why::named(evil.clone(), evil.clone(), evil.clone()));
-    status.notes = vec![Why::named(evil.clone(), evil.clone(), evil.clone()); 500];
+    status.why.push(Why::with_rule_name(evil.clone(), evil.clone(), evil.clone()));
+    status.notes = vec![Why::with_rule_name(evil.clone(), evil.clone(), evil.clone()); 500];
     for peer in &mut status.peers {
         (peer.name, peer.zone, peer.why, peer.phase) =
             (evil.clone(), evil.clone(), evil.clone(), Phase::Parked);

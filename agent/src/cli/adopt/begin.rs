@@ -23,7 +23,7 @@ use serde_json::Value;
 
 use super::{FIRST_SERVER_LEASE, undo};
 use crate::adopt::flags::K3sFlags;
-use crate::adopt::look::{explain_silent_api, local_api, look, with_its_data};
+use crate::adopt::look::{explain_silent_api, local_api, look, with_foreign_data_dir};
 use crate::adopt::{Storage, refusals, running, service, settings, sqlite};
 use crate::cli::local_k3s::LocalK3s;
 use crate::cli::up;
@@ -56,7 +56,7 @@ async fn find_foreign_k3s(ctx: &Invocation, http: &Http) -> anyhow::Result<Optio
         if !has_systemd_unit || !is_in_use {
             continue;
         }
-        let paths = with_its_data(default_paths, role);
+        let paths = with_foreign_data_dir(default_paths, role);
         let name = service::node_name(&paths.data_dir)?;
         let node =
             local_api(http, &paths, role)?.node(&name).await.required(&format!("there is no Node {name}"));
@@ -83,10 +83,10 @@ fn refuse_if_any(reasons: &[String]) -> anyhow::Result<()> {
 }
 
 /// `muster adopt --yes`: begins the adoption on the first server, and starts Muster.
-pub(super) fn first(ctx: &Invocation, accepts_outage: bool) -> anyhow::Result<u8> {
+pub(super) fn begin_on_first_server(ctx: &Invocation, accepts_outage: bool) -> anyhow::Result<u8> {
     if let Some(record) = muster_sys::ledger::peek(&ctx.state_dir())?.filter(|record| !record.is_new()) {
         ensure!(
-            record.adopting().is_some(),
+            record.pending_adoption_step().is_some(),
             "this machine is in a cluster of Muster already. See: muster status"
         );
         return up::up(ctx, Detail::BRIEF);
@@ -136,7 +136,7 @@ pub(super) fn first(ctx: &Invocation, accepts_outage: bool) -> anyhow::Result<u8
 }
 
 /// `muster adopt --invited`: prepares a further machine of the cluster. Does nothing if it has no k3s.
-pub(super) fn invited(ctx: &Invocation, ca: &CaHash, is_worker: bool) -> anyhow::Result<u8> {
+pub(super) fn prepare_invited(ctx: &Invocation, ca: &CaHash, is_worker: bool) -> anyhow::Result<u8> {
     let Some(k3s) = runtime()?.block_on(find_foreign_k3s(ctx, &Http::new()))? else { return Ok(DONE) };
     let mut reasons = [service::refusals(&k3s.paths, k3s.role)?, k3s.flags.refusals()].concat();
     if k3s.ca != *ca {

@@ -40,7 +40,7 @@ pub(super) struct AdoptArgs {
 
 impl AdoptArgs {
     /// Whether the flags ask only for the report, which changes nothing.
-    pub(super) fn only_looks(&self) -> bool {
+    pub(super) fn is_read_only(&self) -> bool {
         !self.yes && !self.take_over && !self.undo && self.invited.is_none()
     }
 }
@@ -48,10 +48,10 @@ impl AdoptArgs {
 pub(super) fn adopt(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8> {
     require_root("this command reads k3s's certificates")?;
     match &args.invited {
-        Some(ca) => begin::invited(ctx, ca, args.worker),
+        Some(ca) => begin::prepare_invited(ctx, ca, args.worker),
         None if args.undo => undo::undo(ctx, args.purge),
         None if args.take_over => take_over::take_over(ctx, args),
-        None if args.yes => begin::first(ctx, args.accept_outage),
+        None if args.yes => begin::begin_on_first_server(ctx, args.accept_outage),
         None => report::report(ctx),
     }
 }

@@ -13,13 +13,13 @@ use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use muster_sys::wrap::wrap;
 
-use crate::adopt::look::{look, with_its_data};
+use crate::adopt::look::{look, with_foreign_data_dir};
 use crate::adopt::risks::Assessment;
-use crate::adopt::{Found, Storage, only_on_servers, refusals, service, sqlite};
+use crate::adopt::{FoundCluster, Storage, only_on_servers, refusals, service, sqlite};
 use crate::cli::local_k3s::LocalK3s;
 
 pub(super) fn report(ctx: &Invocation) -> anyhow::Result<u8> {
-    let paths = with_its_data(ctx.local_k3s().0, K3sRole::Server);
+    let paths = with_foreign_data_dir(ctx.local_k3s().0, K3sRole::Server);
     let is_run_by_muster = text_for_k3s(&paths.config()).into_result()?.is_some_and(|text| is_musters(&text));
     ensure!(!is_run_by_muster, "Muster runs this k3s already. To check it: muster health --all");
     let found = runtime()?.block_on(async { look(&Http::new(), &paths).await })?;
@@ -42,7 +42,7 @@ pub(super) fn report(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(if assessment.unchecked.is_empty() { DONE } else { WAITING })
 }
 
-fn describe_cluster(found: &Found, assessment: &Assessment, width: usize) -> String {
+fn describe_cluster(found: &FoundCluster, assessment: &Assessment, width: usize) -> String {
     let server_count = found.machines.iter().filter(|machine| machine.server).count();
     let servers = counted(server_count, "server");
     let agents = counted(found.machines.len() - server_count, "agent");
@@ -67,7 +67,7 @@ fn describe_cluster(found: &Found, assessment: &Assessment, width: usize) -> Str
 }
 
 /// Whether Muster can adopt the cluster, and how.
-fn describe_next_step(ctx: &Invocation, paths: &Paths, found: &Found, refusals: &[String]) -> String {
+fn describe_next_step(ctx: &Invocation, paths: &Paths, found: &FoundCluster, refusals: &[String]) -> String {
     if !refusals.is_empty() {
         let list = refusals.iter().map(|reason| wrap(&format!("{reason}."), "- ", "  ", screen::width()));
         return format!("\nMuster cannot adopt this cluster as it is:\n{}", list.collect::<String>());

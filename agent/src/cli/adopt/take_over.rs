@@ -21,7 +21,7 @@ use crate::engine::requests;
 
 pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8> {
     ensure!(
-        ctx.record().is_ok_and(|record| record.adoption.is_some()),
+        ctx.read_ledger().is_ok_and(|record| record.adoption.is_some()),
         "Muster has not adopted this machine. Run this on a server that it has, or begin with: muster adopt --yes"
     );
     reserve_stdout(ctx);

@@ -28,14 +28,14 @@ use muster_sys::edge::{clock, fs};
 
 use super::FIRST_SERVER_LEASE;
 use crate::adopt::flags::K3sFlags;
-use crate::adopt::look::{local_api, with_its_data};
-use crate::adopt::originals::{BEFORE, Before, Originals};
+use crate::adopt::look::{local_api, with_foreign_data_dir};
+use crate::adopt::originals::{BEFORE, BeforeAdoption, Originals};
 use crate::adopt::service;
 use crate::cli::local_k3s::LocalK3s;
 use crate::cli::remove::reset::stop_installed;
 use crate::cli::uninstall::delete;
-use crate::cli::uninstall::installed::of_muster;
-use crate::cli::uninstall::kept::{self, Kept};
+use crate::cli::uninstall::installed::list_muster_paths;
+use crate::cli::uninstall::kept::{self, KeptFiles};
 
 /// The suffix under which the script of `muster invite` saves a file that it replaces.
 const INVITE_BACKUP_SUFFIX: &str = ".before-invite";
@@ -54,7 +54,7 @@ fn list_muster_files(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
     }
     let mut all = Vec::new();
     let enabled = paths.root.join("etc/systemd/system/multi-user.target.wants/muster.service");
-    let roots = [enabled].into_iter().chain(of_muster(paths));
+    let roots = [enabled].into_iter().chain(list_muster_paths(paths));
     roots.filter(|root| *root != paths.state_dir).try_for_each(|root| add(root, &mut all))?;
     Ok(all)
 }
@@ -64,7 +64,7 @@ pub(super) fn note_existing(paths: &Paths) -> anyhow::Result<()> {
     if BEFORE.read(&paths.state_dir).into_result()?.is_none() {
         let existing = list_muster_files(paths)?.into_iter().collect();
         fs::create_directory(&paths.state_dir, 0o700)?;
-        BEFORE.write(&paths.state_dir, &Before { existing, undoing: false })?;
+        BEFORE.write(&paths.state_dir, &BeforeAdoption { existing, undoing: false })?;
     }
     Ok(())
 }
@@ -72,9 +72,11 @@ pub(super) fn note_existing(paths: &Paths) -> anyhow::Result<()> {
 pub(super) fn undo(ctx: &Invocation, purges: bool) -> anyhow::Result<u8> {
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     let paths = ctx.local_k3s().0.with_muster_run_from(std::env::current_exe().ok().as_deref());
-    let before: Before = required(BEFORE.read(&paths.state_dir), "Muster has not adopted this machine")?;
+    let before: BeforeAdoption =
+        required(BEFORE.read(&paths.state_dir), "Muster has not adopted this machine")?;
     // Backups and their token survive the undo, unless the operator gave `--purge`.
-    let to_keep = if !purges && kept::has_backups(&paths)? { Some(Kept::find(ctx, &paths)?) } else { None };
+    let to_keep =
+        if !purges && kept::has_backups(&paths)? { Some(KeptFiles::find(ctx, &paths)?) } else { None };
     runtime()?.block_on(async {
         let was_running = init.state("muster").await.into_result()?.is_some_and(|unit| unit.is_up());
         // A Muster that is stopped, or knows no cluster, has no list of peers, so its status is ignored.
@@ -110,7 +112,7 @@ pub(super) fn undo(ctx: &Invocation, purges: bool) -> anyhow::Result<u8> {
                 bail!("{reason:#}. Nothing was changed");
             }
         };
-        let before = Before { undoing: true, ..before };
+        let before = BeforeAdoption { undoing: true, ..before };
         BEFORE.write(&paths.state_dir, &before)?;
         if let Some(handover) = handover {
             handover.write().await.context(UNFINISHED)?;
@@ -148,7 +150,7 @@ fn skip_handover<'a>(cause: &anyhow::Error) -> Option<Handover<'a>> {
 /// Compares k3s's saved original files with the running k3s: are they for its role, and which flags have changed?
 async fn compare_old_files(record: &Record, paths: &Paths) -> Known<OldFiles> {
     let saved = try_yes!(Originals::read(paths));
-    let Some(role) = record.role().and_then(K3sRole::of).filter(|role| saved.are_of(paths, *role)) else {
+    let Some(role) = record.role().and_then(K3sRole::of).filter(|role| saved.have_role(paths, *role)) else {
         return Known::Yes(OldFiles::OfOtherRole);
     };
     let flags = async {
@@ -220,7 +222,7 @@ impl<'a> Handover<'a> {
         paths: &Paths,
         others: &BTreeMap<String, MusterState>,
     ) -> anyhow::Result<Option<Self>> {
-        let paths = &with_its_data(paths.clone(), K3sRole::Server);
+        let paths = &with_foreign_data_dir(paths.clone(), K3sRole::Server);
         // Only a server has this directory, and an agent never holds the Lease.
         if fs::known_there(&paths.data_dir.join("server/cred")).into_result()?.is_none() {
             return Ok(None);
@@ -248,14 +250,14 @@ async fn remove_muster(
     init: &dyn Init,
     paths: &Paths,
     preexisting: &BTreeSet<PathBuf>,
-    to_keep: Option<Kept>,
+    to_keep: Option<KeptFiles>,
     _: Admitted<to::UndoAdoption>,
 ) -> anyhow::Result<()> {
     let kept = match to_keep {
         Some(to_keep) => to_keep.put_aside(paths)?,
         None => Vec::new(),
     };
-    Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.put_back(paths))?;
+    Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.restore_all(paths))?;
     [K3sRole::Server, K3sRole::Agent].into_iter().try_for_each(|role| service::remove_gate(paths, role))?;
     muster_k3s::data::damage::forget_password(paths)?;
     fs::remove(&muster_k3s::config::containerd::drop_in(paths))?;
@@ -282,14 +284,14 @@ async fn remove_muster(
     }
     init.reload().await?;
     // A state directory outside Muster's usual paths may be shared with other programs, so it is not deleted whole.
-    match of_muster(paths).contains(&paths.state_dir) {
+    match list_muster_paths(paths).contains(&paths.state_dir) {
         true => delete(std::slice::from_ref(&paths.state_dir), &kept)?,
         false => ["ledger.json", "adopt.json"]
             .iter()
             .try_for_each(|name| fs::remove(&paths.state_dir.join(name)))?,
     }
     fs::remove(&BEFORE.path(&paths.state_dir))?;
-    if !preexisting.contains(&paths.muster) && paths.muster != Path::new(muster_k3s::PACKAGED) {
+    if !preexisting.contains(&paths.muster) && paths.muster != Path::new(muster_k3s::PACKAGED_MUSTER) {
         fs::remove(&paths.muster)?;
     }
     kept::report(&kept);
@@ -299,7 +301,7 @@ async fn remove_muster(
 #[cfg(test)]
 mod tests {
     use muster_core::founding::testing::id;
-    use muster_core::ledger::Remembered;
+    use muster_core::ledger::RememberedPeer;
 
     use super::*;
 
@@ -307,7 +309,7 @@ mod tests {
     async fn the_lease_is_freed_only_when_no_other_server_can_have_muster() {
         let mut record = Record::new("lab");
         let address = "10.0.0.2:7846".parse().unwrap();
-        record.peers.insert(id(2), Remembered { name: "node2".into(), address, voter: true });
+        record.peers.insert(id(2), RememberedPeer { name: "node2".into(), address, voter: true });
         let holder = async |status: Option<&Status>, node: Known<bool>| {
             let others = other_servers(Some(&record), status);
             next_holder(&others, async |_: &str| node.clone()).await.map(str::to_owned)

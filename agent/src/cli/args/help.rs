@@ -85,7 +85,7 @@ const OPTIONS: &str = "  -o json          Print JSON, as do --output json and MU
   For flags such as --servers and --token-file: muster help settings";
 
 /// Replaces clap's flat list of commands with the groups in `TASKS`.
-pub(crate) fn grouped(command: clap::Command) -> clap::Command {
+pub(crate) fn group_commands(command: clap::Command) -> clap::Command {
     let styles = command.get_styles();
     let (header, literal) = (*styles.get_header(), *styles.get_literal());
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();

@@ -554,7 +554,7 @@ pub(super) enum GateRole {
 impl Command {
     /// Whether a service runs this command. An invalid `MUSTER_OUTPUT` must not stop such a command, because nobody
     /// would read the error.
-    pub(super) fn is_of_a_service(&self) -> bool {
+    pub(super) fn is_run_by_service(&self) -> bool {
         matches!(
             self,
             Self::Run
@@ -570,7 +570,7 @@ impl Command {
 
     /// Whether the command changes k3s or the membership, so it is refused while another tool's unit still runs
     /// k3s.
-    pub(super) fn needs_own_k3s(&self) -> bool {
+    pub(super) fn needs_take_over(&self) -> bool {
         let may_change = matches!(
             self,
             Self::Leave { .. }
@@ -586,16 +586,16 @@ impl Command {
                 | Self::Founding(_)
                 | Self::Token(TokenCommand::Rotate(_))
         );
-        may_change && !self.only_shows()
+        may_change && !self.is_read_only()
     }
 
     /// Whether the command changes nothing, and so may be interrupted at any moment.
-    pub(super) fn only_shows(&self) -> bool {
+    pub(super) fn is_read_only(&self) -> bool {
         if let Self::Adopt(args) = self {
-            return args.only_looks();
+            return args.is_read_only();
         }
         if let Self::Config(ConfigCommand::Cluster(command)) = self {
-            return command.only_shows();
+            return command.is_read_only();
         }
         matches!(
             self,
@@ -636,7 +636,7 @@ mod tests {
     fn a_new_token_founds_for_the_days_that_the_docs_say() {
         let cli = Cli::try_parse_from(["muster", "token", "new"]).unwrap();
         let Command::Token(TokenCommand::New { founds_for }) = cli.command else { panic!("another command") };
-        assert_eq!(founds_for, muster_core::identity::birth::FOUNDS_FOR);
+        assert_eq!(founds_for, muster_core::identity::birth::DEFAULT_FOUNDING_DAYS);
     }
 
     #[test]

@@ -59,7 +59,7 @@ const ADVICE: [(&[&str], &str); 17] = [
 ];
 
 /// The advice for the unknown command or flag in this error. `None` leaves clap's own message.
-pub(crate) fn instead(error: &Error) -> Option<String> {
+pub(crate) fn find_advice(error: &Error) -> Option<String> {
     let read_context = |kind| match error.get(kind) {
         Some(ContextValue::String(name)) => Some(name.as_str()),
         _ => None,
@@ -116,7 +116,7 @@ mod tests {
     fn a_command_of_another_tool_leads_to_the_one_that_does_it() {
         let suggestion = |line: &str| {
             let parsed = crate::cli::command().try_get_matches_from(line.split(' '));
-            instead(&parsed.expect_err("no such command"))
+            find_advice(&parsed.expect_err("no such command"))
         };
         for name in ["init", "join", "start", "stop", "update", "logs"] {
             let suggestion = suggestion(&format!("muster {name}")).expect("a way");

@@ -7,13 +7,13 @@ use muster_core::backup::{MissingAbility, Outcome, StoreCheck};
 use muster_core::config::{Settings, StoreSettings};
 use muster_core::types::columns;
 
-use super::{WORKS_ONLY, store};
+use super::{WORKER_REFUSAL, open_store};
 
 pub(super) fn check(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     let store_settings = settings.backups.store.as_ref();
     let store_settings =
         store_settings.context("no bucket is configured. Set backup.bucket: see docs/backups.md")?;
-    let store = store(settings)?.context(WORKS_ONLY)?;
+    let store = open_store(settings)?.context(WORKER_REFUSAL)?;
 
     let check = runtime()?.block_on(store.check());
     let is_sufficient = check.warning(store_settings).is_none();
@@ -32,15 +32,15 @@ fn print_check(check: &StoreCheck, store_settings: &StoreSettings) {
             Outcome::Denied(_) => "is denied",
             Outcome::Fails(_) => "fails",
         };
-        [ability.words().to_owned(), word.to_owned()]
+        [ability.describe().to_owned(), word.to_owned()]
     });
     println!("{}", columns(&rows.collect::<Vec<_>>()));
 
-    let missing = check.lacks(store_settings);
+    let missing = check.list_missing_abilities(store_settings);
     for MissingAbility { ability, cause, advice, .. } in &missing {
         paragraph!(
             "Muster cannot {}, so {}. The cause: {cause}. To fix it, {advice}.",
-            ability.words(),
+            ability.describe(),
             ability.consequence()
         );
         println!();

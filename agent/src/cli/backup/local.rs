@@ -10,18 +10,18 @@ use muster_core::backup::made_at;
 use muster_core::config::Settings;
 use muster_core::identity::BackupKey;
 use muster_core::status::StatusBackup;
-use muster_k3s::backup::{About, BackupDir, Manifest, PackError, pack};
+use muster_k3s::backup::{BackupDir, BackupHeader, Manifest, PackError, pack};
 use muster_sys::edge::fs;
 
-use super::{WORKS_ONLY, finder, read_contents, store};
+use super::{WORKER_REFUSAL, make_finder, open_store, read_contents};
 
 /// Whether the argument is a file path, rather than `latest` or the name of a backup that Muster keeps.
-pub(in crate::cli) fn names_file(argument: &str) -> bool {
+pub(in crate::cli) fn is_file_path(argument: &str) -> bool {
     argument != "latest" && made_at(argument).is_none()
 }
 
 /// Reads the description in a backup file that the operator has named.
-pub(in crate::cli) fn read_description(file: &Path) -> anyhow::Result<About> {
+pub(in crate::cli) fn read_description(file: &Path) -> anyhow::Result<BackupHeader> {
     let name = file.display();
     let found = fs::known_metadata(file).into_result()?;
     let found =
@@ -35,9 +35,9 @@ pub(in crate::cli) fn open_file(
     file: &Path,
     key: &BackupKey,
     into: Option<&Path>,
-) -> anyhow::Result<(About, Manifest)> {
+) -> anyhow::Result<(BackupHeader, Manifest)> {
     match pack::open(file, key, into) {
-        Err(PackError::Sealed) => bail!(pack::about(file)?.explain_seal(key)),
+        Err(PackError::Undecryptable) => bail!(pack::about(file)?.explain_decryption_failure(key)),
         result => Ok(result?),
     }
 }
@@ -55,15 +55,16 @@ pub(in crate::cli) struct LocalBackup {
 impl LocalBackup {
     pub(in crate::cli) fn get(ctx: &Invocation, settings: &Settings, argument: &str) -> anyhow::Result<Self> {
         let backup_dir = BackupDir::new(&settings.state_dir);
-        if names_file(argument) {
+        if is_file_path(argument) {
             let about = read_description(Path::new(argument))?;
-            let key =
-                Settings { cluster: about.cluster, ..settings.clone() }.backup_key().context(WORKS_ONLY)?;
+            let key = Settings { cluster: about.cluster, ..settings.clone() }
+                .backup_key()
+                .context(WORKER_REFUSAL)?;
             return Ok(Self { backup_dir, path: argument.into(), id: about.id, key, _scratch: None });
         }
 
-        let finder = finder(settings)?;
-        let (id, peers) = place(ctx, settings, argument)?;
+        let finder = make_finder(settings)?;
+        let (id, peers) = locate_backup(ctx, settings, argument)?;
         let scratch = backup_dir.scratch_dir()?;
         let path = runtime()?.block_on(finder.find(&id, &peers, scratch.path())).map_err(|cause| {
             anyhow!("backup {id} is not on this machine, and could not be fetched: {cause:#}; see muster backup list")
@@ -72,7 +73,7 @@ impl LocalBackup {
     }
 
     /// Decrypts the backup, and unpacks it if a directory is given.
-    pub(in crate::cli) fn open(&self, into: Option<&Path>) -> anyhow::Result<(About, Manifest)> {
+    pub(in crate::cli) fn open(&self, into: Option<&Path>) -> anyhow::Result<(BackupHeader, Manifest)> {
         let (about, manifest) = open_file(&self.path, &self.key, into)?;
         ensure!(about.id == self.id, "the file of backup {} holds {}", self.id, about.id);
         Ok((about, manifest))
@@ -80,7 +81,7 @@ impl LocalBackup {
 }
 
 /// Resolves `latest` to a backup's name, and returns the name with the addresses of the peers that may have it.
-pub(super) fn place(
+pub(super) fn locate_backup(
     ctx: &Invocation,
     settings: &Settings,
     argument: &str,
@@ -100,12 +101,13 @@ fn find_latest(settings: &Settings, in_status: Option<&StatusBackup>) -> anyhow:
     let local_backups = BackupDir::new(&settings.state_dir).list().into_result();
     let local_backups = local_backups
         .map_err(|unread| anyhow!("the latest backup is unknown: {unread}. Name one instead"))?;
-    let local_backups: Vec<About> = local_backups.into_iter().flatten().map(|(about, _)| about).collect();
+    let local_backups: Vec<BackupHeader> =
+        local_backups.into_iter().flatten().map(|(about, _)| about).collect();
     if let Some(id) = choose_latest(in_status, &local_backups) {
         return Ok(id.to_owned());
     }
 
-    let store = store(settings)?.context(
+    let store = open_store(settings)?.context(
         "there is no backup yet on a machine that answers, and backup.bucket is not set. If you have saved a \
          backup file, pass its path. To make a backup on a server: muster backup now",
     )?;
@@ -115,7 +117,10 @@ fn find_latest(settings: &Settings, in_status: Option<&StatusBackup>) -> anyhow:
 
 /// The newer of the status's backup and the last local one. Both are needed, because the status learns of a local
 /// backup only some seconds after it was made.
-fn choose_latest<'a>(in_status: Option<&'a StatusBackup>, local_backups: &'a [About]) -> Option<&'a str> {
+fn choose_latest<'a>(
+    in_status: Option<&'a StatusBackup>,
+    local_backups: &'a [BackupHeader],
+) -> Option<&'a str> {
     let elsewhere = in_status.filter(|newest| local_backups.iter().all(|about| about.id != newest.id));
     let elsewhere = elsewhere.map(|newest| (newest.sequence.unwrap_or(newest.taken_unix), &*newest.id));
     let on_disk = local_backups.last().map(|about| (about.rank().sequence, &*about.id));
@@ -142,7 +147,12 @@ mod tests {
     fn a_wrong_token_is_told_from_a_damaged_file() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("saved");
-        backup(&file, &About { key_mark: Some(key("right").mark()), ..about("a", 0) }, "right", 100);
+        backup(
+            &file,
+            &BackupHeader { key_mark: Some(key("right").folder_id()), ..about("a", 0) },
+            "right",
+            100,
+        );
         let refusal = |token| open_file(&file, &key(token), None).unwrap_err().to_string();
         assert!(refusal("wrong").contains("not that of its cluster"));
 

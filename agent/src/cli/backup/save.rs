@@ -9,7 +9,7 @@ use muster_core::config::Settings;
 use muster_k3s::backup::Reason;
 
 use super::local::LocalBackup;
-use super::{MadeBackup, describe, make_backup};
+use super::{MadeBackup, make_backup, print_summary};
 
 pub(super) fn save(
     ctx: &Invocation,
@@ -30,13 +30,13 @@ pub(super) fn save(
     };
     let found = LocalBackup::get(ctx, settings, &id)?;
     let (about, manifest) = found.open(None).with_context(|| format!("backup {id} was not saved"))?;
-    let file = saved_backup::put(&found.path, to)?;
+    let file = saved_backup::copy_to_destination(&found.path, to)?;
 
     if ctx.json {
         print_json(&MadeBackup { about: &about, local_claims: &manifest.local_claims })?;
         return Ok(DONE);
     }
-    describe(&about, &manifest);
+    print_summary(&about, &manifest);
     println!("It is saved in {}.", file.display());
     println!("Keep it on another computer. You need the cluster token to decrypt it.");
     Ok(DONE)

@@ -4,27 +4,27 @@
 use muster_client::cli::status::cluster::ClusterHealth;
 use muster_core::decide::admission::requirements::{DrillHealth, DrillOutage};
 use muster_core::decide::heal::DrillTarget;
-use muster_core::order::check::own::{address_drill, drill_place};
+use muster_core::order::check::own::{find_address_drill_obstacle, find_drill_obstacle};
 use muster_core::status::Status;
 use muster_core::status::findings::FixedBy;
 
 use super::{Drill, DrillCommand};
-use crate::drill::shortfall;
+use crate::drill::stops_to_lose_quorum;
 
 /// Why the cluster is not healthy enough for a drill.
 pub(super) fn find_health_blocker(cluster: &ClusterHealth) -> Option<String> {
     let problems = cluster.found.iter().filter(|finding| finding.fixed_by != FixedBy::Nobody);
     let health = DrillHealth {
-        is_agent_silent: cluster.old,
+        is_agent_silent: cluster.is_stale,
         problems: problems.map(|finding| &finding.why).collect(),
-        not_serving: cluster.unsure.first().map(String::as_str),
+        not_serving: cluster.unconfirmed_servers.first().map(String::as_str),
     };
     health.check().err()
 }
 
 impl Drill<'_> {
     /// Describes the drill and its effect on the cluster's users.
-    pub(super) fn notice(&self, command: &DrillCommand, status: &Status) -> Vec<String> {
+    pub(super) fn describe_outage(&self, command: &DrillCommand, status: &Status) -> Vec<String> {
         let name = &status.node.name;
         match command {
             DrillCommand::Server { seconds, .. } => {
@@ -56,7 +56,7 @@ impl Drill<'_> {
             DrillCommand::Quorum { seconds, .. } => vec![
                 format!(
                     "k3s stops for {seconds} s on {} of {} servers: the cluster loses its quorum.",
-                    shortfall(status.k3s.voters.len()),
+                    stops_to_lose_quorum(status.k3s.voters.len()),
                     status.k3s.voters.len()
                 ),
                 "Nobody can read or change anything through the API meanwhile. Pods keep running.".to_owned(),
@@ -66,13 +66,13 @@ impl Drill<'_> {
     }
 
     /// Why this drill cannot run on this machine or with these arguments, or `None` if it can.
-    pub(super) fn unfit(&self, command: &DrillCommand, status: &Status) -> Option<String> {
+    pub(super) fn find_blocker(&self, command: &DrillCommand, status: &Status) -> Option<String> {
         let voters = status.k3s.voters.len();
-        if let Some(refusal) = drill_place(status) {
+        if let Some(refusal) = find_drill_obstacle(status) {
             return Some(refusal);
         }
         if let DrillCommand::Balancer { .. } = command {
-            return address_drill(status, self.settings.api_addresses.first());
+            return find_address_drill_obstacle(status, self.settings.api_addresses.first());
         }
         let (target, seconds) = match *command {
             DrillCommand::Server { seconds, .. } => (DrillTarget::K3s, seconds),
@@ -81,6 +81,6 @@ impl Drill<'_> {
         };
         let wanted_servers = status.wanted.servers;
         let grace = self.settings.healing.grace;
-        DrillOutage { off: target, seconds, voters, wanted_servers, grace }.check().err()
+        DrillOutage { target: target, seconds, voters, wanted_servers, grace }.check().err()
     }
 }

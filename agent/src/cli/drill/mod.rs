@@ -15,7 +15,7 @@ use muster_client::cli::status::cluster::check_cluster;
 use muster_client::cli::{DONE, FAILED, print_json, runtime};
 use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
-use muster_core::decide::heal::{DrillTarget, Hold};
+use muster_core::decide::heal::{DrillRequest, DrillTarget};
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::order::check::admit_by_status;
@@ -29,7 +29,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::before::find_health_blocker;
 use super::backup;
-use crate::drill::{ClientReport, DrillClient, DrillOutcome, DrillParticipants, DrillRecord, shortfall};
+use crate::drill::{
+    ClientReport, DrillClient, DrillOutcome, DrillParticipants, DrillRecord, stops_to_lose_quorum,
+};
 use crate::engine::requests;
 
 const K3S_STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -110,7 +112,7 @@ pub(super) fn drill(ctx: &Invocation, command: DrillCommand) -> anyhow::Result<u
     let settings = ctx.settings_here()?;
     // A cluster in an external database has no etcd quorum to lose.
     if let DrillCommand::Quorum { .. } = &command
-        && let Some(cause) = backup::outside(&settings)
+        && let Some(cause) = backup::refusal_if_external(&settings)
     {
         bail!(cause);
     }
@@ -126,10 +128,10 @@ pub(super) fn drill(ctx: &Invocation, command: DrillCommand) -> anyhow::Result<u
         well_after_seconds: None,
     };
     let mut drill = Drill { ctx, settings, record, was_interrupted: false };
-    for line in drill.notice(&command, &health.status) {
+    for line in drill.describe_outage(&command, &health.status) {
         drill.say(line);
     }
-    let refused = find_health_blocker(&health).or_else(|| drill.unfit(&command, &health.status));
+    let refused = find_health_blocker(&health).or_else(|| drill.find_blocker(&command, &health.status));
     if let Some(cause) = refused {
         return drill.refuse(Blocker::new(Cause::Machine, cause));
     }
@@ -213,7 +215,7 @@ impl Drill<'_> {
             false
         });
         self.record.outcome = if passed { DrillOutcome::Passed } else { DrillOutcome::Failed };
-        self.record.keep(&self.settings.state_dir)?;
+        self.record.save(&self.settings.state_dir)?;
         if self.ctx.json {
             let failure =
                 Blocker::new(Cause::Failed, "the drill has failed").with_advice("see muster drill last");
@@ -227,7 +229,7 @@ impl Drill<'_> {
 
     fn mark_running(&mut self) -> anyhow::Result<()> {
         self.record.outcome = DrillOutcome::Running;
-        Ok(self.record.keep(&self.settings.state_dir)?)
+        Ok(self.record.save(&self.settings.state_dir)?)
     }
 
     /// Takes the drill Lease (one drill at a time), causes the outage while a client uses the API, and reports.
@@ -263,7 +265,7 @@ impl Drill<'_> {
         self.record.client = Some(report);
         client.end().await;
         // End the outage, whatever went wrong before.
-        let hold_removed = fs::remove(&requests::path::<Hold>(&self.settings.run_dir));
+        let hold_removed = fs::remove(&requests::path::<DrillRequest>(&self.settings.run_dir));
         self.report(outcome.and_then(|passed| Ok(hold_removed.map(|()| passed)?)))
     }
 
@@ -279,8 +281,8 @@ impl Drill<'_> {
     }
 
     /// Asks Muster's service to keep `target` switched off for `duration`.
-    fn submit_hold(&self, target: DrillTarget, duration: Duration) -> anyhow::Result<Hold> {
-        let hold = Hold::begin(target, clock::now(), duration);
+    fn submit_hold(&self, target: DrillTarget, duration: Duration) -> anyhow::Result<DrillRequest> {
+        let hold = DrillRequest::begin(target, clock::now(), duration);
         requests::submit_for_this_boot(&self.settings.run_dir, &hold)?;
         Ok(hold)
     }
@@ -338,7 +340,7 @@ impl Drill<'_> {
         signals: &mut Signals,
     ) -> anyhow::Result<bool> {
         let hold = self.submit_hold(target, Duration::from_secs(seconds))?;
-        let path = requests::path::<Hold>(&self.settings.run_dir);
+        let path = requests::path::<DrillRequest>(&self.settings.run_dir);
         let has_hold = || !fs::known_there(&path).is_absent();
         let read_state = async || Ok(read_stop(&self.ctx.status()?, is_k3s_stopped().await, has_hold()));
         if let Some(blocker) = self.follow_step(K3S_STOP_TIMEOUT, read_state).await?.blocker() {
@@ -387,7 +389,7 @@ impl Drill<'_> {
         } else {
             self.say("No other server took the address.");
         }
-        fs::remove(&requests::path::<Hold>(&self.settings.run_dir))?;
+        fs::remove(&requests::path::<DrillRequest>(&self.settings.run_dir))?;
         Ok(successor.is_some())
     }
 
@@ -422,7 +424,7 @@ impl Drill<'_> {
         signals: &mut Signals,
     ) -> anyhow::Result<()> {
         let name = &status.node.name;
-        let needed = shortfall(status.k3s.voters.len());
+        let needed = stops_to_lose_quorum(status.k3s.voters.len());
         let began = clock::now();
         let mut printed_missing = 0;
         client.join(name, needed).await?;
@@ -431,7 +433,7 @@ impl Drill<'_> {
             let joined = lease.as_ref().and_then(|lease| DrillParticipants::read(lease.holder.as_deref()?));
             let joined = joined.filter(|joined| joined.nodes.contains(name));
             let mut joined = joined.context("another drill has taken the place of this one")?;
-            if joined.begins {
+            if joined.has_begun {
                 client.holder = joined.text();
                 return Ok(());
             }

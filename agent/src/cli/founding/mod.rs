@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context, bail};
 use muster_client::cli::context::Invocation;
 use muster_client::cli::order::{Follow, Wait, follow_order, reserve_stdout};
-use muster_client::cli::{DONE, FAILED, print_json, record, status};
+use muster_client::cli::{DONE, FAILED, print_json, read_ledger_in, status};
 use muster_core::decide::AnnulRequest;
 use muster_core::decide::founding::annul::Objectors;
 use muster_core::order::check::own;
@@ -18,7 +18,7 @@ use crate::engine::requests;
 
 /// Prints what this machine's ledger says about the founding.
 pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
-    let record = ctx.record()?;
+    let record = ctx.read_ledger()?;
     if ctx.json {
         print_json(&record)?;
         return Ok(DONE);
@@ -54,7 +54,7 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     let heard: Vec<&str> = record.heard.iter().map(|id| id.short()).collect();
     match ctx.load() {
         Ok(loaded) => {
-            let max_voters = muster_core::founding::quorum::most_voters(loaded.settings.founders);
+            let max_voters = muster_core::founding::quorum::voter_limit_for(loaded.settings.founders);
             println!("founders heard: {} ({}), safe for at most {max_voters}", heard.len(), heard.join(", "));
         }
         Err(_) => println!("founders heard: {} ({})", heard.len(), heard.join(", ")),
@@ -76,7 +76,7 @@ pub(super) fn annul(
 ) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
     let state_dir = ctx.state_dir();
-    let record = record(&state_dir)?;
+    let record = read_ledger_in(&state_dir)?;
     if reason.trim().is_empty() {
         bail!("an annulment needs a reason: it is kept in the ledger of every node");
     }
@@ -92,8 +92,11 @@ pub(super) fn annul(
     }
     let destroyed: BTreeSet<String> = destroyed.into_iter().collect();
     let status = ctx.status();
-    let objectors = match own::annulment(&record, status.as_ref().ok().and_then(status::current), &destroyed)
-    {
+    let objectors = match own::list_annulment_objectors(
+        &record,
+        status.as_ref().ok().and_then(status::current),
+        &destroyed,
+    ) {
         Ok(objectors) => objectors,
         Err(refusal) => {
             // If the status could not be read, that error is shown as the cause.
@@ -121,7 +124,7 @@ pub(super) fn annul(
     }
     // This request also allows creating the next era's cluster, whatever the token's age.
     let run_dir = ctx.run_dir();
-    crate::engine::permission::request_opening(&run_dir, record.era.saturating_add(1), reason.trim(), None)?;
+    crate::engine::permission::request_founding(&run_dir, record.era.saturating_add(1), reason.trim(), None)?;
     let request = AnnulRequest { era: record.era, reason: reason.trim().to_owned(), destroyed };
     requests::submit(&state_dir, &request)?;
 

@@ -16,19 +16,19 @@ use muster_core::types::{Known, Rule, Why};
 use muster_k3s::config::spec::Passwords;
 use muster_sys::edge::date::today;
 
-use crate::cli::backup::{read_contents, store};
+use crate::cli::backup::{open_store, read_contents};
 use crate::cli::up::arrival::follow_founding;
-use crate::engine::permission::{REQUEST_LIFETIME, request_opening};
+use crate::engine::permission::{REQUEST_LIFETIME, request_founding};
 use crate::engine::start::node_name;
 
 /// Why the token's date or the backup store forbids creating a cluster without an operator's permission.
 fn find_obstacle(settings: &Settings) -> anyhow::Result<Option<Why>> {
-    let contents = match store(settings)? {
+    let contents = match open_store(settings)? {
         Some(store) => Known::of_result("the bucket", read_contents(&store, None).map(Arc::new)),
         None => Known::Absent,
     };
     let has_operator_request = false;
-    let permission = match Permission::of(settings.founds, &today(), has_operator_request, &contents) {
+    let permission = match Permission::of(settings.founding_days, &today(), has_operator_request, &contents) {
         // A running cluster writes heartbeats to the store, so even an old heartbeat needs an operator's decision.
         Permission::Open if contents.yes().is_some_and(|contents| contents.heartbeat.is_some()) => {
             Permission::ClusterInStore { cause: "that cluster may still run".to_owned() }
@@ -58,12 +58,12 @@ fn find_founder_in_database(settings: &Settings) -> anyhow::Result<Option<String
 
 pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
-    let record = ctx.record()?;
+    let record = ctx.read_ledger()?;
     if reason.trim().is_empty() {
         bail!("--reason is empty. Say why, such as --reason \"all old servers were deleted\"");
     }
     let settings = ctx.settings()?;
-    own::opening(&record, &settings).map_err(anyhow::Error::msg)?;
+    own::check_founding_open(&record, &settings).map_err(anyhow::Error::msg)?;
     let minutes = REQUEST_LIFETIME.as_secs() / 60;
     let obstacle = find_obstacle(&settings)?.or_else(|| find_other_cluster(ctx.status().ok()?.why));
     let founder = find_founder_in_database(&settings)?;
@@ -98,7 +98,7 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
         println!("Nothing was changed. To allow it, add --yes.");
         return Ok(FAILED);
     }
-    request_opening(&settings.run_dir, record.era, reason.trim(), None)?;
+    request_founding(&settings.run_dir, record.era, reason.trim(), None)?;
     println!(
         "These machines can create one cluster in the next {minutes} minutes. Run this command on one machine only."
     );

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use muster_client::cli::context::{Invocation, require_root, unconfirmed};
+use muster_client::cli::context::{Invocation, exit_unconfirmed, require_root};
 use muster_client::cli::runtime;
-use muster_client::cli::status::is_old;
+use muster_client::cli::status::is_status_stale;
 use muster_config::Flags;
 use muster_core::backup::HEARTBEAT_SILENCE;
 use muster_core::config::Settings;
@@ -27,7 +27,7 @@ use muster_core::status::Status;
 use muster_core::types::{CaHash, Phase, Rule, Why, url_host};
 use muster_k3s::backup::pack::SNAPSHOT;
 use muster_k3s::backup::verify::verify_database;
-use muster_k3s::backup::{About, BackupDir, snapshot};
+use muster_k3s::backup::{BackupDir, BackupHeader, snapshot};
 use muster_k3s::supervisor::SupervisorApi;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::net::netif;
@@ -38,28 +38,28 @@ use super::copy::is_copy;
 use super::setup::{Setup, Unpacked, read_token};
 use super::{RecoverArgs, other_cluster};
 use crate::cli::backup::local::{open_file, read_description};
-use crate::cli::backup::{describe, read_contents, store, volumes};
+use crate::cli::backup::{open_store, print_summary, read_contents, volumes};
 use crate::cli::local_k3s::LocalK3s;
 use crate::cli::remove::reset::give_up_cluster;
 use crate::cli::up::arrival::follow_founding;
-use crate::engine::permission::{LONE_REQUEST_LIFETIME, OrderedRestore, request_opening};
+use crate::engine::permission::{LONE_REQUEST_LIFETIME, OrderedRestore, request_founding};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a Muster that has just started is given to learn of a running cluster through gossip.
 const LISTEN_PERIOD: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) fn unchanged(cause: anyhow::Error) -> anyhow::Error {
+pub(super) fn add_nothing_changed(cause: anyhow::Error) -> anyhow::Error {
     anyhow!("{cause:#}. Nothing was changed")
 }
 
 /// Whether the ledger refers to the cluster that made the backup, judged by the CA.
-fn knows_cluster_of(record: &Record, about: &About) -> bool {
+fn knows_cluster_of(record: &Record, about: &BackupHeader) -> bool {
     record.certificate.as_ref().is_some_and(|known| known.ca_hash == about.ca)
 }
 
 /// Whether this machine is a server of the backup's cluster, in which case the restore is only a rollback.
-pub(super) fn is_server_of(ctx: &Invocation, about: &About) -> anyhow::Result<bool> {
+pub(super) fn is_server_of(ctx: &Invocation, about: &BackupHeader) -> anyhow::Result<bool> {
     let record = ledger::peek(&ctx.state_dir())?;
     Ok(record
         .is_some_and(|record| knows_cluster_of(&record, about) && record.is_member() && is_server(&record)))
@@ -67,7 +67,7 @@ pub(super) fn is_server_of(ctx: &Invocation, about: &About) -> anyhow::Result<bo
 
 /// What the restore changes on this machine first.
 struct Preparation {
-    about: About,
+    about: BackupHeader,
     /// Whether the machine has another cluster, which is moved aside.
     replaces_cluster: bool,
     /// The settings and files to install. `None` on an agent of the backup's cluster, because it has them already.
@@ -78,10 +78,10 @@ pub(super) fn restore(ctx: &Invocation, args: &RecoverArgs, file: &Path) -> anyh
     require_root("a restore changes this machine")?;
     // `--token-file` is the backup's token, so `machine_ctx` omits it to load the machine's present configuration.
     let machine_ctx = &ctx.local(Flags { token_file: None, ..ctx.flags.clone() }, ctx.json);
-    let preparation = check(ctx, machine_ctx, args, file).map_err(unchanged)?;
+    let preparation = check(ctx, machine_ctx, args, file).map_err(add_nothing_changed)?;
     show(&preparation);
     if !args.yes {
-        return Ok(unconfirmed());
+        return Ok(exit_unconfirmed());
     }
 
     if preparation.replaces_cluster {
@@ -91,10 +91,12 @@ pub(super) fn restore(ctx: &Invocation, args: &RecoverArgs, file: &Path) -> anyh
         setup.install(machine_ctx)?;
         println!("Muster runs, and looks for machines of the cluster.");
         let has_started = wait_until(START_TIMEOUT, || {
-            read_current_status(machine_ctx).is_ok() && machine_ctx.record().is_ok()
+            read_current_status(machine_ctx).is_ok() && machine_ctx.read_ledger().is_ok()
         })?;
         ensure!(has_started, "Muster has not started, so nothing was restored. See: muster why");
-        wait_until(LISTEN_PERIOD, || machine_ctx.record().is_ok_and(|record| record.certificate.is_some()))?;
+        wait_until(LISTEN_PERIOD, || {
+            machine_ctx.read_ledger().is_ok_and(|record| record.certificate.is_some())
+        })?;
     }
     let status = read_current_status(machine_ctx)
         .context("nothing was restored, because a server may still answer")?;
@@ -130,15 +132,15 @@ fn check(
     let opened = open_file(file, &BackupKey::derive(&cluster, &token), Some(scratch.path()));
     let (about, manifest) = opened.context("the backup cannot be used")?;
     ensure!(
-        manifest.has_cluster(),
+        manifest.has_snapshot(),
         "this backup has only settings, because its cluster is in an external database"
     );
     verify_database(scratch.path(), &about, &manifest)?;
-    describe(&about, &manifest);
+    print_summary(&about, &manifest);
 
     let mut machines = snapshot::list_node_addresses(&scratch.path().join(SNAPSHOT))?;
     // Keep only the addresses that are not this machine's own.
-    machines.retain(|address| netif::lacks(*address));
+    machines.retain(|address| netif::lacks_address(*address));
     let backup =
         Unpacked { about: &about, manifest: &manifest, root: &scratch.path().join("files"), machines };
     if let Some(url) = runtime()?.block_on(find_server(backup.list_api_urls()?, &about.ca)) {
@@ -202,7 +204,7 @@ async fn find_server(urls: BTreeSet<String>, ca: &CaHash) -> Option<String> {
 /// Reads the status, and rejects a stale one: the file stays when Muster stops, and may then omit a live server.
 fn read_current_status(ctx: &Invocation) -> anyhow::Result<Status> {
     let status = ctx.status()?;
-    ensure!(!is_old(&status), "Muster has stopped here, or hangs: restart its service");
+    ensure!(!is_status_stale(&status), "Muster has stopped here, or hangs: restart its service");
     Ok(status)
 }
 
@@ -235,11 +237,16 @@ fn show(preparation: &Preparation) {
 
 /// Hands the backup to Muster's service, and waits until the restore begins. Returns the restored cluster's era,
 /// which is higher than every known one, so that old servers see that they were replaced.
-fn order_restore(ctx: &Invocation, about: &About, file: &Path, status: &Status) -> anyhow::Result<u64> {
+fn order_restore(
+    ctx: &Invocation,
+    about: &BackupHeader,
+    file: &Path,
+    status: &Status,
+) -> anyhow::Result<u64> {
     let settings = ctx.settings()?;
     let (restore, next_era) = consult_store(&settings, about)?;
     let last_heard_era = status.node.last_heard_era.unwrap_or_default();
-    let era = ctx.record()?.era.max(about.era).max(last_heard_era).saturating_add(1).max(next_era);
+    let era = ctx.read_ledger()?.era.max(about.era).max(last_heard_era).saturating_add(1).max(next_era);
 
     let backup_dir = BackupDir::new(&settings.state_dir);
     let scratch = backup_dir.scratch_dir()?;
@@ -247,8 +254,9 @@ fn order_restore(ctx: &Invocation, about: &About, file: &Path, status: &Status) 
     fs::copy_atomic(file, &copy, 0o600)?;
     backup_dir.put(&about.id, &copy)?;
 
-    request_opening(&settings.run_dir, era, &format!("back to backup {}", about.id), Some(restore))?;
-    let has_begun = wait_until(LONE_REQUEST_LIFETIME, || ctx.record().is_ok_and(|record| record.era >= era))?;
+    request_founding(&settings.run_dir, era, &format!("back to backup {}", about.id), Some(restore))?;
+    let has_begun =
+        wait_until(LONE_REQUEST_LIFETIME, || ctx.read_ledger().is_ok_and(|record| record.era >= era))?;
     ensure!(
         has_begun || find_retired_token(&ctx.status()?).is_none(),
         "the token was rotated after this backup, and a server with the new token still runs, so nothing was \
@@ -264,10 +272,10 @@ fn order_restore(ctx: &Invocation, about: &About, file: &Path, status: &Status) 
 /// The restored cluster is a "copy", which never writes to the store, unless the store is this cluster's and no
 /// longer in use. A machine that restores leaves a marker there, so that no second one restores at the same time.
 /// `replaces` names the machine whose earlier marker may be overridden.
-fn consult_store(settings: &Settings, about: &About) -> anyhow::Result<(OrderedRestore, u64)> {
+fn consult_store(settings: &Settings, about: &BackupHeader) -> anyhow::Result<(OrderedRestore, u64)> {
     let mut restore =
         OrderedRestore { backup: about.id.clone(), replaces: None, is_copy: true, is_alone: true };
-    let Some(store) = store(settings)? else { return Ok((restore, 0)) };
+    let Some(store) = open_store(settings)? else { return Ok((restore, 0)) };
     let contents = match read_contents(&store, Some(&about.id)) {
         Ok(contents) => contents,
         Err(cause) => {

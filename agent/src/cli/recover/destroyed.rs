@@ -11,7 +11,7 @@ use muster_core::k3s::K3sRole;
 use muster_core::order::check::removal::sign_of_life;
 use muster_core::order::recover::read_destroyed;
 use muster_core::types::labels::DESTROYED;
-use muster_core::types::{Known, span};
+use muster_core::types::{Known, format_duration};
 use muster_kube::KubeApi;
 use muster_sys::edge::http::Http;
 
@@ -68,7 +68,7 @@ async fn label_as_destroyed(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<
         }
         let silent =
             peers.iter().filter(|peer| peer.name == *name).filter_map(|peer| peer.silent_seconds).min();
-        let silent = silent.map_or_else(String::new, |seconds| format!(" for {}", span(seconds)));
+        let silent = silent.map_or_else(String::new, |seconds| format!(" for {}", format_duration(seconds)));
         println!("{name} has not answered{silent}.");
         nodes.push(node);
     }

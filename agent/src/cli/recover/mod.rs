@@ -19,9 +19,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
-use muster_client::cli::context::{Invocation, unconfirmed};
+use muster_client::cli::context::{Invocation, exit_unconfirmed};
 use muster_client::cli::order::{Follow, Wait, follow_order, reserve_stdout, submit_and_follow};
-use muster_client::cli::{DONE, FAILED, record, runtime, status};
+use muster_client::cli::{DONE, FAILED, read_ledger_in, runtime, status};
 use muster_config::Flags;
 use muster_core::decide::admission::Operation;
 use muster_core::decide::heal::quorum::majority;
@@ -32,7 +32,7 @@ use muster_core::ledger::{Data, Record};
 use muster_core::order::check::own::{RecoverySource, keeps_cluster};
 use muster_core::order::recover::{read_fold, read_recovery};
 use muster_core::status::{Status, StatusPeer};
-use muster_core::types::recovery::number;
+use muster_core::types::recovery::recovery_number;
 use muster_core::types::{Known, yes_or_no};
 use muster_k3s::Paths;
 use muster_k3s::data::reset::wal;
@@ -42,8 +42,8 @@ use muster_sys::edge::{clock, fs};
 
 pub(super) use self::args::RecoverArgs;
 use super::backup;
-use super::backup::local::{names_file, read_description};
-use super::rollout::ask_agent;
+use super::backup::local::{is_file_path, read_description};
+use super::rollout::require_admission;
 use crate::cli::local_k3s::LocalK3s;
 use crate::engine::requests;
 
@@ -62,11 +62,11 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
         return Ok(code);
     }
     // Refuse if the cluster is in an external database. Invalid settings are ignored, so they block no recovery.
-    if let Some(cause) = ctx.load().ok().and_then(|loaded| backup::outside(&loaded.settings)) {
+    if let Some(cause) = ctx.load().ok().and_then(|loaded| backup::refusal_if_external(&loaded.settings)) {
         bail!(cause);
     }
-    if let Some(file) = args.from.as_deref().filter(|from| names_file(from)) {
-        let about = read_description(Path::new(file)).map_err(alone::unchanged)?;
+    if let Some(file) = args.from.as_deref().filter(|from| is_file_path(from)) {
+        let about = read_description(Path::new(file)).map_err(alone::add_nothing_changed)?;
         if !alone::is_server_of(ctx, &about)? {
             return alone::restore(ctx, &args, Path::new(file));
         }
@@ -80,7 +80,7 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
 /// Recovers on a machine on which Muster runs: from a backup, or from this server's own etcd data.
 fn recover_here(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<u8> {
     let state_dir = ctx.state_dir();
-    let record = record(&state_dir)?;
+    let record = read_ledger_in(&state_dir)?;
     let status = ctx.status()?;
     status::warn_if_old(&status);
     match RecoverySource::of(&record, &status, args.from.as_deref()).map_err(anyhow::Error::msg)? {
@@ -88,10 +88,10 @@ fn recover_here(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<u8> {
             println!("Recovery {number} is under way on this machine: muster why");
             return Ok(DONE);
         }
-        RecoverySource::AllLost(backup) => return restore::all_lost(ctx, backup, args, &record),
+        RecoverySource::AllLost(backup) => return restore::after_total_loss(ctx, backup, args, &record),
         RecoverySource::Backup(backup) => {
-            ask_agent(&status, Operation::Recover)?;
-            return restore::living(ctx, backup, args, &record, &status);
+            require_admission(&status, Operation::Recover)?;
+            return restore::roll_back_cluster(ctx, backup, args, &record, &status);
         }
         RecoverySource::OwnData => {}
     }
@@ -100,7 +100,7 @@ fn recover_here(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<u8> {
             "Cluster {}, created by {}; recoveries so far: {}.",
             certificate.cluster_id.short(),
             certificate.founder_name,
-            number(record.recovery.as_ref())
+            recovery_number(record.recovery.as_ref())
         );
     }
     print_evidence(&status, &ctx.local_k3s().0);
@@ -122,7 +122,7 @@ fn rebuild_etcd(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: S
              it is, and earlier recoveries are void. No data is moved, here or elsewhere."
         );
     } else if let Some(preview) = &preview {
-        ask_agent(&status, Operation::Recover)?;
+        require_admission(&status, Operation::Recover)?;
         if let Some(reason) = preview.against(&destroyed, args.may_return) {
             println!("\nNothing was changed: {reason}.");
             return Ok(FAILED);
@@ -140,7 +140,7 @@ fn rebuild_etcd(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: S
         }
     }
     let request = RecoverRequest {
-        after: number(record.recovery.as_ref()),
+        after: recovery_number(record.recovery.as_ref()),
         survivor: own_name.clone(),
         reason: args.reason.trim().to_owned(),
         destroyed,
@@ -160,7 +160,7 @@ fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) -> anyhow::
     let answer = follow_order(ctx, follow, &mut |status| {
         // The service writes the ledger, then deletes the request. Reading in the opposite order cannot miss both.
         let is_requested = !requests::read::<RecoverRequest>(&state_dir).is_absent();
-        read_recovery(status, record(&state_dir).ok().as_ref(), after, is_requested)
+        read_recovery(status, read_ledger_in(&state_dir).ok().as_ref(), after, is_requested)
     })?;
     Ok(answer
         .conclude("Done: the cluster is available. To check it: muster status", "To follow it: muster why"))
@@ -245,7 +245,7 @@ fn print_evidence(status: &Status, paths: &Paths) {
         fs::known_metadata(&db.join("etcd/member/snap/db")).map(|data| data.len()).assume_absent(ONLY_SHOWN);
     match (&wal, size) {
         (Some((_, age)), Some(size)) => {
-            let end = match wal::end(&db.join("etcd/member/wal")) {
+            let end = match wal::read_log_end(&db.join("etcd/member/wal")) {
                 Known::Yes(end) => format!("ends with {end}"),
                 Known::Absent => "is missing".to_owned(),
                 Known::Unknown(unread) => format!("cannot be read ({unread})"),
@@ -285,7 +285,7 @@ fn newest_file(directory: &Path) -> Option<(String, i64)> {
 pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
     let state_dir = ctx.state_dir();
-    let record = record(&state_dir)?;
+    let record = read_ledger_in(&state_dir)?;
     let status = ctx.status()?;
     status::warn_if_old(&status);
     let Some(certificate) = &record.certificate else {
@@ -326,12 +326,12 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
          side."
     );
     if !yes {
-        return Ok(unconfirmed());
+        return Ok(exit_unconfirmed());
     }
     let request = FoldRequest { into: peer.address.to_string(), asked_unix: clock::wall_seconds() };
     // The ledger counts how often data was moved aside. A machine without data has nothing to move.
     let has_moved =
-        || record.data == Data::None || ctx.record().is_ok_and(|now| now.discarded > record.discarded);
+        || record.data == Data::None || ctx.read_ledger().is_ok_and(|now| now.discarded > record.discarded);
     let submit = || requests::submit(&state_dir, &request);
     let answer = submit_and_follow(ctx, Follow { wait, ..Follow::default() }, submit, |status| {
         read_fold(status, &peer.name, has_moved())
@@ -389,7 +389,7 @@ async fn count_objects(paths: &Paths, loopback: IpAddr) -> String {
 
 #[cfg(test)]
 mod tests {
-    use muster_core::status::stuck;
+    use muster_core::status::parked_status;
     use muster_report::file::{status_path, write_status};
 
     use super::*;
@@ -398,7 +398,7 @@ mod tests {
     fn a_machine_that_is_not_heard_yet_is_waited_for() {
         let run_dir = tempfile::tempdir().unwrap();
         let flags = Flags { run_dir: Some(run_dir.path().display().to_string()), ..Flags::default() };
-        let alone = stuck("lab", "node1", Vec::new(), 0);
+        let alone = parked_status("lab", "node1", Vec::new(), 0);
         let mut later = alone.clone();
         let node2 = serde_json::json!({
             "id": "2", "name": "node2", "address": "10.0.0.2", "role": "server", "phase": "serving", "voter": true, "ready": true,

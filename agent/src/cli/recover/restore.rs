@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
 use muster_client::cli::FAILED;
-use muster_client::cli::context::{Invocation, unconfirmed};
+use muster_client::cli::context::{Invocation, exit_unconfirmed};
 use muster_core::backup::{BackupInfo, HEARTBEAT_SILENCE, StoreContents};
 use muster_core::config::Settings;
 use muster_core::decide::admission::requirements::Restore;
@@ -14,25 +14,25 @@ use muster_core::decide::recover::RecoverRequest;
 use muster_core::ledger::Record;
 use muster_core::order::OrderKind;
 use muster_core::status::Status;
-use muster_core::types::recovery::number;
+use muster_core::types::recovery::recovery_number;
 use muster_k3s::Paths;
 use muster_k3s::backup::pack::SNAPSHOT;
 use muster_k3s::backup::snapshot;
-use muster_k3s::data::reset::restored;
+use muster_k3s::data::reset::snapshot_path;
 use muster_k3s::etcd::bootstrap;
 use muster_k3s::passwords::PasswordHistory;
 use muster_sys::edge::clock;
 
 use super::copy::is_copy;
 use super::{RecoverArgs, alone, follow_recovery};
-use crate::cli::backup::local::{LocalBackup, names_file};
-use crate::cli::backup::{WORKS_ONLY, age, describe, read_contents, store, volumes};
+use crate::cli::backup::local::{LocalBackup, is_file_path};
+use crate::cli::backup::{WORKER_REFUSAL, format_age, open_store, print_summary, read_contents, volumes};
 use crate::cli::up::arrival::follow_founding;
-use crate::engine::permission::{OrderedRestore, REQUEST_LIFETIME, request_opening};
+use crate::engine::permission::{OrderedRestore, REQUEST_LIFETIME, request_founding};
 use crate::engine::requests;
 
 /// Rolls a cluster that still has servers back to the backup `id`. It runs on one of those servers.
-pub(super) fn living(
+pub(super) fn roll_back_cluster(
     ctx: &Invocation,
     id: &str,
     args: &RecoverArgs,
@@ -53,11 +53,11 @@ pub(super) fn living(
     }
     let passwords = PasswordHistory::of(&settings);
     let opens = manifest.opens_with(&passwords);
-    let backup = Restore { id: &about.id, ca: &about.ca, release: &about.k3s, opens };
+    let backup = Restore { id: &about.id, ca: &about.ca, release: &about.k3s, can_decrypt: opens };
     backup.check(&certificate.ca_hash, &status.k3s.version).map_err(anyhow::Error::msg)?;
-    describe(&about, &manifest);
+    print_summary(&about, &manifest);
     let paths = Paths::of(&settings);
-    let age = age(about.taken_unix);
+    let age = format_age(about.taken_unix);
     paragraph!("\nWhat is lost: every change to Kubernetes objects in the last {age}.");
     paragraph!(
         "Volumes keep their present data. A claim that is newer than the backup disappears, but its data is not \
@@ -74,8 +74,8 @@ pub(super) fn living(
     println!("  3  k3s starts; once it is ready, the others join one at a time");
     println!("The API is down for a minute or two. Agents and their pods keep running.");
     if !args.yes {
-        if names_file(id) {
-            return Ok(unconfirmed());
+        if is_file_path(id) {
+            return Ok(exit_unconfirmed());
         }
         println!("\nNothing was done. To do it: muster recover --from {} --yes", about.id);
         return Ok(FAILED);
@@ -95,9 +95,9 @@ pub(super) fn living(
     lost_servers.retain(|name| !is_live(name));
     let is_left_out =
         |key: &[u8]| predates_loss && snapshot::is_of_a_machine(key, |name| lost_servers.contains(name));
-    snapshot::prepare(&source, &restored(&paths, &about.id), &is_left_out, &rekey)?;
+    snapshot::prepare(&source, &snapshot_path(&paths, &about.id), &is_left_out, &rekey)?;
     let request = RecoverRequest {
-        after: number(record.recovery.as_ref()),
+        after: recovery_number(record.recovery.as_ref()),
         survivor: own_name.clone(),
         reason: format!("back to the backup of {age} ago"),
         destroyed: BTreeSet::new(),
@@ -128,16 +128,16 @@ fn find_unstored(ctx: &Invocation, settings: &Settings, contents: &StoreContents
 
 /// Restores after the loss of all servers. New machines restore a backup from the store together. This machine
 /// restores alone if the backup is not in the store, or if the machine is a surviving agent.
-pub(super) fn all_lost(
+pub(super) fn after_total_loss(
     ctx: &Invocation,
     id: &str,
     args: &RecoverArgs,
     record: &Record,
 ) -> anyhow::Result<u8> {
     let settings = ctx.settings()?;
-    settings.backup_key().context(WORKS_ONLY)?;
+    settings.backup_key().context(WORKER_REFUSAL)?;
     let restore_alone = |id: &str| alone::restore(ctx, args, &LocalBackup::get(ctx, &settings, id)?.path);
-    let Some(store) = store(&settings)? else { return restore_alone(id) };
+    let Some(store) = open_store(&settings)? else { return restore_alone(id) };
 
     let requested_id = (id != "latest").then_some(id);
     let contents = match read_contents(&store, requested_id) {
@@ -184,7 +184,12 @@ pub(super) fn all_lost(
     if record.is_member() || record.restores_alone() {
         return restore_alone(&about.id);
     }
-    paragraph!("Backup {} of cluster {}: made {} ago.", about.id, settings.cluster, age(about.taken_unix));
+    paragraph!(
+        "Backup {} of cluster {}: made {} ago.",
+        about.id,
+        settings.cluster,
+        format_age(about.taken_unix)
+    );
     if let Some(newer) = newest.filter(|newest| newest.id != about.id) {
         println!("There is a newer one: {}.", newer.id);
     }
@@ -237,7 +242,7 @@ pub(super) fn all_lost(
     // The restored cluster has a later era, so an old server can see that its own cluster has ended.
     let last_era = about.version.era.max(ctx.status()?.node.last_heard_era.unwrap_or_default());
     let era = record.era.max(contents.next_era()).max(last_era.saturating_add(1));
-    request_opening(&settings.run_dir, era, &reason, Some(restore))?;
+    request_founding(&settings.run_dir, era, &reason, Some(restore))?;
     paragraph!(
         "\nAll machines that reach this one take part, for the next {} minutes. To follow it: muster why",
         REQUEST_LIFETIME.as_secs() / 60

@@ -20,8 +20,8 @@ use muster_core::gossip::WantedRole;
 use muster_core::identity::token;
 use muster_core::types::{Secret, server_url};
 use muster_k3s::Paths;
-use muster_k3s::backup::{About, Manifest};
-use muster_k3s::config::config_file::deciding;
+use muster_k3s::backup::{BackupHeader, Manifest};
+use muster_k3s::config::config_file::find_deciding_argument;
 use muster_k3s::config::own::operators_files;
 use muster_k3s::config::permanent::Permanent;
 use muster_k3s::settings::{explicit_settings, load_without_token};
@@ -29,8 +29,8 @@ use muster_sys::edge::fs::{self, text};
 use muster_sys::edge::net::netif;
 use serde_json::{Value as Json, json};
 
-use crate::cli::backup::WORKS_ONLY;
-use crate::cli::invite::without_own_flags;
+use crate::cli::backup::WORKER_REFUSAL;
+use crate::cli::invite::remove_machine_flags;
 use crate::cli::up::install_and_start;
 
 const DROP_IN: &str = "/etc/muster/conf.d/40-restored.toml";
@@ -42,7 +42,7 @@ const SCANNED_NETWORKS: &str = "discovery.sweep.networks";
 
 /// A backup that was decrypted into a temporary directory.
 pub(super) struct Unpacked<'a> {
-    pub(super) about: &'a About,
+    pub(super) about: &'a BackupHeader,
     pub(super) manifest: &'a Manifest,
     /// The directory with the files of the machine that made the backup, laid out like that machine's `/`.
     pub(super) root: &'a Path,
@@ -114,9 +114,10 @@ pub(super) fn read_token(ctx: &Invocation) -> anyhow::Result<Secret> {
         load_without_token(Path::new("/"), &Env::of_command(), &ctx.flags)?;
         let settings =
             ctx.settings().map_err(|_| anyhow!("the backup needs its token: add --token-file FILE"))?;
-        return settings.token.cluster().cloned().context(WORKS_ONLY);
+        return settings.token.cluster().cloned().context(WORKER_REFUSAL);
     };
-    let text = text::read(Path::new(file), text::MOST).with_context(|| format!("cannot read {file}"))?;
+    let text =
+        text::read(Path::new(file), text::MAX_TEXT_BYTES).with_context(|| format!("cannot read {file}"))?;
     let text = Secret::new(text.with_context(|| format!("--token-file: there is no file {file}"))?);
     token::parse(text.expose()).map_err(|cause| anyhow!("the token in {file} cannot be used: {cause}"))
 }
@@ -150,7 +151,7 @@ impl Setup {
 
         let is_set_here = |key: &str| local_settings.iter().any(|setting| setting.key == key);
         for setting in backup_settings {
-            let is_excluded = setting.is_of_one_machine() || NOT_COPIED.contains(&setting.key);
+            let is_excluded = setting.is_per_machine() || NOT_COPIED.contains(&setting.key);
             if !is_excluded && !is_set_here(setting.key) {
                 setup.add_setting(setting)?;
             }
@@ -166,7 +167,7 @@ impl Setup {
         // The cluster's networks must not change. If the backup has no record of them, `keep` reads them from k3s's
         // configuration in the backup, which has them no matter where they were set.
         let mut permanent = Permanent::read(backup.root, &backup.about.ca);
-        permanent.keep(&Paths::under(backup.root), &[]);
+        permanent.record_keys(&Paths::under(backup.root), &[]);
         let backup_values = permanent.into_keys().unwrap_or_default();
         for (flag, local_value) in present.k3s.shared_flags() {
             let key = format!("k3s.{flag}");
@@ -196,7 +197,7 @@ impl Setup {
             }
             self.warnings.push(format!("{problem}. Put that file on this machine."));
         }
-        without_own_flags(&mut setting.value);
+        remove_machine_flags(&mut setting.value);
         self.values.insert(key.to_owned(), setting.value);
         Ok(())
     }
@@ -324,5 +325,7 @@ fn is_operators_file(name: &str) -> bool {
 }
 
 fn is_of_old_machine(flag: &str, value: &Json) -> bool {
-    describes_one_machine(flag) || matches!(flag, "node-name" | "node-ip") || deciding(flag, value).is_some()
+    describes_one_machine(flag)
+        || matches!(flag, "node-name" | "node-ip")
+        || find_deciding_argument(flag, value).is_some()
 }

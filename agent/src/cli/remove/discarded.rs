@@ -10,7 +10,7 @@ use muster_core::decide::admission::wipe::admit_deletion;
 use muster_core::decide::admission::{Admitted, to};
 use muster_core::status::Status;
 use muster_core::types::Known;
-use muster_report::discarded::{DiscardedDir, list, words};
+use muster_report::discarded::{DiscardedDir, describe_totals, list};
 use muster_sys::edge::fs;
 use muster_sys::edge::fs::mounts::Mounts;
 
@@ -50,7 +50,7 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
         println!("Only the newest is left. To remove it, too: muster discarded --remove --all --yes");
         return Ok(DONE);
     }
-    let admitted = match admit_deletion(&ctx.record()?.data, &serves(&ctx.status()?)) {
+    let admitted = match admit_deletion(&ctx.read_ledger()?.data, &serves(&ctx.status()?)) {
         Ok(admitted) => admitted,
         Err(refusal) => {
             println!("Nothing was removed: {refusal}.");
@@ -64,7 +64,7 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
         let bytes = to_delete.iter().map(|directory| directory.bytes).sum();
         println!(
             "This would delete {} for good. Nothing was removed. To do it, add --yes.",
-            words(to_delete.len(), bytes)
+            describe_totals(to_delete.len(), bytes)
         );
         return Ok(FAILED);
     }
@@ -94,15 +94,18 @@ fn show(directories: &[DiscardedDir]) {
         let newest = if directory.newest { "  (the newest)" } else { "" };
         println!("{:>8} MiB  {}{newest}", directory.bytes.div_ceil(1 << 20), directory.path.display());
     }
-    println!("{}", words(directories.len(), directories.iter().map(|directory| directory.bytes).sum()));
+    println!(
+        "{}",
+        describe_totals(directories.len(), directories.iter().map(|directory| directory.bytes).sum())
+    );
 }
 
 /// Whether this machine is a ready member of its cluster. Unknown if the status is stale.
 fn serves(status: &Status) -> Known<bool> {
-    if status::age(status).abs() > status::OLD {
+    if status::age(status).abs() > status::STALE_AFTER_SECS {
         return Known::unknown("a current status", "Muster's service does not run");
     }
-    Known::Yes(status.own().serves())
+    Known::Yes(status.own_as_peer().serves())
 }
 
 fn find_mount_in<'a>(mounts: &'a Mounts, path: &Path) -> Option<&'a Path> {

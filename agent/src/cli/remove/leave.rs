@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use muster_client::cli::context::{Invocation, unconfirmed};
+use muster_client::cli::context::{Invocation, exit_unconfirmed};
 use muster_client::cli::order::{Answer, Follow, Wait, reserve_stdout, submit_and_follow};
-use muster_client::cli::{DONE, FAILED, record, runtime};
+use muster_client::cli::{DONE, FAILED, read_ledger_in, runtime};
 use muster_core::decide::heal::LeaveRequest;
 use muster_core::gossip::Role;
 use muster_core::ledger::Data;
@@ -97,7 +97,7 @@ pub(crate) fn leave(
 ) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
     let state_dir = ctx.state_dir();
-    let record = record(&state_dir)?;
+    let record = read_ledger_in(&state_dir)?;
     match &record.data {
         Data::Member { role: Role::Server, .. } => {
             // A machine can leave even with broken settings.
@@ -122,9 +122,9 @@ pub(crate) fn leave(
         }
         _ => println!("This machine is in no cluster now; it will not join one."),
     }
-    name_volumes(&ctx.local_k3s().0.data_dir, "stay on this machine. Their pods cannot run elsewhere");
+    print_local_volumes(&ctx.local_k3s().0.data_dir, "stay on this machine. Their pods cannot run elsewhere");
     if !yes {
-        return Ok(unconfirmed());
+        return Ok(exit_unconfirmed());
     }
 
     let request = LeaveRequest::by_person(reason.trim(), ignores_budgets, clock::wall_seconds());
@@ -155,7 +155,7 @@ pub(crate) fn order_to_leave(
 }
 
 /// Prints the local volumes on this machine, and what happens to them.
-pub(crate) fn name_volumes(data_dir: &Path, fate: &str) {
+pub(crate) fn print_local_volumes(data_dir: &Path, fate: &str) {
     let directory = data_dir.join(VOLUMES);
     match fs::known_names(&directory) {
         Known::Yes(names) if !names.is_empty() => {

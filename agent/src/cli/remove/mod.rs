@@ -8,7 +8,7 @@ pub(super) mod wipe_check;
 use muster_client::cli::context::Invocation;
 use muster_client::cli::order::{Wait, reserve_stdout};
 use muster_client::cli::remove::revocation::Revocation;
-use muster_client::cli::remove::{self, RemoveArgs, consequence, remove_by_kubeconfig};
+use muster_client::cli::remove::{self, RemoveArgs, describe_remaining_servers, remove_by_kubeconfig};
 use muster_client::cli::terminal::screen;
 use muster_client::cli::{DONE, FAILED};
 use muster_sys::edge::http::Http;
@@ -22,7 +22,7 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
 
     let http = Http::new();
     let cluster = ServingServer::here(ctx, "muster remove")?.reach_cluster(&http)?;
-    let own_node = cluster.status.own();
+    let own_node = cluster.status.own_as_peer();
     let removes_itself =
         !args.cancel && args.find_machine(&cluster.status)?.is_some_and(|machine| machine.id == own_node.id);
     if !removes_itself {
@@ -31,7 +31,7 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
 
     reserve_stdout(ctx);
     paragraph!("{} is this machine. It leaves the cluster, and its data is moved aside.", own_node.name);
-    paragraph!("{}", consequence(&cluster.status, &own_node.name));
+    paragraph!("{}", describe_remaining_servers(&cluster.status, &own_node.name));
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
@@ -43,7 +43,7 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
     let is_confirmed = true;
     let code = leave::leave(ctx, "muster remove", args.ignore_budgets, is_confirmed, Wait::ALWAYS)?;
     if code == DONE {
-        revocation.describe_next_steps();
+        revocation.print_next_steps();
     } else {
         paragraph!("This machine stays revoked. To take that back: muster remove {} --cancel", own_node.name);
     }

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
-use muster_client::cli::context::{Invocation, require_root, required, unconfirmed};
+use muster_client::cli::context::{Invocation, exit_unconfirmed, require_root, required};
 use muster_client::cli::terminal::Terminal;
 use muster_client::cli::{DONE, FAILED};
 use muster_config::sources::revision;
@@ -52,7 +52,7 @@ pub(crate) struct ResetArgs {
 /// `Some` if this machine would create its own cluster right after a reset, instead of joining one. The text has
 /// the extra flags that `muster up` then needs in order to join.
 fn founds_alone(settings: &Settings) -> Option<String> {
-    let lists_other_founder = settings.listed_founders.iter().any(|address| netif::lacks(*address));
+    let lists_other_founder = settings.listed_founders.iter().any(|address| netif::lacks_address(*address));
     let is_alone = settings.founders == 1
         && settings.founding == FoundingMode::Auto
         && settings.role != WantedRole::Agent
@@ -104,7 +104,7 @@ pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u
     println!("  2  what ties the machine to its cluster is moved aside, not deleted");
     println!("  3  Muster starts again");
     if !args.yes {
-        return Ok(unconfirmed());
+        return Ok(exit_unconfirmed());
     }
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     init.stop("muster", STOP_TIMEOUT).await?;
@@ -170,7 +170,7 @@ async fn stop_k3s_and_move_data(
 
 fn move_aside(paths: &Paths, mounts: &Mounts, _: Admitted<to::WipeMachine>) -> anyhow::Result<Vec<Rename>> {
     // Remove k3s's configuration, so that an accidental start neither creates nor joins a cluster.
-    own::disarm(paths)?;
+    own::remove_config(paths)?;
     let moves = moves(paths, mounts)?;
     // Without the node password, a clone of a machine cannot take over the original's Node.
     muster_k3s::data::damage::forget_password(paths)?;

@@ -94,15 +94,15 @@ impl WipeCheck {
             servers.extend(record.peers.values().filter(|peer| peer.voter).map(|peer| peer.address.ip()));
         }
         // Ask only other machines, not this one.
-        servers.retain(|address| netif::lacks(*address));
+        servers.retain(|address| netif::lacks_address(*address));
         let is_external = config.yes().is_some_and(|config| config.datastore == Datastore::Database);
         let mut facts = WipeFacts {
-            is_watched: watched::watched(paths),
+            is_watched: watched::detect_watching(paths),
             ledger: record.map(|record| record.data),
             knows_cluster: ca.is_some() || disk.ca.is_unknown(),
             has_data: !disk.wal.is_absent() || !disk.sqlite.is_absent(),
             is_external,
-            founds_alone: self.founds_alone.clone(),
+            join_flags_if_sole_founder: self.founds_alone.clone(),
             keys: own_keys(paths),
             ..WipeFacts::default()
         };
@@ -138,7 +138,7 @@ impl WipeCheck {
     ) -> Known<ServerAnswer> {
         let api = SupervisorApi::new(http);
         let url = server_url(address);
-        if !netif::lacks(address) {
+        if !netif::lacks_address(address) {
             return Known::Absent;
         }
         let bundle = try_yes!(api.cacerts(&url).await);
@@ -181,7 +181,7 @@ async fn poll(
             let answer = ask(address).await;
             let is_partial = |answer: &ServerAnswer| answer.members.is_unknown() || answer.nodes.is_unknown();
             if answer.is_unknown() || answer.yes().is_some_and(is_partial) {
-                facts.slow.insert(address);
+                facts.slow_addresses.insert(address);
             }
             let Known::Yes(answer) = answer else { continue };
             facts.servers.insert(address);
@@ -192,8 +192,8 @@ async fn poll(
             };
             let voters = || members.iter().filter(|member| !member.is_learner);
             // A server counts as voting only if it lists itself as a voter.
-            facts.voting.extend(voters().filter_map(address_of).filter(|voter| *voter == address));
-            facts.voters.insert(voters().map(|member| member.name.clone()).collect());
+            facts.voting_servers.extend(voters().filter_map(address_of).filter(|voter| *voter == address));
+            facts.voter_lists.insert(voters().map(|member| member.name.clone()).collect());
             pending.extend(members.iter().filter_map(address_of).filter(|member| queued.insert(*member)));
         }
         if let Some(nodes) = &nodes {
@@ -205,16 +205,16 @@ async fn poll(
                 .filter(has_answered)
                 .filter_map(|node| node.annotations.get(key_file::ANNOTATION));
             let leaving = nodes.iter().filter(|node| node.deleting).flat_map(|node| &node.addresses);
-            facts.leaving = leaving.flat_map(|address| address.parse()).collect();
-            facts.their_keys = Known::Yes(key_states.cloned().map(KeyState).collect());
+            facts.leaving_servers = leaving.flat_map(|address| address.parse()).collect();
+            facts.other_servers_keys = Known::Yes(key_states.cloned().map(KeyState).collect());
         } else {
-            facts.their_keys =
+            facts.other_servers_keys =
                 Known::unknown("the keys of the other servers", "no server lists its Nodes for this one");
         }
-        if facts.slow.is_empty() || attempt == ATTEMPTS || is_enough(facts) {
+        if facts.slow_addresses.is_empty() || attempt == ATTEMPTS || is_enough(facts) {
             return;
         }
-        pending = std::mem::take(&mut facts.slow);
+        pending = std::mem::take(&mut facts.slow_addresses);
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }

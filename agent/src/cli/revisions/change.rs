@@ -23,7 +23,7 @@ use muster_k3s::backup::rehearsal::Rehearsal;
 use muster_sys::edge::clock;
 
 use super::edit::Draft;
-use super::preview::{is_healthy, list_aligned, print_effects, print_file_notes, print_overrides};
+use super::preview::{is_healthy, list_machines_to_align, print_effects, print_file_notes, print_overrides};
 use super::progress::{collect_votes, roll_out};
 use super::state::{find_highest_number, read_overview, read_stored};
 use super::store_check::warn_of_unusable_store;
@@ -87,7 +87,7 @@ impl Proposal {
     }
 }
 
-pub(super) fn add_unchanged(cause: anyhow::Error) -> anyhow::Error {
+pub(super) fn add_nothing_changed(cause: anyhow::Error) -> anyhow::Error {
     anyhow!("{cause:#}. Nothing was changed")
 }
 
@@ -95,7 +95,7 @@ pub(super) fn add_unchanged(cause: anyhow::Error) -> anyhow::Error {
 pub(super) fn require_server(ctx: &Invocation) -> anyhow::Result<()> {
     require_root("muster config changes the cluster")?;
     ensure!(
-        ctx.record()?.is_member_server(),
+        ctx.read_ledger()?.is_member_server(),
         "this machine is not a server. Nothing was changed. To find one: muster status"
     );
     Ok(())
@@ -136,25 +136,25 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
 
     let (status, overview) = read_state(ctx)?;
     let stored = read_stored(ctx)?;
-    let proposal = make_proposal(ctx, &status, &overview, edit).map_err(add_unchanged)?;
+    let proposal = make_proposal(ctx, &status, &overview, edit).map_err(add_nothing_changed)?;
     // A rollout may still be rolled back, so during one even an edit that changes nothing must be admitted.
     if proposal.is_some() || stored.as_ref().is_some_and(Revisions::is_on_trial) {
         admit_by_status(Operation::ChangeSettings, &status).map_err(|why| describe_refusal(&why))?;
     }
     let Some(proposal) = proposal else { return report_no_change(ctx, stored.as_ref()) };
 
-    let highest_number = find_highest_number(stored.as_ref(), &overview).map_err(add_unchanged)?;
+    let highest_number = find_highest_number(stored.as_ref(), &overview).map_err(add_nothing_changed)?;
     let next = proposal.after.revision.clone();
     let proposed = Revisions::propose(stored.as_ref(), &proposal.ca, &status.node.name, next, highest_number)
         .context("another change is being rolled out. See muster config diff, or stop it: muster config undo")
-        .map_err(add_unchanged)?;
+        .map_err(add_nothing_changed)?;
 
     println!("Revision {}:", proposed.stamp.number);
     proposal.print(&status, &overview);
     if !screen::is_confirmed(args.yes) || !collect_votes(ctx, &proposed)? {
         return Ok(FAILED);
     }
-    back_up_and_rehearse(ctx, args, &status, &proposal).map_err(add_unchanged)?;
+    back_up_and_rehearse(ctx, args, &status, &proposal).map_err(add_nothing_changed)?;
     warn_of_unusable_store(&proposal.before, &proposal.after);
 
     let begun = proposed.begin(proposal.list_lines(), clock::wall_seconds());
@@ -169,7 +169,7 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
 
 /// Takes a backup after a change, because scripts expect the latest backup to include their change.
 pub(super) fn back_up_result(ctx: &Invocation, settings: &Settings) {
-    match backup::taken(ctx, settings) {
+    match backup::make_manual_backup(ctx, settings) {
         Ok(about) => println!("Backup {} has the change.", about.id),
         Err(cause) => paragraph!("The change is complete, although {cause:#}."),
     }
@@ -196,7 +196,7 @@ fn make_proposal(
     overview: &Overview,
     edit: Edit<'_>,
 ) -> anyhow::Result<Option<Proposal>> {
-    let record = ctx.record()?;
+    let record = ctx.read_ledger()?;
     let ca = record.certificate.as_ref().context("this machine knows no cluster")?.ca_hash.clone();
     let before = ctx.load()?;
     let paths = Paths::of(&before.settings);
@@ -219,7 +219,7 @@ fn make_proposal(
     let after = checker.check_proposal(&draft.revision, &record)?;
     checker.check_address_is_free(&after.settings, &record, status.peers.iter().map(|peer| peer.address))?;
     let mut effects = Effects::of(&paths, &ca, &before, &after)?;
-    effects.aligned = list_aligned(&paths, &before.revision, &after.revision, overview);
+    effects.aligned = list_machines_to_align(&paths, &before.revision, &after.revision, overview);
     Ok(Some(Proposal { ca, before, after, effects }))
 }
 
@@ -235,7 +235,7 @@ fn back_up_and_rehearse(
         return Ok(());
     }
 
-    match backup::taken(ctx, &before.settings) {
+    match backup::make_manual_backup(ctx, &before.settings) {
         Ok(about) => println!("Backup {} is from before the change.", about.id),
         Err(cause) => paragraph!("The change continues, although {cause:#}."),
     }

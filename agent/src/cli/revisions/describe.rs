@@ -16,18 +16,18 @@ use muster_k3s::Paths;
 use muster_sys::edge::fs;
 use serde_json::{Value, json};
 
-use super::change::{ChangeArgs, add_unchanged, change, preview, require_server};
+use super::change::{ChangeArgs, add_nothing_changed, change, preview, require_server};
 use super::edit::Draft;
-use super::preview::list_aligned;
+use super::preview::list_machines_to_align;
 use super::state::read_overview;
 use crate::revisions::local_files::read_cluster;
-use crate::revisions::named_files::list_named;
+use crate::revisions::named_files::list_named_files;
 
 /// The exit code of a diff that has found drift. 1 and 2 are errors, as with every command.
 const DRIFT_EXIT_CODE: u8 = 3;
 
 pub(super) fn apply(ctx: &Invocation, file: &Path, mode: Mode, args: ChangeArgs) -> anyhow::Result<u8> {
-    let description = Description::read(file).map_err(add_unchanged)?;
+    let description = Description::read(file).map_err(add_nothing_changed)?;
     change(ctx, args, &|draft| edit(ctx, draft, &description, mode))
 }
 
@@ -59,7 +59,8 @@ fn edit(
     let overview = read_overview(ctx)?;
     let names = description.files.iter().filter_map(|file| file.name.clone()).collect();
     let mut cluster = read_cluster(paths, draft.before, &names);
-    cluster.lacked = overview.machines.iter().flat_map(|machine| &machine.lacks).map(PathBuf::from).collect();
+    cluster.missing_elsewhere =
+        overview.machines.iter().flat_map(|machine| &machine.lacks).map(PathBuf::from).collect();
 
     let Applied { revision, warnings } = cluster.apply(current, description, mode)?;
     for warning in warnings {
@@ -67,7 +68,7 @@ fn edit(
     }
 
     let changes_this_server = !cluster.state(current).differences(&cluster.state(&revision)).is_empty();
-    let changes_other_machines = || !list_aligned(paths, current, &revision, &overview).is_empty();
+    let changes_other_machines = || !list_machines_to_align(paths, current, &revision, &overview).is_empty();
     if changes_this_server || changes_other_machines() {
         draft.revision = revision;
     }
@@ -81,7 +82,7 @@ pub(super) fn export(ctx: &Invocation, to: Option<&Path>) -> anyhow::Result<u8> 
 
     // Sort the files that settings refer to into those that are exported and those that are not.
     let (mut exported, mut secret) = (BTreeSet::new(), BTreeSet::new());
-    for file in list_named(&paths, &loaded) {
+    for file in list_named_files(&paths, &loaded) {
         let names = if may_be_secret(&file) { &mut secret } else { &mut exported };
         names.extend(file.name_in_revision(&paths));
     }
@@ -125,7 +126,7 @@ fn may_be_secret(file: &NamedFile) -> bool {
     // Muster's own settings, unlike k3s's flags, mostly refer to files with tokens and credentials.
     let is_muster_setting = check_key(&file.setting).is_ok();
     is_muster_setting
-        || file.is_personal()
+        || file.is_per_machine()
         || ["token", "encryption"].iter().any(|word| file.setting.contains(word))
 }
 

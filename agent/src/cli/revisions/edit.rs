@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 use muster_config::description::{insert_value, read_file};
 use muster_config::files::content::{Flaw, check_content, detect_kind, list_objects};
 use muster_config::files::file_kinds::{CREDENTIAL_PROVIDERS, FileKind, path_of};
-use muster_config::sources::revision::typed;
+use muster_config::sources::revision::parse_typed_value;
 use muster_config::{Loaded, argument_name, find_setting, items};
 use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::revisions::Revision;
@@ -16,7 +16,7 @@ use muster_sys::edge::fs;
 use serde_json::Value;
 
 use crate::revisions::check::Checker;
-use crate::revisions::named_files::{is_carried, list_named};
+use crate::revisions::named_files::{is_carried, list_named_files};
 
 #[derive(Debug, Default, clap::Args)]
 pub(in crate::cli) struct PutArgs {
@@ -34,7 +34,7 @@ impl PutArgs {
     /// The file's full path where the user has it. With `--ssh`, `file` is only a copy.
     fn origin(&self) -> std::io::Result<PathBuf> {
         let path = std::path::absolute(&self.file)?.display().to_string();
-        Ok(muster_client::cli::output::with_users_names(path).into())
+        Ok(muster_client::cli::output::replace_shown_paths(path).into())
     }
 }
 
@@ -50,9 +50,9 @@ impl Draft<'_> {
     /// Sets a key to `text`, or to a list of `text` and `more`. With `KEY+`, the list keeps its other items.
     pub(super) fn set_key(&mut self, given: &str, text: &str, more: &[String]) -> anyhow::Result<()> {
         let key = given.trim_end_matches('+');
-        let mut value = typed(key, text)?;
+        let mut value = parse_typed_value(key, text)?;
         for text in more {
-            value = items(&value).chain(items(&typed(key, text)?)).cloned().collect();
+            value = items(&value).chain(items(&parse_typed_value(key, text)?)).cloned().collect();
         }
 
         let appends = key != given;
@@ -90,7 +90,7 @@ impl Draft<'_> {
         if self.revision.is_complete() && FileKind::of(name).is_some_and(|kind| !kind.needs_setting()) {
             let mut pruned = self.revision.pruned_files();
             pruned.insert(name.to_owned());
-            self.revision.complete(pruned);
+            self.revision.make_complete(pruned);
         }
         Ok(())
     }
@@ -180,7 +180,7 @@ impl Draft<'_> {
         if file.ends_with(CREDENTIAL_PROVIDERS) {
             return Some(FileKind::File);
         }
-        let named_files = list_named(paths, self.before);
+        let named_files = list_named_files(paths, self.before);
         let named_file = named_files.iter().find(|named| named.path == file)?;
         Some(if named_file.is_for_agents { FileKind::File } else { FileKind::ServerFile })
     }
@@ -189,16 +189,16 @@ impl Draft<'_> {
     /// such as keys, which differ between machines. A machine rejects the change if it lacks a file that is not added.
     pub(super) fn attach_named_files(&mut self) -> anyhow::Result<()> {
         let paths = self.checker.paths;
-        let named_before = list_named(paths, self.before);
+        let named_before = list_named_files(paths, self.before);
 
-        for file in list_named(paths, &self.checker.load_with(&self.revision)?) {
+        for file in list_named_files(paths, &self.checker.load_with(&self.revision)?) {
             let is_new = !named_before.contains(&file) && !is_carried(paths, &self.revision, &file.path);
             let is_plain_file =
                 fs::known_entry(&file.path).into_result()?.is_some_and(|entry| entry.is_file());
 
             if is_new
                 && is_plain_file
-                && !file.is_personal()
+                && !file.is_per_machine()
                 && let Some(name) = file.name_in_revision(paths)
             {
                 let text = read_file(&file.path)?;
@@ -271,7 +271,7 @@ mod tests {
         server.write("copy", "text");
         let file = server.paths.root.join("copy");
         let origin = server.paths.root.join("etc/kubernetes/policy");
-        muster_client::cli::output::rename_file(&file, origin.display().to_string());
+        muster_client::cli::output::show_path_as(&file, origin.display().to_string());
 
         let put = PutArgs { file, kind: Some(FileKind::ServerFile), name: None };
         edit(&server, |draft| {

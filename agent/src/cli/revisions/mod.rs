@@ -99,7 +99,7 @@ pub(super) enum RevisionCommand {
 }
 
 impl RevisionCommand {
-    pub(super) fn only_shows(&self) -> bool {
+    pub(super) fn is_read_only(&self) -> bool {
         match self {
             Self::Get { .. } | Self::Diff { .. } | Self::History => true,
             Self::Export { to } => to.is_none(),
@@ -168,7 +168,7 @@ pub(super) fn confirm_fewer_servers(ctx: &Invocation, yes: bool) -> anyhow::Resu
     let Ok(loaded) = ctx.load() else { return Ok(()) };
     let configured = loaded.settings.servers;
     let wanted = usize::try_from(wanted)?;
-    if !ctx.record().is_ok_and(|record| record.is_member_server()) {
+    if !ctx.read_ledger().is_ok_and(|record| record.is_member_server()) {
         return Ok(());
     }
     // Also compare with the live servers, because other machines' files may ask for more. One extra server is

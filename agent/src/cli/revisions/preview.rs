@@ -14,7 +14,7 @@ use muster_core::types::{Phase, counted, listed};
 use muster_features::revisions::receipt::Overview;
 use muster_k3s::Paths;
 
-use crate::revisions::named_files::list_named;
+use crate::revisions::named_files::list_named_files;
 use crate::revisions::preview::Effects;
 
 pub(super) fn is_healthy(status: &Status) -> bool {
@@ -97,7 +97,7 @@ fn print_list(title: &str, items: &BTreeSet<String>) {
 pub(super) fn print_file_notes(before: &Revision, loaded: &Loaded) {
     let after = &loaded.revision;
     let paths = Paths::of(&loaded.settings);
-    let named = list_named(&paths, loaded);
+    let named = list_named_files(&paths, loaded);
 
     for name in before.differences(after).into_iter().filter(|name| after.files.contains_key(*name)) {
         let Ok(path) = path_of(&paths, name) else { continue };
@@ -122,7 +122,7 @@ pub(super) fn print_file_notes(before: &Revision, loaded: &Loaded) {
 
 /// The machines that the change brings in line with this server: they now differ from it in a value or a file that
 /// the next revision sets for all.
-pub(super) fn list_aligned(
+pub(super) fn list_machines_to_align(
     paths: &Paths,
     before: &Revision,
     after: &Revision,

@@ -41,7 +41,7 @@ fn submit_copy(
         let snapshot = Snapshot { submitted: copy, saved, overview, status };
 
         // If the service has consumed the request but holds the change back, submit it again at intervals.
-        let should_resubmit = snapshot.is_held()
+        let should_resubmit = snapshot.is_postponed()
             && clock::now() >= resubmit_at
             && fs::known_there(&REQUEST.path(&state_dir)).is_absent();
         if should_resubmit {

@@ -7,7 +7,7 @@ use muster_config::compare::describe_differences;
 use muster_config::find_setting;
 use muster_config::sources::revision::{check_name, masked};
 use muster_core::config::revisions::{Change, Revision, Revisions};
-use muster_core::types::{brief, span};
+use muster_core::types::{brief, format_duration};
 use muster_features::revisions::receipt::{Machine, describe_progress};
 use muster_sys::edge::clock;
 use serde::Serialize;
@@ -88,7 +88,7 @@ pub(super) fn print_differences(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 fn describe_change(change: &Change) -> String {
-    let age = span(clock::wall_seconds().saturating_sub(change.at_unix).try_into().unwrap_or(0));
+    let age = format_duration(clock::wall_seconds().saturating_sub(change.at_unix).try_into().unwrap_or(0));
     let mut text = format!("Revision {}, on {}, {age} ago\n", change.number, change.by);
 
     text.extend(change.restores.map(|number| format!("  undo: back to {}\n", describe_target(number))));

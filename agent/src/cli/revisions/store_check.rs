@@ -28,7 +28,7 @@ pub(super) fn warn_of_unusable_store(before: &Loaded, after: &Loaded) {
 
 fn changes_store(paths: &Paths, before: &Loaded, after: &Loaded) -> bool {
     let Some(store) = &after.settings.backups.store else { return false };
-    let mut files = store.credentials.iter().chain(&store.authority);
+    let mut files = store.credentials.iter().chain(&store.ca_file);
 
     before.settings.backups.store.as_ref() != Some(store)
         || files.any(|file| find_in_revision(paths, before, file) != find_in_revision(paths, after, file))
@@ -47,14 +47,14 @@ fn find_fault(after: &Loaded) -> anyhow::Result<Option<String>> {
     // The change's files are not installed yet, so the test uses temporary copies.
     let staging = tempfile::tempdir_in(&paths.state_dir)?;
     let mut staged = wanted.clone();
-    for (name, file) in [("key", &mut staged.credentials), ("authority", &mut staged.authority)] {
+    for (name, file) in [("key", &mut staged.credentials), ("authority", &mut staged.ca_file)] {
         let Some(file) = file else { continue };
         let Some(text) = find_in_revision(&paths, after, file) else { continue };
 
         let copy = staging.path().join(name);
         fs::write_volatile(&copy, text.as_bytes(), 0o600)?;
         // Messages show the file's real path instead of the copy's.
-        output::rename_file(&copy, file.display().to_string());
+        output::show_path_as(&copy, file.display().to_string());
         *file = copy;
     }
 

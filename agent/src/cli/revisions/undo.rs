@@ -12,7 +12,7 @@ use muster_config::compare::list_differences;
 use muster_core::config::revisions::{Revision, Revisions, Stage};
 use muster_sys::edge::clock;
 
-use super::change::{ChangeArgs, add_unchanged, back_up_result, require_server};
+use super::change::{ChangeArgs, add_nothing_changed, back_up_result, require_server};
 use super::preview::{is_healthy, print_effects};
 use super::progress::roll_out;
 use super::state::{find_highest_number, read_overview, read_stored};
@@ -31,7 +31,7 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
 
     // The overview may be missing: if Muster could not start since the boot, it knows no other machine.
     let overview = read_overview(ctx).unwrap_or_default();
-    let highest_number = find_highest_number(Some(&stored), &overview).map_err(add_unchanged)?;
+    let highest_number = find_highest_number(Some(&stored), &overview).map_err(add_nothing_changed)?;
     let status = ctx.status().ok();
     let name = status.as_ref().map_or("a server", |status| &status.node.name);
 
@@ -56,7 +56,7 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
     }
     lines.iter().for_each(|line| println!("  {line}"));
 
-    if let Err(cause) = checker.check_proposal(previous, &ctx.record()?) {
+    if let Err(cause) = checker.check_proposal(previous, &ctx.read_ledger()?) {
         paragraph!("Warning: {cause:#}.");
     }
     match effects.as_ref().zip(status.as_ref()) {

@@ -12,7 +12,7 @@ use muster_config::{Flags, ToFetch, to_fetch};
 use muster_core::types::{Rule, Why};
 use muster_sys::edge::{fs, http};
 
-use super::parked::{Parking, ready_and_alive};
+use super::parked::{ParkedReporter, notify_ready_and_alive};
 use crate::engine::report::metrics::Metrics;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -22,25 +22,25 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Fetches the missing files, however long it takes.
-pub(crate) async fn fetched(flags: &Flags) {
-    let mut parking = Parking::of_flags(flags);
+pub(crate) async fn fetch_missing_files(flags: &Flags) {
+    let mut parking = ParkedReporter::of_flags(flags);
     for wanted in to_fetch(Path::new("/")) {
         let mut backoff = INITIAL_BACKOFF;
         loop {
             match fetch_if_missing(&wanted).await {
                 Ok(false) => break,
                 Ok(true) => {
-                    if wanted.url.is_plain() {
+                    if wanted.url.is_plain_http() {
                         tracing::warn!(url = %wanted.url, "fetched over plain http: anyone on that network can read it and change it");
                     }
                     tracing::info!(url = %wanted.url, file = %wanted.file.display(), "fetched for this boot");
                     break;
                 }
-                Err(cause) => parking.report(why(&wanted, &cause), &Metrics::begin(None)),
+                Err(cause) => parking.report(why(&wanted, &cause), &Metrics::start(None)),
             }
             let mut left = backoff;
             while !left.is_zero() {
-                ready_and_alive();
+                notify_ready_and_alive();
                 let part = left.min(WATCHDOG_INTERVAL);
                 tokio::time::sleep(part).await;
                 left -= part;
@@ -65,7 +65,7 @@ async fn fetch_if_missing(wanted: &ToFetch) -> anyhow::Result<bool> {
         return Ok(false);
     }
     let bytes = get(wanted).await?;
-    wanted.accept(std::str::from_utf8(&bytes).ok().context("the content is not text")?)?;
+    wanted.check_download(std::str::from_utf8(&bytes).ok().context("the content is not text")?)?;
     fs::create_directory(wanted.file.parent().unwrap_or(Path::new("/")), 0o755)?;
     fs::write_volatile(&wanted.file, &bytes, if wanted.secret { 0o600 } else { 0o644 })?;
     Ok(true)
@@ -76,10 +76,10 @@ async fn get(wanted: &ToFetch) -> anyhow::Result<zeroize::Zeroizing<Vec<u8>>> {
     // Redirects are not followed, so that the content comes from the configured URL. No proxy is used, because the
     // boot server is on the local network.
     let response = http::web::get_direct(url, REQUEST_TIMEOUT).await;
-    let response = response.map_err(|error| http::why_failed(url, REQUEST_TIMEOUT, &error))?;
+    let response = response.map_err(|error| http::classify_error(url, REQUEST_TIMEOUT, &error))?;
     ensure!(response.status() == reqwest::StatusCode::OK, "it answered {}", response.status());
     let mut bytes = zeroize::Zeroizing::new(Vec::new());
-    match http::read_body(response, url, REQUEST_TIMEOUT, wanted.most_bytes(), &mut bytes).await {
+    match http::read_body(response, url, REQUEST_TIMEOUT, wanted.max_bytes(), &mut bytes).await {
         Ok(_) => Ok(bytes),
         Err(http::HttpError::TooLong { most_bytes, .. }) => {
             bail!("the content is longer than {most_bytes} bytes")

@@ -68,7 +68,7 @@ pub(crate) fn gate(
         );
         return Ok(FAILED);
     }
-    Started::note(&paths);
+    Started::record_start(&paths);
     if !watched {
         if let Err(error) = containerd::write_drop_in(&paths) {
             eprintln!("muster: images may not survive a power cut: {}", chain(&error));
@@ -76,7 +76,7 @@ pub(crate) fn gate(
         remove_stale_copies(&paths);
     }
     eprintln!("{GATE_OPENED}");
-    if let Some(line) = proxy::line(&paths)
+    if let Some(line) = proxy::build_warning(&paths)
         && role == K3sRole::Server
     {
         eprintln!("{line}");

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use muster_config::Flags;
-use muster_core::status::stuck;
+use muster_core::status::parked_status;
 use muster_core::types::{Instant, Why};
 use muster_sys::edge::clock;
 
@@ -11,7 +11,7 @@ use crate::engine::report::console::Console;
 use crate::engine::report::metrics::Metrics;
 
 /// Publishes why the node is parked: in the status file, the log, the console and the metrics, and to systemd.
-pub(crate) struct Parking<'a> {
+pub(crate) struct ParkedReporter<'a> {
     run_dir: &'a Path,
     cluster: &'a str,
     name: Option<&'a str>,
@@ -21,7 +21,7 @@ pub(crate) struct Parking<'a> {
     console: Option<Console>,
 }
 
-impl<'a> Parking<'a> {
+impl<'a> ParkedReporter<'a> {
     pub(crate) fn new(run_dir: &'a Path, cluster: &'a str, name: Option<&'a str>) -> Self {
         Self {
             run_dir,
@@ -49,22 +49,22 @@ impl<'a> Parking<'a> {
         let hostname =
             nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         let mut status =
-            stuck(self.cluster, self.name.unwrap_or(&hostname), vec![why], clock::wall_seconds());
+            parked_status(self.cluster, self.name.unwrap_or(&hostname), vec![why], clock::wall_seconds());
         status.commit = crate::COMMIT.map(str::to_owned);
         status.since_seconds = (now - *self.parked_since.get_or_insert(now)).as_secs_f64();
-        status.notes.extend(metrics.why());
+        status.notes.extend(metrics.find_fault());
         muster_report::file::write_status(&muster_report::file::status_path(self.run_dir), &status);
         if let Some(console) = &mut self.console {
             console.show(now, &status);
         }
         metrics.show(status, Vec::new);
-        ready_and_alive();
+        notify_ready_and_alive();
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Status(&line)]);
     }
 }
 
 /// Tells systemd that the service is ready and alive, so that it neither awaits nor kills a parked service.
-pub(crate) fn ready_and_alive() {
+pub(crate) fn notify_ready_and_alive() {
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready, sd_notify::NotifyState::Watchdog]);
 }
 
@@ -82,8 +82,9 @@ mod tests {
         let run_dir = tempfile::tempdir().unwrap();
         let minute = Duration::from_secs(60);
         let since = |parked_since: Option<Instant>| {
-            let mut parking = Parking { parked_since, ..Parking::new(run_dir.path(), "lab", Some("node1")) };
-            parking.report(Why::new(Rule::ConfigurationRefused, "a slip", ""), &Metrics::begin(None));
+            let mut parking =
+                ParkedReporter { parked_since, ..ParkedReporter::new(run_dir.path(), "lab", Some("node1")) };
+            parking.report(Why::new(Rule::ConfigurationRefused, "a slip", ""), &Metrics::start(None));
             let text = fs::read_text(&muster_report::file::status_path(run_dir.path())).unwrap().unwrap();
             let status: serde_json::Value = serde_json::from_str(&text).unwrap();
             status["since_seconds"].as_f64().unwrap()

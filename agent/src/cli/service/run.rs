@@ -11,7 +11,7 @@ use muster_k3s::settings::{K3sOnDisk, load_making_token};
 use muster_sys::edge::clock;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::parked::{Parking, ready_and_alive};
+use super::parked::{ParkedReporter, notify_ready_and_alive};
 use super::restart;
 use crate::engine::report::metrics::Metrics;
 use crate::engine::report::status_endpoint::serve_while_parked;
@@ -81,10 +81,10 @@ async fn serve_until_stopped(flags: &Flags) -> anyhow::Result<Ending> {
 
 /// Runs the control loop. The world is stored in `world_slot`, so that the caller can shut it down after a signal.
 async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> anyhow::Result<Ending> {
-    super::boot::fetched(flags).await;
+    super::boot::fetch_missing_files(flags).await;
     let loaded = await_valid_settings(flags).await;
     let watch = ConfigWatcher::of(&K3sOnDisk, Path::new("/"), Env::of_process(), flags, &loaded);
-    for why in loaded.why() {
+    for why in loaded.list_warnings() {
         tracing::warn!(rule = %why.rule, next = %why.next, "{}", why.detail);
     }
     for line in &loaded.overridden {
@@ -92,18 +92,19 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
     }
     let settings = loaded.settings.clone();
     // If an upgrade of Muster is due, try the new binary first. True means that it is now installed.
-    if crate::cli::upgrade::trial::run(&settings, ready_and_alive).await {
+    if crate::cli::upgrade::trial::run(&settings, notify_ready_and_alive).await {
         return Ok(Ending::RestartInPlace);
     }
     if !crate::cli::upgrade::trial::is_candidate() && migration::run().await == Migrated::NeedsRestart {
         tracing::info!("the service restarts under its new systemd unit");
         // Otherwise systemd would count the exit as a failed start.
-        ready_and_alive();
+        notify_ready_and_alive();
         return Ok(Ending::Exit);
     }
     tracing::info!(cluster = %settings.cluster, servers = settings.servers, token = %loaded.token_source, kind = settings.token.kind(), "configuration read");
-    let metrics = Metrics::begin(settings.metrics_listen);
-    let mut parking = Parking::new(&settings.run_dir, &settings.cluster, settings.node_name.as_deref());
+    let metrics = Metrics::start(settings.metrics_listen);
+    let mut parking =
+        ParkedReporter::new(&settings.run_dir, &settings.cluster, settings.node_name.as_deref());
     let mut rescue = Rescue::default();
     fallback::stop_checks().await;
     let world = loop {
@@ -116,7 +117,7 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
             Err(mut why) => {
                 if why.rule == Rule::NoNodeAddress {
                     // The operator is advised to change a setting, so exit and reload once the files have changed.
-                    let have_files_changed = !loaded.fingerprint.holds();
+                    let have_files_changed = !loaded.fingerprint.is_unchanged();
                     if have_files_changed {
                         return Ok(Ending::Exit);
                     }
@@ -124,7 +125,7 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
                 }
                 // The cluster's settings may be the cause. If `rescue` obtains newer ones, exit to load them. It
                 // must not write to a state directory that belongs to another Muster.
-                let is_foreign_state = why.is_any(&[Rule::AlreadyRunning, Rule::LedgerNewer]);
+                let is_foreign_state = why.has_any_rule(&[Rule::AlreadyRunning, Rule::LedgerNewer]);
                 if !is_foreign_state && rescue.update_settings(&Env::of_process(), flags) {
                     return Ok(Ending::Exit);
                 }
@@ -143,8 +144,8 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
         }
     };
     let world = world_slot.insert(world);
-    world.show_in(metrics);
-    world.watch(watch);
+    world.attach_metrics(metrics);
+    world.watch_config(watch);
     tracing::info!(address = %world.gossip_address(), "gossip listens");
     muster_core::engine::run(world, &settings).await;
     tracing::info!(
@@ -160,7 +161,7 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
 /// an exit.
 async fn await_valid_settings(flags: &Flags) -> Loaded {
     let env = Env::of_process();
-    let mut parking = Parking::of_flags(flags);
+    let mut parking = ParkedReporter::of_flags(flags);
     let mut rescue = Rescue::default();
     loop {
         let errors = match load_making_token(Path::new("/"), &env, flags, clock::random) {
@@ -169,10 +170,10 @@ async fn await_valid_settings(flags: &Flags) -> Loaded {
         };
         loop {
             // Report on every round, because a stale status would look like a hung service.
-            parking.report(errors.why(), &Metrics::begin(None));
+            parking.report(errors.why(), &Metrics::start(None));
             tokio::time::sleep(RETRY_DELAY).await;
             // Load again once the cluster's settings or the local files have changed.
-            if rescue.update_settings(&env, flags) || !errors.fingerprint.holds() {
+            if rescue.update_settings(&env, flags) || !errors.fingerprint.is_unchanged() {
                 break;
             }
         }

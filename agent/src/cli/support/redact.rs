@@ -176,7 +176,8 @@ fn find_secrets_in_config(text: &str) -> Vec<String> {
             _ => Vec::new(),
         }
     }
-    let mut found: Vec<String> = shapes::values(text).into_iter().map(|at| text[at].to_owned()).collect();
+    let mut found: Vec<String> =
+        shapes::find_values(text).into_iter().map(|at| text[at].to_owned()).collect();
     // A match may run on into a comment or the next value, so its first word counts as a secret, too.
     let first_words =
         found.iter().filter_map(|value| Some(value.split_once([',', ' ', '}', '\\'])?.0.to_owned()));

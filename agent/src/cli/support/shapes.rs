@@ -31,11 +31,11 @@ const AFTER_CONTAINER: &str = "} start failed in pod";
 
 /// The places of everything that may be a secret. They may overlap.
 pub(super) fn find(text: &str) -> Vec<Range<usize>> {
-    [private_keys(text), containers(text), values(text)].concat()
+    [private_keys(text), containers(text), find_values(text)].concat()
 }
 
 /// The places of single secrets: the values of secret names, passwords in URLs, and tokens.
-pub(super) fn values(text: &str) -> Vec<Range<usize>> {
+pub(super) fn find_values(text: &str) -> Vec<Range<usize>> {
     let mut found = Vec::new();
     let mut start = 0;
     let mut pair = NameAndValue::default();

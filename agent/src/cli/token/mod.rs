@@ -26,10 +26,10 @@ use muster_core::types::Secret;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 
-use self::passwords::Passwords;
+use self::passwords::PasswordOutcome;
 use super::backup;
 use super::recover::destroyed::ready_api;
-use super::rollout::{ServingServer, ask_agent};
+use super::rollout::{ServingServer, require_admission};
 
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
 const NO_CLUSTER_TOKEN: &str =
@@ -72,7 +72,7 @@ fn find_unfinished_rotation(state_dir: &Path, token: &Secret) -> Option<NextToke
     let next = next_token_file::FILE
         .read(state_dir)
         .assume_absent("if this file is unreadable, loading the settings fails first");
-    next.filter(|next| next.stage != Stage::Done && next.follows(token))
+    next.filter(|next| next.stage != Stage::Done && next.supersedes(token))
 }
 
 /// Begins the change, or finds the one in progress. Returns the new token.
@@ -89,7 +89,7 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
     token_rotation(server.settings.previous_token.is_some())
         .map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
     // After a leak the rotation is admitted as a repair, so that an attacker's machine cannot block it.
-    ask_agent(&server.status, if leaked { Operation::Repair } else { Operation::RotateToken })?;
+    require_admission(&server.status, if leaked { Operation::Repair } else { Operation::RotateToken })?;
     if !leaked {
         refuse_unfinished_removal(server)?;
     }
@@ -118,7 +118,7 @@ fn changes_passwords(server: &ServingServer<'_>, args: RotateArgs) -> anyhow::Re
     if args.keep_passwords {
         return Ok(false);
     }
-    if let Some(obstacle) = passwords::obstacle(&server.settings) {
+    if let Some(obstacle) = passwords::find_obstacle(&server.settings) {
         // After a leak, a partial rotation is better than none.
         if args.passwords || !args.leaked {
             bail!(
@@ -173,7 +173,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     let new = begin(&server, old, args)?;
     // The change continues without this command, so the token is printed before anything can interrupt it.
     print_token(ctx, new.expose())?;
-    if let Some(cause) = output::lost() {
+    if let Some(cause) = output::flush_and_find_error() {
         eprintln!("The new token could not be printed: {cause}. When the change is over: muster token show");
     }
     if !server
@@ -192,8 +192,8 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     }
     // Wait for the new role binding before the backup, so that a restore does not bring the old one back.
     let is_revoked = await_new_binding(ctx, &find_admin_group(&settings.cluster, &new))?;
-    if backup::outside(&settings).is_none() {
-        match backup::taken(ctx, &settings) {
+    if backup::refusal_if_external(&settings).is_none() {
+        match backup::make_manual_backup(ctx, &settings) {
             Ok(backup) => eprintln!("Backup {} was made. Only the new token decrypts it.", backup.id),
             Err(error) => eprintln!("No backup was made: {error:#}. Run: muster backup now"),
         }
@@ -220,11 +220,11 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
         bail!("the change that had begun keeps k3s's passwords. To change them, run this command again");
     }
     let outcome = if !has_new_passwords {
-        Passwords::Kept
+        PasswordOutcome::Kept
     } else if passwords::follow(&server, &settings, args.wait || Terminal::current().stderr)? {
-        Passwords::Changed
+        PasswordOutcome::Changed
     } else {
-        Passwords::Changing
+        PasswordOutcome::Changing
     };
 
     let rotation = next_token_file::FILE.read(state_dir).required("the new token is not saved")?;
@@ -239,5 +239,5 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
         eprintln!("\n{}", if rotation.leaked { WORKER_ADVICE_AFTER_LEAK } else { WORKER_ADVICE });
     }
     eprintln!("{}", passwords::describe_old_token(outcome));
-    Ok(if args.wait && outcome == Passwords::Changing { FAILED } else { DONE })
+    Ok(if args.wait && outcome == PasswordOutcome::Changing { FAILED } else { DONE })
 }

@@ -17,7 +17,7 @@ use crate::cli::rollout::ServingServer;
 /// How long the command waits for the new passwords. It is enough for the restarts of seven slow servers.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(1_200);
 
-pub(crate) fn obstacle(settings: &Settings) -> Option<String> {
+pub(crate) fn find_obstacle(settings: &Settings) -> Option<String> {
     let k3s = &settings.k3s;
     let change = PasswordChange {
         is_external: k3s.datastore.is_some(),
@@ -58,24 +58,24 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
 
 /// What has become of k3s's passwords when the command ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Passwords {
+pub(crate) enum PasswordOutcome {
     Changed,
     Changing,
     Kept,
 }
 
 /// Lists the access that the old token has lost and the access that it keeps, with the next step for each.
-pub(crate) fn describe_old_token(passwords: Passwords) -> String {
+pub(crate) fn describe_old_token(passwords: PasswordOutcome) -> String {
     let k3s = match passwords {
-        Passwords::Changed => {
+        PasswordOutcome::Changed => {
             "The old token and the old worker token no longer open Muster or k3s.\n\nThe old token still opens:"
         }
-        Passwords::Changing => {
+        PasswordOutcome::Changing => {
             "The old token still opens:
   k3s, until every server has restarted with the new passwords. Give a server
   that is off the new token, or let it be replaced: the restarts wait for it."
         }
-        Passwords::Kept => {
+        PasswordOutcome::Kept => {
             "The old token still opens:
   k3s itself, because its passwords and the worker token have not changed.
   Whoever has them can add an agent, and with etcd become an administrator.

@@ -53,7 +53,7 @@ pub(crate) fn has_musters_unit(root: &Path) -> Result<Option<bool>, Unread> {
 
 /// The files of k3s. Its units come last, because a second attempt needs them to see that this k3s is
 /// Muster's.
-pub(crate) fn of_k3s(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn list_k3s_paths(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<PathBuf>> {
     let aside = discarded::list(&paths.data_dir)?;
     let mut files: Vec<PathBuf> = aside.into_iter().map(|aside| aside.path).collect();
     files.extend(
@@ -74,7 +74,7 @@ pub(crate) fn of_k3s(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<Pa
 }
 
 /// The files of Muster. The program comes last, so that the command can be run again.
-pub(crate) fn of_muster(paths: &Paths) -> Vec<PathBuf> {
+pub(crate) fn list_muster_paths(paths: &Paths) -> Vec<PathBuf> {
     // A state directory without "muster" in its name stays, because other programs may share it.
     let is_exclusive =
         paths.state_dir.file_name().is_some_and(|name| name.to_string_lossy().contains("muster"));
@@ -122,7 +122,7 @@ fn delete(path: &Path, mounts: &Mounts) -> anyhow::Result<()> {
             path.display()
         );
     }
-    if !mounts.begins(path) {
+    if !mounts.is_file_system_root(path) {
         return Ok(fs::remove_tree(path)?);
     }
     let names = fs::known_names(path).into_result()?.unwrap_or_default();
@@ -159,12 +159,12 @@ mod tests {
             "etc/rancher/rke2/config.yaml",
         ];
         let (root, paths) = host(&[&goes[..], &stays[..]].concat());
-        for file in [of_k3s(&paths, false).unwrap(), of_muster(&paths)].concat() {
+        for file in [list_k3s_paths(&paths, false).unwrap(), list_muster_paths(&paths)].concat() {
             delete(&file, &Mounts::default()).unwrap();
         }
         assert!(goes.iter().all(|file| !root.path().join(file).exists()));
         assert!(stays.iter().all(|file| root.path().join(file).exists()));
-        assert_eq!(of_k3s(&paths, true).unwrap(), [paths.data_dir.join(VOLUMES)]);
+        assert_eq!(list_k3s_paths(&paths, true).unwrap(), [paths.data_dir.join(VOLUMES)]);
     }
 
     #[test]
@@ -175,7 +175,7 @@ mod tests {
 
         let kept =
             Vec::from_iter(discarded::find(&paths.data_dir).unwrap().into_iter().map(|aside| aside.path));
-        for file in of_k3s(&paths, false).unwrap() {
+        for file in list_k3s_paths(&paths, false).unwrap() {
             delete_except(&file, &kept, &Mounts::default()).unwrap();
         }
         assert!(stays.iter().all(|file| root.path().join(file).exists()));

@@ -16,7 +16,7 @@ use muster_sys::edge::{clock, fs};
 const PREFIX: &str = "uninstalled-";
 const BACKUPS: &str = "backups";
 
-pub(crate) struct Kept {
+pub(crate) struct KeptFiles {
     /// Absent on a worker, whose token decrypts nothing.
     token: Known<Secret>,
     /// Data that was moved aside earlier. It is listed before the machine leaves, because leaving also moves the
@@ -25,7 +25,7 @@ pub(crate) struct Kept {
     directory: PathBuf,
 }
 
-impl Kept {
+impl KeptFiles {
     pub(crate) fn find(ctx: &Invocation, paths: &Paths) -> anyhow::Result<Self> {
         let token = match ctx.settings() {
             Ok(settings) => settings.token.cluster().cloned().map_or(Known::Absent, Known::Yes),
@@ -111,7 +111,7 @@ fn list_names(directory: &Path) -> anyhow::Result<Vec<String>> {
 mod tests {
     use muster_sys::edge::fs::mounts::Mounts;
 
-    use super::super::installed::{delete_except, of_muster};
+    use super::super::installed::{delete_except, list_muster_paths};
     use super::*;
 
     /// Uninstalls a Muster that has a backup. Returns the root and the new directory.
@@ -125,9 +125,9 @@ mod tests {
         }
         fs::create_directory(&root.path().join("etc/muster"), 0o700).unwrap();
 
-        let plan = Kept::with_token(token, &paths).unwrap();
+        let plan = KeptFiles::with_token(token, &paths).unwrap();
         let kept = plan.put_aside(&paths).unwrap();
-        for file in of_muster(&paths) {
+        for file in list_muster_paths(&paths) {
             delete_except(&file, &kept, &Mounts::default()).unwrap();
         }
         assert!(plan.directory.join("backups/a.muster-backup").exists());

@@ -31,13 +31,13 @@ use muster_core::types::Known;
 use muster_host::{LocalMachine, StepReport, Tree};
 use muster_k3s::service::leftovers;
 use muster_k3s::settings::explicit_settings;
-use muster_k3s::{PACKAGED, Paths};
+use muster_k3s::{PACKAGED_MUSTER, Paths};
 use muster_sys::edge::fs::mounts::Mounts;
 use muster_sys::edge::systemd::{self, Init};
 use muster_sys::edge::{clock, fs};
 use muster_sys::ledger;
 
-use self::kept::Kept;
+use self::kept::KeptFiles;
 use super::remove::wipe_check::WipeCheck;
 use super::remove::{leave, reset};
 use crate::engine::requests;
@@ -75,7 +75,7 @@ struct Uninstall {
     exit: Exit,
     check: WipeCheck,
     /// The backups, token and old data that survive. `None` with `--purge`.
-    kept: Option<Kept>,
+    kept: Option<KeptFiles>,
 }
 
 pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result<u8> {
@@ -94,7 +94,7 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
         owns_k3s: owns_k3s(&paths, has_data)?,
         exit: if args.give_up_cluster { Exit::None } else { exit },
         check: WipeCheck::new(ctx, &paths, None, args.give_up_cluster),
-        kept: if args.purge { None } else { Some(Kept::find(ctx, &paths)?) },
+        kept: if args.purge { None } else { Some(KeptFiles::find(ctx, &paths)?) },
         paths,
     };
     let leaves = plan.exit == Exit::Leave;
@@ -127,7 +127,9 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
     if plan.exit != Exit::None && role == Some(Role::Agent) {
         println!("To delete this machine's Node, on a server: muster remove {name}");
     }
-    if fs::known_there(Path::new(PACKAGED)).assume_absent("at worst, the hint below is not printed").is_some()
+    if fs::known_there(Path::new(PACKAGED_MUSTER))
+        .assume_absent("at worst, the hint below is not printed")
+        .is_some()
     {
         println!("Its package is still installed: apt purge muster, or rpm -e muster");
     }
@@ -158,7 +160,7 @@ fn owns_k3s(paths: &Paths, has_data: bool) -> anyhow::Result<bool> {
 fn leave(ctx: &Invocation, state_dir: &Path, ignores_budgets: bool) -> anyhow::Result<bool> {
     let had_earlier_request = !requests::read::<LeaveRequest>(state_dir).is_absent();
     let request = LeaveRequest::by_person("muster uninstall", ignores_budgets, clock::wall_seconds());
-    let follow = Follow { settle: FAREWELL_PERIOD, prints_receipt: false, ..Follow::default() };
+    let follow = Follow { settle_time: FAREWELL_PERIOD, prints_receipt: false, ..Follow::default() };
     let code = leave::order_to_leave(ctx, &request, follow)?.code;
     if code != DONE && !had_earlier_request {
         requests::withdraw::<LeaveRequest>(state_dir)?;
@@ -213,7 +215,7 @@ impl Uninstall {
             } else {
                 "stay. To delete them, add --delete-volumes"
             };
-            leave::name_volumes(data_dir, fate);
+            leave::print_local_volumes(data_dir, fate);
         }
     }
 
@@ -247,11 +249,11 @@ impl Uninstall {
         let paths = &self.paths;
         let kept = self.kept.as_ref().map(|kept| kept.put_aside(paths)).transpose()?.unwrap_or_default();
         if wipe_permission.is_some() {
-            for leftover in leftovers::end(&paths.data_dir).await {
+            for leftover in leftovers::remove_all(&paths.data_dir).await {
                 eprintln!("This is left until the next reboot: {leftover}");
             }
             println!("[x] End the pods");
-            delete(&installed::of_k3s(paths, self.args.delete_volumes)?, &kept)?;
+            delete(&installed::list_k3s_paths(paths, self.args.delete_volumes)?, &kept)?;
             for directory in [&*paths.data_dir, Path::new("/var/lib/rancher"), Path::new("/etc/rancher")] {
                 // The directory stays if it holds anything else.
                 let _ = fs::remove_directory(directory);
@@ -271,7 +273,7 @@ impl Uninstall {
             }
             println!("[x] Undo the changes to this host");
         }
-        delete(&installed::of_muster(paths), &kept)?;
+        delete(&installed::list_muster_paths(paths), &kept)?;
         kept::report(&kept);
         let may_be_shared = !paths.state_dir.to_string_lossy().contains("muster");
         if may_be_shared && !fs::known_there(&paths.state_dir).is_absent() {

@@ -67,7 +67,7 @@ pub(crate) fn follow_founding(ctx: &Invocation, kind: OrderKind, era: u64, wait:
     let answer = follow_order(ctx, Follow { wait, ..Follow::default() }, &mut |status| {
         // Muster records the founding in the ledger, and then deletes the request. Reading in the opposite order
         // keeps a founding that begins right now from looking like an expired request.
-        if requests::read::<OpenRequest>(&run_dir).is_absent() && ctx.record().is_ok_and(has_not_begun) {
+        if requests::read::<OpenRequest>(&run_dir).is_absent() && ctx.read_ledger().is_ok_and(has_not_begun) {
             let blocker = Blocker::new(Cause::Cancelled, "the request has expired, and there is no cluster");
             return Receipt::new(id.clone(), State::Refused(blocker.with_advice("see muster why")));
         }
@@ -88,7 +88,7 @@ fn id(status: &Status) -> OrderId {
 /// a Ready Node may still start no pod, for example without a registry.
 pub(super) fn find_pod_test(status: &Status) -> Option<&Why> {
     let is_own = |why: &Why| why.machine.as_deref() == Some(&*status.node.name);
-    status.why.iter().find(|why| why.is_any(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
+    status.why.iter().find(|why| why.has_any_rule(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
 }
 
 /// The obstacle that ends the command: the machine is parked, or its test pod failed.

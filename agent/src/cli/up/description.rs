@@ -17,7 +17,7 @@ pub(in crate::cli) fn install(ctx: &Invocation, file: Option<&Path>) -> anyhow::
     let description = Description::read(file)?;
 
     // A member is left unchanged, because a script that repeats the command would make it differ from its cluster.
-    if ctx.record().is_ok_and(|record| record.certificate.is_some()) {
+    if ctx.read_ledger().is_ok_and(|record| record.certificate.is_some()) {
         let file = file.display();
         eprintln!(
             "This machine is in a cluster, so {file} is not installed. To apply it: muster config apply {file}"

@@ -6,7 +6,7 @@ use serde_json::Value as Json;
 use toml_edit::{Array, DocumentMut, Item, Table, Value};
 
 /// Returns the drop-in's text `old` with these settings merged in. Its other settings and its comments stay.
-pub(crate) fn over(old: &str, settings: &[(&str, Json)]) -> anyhow::Result<String> {
+pub(crate) fn merge_settings(old: &str, settings: &[(&str, Json)]) -> anyhow::Result<String> {
     let head = if old.trim().is_empty() { "# Written by muster up.\n" } else { "" };
     let mut document: DocumentMut = old.parse().context("the settings that are kept there are not TOML")?;
     for (name, value) in settings {
@@ -35,7 +35,7 @@ pub(crate) fn over(old: &str, settings: &[(&str, Json)]) -> anyhow::Result<Strin
 }
 
 /// The dotted names of the settings in the drop-in `old` that `settings` does not set again.
-pub(crate) fn others(old: &str, settings: &[(&str, Json)]) -> Vec<String> {
+pub(crate) fn list_other_settings(old: &str, settings: &[(&str, Json)]) -> Vec<String> {
     let Ok(document) = old.parse::<DocumentMut>() else { return Vec::new() };
     let old_names = document.iter().flat_map(|(name, item)| match item.as_table_like() {
         Some(table) => table.iter().map(|(key, _)| format!("{name}.{key}")).collect(),
@@ -67,20 +67,20 @@ mod tests {
             ("seeds", json!(["a", "b"])),
             ("k3s.sources", json!(["/root/k3s"])),
         ];
-        let text = over("", &first).unwrap();
+        let text = merge_settings("", &first).unwrap();
         let wanted = "# Written by muster up.\nservers = 1\nnode-name = 'pack\"1'\nseeds = [\"a\", \"b\"]\n\n[k3s]\nsources = [\"/root/k3s\"]\n";
         assert_eq!(text, wanted);
-        assert_eq!(over(&text, &[]).unwrap(), text);
+        assert_eq!(merge_settings(&text, &[]).unwrap(), text);
         let by_hand = text.replace("servers = 1\n", "servers = 1 # for now\nzone = \"a\"\n");
         let second = [("servers", json!(3)), ("k3s.version", json!("v1.33.1+k3s1"))];
-        let text = over(&by_hand, &second).unwrap();
+        let text = merge_settings(&by_hand, &second).unwrap();
         let wanted = wanted.replace("servers = 1\n", "servers = 3 # for now\nzone = \"a\"\n")
             + "version = \"v1.33.1+k3s1\"\n";
         assert_eq!(text, wanted);
-        assert_eq!(others(&by_hand, &second), ["zone", "node-name", "seeds", "k3s.sources"]);
+        assert_eq!(list_other_settings(&by_hand, &second), ["zone", "node-name", "seeds", "k3s.sources"]);
         // A dotted key, as a person might write it.
         assert_eq!(
-            over("k3s.version = \"x\"\n", &[("k3s.version", json!("y"))]).unwrap(),
+            merge_settings("k3s.version = \"x\"\n", &[("k3s.version", json!("y"))]).unwrap(),
             "k3s.version = \"y\"\n"
         );
     }

@@ -17,9 +17,9 @@ use muster_config::Env;
 use muster_core::config::Settings;
 use muster_core::status::Status;
 use muster_host::{Scope, Tree};
-use muster_k3s::release::fetch::{AskVersion, RunBinary};
+use muster_k3s::release::fetch::{BinaryRunner, RunBinary};
 use muster_k3s::settings::{load, load_making_token};
-use muster_k3s::{PACKAGED, program};
+use muster_k3s::{PACKAGED_MUSTER, program};
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::{self, text};
 use muster_sys::edge::net::netif::find_public_address;
@@ -51,7 +51,7 @@ pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Res
     require_root("muster up installs a service")?;
     // If only the token is missing, one is generated below. Such a machine cannot belong to an existing cluster.
     let is_new_cluster = load(Path::new("/"), &Env::of_command(), &ctx.flags)
-        .is_err_and(|errors| errors.lone_token().is_some());
+        .is_err_and(|errors| errors.path_for_generated_token().is_some());
     let loaded = load_making_token(Path::new("/"), &Env::of_command(), &ctx.flags, clock::random)?;
     if ctx.flags.config_dir.is_some() {
         bail!(
@@ -100,7 +100,7 @@ fn has_created_cluster(status: &Status) -> bool {
 /// the kernel module is available. Without the module, the service later asks the operator to choose.
 fn needs_wireguard(settings: &Settings) -> bool {
     let Ok(choice) = node_address(settings) else { return false };
-    if settings.k3s.flannel_backend_named || !matches!(find_public_address(choice.ip), Ok(Some(_))) {
+    if settings.k3s.is_flannel_backend_explicit || !matches!(find_public_address(choice.ip), Ok(Some(_))) {
         return false;
     }
     let files = muster_host::probe_as(&Tree::new(Path::new("/")), Scope::Live).files;
@@ -115,10 +115,10 @@ fn save_flags(flags: &[(&str, serde_json::Value)], verbose: bool) -> anyhow::Res
     if flags.is_empty() {
         return Ok(());
     }
-    let old = text::read(Path::new(SAVED_FLAGS_FILE), text::MOST)
+    let old = text::read(Path::new(SAVED_FLAGS_FILE), text::MAX_TEXT_BYTES)
         .with_context(|| format!("cannot read {SAVED_FLAGS_FILE}"))?;
     let old = old.unwrap_or_default();
-    let new = kept::over(&old, flags)
+    let new = kept::merge_settings(&old, flags)
         .with_context(|| format!("cannot change {SAVED_FLAGS_FILE}; nothing was changed"))?;
     if new != old {
         fs::write_atomic(Path::new(SAVED_FLAGS_FILE), new.as_bytes(), 0o644)?;
@@ -126,7 +126,7 @@ fn save_flags(flags: &[(&str, serde_json::Value)], verbose: bool) -> anyhow::Res
     if verbose {
         println!("saved these flags in {SAVED_FLAGS_FILE}");
     }
-    let others = kept::others(&old, flags);
+    let others = kept::list_other_settings(&old, flags);
     if !others.is_empty() {
         println!("still in force from earlier calls: {}", others.join(", "));
     }
@@ -135,7 +135,7 @@ fn save_flags(flags: &[(&str, serde_json::Value)], verbose: bool) -> anyhow::Res
 
 fn install_binary(verbose: bool) -> anyhow::Result<()> {
     // A package's binary stays where it is: its unit calls it there.
-    if std::env::current_exe().is_ok_and(|program| program == Path::new(PACKAGED)) {
+    if std::env::current_exe().is_ok_and(|program| program == Path::new(PACKAGED_MUSTER)) {
         return Ok(());
     }
     let bytes = fs::read(Path::new("/proc/self/exe"))?.context("this binary cannot be read")?;
@@ -177,7 +177,9 @@ fn make_runnable(program: &Path) -> anyhow::Result<()> {
 fn packaged_program() -> anyhow::Result<Option<PathBuf>> {
     for unit in ["/etc/systemd/system/muster.service", "/usr/lib/systemd/system/muster.service"] {
         if let Some(unit) = fs::read_text(Path::new(unit))? {
-            return Ok(program_of(&unit).map(PathBuf::from).filter(|program| program == Path::new(PACKAGED)));
+            return Ok(program_of(&unit)
+                .map(PathBuf::from)
+                .filter(|program| program == Path::new(PACKAGED_MUSTER)));
         }
     }
     Ok(None)
@@ -229,8 +231,8 @@ mod tests {
     #[test]
     fn the_program_of_a_service_is_known_by_its_unit() {
         assert_eq!(program_of(SYSTEMD_UNIT), Some(BINARY));
-        let packaged = SYSTEMD_UNIT.replace(BINARY, PACKAGED);
-        assert_eq!(program_of(&packaged), Some(PACKAGED));
+        let packaged = SYSTEMD_UNIT.replace(BINARY, PACKAGED_MUSTER);
+        assert_eq!(program_of(&packaged), Some(PACKAGED_MUSTER));
         assert_eq!(program_of("[Service]\nType=notify\n"), None);
     }
 }

@@ -61,7 +61,7 @@ impl ReasonLog {
         }
 
         if !advice.is_empty() && self.advice_due_at.take_if(|at| elapsed >= *at).is_some() {
-            println!("{:9}  {:10} next: {}", "", "", explain::on_this_machine(advice));
+            println!("{:9}  {:10} next: {}", "", "", explain::with_local_doc_paths(advice));
         }
     }
 }

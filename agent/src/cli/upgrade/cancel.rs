@@ -4,7 +4,7 @@
 use anyhow::anyhow;
 use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
-use muster_core::order::check::machines::{cancel_k3s, cancel_muster};
+use muster_core::order::check::machines::{plan_k3s_cancellation, plan_muster_cancellation};
 use muster_core::order::rollout::awaited_machines;
 use muster_core::status::Status;
 use muster_core::types::{MusterProgress, Upgrade};
@@ -12,14 +12,14 @@ use muster_core::types::{MusterProgress, Upgrade};
 use super::request;
 use crate::cli::rollout::ServingServer;
 use crate::engine::requests;
-use crate::features::muster_upgrade::progress;
+use crate::features::muster_upgrade::read_progress;
 
 pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     let ServingServer { settings, record, status, .. } =
         &ServingServer::here(ctx, "muster upgrade --cancel")?;
-    let configured = settings.k3s.version_named.then_some(&*settings.k3s.version);
+    let configured = settings.k3s.is_version_explicit.then_some(&*settings.k3s.version);
     let wanted = request(ctx, status);
-    let muster_progress = progress(&settings.state_dir, record);
+    let muster_progress = read_progress(&settings.state_dir, record);
     let k3s = k3s_cancellation(status, wanted.as_ref(), configured);
     let muster = muster_cancellation(status, muster_progress.as_ref());
     if let (Ok(Some(cancellation)), Some(wanted)) = (&k3s, &wanted) {
@@ -52,7 +52,7 @@ fn k3s_cancellation(
     wanted: Option<&Upgrade>,
     configured: Option<&str>,
 ) -> Result<Option<Upgrade>, String> {
-    cancel_k3s(&awaited_machines(status), wanted, configured)
+    plan_k3s_cancellation(&awaited_machines(status), wanted, configured)
 }
 
 /// The request that cancels the upgrade of Muster, or `None` if none is under way.
@@ -60,7 +60,7 @@ fn muster_cancellation(
     status: &Status,
     muster_progress: Option<&MusterProgress>,
 ) -> Result<Option<MusterProgress>, String> {
-    cancel_muster(&awaited_machines(status), muster_progress)
+    plan_muster_cancellation(&awaited_machines(status), muster_progress)
 }
 
 #[cfg(test)]
@@ -99,13 +99,15 @@ mod tests {
     fn a_withdrawn_muster_is_replaced_by_a_release_that_nobody_installs() {
         let (cluster_id, sums) = (ClusterId::from_digest(&[1; 32]), Default::default());
         let release = MusterRelease { number: 4, version: "9.0.0".to_owned(), cluster: cluster_id, sums };
-        let of = |status: &Status, stage| muster_cancellation(status, Some(&release.clone().at(stage, "")));
+        let of = |status: &Status, stage| {
+            muster_cancellation(status, Some(&release.clone().into_progress(stage, "")))
+        };
         let mut status = cluster();
         let instead = of(&status, MusterStage::Done).unwrap().unwrap();
         assert!(instead.release > release && of(&status, MusterStage::Trial).is_err());
-        assert_eq!(after_fetching(instead.release.clone(), Installed::OtherProcessor, None), instead);
+        assert_eq!(after_fetching(instead.release.clone(), Installed::OtherArchitecture, None), instead);
         assert_eq!(muster_cancellation(&status, Some(&instead)).unwrap(), None);
-        let done = release.clone().at(MusterStage::Done, "");
+        let done = release.clone().into_progress(MusterStage::Done, "");
         status.peers.iter_mut().for_each(|peer| peer.muster = Some(Box::new(done.clone())));
         status.wanted.muster = Some(done);
         assert_eq!(of(&status, MusterStage::Done).unwrap(), None);

@@ -22,10 +22,10 @@ use muster_core::order::Stage;
 use muster_core::order::rollout::{awaited_machines, describe_k3s_step, list_at_stage, read_k3s_upgrade};
 use muster_core::status::{Status, StatusPeer};
 use muster_core::types::{MusterProgress, MusterStage, Rule, Sha256, Upgrade, Why, brief, columns};
-use muster_k3s::release::{Arch, self_verified};
+use muster_k3s::release::{Arch, list_self_verified_mirrors};
 use serde::Serialize;
 
-use super::rollout::{ServingServer, ask_agent};
+use super::rollout::{ServingServer, require_admission};
 use crate::engine::requests;
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -234,13 +234,13 @@ fn describe_muster_upgrade(machines: &[StatusPeer]) -> Option<String> {
 fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     let status = &ctx.status()?;
     let reasons: Vec<&Why> =
-        status.why.iter().chain(&status.host).filter(|why| why.is_any(UPGRADE_RULES)).collect();
+        status.why.iter().chain(&status.host).filter(|why| why.has_any_rule(UPGRADE_RULES)).collect();
     let wanted = request(ctx, status);
     if ctx.json {
         print_json(&serde_json::json!({ "wanted": wanted, "machines": machines(status), "why": reasons }))?;
         return Ok(DONE);
     }
-    print!("{}", terminal::screen::fitted(&table(status, wanted.as_ref())));
+    print!("{}", terminal::screen::fit_to_terminal(&table(status, wanted.as_ref())));
     for why in reasons {
         paragraph!("{}: {}\n  next: {}", why.rule, why.detail, why.next);
     }
@@ -260,16 +260,16 @@ fn k3s(
     reserve_stdout(ctx);
     let here = ServingServer::here(ctx, "muster upgrade k3s")?;
     let ServingServer { settings, record, status, .. } = &here;
-    ask_agent(status, Operation::UpgradeK3s)?;
+    require_admission(status, Operation::UpgradeK3s)?;
     let configured = &*settings.k3s.version;
     let servers = machines(status).into_iter().filter(|machine| machine.role == Role::Server);
     let unpinned = K3sSettings { version: release.to_owned(), sha256: None, ..settings.k3s.clone() };
     let upgrade = K3sUpgrade {
         release,
-        named: settings.k3s.version_named.then_some(configured),
+        configured_release: settings.k3s.is_version_explicit.then_some(configured),
         running: servers.filter_map(|machine| machine.runs).collect(),
         pinned: (settings.k3s.sha256.is_some() && sums.is_empty()).then_some(configured),
-        mirror: self_verified(&unpinned).first().map(ToString::to_string),
+        mirror: list_self_verified_mirrors(&unpinned).first().map(ToString::to_string),
     };
     let is_new = !upgrade.running.contains(&release);
     upgrade.check().map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
@@ -285,7 +285,7 @@ fn k3s(
         super::backup::rehearse_release(ctx, settings, &K3sSettings { sha256, ..unpinned })?;
     }
     here.back_up()?;
-    let number = record.wanted().map_or(0, |wanted| wanted.number) + 1;
+    let number = record.wanted_upgrade().map_or(0, |wanted| wanted.number) + 1;
     let outage = here.restart_stops_api();
     let upgrade = Upgrade { outage, sums, ..Upgrade::new(number, release, here.cluster.clone()) };
 
@@ -297,7 +297,7 @@ fn k3s(
         println!("To withdraw the request: muster upgrade --cancel");
         Ok(())
     };
-    let follow = Follow { wait, settle: SETTLE_PERIOD, ..Follow::default() };
+    let follow = Follow { wait, settle_time: SETTLE_PERIOD, ..Follow::default() };
     let answer = submit_and_follow(ctx, follow, submit, |status| read_k3s_upgrade(status, &upgrade))?;
     Ok(answer.conclude(&format!("Done: every machine that answers runs k3s {release}."), SEE_PROGRESS))
 }
@@ -364,7 +364,7 @@ mod tests {
         let (id, sums) = (ClusterId::from_digest(&[1; 32]), BTreeMap::new());
         let release =
             muster_core::types::MusterRelease { number: 1, version: "9.0.0".to_owned(), cluster: id, sums };
-        let done = release.at(MusterStage::Done, "");
+        let done = release.into_progress(MusterStage::Done, "");
 
         let mut status = cluster();
         status.wanted.muster = Some(done.clone());

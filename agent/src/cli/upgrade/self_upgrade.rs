@@ -12,33 +12,36 @@ use muster_client::cli::runtime;
 use muster_core::decide::admission::Operation;
 use muster_core::decide::admission::requirements::muster_upgrade;
 use muster_core::order::rollout::{awaited_machines, list_at_stage, read_muster_upgrade};
-use muster_core::types::version::{is_supported, too_old};
+use muster_core::types::version::{explain_too_old, is_supported};
 use muster_core::types::{MusterProgress, MusterRelease, MusterStage, listed};
 use muster_k3s::release::{Arch, check_elf};
 use muster_sys::edge::{exec, fs};
 
 use super::SEE_PROGRESS;
-use crate::cli::rollout::{ServingServer, ask_agent};
+use crate::cli::rollout::{ServingServer, require_admission};
 use crate::engine::requests;
-use crate::features::muster_upgrade::{MAX_PROGRAM_BYTES, progress, store};
+use crate::features::muster_upgrade::{MAX_PROGRAM_BYTES, read_progress, save_program};
 
 pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
     let server = ServingServer::here(ctx, "muster upgrade muster")?;
-    ask_agent(&server.status, Operation::UpgradeMuster)?;
+    require_admission(&server.status, Operation::UpgradeMuster)?;
     let release =
         release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
 
-    if release.compared_to_own().is_lt() {
+    if release.compare_to_running_version().is_lt() {
         bail!(prepare_downgrade(
             &server.settings.state_dir,
-            progress(&server.settings.state_dir, &server.record),
+            read_progress(&server.settings.state_dir, &server.record),
             &release.version
         )?);
     }
 
     let submit = || {
-        requests::submit(&server.settings.state_dir, &release.clone().at(MusterStage::Fetching, ""))?;
+        requests::submit(
+            &server.settings.state_dir,
+            &release.clone().into_progress(MusterStage::Fetching, ""),
+        )?;
         paragraph!(
             "Every server gets Muster {} now. They try it one at a time, and the agents follow. k3s keeps running.",
             release.version
@@ -65,7 +68,7 @@ fn prepare_downgrade(state_dir: &Path, last: Option<MusterProgress>, older: &str
         format!("Muster {older} is older than this one. To go back, run its muster up on each machine");
 
     if let Some(last) = last.map(|last| last.release).filter(|last| !last.is_cancellation()) {
-        requests::submit(state_dir, &last.cancellation().at(MusterStage::Done, ""))?;
+        requests::submit(state_dir, &last.cancellation().into_progress(MusterStage::Done, ""))?;
         text += &format!(
             ". New machines no longer fetch Muster {} from the servers. To undo that, run this command with that binary",
             last.version
@@ -77,7 +80,7 @@ fn prepare_downgrade(state_dir: &Path, last: Option<MusterProgress>, older: &str
 /// Checks the binaries and builds the next release from them. They are stored unless they are a downgrade.
 fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<MusterRelease> {
     let state_dir = &server.settings.state_dir;
-    let last_upgrade = progress(state_dir, &server.record);
+    let last_upgrade = read_progress(state_dir, &server.record);
     let (mut programs, mut version) = (BTreeMap::new(), None);
     for file in files {
         let (arch, bytes) = read(file).with_context(|| file.display().to_string())?;
@@ -99,12 +102,12 @@ fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<Must
     };
     // This fails while the last upgrade is still on trial here.
     muster_upgrade(last_upgrade.map(|last_upgrade| last_upgrade.stage)).map_err(anyhow::Error::msg)?;
-    if release.compared_to_own().is_lt() {
+    if release.compare_to_running_version().is_lt() {
         return Ok(release);
     }
 
     for (arch, bytes) in programs {
-        release.sums.insert(arch, store(state_dir, &bytes)?);
+        release.sums.insert(arch, save_program(state_dir, &bytes)?);
     }
     Ok(release)
 }
@@ -138,7 +141,7 @@ fn version_of(program: &str) -> anyhow::Result<String> {
 
 fn check_compatibility(program: &str, version: &str) -> anyhow::Result<()> {
     if !is_supported(Some(version)) {
-        bail!("{}", too_old("it").detail);
+        bail!("{}", explain_too_old("it").detail);
     }
     let shown = run_binary(program, &["config", "show"]);
     shown.map(drop).context("it refuses the configuration of this machine, or the cluster's settings")
@@ -165,7 +168,11 @@ mod tests {
         let cluster = muster_core::types::ClusterId::from_digest(&[1; 32]);
         let release =
             MusterRelease { number: 4, version: "9.0.0".to_owned(), cluster, sums: BTreeMap::new() };
-        let said = prepare_downgrade(state.path(), Some(release.clone().at(MusterStage::Done, "")), "0.7.0");
+        let said = prepare_downgrade(
+            state.path(),
+            Some(release.clone().into_progress(MusterStage::Done, "")),
+            "0.7.0",
+        );
         assert!(said.unwrap().contains("no longer fetch Muster 9.0.0"));
 
         let withdrawn = saved().unwrap();

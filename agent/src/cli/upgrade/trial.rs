@@ -18,7 +18,7 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 
 use crate::engine::requests;
-use crate::features::muster_upgrade::stored;
+use crate::features::muster_upgrade::read_stored_program;
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -42,8 +42,8 @@ pub(crate) async fn run(settings: &Settings, feed_watchdog: fn()) -> bool {
     }
     let verdict = try_candidate(settings, &progress.release, &candidate, feed_watchdog).await;
     let result = match verdict.and_then(|()| Ok(fs::rename(&candidate, &installed)?)) {
-        Ok(()) => progress.release.at(MusterStage::Done, ""),
-        Err(error) => progress.release.at(MusterStage::Failed, &format!("{error:#}")),
+        Ok(()) => progress.release.into_progress(MusterStage::Done, ""),
+        Err(error) => progress.release.into_progress(MusterStage::Failed, &format!("{error:#}")),
     };
     tracing::warn!("Muster {result}");
     let saved = fs::remove(&candidate).map_err(Into::into).and(requests::save(&settings.state_dir, &result));
@@ -60,7 +60,8 @@ async fn try_candidate(
     candidate: &Path,
     feed_watchdog: fn(),
 ) -> anyhow::Result<()> {
-    let bytes = stored(&settings.state_dir, release).context("its file is missing or damaged")?;
+    let bytes =
+        read_stored_program(&settings.state_dir, release).context("its file is missing or damaged")?;
     fs::write_atomic(candidate, &bytes, 0o755)?;
     drop(bytes);
     let status = status_path(&settings.run_dir);
@@ -95,7 +96,7 @@ fn trial_status(status: &Value) -> TrialStatus<'_> {
     let is_in = |phase: Phase| status["phase"] == phase.word();
     TrialStatus {
         serves: is_in(Phase::Serving),
-        joins: status["certificate"].is_object() && (is_in(Phase::Joining) || is_in(Phase::Preparing)),
+        is_joining: status["certificate"].is_object() && (is_in(Phase::Joining) || is_in(Phase::Preparing)),
         hears_peers: status["peers"].as_array().into_iter().flatten().any(|peer| peer["live"] == true),
         written_unix: status["written_unix"].as_i64(),
         rule: status["why"][0]["rule"].as_str(),

@@ -165,14 +165,17 @@ fn change_node(machine: &Machine<Idle>, change: NodeChange<'_>) -> Value {
 #[test]
 fn a_terminated_machine_is_marked_for_kubernetes_and_the_taint_goes_when_it_returns() {
     let machine = store([]);
-    assert_eq!(change_node(&machine, NodeChange::Silent)["status"]["conditions"][0]["status"], "Unknown");
+    assert_eq!(
+        change_node(&machine, NodeChange::MarkReadyUnknown)["status"]["conditions"][0]["status"],
+        "Unknown"
+    );
 
-    let gone = change_node(&machine, NodeChange::Gone(true));
+    let gone = change_node(&machine, NodeChange::SetGone(true));
     assert!(
         gone["spec"]["taints"][0]["key"] == OUT_OF_SERVICE && gone["metadata"]["labels"][DESTROYED] == "true"
     );
 
-    let back = change_node(&machine, NodeChange::Gone(false));
+    let back = change_node(&machine, NodeChange::SetGone(false));
     assert!(back["spec"]["taints"][0].is_null() && back["metadata"]["labels"][DESTROYED].is_null());
 }
 
@@ -183,7 +186,7 @@ fn the_end_of_an_order_lifts_only_a_cordon_of_muster() {
             store([(NODE, json!({ "metadata": { "labels": labels }, "spec": { "unschedulable": true } }))]);
         assert_eq!(change_node(&machine, NodeChange::OrderReboot)["metadata"]["labels"][ORDER], "reboot");
 
-        let node = change_node(&machine, NodeChange::Settle);
+        let node = change_node(&machine, NodeChange::ClearOrderAndCordon);
         assert_eq!(node["spec"]["unschedulable"] == true, stays_cordoned);
         assert_eq!(node["metadata"]["labels"], json!({}));
     }

@@ -27,7 +27,7 @@ pub(super) async fn take_census(
 ) -> Census {
     let deadline = clock::now() + POD_CHECK_BUDGET;
     let mut silent = Vec::new();
-    for node in nodes.iter().filter(|node| node_seen(node).is_left_behind() && !node.deleting) {
+    for node in nodes.iter().filter(|node| node_seen(node).is_kubelet_silent() && !node.deleting) {
         let reads_pods = deletes_dead_agents && clock::now() < deadline;
         silent.push(if reads_pods { inspect_node(api, node).await } else { node_seen(node) });
     }
@@ -43,7 +43,7 @@ pub(super) async fn take_census(
 /// Like [`node_seen`], but also finds out whether the pods of a silent Node may hold volumes.
 pub(super) async fn inspect_node(api: &KubeReader<'_>, node: &NodeInfo) -> NodeSeen {
     let mut seen = node_seen(node);
-    if seen.is_left_behind() {
+    if seen.is_kubelet_silent() {
         seen.held.volumes = api.may_hold_volumes(node).await;
     }
     seen
@@ -59,7 +59,7 @@ impl SilentServers {
         self.0.retain(|_, (read_at, _)| now < *read_at + POD_CHECK_INTERVAL);
 
         let mut seen = node_seen(node);
-        if node.is_server() && seen.is_left_behind() && !seen.held.freed {
+        if node.is_server() && seen.is_kubelet_silent() && !seen.held.freed {
             seen.held.volumes = match self.0.get(&node.uid) {
                 Some((_, has_volumes)) => *has_volumes,
                 None => api.may_hold_volumes(node).await,

@@ -26,7 +26,7 @@ use super::leadership;
 use super::name_request::NameRequest;
 use super::survey::Surveyor;
 use crate::engine::RealWorld;
-use crate::engine::k3s::member;
+use crate::engine::k3s::to_member_seen;
 
 impl RealWorld {
     pub(crate) async fn answers(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
@@ -42,7 +42,7 @@ impl RealWorld {
             }
         }
         // Check the healer's Lease last, because it may have expired while the questions were answered.
-        facts.heals = seen.heal.is_still_mine(&self.survey.lease(), clock::now());
+        facts.is_healer = seen.heal.still_holds_healer_lease(&self.survey.lease(), clock::now());
         facts
     }
 
@@ -51,11 +51,11 @@ impl RealWorld {
     /// date.
     async fn quorum_now(&self) -> Known<Quorum> {
         let facts = self.k3s.probe_now().await;
-        let live = try_yes!(facts.live.as_ref());
+        let live = try_yes!(facts.endpoints.as_ref());
         if live.etcd_healthy != Known::Yes(true) {
             return Known::unknown("the members of etcd", "this server's own etcd has no quorum now");
         }
-        let members: Vec<MemberSeen> = try_yes!(live.members.as_ref()).iter().map(member).collect();
+        let members: Vec<MemberSeen> = try_yes!(live.members.as_ref()).iter().map(to_member_seen).collect();
         let own_vote = (facts.voter() == Known::Yes(true)).then(|| self.node.name.clone());
         let view = self.peers.view.borrow().clone();
         let gossiped_voters: BTreeSet<&str> =
@@ -112,7 +112,7 @@ impl RealWorld {
     }
 
     /// Writes this machine's identity on its Node, so that a replacement of the same name is recognised.
-    pub(crate) async fn mark(&mut self) -> anyhow::Result<Outcome> {
+    pub(crate) async fn mark_own_node(&mut self) -> anyhow::Result<Outcome> {
         // Only a member has a Node that its own k3s registered.
         if !lock(&self.ledger).record().is_member_server() {
             return Ok(Outcome::Refused("this node is not a server".to_owned()));
@@ -142,12 +142,12 @@ impl RealWorld {
             anyhow::Ok(Outcome::Done)
         };
         let outcome = edit.await;
-        self.k3s.forget();
+        self.k3s.forget_facts();
         outcome
     }
 
     pub(crate) async fn record_instance(&mut self, instance: &Instance) -> anyhow::Result<Outcome> {
-        self.k3s.forget();
+        self.k3s.forget_facts();
         let client = self.kube_client();
         let patch = json!({ "metadata": { "annotations": { INSTANCE: instance } } });
         client.kube().required(NO_CLIENT_CERT)?.merge_node(&self.node.name, patch, None).await?;
@@ -163,9 +163,9 @@ impl RealWorld {
     ) -> anyhow::Result<Outcome> {
         let surveyor = self.surveyor();
         let api = surveyor.kube().required(NO_ADMIN_CERT)?;
-        let outcome = NameRequest { name, by, seen_dead, is_agent }.grant(&api).await?;
+        let outcome = NameRequest { name, requester: by, seen_dead, is_agent }.grant(&api).await?;
         if outcome == Outcome::Done {
-            self.k3s.forget();
+            self.k3s.forget_facts();
         }
         Ok(outcome)
     }
@@ -180,18 +180,19 @@ impl ClusterOps for RealWorld {
     }
 
     async fn members(&mut self) -> Known<Vec<EtcdMember>> {
-        let to_etcd_member = |listed: &ListedMember| EtcdMember { id: listed.id, seen: member(listed) };
-        let members = self.k3s.probe_now().await.live.and_then(|live| live.members);
+        let to_etcd_member =
+            |listed: &ListedMember| EtcdMember { id: listed.id, seen: to_member_seen(listed) };
+        let members = self.k3s.probe_now().await.endpoints.and_then(|live| live.members);
         members.map(|members| members.iter().map(to_etcd_member).collect())
     }
 
     async fn remove(&mut self, member: &EtcdMember, node: Option<&NodeSeen>) -> Outcome {
         if member.seen.node == self.node.name {
             // A server that had the time to drain also waits until its clients have gone elsewhere.
-            if self.survey.is_drained(&self.node.name) && !self.peers.listener.has_traffic_left() {
+            if self.survey.is_drained(&self.node.name) && !self.peers.listener.has_traffic_moved_away() {
                 return Outcome::Begun;
             }
-            leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
+            leadership::hand_over(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
             self.drivers.prepare_for_k3s_stop().await;
         }
         // With an external database, a server's membership is only a label on its Node.
@@ -206,42 +207,42 @@ impl ClusterOps for RealWorld {
                 Ok(true)
             };
             let removed = unlabel.await;
-            self.k3s.forget();
+            self.k3s.forget_facts();
             return to_outcome(removed);
         }
 
         let etcd =
             EtcdApi::local(&self.http, &self.k3s.paths).required("this server has no certificates for etcd");
         let removed = async { etcd?.remove_member(member.id).await }.await;
-        self.k3s.forget();
+        self.k3s.forget_facts();
         to_outcome(removed)
     }
 
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome {
         // Deleting this server's own Node stops its etcd, so clients must go elsewhere first. The next tick runs
         // the guard again.
-        if node.name == self.node.name && !self.peers.listener.has_traffic_left() {
+        if node.name == self.node.name && !self.peers.listener.has_traffic_moved_away() {
             return Outcome::Begun;
         }
         if node.name == self.node.name {
-            leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
+            leadership::hand_over(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
             self.drivers.prepare_for_k3s_stop().await;
         }
         let result = match self.kube_client().kube().required(NO_CLIENT_CERT) {
             Ok(api) => api.delete_node(&node.name, &node.uid).await.map_err(Into::into),
             Err(missing) => Err(missing.into()),
         };
-        self.k3s.forget();
+        self.k3s.forget_facts();
         to_outcome(result)
     }
 
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
         match change {
-            NodeChange::Settle => self.survey.forget_drain(&node.name),
+            NodeChange::ClearOrderAndCordon => self.survey.forget_drain(&node.name),
             NodeChange::OrderServer(_)
             | NodeChange::OrderReboot
-            | NodeChange::Silent
-            | NodeChange::Gone(_) => {}
+            | NodeChange::MarkReadyUnknown
+            | NodeChange::SetGone(_) => {}
         }
         let kube_client = self.kube_client();
         let api = match kube_client.kube().required(NO_CLIENT_CERT) {
@@ -251,15 +252,15 @@ impl ClusterOps for RealWorld {
         let (name, uid) = (&node.name, &node.uid);
         let merge = |metadata| api.merge_node(name, json!({ "metadata": metadata }), Some(uid));
         let result = match change {
-            NodeChange::Silent => api.mark_silent(name, uid, &clock::wall_text()).await,
-            NodeChange::Gone(gone) => api.tell_gone(name, uid, gone).await,
+            NodeChange::MarkReadyUnknown => api.mark_silent(name, uid, &clock::wall_text()).await,
+            NodeChange::SetGone(gone) => api.set_out_of_service(name, uid, gone).await,
             NodeChange::OrderServer(machine) => {
                 let annotations = json!({ FORMER_SERVER: machine.as_str() });
                 merge(json!({ "labels": order_labels(node, Order::Server), "annotations": annotations }))
                     .await
             }
             NodeChange::OrderReboot => merge(json!({ "labels": order_labels(node, Order::Reboot) })).await,
-            NodeChange::Settle => api.uncordon(name, uid).await,
+            NodeChange::ClearOrderAndCordon => api.uncordon(name, uid).await,
         };
         result.map_or_else(|error| Outcome::Failed(chain(&error)), |()| Outcome::Done)
     }

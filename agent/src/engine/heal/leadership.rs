@@ -9,10 +9,10 @@ use muster_k3s::etcd::EtcdApi;
 use muster_sys::edge::http::Http;
 use tokio::sync::watch;
 
-use crate::engine::k3s::{K3s, member};
+use crate::engine::k3s::{K3s, to_member_seen};
 
 /// Moves the leadership if this server has it. A failure costs one election, so it is only logged.
-pub(in crate::engine) async fn pass_on(
+pub(in crate::engine) async fn hand_over(
     http: &Http,
     k3s: &K3s,
     own_name: &str,
@@ -33,8 +33,9 @@ async fn transfer(
     peers: &watch::Receiver<Arc<PeerView>>,
 ) -> anyhow::Result<()> {
     let members = etcd.members().await?;
-    let find_id =
-        |name: &str| members.iter().find(|listed| member(listed).node == name).map(|listed| listed.id);
+    let find_id = |name: &str| {
+        members.iter().find(|listed| to_member_seen(listed).node == name).map(|listed| listed.id)
+    };
     if etcd.state().await?.leader != find_id(own_name) {
         return Ok(());
     }

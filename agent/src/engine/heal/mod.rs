@@ -31,10 +31,10 @@ impl RealWorld {
             http: std::sync::Arc::clone(&self.http),
             paths: self.k3s.paths.clone(),
             id: self.node.id.as_str().to_owned(),
-            own: self.node.address,
+            own_address: self.node.address,
             loopback: loopback(&self.settings.k3s.service_cidr),
             role: K3sRole::Server,
-            target: self.settings.servers,
+            wanted_servers: self.settings.servers,
             wake: std::sync::Arc::clone(&self.wake),
         }
     }
@@ -64,7 +64,7 @@ impl RealWorld {
                 order: node.labels.get(ORDER).and_then(|word| Order::read(word)),
             }),
             has_unprotected_promotion: self.k3s.node().yes().is_some_and(|node| node.has_ignored_promotion),
-            wal: facts.map(K3sFacts::kept).unwrap_or_default(),
+            wal: facts.map(K3sFacts::server_data).unwrap_or_default(),
             tombstone: facts.map_or_else(Known::default, |facts| facts.disk.tombstone.clone()),
             mute: peers.live().map(|claim| claim.address).filter(|at| !senders.contains(at)).collect(),
             requests,
@@ -74,7 +74,7 @@ impl RealWorld {
             instances: self.instances.read(now),
             restart: self.read_restarts(now, record),
             trial: Some(self.read_trial()),
-            log: (etcd.log_end, etcd.votes),
+            log_end_and_vote: (etcd.log_end, etcd.votes),
             revision: etcd.revision,
             restore: self.read_restore(record).await,
             adoption: Default::default(),
@@ -83,7 +83,7 @@ impl RealWorld {
 
     /// The health of the local k3s, for the status.
     pub(super) fn vitals(&self, now: Instant) -> StatusVitals {
-        let live = self.k3s.facts().and_then(|facts| facts.live.yes());
+        let live = self.k3s.facts().and_then(|facts| facts.endpoints.yes());
         let members = live.and_then(|live| live.members.yes()).map_or(&[][..], Vec::as_slice);
         let mut vitals = self.health.vitals.get(now).status(now, members);
         if let Some(etcd) = &mut vitals.etcd {
@@ -95,7 +95,7 @@ impl RealWorld {
         };
         vitals.certificates =
             self.k3s.certificates().iter().map(|cert| (relative_path(&cert.path), cert.ends)).collect();
-        vitals.out_of_memory = self.health.k3s_deaths.status(now, &self.health.shortage.get(now));
+        vitals.out_of_memory = self.health.k3s_deaths.status(now, &self.health.memory_shortage.get(now));
         vitals.datastore = self.database.status(now);
         vitals
     }

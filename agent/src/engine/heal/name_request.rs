@@ -8,7 +8,7 @@ use super::census::node_seen;
 
 pub(super) struct NameRequest<'a> {
     pub(super) name: &'a str,
-    pub(super) by: &'a NodeId,
+    pub(super) requester: &'a NodeId,
     /// Whether gossip has seen the name's last owner die.
     pub(super) seen_dead: bool,
     pub(super) is_agent: bool,
@@ -18,17 +18,17 @@ impl NameRequest<'_> {
     /// Deletes the old Node or, once that is gone, its password. A former server that returns as an agent keeps its
     /// own Node, and loses only the password.
     pub(super) async fn grant(&self, api: &KubeApi<'_>) -> anyhow::Result<Outcome> {
-        let Self { name, by, seen_dead, is_agent } = *self;
+        let Self { name, requester: by, seen_dead, is_agent } = *self;
         if let Some(node) = api.node(name).await.into_result()? {
             let keeps_node = is_agent && former_server::belongs_to(&node, by);
             if !keeps_node {
-                let is_owner_gone = seen_dead || node_seen(&node).is_left_behind();
+                let is_owner_gone = seen_dead || node_seen(&node).is_kubelet_silent();
                 if !is_owner_gone {
                     return Ok(Outcome::Refused(format!("the kubelet of node {name} answers")));
                 }
                 return Ok(self.report("node", api.delete_node(name, &node.uid).await?));
             }
-            api.merge_node(name, former_server::for_an_agent(by), Some(&node.uid)).await?;
+            api.merge_node(name, former_server::build_agent_patch(by), Some(&node.uid)).await?;
         }
 
         let Some(uid) = api.node_password(name).await.into_result()? else { return Ok(Outcome::AlreadySo) };
@@ -41,7 +41,7 @@ impl NameRequest<'_> {
         }
         tracing::warn!(
             node = self.name,
-            new_identity = self.by.short(),
+            new_identity = self.requester.short(),
             "{what} removed: a new machine of this name asks to join"
         );
         Outcome::Done
@@ -62,7 +62,7 @@ mod tests {
     const WORKING: Idle = Idle(|_, _| None);
 
     fn request(by: &NodeId) -> NameRequest<'_> {
-        NameRequest { name: "node2", by, seen_dead: true, is_agent: false }
+        NameRequest { name: "node2", requester: by, seen_dead: true, is_agent: false }
     }
 
     /// `ready` is the condition of the Node, if there is one.

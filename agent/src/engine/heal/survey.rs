@@ -17,7 +17,7 @@ use muster_core::k3s::lease::{self, LeaseAction, LeaseTracker};
 use muster_core::types::labels::{CORDONED, DESTROYED};
 use muster_core::types::{Instant, Known, brief, chain, server_url, try_known, try_yes};
 use muster_k3s::Paths;
-use muster_kube::drain::{holds_reboot, refused_evictions, stopping_pods};
+use muster_kube::drain::{find_reboot_blocker, refused_evictions, stopping_pods};
 use muster_kube::{KubeApi, KubeReader};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Trust};
@@ -43,7 +43,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The survey, and the drains that follow from it.
 pub(crate) struct Survey {
     probe: Probe<SurveyTask>,
-    questions: watch::Sender<Questions>,
+    questions: watch::Sender<SurveyInput>,
     drain: Job<DrainEnd>,
     drains: Drains,
     /// This machine's request to leave.
@@ -78,7 +78,7 @@ struct Findings {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Questions {
+pub(crate) struct SurveyInput {
     pub(crate) ask: BTreeSet<IpAddr>,
     pub(crate) names: BTreeSet<String>,
     /// Names of machines that their cloud has terminated.
@@ -96,7 +96,7 @@ impl Survey {
     pub(crate) fn new(wake: &Arc<Notify>) -> Self {
         Self {
             probe: Probe::new(wake),
-            questions: watch::Sender::new(Questions::default()),
+            questions: watch::Sender::new(SurveyInput::default()),
             drain: Job::default(),
             drains: Drains::default(),
             leave: None,
@@ -106,7 +106,7 @@ impl Survey {
         }
     }
 
-    pub(crate) fn run_if(&mut self, wanted: bool, surveyor: Surveyor, questions: Questions) {
+    pub(crate) fn run_if(&mut self, wanted: bool, surveyor: Surveyor, questions: SurveyInput) {
         self.questions.send_replace(questions);
         self.probe.run_if(wanted, || SurveyTask {
             surveyor,
@@ -143,12 +143,13 @@ impl Survey {
                 drains.drained = Some(name);
             }
             Some((DrainEnd::Held(cause) | DrainEnd::Refused(cause) | DrainEnd::Unfinished(cause), name)) => {
-                let earlier = drains.held.get(&name).map_or(0, |held| held.earlier.saturating_add(1));
-                drains.held.insert(name, HeldDrain { cause, at: now, earlier });
+                let earlier =
+                    drains.held.get(&name).map_or(0, |held| held.earlier_attempts.saturating_add(1));
+                drains.held.insert(name, HeldDrain { cause, at: now, earlier_attempts: earlier });
             }
             Some((DrainEnd::Failed, _)) | None => {}
         }
-        drains.draining.take_if(|_| !self.drain.runs());
+        drains.draining.take_if(|_| !self.drain.is_pending());
         drains.clone()
     }
 
@@ -227,7 +228,7 @@ impl Survey {
 
 struct SurveyTask {
     surveyor: Surveyor,
-    questions: watch::Receiver<Questions>,
+    questions: watch::Receiver<SurveyInput>,
     lease: LeaseTracker,
     turn: LeaseTracker,
     kubelets: KubeletLeases,
@@ -263,7 +264,7 @@ impl Sensor for SurveyTask {
             surveyor.reach_all(&questions.ask)
         );
         let turn = if questions.turn_wanted {
-            surveyor.lease(lease::TURN, &mut self.turn).await
+            surveyor.lease(lease::TURN_LEASE, &mut self.turn).await
         } else {
             self.turn = LeaseTracker::default();
             Known::default()
@@ -309,18 +310,18 @@ pub(crate) struct Surveyor {
     pub(crate) http: Arc<Http>,
     pub(crate) paths: Paths,
     pub(crate) id: String,
-    pub(crate) own: IpAddr,
+    pub(crate) own_address: IpAddr,
     /// Where k3s's ports on this machine answer.
     pub(crate) loopback: IpAddr,
     /// Selects the certificate for Kubernetes. Only a leaving agent uses its kubelet's.
     pub(crate) role: K3sRole,
-    pub(crate) target: usize,
+    pub(crate) wanted_servers: usize,
     pub(crate) wake: Arc<Notify>,
 }
 
 impl From<Surveyor> for Reader {
-    fn from(Surveyor { http, paths, own, loopback, role, wake, .. }: Surveyor) -> Self {
-        Self { http, paths, own, loopback, role, wake }
+    fn from(Surveyor { http, paths, own_address: own, loopback, role, wake, .. }: Surveyor) -> Self {
+        Self { http, paths, own_address: own, loopback, role, wake }
     }
 }
 
@@ -360,7 +361,7 @@ impl Surveyor {
 
         match drained {
             Ok(remaining) => {
-                if may_postpone && let Some(cause) = holds_reboot(&remaining) {
+                if may_postpone && let Some(cause) = find_reboot_blocker(&remaining) {
                     tracing::warn!(node = %node.name, "the reboot is put off: {cause}");
                     return DrainEnd::Held(cause);
                 }
@@ -398,7 +399,7 @@ impl Surveyor {
     /// Renews or takes the healer's Lease. A renewal is published at once, because the round may wait seconds for
     /// an unreachable server. A newly won Lease is published only with the round's other findings.
     async fn renew_lease(&self, output: &Output<Findings>, tracker: &mut LeaseTracker) -> Known<Holder> {
-        let lease = self.lease(lease::NAME, tracker).await;
+        let lease = self.lease(lease::HEALER_LEASE, tracker).await;
         output.amend(|last| {
             if is_held(&last.found.lease) {
                 last.found.lease.clone_from(&lease);
@@ -416,7 +417,7 @@ impl Surveyor {
         let Known::Yes(nodes) = nodes else { return false };
         // Ignore replaced servers, which keep their Nodes.
         let is_replaced = |node: &NodeSeen| {
-            node.server && node.is_left_behind() && !node.addresses.iter().any(|at| reach.contains_key(at))
+            node.server && node.is_kubelet_silent() && !node.addresses.iter().any(|at| reach.contains_key(at))
         };
         let nodes = || nodes.iter().filter(|node| !is_replaced(node));
         let is_settled = |node: &NodeSeen| {
@@ -425,7 +426,7 @@ impl Surveyor {
             is_freed_agent || (node.is_ready() && !is_changing)
         };
         lease.yes().is_some()
-            && nodes().filter(|node| node.server).count() == self.target
+            && nodes().filter(|node| node.server).count() == self.wanted_servers
             && nodes().all(is_settled)
             && reach.values().all(|reach| *reach == Reach::Serves)
     }
@@ -437,7 +438,7 @@ impl Surveyor {
             Known::Yes(seen) => Some(seen),
             Known::Absent => None,
             Known::Unknown(unread) => {
-                tracker.lost();
+                tracker.record_failed_write();
                 return Known::Unknown(unread);
             }
         };
@@ -457,17 +458,17 @@ impl Surveyor {
                     if previous.as_ref().is_none_or(|seen| !seen.is_held_by(&self.id)) {
                         tracing::info!(lease = name, "this server holds the Lease now");
                     }
-                    tracker.written(sent);
-                    return Known::Yes(Holder { id: self.id.clone(), until: tracker.until() });
+                    tracker.record_write(sent);
+                    return Known::Yes(Holder { id: self.id.clone(), until: tracker.authority_until() });
                 }
                 Err(error) => {
-                    tracker.lost();
+                    tracker.record_failed_write();
                     tracing::debug!(error = %chain(&error), "the Lease was not written");
                 }
             }
         }
         match tracker.holder() {
-            Some(holder) => Known::Yes(Holder { id: holder.to_owned(), until: tracker.until() }),
+            Some(holder) => Known::Yes(Holder { id: holder.to_owned(), until: tracker.authority_until() }),
             None => Known::Absent,
         }
     }
@@ -503,7 +504,7 @@ impl Surveyor {
     }
 
     /// Takes the census, if that is due. The list is long in a large cluster.
-    async fn list_all_nodes(&self, output: &Output<Findings>, questions: &Questions) {
+    async fn list_all_nodes(&self, output: &Output<Findings>, questions: &SurveyInput) {
         let now = clock::now();
         let is_needed = questions.misses_machines || questions.forgets_agents;
         let interval = if is_needed { CENSUS_INTERVAL } else { IDLE_CENSUS_INTERVAL };
@@ -526,7 +527,7 @@ impl Surveyor {
 
     pub(crate) async fn reach_all(&self, ask: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, Reach> {
         let mut questions = tokio::task::JoinSet::new();
-        for address in ask.iter().copied().filter(|address| *address != self.own) {
+        for address in ask.iter().copied().filter(|address| *address != self.own_address) {
             let surveyor = self.clone();
             questions.spawn(async move { (address, surveyor.reach(address).await) });
         }

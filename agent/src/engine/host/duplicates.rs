@@ -6,7 +6,7 @@ use std::path::Path;
 
 use muster_core::config::Settings;
 use muster_core::gossip::{Peer, PeerView};
-use muster_core::identity::hashes::{UniqueFact, tells_nothing};
+use muster_core::identity::hashes::{UniqueFact, is_placeholder_id};
 use muster_core::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
 use muster_core::types::{Rule, Why};
 use muster_host::{Tree, container};
@@ -37,7 +37,7 @@ pub(crate) fn fingerprint() -> Fingerprint {
     let read = |path: &str| {
         let text = fs::known_text(Path::new(path)).assume_absent("a missing id is never compared")?;
         let text = text.trim().to_ascii_lowercase();
-        (!tells_nothing(&text)).then_some(text)
+        (!is_placeholder_id(&text)).then_some(text)
     };
     Fingerprint { machine_id: read("/etc/machine-id"), product_uuid: read("/sys/class/dmi/id/product_uuid") }
 }
@@ -80,17 +80,17 @@ fn describe_shared(fact: UniqueFact, with: &str) -> Why {
 }
 
 /// One warning for each shared ID. A peer at this node's own address is skipped, because it may be this machine
-/// before it was reimaged: [`same_address`] judges it.
+/// before it was reimaged: [`find_peers_at_same_address`] judges it.
 fn duplicates(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<Why> {
     let others = view.peers.values().filter(|peer| peer.live && peer.claim.address != address);
-    let shared = own.shared(others.map(|peer| (peer.claim.name.as_str(), &peer.claim.identity_hashes)));
+    let shared = own.find_shared(others.map(|peer| (peer.claim.name.as_str(), &peer.claim.identity_hashes)));
     let reason = |(fact, names): (UniqueFact, Vec<&str>)| describe_shared(fact, &names.join(", "));
     shared.into_iter().map(reason).collect()
 }
 
 /// The other live machines that claim this node's address: behind a NAT every virtual machine may have the same
 /// one. A peer with this machine's UUID or hardware address is this machine before it was reimaged.
-pub(crate) fn same_address(
+pub(crate) fn find_peers_at_same_address(
     own: &IdentityHashes,
     name: &str,
     address: IpAddr,
@@ -156,7 +156,7 @@ mod tests {
             peer.claim_mut().identity_hashes = other;
             peer.claim_mut().name = "node2".into();
             view.peers.insert(peer.claim.owner.clone(), peer);
-            same_address(&own, "node2", nat, &view)
+            find_peers_at_same_address(&own, "node2", nat, &view)
         };
         // Vagrant gives the first card of every machine the hardware address of the box.
         let (one, other) = (hashes(Some(1), 5), hashes(Some(2), 5));

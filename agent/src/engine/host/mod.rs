@@ -18,8 +18,8 @@ use muster_core::decide::HostSeen;
 use muster_core::gossip::PeerView;
 use muster_core::profile::{Blocks, row};
 use muster_core::types::{Instant, Known, Rule, Why, chain};
-use muster_host::{Examined, HostPlan, HostWanted, LocalMachine, Machine};
-use muster_k3s::config::render::GRACE;
+use muster_host::{HostPlan, HostRequirements, LocalMachine, Machine, SlowCheckResults};
+use muster_k3s::config::render::DEFAULT_SHUTDOWN_GRACE;
 use muster_sys::edge::clock;
 use tokio::sync::{Notify, watch};
 
@@ -37,7 +37,7 @@ const FIREWALL_INTERVAL: Duration = Duration::from_secs(20);
 pub(super) struct Host {
     job: Job<JobResult>,
     last_pass: Pass,
-    measurements: Option<Examined>,
+    measurements: Option<SlowCheckResults>,
     limits: Limits,
     /// The delay of a shutdown that logind must allow.
     shutdown_period: Duration,
@@ -54,7 +54,7 @@ pub(super) struct Host {
 struct JobResult {
     pass: Pass,
     /// `None` if the machine had been measured before, or if measuring failed.
-    measurements: Option<Examined>,
+    measurements: Option<SlowCheckResults>,
 }
 
 /// The result of preparing the host once.
@@ -66,7 +66,7 @@ struct Pass {
     tolerated: Vec<Why>,
     /// Whether the kubelet of `release` would refuse this host's cgroups.
     has_old_cgroups: bool,
-    wanted: HostWanted,
+    wanted: HostRequirements,
     /// The k3s release for which the host was checked, if it was known.
     release: Option<String>,
     ended_at: Instant,
@@ -85,7 +85,7 @@ impl Host {
             last_pass: Pass::default(),
             measurements: None,
             limits: Limits::default(),
-            shutdown_period: GRACE,
+            shutdown_period: DEFAULT_SHUTDOWN_GRACE,
             has_new_shutdown_period: false,
             ports: Probe::new(wake),
             hazards: Probe::new(wake),
@@ -143,8 +143,11 @@ impl Host {
     }
 
     /// What a running k3s needs of this host. `None` until the host is prepared.
-    pub(super) fn profile(&self) -> Option<HostWanted> {
-        self.last_pass.seen.prepared.then(|| HostWanted { k3s_runs: true, ..self.last_pass.wanted.clone() })
+    pub(super) fn profile(&self) -> Option<HostRequirements> {
+        self.last_pass
+            .seen
+            .prepared
+            .then(|| HostRequirements { k3s_runs: true, ..self.last_pass.wanted.clone() })
     }
 
     #[cfg(test)]
@@ -191,7 +194,7 @@ impl Host {
     }
 
     pub(super) fn follow_shutdown_period(&mut self, period: Duration) {
-        let needed = period.max(GRACE);
+        let needed = period.max(DEFAULT_SHUTDOWN_GRACE);
         self.has_new_shutdown_period |= needed != self.shutdown_period;
         self.shutdown_period = needed;
     }
@@ -205,7 +208,7 @@ impl Host {
             || (wanted.open_firewall && age >= FIREWALL_INTERVAL)
             || (!tolerated.is_empty() && age >= HOST_SLOW_INTERVAL);
         let is_outdated = !self.last_pass.is_for(release) || self.has_new_shutdown_period;
-        seen.prepared && (needs_recheck || is_outdated) && !self.job.runs()
+        seen.prepared && (needs_recheck || is_outdated) && !self.job.is_pending()
     }
 
     /// Starts a pass, unless one runs.
@@ -213,10 +216,11 @@ impl Host {
         let release = release.map(ToOwned::to_owned);
         let k3s_version = release.clone().unwrap_or_default();
         let muster_runs = true;
-        let wanted = HostWanted { k3s_version, ..HostWanted::of(settings, k3s_runs, muster_runs) };
+        let wanted =
+            HostRequirements { k3s_version, ..HostRequirements::of(settings, k3s_runs, muster_runs) };
         self.limits = settings.host.limits;
         // A new pass applies the new period. A pass that already runs began too early for that.
-        self.has_new_shutdown_period &= self.job.runs();
+        self.has_new_shutdown_period &= self.job.is_pending();
         let (limits, needs_measuring) = (self.limits, self.measured_class().is_none());
         let (state_dir, data_dir) = (settings.state_dir.clone(), settings.k3s.data_dir.clone());
         self.job.begin(&self.wake, async move {
@@ -252,7 +256,7 @@ fn build_pass(plan: &HostPlan, tolerated: Vec<Why>) -> Pass {
 /// - Faults that would block a new machine, on a machine where k3s already runs.
 /// - A firewall that the settings ask to open, and that Muster cannot open.
 /// - Missing files that a spare needs to become a server, a missing SELinux policy, and automatic reboots.
-fn tolerated(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
+fn tolerated(plan: &HostPlan, wanted: &HostRequirements) -> Vec<Why> {
     let blocks_new_machine = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
     let is_reported = |finding: &&muster_host::HostFinding| {
         let shown = wanted.k3s_runs && blocks_new_machine(&finding.row)
@@ -263,7 +267,7 @@ fn tolerated(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
     plan.findings.iter().filter(is_reported).map(|finding| finding.why.clone()).collect()
 }
 
-async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {
+async fn prepare(state_dir: &std::path::Path, wanted: &HostRequirements) -> Pass {
     let mut machine = LocalMachine::live(state_dir);
     match muster_host::prepare(&mut machine, wanted).await {
         Ok(prepared) => {
@@ -287,7 +291,7 @@ async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {
 }
 
 /// Measures the machine. `None` if the result gives no class.
-async fn measure(data_dir: PathBuf, limits: Limits) -> Option<Examined> {
+async fn measure(data_dir: PathBuf, limits: Limits) -> Option<SlowCheckResults> {
     let examine = move || {
         let mut seen = muster_host::examine(&data_dir);
         muster_host::measure_space(&mut seen, &data_dir, &limits);
@@ -317,15 +321,15 @@ fn warn<'a>(warnings: impl IntoIterator<Item = &'a Why>) {
 
 #[cfg(test)]
 mod tests {
-    use muster_host::Measured;
+    use muster_host::MachineMeasurements;
     use muster_sys::edge::clock::ClockSync;
 
     use super::*;
 
     #[test]
     fn a_clock_that_is_off_takes_the_class_away_until_it_is_set() {
-        let measured = Measured::GOOD;
-        let measurements = Examined {
+        let measured = MachineMeasurements::GOOD;
+        let measurements = SlowCheckResults {
             measured: Known::Yes(measured),
             disk_free_mib: Known::Yes(20_000),
             largest: vec![],
@@ -350,7 +354,7 @@ mod tests {
             own: Some(1_500),
             silent: false,
         };
-        let path = muster_host::PathSeen { peer: "10.0.0.2".into(), mtu };
+        let path = muster_host::PeerPathMtu { peer: "10.0.0.2".into(), mtu };
         host.paths.output.update(|narrow| narrow.update(&["10.0.0.2".parse().unwrap()].into(), &[path]));
         assert_eq!((host.class(), &*host.warnings()[0].rule), (3, "host.peer.mtu"));
     }
@@ -374,7 +378,7 @@ mod tests {
         muster_host::testing::put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", "cpu pids\n");
         let facts = muster_host::probe_as(&muster_host::Tree::new(tree.path()), muster_host::Scope::Live);
         for (k3s_runs, blocked, told) in [(false, true, false), (true, false, true)] {
-            let wanted = HostWanted { k3s_runs, ..HostWanted::default() };
+            let wanted = HostRequirements { k3s_runs, ..HostRequirements::default() };
             let plan = muster_host::plan(&facts, &wanted);
             let Pass { seen, tolerated, .. } = build_pass(&plan, tolerated(&plan, &wanted));
             let is = |why: &Why| why.rule == "host.cgroup.controllers";
@@ -392,7 +396,7 @@ mod tests {
         );
         let facts = muster_host::probe_as(&muster_host::Tree::new(tree.path()), muster_host::Scope::Live);
         for open_firewall in [false, true] {
-            let wanted = HostWanted { open_firewall, ..HostWanted::default() };
+            let wanted = HostRequirements { open_firewall, ..HostRequirements::default() };
             let shown = tolerated(&muster_host::plan(&facts, &wanted), &wanted);
             assert_eq!(shown.iter().any(|finding| finding.rule == "host.firewall"), open_firewall);
         }
@@ -407,8 +411,11 @@ mod tests {
             ("debian-12.cloud-vm.by-hand", "/srv/k3s", None),
         ] {
             let tree = muster_host::testing::copy_of(system);
-            let wanted =
-                HostWanted { k3s_runs: true, data_dir: Some(data_dir.into()), ..HostWanted::default() };
+            let wanted = HostRequirements {
+                k3s_runs: true,
+                data_dir: Some(data_dir.into()),
+                ..HostRequirements::default()
+            };
             let hazards = probes::list_hazards(&muster_host::Tree::new(tree.path()), &wanted);
 
             let found = hazards.iter().find(|why| why.rule == "host.selinux");
@@ -420,7 +427,7 @@ mod tests {
     #[test]
     fn a_hazard_that_comes_after_the_last_pass_is_reported_once_and_for_as_long_as_it_is_there() {
         let tree = muster_host::testing::copy_of("debian-12.cloud-vm.by-hand");
-        let wanted = HostWanted { k3s_runs: true, ..HostWanted::default() };
+        let wanted = HostRequirements { k3s_runs: true, ..HostRequirements::default() };
         let mut host = Host::new(watch::channel(Arc::default()).1, &Arc::default());
         let count = |host: &Host, controllers: &str| {
             muster_host::testing::put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", controllers);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use muster_core::gossip::PeerView;
 use muster_core::types::Why;
-use muster_host::PathSeen;
+use muster_host::PeerPathMtu;
 use tokio::sync::watch;
 
 use crate::engine::tasks::{Output, Sensor};
@@ -27,21 +27,21 @@ const PEERS_PER_ROUND: usize = 8;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NarrowPaths {
-    narrow: BTreeMap<IpAddr, PathSeen>,
+    narrow: BTreeMap<IpAddr, PeerPathMtu>,
 }
 
 impl NarrowPaths {
     pub(crate) fn warnings(&self) -> impl Iterator<Item = Why> {
-        self.narrow.values().filter_map(muster_host::narrow)
+        self.narrow.values().filter_map(muster_host::warn_of_small_mtu)
     }
 
     /// Records new measurements and forgets peers that are gone. Returns true if the warnings changed.
-    pub(crate) fn update(&mut self, live: &BTreeSet<IpAddr>, seen: &[PathSeen]) -> bool {
+    pub(crate) fn update(&mut self, live: &BTreeSet<IpAddr>, seen: &[PeerPathMtu]) -> bool {
         let before = self.narrow.clone();
         self.narrow.retain(|peer, _| live.contains(peer));
         for path in seen {
             let Ok(peer) = path.peer.parse() else { continue };
-            match muster_host::narrow(path) {
+            match muster_host::warn_of_small_mtu(path) {
                 Some(why) => {
                     if before.get(&peer) != Some(path) {
                         tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
@@ -62,7 +62,7 @@ fn peers_of_round(live: &BTreeSet<IpAddr>, round: usize) -> Vec<String> {
     live.iter().cycle().skip(begin).take(live.len().min(PEERS_PER_ROUND)).map(IpAddr::to_string).collect()
 }
 
-type Measurement = Pin<Box<dyn Future<Output = Vec<PathSeen>> + Send>>;
+type Measurement = Pin<Box<dyn Future<Output = Vec<PeerPathMtu>> + Send>>;
 
 pub(super) struct PathSensor {
     view: watch::Receiver<Arc<PeerView>>,
@@ -112,9 +112,9 @@ mod tests {
     use super::*;
     use crate::engine::tasks::Probe;
 
-    fn seen(peer: &str, bytes: Option<u32>) -> PathSeen {
+    fn seen(peer: &str, bytes: Option<u32>) -> PeerPathMtu {
         let bytes = bytes.map_or_else(|| Known::unknown("the packets that get there", "silence"), Known::Yes);
-        PathSeen { peer: peer.into(), mtu: PathMtu { bytes, own: Some(1_500), silent: false } }
+        PeerPathMtu { peer: peer.into(), mtu: PathMtu { bytes, own: Some(1_500), silent: false } }
     }
 
     fn addresses(last: impl IntoIterator<Item = u8>) -> BTreeSet<IpAddr> {

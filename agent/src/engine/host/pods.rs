@@ -29,7 +29,7 @@ pub(crate) fn interface_for_k3s<'a>(
 
 /// The warning for pod traffic that bypasses the interface of the node's address. `interface` finds the
 /// interface of an address.
-pub(crate) fn elsewhere(
+pub(crate) fn warn_of_other_interface(
     annotations: &BTreeMap<String, String>,
     address: IpAddr,
     settings: &K3sSettings,
@@ -96,7 +96,8 @@ mod tests {
         let warning_for = |used: Option<&str>, settings: &K3sSettings| {
             let annotations = used.map(|used| (FLANNEL_ADDRESSES[0].to_owned(), used.to_owned()));
             let annotations = annotations.into_iter().collect();
-            elsewhere(&annotations, address, settings, interface).map(|why| why.detail.into_owned())
+            warn_of_other_interface(&annotations, address, settings, interface)
+                .map(|why| why.detail.into_owned())
         };
         let detail = warning_for(Some("198.51.100.7"), &settings()).expect("a reason");
         assert!(detail.contains("eth0 (198.51.100.7)") && detail.contains("eth1 (10.77.0.1)"), "{detail}");

@@ -10,7 +10,7 @@ use muster_core::decide::shortcoming::{latency, offset};
 use muster_core::gossip::{PeerView, Role};
 use muster_core::ledger::Data;
 use muster_core::types::{Instant, Known, Why};
-use muster_host::{Examined, HostWanted, OpenPorts, ProbeTarget};
+use muster_host::{HostRequirements, OpenPorts, ProbeTarget, SlowCheckResults};
 use muster_sys::edge::clock::{self, ClockSync};
 use muster_sys::ledger;
 use tokio::sync::watch;
@@ -31,19 +31,19 @@ const MAX_CLOCK_INTERVAL: Duration = Duration::from_secs(600);
 /// it never undoes an operator's change.
 pub(super) struct HazardSensor {
     state_dir: PathBuf,
-    wanted: HostWanted,
+    wanted: HostRequirements,
 }
 
 impl HazardSensor {
-    pub(super) fn new(settings: &Settings, wanted: &HostWanted) -> Self {
+    pub(super) fn new(settings: &Settings, wanted: &HostRequirements) -> Self {
         Self {
             state_dir: settings.state_dir.clone(),
-            wanted: HostWanted { k3s_runs: true, ..wanted.clone() },
+            wanted: HostRequirements { k3s_runs: true, ..wanted.clone() },
         }
     }
 }
 
-pub(super) fn list_hazards(tree: &muster_host::Tree, wanted: &HostWanted) -> Vec<Why> {
+pub(super) fn list_hazards(tree: &muster_host::Tree, wanted: &HostRequirements) -> Vec<Why> {
     tolerated(&muster_host::plan(&muster_host::probe_as(tree, muster_host::Scope::Live), wanted), wanted)
 }
 
@@ -81,7 +81,7 @@ pub(super) struct PortSensor {
 impl PortSensor {
     pub(super) fn new(
         settings: &Settings,
-        wanted: &HostWanted,
+        wanted: &HostRequirements,
         view: watch::Receiver<Arc<PeerView>>,
     ) -> Self {
         Self {
@@ -155,12 +155,12 @@ impl Sensor for ClockSensor {
 pub(super) struct DiskSensor {
     data_dir: PathBuf,
     limits: Limits,
-    measurements: Examined,
+    measurements: SlowCheckResults,
     checked_at: Instant,
 }
 
 impl DiskSensor {
-    pub(super) fn new(settings: &Settings, measurements: &Examined) -> Self {
+    pub(super) fn new(settings: &Settings, measurements: &SlowCheckResults) -> Self {
         Self {
             data_dir: settings.k3s.data_dir.clone(),
             limits: settings.host.limits,
@@ -180,7 +180,7 @@ impl DiskSensor {
         is_fixed || now - self.checked_at >= DISK_INTERVAL
     }
 
-    fn check(mut self) -> Examined {
+    fn check(mut self) -> SlowCheckResults {
         // Measure a slow disk again, because the first measurement may have fallen into a busy boot.
         if let Known::Yes(disk) = &self.measurements.measured
             && latency(disk.fdatasync_p99_micros, disk.writes, &self.limits).is_err()
@@ -194,7 +194,7 @@ impl DiskSensor {
 }
 
 impl Sensor for DiskSensor {
-    type Reading = Option<Examined>;
+    type Reading = Option<SlowCheckResults>;
     const DELAY: Duration = SPACE_INTERVAL;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {

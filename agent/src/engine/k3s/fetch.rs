@@ -15,9 +15,9 @@ use muster_core::decide::Binary;
 use muster_core::decide::release::BinaryGoal;
 use muster_core::types::{Instant, Upgrade, Why};
 use muster_k3s::Paths;
-use muster_k3s::release::fetch::{self, AskVersion, Installed, Progress, RunBinary, WantedBinary};
+use muster_k3s::release::fetch::{self, BinaryRunner, Installed, Progress, RunBinary, WantedBinary};
 use muster_k3s::release::peers::Peers;
-use muster_k3s::release::{Arch, self_verified};
+use muster_k3s::release::{Arch, list_self_verified_mirrors};
 use muster_k3s::upgrade::{kept, unpacked};
 use muster_sys::edge::fs::{self, FsError};
 use muster_sys::edge::{clock, task};
@@ -105,9 +105,9 @@ impl Fetch {
     }
 
     /// The release that this server stages, until the first attempt ends.
-    pub(crate) fn staging(&self) -> Option<&str> {
+    pub(crate) fn release_being_staged(&self) -> Option<&str> {
         let Some(BinaryGoal::Prepare(release)) = &self.goal else { return None };
-        (self.failures == 0 && self.prepared().is_none()).then_some(release)
+        (self.failures == 0 && self.staged_release().is_none()).then_some(release)
     }
 
     pub(crate) fn note_request(&mut self, requested: Option<&Upgrade>) {
@@ -126,7 +126,7 @@ impl Fetch {
 
         // An operator who pins one release does not trust a mirror's own checksum for another.
         if settings.sha256.is_some() {
-            let mirrors = self_verified(&k3s);
+            let mirrors = list_self_verified_mirrors(&k3s);
             k3s.sources.retain(|source| !matches!(source, BinarySource::Url(url) if mirrors.contains(url)));
         }
         k3s
@@ -154,7 +154,7 @@ impl Fetch {
     }
 
     /// Why k3s stays at the release it has although the configuration names another one.
-    pub(crate) fn kept(&self) -> Option<Why> {
+    pub(crate) fn why_release_is_kept(&self) -> Option<Why> {
         match &self.goal {
             Some(BinaryGoal::Keep(why)) => why.clone(),
             _ => None,
@@ -188,7 +188,7 @@ impl Fetch {
     fn collect_result(&mut self) {
         let result = self.job.poll();
         let has_panicked =
-            result.is_none() && !self.job.runs() && matches!(self.binary, Binary::Fetching { .. });
+            result.is_none() && !self.job.is_pending() && matches!(self.binary, Binary::Fetching { .. });
         let result =
             if has_panicked { Some(Err(anyhow!("the attempt ended without a result"))) } else { result };
         match result {
@@ -207,11 +207,11 @@ impl Fetch {
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        self.job.runs()
+        self.job.is_pending()
     }
 
     /// The release that is staged, and waits for this server's restart.
-    pub(crate) fn prepared(&self) -> Option<&str> {
+    pub(crate) fn staged_release(&self) -> Option<&str> {
         match &self.goal {
             Some(BinaryGoal::Prepare(version))
                 if self.binary == Binary::Ready && *version == self.version =>
@@ -252,7 +252,7 @@ impl Fetch {
             }
             // Swap in the wanted release if a copy is on disk. Otherwise save the running one before the download.
             let runs = runs.filter(|runs| *runs != wanted);
-            if kept::exchange(&binary, &data_dir, runs.as_deref(), &wanted)? {
+            if kept::swap_in_staged(&binary, &data_dir, runs.as_deref(), &wanted)? {
                 return Ok(true);
             }
             runs.map_or(Ok(()), |runs| kept::keep(&binary, &data_dir, &runs))?;
@@ -269,7 +269,7 @@ impl Fetch {
                 return Ok(Some(k3s.version));
             }
             let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
-            let wanted = WantedBinary { settings: &k3s, any_here, target: &target, lock: &lock_file, arch };
+            let wanted = WantedBinary { settings: &k3s, accepts_any_local_release: any_here, target: &target, lock: &lock_file, arch };
             let is_broken = !staged
                 && fs::known_there(&target).assume_absent("at worst, the replacement is not counted as a repair").is_some()
                 && RunBinary.version_line(&target).await.is_err();
@@ -290,7 +290,7 @@ impl Fetch {
         });
     }
 
-    pub(crate) fn gone(&mut self) {
+    pub(crate) fn note_binary_missing(&mut self) {
         if self.binary == Binary::Ready {
             self.binary = Binary::Wanted;
         }
@@ -311,7 +311,7 @@ pub(crate) async fn stage_rehearsed(
             sha256,
             ..settings.clone()
         },
-        any_here: false,
+        accepts_any_local_release: false,
         target: &kept::path(&paths.binary, &settings.version),
         lock: &paths.state_dir.join(INSTALL_LOCK),
         arch: Arch::here().context("k3s has no release for this machine's CPU architecture")?,
@@ -330,7 +330,7 @@ async fn await_cancellation(cancel_signal: Arc<Notify>, mut progress: watch::Rec
 
 fn describe_progress(progress: &Progress) -> String {
     const MIB: u64 = 1 << 20;
-    if let Some(reason) = &progress.waits {
+    if let Some(reason) = &progress.wait_reason {
         return reason.clone();
     }
 
@@ -405,7 +405,7 @@ mod tests {
         assert_eq!(fetch.binary(Instant::ZERO), Binary::Wanted);
         let why = || Why::new(Rule::K3sUpgradeRefused, "it skips a minor release", "");
         fetch.set_goal(BinaryGoal::Keep(Some(why())));
-        assert_eq!((fetch.binary(Instant::ZERO), fetch.kept()), (Binary::Ready, Some(why())));
+        assert_eq!((fetch.binary(Instant::ZERO), fetch.why_release_is_kept()), (Binary::Ready, Some(why())));
     }
 
     #[test]

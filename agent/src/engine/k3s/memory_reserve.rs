@@ -11,16 +11,16 @@ use crate::engine::RealWorld;
 impl RealWorld {
     pub(in crate::engine) fn reserve_memory(&self, wanted: &K3sWanted, role: K3sRole) -> anyhow::Result<()> {
         let choice = match self.settings.host.reserves_memory {
-            Some(is_on) => Choice::Set(is_on),
+            Some(is_on) => Choice::FromSetting(is_on),
             None => {
                 let has_reserve = memory_reserve::is_on_without_setting(&self.k3s.paths)?;
                 let (record, view) = (lock(&self.ledger).record().clone(), self.peers.view.borrow().clone());
-                let is_member = record.is_member() || record.adopting().is_some();
+                let is_member = record.is_member() || record.pending_adoption_step().is_some();
                 let founds = matches!(wanted, K3sWanted::Provisional);
                 Choice::Inherited(inherit(has_reserve, is_member, founds, view.live()))
             }
         };
-        memory_reserve::put(&self.k3s.paths, role, choice)
+        memory_reserve::write_drop_in(&self.k3s.paths, role, choice)
     }
 }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 use muster_core::config::{K3sSettings, Settings};
 use muster_core::decide::change::RENEW_BEFORE;
 use muster_core::decide::heal::ReleaseSeen;
-use muster_core::decide::release::{OwnRelease, choose, requested};
+use muster_core::decide::release::{OwnRelease, choose, find_upgrade_request};
 use muster_core::decide::suppliers::Suppliers;
 use muster_core::gossip::PeerView;
 use muster_core::k3s::K3sRole;
@@ -29,7 +29,7 @@ use muster_core::k3s::facts::MissingMount;
 use muster_core::k3s::step::Release;
 use muster_core::ledger::{Data, Record};
 use muster_core::types::{Instant, Known, Rule, Why};
-use muster_host::CertificateSeen;
+use muster_host::CertificateValidity;
 use muster_k3s::Paths;
 use muster_k3s::config::last_good::LastGood;
 use muster_k3s::config::permanent::Permanent;
@@ -56,7 +56,7 @@ use muster_sys::edge::{clock, fs};
 use tokio::sync::{Notify, watch};
 
 use self::fetch::Fetch;
-pub(super) use self::seen::member;
+pub(super) use self::seen::to_member_seen;
 use super::host::pods;
 use super::tasks;
 
@@ -71,7 +71,7 @@ pub(crate) struct K3s {
     pub(crate) paths: Paths,
     /// The passwords for the next configuration.
     pub(super) passwords: Passwords,
-    pub(crate) history: PasswordHistory,
+    pub(crate) password_history: PasswordHistory,
     pub(crate) init: Arc<dyn Init>,
     pub(super) settings: K3sSettings,
     probe: Probe,
@@ -89,16 +89,16 @@ pub(crate) struct K3s {
     /// The result of the last probe, and when it finished.
     facts: Option<(Instant, K3sFacts)>,
     /// How long the control loop last planned to wait between two ticks.
-    pub(super) tick: Duration,
-    certificates: Option<(Instant, Known<Vec<CertificateSeen>>)>,
+    pub(super) tick_interval: Duration,
+    certificates: Option<(Instant, Known<Vec<CertificateValidity>>)>,
     /// Whether pods' packets leave by the interface of the default route.
     pub(super) pods_by_route: bool,
     start_ordered_at: Option<Instant>,
-    pub(super) restarted: Option<Instant>,
+    pub(super) restarted_at: Option<Instant>,
     /// The running release and the staged one.
     pub(crate) running: ReleaseSeen,
     /// The settings that have changed since k3s was started.
-    pub(super) changed: Vec<String>,
+    pub(super) changed_settings: Vec<String>,
     /// The binary and files that k3s would start with, and when they last changed.
     pub(crate) on_disk: (Option<Started>, Instant),
     /// The binary of the last probe and its release, until that is saved.
@@ -135,7 +135,7 @@ impl K3s {
             last_good: LastGood::load(&paths),
             paths,
             passwords,
-            history: PasswordHistory::of(settings),
+            password_history: PasswordHistory::of(settings),
             init,
             settings: settings.k3s.clone(),
             probe,
@@ -149,13 +149,13 @@ impl K3s {
             only_reports: settings.healing.mode == muster_core::config::HealingMode::Off,
             shutdown_grace: muster_k3s::config::render::shutdown_grace(&settings.discovery.clouds),
             facts: None,
-            tick: Duration::ZERO,
+            tick_interval: Duration::ZERO,
             certificates: None,
             pods_by_route: false,
             start_ordered_at: None,
-            restarted: None,
+            restarted_at: None,
             running: ReleaseSeen::default(),
-            changed: Vec::new(),
+            changed_settings: Vec::new(),
             on_disk: (None, Instant::ZERO),
             probed_binary: None,
             last_run: LastRun::load(&settings.run_dir),
@@ -178,12 +178,15 @@ impl K3s {
 
     /// This machine's Node, by the last probe.
     pub(crate) fn node(&self) -> Known<&NodeInfo> {
-        self.facts().and_then(|facts| facts.live.yes()).map(|live| live.node.as_ref()).unwrap_or_default()
+        self.facts()
+            .and_then(|facts| facts.endpoints.yes())
+            .map(|live| live.node.as_ref())
+            .unwrap_or_default()
     }
 
     /// Whether k3s is Ready, Muster runs it, and no repair is under way.
     pub(crate) fn is_in_service(&self) -> bool {
-        self.file_check_scope.is_some_and(|(_, scope)| scope.ready)
+        self.file_check_scope.is_some_and(|(_, scope)| scope.is_ready)
     }
 
     /// The servers from which k3s and its images can be fetched.
@@ -192,13 +195,13 @@ impl K3s {
     }
 
     /// Drops the cached facts after a change, so that the next tick probes k3s again.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn forget_facts(&mut self) {
         self.facts = None;
     }
 
     pub(super) fn rename(&mut self, node: &str) {
         self.probe.rename(node);
-        self.forget();
+        self.forget_facts();
     }
 
     /// Probes when due: several times a second while k3s comes up, and then once per planned tick. The
@@ -208,44 +211,45 @@ impl K3s {
         let interval = match &record.data {
             Data::None => Duration::from_secs(2),
             Data::Member { .. } if record.served && is_healthy() => {
-                self.tick.max(Duration::from_secs(1)) * 4 / 5
+                self.tick_interval.max(Duration::from_secs(1)) * 4 / 5
             }
             _ => Duration::from_millis(400),
         };
         if self.facts.as_ref().is_some_and(|(at, _)| now - *at < interval) {
             return;
         }
-        let before = Started::now(&self.paths);
+        let before = Started::from_current_files(&self.paths);
         // Check the mounts before the data, so that a disk that arrives in between does not look mounted and
         // empty.
         let missing_mount = data_mounts::missing(&self.paths);
         let facts = self.probe_now().await;
-        self.missing_mount = if facts.running().yes().is_some() { None } else { missing_mount };
-        self.file_sync.run_if(!facts.running().is_absent(), || sync::FileSync::new(&self.paths));
+        self.missing_mount = if facts.running_role().yes().is_some() { None } else { missing_mount };
+        self.file_sync.run_if(!facts.running_role().is_absent(), || sync::FileSync::new(&self.paths));
         self.mounts_unrecorded = facts.node_ready() == Known::Yes(true);
         if facts.binary.is_absent() {
-            self.fetch.gone();
+            self.fetch.note_binary_missing();
         }
         let role = match &record.data {
             Data::Joining { role, .. } | Data::Member { role, .. } => K3sRole::of(*role),
             _ => None,
         };
         let (votes, log) = (facts.voter() == Known::Yes(true), log_identity(&self.paths.data_dir));
-        self.last_run.update(now, role.map(|role| Reading { role, unit: facts.unit(role), votes, log }));
+        self.last_run
+            .update(now, role.map(|role| Reading { role, unit: facts.unit(role), is_voter: votes, log }));
         // Count the pause from the end of the probe, so that slow probes do not run back to back.
         self.facts = Some((clock::now(), facts));
-        let on_disk = Started::now(&self.paths);
+        let on_disk = Started::from_current_files(&self.paths);
         // The probed release is dropped if the binary was replaced during the probe.
         let release = self.installed().map(str::to_owned);
         self.probed_binary = if before == on_disk { on_disk.clone().zip(release) } else { None };
         if on_disk != self.on_disk.0 {
             self.on_disk = (on_disk, clock::now());
         }
-        (self.running, self.changed) = self.compare_with_start();
+        (self.running, self.changed_settings) = self.compare_with_start();
     }
 
     pub(super) fn use_passwords(&mut self, id: Option<&str>) {
-        if let Some(passwords) = id.and_then(|id| self.history.by_id(id)) {
+        if let Some(passwords) = id.and_then(|id| self.password_history.by_id(id)) {
             self.passwords = passwords.clone();
         }
     }
@@ -258,7 +262,7 @@ impl K3s {
 
     pub(super) fn save_release(&mut self) {
         if let Some((binary, release)) = self.probed_binary.take() {
-            binary.remember(&self.paths, &release);
+            binary.remember_release(&self.paths, &release);
         }
     }
 
@@ -267,7 +271,7 @@ impl K3s {
         self.probe.read().await
     }
 
-    pub(super) fn aim(
+    pub(super) fn choose_release(
         &mut self,
         record: &Record,
         node: &str,
@@ -278,16 +282,16 @@ impl K3s {
         let here = OwnRelease {
             node,
             version: &self.settings.version,
-            named: self.settings.version_named,
+            is_version_configured: self.settings.is_version_explicit,
             installed: self.installed(),
-            runs: self.running.runs.as_deref(),
-            listed: &self.listed_servers(),
-            of_backup,
-            servers,
+            runs: self.running.running.as_deref(),
+            known_servers: &self.listed_servers(),
+            backup_release: of_backup,
+            wanted_servers: servers,
         };
         let goal = choose(&here, record, peers);
         self.fetch.set_goal(goal);
-        self.fetch.note_request(requested(record, peers));
+        self.fetch.note_request(find_upgrade_request(record, peers));
     }
 
     /// The servers that k3s on this agent knows.
@@ -313,46 +317,48 @@ impl K3s {
         // `settings.version` is the release of this machine's OS image if the operator has set it, or if Muster has
         // not been upgraded: a newer Muster has another default. The image's own release is no upgrade.
         let is_of_image =
-            self.settings.version_named || peers.live().all(|claim| claim.restart.muster.is_none());
+            self.settings.is_version_explicit || peers.live().all(|claim| claim.restart.muster.is_none());
         let release = self.release().filter(|release| !is_of_image || *release != self.settings.version)?;
-        let was_requested = requested(record, peers).is_some_and(|request| request.release == release);
-        let is_newer =
-            self.settings.version_named && Release::parse(release) > Release::parse(&self.settings.version);
+        let was_requested =
+            find_upgrade_request(record, peers).is_some_and(|request| request.release == release);
+        let is_newer = self.settings.is_version_explicit
+            && Release::parse(release) > Release::parse(&self.settings.version);
         (was_requested || is_newer).then(|| release.to_owned())
     }
 
     pub(super) fn fetch(&mut self) {
         // The fetch saves the binary of the running release, unless a next release is already waiting.
-        let runs = if self.running.next.is_none() { self.running.runs.clone() } else { None };
+        let runs = if self.running.staged.is_none() { self.running.running.clone() } else { None };
         self.fetch.begin(&self.settings, &self.paths, runs);
     }
 
     /// The release that this machine gossips: the one that runs or will run. The binary on disk may be newer.
     pub(crate) fn version(&self) -> String {
-        let runs = self.running.runs.as_deref().or_else(|| self.installed()).or_else(|| self.release());
+        let runs = self.running.running.as_deref().or_else(|| self.installed()).or_else(|| self.release());
         runs.unwrap_or(&self.settings.version).to_owned()
     }
 
     /// The running and the staged release, and the settings that changed since k3s started, where known.
     fn compare_with_start(&self) -> (ReleaseSeen, Vec<String>) {
-        let node = self.facts().and_then(|facts| facts.live.yes()?.node.yes());
+        let node = self.facts().and_then(|facts| facts.endpoints.yes()?.node.yes());
         let at_start_and_now = Started::read(&self.paths).zip(self.on_disk.0.as_ref());
-        let is_same_binary = at_start_and_now.as_ref().map(|(started, now)| started.is_of(now));
+        let is_same_binary = at_start_and_now.as_ref().map(|(started, now)| started.has_same_binary(now));
         let installed = self.installed().map(str::to_owned);
         // The Node is the last resort, because it may report the previous release for a while.
         let release_at_start =
             || at_start_and_now.as_ref().and_then(|(started, _)| started.release(&self.paths));
         let runs = match is_same_binary {
             Some(true) => installed.clone(),
-            _ => release_at_start().or_else(|| Some(Release::spelled(node?.version.as_deref()?).to_owned())),
+            _ => release_at_start()
+                .or_else(|| Some(Release::strip_suffixes(node?.version.as_deref()?).to_owned())),
         };
         let differs = |next: &String| runs.as_deref().and_then(Release::parse) != Release::parse(next);
         let installed_next = installed.filter(|next| runs.is_some() && differs(next));
         let replaced = is_same_binary.map_or(installed_next.is_some(), |is_same| !is_same);
-        let staged_next = self.fetch.prepared().filter(|next| runs.as_deref() != Some(next));
+        let staged_next = self.fetch.staged_release().filter(|next| runs.as_deref() != Some(next));
         let next = staged_next.map(str::to_owned).or(installed_next);
-        let changed = at_start_and_now.map(|(started, now)| started.changed(now)).unwrap_or_default();
-        (ReleaseSeen { runs, next, replaced }, changed)
+        let changed = at_start_and_now.map(|(started, now)| started.list_changes(now)).unwrap_or_default();
+        (ReleaseSeen { running: runs, staged: next, is_binary_replaced: replaced }, changed)
     }
 
     /// Reports a value in k3s's own files that Muster's settings lack, which keeps this machine from creating a
@@ -365,28 +371,29 @@ impl K3s {
     pub(super) fn warnings(&mut self, address: IpAddr, damage: impl Iterator<Item = Why>) -> Vec<Why> {
         let mut settings = self.settings.clone();
         let ignored = own::list_ignored(&settings, &self.paths);
-        let mut warnings: Vec<Why> = self.fetch.kept().into_iter().chain(ignored).collect();
-        warnings.extend(unreadable::reasons(&self.paths));
+        let mut warnings: Vec<Why> = self.fetch.why_release_is_kept().into_iter().chain(ignored).collect();
+        warnings.extend(unreadable::list_warnings(&self.paths));
         warnings.extend(damage);
-        warnings.extend(encryption::kept(&settings, &self.paths));
+        warnings.extend(encryption::warn_if_setting_removed(&settings, &self.paths));
         let Some((_, facts)) = &self.facts else { return warnings };
-        if let Known::Yes(role) = facts.running() {
-            warnings.extend(self.hold(&mut settings, role));
+        if let Known::Yes(role) = facts.running_role() {
+            warnings.extend(self.revert_permanent_changes(&mut settings, role));
             warnings.extend(seen::unrecorded_start(facts.unit(role), &self.paths));
         }
-        if let Some(node) = facts.live.yes().and_then(|live| live.node.yes()) {
-            let elsewhere = pods::elsewhere(&node.annotations, address, &settings, netif::interface_of);
+        if let Some(node) = facts.endpoints.yes().and_then(|live| live.node.yes()) {
+            let elsewhere =
+                pods::warn_of_other_interface(&node.annotations, address, &settings, netif::interface_of);
             self.pods_by_route = elsewhere.is_some();
             warnings.extend(elsewhere);
         }
-        warnings.extend(seen::without_effect(facts));
+        warnings.extend(seen::warn_of_ignored_variables(facts));
         warnings.extend(self.warn_of_ignored_version());
         warnings
     }
 
     /// Warnings about changes that other tools made to k3s's services.
     pub(super) fn foreign_services(&self) -> impl Iterator<Item = Why> + use<> {
-        let foreign = self.facts().and_then(|facts| facts.intruder);
+        let foreign = self.facts().and_then(|facts| facts.competing_service);
         let foreign = foreign.map(|role| {
             Why::new(
                 Rule::K3sServiceForeign,
@@ -405,10 +412,10 @@ impl K3s {
 
     /// Warns that the configured release is ignored. An older one is normal after `muster upgrade k3s`.
     fn warn_of_ignored_version(&self) -> Option<Why> {
-        let named = self.settings.version_named.then_some(&*self.settings.version)?;
-        let has = self
-            .release()
-            .filter(|has| Release::parse(has) < Release::parse(named) && self.fetch.kept().is_none())?;
+        let named = self.settings.is_version_explicit.then_some(&*self.settings.version)?;
+        let has = self.release().filter(|has| {
+            Release::parse(has) < Release::parse(named) && self.fetch.why_release_is_kept().is_none()
+        })?;
         Some(Why::new(
             Rule::K3sVersionOverruled,
             format!("k3s.version is {named} on this machine, and its cluster has {has}"),
@@ -418,7 +425,7 @@ impl K3s {
 
     /// Reads the certificates now and then: they change only when k3s restarts.
     pub(super) fn check_certificates(&mut self, now: Instant) {
-        let is_leaf_expiring = self.leaf_ends().yes().is_none_or(|left| *left < RENEW_BEFORE);
+        let is_leaf_expiring = self.seconds_until_leaf_expiry().yes().is_none_or(|left| *left < RENEW_BEFORE);
         let is_ready = self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
         let is_ca_expiring =
             self.certificates().iter().any(|certificate| certificate.is_ca_ending(clock::wall_seconds()));
@@ -433,13 +440,13 @@ impl K3s {
         self.certificates = Some((now, muster_host::certificates(&self.paths.data_dir)));
     }
 
-    pub(super) fn certificates(&self) -> &[CertificateSeen] {
+    pub(super) fn certificates(&self) -> &[CertificateValidity] {
         self.certificates.as_ref().and_then(|(_, seen)| seen.yes()).map_or(&[], Vec::as_slice)
     }
 
     /// Seconds until the first leaf certificate expires. A restart of k3s renews those. Unknown if the clock was
     /// never set.
-    pub(super) fn leaf_ends(&self) -> Known<i64> {
+    pub(super) fn seconds_until_leaf_expiry(&self) -> Known<i64> {
         let wall = clock::wall_seconds();
         match &self.certificates {
             _ if wall < EARLIEST_VALID_TIME => Known::unknown("k3s's certificates", "the clock is not set"),

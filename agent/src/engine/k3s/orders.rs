@@ -8,7 +8,7 @@ use muster_core::types::{Known, chain};
 use muster_k3s::config::spec::K3sSpec;
 use muster_k3s::config::{own, place, render, shutdown};
 use muster_k3s::data::damage;
-use muster_k3s::release::fetch::{AskVersion, RunBinary};
+use muster_k3s::release::fetch::{BinaryRunner, RunBinary};
 use muster_k3s::service::foreign_service;
 use muster_k3s::upgrade::kept;
 use muster_sys::edge::clock;
@@ -25,7 +25,7 @@ const START_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl K3s {
     pub(crate) async fn configure(&mut self, spec: &K3sSpec) -> anyhow::Result<Outcome> {
-        let runs = self.facts().is_some_and(|facts| facts.running() == Known::Yes(spec.role));
+        let runs = self.facts().is_some_and(|facts| facts.running_role() == Known::Yes(spec.role));
         let spec = &match self.last_good.choose(spec) {
             Ok(spec) => spec,
             // Ignore the fault while k3s runs: it is reported elsewhere, and must not hold up the other steps.
@@ -48,7 +48,7 @@ impl K3s {
         if written.is_empty() {
             return Ok(Outcome::AlreadySo);
         }
-        self.forget();
+        self.forget_facts();
         if written.contains(&unit_path) {
             self.init.reload().await?;
         }
@@ -56,7 +56,7 @@ impl K3s {
     }
 
     /// Makes the kubelet stop pods gracefully at shutdown. Returns how long that may take.
-    pub(in crate::engine) fn order_shutdown(&self) -> anyhow::Result<Duration> {
+    pub(in crate::engine) fn configure_graceful_shutdown(&self) -> anyhow::Result<Duration> {
         shutdown::put(&self.paths, self.shutdown_grace)
     }
 
@@ -64,7 +64,7 @@ impl K3s {
         if self.facts().is_some_and(|facts| facts.unit(role).yes().is_some_and(|unit| unit.enabled)) {
             return Outcome::AlreadySo;
         }
-        self.forget();
+        self.forget_facts();
         to_outcome([self.init.enable(role.service()).await])
     }
 
@@ -78,7 +78,7 @@ impl K3s {
             return Outcome::AlreadySo;
         }
         self.start_ordered_at = Some(now);
-        self.forget();
+        self.forget_facts();
         self.last_run.forget();
         to_outcome([self.init.start(role.service()).await])
     }
@@ -92,7 +92,7 @@ impl K3s {
     /// for `muster-leave.service`, which waits for this stop.
     pub(crate) async fn stop_out_of_turn(&mut self) -> Outcome {
         self.forget_run();
-        to_outcome([self.init.stop_out_of_turn(K3sRole::Server.service(), STOP_TIMEOUT).await])
+        to_outcome([self.init.stop_ignoring_dependencies(K3sRole::Server.service(), STOP_TIMEOUT).await])
     }
 
     /// Aborts a k3s whose data is being abandoned, because a clean stop takes 10 s without a quorum.
@@ -103,7 +103,7 @@ impl K3s {
 
     fn forget_run(&mut self) {
         self.start_ordered_at = None;
-        self.forget();
+        self.forget_facts();
         self.last_run.forget();
     }
 
@@ -118,22 +118,23 @@ impl K3s {
 
     /// Restarts k3s, with the staged release if `upgrades`. The gate checks this start like any other.
     pub(crate) async fn restart(&mut self, role: K3sRole, upgrades: bool) -> anyhow::Result<Outcome> {
-        self.restarted = Some(clock::now());
+        self.restarted_at = Some(clock::now());
         self.certificates = None;
         // Always reload, because Muster may have crashed between writing the unit and reloading it.
         self.init.reload().await?;
-        if upgrades && let Some(next) = self.fetch.prepared() {
+        if upgrades && let Some(next) = self.fetch.staged_release() {
             // The running release is saved for a rollback, unless an earlier replacement has already saved it.
-            let to_save = if self.running.replaced { None } else { self.running.runs.as_deref() };
-            if !kept::exchange(&self.paths.binary, &self.paths.data_dir, to_save, next)? {
+            let to_save =
+                if self.running.is_binary_replaced { None } else { self.running.running.as_deref() };
+            if !kept::swap_in_staged(&self.paths.binary, &self.paths.data_dir, to_save, next)? {
                 let cause = format!("k3s {next} is gone from the disk, and is fetched again");
-                self.fetch.gone();
+                self.fetch.note_binary_missing();
                 anyhow::bail!(cause);
             }
             // Relabel, because SELinux labels k3s by its file name, and a staged binary has another name.
             RunBinary.relabel(&self.paths.binary).await;
         }
-        self.forget();
+        self.forget_facts();
         self.last_run.forget();
         Ok(to_outcome([
             self.init.stop(role.service(), STOP_TIMEOUT).await,
@@ -143,10 +144,10 @@ impl K3s {
 
     /// Removes k3s's configuration before anything else is discarded, so that an accidental start creates no
     /// cluster.
-    pub(in crate::engine) fn disarm(&self) -> anyhow::Result<()> {
-        match self.discarder.waits(clock::now()) {
+    pub(in crate::engine) fn remove_configuration(&self) -> anyhow::Result<()> {
+        match self.discarder.backoff_cause(clock::now()) {
             Some(cause) => anyhow::bail!(cause),
-            None => Ok(own::disarm(&self.paths)?),
+            None => Ok(own::remove_config(&self.paths)?),
         }
     }
 
@@ -164,7 +165,7 @@ impl K3s {
                 return stopped;
             }
         }
-        self.forget();
+        self.forget_facts();
         match self.discarder.run(&self.paths, clock::now()) {
             Ok(moved) => {
                 tracing::info!(number, moved, "data and settings of the old cluster were moved aside");

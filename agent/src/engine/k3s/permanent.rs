@@ -20,7 +20,11 @@ use super::K3s;
 
 impl K3s {
     /// Updates the permanent settings from the last probe, and from the CAs that other servers present.
-    pub(crate) fn learn<'a>(&mut self, record: &Record, served_bundles: impl Iterator<Item = &'a CaBundle>) {
+    pub(crate) fn learn_permanent_settings<'a>(
+        &mut self,
+        record: &Record,
+        served_bundles: impl Iterator<Item = &'a CaBundle>,
+    ) {
         let Some(certificate) = &record.certificate else {
             self.permanent = None;
             return;
@@ -31,23 +35,23 @@ impl K3s {
 
         let mut has_changed = false;
         for bundle in served_bundles {
-            has_changed |= permanent.learn(bundle);
+            has_changed |= permanent.learn_rotated_ca(bundle);
         }
         if let Some(facts) = self.facts() {
-            if facts.disk.ca.yes().is_some_and(|ca| !permanent.has(ca))
+            if facts.disk.ca.yes().is_some_and(|ca| !permanent.has_ca(ca))
                 && let Known::Yes(bundle) = ca_of_servers(&self.paths)
             {
-                has_changed |= permanent.learn(&bundle);
+                has_changed |= permanent.learn_rotated_ca(&bundle);
             }
             let is_ready = facts.node_ready() == Known::Yes(true);
             let is_serving_server = record.served && record.is_member_server() && is_ready;
-            let node = facts.live.yes().and_then(|live| live.node.yes());
+            let node = facts.endpoints.yes().and_then(|live| live.node.yes());
             if is_serving_server && let Some(node) = node {
-                has_changed |= permanent.keep(&self.paths, &node.pods);
+                has_changed |= permanent.record_keys(&self.paths, &node.pods);
             }
             let is_ready_member = matches!(record.data, Data::Member { .. }) && is_ready;
-            if is_ready_member && let Some(role) = facts.running().yes() {
-                has_changed |= permanent.keep_flags(&self.paths, *role);
+            if is_ready_member && let Some(role) = facts.running_role().yes() {
+                has_changed |= permanent.record_flags(&self.paths, *role);
             }
         }
         self.is_permanent_unsaved |= has_changed;
@@ -72,7 +76,7 @@ impl K3s {
     }
 
     /// Resets in `settings` the changes that need more than a restart, and returns a warning for each.
-    pub(crate) fn hold(&self, settings: &mut K3sSettings, role: K3sRole) -> Vec<Why> {
+    pub(crate) fn revert_permanent_changes(&self, settings: &mut K3sSettings, role: K3sRole) -> Vec<Why> {
         self.permanent
             .as_ref()
             .map_or_else(Vec::new, |permanent| held::hold(permanent.flags(), settings, role, &self.paths))
@@ -85,32 +89,32 @@ impl K3s {
     /// The CA that a token for the cluster with this certificate must name.
     pub(crate) fn token_ca(&self, certificate: &CaHash) -> CaHash {
         let permanent = self.permanent.as_ref().filter(|permanent| permanent.is_of(certificate));
-        permanent.map_or(certificate, Permanent::newest).clone()
+        permanent.map_or(certificate, Permanent::newest_ca).clone()
     }
 
     /// Whether the local k3s has met an unknown CA. The caller then asks a server whether the old CA has signed
     /// it.
-    pub(crate) fn met_other_ca(&self) -> bool {
+    pub(crate) fn has_seen_unknown_ca(&self) -> bool {
         let Some((facts, permanent)) = self.facts().zip(self.permanent.as_ref()) else { return false };
-        let served = facts.live.yes().and_then(|live| live.ca.yes());
+        let served = facts.endpoints.yes().and_then(|live| live.ca.yes());
         let logged = || {
             facts.findings.yes().into_iter().flatten().any(|logged| logged.pattern.rule == Rule::K3sOtherCa)
         };
-        served.is_some_and(|ca| !permanent.has(ca)) || logged()
+        served.is_some_and(|ca| !permanent.has_ca(ca)) || logged()
     }
 
     /// Changes made with k3s's own commands that would make this server's next start fail.
     pub(crate) fn start_hazards(&self) -> Vec<StartHazard> {
         let Some((facts, permanent)) = self.facts().zip(self.permanent.as_ref()) else { return Vec::new() };
-        let mut found: Vec<_> = permanent.contradicted(&self.paths).into_iter().collect();
-        if facts.running() != Known::Yes(K3sRole::Server) {
+        let mut found: Vec<_> = permanent.find_contradiction(&self.paths).into_iter().collect();
+        if facts.running_role() != Known::Yes(K3sRole::Server) {
             return found;
         }
         let data_dir = self.paths.data_dir.clone();
         if let Known::Yes(ca) = &facts.disk.ca
-            && !permanent.has(ca)
+            && !permanent.has_ca(ca)
         {
-            let (ca, old) = (ca.clone(), permanent.newest().clone());
+            let (ca, old) = (ca.clone(), permanent.newest_ca().clone());
             found.push(StartHazard::CaReplaced { found: ca, old, data_dir: data_dir.clone() });
         }
         let k3s_token_file = self.paths.data_dir.join("server/token");
@@ -123,7 +127,7 @@ impl K3s {
         };
         let token = fs::known_text(&k3s_token_file);
         if let Known::Yes(token) = token.map(|text| TokenFile::parse(&text))
-            && self.history.by_id(&token.password_hash12).is_none()
+            && self.password_history.by_id(&token.password_hash12).is_none()
             // If Muster's file is the newer one, Muster was given another token, which k3s takes at its next
             // start.
             && modified_at(&k3s_token_file) > modified_at(&muster_token_file)

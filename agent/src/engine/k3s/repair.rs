@@ -97,7 +97,7 @@ impl FileCheck {
         self.last.clone_from(found);
         self.interval = match is_confirmed {
             false => CONFIRM_DELAY,
-            true if self.scope.ready && found.files.is_empty() => READY_INTERVAL,
+            true if self.scope.is_ready && found.files.is_empty() => READY_INTERVAL,
             // Back off, and use at most a tenth of the time, because a starting k3s needs the disk.
             true => LONGEST_INTERVAL.min(self.interval * 2).max(took * 10),
         };
@@ -129,7 +129,7 @@ impl RuntimeRepair {
     }
 
     pub(super) fn is_running(&self) -> bool {
-        self.job.runs()
+        self.job.is_pending()
     }
 
     pub(super) fn collect_result(&mut self) {
@@ -147,7 +147,8 @@ impl K3s {
     pub(crate) fn check_files(&mut self, now: Instant, record: &Record) {
         let Some(facts) = self.facts() else { return };
         let is_ready = facts.node_ready() == Known::Yes(true);
-        let role = if record.adopting().is_some() { None } else { record.role().and_then(K3sRole::of) };
+        let role =
+            if record.pending_adoption_step().is_some() { None } else { record.role().and_then(K3sRole::of) };
         let unit = role.and_then(|role| facts.unit(role).yes());
         let has_crashed = unit.is_some_and(|unit| unit.restarts > 0 || unit.sub == "auto-restart");
         let cannot_run = facts.binary.yes().is_some_and(|binary| binary.version.is_unknown());
@@ -157,18 +158,23 @@ impl K3s {
             self.fetch.has_replaced_broken.store(false, Ordering::Relaxed);
         }
         // The scope only widens until k3s's readiness changes, and then starts over.
-        let same_readiness = self.file_check_scope.filter(|(_, scope)| scope.ready == is_ready);
+        let same_readiness = self.file_check_scope.filter(|(_, scope)| scope.is_ready == is_ready);
         let (since, before) = same_readiness.unwrap_or((now, Scope::default()));
-        let crashed = before.crashed || (has_crashed && !is_ready);
-        let is_first_crash = crashed && !before.crashed;
+        let crashed = before.has_crashed || (has_crashed && !is_ready);
+        let is_first_crash = crashed && !before.has_crashed;
         // Refetch a binary that cannot run, because its checksum is otherwise compared only when Muster starts.
         if should_check && cannot_run && is_first_crash {
-            self.fetch.gone();
+            self.fetch.note_binary_missing();
         }
         let start_allowance =
             START_ALLOWANCE + muster_core::k3s::damage::time_to_load(damage::etcd_bytes(&self.paths));
-        let large = before.large || crashed || now - since >= start_allowance;
-        let scope = Scope { server: record.is_member_server(), large, ready: is_ready, crashed };
+        let large = before.reads_large_files || crashed || now - since >= start_allowance;
+        let scope = Scope {
+            is_member_server: record.is_member_server(),
+            reads_large_files: large,
+            is_ready: is_ready,
+            has_crashed: crashed,
+        };
         let last = std::mem::replace(&mut self.file_check_scope, should_check.then_some((since, scope)));
         let has_scope_changed = last != self.file_check_scope;
         if has_scope_changed {
@@ -206,7 +212,8 @@ impl K3s {
             let fault = "could not run, and was fetched again";
             found.files.push(DamagedFile { path: self.paths.binary.clone(), fault, is_etcd: false });
         }
-        let is_starting = self.file_check_scope.is_some_and(|(_, scope)| scope.server && !scope.ready);
+        let is_starting =
+            self.file_check_scope.is_some_and(|(_, scope)| scope.is_member_server && !scope.is_ready);
         DamageSeen {
             recent_repairs: repairs.iter().filter(is_recent).count(),
             times_damaged: times_damaged(&repairs),
@@ -215,7 +222,7 @@ impl K3s {
             repair_failure: self.runtime_repair.failure.clone(),
             etcd_bytes: damage::etcd_bytes(&self.paths),
             copied_bytes: if is_starting { damage::measure_copies(&self.paths) } else { 0 },
-            only_reports: self.only_reports,
+            is_healing_off: self.only_reports,
             is_read_only: has_had_data
                 && self.missing_mount.is_none()
                 && data.is_ok_and(|data| is_read_only(&data)),
@@ -240,10 +247,10 @@ impl K3s {
             return Ok(stopped);
         }
         let found = find(&self.paths, scope).await;
-        if found.keeps_files() {
+        if found.must_keep_files() {
             return Ok(Outcome::Refused("etcd's data is damaged or unreadable, too".to_owned()));
         }
-        if damage::ends_pods(&self.paths, &found.files) {
+        if damage::needs_pods_stopped(&self.paths, &found.files) {
             self.begin_runtime_repair(role, found.files);
             return Ok(Outcome::Done);
         }

@@ -31,20 +31,21 @@ impl K3s {
         seen.data_replaced = self.last_run.is_data_replaced();
         // Decisions compare CAs with the birth certificate, so a rotated CA is mapped to the cluster's first CA.
         if let Some(permanent) = self.permanent() {
-            seen.disk_ca = seen.disk_ca.map(|ca| permanent.certified(ca));
-            seen.served_ca = seen.served_ca.map(|ca| permanent.certified(ca));
+            seen.disk_ca = seen.disk_ca.map(|ca| permanent.to_first_ca(ca));
+            seen.served_ca = seen.served_ca.map(|ca| permanent.to_first_ca(ca));
         }
         // No server has run here yet, so a CA alone is not server data: an operator may have placed it.
         if matches!(record.data, Data::None | Data::Joining { .. }) {
             seen.server_data = facts.left_by_a_server();
         }
-        let node = facts.live.yes().and_then(|live| live.node.yes());
+        let node = facts.endpoints.yes().and_then(|live| live.node.yes());
         seen.not_ready = node.and_then(|node| node.not_ready.clone());
         seen.faults.splice(0..0, node.and_then(|node| plugin_missing(&self.settings.flannel_backend, node)));
         let refused = find_gate_refusal(facts, record, &self.paths).map(K3sFault::Gated);
         seen.faults.splice(0..0, refused);
         if seen.ready != Known::Yes(true) {
-            seen.faults.splice(0..0, unreadable::for_k3s(&self.paths).into_iter().map(K3sFault::Unreadable));
+            seen.faults
+                .splice(0..0, unreadable::list_k3s_faults(&self.paths).into_iter().map(K3sFault::Unreadable));
         }
         seen
     }
@@ -54,7 +55,7 @@ impl K3s {
         if record.data != Data::None || !host.blocks_all.is_empty() {
             return;
         }
-        let found = self.facts().and_then(K3sFacts::stranger);
+        let found = self.facts().and_then(K3sFacts::describe_foreign_k3s);
         let next = "do not stop it and do not move its data: a cluster may depend on it. To adopt that \
             cluster: muster adopt. Or do not run Muster on this machine (systemctl disable --now \
             muster), or move its workloads away first and then remove it with k3s-uninstall.sh";
@@ -69,7 +70,7 @@ fn plugin_missing(backend: &str, node: &NodeInfo) -> Option<K3sFault> {
     (backend == "none" && lacks_plugin).then_some(K3sFault::NoNetworkPlugin)
 }
 
-pub(crate) fn member(member: &ListedMember) -> MemberSeen {
+pub(crate) fn to_member_seen(member: &ListedMember) -> MemberSeen {
     MemberSeen {
         node: match member.datastore {
             Datastore::Etcd => member.node_name().to_owned(),
@@ -96,8 +97,8 @@ fn unit(state: &Known<UnitState>) -> Known<UnitSeen> {
 
 fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
     let disk = &facts.disk;
-    let healthy = facts.live.as_ref().and_then(|live| live.etcd_healthy.clone());
-    let members = facts.live.as_ref().and_then(|live| live.members.as_ref());
+    let healthy = facts.endpoints.as_ref().and_then(|live| live.etcd_healthy.clone());
+    let members = facts.endpoints.as_ref().and_then(|live| live.members.as_ref());
     // A voter must be both listed as one and healthy, because a learner's etcd also calls itself healthy, and a
     // voter without a quorum is still listed.
     let voter = match (facts.voter(), healthy) {
@@ -121,9 +122,9 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
         server_data: any_there([disk.wal.clone(), disk.sqlite.clone(), disk.ca.as_ref().map(drop)]),
         agent_data: disk.kubelet_certificate.clone(),
         disk_ca: disk.ca.clone(),
-        served_ca: facts.live.as_ref().and_then(|live| live.ca.clone()),
+        served_ca: facts.endpoints.as_ref().and_then(|live| live.ca.clone()),
         voter,
-        members: members.map(|list| list.iter().map(member).collect()),
+        members: members.map(|list| list.iter().map(to_member_seen).collect()),
         api: facts.api_ready(),
         ready: facts.node_ready(),
         configuration: config.as_ref().map(drop),
@@ -132,7 +133,7 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
             address.map_or(Known::Absent, Known::Yes)
         }),
         faults: list_faults(facts),
-        learner: facts.live.yes().and_then(|live| live.learner),
+        learner: facts.endpoints.yes().and_then(|live| live.learner),
         ..K3sSeen::default()
     }
 }
@@ -142,7 +143,7 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
 fn find_gate_refusal(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option<Why> {
     let ledger = GateLedger::of(record);
     let role = ledger.role?;
-    facts.unit(role).yes().filter(|unit| unit.was_gated() && unit.is_down())?;
+    facts.unit(role).yes().filter(|unit| unit.was_refused_by_gate() && unit.is_down())?;
     let verdict = may_start(role, &gate_facts(paths, Known::Yes(ledger)), &paths.data_dir);
     Some(last_refusal(verdict))
 }
@@ -150,11 +151,11 @@ fn find_gate_refusal(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option
 /// The warning for a k3s that runs without a record of its start. The gate writes that record.
 pub(super) fn unrecorded_start(unit: &Known<UnitState>, paths: &Paths) -> Option<Why> {
     unit.yes().filter(|unit| !unit.is_at_gate())?;
-    Started::lost(paths)
+    Started::warn_if_missing(paths)
 }
 
 /// Warns of variables in k3s's environment files that have no effect, because Muster decides them.
-pub(super) fn without_effect(facts: &K3sFacts) -> impl Iterator<Item = Why> + '_ {
+pub(super) fn warn_of_ignored_variables(facts: &K3sFacts) -> impl Iterator<Item = Why> + '_ {
     let files = facts.foreign.yes().into_iter().flatten();
     files.filter(|file| file.kind == ForeignKind::Environment).map(|file| {
         Why::new(
@@ -184,7 +185,7 @@ fn list_faults(facts: &K3sFacts) -> Vec<K3sFault> {
 #[cfg(test)]
 mod tests {
     use muster_core::types::NodeReady;
-    use muster_k3s::probe::server;
+    use muster_k3s::probe::server_as_member;
 
     use super::*;
 
@@ -224,7 +225,7 @@ mod tests {
     #[test]
     fn a_server_on_a_database_is_found_at_its_address_in_either_family() {
         for address in ["10.0.0.3", "fd00::3"] {
-            let seen = member(&server(&node(address)));
+            let seen = to_member_seen(&server_as_member(&node(address)));
             assert_eq!((&*seen.node, seen.address), ("node3", address.parse().ok()));
         }
     }

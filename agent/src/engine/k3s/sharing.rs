@@ -16,16 +16,16 @@ impl K3s {
         }
 
         let arch = Arch::here()?;
-        let installed = self.installed().or(self.running.runs.as_deref()).unwrap_or_default();
+        let installed = self.installed().or(self.running.running.as_deref()).unwrap_or_default();
 
         Some(Box::new(SharedFiles {
             files: self.share.offer_files(&self.paths, installed, arch),
-            fetches: self.fetch.staging().or(images_release).map(str::to_owned),
+            fetches: self.fetch.release_being_staged().or(images_release).map(str::to_owned),
         }))
     }
 
     pub(crate) fn follow_suppliers(&mut self, seen: &Observed, settings: &Settings) {
-        let has_discovery = !settings.seeds.is_empty() || settings.discovery.looks();
+        let has_discovery = !settings.seeds.is_empty() || settings.discovery.has_any_source();
         let suppliers = Suppliers::find(&seen.node.id, &seen.record, &seen.peers, has_discovery);
         let before = self.suppliers.send_replace(suppliers);
 

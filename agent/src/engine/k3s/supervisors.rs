@@ -19,7 +19,7 @@ use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::net::netif;
 
-use super::member;
+use super::to_member_seen;
 
 /// How long an answer is valid, and how often a configured API address is probed while no cluster is known.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(5);
@@ -79,7 +79,7 @@ impl Supervisors {
         }
     }
 
-    pub(crate) fn shown(&self) -> impl Iterator<Item = &CaBundle> {
+    pub(crate) fn served_cas(&self) -> impl Iterator<Item = &CaBundle> {
         self.checks.values().filter_map(|(_, served)| served.yes())
     }
 
@@ -102,7 +102,7 @@ impl Supervisors {
             Known::Yes(bundle) if is_ours(bundle.hash()) => api
                 .members(&base, &bundle, Some(password))
                 .await
-                .map(|list| list.iter().map(member).collect()),
+                .map(|list| list.iter().map(to_member_seen).collect()),
             Known::Yes(bundle) => {
                 Known::unknown(base, format!("it serves CA {}, not the certificate's", bundle.hash().short()))
             }
@@ -155,7 +155,7 @@ impl Supervisors {
         self.checks.retain(|_, (at, _)| now - *at < ANSWER_LIFETIME);
         let hash = |bundle: &CaBundle| {
             let hash = bundle.hash().clone();
-            permanent.map_or_else(|| hash.clone(), |permanent| permanent.certified(hash.clone()))
+            permanent.map_or_else(|| hash.clone(), |permanent| permanent.to_first_ca(hash.clone()))
         };
         self.checks.iter().map(|(address, (_, served))| (*address, served.as_ref().map(hash))).collect()
     }
@@ -219,7 +219,7 @@ mod tests {
 
             sleep(Duration::from_secs(4)).await;
             supervisors.check_again(SERVER, SERVER, clock::now()).await;
-            let ca = supervisors.shown().next().unwrap().hash().clone();
+            let ca = supervisors.served_cas().next().unwrap().hash().clone();
             assert_eq!(supervisors.checks(clock::now(), None), [(SERVER, Known::Yes(ca))].into());
             assert_eq!(count_requests(), first);
 

@@ -15,7 +15,7 @@ impl K3s {
             Some((_, facts)) => facts,
             None => self.probe_now().await,
         };
-        facts.live = Known::Yes(EndpointFacts {
+        facts.endpoints = Known::Yes(EndpointFacts {
             ping: Known::Yes(()),
             ca: Known::default(),
             members: Known::default(),
@@ -27,8 +27,8 @@ impl K3s {
 
         let ready = readings.k3s.ready == Known::Yes(true);
         self.facts = Some((readings.now, facts));
-        self.file_check_scope = Some((readings.now, Scope { ready, ..Scope::default() }));
+        self.file_check_scope = Some((readings.now, Scope { is_ready: ready, ..Scope::default() }));
         self.running = readings.heal.restart.release.clone();
-        self.on_disk.0 = Started::now(&self.paths);
+        self.on_disk.0 = Started::from_current_files(&self.paths);
     }
 }

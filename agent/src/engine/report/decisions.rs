@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_core::decide::Act;
-use muster_core::decide::heal::{Judged, Verdict};
+use muster_core::decide::heal::{JudgedServer, Verdict};
 use muster_core::engine::Report;
 use muster_core::status::{Status, StatusDecisions, StatusEvent};
 use muster_core::types::{Instant, Rule, Why, chain};
@@ -15,7 +15,7 @@ use muster_report::decisions::chain::Entry;
 use muster_report::decisions::derive::DecisionFilter;
 use muster_report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
 use muster_report::file::status_path;
-use muster_report::history::{History, SHOWN, event_of};
+use muster_report::history::{EVENTS_IN_STATUS, History, event_of};
 use muster_sys::edge::{clock, fs};
 
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -56,7 +56,7 @@ impl Decisions {
     }
 
     /// Writes a decision, and syncs it where its kind requires that. Returns false if it may not be on the disk.
-    pub(crate) fn note(&mut self, decision: &Decision) -> bool {
+    pub(crate) fn record(&mut self, decision: &Decision) -> bool {
         *self.by_kind.entry(decision.kind.word().to_owned()).or_default() += 1;
         match self.try_append(decision) {
             Ok(()) => {
@@ -108,21 +108,21 @@ impl Decisions {
     }
 
     /// Logs an irreversible step before it is performed.
-    pub(crate) fn before(&mut self, act: &Act) {
-        if let Some(decision) = self.filter.before(act) {
-            self.note(&decision);
+    pub(crate) fn log_before_act(&mut self, act: &Act) {
+        if let Some(decision) = self.filter.before_act(act) {
+            self.record(&decision);
         }
     }
 
-    pub(crate) fn after(&mut self, now: Instant, node: &str, report: &Report) {
+    pub(crate) fn log_tick(&mut self, now: Instant, node: &str, report: &Report) {
         self.retry(now);
-        for decision in self.filter.after(now, node, report) {
-            self.note(&decision);
+        for decision in self.filter.after_tick(now, node, report) {
+            self.record(&decision);
         }
     }
 
     /// Logs every change of a verdict, except a first verdict of "healthy".
-    pub(crate) fn note_verdicts(&mut self, judged: &[Judged]) {
+    pub(crate) fn note_verdicts(&mut self, judged: &[JudgedServer]) {
         let last_verdicts = std::mem::take(&mut self.verdicts);
         for server in judged {
             let before = last_verdicts.get(&server.name).copied();
@@ -133,7 +133,7 @@ impl Decisions {
                 let detail = format!("{name} counts as {}{was}", server.verdict);
                 let mut decision = Decision::new(Kind::Verdict, &server.name, "verdict", detail);
                 decision.evidence = server.evidence.lines();
-                self.note(&decision);
+                self.record(&decision);
             }
             self.verdicts.insert(server.name.clone(), server.verdict);
         }
@@ -142,14 +142,14 @@ impl Decisions {
     /// Logs what has happened to the cluster since the last status, and puts the latest events into `status`.
     pub(crate) fn note_events(&mut self, now: Instant, status: &mut Status) {
         let mut events = self.events.take().unwrap_or_else(|| {
-            let logged = self.log.as_ref().and_then(|log| log.last_events(SHOWN).ok());
+            let logged = self.log.as_ref().and_then(|log| log.last_events(EVENTS_IN_STATUS).ok());
             logged.iter().flatten().rev().map(event_of).collect()
         });
         for decision in self.history.observe(now, status) {
-            self.note(&decision);
+            self.record(&decision);
             events.push(StatusEvent { unix: status.written_unix, text: decision.detail });
         }
-        events.drain(..events.len().saturating_sub(SHOWN));
+        events.drain(..events.len().saturating_sub(EVENTS_IN_STATUS));
         status.history.clone_from(&events);
         self.events = Some(events);
     }
@@ -169,7 +169,7 @@ impl Decisions {
         self.log.as_ref().and_then(|log| log.recent().ok()).unwrap_or_default()
     }
 
-    pub(crate) fn why(&self) -> Option<Why> {
+    pub(crate) fn find_fault(&self) -> Option<Why> {
         let (cause, path) = (self.write_error.as_ref()?, self.directory.join(files::NEWER));
         Some(Why::new(
             Rule::DecisionLogUnwritable,
@@ -190,17 +190,17 @@ mod tests {
         std::os::unix::fs::symlink("/dev/full", &path).unwrap();
         let mut decisions = Decisions::new(state.path());
         let line = |rule: &str| Decision::new(Kind::Remedy, "node1", rule, "x");
-        assert!(!decisions.note(&line("one")));
-        let message = decisions.why().expect("a reason").detail;
+        assert!(!decisions.record(&line("one")));
+        let message = decisions.find_fault().expect("a reason").detail;
         assert!(message.contains("No space left"), "{message}");
-        assert!(!decisions.note(&line("two")));
-        let why = decisions.why().expect("a reason");
+        assert!(!decisions.record(&line("two")));
+        let why = decisions.find_fault().expect("a reason");
         assert_eq!(why.rule, "decision-log-unwritable");
         assert!(why.detail.starts_with("2 decisions may not have been written: "), "{}", why.detail);
 
         fs::remove(&path).unwrap();
         decisions.log = None;
-        assert!(decisions.note(&line("three")) && decisions.why().is_none());
+        assert!(decisions.record(&line("three")) && decisions.find_fault().is_none());
         let text = fs::read_text(&path).unwrap().unwrap();
         let rules: Vec<_> = ["log-gap", "three"].iter().map(|rule| text.contains(rule)).collect();
         assert_eq!((rules, text.lines().count()), (vec![true, true], 2), "{text}");
@@ -217,7 +217,7 @@ mod tests {
         decisions.note_events(Instant::ZERO, &mut status);
 
         let mut restarted = Decisions::new(state.path());
-        restarted.note(&Decision::new(Kind::Phase, "node1", "agent-started", ""));
+        restarted.record(&Decision::new(Kind::Phase, "node1", "agent-started", ""));
         restarted.note_events(Instant::ZERO, &mut status);
         assert_eq!(
             status.history.iter().map(|event| &*event.text).collect::<Vec<_>>(),
@@ -231,13 +231,13 @@ mod tests {
         let path = state.path().join(files::NEWER);
         std::os::unix::fs::symlink("/dev/full", &path).unwrap();
         let mut decisions = Decisions::new(state.path());
-        decisions.note(&Decision::new(Kind::Remedy, "node1", "one", "x"));
+        decisions.record(&Decision::new(Kind::Remedy, "node1", "one", "x"));
         decisions.retry(Instant::ZERO);
-        assert!(decisions.why().is_some());
+        assert!(decisions.find_fault().is_some());
         fs::remove(&path).unwrap();
         decisions.log = None;
         decisions.retry(Instant::ZERO + RETRY_DELAY);
-        assert!(decisions.why().is_none());
+        assert!(decisions.find_fault().is_none());
         assert!(fs::read_text(&path).unwrap().unwrap().contains("log-gap"));
     }
 
@@ -247,7 +247,7 @@ mod tests {
         let place = state.path().join("file");
         fs::append_synced(&place, b"x", 0o600).unwrap();
         let mut decisions = Decisions::new(&place.join("below"));
-        assert!(!decisions.note(&Decision::new(Kind::Phase, "n", "serving", "x")));
+        assert!(!decisions.record(&Decision::new(Kind::Phase, "n", "serving", "x")));
         assert_eq!(
             decisions.status(),
             StatusDecisions { lost: 1, by_kind: [("phase".to_owned(), 1)].into(), ..Default::default() }

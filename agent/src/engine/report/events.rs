@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_core::engine::Report;
 use muster_core::status::Status;
-use muster_core::status::findings::person_needed;
+use muster_core::status::findings::find_operator_task;
 use muster_core::types::{Instant, Known, Why, chain};
 use muster_kube::KubeError;
 use muster_report::events::{Event, EventQueue};
@@ -63,10 +63,10 @@ impl EventWriter {
             self.written_rule = None;
             return;
         };
-        if self.job.runs() || now < self.retry_at {
+        if self.job.is_pending() || now < self.retry_at {
             return;
         }
-        let why = person_needed(status);
+        let why = find_operator_task(status);
         let is_condition_outdated = self.written_rule != Some(rule_of(why.as_ref()));
         let write = match self.queue.pending(now) {
             Some(event) => Write::Event(event.clone()),

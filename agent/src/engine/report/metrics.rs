@@ -45,7 +45,7 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     /// Starts the listeners. Must be called within a runtime.
-    pub(crate) fn begin(listen: Option<SocketAddr>) -> Self {
+    pub(crate) fn start(listen: Option<SocketAddr>) -> Self {
         let Some(listen) = listen else { return Self::default() };
         tracing::info!(%listen, path = PATH, "metrics");
         let (sender, receiver) = watch::channel(None);
@@ -70,7 +70,7 @@ impl Metrics {
         sender.send_replace(Some(ShownStatus { status, decisions }));
     }
 
-    pub(crate) fn why(&self) -> Option<Why> {
+    pub(crate) fn find_fault(&self) -> Option<Why> {
         let (_, served) = self.served.as_ref()?;
         let next = "free the port, or set metrics-listen; tried again by itself";
         Some(Why::new(Rule::MetricsNotServed, served.failure()?, next))

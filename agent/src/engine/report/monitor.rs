@@ -88,7 +88,7 @@ fn read_url(path: &Path) -> anyhow::Result<Url> {
     let text = match read_token(path) {
         TokenText::Text(text) => text,
         TokenText::Absent => bail!("there is no file {shown}"),
-        TokenText::Open(_) => bail!("every user can read or replace {shown}: chmod 600 {shown}"),
+        TokenText::InsecureMode(_) => bail!("every user can read or replace {shown}: chmod 600 {shown}"),
         TokenText::Unreadable(error) => bail!("{shown} cannot be read: {error}"),
     };
 
@@ -223,7 +223,7 @@ mod tests {
         let mut has_fault_after = async |seconds: std::ops::Range<u64>| {
             for second in seconds {
                 monitor.update(Instant::from_secs(second), &cluster(), &settings, &wake);
-                if monitor.job.runs() {
+                if monitor.job.is_pending() {
                     wake.notified().await;
                 }
             }

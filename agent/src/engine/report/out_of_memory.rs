@@ -149,11 +149,11 @@ impl K3sDeaths {
 impl RealWorld {
     pub(in crate::engine) fn watch_memory(&mut self, seen: &Observed) {
         let init = self.k3s.init.kind();
-        self.health.shortage.run_if(seen.record.data != Data::None, || ShortageCheck::new(init));
+        self.health.memory_shortage.run_if(seen.record.data != Data::None, || ShortageCheck::new(init));
 
         let role = seen.record.role().and_then(K3sRole::of);
         let unit = self.k3s.facts().zip(role).and_then(|(facts, role)| facts.unit(role).yes());
-        self.health.k3s_deaths.record(seen.now, unit, &self.health.shortage.get(seen.now));
+        self.health.k3s_deaths.record(seen.now, unit, &self.health.memory_shortage.get(seen.now));
     }
 }
 

@@ -64,7 +64,7 @@ impl Publisher {
             self.settings_published_at = None;
         }
         let is_due = self.status.is_none_or(|last| last.is_outdated(now, status_hash, STATUS_REFRESH));
-        if self.job.runs() || !is_due {
+        if self.job.is_pending() || !is_due {
             return;
         }
 
@@ -111,7 +111,7 @@ fn is_publisher(status: &Status) -> bool {
         return false;
     }
 
-    let own = status.own();
+    let own = status.own_as_peer();
     let is_preferred = |peer: &StatusPeer| (!peer.serves(), &peer.id) < (!own.serves(), &own.id);
     !status.peers.iter().any(|peer| can_publish(peer) && is_preferred(peer))
 }

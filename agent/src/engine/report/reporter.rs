@@ -96,7 +96,7 @@ impl Reporter {
 
     /// Whether Muster must restart for changed configuration files. That applies only while the machine is in no
     /// cluster.
-    pub(crate) fn is_outdated(&self, record: &Record) -> bool {
+    pub(crate) fn needs_restart(&self, record: &Record) -> bool {
         let parked = self.last_written.as_ref().is_some_and(|last| last.phase == Phase::Parked);
         record.is_new() && self.config_watcher.as_ref().is_some_and(|watch| watch.is_outdated(parked))
     }
@@ -119,7 +119,7 @@ impl Reporter {
         {
             tracing::info!(phase = %plan.phase, rule = %why.rule, "{}", why.detail);
         }
-        for (act, outcome) in &report.done {
+        for (act, outcome) in &report.outcomes {
             match outcome {
                 Outcome::Failed(cause) | Outcome::Refused(cause) if has_reason_changed => {
                     tracing::warn!(step = ?act, %cause, "step not done");
@@ -209,7 +209,7 @@ impl DiscardedSize {
 }
 
 fn discarded_warning(seen: &Discarded) -> Option<Why> {
-    let amount = seen.is_large().then(|| discarded::words(seen.count, seen.bytes))?;
+    let amount = seen.is_large().then(|| discarded::describe_totals(seen.count, seen.bytes))?;
     Some(Why::new(
         Rule::DiscardedData,
         format!("{amount} of data that was moved aside, more than is in use"),
@@ -219,18 +219,18 @@ fn discarded_warning(seen: &Discarded) -> Option<Why> {
 
 impl RealWorld {
     /// Starts reporting changes to the settings that the agent started with.
-    pub(crate) fn watch(&mut self, settings: ConfigWatcher) {
+    pub(crate) fn watch_config(&mut self, settings: ConfigWatcher) {
         self.reporter.config_watcher = Some(settings);
     }
 
-    pub(crate) fn show_in(&mut self, metrics: Metrics) {
+    pub(crate) fn attach_metrics(&mut self, metrics: Metrics) {
         self.reporter.metrics = metrics;
     }
 
     pub(crate) fn show(&mut self, seen: &Observed, report: &Report) {
         let now = clock::now();
         let is_new_phase = self.reporter.timeline.note(now, report.plan.phase);
-        self.reporter.decisions.after(now, &self.node.name, report);
+        self.reporter.decisions.log_tick(now, &self.node.name, report);
         self.reporter.receipts = issue_receipts(seen, &self.settings, report, &self.reporter.warnings);
         let record = lock(&self.ledger).record().clone();
         let mut status = self.status(now, seen, report, &record);
@@ -257,7 +257,7 @@ impl RealWorld {
         let new_offer = || Offer::new(&settings.cluster, &settings.k3s.data_dir, &settings.run_dir);
         let offer = self.reporter.offer.get_or_insert_with(new_offer);
         offer.note_store_failure(status::headline::find_store_failure(status).map(|why| &*why.detail));
-        offer.note_bound_admins(self.drivers.supplies.bound_admins.as_deref());
+        offer.note_bound_admins(self.drivers.supplies.admin_group.as_deref());
         offer.update(now, offered_token);
 
         if is_server {
@@ -279,8 +279,8 @@ impl RealWorld {
         let reporter = &mut self.reporter;
         let discarded = reporter.discarded_size.seen(now, &self.settings.k3s.data_dir, record.discarded);
         let notes = [
-            reporter.decisions.why(),
-            reporter.metrics.why(),
+            reporter.decisions.find_fault(),
+            reporter.metrics.find_fault(),
             reporter.unit_warning.clone(),
             discarded_warning(&discarded),
             reporter.monitor.fault.clone(),
@@ -304,7 +304,7 @@ impl RealWorld {
         status.notes.extend(core_notes.into_iter().chain(config_notes).chain(self.k3s.foreign_services()));
         status.vitals.repairs = Some(seen.k3s.damage.times_repaired).filter(|times| *times > 0);
         status.host.splice(0..0, self.reporter.warnings.iter().cloned());
-        status::limit_warnings(&mut status, &mut self.reporter.waits, seen, &self.settings);
+        status::note_overdue_warnings(&mut status, &mut self.reporter.waits, seen, &self.settings);
         status
     }
 }
@@ -370,7 +370,7 @@ fn pick_logged_reason(reasons: &[Why]) -> Option<&Why> {
         return Some(first);
     }
 
-    let departure = reasons.iter().find(|why| why.is_any(&[Rule::LeavingWaits, Rule::LeaveRefused]));
+    let departure = reasons.iter().find(|why| why.has_any_rule(&[Rule::LeavingWaits, Rule::LeaveRefused]));
     Some(departure.unwrap_or(first))
 }
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request, Response, StatusCode};
 use muster_client::access::status::{MAX_STATUS_BYTES, PATH, SCHEME, pack};
-use muster_config::HELD_BY_K3S;
+use muster_config::K3S_TCP_PORTS;
 use muster_core::config::Settings;
 use muster_core::identity::{GroupToken, StatusKey};
 use muster_core::types::{Secret, lock};
@@ -86,7 +86,7 @@ pub(crate) fn serve_while_parked(settings: &Settings) -> Option<HttpServer> {
     let any: IpAddr = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
 
     let port = settings.gossip_port;
-    if HELD_BY_K3S.contains(&port) {
+    if K3S_TCP_PORTS.contains(&port) {
         return None;
     }
     Some(StatusEndpoint::new(settings).serve_without_loop(SocketAddr::new(any, port)))

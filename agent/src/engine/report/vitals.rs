@@ -7,7 +7,9 @@ use std::time::Duration;
 use muster_core::status::{StatusEtcd, StatusLacking, StatusVitals, UpgradePlans};
 use muster_core::types::{Instant, Known, NodeReady};
 use muster_k3s::facts::ListedMember;
-use muster_k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
+use muster_k3s::vitals::{
+    EtcdMetrics, EtcdState, UnreadyWorkload, etcd_metrics, list_unready_system_workloads,
+};
 use muster_sys::edge::{clock, fs};
 
 use crate::engine::client::Reader;
@@ -25,7 +27,7 @@ pub(crate) struct VitalsSeen {
     state: Option<EtcdState>,
     metrics: VecDeque<EtcdMetrics>,
     /// The essential workloads that lack pods, and since when.
-    lacking: BTreeMap<Lacking, Instant>,
+    lacking: BTreeMap<UnreadyWorkload, Instant>,
     not_ready: Vec<String>,
     api_certificate_bytes: Option<u64>,
     upgrade_plans: Option<UpgradePlans>,
@@ -48,7 +50,7 @@ impl VitalsSeen {
     }
 
     /// Each workload keeps the time since which it lacks pods, even if the number of its pods changes.
-    fn record_lacking(&mut self, now: Instant, found: Known<Vec<Lacking>>) {
+    fn record_lacking(&mut self, now: Instant, found: Known<Vec<UnreadyWorkload>>) {
         let before = std::mem::take(&mut self.lacking);
         let Known::Yes(found) = found else { return };
         for workload in found {
@@ -74,7 +76,7 @@ impl VitalsSeen {
 
     pub(crate) fn status(&self, now: Instant, members: &[ListedMember]) -> StatusVitals {
         let last = self.metrics.back();
-        let slowest = self.metrics.front().zip(last).and_then(|(first, last)| last.slowest_since(first));
+        let slowest = self.metrics.front().zip(last).and_then(|(first, last)| last.p99_latency_since(first));
         let state = self.state.as_ref();
         let name_of_member = |id: u64| {
             let member = members.iter().find(|member| member.id == id)?;
@@ -122,9 +124,9 @@ impl VitalsSeen {
     }
 }
 
-pub(crate) struct Vitals(pub(crate) Reader);
+pub(crate) struct VitalsSensor(pub(crate) Reader);
 
-impl Sensor for Vitals {
+impl Sensor for VitalsSensor {
     type Reading = VitalsSeen;
 
     async fn read(&mut self, output: &Output<VitalsSeen>) -> Duration {
@@ -136,7 +138,8 @@ impl Sensor for Vitals {
             let [scheduler, controllers] = COMPONENTS.map(|component| async move {
                 api.lease(component).await.yes().and_then(|lease| lease.renewed.clone())
             });
-            let (lacking, scheduler, controllers) = tokio::join!(system(api), scheduler, controllers);
+            let (lacking, scheduler, controllers) =
+                tokio::join!(list_unready_system_workloads(api), scheduler, controllers);
             (lacking, [scheduler, controllers])
         };
         let (state, metrics, (lacking, renewals)) =
@@ -184,7 +187,7 @@ mod tests {
     #[test]
     fn each_fault_has_the_time_at_which_it_began() {
         let mut seen = VitalsSeen::default();
-        let lacks = |name: &str, pods| Lacking { name: name.to_owned(), pods, cause: None };
+        let lacks = |name: &str, pods| UnreadyWorkload { name: name.to_owned(), pods, cause: None };
         seen.record_lacking(at(10), Known::Yes(vec![lacks("deployment/a", 1)]));
         seen.record_lacking(at(40), Known::Yes(vec![lacks("deployment/a", 2), lacks("deployment/b", 1)]));
         for (now, renewed) in [(10, "x"), (40, "y"), (70, "y"), (100, "y")] {
@@ -209,7 +212,7 @@ mod tests {
         let took = |seen: &VitalsSeen| seen.status(at(1), &[]).etcd.and_then(|etcd| etcd.write_p99_seconds);
         let look = |quick: u64, all: u64| {
             let writes = vec![(0.001, quick), (0.512, all), (f64::INFINITY, all)];
-            Known::Yes(EtcdMetrics { writes, ..EtcdMetrics::default() })
+            Known::Yes(EtcdMetrics { fsync_buckets: writes, ..EtcdMetrics::default() })
         };
         seen.record_metrics(look(0, 1_000));
         seen.record_metrics(look(0, 1_200));

@@ -26,10 +26,15 @@ fn check_password(has_our_ca: bool, statuses: &[&str]) -> Vec<CheckResult> {
         let mut settings = real.settings.clone();
         settings.k3s.token = Some(Secret::new("a password".to_owned()));
         let check = SettingsCheck {
-            due: DueChecks { flags: false, release: false, password: Some(address(2)), database: false },
+            due_checks: DueChecks {
+                flags: false,
+                release: false,
+                password: Some(address(2)),
+                database: false,
+            },
             flags_failure: None,
             rehearsals: 0,
-            began: clock::now(),
+            started_at: clock::now(),
             password_server: watch::channel(Some(address(2))).1,
             rehearsal: Rehearsal::of(&settings, &Default::default()),
             settings,

@@ -135,7 +135,7 @@ impl Host {
             return Some(());
         }
 
-        Started::note(&outside.paths);
+        Started::record_start(&outside.paths);
         self.starts += 1;
         if outside.has(SQLITE) && !outside.has(WAL) && unit.contains("K3S_CLUSTER_INIT=true") {
             write_database(outside, &write_snapshot(outside, &outside.read(SQLITE).unwrap()));
@@ -181,7 +181,7 @@ impl Host {
         }
         self.set_members(outside, "1");
         self.resets += 1;
-        outside.write(log, reset::DONE);
+        outside.write(log, reset::SUCCESS_MESSAGE);
         Some(())
     }
 

@@ -9,13 +9,13 @@ use muster_core::decide::recover::RecoverRequest;
 use muster_k3s::CaBundle;
 use muster_k3s::backup::BackupDir;
 use muster_k3s::backup::pack::{self, Manifest};
-use muster_k3s::data::reset::restored;
+use muster_k3s::data::reset::snapshot_path;
 use muster_sys::edge::clock;
 
 use super::CoreStory;
 use super::host::{BACKED_UP_ORDER, CA, LATEST_ORDER, is_on_disk, ledger, write_snapshot};
 use super::server::Server;
-use crate::engine::permission::{OrderedRestore, request_opening};
+use crate::engine::permission::{OrderedRestore, request_founding};
 use crate::engine::requests;
 use crate::engine::testing::Outside;
 
@@ -36,7 +36,7 @@ fn order_restore_on_new_machine(server: &mut Server) {
         pack::write(file, &about, &key, Some(&snapshot), &[], Manifest::default()).unwrap();
 
         let restore = OrderedRestore { backup: BACKUP.into(), replaces: None, is_copy: true, is_alone: true };
-        request_opening(&settings.run_dir, 2, "back to a backup", Some(restore)).unwrap();
+        request_founding(&settings.run_dir, 2, "back to a backup", Some(restore)).unwrap();
     });
 }
 
@@ -70,7 +70,7 @@ fn order_restore_on_running_server(server: &mut Server) {
     server.create_cluster();
     server.with_host(|_, outside| {
         let snapshot = std::fs::read(write_snapshot(outside, BACKED_UP_ORDER)).unwrap();
-        outside.write(restored(&outside.paths, BACKUP), snapshot);
+        outside.write(snapshot_path(&outside.paths, BACKUP), snapshot);
         let request = RecoverRequest {
             after: 0,
             survivor: "node1".into(),
@@ -98,7 +98,7 @@ fn a_server_returns_to_a_backup_and_keeps_the_data_that_it_replaces() {
 #[test]
 fn a_server_is_not_reset_if_the_snapshot_of_the_backup_is_gone() {
     let mut server = ON_RUNNING_SERVER.begin(None);
-    server.with_host(|_, outside| outside.remove(restored(&outside.paths, BACKUP)));
+    server.with_host(|_, outside| outside.remove(snapshot_path(&outside.paths, BACKUP)));
 
     server.run_until("the status says so", |server| server.shows("run muster recover --from again"));
     assert!(server.meets(|host, _| host.resets == 0));

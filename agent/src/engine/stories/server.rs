@@ -114,7 +114,7 @@ impl Server {
                 return;
             }
         }
-        let Report { plan, done } = self.last.as_ref().expect("Muster has started");
+        let Report { plan, outcomes: done } = self.last.as_ref().expect("Muster has started");
         panic!("waited in vain until {what}\n{:?}, reasons: {:#?}\nsteps: {done:?}", plan.phase, plan.why);
     }
 
@@ -176,12 +176,12 @@ struct OnPreparedHost(RealWorld);
 impl World for OnPreparedHost {
     async fn observe(&mut self) -> Observed {
         let mut readings = self.0.read().await;
-        readings.host = HostSeen { prepared: true, due: false, ..readings.host };
+        readings.host = HostSeen { prepared: true, is_check_due: false, ..readings.host };
         self.0.memory.observe(readings, &self.0.settings)
     }
 
-    fn keep_up(&mut self, seen: &Observed) {
-        self.0.keep_up(seen);
+    fn do_housekeeping(&mut self, seen: &Observed) {
+        self.0.do_housekeeping(seen);
     }
 
     fn waits(&mut self) -> &mut Waits {

@@ -22,7 +22,7 @@ use super::outside::Outside;
 use super::process::{Process, TICK, is_named, load_settings};
 use super::script::{Fault, Script};
 use super::story::Story;
-use crate::engine::start::{Place, assemble};
+use crate::engine::start::{MachineSetup, assemble};
 use crate::engine::{DriverList, RealWorld};
 
 /// Twenty minutes.
@@ -54,7 +54,7 @@ pub fn build_runtime<S: Story>(script: &Arc<Script<S>>) -> Runtime {
 }
 
 /// A machine with systemd, alone on its network.
-pub(in crate::engine) fn place_of(name: &str, address: IpAddr) -> Place {
+pub(in crate::engine) fn place_of(name: &str, address: IpAddr) -> MachineSetup {
     let chosen = Choice {
         ip: address,
         second: None,
@@ -62,7 +62,7 @@ pub(in crate::engine) fn place_of(name: &str, address: IpAddr) -> Place {
         because: Vec::new(),
         passed_over: Vec::new(),
     };
-    Place {
+    MachineSetup {
         name: name.to_owned(),
         chosen,
         peers: PeerHints::default(),
@@ -109,7 +109,7 @@ impl<S: Story> Machine<S> {
                 return;
             }
         }
-        let Report { plan, done } = self.tick();
+        let Report { plan, outcomes: done } = self.tick();
         let notes = self.process.status.as_ref().map(|status| (&status.notes, &status.host));
         panic!("waited in vain until {what}\nreasons: {:?}\nnotes: {notes:?}\nsteps: {done:?}", plan.why);
     }

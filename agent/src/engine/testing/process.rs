@@ -155,27 +155,27 @@ impl<S: Story> Process<S> {
         let heal = HealReadings {
             survey,
             node: Known::Yes(OwnNode { identity: Some(id(1).to_string()), instance: None, order: None }),
-            restart: RestartSeen { restarted: self.restarted, ..RestartSeen::default() },
+            restart: RestartSeen { restarted_at: self.restarted, ..RestartSeen::default() },
             ..HealReadings::default()
         };
         Readings {
             now: scene.now,
-            fresh_cluster: scene.fresh_cluster,
+            fresh_cluster: scene.fresh_cluster_id,
             node: scene.node,
             record: scene.record,
-            annul: scene.annul,
+            annul: scene.annul_request,
             permission: scene.permission,
             host: scene.host,
             peers: scene.peers,
             shared: scene.shared,
-            checks: scene.checks,
+            checks: scene.ca_checks,
             members: scene.members,
             members_are_fresh: scene.members_are_fresh,
             api: scene.api,
             k3s: scene.k3s,
             database: scene.database,
             discovery: scene.discovery,
-            dice: 0,
+            random_bits: 0,
             features: Features::default(),
             heal,
         }
@@ -237,7 +237,7 @@ impl<S: Story> World for Process<S> {
         });
         self.view = watch::channel(Arc::clone(&readings.peers)).1;
         self.k3s.assume(&readings, Known::of_result("its Node", own_node)).await;
-        self.host.assume_prepared(readings.heal.restart.release.next.as_deref());
+        self.host.assume_prepared(readings.heal.restart.release.staged.as_deref());
 
         let tick =
             Tick { now: readings.now, record: &readings.record, peers: &readings.peers, k3s: &readings.k3s };
@@ -255,7 +255,7 @@ impl<S: Story> World for Process<S> {
         self.memory.observe(readings, &self.settings)
     }
 
-    fn keep_up(&mut self, seen: &Observed) {
+    fn do_housekeeping(&mut self, seen: &Observed) {
         let (drivers, context) = self.split_off_drivers();
         drivers.update_sensors(seen, context);
     }
@@ -274,7 +274,7 @@ impl<S: Story> World for Process<S> {
             return facts;
         }
 
-        facts.heals = seen.heal.is_mine(seen.now);
+        facts.is_healer = seen.heal.holds_healer_lease(seen.now);
         if questions.contains(&Question::Quorum) {
             facts.quorum = seen.k3s.members.clone().map(|members| Quorum {
                 alive: members.iter().map(|member| member.node.clone()).collect(),

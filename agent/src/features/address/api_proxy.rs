@@ -26,13 +26,13 @@ pub(super) const API_PORT: u16 = 6443;
 #[derive(Clone)]
 pub(crate) struct HealthChecker {
     /// This machine's address and clients.
-    pub(crate) who: Reader,
+    pub(crate) reader: Reader,
     /// How a balancer learns of the servers. `None` on a server.
     pub(crate) server_list: Option<ServerListClient>,
     /// The port at which Muster answers `/ready` on each server.
-    pub(crate) page: u16,
+    pub(crate) gossip_port: u16,
     /// The servers known from gossip.
-    pub(crate) heard: watch::Receiver<BTreeSet<IpAddr>>,
+    pub(crate) gossiped_servers: watch::Receiver<BTreeSet<IpAddr>>,
 }
 
 /// Proxies connections until it is ended or dropped.
@@ -50,7 +50,7 @@ impl ApiProxy {
         checker.update_pool(&pool);
         if checker.server_list.is_none() {
             // On a server, clients go to the local API until the first checks have finished.
-            pool.record_check(SocketAddr::new(checker.who.own, API_PORT), CheckResult::Ready);
+            pool.record_check(SocketAddr::new(checker.reader.own_address, API_PORT), CheckResult::Ready);
         }
         let endpoint = SocketAddr::new(address, API_PORT);
         let failure = Arc::default();
@@ -112,9 +112,9 @@ impl HealthChecker {
     }
 
     pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
-        let mut servers = self.heard.borrow().clone();
+        let mut servers = self.gossiped_servers.borrow().clone();
         match &self.server_list {
-            None => drop(servers.insert(self.who.own)),
+            None => drop(servers.insert(self.reader.own_address)),
             Some(server_list) => servers = server_list.servers(servers),
         }
         servers
@@ -131,7 +131,7 @@ impl HealthChecker {
         }
         self.update_pool(pool);
         let mut checks = JoinSet::new();
-        for endpoint in pool.members() {
+        for endpoint in pool.members_by_preference() {
             let checker = self.clone();
             checks.spawn(async move { (endpoint, checker.check(endpoint).await) });
         }
@@ -143,20 +143,20 @@ impl HealthChecker {
     }
 
     async fn check(&self, endpoint: SocketAddr) -> CheckResult {
-        let url = format!("http://{}/ready?{BY_MUSTER}", SocketAddr::new(endpoint.ip(), self.page));
+        let url = format!("http://{}/ready?{BY_MUSTER}", SocketAddr::new(endpoint.ip(), self.gossip_port));
         let request = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);
         let (muster_answer, is_api_ready) =
-            tokio::join!(self.who.http.get(&request), self.takes_requests(endpoint));
+            tokio::join!(self.reader.http.get(&request), self.is_api_ready(endpoint));
         match muster_answer {
             // Muster answers 503 when its k3s is about to stop.
-            Ok(answer) if answer.status == 503 => CheckResult::Leaves,
+            Ok(answer) if answer.status == 503 => CheckResult::Draining,
             _ if is_api_ready => CheckResult::Ready,
-            _ => CheckResult::Silent,
+            _ => CheckResult::Failed,
         }
     }
 
-    pub(crate) async fn takes_requests(&self, endpoint: SocketAddr) -> bool {
-        let Reader { http, paths, .. } = &self.who;
+    pub(crate) async fn is_api_ready(&self, endpoint: SocketAddr) -> bool {
+        let Reader { http, paths, .. } = &self.reader;
         if self.server_list.is_some() {
             // A balancer has no client certificate, so a 401 or 403 also shows that the API works.
             let url = format!("https://{endpoint}/readyz");
@@ -186,13 +186,14 @@ mod tests {
         let who = Reader {
             http: Arc::default(),
             paths: machine.with_story(|_, outside| outside.paths.clone()),
-            own: address(1),
+            own_address: address(1),
             loopback: [127, 0, 0, 1].into(),
             role: K3sRole::Server,
             wake: Arc::default(),
         };
         let heard = watch::channel((2..=4).map(address).collect()).1;
-        let checker = HealthChecker { who, server_list: None, page: 7846, heard };
+        let checker =
+            HealthChecker { reader: who, server_list: None, gossip_port: 7846, gossiped_servers: heard };
 
         let results = machine.call_api(async |_| {
             let mut results = Vec::new();
@@ -203,7 +204,7 @@ mod tests {
         });
         assert_eq!(
             results,
-            [CheckResult::Ready, CheckResult::Leaves, CheckResult::Silent, CheckResult::Ready]
+            [CheckResult::Ready, CheckResult::Draining, CheckResult::Failed, CheckResult::Ready]
         );
     }
 }

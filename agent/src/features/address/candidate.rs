@@ -70,7 +70,7 @@ pub(super) struct Candidate {
     pub(super) checker: HealthChecker,
     pub(super) engine: Engine,
     /// Why HAProxy or Keepalived fails, if it does.
-    pub(super) programs: Option<Arc<Mutex<Option<Why>>>>,
+    pub(super) program_fault: Option<Arc<Mutex<Option<Why>>>>,
     pub(super) run_dir: PathBuf,
     pub(super) reading: watch::Sender<Reading>,
     /// Consecutive failures to reach an API through a balancer's own port.
@@ -108,8 +108,9 @@ impl Candidate {
     }
 
     async fn check_api(&self) {
-        let programs_work = self.programs.as_ref().is_none_or(|fault| lock(fault).is_none());
-        if programs_work && self.checker.takes_requests(SocketAddr::new(self.checker.who.own, API_PORT)).await
+        let programs_work = self.program_fault.as_ref().is_none_or(|fault| lock(fault).is_none());
+        if programs_work
+            && self.checker.is_api_ready(SocketAddr::new(self.checker.reader.own_address, API_PORT)).await
         {
             self.api_failures.store(0, Ordering::Relaxed);
         } else {
@@ -122,7 +123,7 @@ impl Candidate {
         let address = self.address;
         let mut assigned = None;
         loop {
-            let fault = match Interface::of(address, self.checker.who.own) {
+            let fault = match Interface::of(address, self.checker.reader.own_address) {
                 Err(error) => describe_unassigned(address, &error),
                 Ok(interface) => match self.elect(interface, inputs, &mut assigned).await {
                     Ok(()) => return,
@@ -149,7 +150,7 @@ impl Candidate {
         updates: &mut watch::Receiver<CandidateInputs>,
         assigned: &mut Option<Assigned>,
     ) -> io::Result<()> {
-        let at = SocketAddr::new(self.address, self.checker.page);
+        let at = SocketAddr::new(self.address, self.checker.gossip_port);
         let mut link = Link::open(interface.clone(), at, self.mailbox.clone(), self.contacts.clone())?;
         let began = clock::now();
         // Take over an address that an earlier run has left on the interface.
@@ -164,8 +165,8 @@ impl Candidate {
             });
         }
         let own = Identity {
-            node: self.checker.who.own,
-            mac: interface.hardware,
+            node: self.checker.reader.own_address,
+            mac: interface.mac,
             is_delegated: self.is_delegated(),
         };
         let mut election = Election::new(began, own, is_assigned);
@@ -189,7 +190,7 @@ impl Candidate {
             // A task that is ending renews the address at once, with a lifetime that outlasts Muster.
             let must_add = is_renewal_due || inputs.ending.is_some();
             if self.is_delegated() {
-                programs::yields(&self.run_dir, !wants_address);
+                programs::set_address_elsewhere(&self.run_dir, !wants_address);
             } else if !wants_address {
                 if is_held && election.is_reached() == Some(false) {
                     tracing::warn!(address = %self.address, "other machines cannot connect to the floating address here");
@@ -202,12 +203,12 @@ impl Candidate {
             }
 
             let now = clock::now();
-            let output = election.speak(now, self.is_held(assigned));
+            let output = election.finish_round(now, self.is_held(assigned));
             link.send(output, &election).await?;
             if now >= paused_until {
                 self.report(self.find_fault(&election, &interface));
             }
-            self.publish(interface.hardware, election.holder());
+            self.publish(interface.mac, election.holder());
 
             if inputs.ending.is_some() && !election.is_handing_over() {
                 // If the address stays here, the proxy's clients reconnect and reach k3s directly.
@@ -248,7 +249,7 @@ impl Candidate {
         }
 
         let has_api = self.api_failures.load(Ordering::Relaxed) < MAX_API_FAILURES;
-        Some(Fitness { balances: has_api, has_api, ..fitness })
+        Some(Fitness { is_working_balancer: has_api, has_api, ..fitness })
     }
 
     fn find_fault(&self, election: &Election, interface: &Interface) -> Option<Why> {
@@ -357,7 +358,7 @@ impl Candidate {
             *reading != before
         });
         if has_changed {
-            self.checker.who.wake.notify_one();
+            self.checker.reader.wake.notify_one();
         }
     }
 }

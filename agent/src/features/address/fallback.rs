@@ -57,7 +57,10 @@ fn build_file(duty: Duty, context: &Context<'_>) -> Option<WantedFile> {
 }
 
 /// The job that gives a duty to the init system.
-pub(super) fn arrange(duty: Duty, context: &Context<'_>) -> impl Future<Output = anyhow::Result<()>> + use<> {
+pub(super) fn install_duty(
+    duty: Duty,
+    context: &Context<'_>,
+) -> impl Future<Output = anyhow::Result<()>> + use<> {
     const RISK: &str = "a site may need a running Muster on this machine";
     let file = build_file(duty, context);
     let init = Arc::clone(&context.k3s().init);
@@ -73,12 +76,12 @@ pub(super) fn arrange(duty: Duty, context: &Context<'_>) -> impl Future<Output =
 }
 
 /// Whether the init system has this duty, judged by its file.
-pub(super) fn is_given(duty: Duty, context: &Context<'_>) -> bool {
+pub(super) fn is_duty_installed(duty: Duty, context: &Context<'_>) -> bool {
     build_file(duty, context).is_some_and(|file| !fs::known_there(&file.path).is_absent())
 }
 
 /// The job that takes a duty from the init system.
-pub(super) fn withdraw(
+pub(super) fn remove_duty(
     duty: Duty,
     context: &Context<'_>,
 ) -> impl Future<Output = anyhow::Result<()>> + use<> {

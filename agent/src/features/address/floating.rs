@@ -81,7 +81,7 @@ impl Floating {
             task: None,
             has_leftover: address.is_some_and(|address| leftover::exists(&settings.run_dir, address)),
             local_proxy: None,
-            engine: settings.engine,
+            engine: settings.balancer_engine,
             init: Arc::clone(init),
             run_dir: settings.run_dir.clone(),
             endpoint,
@@ -94,14 +94,14 @@ impl Floating {
     }
 
     /// Updates the cluster's servers. An empty set keeps the previous ones.
-    pub(crate) fn learn(&self, servers: BTreeSet<IpAddr>) {
+    pub(crate) fn set_servers(&self, servers: BTreeSet<IpAddr>) {
         if !servers.is_empty() {
             self.servers.send_replace(servers);
         }
     }
 
     /// Whether this machine takes part in the election, or proxies at its own address.
-    pub(crate) fn works(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         let takes_part = self.is_running() && self.inputs.borrow().ending.is_none();
         let only_proxies = self.address.is_none() && self.local_proxy.is_some();
         takes_part || self.has_leftover || only_proxies
@@ -115,9 +115,9 @@ impl Floating {
         if self.is_running() { self.reading.borrow().clone() } else { Reading::default() }
     }
 
-    pub(super) fn seen(&self) -> AddressSeen {
+    pub(super) fn read_facts(&self) -> AddressSeen {
         let Reading { mac, holder, .. } = self.read();
-        AddressSeen { works: self.works(), mac, holder: holder.and_then(|(holder, _)| holder.mac()) }
+        AddressSeen { takes_part: self.is_active(), mac, holder: holder.and_then(|(holder, _)| holder.mac()) }
     }
 
     /// The holder and since when it is known, as far as this machine knows.
@@ -129,7 +129,7 @@ impl Floating {
         self.contacts.send_replace(contacts);
     }
 
-    pub(super) fn update_sensors(&self, next: CandidateInputs) {
+    pub(super) fn set_inputs(&self, next: CandidateInputs) {
         self.inputs.send_if_modified(|inputs| {
             let next = CandidateInputs { ending: inputs.ending, ..next };
             std::mem::replace(inputs, next) != next
@@ -137,19 +137,19 @@ impl Floating {
     }
 
     /// Starts the election task and a balancer's local proxy, or stops both and releases the address.
-    pub(crate) fn keep(&mut self, should_run: bool, reader: &Reader, is_balancer: bool) {
+    pub(crate) fn set_running(&mut self, should_run: bool, reader: &Reader, is_balancer: bool) {
         let checker = || HealthChecker {
-            who: reader.clone(),
+            reader: reader.clone(),
             server_list: is_balancer.then(|| self.server_list.clone()),
-            page: self.gossip_port,
-            heard: self.servers.subscribe(),
+            gossip_port: self.gossip_port,
+            gossiped_servers: self.servers.subscribe(),
         };
         let engine = if is_balancer { self.engine } else { Engine::Muster };
         if is_balancer && !should_run {
             self.local_proxy = None;
         } else if is_balancer && self.local_proxy.is_none() {
             if engine == Engine::Muster {
-                self.local_proxy = Some(LocalProxy::Muster(ApiProxy::begin(checker(), reader.own)));
+                self.local_proxy = Some(LocalProxy::Muster(ApiProxy::begin(checker(), reader.own_address)));
             } else {
                 let floating = if engine == Engine::HaproxyKeepalived { self.address } else { None };
                 let programs =
@@ -172,7 +172,7 @@ impl Floating {
             contacts: self.contacts.subscribe(),
             checker: checker(),
             engine,
-            programs: match &self.local_proxy {
+            program_fault: match &self.local_proxy {
                 Some(LocalProxy::ExternalPrograms(programs)) => Some(programs.fault()),
                 _ => None,
             },
@@ -190,7 +190,7 @@ impl Floating {
     /// suitable.
     pub(crate) async fn prepare_for_k3s_stop(&self) {
         self.inputs.send_modify(|inputs| {
-            inputs.conditions.fitness.iter_mut().for_each(|fitness| fitness.stays = false)
+            inputs.conditions.fitness.iter_mut().for_each(|fitness| fitness.is_staying = false)
         });
 
         if matches!(self.holder(), Some((Holder::This, _))) && !self.inputs.borrow().is_alone {
@@ -219,7 +219,7 @@ impl Floating {
         }
     }
 
-    pub(crate) fn why(&self) -> Option<Why> {
+    pub(crate) fn find_fault(&self) -> Option<Why> {
         let proxy_fault = match &self.local_proxy {
             Some(LocalProxy::Muster(proxy)) => proxy.failure().map(|cause| {
                 let next = "stop the process that has the port: ss -ltnp 'sport = :6443'";

@@ -56,7 +56,7 @@ pub(crate) fn remove_unwanted(run_dir: &Path, wanted: Option<IpAddr>) -> anyhow:
 }
 
 /// Extends the lifetime of the address after Muster has exited, if Linux has not removed it yet.
-pub(crate) fn keep(run_dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn extend_lifetime(run_dir: &Path) -> anyhow::Result<()> {
     let Some(address) = read(run_dir) else { return Ok(()) };
 
     for interface in find_interfaces(address)? {

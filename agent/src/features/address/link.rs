@@ -98,10 +98,10 @@ impl Link {
             }
         }
 
-        if let Some(holder) = output.announces {
+        if let Some(holder) = output.announced_mac {
             self.lan.announce(holder)?;
         }
-        if output.probes {
+        if output.sends_probe {
             self.lan.probe()?;
         }
         if output.check == Some(Check::Fresh) {

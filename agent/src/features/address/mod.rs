@@ -33,8 +33,8 @@ use muster_features::address::traffic::judge_web_traffic;
 use muster_features::address::{
     Address, AddressStep, Duty, TrafficSeen, is_alone, judge_conditions, list_peers,
 };
-use muster_sys::edge::address::floating::address_in_use;
-use muster_sys::edge::address::neighbour::written;
+use muster_sys::edge::address::floating::describe_address_in_use;
+use muster_sys::edge::address::neighbour::format_mac;
 use muster_sys::edge::clock;
 
 use self::candidate::CandidateInputs;
@@ -73,14 +73,17 @@ impl Driver for AddressDriver {
             web_ports: Probe::new(context.wake),
             network: NetworkCheck::default(),
             unarranged_duties: Duty::ALL.into(),
-            given_duties: Duty::ALL.into_iter().filter(|duty| fallback::is_given(*duty, context)).collect(),
+            given_duties: Duty::ALL
+                .into_iter()
+                .filter(|duty| fallback::is_duty_installed(*duty, context))
+                .collect(),
             last_health_check_at: clock::now(),
         }
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Address {
         let (settings, listener) = (context.settings, context.listener());
-        let balances = settings.balances && tick.record.data == Data::None;
+        let balances = settings.is_balancer && tick.record.data == Data::None;
         let is_leaving = context.claim().is_some_and(|claim| claim.asks() == Some(Ask::Leaving));
         let is_balanced = listener.ready.is_web_balanced();
         if is_balanced {
@@ -88,15 +91,15 @@ impl Driver for AddressDriver {
         }
 
         Address {
-            floating: (settings.floating_address.is_some() || balances).then(|| self.floating.seen()),
+            floating: (settings.floating_address.is_some() || balances).then(|| self.floating.read_facts()),
             traffic: TrafficSeen {
                 is_web_open: self.web_ports.get(tick.now),
                 is_balanced,
                 is_stopping: is_leaving || listener.is_rebooting() || listener.ready.is_stop_announced(),
             },
-            open_duties: self.unarranged_duties.clone(),
-            given_duties: self.given_duties.clone(),
-            taken_programs: programs::list_taken(),
+            pending_duties: self.unarranged_duties.clone(),
+            installed_duties: self.given_duties.clone(),
+            managed_programs: programs::list_managed(),
             unchecked_for: tick.now - self.last_health_check_at,
         }
     }
@@ -107,7 +110,7 @@ impl Driver for AddressDriver {
 
         // A former server keeps the floating address during a restore, while its web ports work.
         let is_server = seen.record.role() == Some(Role::Server);
-        let is_former_server = !context.settings.balances && self.floating.works();
+        let is_former_server = !context.settings.is_balancer && self.floating.is_active();
         self.web_ports.run_if(is_server || is_former_server, || WebPortCheck::new(seen.node.address));
     }
 
@@ -130,13 +133,16 @@ impl Driver for AddressDriver {
             AddressStep::ArrangeFallback(duty) => {
                 // Even an attempt that fails may have written the file.
                 self.given_duties.insert(duty);
-                Ok(controls.start_job(fallback::arrange(duty, controls), move |driver: &mut Self, ()| {
-                    driver.unarranged_duties.remove(&duty);
-                }))
+                Ok(controls.start_job(
+                    fallback::install_duty(duty, controls),
+                    move |driver: &mut Self, ()| {
+                        driver.unarranged_duties.remove(&duty);
+                    },
+                ))
             }
             AddressStep::RemoveFallback(duty) => {
                 self.unarranged_duties.insert(duty);
-                Ok(controls.start_job(fallback::withdraw(duty, controls), move |driver: &mut Self, ()| {
+                Ok(controls.start_job(fallback::remove_duty(duty, controls), move |driver: &mut Self, ()| {
                     driver.given_duties.remove(&duty);
                 }))
             }
@@ -146,15 +152,15 @@ impl Driver for AddressDriver {
     fn show(&mut self, seen: View<'_, Address>, context: &Context<'_>, status: &mut Status) {
         let (now, settings, role) = (clock::now(), context.settings, status.node.role);
         // If another cluster takes precedence, this one has left the election, so it knows no holder to show.
-        let is_candidate = role == Role::Server || settings.balances;
+        let is_candidate = role == Role::Server || settings.is_balancer;
         if is_candidate && !is_outranked(seen.record, seen.peers) {
             status.floating_address = self.address_status(now, seen, settings);
         }
 
-        status.notes.extend(self.floating.why());
+        status.notes.extend(self.floating.find_fault());
         status.notes.extend(self.find_stranger(now, seen, settings));
         let may_be_server = role != Role::Agent && settings.role != WantedRole::Agent;
-        if settings.balances || may_be_server {
+        if settings.is_balancer || may_be_server {
             status.notes.extend(self.network.find_fault(now, settings, seen.node.address).cloned());
         }
     }
@@ -183,14 +189,14 @@ impl AddressDriver {
                 seen.live_members().filter(|claim| claim.role == Role::Server).map(|claim| claim.address),
             );
         }
-        self.floating.learn(servers);
+        self.floating.set_servers(servers);
         self.floating.endpoint.set(seen.core.serves().then(|| {
             let balancers = seen.heard().filter(|claim| claim.balances).map(|claim| claim.address).collect();
             let servers = self.floating.servers().into_iter().chain([seen.node.address]).collect();
             ApiMachines { servers, balancers }
         }));
 
-        self.floating.update_sensors(CandidateInputs {
+        self.floating.set_inputs(CandidateInputs {
             conditions: judge_conditions(seen, context.settings),
             knows_cluster: seen.record.certificate.is_some(),
             is_alone: is_alone(seen),
@@ -204,8 +210,8 @@ impl AddressDriver {
 
     /// Takes part in the election as a server or a balancer, or releases the address.
     fn hold_address(&mut self, may_hold: bool, context: &Context<'_>) {
-        let balances = context.settings.balances && context.record().data == Data::None;
-        self.floating.keep(may_hold, &context.reader(), balances);
+        let balances = context.settings.is_balancer && context.record().data == Data::None;
+        self.floating.set_running(may_hold, &context.reader(), balances);
     }
 
     fn address_status(
@@ -231,7 +237,7 @@ impl AddressDriver {
             return None;
         }
 
-        let (by, advice) = address_in_use(settings.floating_address?, hardware);
+        let (by, advice) = describe_address_in_use(settings.floating_address?, hardware);
         Some(Why::new(Rule::FloatingAddressTaken, by, advice))
     }
 }
@@ -239,7 +245,7 @@ impl AddressDriver {
 fn name_holder(holder: Holder, seen: View<'_, Address>, settings: &Settings) -> Option<String> {
     match holder {
         Holder::This => Some(seen.node.name.clone()),
-        Holder::Peer(mac) => Some(name_owner_of_mac(mac, seen, settings).unwrap_or_else(|| written(mac))),
+        Holder::Peer(mac) => Some(name_owner_of_mac(mac, seen, settings).unwrap_or_else(|| format_mac(mac))),
         Holder::Unadvertised(mac) => name_owner_of_mac(mac?, seen, settings),
     }
 }
@@ -247,7 +253,7 @@ fn name_holder(holder: Holder, seen: View<'_, Address>, settings: &Settings) -> 
 fn name_owner_of_mac(mac: MacAddress, seen: View<'_, Address>, settings: &Settings) -> Option<String> {
     let hash = settings.token.cluster().and_then(|token| {
         let key = IdentityHashKey::derive(&settings.cluster, token);
-        IdentityHashes::of(&key, &Fingerprint::default(), Some(&written(mac))).mac
+        IdentityHashes::of(&key, &Fingerprint::default(), Some(&format_mac(mac))).mac
     });
     let has_mac = |claim: &&Claim| match claim.traffic.mac {
         Some(claimed_mac) => claimed_mac == mac,

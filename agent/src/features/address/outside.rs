@@ -57,7 +57,7 @@ fn find_better_network(floating: IpAddr, node: IpAddr, all: &[Address]) -> Optio
             address.ip != floating && address.ip.is_ipv4() == floating.is_ipv4() && !is_link_local(address.ip)
         })
     };
-    if comparable().any(|address| netif::shares(floating, address.ip, address.prefix)) {
+    if comparable().any(|address| netif::is_in_network(floating, address.ip, address.prefix)) {
         return None;
     }
 

@@ -16,7 +16,7 @@ use muster_sys::edge::{clock, exec, fs};
 
 use super::api_proxy::HealthChecker;
 use super::server_list::ServerListClient;
-use crate::balance::config::{KEPT, Keepalived, haproxy_of_balancer, may_replace};
+use crate::balance::config::{Keepalived, MANAGED_HEADER, haproxy_of_balancer, may_replace};
 
 /// How often the server list is checked.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
@@ -47,11 +47,11 @@ fn describe(program: Program) -> Service {
 }
 
 /// The programs whose configuration files Muster has written.
-pub(super) fn list_taken() -> BTreeSet<Program> {
+pub(super) fn list_managed() -> BTreeSet<Program> {
     let is_taken = |program: &Program| {
         let text = fs::known_text(&fs::on_host(describe(*program).file));
         text.assume_absent("the program may be somebody else's")
-            .is_some_and(|text| text.starts_with(KEPT.trim_end()))
+            .is_some_and(|text| text.starts_with(MANAGED_HEADER.trim_end()))
     };
     [Program::Keepalived, Program::Haproxy].into_iter().filter(is_taken).collect()
 }
@@ -88,7 +88,7 @@ fn elsewhere_file(run_dir: &Path) -> PathBuf {
 }
 
 /// Notes whether the election gives the floating address to another machine: Keepalived's check then fails here.
-pub(crate) fn yields(run_dir: &Path, is_elsewhere: bool) {
+pub(crate) fn set_address_elsewhere(run_dir: &Path, is_elsewhere: bool) {
     let text = if is_elsewhere { clock::since_boot().as_secs().to_string() } else { String::new() };
     if fs::known_text(&elsewhere_file(run_dir)).assume_absent("it is written again").as_ref() != Some(&text)
         && let Err(error) = fs::write_volatile(&elsewhere_file(run_dir), text.as_bytes(), 0o644)
@@ -123,11 +123,11 @@ impl Programs {
         // Read Muster's own path only once, because it changes when an upgrade replaces the binary.
         let muster = std::env::current_exe().unwrap_or_default();
         // Until the election has decided, assume that another machine has the address.
-        yields(run_dir, /* is_elsewhere */ true);
+        set_address_elsewhere(run_dir, /* is_elsewhere */ true);
         let worker = ProgramWorker {
             init: Arc::clone(init),
             fault: Arc::clone(&fault),
-            runs: BTreeMap::new(),
+            running_configs: BTreeMap::new(),
             muster,
         };
         let task = Task(spawn(worker.run(checker, server_list, floating)));
@@ -143,7 +143,7 @@ struct ProgramWorker {
     init: Arc<dyn Init>,
     fault: Arc<Mutex<Option<Why>>>,
     /// The configuration that each program runs with.
-    runs: BTreeMap<&'static str, String>,
+    running_configs: BTreeMap<&'static str, String>,
     muster: PathBuf,
 }
 
@@ -153,8 +153,9 @@ impl ProgramWorker {
             server_list.refresh(&checker.servers()).await;
             let servers: Vec<IpAddr> = checker.servers().into_iter().collect();
             if !servers.is_empty() {
-                let own = checker.who.own;
-                let mut texts = vec![(Program::Haproxy, haproxy_of_balancer(&servers, own, checker.page))];
+                let own = checker.reader.own_address;
+                let mut texts =
+                    vec![(Program::Haproxy, haproxy_of_balancer(&servers, own, checker.gossip_port))];
                 texts.extend(floating.and_then(|at| {
                     Some((Program::Keepalived, render_keepalived(at, own, &server_list, &self.muster)?))
                 }));
@@ -162,7 +163,7 @@ impl ProgramWorker {
                 let mut fault = if is_full_check { None } else { lock(&self.fault).clone() };
                 if fault.is_none() {
                     for (program, text) in texts {
-                        fault = fault.or(self.keep(program, &text, is_full_check).await.err());
+                        fault = fault.or(self.ensure_running(program, &text, is_full_check).await.err());
                     }
                 }
                 if *lock(&self.fault) != fault {
@@ -170,7 +171,7 @@ impl ProgramWorker {
                         tracing::warn!(rule = %why.rule, "{}", why.detail);
                     }
                     *lock(&self.fault) = fault;
-                    checker.who.wake.notify_one();
+                    checker.reader.wake.notify_one();
                 }
             }
             tokio::time::sleep(ROUND_INTERVAL).await;
@@ -178,9 +179,9 @@ impl ProgramWorker {
     }
 
     /// Makes a program run with this configuration. An unchanged one is checked only if `is_full_check` is true.
-    async fn keep(&mut self, program: Program, text: &str, is_full_check: bool) -> Result<(), Why> {
+    async fn ensure_running(&mut self, program: Program, text: &str, is_full_check: bool) -> Result<(), Why> {
         let Service { name, file, .. } = describe(program);
-        let is_unchanged = self.runs.get(name).is_some_and(|runs| runs == text);
+        let is_unchanged = self.running_configs.get(name).is_some_and(|runs| runs == text);
         if is_unchanged && !is_full_check {
             return Ok(());
         }
@@ -210,7 +211,7 @@ impl ProgramWorker {
             self.init.reread(name).await.map_err(|error| failed(chain(&error)))?;
             tracing::info!(program = name, file, "reads its file again");
         }
-        self.runs.insert(name, text.to_owned());
+        self.running_configs.insert(name, text.to_owned());
         Ok(())
     }
 
@@ -246,7 +247,8 @@ impl ProgramWorker {
             let _ = fs::remove(Path::new(&new));
             return Err(failed(chain(&error)));
         }
-        let is_operators_file = !current_text.is_empty() && !current_text.starts_with(KEPT.trim_end());
+        let is_operators_file =
+            !current_text.is_empty() && !current_text.starts_with(MANAGED_HEADER.trim_end());
         if is_operators_file {
             fs::rename(path, &original_config_path(file)).map_err(|error| failed(chain(&error)))?;
         }

@@ -19,7 +19,7 @@ use muster_core::gossip::{Signer, signed};
 use muster_core::identity::keys::ProofKey;
 use muster_core::types::{Instant, NodeId, lock};
 use muster_sys::edge::clock;
-use muster_sys::edge::http::challenge::{Challenges, challenge};
+use muster_sys::edge::http::challenge::{Challenges, request_challenge};
 use muster_sys::edge::http::serve::{Body, response};
 use muster_sys::edge::http::{Credentials, Http, HttpRequest};
 use ring::signature::Ed25519KeyPair;
@@ -99,8 +99,8 @@ impl ServerListEndpoint {
         let solved_challenge = self.challenges.verify(request, |challenge, proof| {
             let message = signing_context(challenge, question);
             proof.split_once(':').is_some_and(|(proof, signed)| {
-                self.key.proves(&message, proof)
-                    && signed::open(&self.cluster, &message, signed).is_ok_and(|(by, _)| by == asker)
+                self.key.verifies(&message, proof)
+                    && signed::verify_signed(&self.cluster, &message, signed).is_ok_and(|(by, _)| by == asker)
             })
         });
         let Some(challenge) = solved_challenge else { return Some(self.challenges.issue()) };
@@ -171,7 +171,7 @@ impl ServerListClient {
     async fn ask(&self, server: IpAddr) -> anyhow::Result<()> {
         let question = question(self.signer.node_id(), &hex::encode(clock::random::<16>()?));
         let url = format!("http://{}{question}", SocketAddr::new(server, self.port));
-        let challenge = challenge(&self.http, &url, CHALLENGE_TIMEOUT).await?;
+        let challenge = request_challenge(&self.http, &url, CHALLENGE_TIMEOUT).await?;
         let message = signing_context(&challenge, &question);
         let signed = self.signer.sign(&self.cluster, &message, "");
         let proof = format!("Muster {challenge}:{}:{signed}", self.key.proof(&message));
@@ -182,8 +182,9 @@ impl ServerListClient {
         let answer = self.http.get(&ask).await?;
         ensure!(answer.status == 200, "{server} answers {}: {}", answer.status, answer.excerpt());
         let text = String::from_utf8_lossy(&answer.body);
-        let signed =
-            signed::open(&self.cluster, &message, &text).ok().filter(|(by, _)| *by == self.directory);
+        let signed = signed::verify_signed(&self.cluster, &message, &text)
+            .ok()
+            .filter(|(by, _)| *by == self.directory);
         let (_, reply) = signed.with_context(|| format!("{server} gives an answer that no server signed"))?;
         let mut machines: ApiMachines = serde_json::from_str(reply)?;
 

@@ -12,7 +12,7 @@ use muster_core::ledger::{Data, Record};
 use muster_core::types::Known;
 use muster_features::address::Address;
 
-use crate::balance::config::KEPT;
+use crate::balance::config::MANAGED_HEADER;
 use crate::engine::testing::{Expected, Outside, OwnFact, Story, survives_every_fault};
 
 const DROP_INS: [&str; 2] = [
@@ -81,7 +81,7 @@ impl Story for World {
     }
 
     fn pass_time(&mut self, _: &mut Outside, _: &Claim, seen: &Observed) {
-        let takes_part = seen.features.get::<Address>().unwrap().floating.unwrap().works;
+        let takes_part = seen.features.get::<Address>().unwrap().floating.unwrap().takes_part;
         self.has_entered_as_agent |= self.is_agent && takes_part && !self.takes_part;
         self.takes_part = takes_part;
         self.is_agent |= self.becomes_agent && takes_part && self.loaded[0];
@@ -126,9 +126,9 @@ impl Story for FormerBalancer {
     }
 
     fn prepare(&mut self, outside: &mut Outside, _: &mut Record) {
-        outside.write(HAPROXY_FILE, KEPT);
+        outside.write(HAPROXY_FILE, MANAGED_HEADER);
         outside.write(format!("{HAPROXY_FILE}.before-muster"), OWNERS_TEXT);
-        outside.write(KEEPALIVED_FILE, KEPT);
+        outside.write(KEEPALIVED_FILE, MANAGED_HEADER);
     }
 
     fn run_command(&mut self, _: &mut Outside, line: &str) -> Option<String> {
@@ -150,7 +150,7 @@ impl Story for FormerBalancer {
         [("haproxy.service", HAPROXY_FILE), ("keepalived.service", KEEPALIVED_FILE)].iter().all(
             |(unit, file)| {
                 let is_off = !self.running.contains(*unit) && !self.enabled.contains(*unit);
-                is_off || outside.read(file).as_deref() == Some(KEPT)
+                is_off || outside.read(file).as_deref() == Some(MANAGED_HEADER)
             },
         )
     }

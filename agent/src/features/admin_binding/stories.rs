@@ -4,7 +4,7 @@ use muster_core::config::testing::settings;
 use muster_core::decide::Readings;
 use muster_core::identity::access::admin_group;
 use muster_core::ledger::Record;
-use muster_features::admin_binding::{AdminBinding, Bound};
+use muster_features::admin_binding::{AdminBinding, BoundSubject};
 use serde_json::{Value, json};
 
 use crate::engine::testing::Need::Own;
@@ -31,7 +31,7 @@ impl Story for World {
     ];
     const FACTS: &[OwnFact] = &[OwnFact {
         name: "bound",
-        make_unknown: |readings| readings.features.get_mut::<AdminBinding>().bound = Bound::Unknown,
+        make_unknown: |readings| readings.features.get_mut::<AdminBinding>().bound = BoundSubject::Unknown,
     }];
 
     fn list() -> Vec<Self> {

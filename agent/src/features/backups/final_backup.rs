@@ -52,7 +52,7 @@ impl FinalBackup {
     /// Whether the work so far belongs to an earlier stage, so that its backup may lack writes.
     pub(super) fn is_outdated(&self, seen: View<'_, Backups>) -> bool {
         let (Some(current), Some(earlier)) = (Stage::of(seen), self.stage) else { return true };
-        !current.continues(earlier)
+        !current.can_reuse_backup_of(earlier)
     }
 
     pub(super) fn discard_outdated_work(&mut self, seen: View<'_, Backups>) {
@@ -74,7 +74,7 @@ impl FinalBackup {
         let work = FinalWork {
             worker: worker.context("this machine makes no backups")?,
             certificate: controls.record().certificate.context("there is no cluster")?,
-            recovery: recovery::number(controls.record().recovery.as_ref()),
+            recovery: recovery::recovery_number(controls.record().recovery.as_ref()),
             k3s_release: controls.k3s().version(),
             step,
         };

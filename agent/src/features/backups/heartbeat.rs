@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const FORMER_STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The machines that may hold the cluster's data, and its birth certificate.
-pub(super) type Serving = Option<(Roster, Arc<Certificate>)>;
+pub(super) type HeartbeatInput = Option<(Roster, Arc<Certificate>)>;
 
 /// A store in which new machines may still look for the cluster.
 #[derive(Clone)]
@@ -35,11 +35,11 @@ pub(super) struct FormerStore {
 
 pub(super) struct HeartbeatWriter {
     pub(super) store: Option<Arc<Store>>,
-    pub(super) former: Vec<FormerStore>,
+    pub(super) former_stores: Vec<FormerStore>,
     /// Whether new machines restore a silent cluster automatically.
-    pub(super) restores: bool,
-    pub(super) serving: watch::Receiver<Serving>,
-    pub(super) started: Instant,
+    pub(super) restores_automatically: bool,
+    pub(super) input: watch::Receiver<HeartbeatInput>,
+    pub(super) started_at: Instant,
     pub(super) cache: DescriptionCache,
     /// The machine that has restored a copy of this cluster, if this server has since taken the folder back.
     pub(super) copied_by: Option<String>,
@@ -78,7 +78,7 @@ impl HeartbeatWriter {
             FolderRole::Copy { owner } => (owner, true),
         };
 
-        let task_age = clock::now() - self.started;
+        let task_age = clock::now() - self.started_at;
         let is_from_just_before_start =
             folder.heartbeat.is_some_and(|last| (task_age..HEARTBEAT_SILENCE).contains(&last.age));
         if !is_copy && is_from_just_before_start {
@@ -93,7 +93,7 @@ impl HeartbeatWriter {
         let to = self.store.as_ref().map_or("its own machines", |store| store.name()).to_owned();
         let mut fault = None;
 
-        for FormerStore { store, is_in_files } in &self.former {
+        for FormerStore { store, is_in_files } in &self.former_stores {
             let write = async {
                 let folder = store.read_folder(&certificate.cluster_id, &mut self.cache).await?;
                 match folder.find_role(certificate, recovery) {
@@ -154,7 +154,7 @@ impl Sensor for HeartbeatWriter {
     type Reading = HeartbeatSeen;
 
     async fn read(&mut self, output: &Output<HeartbeatSeen>) -> Duration {
-        let Some((roster, certificate)) = self.serving.borrow_and_update().clone() else {
+        let Some((roster, certificate)) = self.input.borrow_and_update().clone() else {
             return RETRY_DELAY;
         };
         // Write to the former stores first, so that the real heartbeat wins if two endpoints lead to one folder.
@@ -166,7 +166,7 @@ impl Sensor for HeartbeatWriter {
             Ok(Attempt::Copy(why)) => (Some(why), false),
             Ok(Attempt::Finished(fault)) => (fault, false),
             Ok(Attempt::Undecided) => (None, true),
-            Err(cause) if self.restores => {
+            Err(cause) if self.restores_automatically => {
                 let why = Why::new(
                     Rule::BackupNotStored,
                     format!("this server could not write to the bucket that the cluster runs: {cause}"),
@@ -188,7 +188,7 @@ impl Sensor for HeartbeatWriter {
             return RETRY_DELAY;
         }
         // Wake early if the servers change, because a new server must be in the store before it votes.
-        let _ = tokio::time::timeout(INTERVAL, self.serving.changed()).await;
+        let _ = tokio::time::timeout(INTERVAL, self.input.changed()).await;
         MIN_PAUSE
     }
 }

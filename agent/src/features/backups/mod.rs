@@ -9,7 +9,7 @@ mod worker;
 
 use std::sync::Arc;
 
-use muster_config::HELD_BY_K3S;
+use muster_config::K3S_TCP_PORTS;
 use muster_config::sources::revision;
 use muster_core::config::Settings;
 use muster_core::config::revisions::Stage;
@@ -21,7 +21,7 @@ use muster_core::ledger::Record;
 use muster_core::status::{Status, StatusBackup};
 use muster_core::types::{ClusterId, Known, Rule, Why, recovery};
 use muster_features::backups::{
-    BackupStep, Backups, BackupsSeen, RoutineStep, build_roster, not_stored, writes_heartbeat,
+    BackupStep, Backups, BackupsSeen, RoutineStep, build_roster, warn_not_stored, writes_heartbeat,
 };
 use muster_k3s::backup::store::Store;
 use muster_k3s::backup::{BackupDir, BackupMaker, drill, exchange};
@@ -30,7 +30,7 @@ use muster_sys::edge::fs::state::AnyStateFile;
 use muster_sys::edge::systemd::Init;
 use tokio::sync::{Notify, watch};
 
-use self::heartbeat::{FormerStore, HeartbeatWriter, Serving};
+use self::heartbeat::{FormerStore, HeartbeatInput, HeartbeatWriter};
 use self::store_check::StoreChecker;
 use self::worker::{Finished, Worker};
 use crate::engine::context::{Context, Controls};
@@ -43,12 +43,12 @@ pub(super) struct BackupDriver {
     /// None on a machine with a worker token, which cannot decrypt backups.
     worker: Option<Arc<Worker>>,
     /// Why there is no store although one is configured.
-    unfit: Option<String>,
+    store_setup_error: Option<String>,
     final_backup: final_backup::FinalBackup,
     /// Checks that k3s's release could be downloaded for an automatic restore.
     sources: Probe<sources::SourceCheck>,
     heartbeat: Probe<HeartbeatWriter>,
-    serving: watch::Sender<Serving>,
+    serving: watch::Sender<HeartbeatInput>,
     former_stores: Vec<FormerStore>,
     store_check: Probe<StoreChecker>,
     seen: BackupsSeen,
@@ -60,7 +60,7 @@ pub(super) struct BackupDriver {
 
 impl Driver for BackupDriver {
     type Feature = Backups;
-    const STATE_FILES: &[&dyn AnyStateFile] = &[&drill::LAST, &drill::VERIFIED];
+    const STATE_FILES: &[&dyn AnyStateFile] = &[&drill::LAST_DRILL, &drill::LAST_VERIFIED_AT];
 
     async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self {
         let (settings, k3s) = (context.settings, context.k3s());
@@ -85,9 +85,9 @@ impl Driver for BackupDriver {
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Backups {
         let running = || context.attempts::<BackupStep>().filter(|(_, attempt)| attempt.is_running());
-        self.seen.busy = running().any(|(step, _)| matches!(step, BackupStep::Routine(_)));
+        self.seen.is_busy = running().any(|(step, _)| matches!(step, BackupStep::Routine(_)));
         self.final_backup.seen.is_busy = running().any(|(step, _)| matches!(step, BackupStep::Final(_)));
-        Backups { here: self.read_directory(tick.record), ..Backups::default() }
+        Backups { local: self.read_directory(tick.record), ..Backups::default() }
     }
 
     fn update_sensors(&mut self, seen: View<'_, Backups>, _: &Context<'_>) {
@@ -106,10 +106,10 @@ impl Driver for BackupDriver {
 
         let release = &seen.restart.release;
         // A change of the release stops the check, so that it begins again with the new one.
-        let is_steady = release.runs.is_some() && release.next.is_none();
+        let is_steady = release.running.is_some() && release.staged.is_none();
         self.sources.run_if(restores && seen.core.serves() && is_steady, || sources::SourceCheck {
             worker: Arc::clone(worker),
-            release: release.runs.clone().unwrap_or_default(),
+            release: release.running.clone().unwrap_or_default(),
             has_failed: false,
         });
     }
@@ -133,14 +133,14 @@ impl Driver for BackupDriver {
     fn show(&mut self, seen: View<'_, Backups>, context: &Context<'_>, status: &mut Status) {
         status.backup = self.status(seen, context.claim());
         if let Some(worker) = &self.worker {
-            worker.maker.follow(status);
+            worker.maker.note_reported_sequence(status);
         }
         status.notes.extend(self.warnings(context));
     }
 
     fn route(&self, context: &Context<'_>) -> Option<Route> {
         let settings = context.settings;
-        let answer = exchange::answers(BackupDir::new(&settings.state_dir), settings.backup_key());
+        let answer = exchange::request_handler(BackupDir::new(&settings.state_dir), settings.backup_key());
         Some(Box::new(move |request| {
             request.uri().path().starts_with(exchange::PATH).then(|| answer(request))
         }))
@@ -161,14 +161,14 @@ impl BackupDriver {
         });
         Self {
             worker: worker.map(Arc::new),
-            unfit: store.unfit.clone(),
+            store_setup_error: store.setup_error.clone(),
             final_backup: Default::default(),
             sources: Probe::new(wake),
             heartbeat: Probe::new(wake),
             serving: watch::Sender::default(),
             former_stores: Vec::new(),
             store_check: Probe::new(wake),
-            seen: BackupsSeen { started_unix: clock::wall_seconds(), ..BackupsSeen::default() },
+            seen: BackupsSeen { muster_started_unix: clock::wall_seconds(), ..BackupsSeen::default() },
             last_listing: None,
             names_after_pruning: Vec::new(),
         }
@@ -178,17 +178,17 @@ impl BackupDriver {
         let Some(worker) = &self.worker else { return };
         let has_store = worker.finder.store.is_some() || !self.former_stores.is_empty();
 
-        let writes = has_store && self.unfit.is_none() && writes_heartbeat(seen);
+        let writes = has_store && self.store_setup_error.is_none() && writes_heartbeat(seen);
         if writes {
             let serving = build_roster(seen.shared(), &worker.settings).zip(seen.record.certificate.clone());
             self.serving.send_if_modified(|last| std::mem::replace(last, serving) != *last);
         }
         self.heartbeat.run_if(writes, || HeartbeatWriter {
             store: worker.finder.store.clone(),
-            former: self.former_stores.clone(),
-            restores: worker.settings.backups.restores_automatically(),
-            serving: self.serving.subscribe(),
-            started: clock::now(),
+            former_stores: self.former_stores.clone(),
+            restores_automatically: worker.settings.backups.restores_automatically(),
+            input: self.serving.subscribe(),
+            started_at: clock::now(),
             cache: Default::default(),
             copied_by: None,
         });
@@ -220,9 +220,9 @@ impl BackupDriver {
         // This tick's write of the ledger may have ended the cluster.
         let Some(certificate) = controls.record().certificate else { return Outcome::AlreadySo };
         let Some(worker) = self.worker.clone() else { return Outcome::AlreadySo };
-        let recovery = recovery::number(controls.record().recovery.as_ref());
+        let recovery = recovery::recovery_number(controls.record().recovery.as_ref());
         let k3s = controls.k3s().version();
-        self.seen.began = clock::now();
+        self.seen.step_began_at = clock::now();
         controls.start_job(
             async move { Ok(worker.run(step, &certificate, recovery, &k3s).await) },
             Self::record_result,
@@ -234,17 +234,17 @@ impl BackupDriver {
         match result {
             Finished::Pruned(names) => self.names_after_pruning = names,
             Finished::MadeOrCopied(failed) => {
-                let before = seen.attempted.map_or(0, |(_, failures)| failures);
+                let before = seen.last_attempt.map_or(0, |(_, failures)| failures);
                 let failures = if failed.is_some() { before.saturating_add(1) } else { 0 };
-                seen.attempted = Some((now, failures));
+                seen.last_attempt = Some((now, failures));
                 seen.causes.not_made = failed;
             }
             Finished::Tested { failure, was_starved } => {
                 seen.record_test(clock::wall_seconds(), failure, was_starved);
             }
             Finished::Uploaded(id, failed) => {
-                seen.unstored.take_if(|unstored| failed.is_none() && *unstored == id);
-                seen.upload_failed = failed.is_some().then_some((now, id));
+                seen.pending_upload.take_if(|unstored| failed.is_none() && *unstored == id);
+                seen.last_failed_upload = failed.is_some().then_some((now, id));
                 seen.causes.not_uploaded = failed;
             }
         }
@@ -256,7 +256,7 @@ impl BackupDriver {
         let (seen, backup_dir) = (&mut self.seen, &worker.finder.backup_dir);
         // List the directory on every tick, because `muster backup now` writes there, too.
         let names = backup_dir.names();
-        seen.changed = names != self.names_after_pruning;
+        seen.needs_pruning = names != self.names_after_pruning;
         // Without a cluster the reading is kept, so the last backup stays in gossip and others can restore it.
         let listing = record.certificate.as_ref().map(|certificate| (certificate.cluster_id.clone(), names));
         // While the directory cannot be listed, the last reading stands.
@@ -267,9 +267,9 @@ impl BackupDriver {
             let newest_first = found.iter().rev().map(|(about, _)| about);
             let mut of_cluster =
                 newest_first.filter(|about| about.cluster_id == certificate.cluster_id).peekable();
-            seen.own.newest = of_cluster.peek().map(|about| about.id.clone()).unwrap_or_default();
-            seen.own.settings = of_cluster.clone().filter_map(|about| about.settings).max();
-            seen.own.data = of_cluster.peek().map(|about| {
+            seen.local_backups.newest = of_cluster.peek().map(|about| about.id.clone()).unwrap_or_default();
+            seen.local_backups.settings = of_cluster.clone().filter_map(|about| about.settings).max();
+            seen.local_backups.data = of_cluster.peek().map(|about| {
                 BackupData {
                     cluster: about.cluster_id.clone(),
                     version: about.version(),
@@ -279,17 +279,20 @@ impl BackupDriver {
             });
             let made_here =
                 of_cluster.find(|about| about.by == worker.maker.name).map(|about| about.id.clone());
-            seen.unstored = made_here.filter(|id| worker.finder.store.is_some() && !backup_dir.is_stored(id));
+            seen.pending_upload =
+                made_here.filter(|id| worker.finder.store.is_some() && !backup_dir.is_stored(id));
             self.last_listing = listing;
         }
-        seen.own.stored = !seen.own.newest.is_empty() && backup_dir.is_stored(&seen.own.newest);
+        seen.local_backups.stored =
+            !seen.local_backups.newest.is_empty() && backup_dir.is_stored(&seen.local_backups.newest);
         // Read the results from disk, because an operator may have tested a backup, too.
         let last =
-            drill::LAST.read(&worker.settings.state_dir).assume_absent("a backup is then tested again");
-        seen.own.verified =
-            drill::VERIFIED.read(&worker.settings.state_dir).assume_absent("it is verified again");
+            drill::LAST_DRILL.read(&worker.settings.state_dir).assume_absent("a backup is then tested again");
+        seen.local_backups.verified =
+            drill::LAST_VERIFIED_AT.read(&worker.settings.state_dir).assume_absent("it is verified again");
         let passed = last.filter(|drilled| drilled.failed.is_none());
-        (seen.own.drilled, seen.own.proven) = passed.map(|drilled| (drilled.at_unix, drilled.id)).unzip();
+        (seen.local_backups.drilled, seen.local_backups.proven) =
+            passed.map(|drilled| (drilled.at_unix, drilled.id)).unzip();
         seen.now_unix = clock::wall_seconds();
         seen.store_check = self.store_check.output.peek(Clone::clone);
         seen.final_backup = worker.finder.store.is_some().then(|| self.final_backup.seen.clone());
@@ -300,7 +303,7 @@ impl BackupDriver {
     fn status(&self, seen: View<'_, Backups>, own_claim: Option<&Claim>) -> Option<StatusBackup> {
         self.worker.as_ref()?;
         let cluster = &seen.record.certificate.as_ref()?.cluster_id;
-        let claims = seen.peers.live().chain(own_claim).filter(|claim| claim.is_of(cluster));
+        let claims = seen.peers.live().chain(own_claim).filter(|claim| claim.is_in_cluster(cluster));
         // Each machine's newest backup, with the time when it was made and the machine's name.
         let backups: Vec<(i64, &BackupClaim, &str)> = claims
             .filter_map(|claim| {
@@ -331,13 +334,13 @@ impl BackupDriver {
 
     fn warnings(&self, context: &Context<'_>) -> Vec<Why> {
         let Some(worker) = &self.worker else { return Vec::new() };
-        let is_port_of_k3s = HELD_BY_K3S.contains(&worker.settings.gossip_port);
+        let is_port_of_k3s = K3S_TCP_PORTS.contains(&worker.settings.gossip_port);
         let listener_failure = context.listener().failure();
         let faults = [
             self.sources.output.peek(Clone::clone),
-            self.unfit
+            self.store_setup_error
                 .as_ref()
-                .map(|cause| not_stored(cause, "correct that, then: systemctl restart muster")),
+                .map(|cause| warn_not_stored(cause, "correct that, then: systemctl restart muster")),
             listener_failure.map(|cause| {
                 // If k3s has the port, do not advise freeing it, because that would mean stopping k3s.
                 let next = if is_port_of_k3s {
@@ -388,7 +391,7 @@ mod tests {
         let (id, directory) = (rule::name(1_797_714_000, [0; 3]), state.path().join("backups"));
         fs::create_directory(&directory, 0o700).unwrap();
         backup(&BackupDir::new(state.path()).path(&id).unwrap(), &about(&id, 1_797_714_000), "a-token", 8);
-        let mut newest = || backups.read_directory(&record).unwrap().own.newest;
+        let mut newest = || backups.read_directory(&record).unwrap().local_backups.newest;
         assert_eq!(newest(), id);
         fs::remove_tree(&directory).unwrap();
         fs::write_atomic(&directory, b"", 0o600).unwrap();

@@ -98,7 +98,7 @@ impl Story for World {
     ];
     const FACTS: &[OwnFact] = &[OwnFact {
         name: "backups",
-        make_unknown: |readings| readings.features.get_mut::<Backups>().here = None,
+        make_unknown: |readings| readings.features.get_mut::<Backups>().local = None,
     }];
 
     fn list() -> Vec<Self> {
@@ -123,7 +123,7 @@ impl Story for World {
         let days_since_drill = if self.case == Case::Makes { 8 } else { 1 };
         let at_unix = clock::wall_seconds() - days_since_drill * DAY;
         let last = json!({ "id": BACKUP, "at_unix": at_unix, "objects": 1, "seconds": 1 });
-        drill::LAST.write(&outside.paths.state_dir, &serde_json::from_value(last).unwrap()).unwrap();
+        drill::LAST_DRILL.write(&outside.paths.state_dir, &serde_json::from_value(last).unwrap()).unwrap();
         if self.case == Case::Ends {
             record.voters.retain(|name, _| name == "node1");
         }
@@ -136,7 +136,7 @@ impl Story for World {
                 bucket: "bucket".to_owned(),
                 endpoint: Some("https://store.invalid".to_owned()),
                 credentials: Some(outside.paths.root.join("etc/muster/store")),
-                restores: false,
+                restores_automatically: false,
                 ..restoring_store()
             });
         }

@@ -10,7 +10,7 @@ use muster_core::config::Settings;
 use muster_core::founding::Certificate;
 use muster_core::types::{ClusterId, Rule};
 use muster_features::backups::RoutineStep;
-use muster_k3s::backup::dir::proven;
+use muster_k3s::backup::dir::verify_backup;
 use muster_k3s::backup::{BackupMaker, Finder, Reason, drill, exchange, pack};
 use muster_k3s::service::logtext;
 use muster_sys::edge::systemd::Init;
@@ -114,7 +114,7 @@ impl Worker {
         exchange::fetch(&http, at, id, &key, &backup_dir, fs::create_new(&file)?).await?;
         let (id, cluster) = (id.to_owned(), cluster.clone());
         let verify_and_save = move || -> anyhow::Result<()> {
-            proven(&file, &id, &cluster, &key)?;
+            verify_backup(&file, &id, &cluster, &key)?;
             backup_dir.put(&id, &file)?;
             drop(scratch);
             Ok(())
@@ -126,7 +126,7 @@ impl Worker {
         let result =
             drill::run(&self.settings, &self.finder, id, &self.peer_endpoints(from), self.init.as_ref())
                 .await;
-        let was_starved = result.as_ref().is_err_and(|cause| cause.is::<drill::Starved>());
+        let was_starved = result.as_ref().is_err_and(|cause| cause.is::<drill::MachineTooBusy>());
 
         let failure = match result {
             Ok(drill::DrillResult { failed: Some(cause), .. }) => Some(log_and_return(
@@ -178,7 +178,7 @@ impl Worker {
         }
 
         let path = self.finder.backup_dir.path(id).context("it has no name")?;
-        store.keep(&pack::about(&path)?, &path).await?;
+        store.upload(&pack::about(&path)?, &path).await?;
         self.finder.backup_dir.note_stored(id)?;
         tracing::info!(id, "backup put into the bucket");
         Ok(())

@@ -80,8 +80,8 @@ impl Driver for FailoverDriver {
             setting: context.settings.healing.fast_failover,
             origin: self.origin.get(tick.now),
             is_creator: creator_file.into_result().ok().map(|file| file.is_some()),
-            overdue: self.overdue.get(tick.now),
-            stalled: probed.stalled,
+            overdue_nodes: self.overdue.get(tick.now),
+            stalled_servers: probed.stalled,
             unreachable: probed.unreachable,
             backends: self.objects.as_ref().map(|objects| objects.seen.clone()),
             renewals: BTreeMap::new(),
@@ -129,7 +129,7 @@ impl Driver for FailoverDriver {
             FailoverStep::MarkAsNew => {
                 let writer = controls.reader().into_writer(&step)?;
                 writer.kube().required(NO_ADMIN)?.mark_origin().await?;
-                self.origin.output.publish(Some(Origin::Marked));
+                self.origin.output.publish(Some(Origin::Annotated));
                 Ok(Outcome::Done)
             }
             FailoverStep::Mark { cause, marks, .. } => {

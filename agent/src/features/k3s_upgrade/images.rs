@@ -18,7 +18,7 @@ pub(super) struct Images {
     /// The release whose archive this machine needs and lacks.
     lacks: Option<String>,
     /// Whether the missing archive is for the release that the cluster already runs, and not for an upgrade.
-    pub(super) catches_up: bool,
+    pub(super) is_for_current_release: bool,
     /// Why the last download of the archive failed.
     pub(super) failure: Option<String>,
 }
@@ -36,11 +36,12 @@ impl Images {
         let names = archive::names(&paths.data_dir);
         // If the directory is unreadable, assume that the machine needs an archive, so that its upgrade waits.
         let uses_archive = !names.is_absent() && names.yes().is_none_or(|names| !names.is_empty());
-        let has_archive_of =
-            |release| names.yes().is_some_and(|names| names.iter().any(|name| archive::is_of(name, release)));
+        let has_archive_of = |release| {
+            names.yes().is_some_and(|names| names.iter().any(|name| archive::is_of_release(name, release)))
+        };
         let missing =
             upgrade_target.or(upgraded_to).filter(|release| uses_archive && !has_archive_of(release));
-        self.catches_up = upgrade_target.is_none();
+        self.is_for_current_release = upgrade_target.is_none();
         self.lacks = missing.map(str::to_owned);
         if !uses_archive {
             return None;
@@ -57,10 +58,10 @@ impl Images {
         self.lacks.is_some() && self.failure.is_none()
     }
 
-    pub(super) fn why(&self) -> Option<Why> {
+    pub(super) fn find_fault(&self) -> Option<Why> {
         let release = self.lacks.as_ref()?;
         let cause = self.failure.as_ref()?;
-        if self.catches_up {
+        if self.is_for_current_release {
             return Some(Why::new(
                 Rule::K3sImagesOld,
                 format!(
@@ -93,8 +94,13 @@ pub(super) async fn stage_archive(
     let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
     if muster_sys::edge::fs::known_metadata(&binary).into_result()?.is_none() {
         let lock = paths.state_dir.join(INSTALL_LOCK);
-        let wanted =
-            WantedBinary { settings: &settings, any_here: false, target: &binary, lock: &lock, arch };
+        let wanted = WantedBinary {
+            settings: &settings,
+            accepts_any_local_release: false,
+            target: &binary,
+            lock: &lock,
+            arch,
+        };
         let progress = watch::Sender::new(Progress::default());
         fetch::install_with_peers(&wanted, Some(&peers), &RunBinary, &progress).await?;
     }

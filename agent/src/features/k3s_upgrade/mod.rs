@@ -5,7 +5,7 @@ mod gateway_api;
 mod images;
 
 use muster_core::decide::admission::Admitted;
-use muster_core::decide::release::upcoming;
+use muster_core::decide::release::find_upcoming_release;
 use muster_core::decide::suppliers::Suppliers;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
@@ -41,7 +41,7 @@ pub(super) struct UpgradeDriver {
 /// The downloaded next release, if upgrading to it would make this server install k3s's Gateway API chart.
 fn find_release_with_chart<'a>(record: &Record, context: &'a Context<'_>) -> Option<&'a str> {
     let release = &context.k3s().running;
-    let (runs, next) = release.runs.as_deref().zip(release.next.as_deref())?;
+    let (runs, next) = release.running.as_deref().zip(release.staged.as_deref())?;
     (record.is_member_server() && adds_chart(runs, next, &context.settings.k3s.disable)).then_some(next)
 }
 
@@ -61,40 +61,46 @@ impl Driver for UpgradeDriver {
         let Tick { now, record, peers, .. } = tick;
         let (k3s, state_dir) = (context.k3s(), &context.settings.state_dir);
         let release = &k3s.running;
-        let next = upcoming(release, record, peers);
+        let next = find_upcoming_release(release, record, peers);
         let upgraded_to = k3s.upgraded_to(record, peers);
-        let images = self.images.observe(&k3s.paths, release.runs.as_deref(), next, upgraded_to.as_deref());
+        let images =
+            self.images.observe(&k3s.paths, release.running.as_deref(), next, upgraded_to.as_deref());
 
         let attempt =
             context.attempts::<FetchImages>().find(|(step, _)| self.images.lacks() == Some(&step.release));
         self.images.failure = attempt.and_then(|(_, attempt)| attempt.failure.clone());
 
         // Request no download while one runs or is in backoff. `supply` warns meanwhile, with specific advice.
-        let is_due = attempt.is_none_or(|(_, attempt)| attempt.is_over(now));
+        let is_due = attempt.is_none_or(|(_, attempt)| attempt.may_retry(now));
         // Also wait for the engine's download of k3s, because both downloads would write the same binary.
         let may_begin = is_due && !k3s.fetch.is_busy();
         // The archive of the cluster's current release is fetched only after that release's binary is installed.
-        let awaits_binary = self.images.catches_up && k3s.installed() != self.images.lacks();
+        let awaits_binary = self.images.is_for_current_release && k3s.installed() != self.images.lacks();
         let lacks_images = match self.images.lacks() {
-            Some(release) if may_begin && !awaits_binary => {
-                Some(FetchImages { release: release.to_owned(), catches_up: self.images.catches_up })
-            }
+            Some(release) if may_begin && !awaits_binary => Some(FetchImages {
+                release: release.to_owned(),
+                is_current_release: self.images.is_for_current_release,
+            }),
             _ => None,
         };
         // A restore loses the upgrade request, which the feature then recreates from the backup's release.
-        let may_be_restored = record.is_member_server() && record.wanted().is_none();
+        let may_be_restored = record.is_member_server() && record.wanted_upgrade().is_none();
         let read_restored =
             || RESTORED_RELEASE.read(state_dir).assume_absent("the next tick reads the file again");
         let crd_objection =
             find_release_with_chart(record, context).and_then(|next| self.crd_check.get(now).object_to(next));
         K3sUpgrade {
-            etcd: context.health.etcd_version(now),
-            unfit: release.next.as_deref().and_then(|next| context.find_host_blocker(next)).or(crd_objection),
-            images,
+            etcd_minor_version: context.health.etcd_version(now),
+            unfit_reason: release
+                .staged
+                .as_deref()
+                .and_then(|next| context.find_host_blocker(next))
+                .or(crd_objection),
+            images_release: images,
             fetches_images: self.images.is_in_first_attempt(),
-            lacks_images,
+            due_image_fetch: lacks_images,
             restored_release: may_be_restored.then(read_restored).flatten(),
-            request: requests::current(state_dir, record).ok().flatten(),
+            request: requests::read_unexpired(state_dir, record).ok().flatten(),
         }
     }
 
@@ -123,7 +129,7 @@ impl Driver for UpgradeDriver {
         let is_installed = k3s.installed() == Some(release);
         let binary =
             if is_installed { k3s.paths.binary.clone() } else { kept::path(&k3s.paths.binary, release) };
-        let runs = k3s.running.runs.as_deref().unwrap_or(release);
+        let runs = k3s.running.running.as_deref().unwrap_or(release);
 
         let settings = k3s.fetch.settings_for(&controls.settings.k3s, release);
         let work = stage_archive(settings, k3s.paths.clone(), k3s.suppliers(), binary, runs.to_owned());
@@ -132,8 +138,8 @@ impl Driver for UpgradeDriver {
 
     fn supply(&self, _: View<'_, K3sUpgrade>, supplies: &mut Supplies) {
         let downloading = if self.images.is_in_first_attempt() { self.images.lacks() } else { None };
-        supplies.fetched_images = downloading.map(str::to_owned);
-        supplies.warnings.extend(self.images.why());
+        supplies.fetching_images_of = downloading.map(str::to_owned);
+        supplies.warnings.extend(self.images.find_fault());
     }
 }
 

@@ -35,10 +35,10 @@ impl Story for World {
         Expected::new("Restart", &[Own("release"), Members, Turn, Answers, Configuration]),
     ];
     const FACTS: &[OwnFact] = &[
-        OwnFact { name: "release", make_unknown: |readings| readings.heal.restart.release.runs = None },
+        OwnFact { name: "release", make_unknown: |readings| readings.heal.restart.release.running = None },
         OwnFact {
             name: "version of etcd",
-            make_unknown: |readings| readings.features.get_mut::<K3sUpgrade>().etcd = None,
+            make_unknown: |readings| readings.features.get_mut::<K3sUpgrade>().etcd_minor_version = None,
         },
     ];
     /// Without that record, other machines only cannot fetch the archive from this one.
@@ -67,10 +67,10 @@ impl Story for World {
     }
 
     fn edit_readings(&mut self, _: &Outside, readings: &mut Readings) {
-        let is_ordered = readings.record.wanted().is_some();
+        let is_ordered = readings.record.wanted_upgrade().is_some();
         let release = &mut readings.heal.restart.release;
-        release.runs = Some(if self.runs_new { NEW } else { OLD }.into());
-        release.next = (is_ordered && !self.runs_new).then(|| NEW.into());
+        release.running = Some(if self.runs_new { NEW } else { OLD }.into());
+        release.staged = (is_ordered && !self.runs_new).then(|| NEW.into());
         for other in claims_of(readings) {
             other.k3s_version = Some(OLD.into());
             other.restart.next = self.others_have_it.then(|| NEW.into());

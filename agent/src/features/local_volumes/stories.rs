@@ -73,7 +73,7 @@ impl Story for World {
         OwnFact {
             name: "own Node",
             make_unknown: |readings| {
-                readings.features.get_mut::<LocalVolumes>().named_here = Known::default()
+                readings.features.get_mut::<LocalVolumes>().claims_on_own_node = Known::default()
             },
         },
     ];

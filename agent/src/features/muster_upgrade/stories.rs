@@ -47,14 +47,17 @@ impl Story for World {
 
     fn configure(&mut self, outside: &Outside, _: &mut Settings) {
         if read_stage(outside) == Some(MusterStage::Trial) {
-            assert_eq!(super::stored(&outside.paths.state_dir, &release()), Some(PROGRAM.into()));
+            assert_eq!(
+                super::read_stored_program(&outside.paths.state_dir, &release()),
+                Some(PROGRAM.into())
+            );
             self.trials += 1;
         }
     }
 
     fn edit_readings(&mut self, _: &Outside, readings: &mut Readings) {
         for other in claims_of(readings) {
-            other.restart.muster = Some(Box::new(release().at(self.others, "")));
+            other.restart.muster = Some(Box::new(release().into_progress(self.others, "")));
         }
     }
 
@@ -68,7 +71,8 @@ impl Story for World {
         }
         self.others = MusterStage::Done;
         if self.trials > 0 {
-            requests::save(&outside.paths.state_dir, &release().at(MusterStage::Done, "")).unwrap();
+            requests::save(&outside.paths.state_dir, &release().into_progress(MusterStage::Done, ""))
+                .unwrap();
         }
     }
 
@@ -91,8 +95,8 @@ fn the_driver_survives_every_fault() {
 fn only_programs_of_other_releases_are_deleted() {
     let mut machine = Machine::new(World::list().remove(0));
     let old = machine.with_story(|_, outside| {
-        super::store(&outside.paths.state_dir, PROGRAM.as_bytes()).unwrap();
-        super::store(&outside.paths.state_dir, b"an older program").unwrap()
+        super::save_program(&outside.paths.state_dir, PROGRAM.as_bytes()).unwrap();
+        super::save_program(&outside.paths.state_dir, b"an older program").unwrap()
     });
 
     machine.run_until("it is installed", Machine::is_at_goal);

@@ -10,7 +10,7 @@ use muster_core::decide::{Act, Observed, Readings};
 use muster_core::gossip::Claim;
 use muster_core::identity::{GroupToken, successor};
 use muster_core::k3s::K3sRole;
-use muster_features::passwords::{Passwords, to_configure};
+use muster_features::passwords::{Passwords, choose_password_for_files};
 use muster_k3s::etcd::bootstrap;
 use muster_k3s::passwords::PasswordHistory;
 use muster_sys::edge::http::HttpResponse;
@@ -75,7 +75,7 @@ impl Story for World {
         OwnFact {
             name: "entries",
             make_unknown: |readings| {
-                readings.features.get_mut::<Passwords>().ids.as_mut().unwrap().stored = None
+                readings.features.get_mut::<Passwords>().ids.as_mut().unwrap().in_etcd = None
             },
         },
         OwnFact {
@@ -135,7 +135,9 @@ impl Story for World {
 
     fn follow_core(&mut self, outside: &mut Outside, act: &Act, seen: &Observed) {
         match act {
-            Act::Configure { .. } => self.configured = to_configure(seen.view_of().unwrap()).unwrap().into(),
+            Act::Configure { .. } => {
+                self.configured = choose_password_for_files(seen.view_of().unwrap()).unwrap().into()
+            }
             Act::Restart { .. } => self.running.clone_from(&self.configured),
             _ => return,
         }

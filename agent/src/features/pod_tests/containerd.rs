@@ -20,7 +20,7 @@ pub(super) fn read_runtime(paths: &Paths) -> Option<Runtime> {
     let mut files_by_precedence = names.iter().rev().map(|name| directory.join(name)).chain([main]);
     let pause_image = files_by_precedence
         .find_map(|file| find_pause_image(&fs::known_text(&file).assume_absent(REASON)?))?;
-    Some(Runtime { start, pause_image })
+    Some(Runtime { start_id: start, pause_image })
 }
 
 fn find_pause_image(config: &str) -> Option<String> {

@@ -38,7 +38,7 @@ pub(super) struct Prober {
     pub(super) node: String,
     pub(super) address: IpAddr,
     pub(super) cluster_domain: String,
-    pub(super) began: Instant,
+    pub(super) started_at: Instant,
     pub(super) peers: watch::Receiver<Peers>,
     /// The cached targets, and when they were read from the API.
     pub(super) targets: Option<(Instant, NetworkTargets)>,
@@ -51,7 +51,7 @@ impl Prober {
         // The cache expires sooner while the prober is young, because a new cluster's ingress appears late.
         if let Some((cached_at, targets)) = &self.targets
             && has_same_peers
-            && now < *cached_at + TARGETS_LIFETIME.min(*cached_at - self.began)
+            && now < *cached_at + TARGETS_LIFETIME.min(*cached_at - self.started_at)
         {
             return Ok(targets.clone());
         }
@@ -152,7 +152,7 @@ impl Prober {
         for ((target, address), error) in batched_targets.into_iter().zip(errors) {
             results.push(ProbeResult { target, address, error });
         }
-        Ok(Round { began, source, policies, results })
+        Ok(Round { began_at: began, source, policies, results })
     }
 
     async fn visit_ingress(&self, target: Target, address: SocketAddr) -> Option<ProbeResult> {

@@ -31,7 +31,7 @@ pub(super) struct Tester {
     pub(super) wake: Arc<Notify>,
     pub(super) assignment: Assignment,
     /// Whether this server tests itself.
-    pub(super) is_own: bool,
+    pub(super) is_self_test: bool,
     pub(super) is_enabled: bool,
     /// Limits how many other machines this server tests at a time.
     pub(super) slots: Arc<Semaphore>,
@@ -76,7 +76,7 @@ impl Tester {
         if !self.is_enabled {
             return Ok(Some(PodResult::Skipped));
         }
-        let _slot = if self.is_own { None } else { Some(self.slots.acquire().await?) };
+        let _slot = if self.is_self_test { None } else { Some(self.slots.acquire().await?) };
         let pod = self.connect()?;
         let began = clock::now();
         let mut reported_cause = None;
@@ -123,7 +123,7 @@ impl Tester {
 
     async fn send_answer(&self, result: PodResult, part: Part) -> anyhow::Result<()> {
         let answer = PodAnswer { since: self.assignment.since, result, part };
-        if self.is_own {
+        if self.is_self_test {
             self.answers.send_replace(Some(answer));
             self.wake.notify_one();
             return Ok(());
@@ -136,7 +136,7 @@ impl Tester {
         let pod = self.connect()?;
         pod.delete().await?;
 
-        if !self.is_own {
+        if !self.is_self_test {
             pod.write_answer(None).await?;
         }
         Ok(())

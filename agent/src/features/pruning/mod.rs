@@ -16,7 +16,7 @@ use muster_core::types::Known;
 use muster_features::pruning::{Prune, PruneStep, Pruning, find_deletable, manages_binaries};
 use muster_k3s::Paths;
 use muster_k3s::data::discard::resolved;
-use muster_k3s::data::reset::kept_snapshots;
+use muster_k3s::data::reset::kept_snapshots_directory;
 use muster_sys::edge::fs::mounts::Mounts;
 use muster_sys::edge::{clock, fs};
 use tokio::task::spawn_blocking;
@@ -129,7 +129,7 @@ impl Pruner {
     fn delete_recovery(&self, number: u64, log: &Path, mounts: &Mounts) -> anyhow::Result<()> {
         let Some(data) = resolved(&self.paths.data_dir)? else { return Ok(()) };
 
-        let copies = kept_snapshots(&data, number, mounts.begins(&data));
+        let copies = kept_snapshots_directory(&data, number, mounts.is_file_system_root(&data));
         for snapshot in names(&copies)?.iter().filter(|name| name.starts_with(SCHEDULED_SNAPSHOT_PREFIX)) {
             fs::remove(&copies.join(snapshot))?;
         }
@@ -196,7 +196,7 @@ impl Driver for PruningDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> Pruning {
-        Pruning { due: self.probe.get(tick.now), has_unused_programs: self.programs.get(tick.now) }
+        Pruning { due: self.probe.get(tick.now), has_unused_binaries: self.programs.get(tick.now) }
     }
 
     fn update_sensors(&mut self, seen: View<'_, Pruning>, context: &Context<'_>) {

@@ -113,7 +113,7 @@ fn the_last_two_recoveries_keep_their_copies_and_a_persons_snapshot_stays() {
 
     machine.pruner.branch.recovery = 4;
     machine.delete_due(&no_mounts(), 0);
-    let count = |number| names(&kept_snapshots(&paths.data_dir, number, false)).unwrap().len();
+    let count = |number| names(&kept_snapshots_directory(&paths.data_dir, number, false)).unwrap().len();
     assert_eq!([1, 2, 3, 4].map(count), [0, 1, 2, 2]);
     assert_eq!(names(&paths.state_dir).unwrap().len(), 2);
 }

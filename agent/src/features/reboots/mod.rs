@@ -48,8 +48,10 @@ impl Driver for RebootDriver {
 
         Reboots {
             is_needed,
-            forced: setting == config::Reboots::Forced,
-            inhibitor: is_needed.then(|| inhibitor::of_reboot(&context.k3s().paths.root)).flatten(),
+            is_forced: setting == config::Reboots::Forced,
+            inhibitor: is_needed
+                .then(|| inhibitor::find_reboot_obstacle(&context.k3s().paths.root))
+                .flatten(),
             past_reboots: is_needed
                 .then(|| recent_reboots::read(&context.settings.state_dir, clock::wall_seconds())),
             ..Reboots::default()
@@ -66,7 +68,7 @@ impl Driver for RebootDriver {
             return Ok(Outcome::Begun);
         }
 
-        if !controls.has_traffic_left() {
+        if !controls.has_traffic_moved_away() {
             // The load balancers still send clients here, so wait. Hand over etcd's leadership meanwhile. etcd
             // drops writes while its leader changes, and during the shutdown that would hit all reconnecting clients.
             if step.get().role == Role::Server {
@@ -76,7 +78,7 @@ impl Driver for RebootDriver {
         }
 
         // Check for an inhibitor lock here, because before version 257 systemd lets root reboot in spite of one.
-        if let Some(obstacle) = inhibitor::of_reboot(&controls.k3s().paths.root) {
+        if let Some(obstacle) = inhibitor::find_reboot_obstacle(&controls.k3s().paths.root) {
             return Ok(Outcome::Refused(obstacle));
         }
         if !self.is_reboot_counted {

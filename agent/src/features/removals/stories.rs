@@ -41,7 +41,7 @@ impl Story for World {
     ];
     const FACTS: &[OwnFact] = &[OwnFact {
         name: "listed",
-        make_unknown: |readings| readings.features.get_mut::<RemovedMachines>().listed = None,
+        make_unknown: |readings| readings.features.get_mut::<RemovedMachines>().in_config_map = None,
     }];
 
     fn list() -> Vec<Self> {

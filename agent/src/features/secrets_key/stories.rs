@@ -66,7 +66,7 @@ impl Story for World {
         outside.write(&paths.binary, "k3s");
         outside.write(paths.data_dir.join("server/tls/server-ca.crt"), Authority::new("k3s").pem());
         self.write_keys(outside);
-        Started::note(paths);
+        Started::record_start(paths);
         if !self.is_first_key {
             requests::submit(&paths.state_dir, &KeysRequest { from: keys_at(0) }).unwrap();
         }
@@ -101,7 +101,7 @@ impl Story for World {
     fn follow_core(&mut self, outside: &mut Outside, act: &Act, _: &Observed) {
         if matches!(act, Act::Restart { .. }) {
             self.loaded = self.on_disk;
-            Started::note(&outside.paths);
+            Started::record_start(&outside.paths);
         }
     }
 

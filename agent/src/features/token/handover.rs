@@ -16,7 +16,7 @@ use hyper::{Request, Response, StatusCode};
 use muster_core::config::{NextToken, NextWorkerToken};
 use muster_core::gossip::{Signer, signed};
 use muster_core::types::{NodeId, lock};
-use muster_sys::edge::http::challenge::{Challenges, challenge};
+use muster_sys::edge::http::challenge::{Challenges, request_challenge};
 use muster_sys::edge::http::serve::{Body, response};
 use muster_sys::edge::http::{Credentials, Http, HttpRequest};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -111,7 +111,8 @@ impl Handover {
         }
         let request_target = request_target(&requester, &key);
         let verified = self.challenges.verify(request, |challenge, proof| {
-            let signed = signed::open(&self.cluster, &text_to_sign(challenge, &request_target), proof);
+            let signed =
+                signed::verify_signed(&self.cluster, &text_to_sign(challenge, &request_target), proof);
             signed.is_ok_and(|(signed_by, _)| signed_by == requester)
         });
         let Some(challenge) = verified else { return Some(self.challenges.issue()) };
@@ -152,7 +153,7 @@ impl TokenClient {
         let public = private_key.compute_public_key().ok().context("no key could be made")?;
         let request_target = request_target(self.signer.node_id(), public.as_ref());
         let url = format!("http://{at}{request_target}");
-        let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await?;
+        let challenge = request_challenge(&self.http, &url, REPLY_TIMEOUT).await?;
         let message = text_to_sign(&challenge, &request_target);
         let proof = format!("Muster {challenge}:{}", self.signer.sign(&self.cluster, &message, ""));
         let credentials = Credentials::Proof(&proof);
@@ -160,7 +161,7 @@ impl TokenClient {
         let answer = self.http.get(&ask).await?;
         ensure!(answer.status == 200, "{at} answers {}", answer.status);
         let text = String::from_utf8_lossy(&answer.body);
-        let (signed_by, text) = signed::open(&self.cluster, &message, &text)
+        let (signed_by, text) = signed::verify_signed(&self.cluster, &message, &text)
             .ok()
             .with_context(|| format!("{at} gives no signed answer"))?;
         ensure!(self.trusted.contains(&signed_by), "{at} is not a server that this machine knows");
@@ -249,7 +250,7 @@ mod tests {
         let request_target =
             request_target(signer(2).node_id(), private_key.compute_public_key().unwrap().as_ref());
         let url = format!("http://{at}{request_target}");
-        let challenge = challenge(&thief.http, &url, REPLY_TIMEOUT).await.unwrap();
+        let challenge = request_challenge(&thief.http, &url, REPLY_TIMEOUT).await.unwrap();
         let signed = thief.signer.sign("lab", &text_to_sign(&challenge, &request_target), "");
         let proof = format!("Muster {challenge}:{signed}");
         let credentials = Credentials::Proof(&proof);

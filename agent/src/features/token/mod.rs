@@ -19,7 +19,7 @@ use muster_core::feature::View;
 use muster_core::gossip::{Signer, TokenClaim};
 use muster_core::identity::{GroupToken, successor};
 use muster_core::types::{Instant, NodeId, Secret};
-use muster_features::token::{Token, TokenChange, TokenSeen, TokenStep, trusted};
+use muster_features::token::{Token, TokenChange, TokenSeen, TokenStep, list_trusted_senders};
 use muster_sys::edge::fs::state::AnyStateFile;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::{clock, fs};
@@ -174,17 +174,17 @@ impl TokenDriver {
             self.received = None;
             // A damaged file is reported, and the last token stays in use.
             if let Ok(next) = next_token_file::FILE.read(&self.state_dir).into_result() {
-                self.next = next.filter(|next| next.follows(&starting_token));
+                self.next = next.filter(|next| next.supersedes(&starting_token));
             }
         }
         let without_secret = |next: &NextToken| TokenChange::of(next, self.id(&next.token));
         let succeeds_saved =
             |token| self.next.as_ref().is_some_and(|saved| successor::is_older(&saved.token, token));
         Some(TokenSeen {
-            began: self.id(&starting_token),
+            id_at_start: self.id(&starting_token),
             next: self.next.as_ref().map(without_secret),
             received: self.received.as_ref().map(|new| (without_secret(new), succeeds_saved(&new.token))),
-            restarts: self.restart_at.is_some(),
+            is_restart_scheduled: self.restart_at.is_some(),
         })
     }
 
@@ -205,7 +205,7 @@ impl TokenDriver {
             http: Arc::clone(&self.http),
             cluster: self.cluster.clone(),
             signer: Arc::clone(&self.signer),
-            trusted: &trusted(&controls.record()) - removed,
+            trusted: &list_trusted_senders(&controls.record()) - removed,
         };
 
         if let Some(worker) = &self.worker {
@@ -225,7 +225,7 @@ impl TokenDriver {
         let request = async move {
             let token = client.ask(at, NextToken::parse).await.context(NOT_RECEIVED)?;
             ensure!(
-                token.follows(&starting_token),
+                token.supersedes(&starting_token),
                 "{at} offers a token that does not follow this machine's"
             );
             Ok(token)

@@ -21,10 +21,10 @@ impl Worker {
         let change = self.received.as_ref().map(|next| TokenChange::new(next.token.digest(), Stage::Done));
         let received = change.map(|change| (change, is_successor));
         TokenSeen {
-            began: self.starting_token.digest(),
+            id_at_start: self.starting_token.digest(),
             next: None,
             received,
-            restarts: is_restart_scheduled,
+            is_restart_scheduled: is_restart_scheduled,
         }
     }
 

@@ -1,5 +1,5 @@
 //! Runs commands of the host. Each has a deadline, its standard error is kept, and its arguments never
-//! contain a secret. [`bounded`] runs an operator's own program instead, with tighter limits.
+//! contain a secret. [`run_bounded`] runs an operator's own program instead, with tighter limits.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -124,7 +124,7 @@ pub struct Bounds {
     pub most_bytes: usize,
 }
 
-/// Why a program that [`bounded`] ran gave no answer. Its arguments are left out, because they may contain a secret.
+/// Why a program that [`run_bounded`] ran gave no answer. Its arguments are left out, because they may contain a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum BoundedError {
     /// It could not be started, or its output could not be read.
@@ -161,7 +161,7 @@ impl Drop for ProcessGroup {
 /// # Errors
 /// When there is no complete answer within the limits. The program and its children are dead by then.
 #[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
-pub async fn bounded(
+pub async fn run_bounded(
     program: &str,
     args: &[String],
     environment: &[(&str, String)],

@@ -113,7 +113,7 @@ impl Ledger {
                 return Err(LedgerError::Damaged { path, cause, newer: true });
             }
             let inner = parse(&path, &content)?;
-            if let Some(part) = inner.fingerprint.differs(this_machine) {
+            if let Some(part) = inner.fingerprint.find_difference(this_machine) {
                 let aside = format!("ledger-of-another-machine-{}.json", inner.record.generation);
                 fs::rename(&path, &state.join(aside))?;
                 cloned_from = Some(part);
@@ -194,7 +194,11 @@ impl Ledger {
 
     fn write(&self, record: &Record) -> Result<(), LedgerError> {
         let inner = Inner {
-            version: if record.adopting().is_some() || self.has_new_passwords { VERSION } else { 1 },
+            version: if record.pending_adoption_step().is_some() || self.has_new_passwords {
+                VERSION
+            } else {
+                1
+            },
             key: STANDARD.encode(self.key.pkcs8()),
             fingerprint: self.fingerprint.clone(),
             record: record.clone(),

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, anyhow};
 use muster_config::{Env, Flags};
 use muster_core::config::{BinarySource, K3sSettings};
 use muster_k3s::release::fetch::{self, AttemptError, InstallError, Progress, RunBinary, WantedBinary};
-use muster_k3s::release::{Arch, archive, candidate};
+use muster_k3s::release::{Arch, archive, plan_download};
 use muster_k3s::settings::load_without_token;
 
 use super::images;
@@ -52,7 +52,7 @@ pub fn fetch_images(settings: &K3sSettings, program: &Path) -> Result<()> {
     let directory = program.parent().context("the program's directory")?;
     // Muster stages an archive in a data directory of k3s.
     let (staged, sums) = (directory.join("agent/images"), directory.join("checksums.txt"));
-    let source = candidate(settings.sources.first().context("no source")?, false, settings, arch)?;
+    let source = plan_download(settings.sources.first().context("no source")?, false, settings, arch)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     fs::create_dir_all(&staged)?;
     fs::write(&sums, runtime.block_on(fetch::checksum_file(&source))?)?;
@@ -76,7 +76,8 @@ pub fn fetch(settings: &K3sSettings, cache: &Path) -> Result<Downloaded> {
     };
     let directory = cache.join(format!("k3s-{}", settings.version));
     let (target, lock) = (directory.join("k3s"), directory.join("lock"));
-    let wanted = WantedBinary { settings, any_here: false, target: &target, lock: &lock, arch };
+    let wanted =
+        WantedBinary { settings, accepts_any_local_release: false, target: &target, lock: &lock, arch };
     let (progress, _receiver) = tokio::sync::watch::channel(Progress::default());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     match runtime.block_on(fetch::install(&wanted, &RunBinary, &progress)) {

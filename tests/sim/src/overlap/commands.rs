@@ -17,7 +17,7 @@ impl World {
         let keys =
             if has_data { Known::Yes(key_state(machine.maintenance.keys_on_disk)) } else { Known::Absent };
         let mut facts = WipeFacts {
-            is_watched: machine.record.adopting().map_or(Known::Absent, |_| Known::Yes(())),
+            is_watched: machine.record.pending_adoption_step().map_or(Known::Absent, |_| Known::Yes(())),
             ledger: Some(machine.record.data.clone()),
             knows_cluster: machine.record.certificate.is_some(),
             has_data,
@@ -34,15 +34,15 @@ impl World {
             let node = self.etcds[cluster].kube.nodes.get(&other.name);
             their_keys.extend(node.and_then(|node| node.keys).map(key_state));
             if node.is_some_and(|node| node.deleting.is_some()) && hidden != Some(Fact::Nodes) {
-                facts.leaving.insert(other.address());
+                facts.leaving_servers.insert(other.address());
             }
             if hidden != Some(Fact::Members) {
                 let voters = self.members(cluster).into_iter().filter(|member| !member.learner);
-                facts.voters.insert(voters.map(|member| member.node).collect());
-                facts.voting.insert(other.address());
+                facts.voter_lists.insert(voters.map(|member| member.node).collect());
+                facts.voting_servers.insert(other.address());
             }
         }
-        facts.their_keys = Fact::Nodes.read(hidden, Known::Yes(their_keys));
+        facts.other_servers_keys = Fact::Nodes.read(hidden, Known::Yes(their_keys));
         facts.admit(wipe, false).is_ok() || self.control == Control::NoAdmission
     }
 

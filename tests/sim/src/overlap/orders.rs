@@ -98,7 +98,7 @@ impl Orders {
                 .own
                 .request
                 .clone()
-                .filter(|order| Some(order) > seen.record.wanted())
+                .filter(|order| Some(order) > seen.record.wanted_upgrade())
                 .map(Order::UpgradeK3s),
             requests.pause.clone().map(Order::Pause),
             view_of::<SecretsKey>(seen)
@@ -303,7 +303,7 @@ impl World {
                 self.releases.as_mut().is_some_and(|all| all.said(number) == order.release)
             }
             Order::UpgradeMuster(_) => machine.maintenance.program.is_at(MusterStage::Done),
-            Order::TakeOver => machine.record.adopting().is_none(),
+            Order::TakeOver => machine.record.pending_adoption_step().is_none(),
             Order::Pause(order) => {
                 !is_server || machine.record.pause.as_ref().is_some_and(|own| own.number >= order.number)
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_core::decide::admission::adoption::{OldFiles, admit_undo};
 use muster_core::decide::admission::wipe::Wipe;
 use muster_core::decide::recover::RecoverRequest;
-use muster_core::types::recovery::number as number_of;
+use muster_core::types::recovery::recovery_number as number_of;
 use muster_core::types::{Instant, Known, MusterRelease, MusterStage, Phase, Rule, Secret};
 
 use crate::machine::{Crash, Data, Machine};
@@ -120,14 +120,16 @@ impl World {
     pub(super) fn any_server(&mut self) -> Option<u8> {
         self.any_of(|world, machine| {
             let serves = machine.phase == Some(Phase::Serving) && world.api(machine.number).is_some();
-            serves && machine.record.adopting().is_none()
+            serves && machine.record.pending_adoption_step().is_none()
         })
     }
 
     /// A server in any state. An operator may pick the worst one.
     fn any_holder(&mut self) -> Option<u8> {
         self.any_of(|_, machine| {
-            machine.agent && machine.record.is_member_server() && machine.record.adopting().is_none()
+            machine.agent
+                && machine.record.is_member_server()
+                && machine.record.pending_adoption_step().is_none()
         })
     }
 

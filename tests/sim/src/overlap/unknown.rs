@@ -66,13 +66,13 @@ impl Fact {
             Self::HealersLease => heal.survey.lease = unread(),
             Self::RestartLease => heal.survey.turn = unread(),
             Self::Probes => heal.survey.reach.clear(),
-            Self::Release => heal.restart.release.runs = None,
+            Self::Release => heal.restart.release.running = None,
             Self::Keys => {
                 let keys = &mut seen.features.get_mut::<SecretsKey>().keys;
                 (keys.on_disk, keys.count) = (None, unread());
             }
             Self::StoredPasswords => {
-                seen.features.get_mut::<Passwords>().ids.iter_mut().for_each(|own| own.stored = None)
+                seen.features.get_mut::<Passwords>().ids.iter_mut().for_each(|own| own.in_etcd = None)
             }
         }
     }

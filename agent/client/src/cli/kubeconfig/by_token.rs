@@ -4,7 +4,7 @@ use std::mem::discriminant;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use muster_core::types::span;
+use muster_core::types::format_duration;
 use tokio::time::{Instant, sleep};
 
 use crate::access::Authority;
@@ -53,7 +53,7 @@ pub(super) async fn wait_for_authority(
             Err(error) => error,
         };
         let advice = advise(&error, expired_on);
-        let waited = span(started_at.elapsed().as_secs());
+        let waited = format_duration(started_at.elapsed().as_secs());
         let has_timed_out = started_at.elapsed() >= timeout;
 
         if matches!(error, FetchError::OtherToken | FetchError::Unverified(_)) {

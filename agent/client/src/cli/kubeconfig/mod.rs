@@ -88,7 +88,7 @@ fn is_own_token_of_server(ctx: &Invocation) -> bool {
     match ctx.local(flags, ctx.json).settings() {
         Ok(own) => own.token == given.token,
         // No token without the flag: if Muster has run here, its service gets the token by the same flag.
-        Err(_) => ctx.record().is_ok(),
+        Err(_) => ctx.read_ledger().is_ok(),
     }
 }
 
@@ -108,7 +108,7 @@ fn sign_by_token(
     let fetch = async || {
         let fetched = fetch_authority(&server, &key).await;
         if fetched.is_err() {
-            reasons.print_news().await;
+            reasons.print_new_reasons().await;
         }
         let authority = fetched?;
         let lacks_rights =
@@ -167,7 +167,7 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
         ctx.status().ok().as_ref().and_then(find_store_failure).map(|why| why.detail.to_string());
 
     // While Muster only watches a cluster that it is adopting, it creates no role binding for administrators.
-    let is_adopting = ctx.record().is_ok_and(|record| record.adopting().is_some());
+    let is_adopting = ctx.read_ledger().is_ok_and(|record| record.pending_adoption_step().is_some());
     let needs_admin_group = args.user.is_none() && !is_adopting;
     if needs_admin_group && let Some(token) = settings.token.cluster() {
         let group = find_admin_group(&settings.cluster, token);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use muster_core::order::{Blocker, Cause, OrderId, Receipt, State};
-use muster_core::status::{Status, stuck};
+use muster_core::status::{Status, parked_status};
 use muster_core::types::Instant;
 use muster_sys::edge::clock;
 
@@ -33,7 +33,7 @@ pub struct Follow {
     /// After this time the command exits with [`WAITING`].
     pub timeout: Option<Duration>,
     /// How long the receipt must stay `Done` before the command exits.
-    pub settle: Duration,
+    pub settle_time: Duration,
     /// Whether no person watches. Only a final receipt or the timeout ends the command then.
     pub is_unattended: bool,
     /// Whether the last receipt is the command's JSON output.
@@ -45,7 +45,7 @@ impl Default for Follow {
         Self {
             wait: Wait::ALWAYS,
             timeout: None,
-            settle: Duration::ZERO,
+            settle_time: Duration::ZERO,
             is_unattended: false,
             prints_receipt: true,
         }
@@ -97,7 +97,7 @@ pub fn follow_order(
     read_receipt: &mut dyn FnMut(&Status) -> Receipt,
 ) -> anyhow::Result<Answer> {
     // `read_receipt` is called here only to learn the order's ID, so an old or empty status will do.
-    let empty_status = || stuck("", "", Vec::new(), 0);
+    let empty_status = || parked_status("", "", Vec::new(), 0);
     let id = read_receipt(&ctx.status().unwrap_or_else(|_| empty_status())).id;
 
     let answer = if follow.wait.is_wanted() {
@@ -118,7 +118,7 @@ pub fn follow_order(
 
 fn read_current_status(ctx: &Invocation) -> anyhow::Result<Status> {
     let status = ctx.status()?;
-    ensure!(!status::is_old(&status), "see systemctl status muster on {}", status.node.name);
+    ensure!(!status::is_status_stale(&status), "see systemctl status muster on {}", status.node.name);
     Ok(status)
 }
 
@@ -205,7 +205,7 @@ impl Watcher {
 }
 
 pub fn describe(blocker: &Blocker) -> String {
-    explain::on_this_machine(&blocker.to_string())
+    explain::with_local_doc_paths(&blocker.to_string())
 }
 
 /// Measures how long the receipts have called for the same exit code.
@@ -230,7 +230,7 @@ impl ExitTimer {
             *self = Self { code, since: now };
         }
 
-        let required_duration = if code == Some(DONE) { follow.settle } else { BLOCKER_TIMEOUT };
+        let required_duration = if code == Some(DONE) { follow.settle_time } else { BLOCKER_TIMEOUT };
         if now >= self.since + required_duration { code } else { None }
     }
 }

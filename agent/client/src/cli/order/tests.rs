@@ -25,7 +25,7 @@ fn a_machine_that_powers_off_outlasts_every_blocker() {
 
 #[test]
 fn each_state_has_its_exit_code() {
-    let follow = Follow { settle: Duration::from_secs(8), ..Follow::default() };
+    let follow = Follow { settle_time: Duration::from_secs(8), ..Follow::default() };
     let exit = |state: State| find_exit(follow, |_| state.clone());
 
     assert_eq!(exit(State::Done), Some((8, DONE)));

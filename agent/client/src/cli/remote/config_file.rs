@@ -15,7 +15,7 @@ pub(super) struct Kubeconfig {
     /// The name in the server's certificate, if it differs from the address.
     pub(super) server_name: Option<String>,
     /// A prefix for error messages, which names the chosen context. It is empty unless the file has several.
-    pub(super) choice: String,
+    pub(super) error_prefix: String,
     pub(super) server_ca: String,
     pub(super) certificate: ClientCertificate,
 }
@@ -23,7 +23,7 @@ pub(super) struct Kubeconfig {
 impl Kubeconfig {
     pub(super) fn read(path: &Path, context: Option<&str>) -> anyhow::Result<Self> {
         let read = || {
-            let text = Secret::new(text::read(path, text::MOST)?.context("there is no such file")?);
+            let text = Secret::new(text::read(path, text::MAX_TEXT_BYTES)?.context("there is no such file")?);
             Self::parse(text.expose(), fs::directory_of(path), context)
         };
 
@@ -49,7 +49,7 @@ impl Kubeconfig {
         };
 
         let config = Self::of_context(&file, find_entry(&file, "context", &name)?, directory);
-        Ok(Self { choice: choice.clone(), ..config.map_err(|error| anyhow!("{choice}{error:#}"))? })
+        Ok(Self { error_prefix: choice.clone(), ..config.map_err(|error| anyhow!("{choice}{error:#}"))? })
     }
 
     fn of_context(file: &Value, context: &Value, directory: &Path) -> anyhow::Result<Self> {
@@ -69,7 +69,7 @@ impl Kubeconfig {
                 .as_str()
                 .filter(|name| !name.is_empty())
                 .map(str::to_owned),
-            choice: String::new(),
+            error_prefix: String::new(),
             server_ca,
             certificate: ClientCertificate::new(&certificate, &key),
         })
@@ -93,7 +93,8 @@ fn read_pem(entry: &Value, field: &str, directory: &Path) -> anyhow::Result<Stri
     }
 
     let path = directory.join(entry[field].as_str().with_context(|| format!("it has no {field}"))?);
-    let pem = text::read(&path, text::MOST).with_context(|| format!("cannot read the file of {field}"))?;
+    let pem = text::read(&path, text::MAX_TEXT_BYTES)
+        .with_context(|| format!("cannot read the file of {field}"))?;
     pem.with_context(|| format!("the file of {field} does not exist"))
 }
 

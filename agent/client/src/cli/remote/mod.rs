@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use muster_config::{Env, Flags};
 use muster_core::status::Status;
-use muster_core::types::{Instant, Phase, lock, span};
+use muster_core::types::{Instant, Phase, format_duration, lock};
 use muster_kube::reports::{PublishedReport, ReportKind};
 use muster_kube::{KubeApi, KubeError};
 use muster_sys::edge::clock;
@@ -18,7 +18,7 @@ use muster_sys::edge::http::{Http, HttpError, MutualTls, Trust};
 use muster_sys::edge::task::Runtime;
 
 use self::config_file::Kubeconfig;
-use super::status::freshness::{age, is_old};
+use super::status::freshness::{age, is_status_stale};
 use super::{advice, runtime};
 
 const FILE_FLAG: &str = "kubeconfig";
@@ -108,7 +108,7 @@ fn choose_target(
         "health" => !arguments.contains_id("server") && arguments.get_flag("all"),
         _ => false,
     };
-    let means_this_computer = advice::names_directory(flags, env) || !is_workstation();
+    let means_this_computer = advice::has_directory_option(flags, env) || !is_workstation();
     if !reads_cluster || (context.is_none() && means_this_computer) {
         return None;
     }
@@ -167,7 +167,7 @@ impl Remote {
     /// ready.
     pub fn read_status_for_order(&self) -> anyhow::Result<Status> {
         let status = self.read_status()?;
-        ensure!(!is_old(&status), "{} Nothing was changed", describe_staleness(&status));
+        ensure!(!is_status_stale(&status), "{} Nothing was changed", describe_staleness(&status));
         ensure!(
             status.phase == Phase::Serving,
             "{} reports for the cluster, and is {}. Nothing was changed. See: muster status",
@@ -219,7 +219,7 @@ pub fn describe_staleness(status: &Status) -> String {
     format!(
         "This answer is stale: {} published it {} ago. Muster does not run on the servers, or cannot write to the API.",
         status.node.name,
-        span(age(status).unsigned_abs())
+        format_duration(age(status).unsigned_abs())
     )
 }
 
@@ -237,7 +237,7 @@ fn add_advice(error: anyhow::Error, config: &Kubeconfig) -> anyhow::Error {
         Some(_) => "The cluster's state is unknown. On its machines, muster status works without the API",
         None => return error,
     };
-    anyhow!("{}{error:#}. {advice}", config.choice)
+    anyhow!("{}{error:#}. {advice}", config.error_prefix)
 }
 
 #[cfg(test)]

@@ -96,7 +96,7 @@ impl Revocation {
         }
     }
 
-    pub fn describe_next_steps(&self) {
+    pub fn print_next_steps(&self) {
         println!("{REMAINING_ACCESS_WARNING}");
         if self.is_possible() {
             println!("To let it return instead: muster remove {} --cancel", self.name);

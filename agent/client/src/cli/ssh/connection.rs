@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, bail};
-use muster_core::types::version::too_old;
+use muster_core::types::version::explain_too_old;
 
 use super::protocol::await_greeting;
 
@@ -68,7 +68,7 @@ impl Connection {
                 bail!("Muster is not installed on {machine}. If the machine is new, read its console")
             }
             UNKNOWN_COMMAND => {
-                let why = too_old(&format!("the Muster on {machine}"));
+                let why = explain_too_old(&format!("the Muster on {machine}"));
                 bail!("{}. Next: {}", why.detail, why.next)
             }
             code => bail!(

@@ -112,7 +112,7 @@ pub(super) fn receive_backup(stream: &mut impl BufRead, to: &Path) -> anyhow::Re
     let backup = staging.path().join("backup");
     let output = receive_result(stream, &backup)?;
     if !fs::known_there(&backup).is_absent() {
-        saved_backup::put(&backup, to)?;
+        saved_backup::copy_to_destination(&backup, to)?;
     }
     Ok(output)
 }

@@ -31,13 +31,13 @@ pub struct ServerArg {
 
 impl ServerArg {
     /// The machine of `--server` with the token for it, or `None` without that flag.
-    pub fn open(&self, flags: &Flags) -> anyhow::Result<Option<AskedMachine>> {
+    pub fn open(&self, flags: &Flags) -> anyhow::Result<Option<QueriedMachine>> {
         let Some(server) = &self.server else { return Ok(None) };
         let token_file =
             flags.token_file.as_deref().context("--server needs the cluster token: --token-file FILE")?;
 
         let address = parse_address(server, flags)?;
-        Ok(Some(AskedMachine { address, token: workstation::read_cluster_token(Path::new(token_file))? }))
+        Ok(Some(QueriedMachine { address, token: workstation::read_cluster_token(Path::new(token_file))? }))
     }
 }
 
@@ -46,12 +46,12 @@ fn parse_address(text: &str, flags: &Flags) -> anyhow::Result<MachineAddress> {
     MachineAddress::parse(text, port)
 }
 
-pub struct AskedMachine {
+pub struct QueriedMachine {
     address: MachineAddress,
     token: Secret,
 }
 
-impl AskedMachine {
+impl QueriedMachine {
     pub fn read_status(&self) -> anyhow::Result<Status> {
         let fetched = runtime()?.block_on(async {
             let mut delays = RETRY_DELAYS.into_iter();
@@ -108,7 +108,7 @@ impl ReasonPrinter {
     }
 
     /// Asks all machines, and prints the new reasons. A machine that does not answer may be booting, and is skipped.
-    pub async fn print_news(&mut self) {
+    pub async fn print_new_reasons(&mut self) {
         let mut questions = JoinSet::new();
         for machine in self.machines.clone() {
             let token = self.token.clone();
@@ -132,7 +132,7 @@ impl ReasonPrinter {
 
 #[cfg(test)]
 mod tests {
-    use muster_core::status::stuck;
+    use muster_core::status::parked_status;
     use muster_core::types::{Rule, Why};
 
     use super::*;
@@ -141,7 +141,8 @@ mod tests {
     fn each_reason_of_each_machine_is_printed_once() {
         let mut printer =
             ReasonPrinter::new([].iter(), Secret::new(String::new()), &Flags::default()).unwrap();
-        let mut status = stuck("lab", "node1", vec![Why::new(Rule::DuplicateName, "taken", "rename it")], 0);
+        let mut status =
+            parked_status("lab", "node1", vec![Why::new(Rule::DuplicateName, "taken", "rename it")], 0);
 
         assert_eq!(printer.list_new_reasons(&status), ["node1: duplicate-name: taken", "  next: rename it"]);
         assert!(printer.list_new_reasons(&status).is_empty());

@@ -12,7 +12,7 @@ use muster_core::gossip::Role;
 use muster_core::status::findings::{Finding, FindingContext, FixedBy, findings};
 use muster_core::status::headline::headline;
 use muster_core::status::{Status, StatusPeer};
-use muster_core::types::span;
+use muster_core::types::format_duration;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::{Http, HttpRequest};
 use tokio::task::JoinSet;
@@ -28,16 +28,16 @@ const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub struct ClusterHealth {
     pub status: Status,
     /// Whether the agent has written no status for a long time.
-    pub old: bool,
+    pub is_stale: bool,
     pub found: Vec<Finding>,
     /// Live servers that do not confirm that their API accepts requests.
-    pub unsure: Vec<String>,
+    pub unconfirmed_servers: Vec<String>,
 }
 
 pub async fn check_cluster(ctx: &Invocation) -> anyhow::Result<ClusterHealth> {
     let status = ctx.status()?;
     let now_unix = clock::wall_seconds();
-    let old = now_unix.saturating_sub(status.written_unix).abs() > status::OLD;
+    let old = now_unix.saturating_sub(status.written_unix).abs() > status::STALE_AFTER_SECS;
     // A user who may not read the settings does not know the port, but still gets the other findings.
     let takes_requests = match ctx.load() {
         Ok(loaded) if !old => probe_servers(&status, loaded.settings.gossip_port).await,
@@ -47,21 +47,26 @@ pub async fn check_cluster(ctx: &Invocation) -> anyhow::Result<ClusterHealth> {
     let server_names = servers.map(|peer| peer.name.clone());
     let unsure = server_names.filter(|name| takes_requests.get(name) != Some(&true)).collect();
     let found = findings(&status, &FindingContext { now_unix, takes_requests });
-    Ok(ClusterHealth { status, old, found, unsure })
+    Ok(ClusterHealth { status, is_stale: old, found, unconfirmed_servers: unsure })
 }
 
 /// The health according to one machine's status alone, because a workstation cannot probe every server.
 fn check_remotely(status: Status) -> ClusterHealth {
     let found =
         findings(&status, &FindingContext { now_unix: clock::wall_seconds(), ..FindingContext::default() });
-    ClusterHealth { old: status::is_old(&status), status, found, unsure: Vec::new() }
+    ClusterHealth {
+        is_stale: status::is_status_stale(&status),
+        status,
+        found,
+        unconfirmed_servers: Vec::new(),
+    }
 }
 
 pub fn cluster(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
     let machine = server.open(&ctx.flags)?;
-    let ClusterHealth { status, old, found, .. } = match (&machine, &ctx.remote) {
+    let ClusterHealth { status, is_stale: old, found, .. } = match (&machine, &ctx.remote) {
         (None, None) => runtime()?.block_on(check_cluster(ctx))?,
-        _ => check_remotely(status::read_named(ctx, machine.as_ref())?),
+        _ => check_remotely(status::read_selected_status(ctx, machine.as_ref())?),
     };
     let now_unix = clock::wall_seconds();
     let code = if old { FAILED } else { choose_exit_code(&found) };
@@ -76,8 +81,8 @@ pub fn cluster(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
             Some(warning) => paragraph!("{warning}\n"),
             None => paragraph!("{}", headline(&status)),
         }
-        print!("{}", crate::cli::terminal::screen::fitted(&render_findings(&found)));
-        print!("{}", status::name_reporter(ctx, &status));
+        print!("{}", crate::cli::terminal::screen::fit_to_terminal(&render_findings(&found)));
+        print!("{}", status::describe_reporter(ctx, &status));
     }
 
     if code == DONE {
@@ -103,7 +108,7 @@ fn render_findings(found: &[Finding]) -> String {
     let mut text = if is_healthy { "Nothing is wrong.\n".to_owned() } else { String::new() };
     for Finding { why, since_seconds, fixed_by } in found {
         let since = since_seconds.filter(|seconds| *seconds > 0);
-        let since = since.map_or_else(String::new, |seconds| format!(" (for {})", span(seconds)));
+        let since = since.map_or_else(String::new, |seconds| format!(" (for {})", format_duration(seconds)));
         let label = match fixed_by {
             FixedBy::You => "what to do",
             FixedBy::Muster => "automatic",

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::bail;
-use muster_core::types::{Rule, SECTIONS, plain, plain_with_places};
+use muster_core::types::{Rule, SECTIONS, plain, plain_with_link_targets};
 use muster_sys::edge::fs;
 
-use crate::cli::terminal::screen::fitted;
+use crate::cli::terminal::screen::fit_to_terminal;
 use crate::cli::{DONE, print_json};
 
 /// The page of the manual that documents the rules.
@@ -17,7 +17,7 @@ const HOST_CHECK_LABEL: &str = "why Muster looks at it";
 const MANUALS: [&str; 2] = ["/usr/share/doc/muster", "/usr/local/share/doc/muster"];
 
 /// Replaces page names with their local paths, if the manual is installed.
-pub fn on_this_machine(text: &str) -> String {
+pub fn with_local_doc_paths(text: &str) -> String {
     match MANUALS.iter().find(|directory| {
         fs::known_there(&Path::new(directory).join("docs")).assume_absent("the path is only a hint").is_some()
     }) {
@@ -27,7 +27,7 @@ pub fn on_this_machine(text: &str) -> String {
 }
 
 /// Lists every rule that needs a person.
-pub fn all(json: bool) -> anyhow::Result<u8> {
+pub fn list_operator_rules(json: bool) -> anyhow::Result<u8> {
     let mut found = Vec::new();
     for section in SECTIONS {
         let rules = section.rules.iter().filter_map(|rule| Some((rule, rule.advice()?))).collect::<Vec<_>>();
@@ -36,12 +36,12 @@ pub fn all(json: bool) -> anyhow::Result<u8> {
         }
         for (rule, advice) in rules {
             let happened = plain(rule.texts().first().copied().unwrap_or_default());
-            let advice = on_this_machine(&plain_with_places(advice, PAGE));
+            let advice = with_local_doc_paths(&plain_with_link_targets(advice, PAGE));
             if json {
                 found
                     .push(serde_json::json!({ "rule": rule.name(), "happened": happened, "advice": advice }));
             } else {
-                println!("{}", fitted(&format!("{rule}\n  {happened}\n  -> {advice}\n")));
+                println!("{}", fit_to_terminal(&format!("{rule}\n  {happened}\n  -> {advice}\n")));
             }
         }
     }
@@ -67,7 +67,7 @@ pub fn explain(rule: &str, json: bool) -> anyhow::Result<u8> {
     } else {
         println!("{name}");
         for (label, text) in sections {
-            print!("{}", fitted(&format!("  {label}: {}\n", on_this_machine(&text))));
+            print!("{}", fit_to_terminal(&format!("  {label}: {}\n", with_local_doc_paths(&text))));
         }
     }
     Ok(DONE)
@@ -78,10 +78,9 @@ fn sections(name: &str) -> Option<Vec<(&'static str, String)>> {
     if let Some(rule) = Rule::named(name)
         && let Some(section) = rule.section()
     {
-        let texts = rule
-            .texts()
-            .iter()
-            .map(|text| if text.is_empty() { "nothing".to_owned() } else { plain_with_places(text, PAGE) });
+        let texts = rule.texts().iter().map(|text| {
+            if text.is_empty() { "nothing".to_owned() } else { plain_with_link_targets(text, PAGE) }
+        });
         return Some(section.columns.iter().copied().zip(texts).collect());
     }
     let row = muster_core::profile::row(name.strip_prefix("host.")?)?;

@@ -12,7 +12,7 @@ use muster_core::types::{Phase, Rule, Why};
 use muster_sys::edge::os::{MetadataExt, is_full};
 use muster_sys::edge::{clock, fs};
 
-use super::{OLD, code};
+use super::{STALE_AFTER_SECS, exit_code_of_phase};
 use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -126,7 +126,7 @@ fn read_status(path: &Path) -> StatusRead {
     let written = summary.written_unix.or_else(|| Some(modified()?.mtime()));
     let age = clock::wall_seconds().saturating_sub(written.unwrap_or(0));
     if summary.phase == Phase::Serving
-        && age.abs() <= OLD
+        && age.abs() <= STALE_AFTER_SECS
         && let Some(test) = find_pod_test(&text, &summary.name)
     {
         let line = format!("{}: {}: {}: {}", summary.name, summary.phase_name, test.rule, test.detail);
@@ -154,7 +154,10 @@ fn find_pod_test(status: &str, name: &str) -> Option<Why> {
 
     let reasons: Reasons = serde_json::from_str(status).ok()?;
     let is_own = |why: &Why| why.machine.as_deref() == Some(name);
-    reasons.why.into_iter().find(|why| why.is_any(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
+    reasons
+        .why
+        .into_iter()
+        .find(|why| why.has_any_rule(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
 }
 
 /// Turns the status into an exit code. Unless it must be ready, a waiting machine is healthy, because a
@@ -176,17 +179,17 @@ fn judge(reading: &StatusRead, needs_ready: bool) -> Health {
         StatusRead::Status { phase, phase_name, name, why, age } => (*phase, phase_name, name, why, *age),
     };
     // A running agent writes every few seconds, even after the clock was set back.
-    if age.abs() > OLD {
+    if age.abs() > STALE_AFTER_SECS {
         let line = format!("{name}: Muster wrote its last status {age} s ago: it is stopped or hung");
         return Health { code: FAILED, line };
     }
-    let code = if needs_ready || phase == Phase::Parked { code(phase) } else { DONE };
+    let code = if needs_ready || phase == Phase::Parked { exit_code_of_phase(phase) } else { DONE };
     Health { code, line: format!("{name}: {phase_name}{why}") }
 }
 
 #[cfg(test)]
 mod tests {
-    use muster_core::status::stuck;
+    use muster_core::status::parked_status;
 
     use super::*;
 
@@ -240,7 +243,7 @@ mod tests {
                 Why::new(Rule::Serving, "server", ""),
                 Why::new(Rule::MachineUnwell, format!("{unhealthy} is not well"), "").about(unhealthy),
             ];
-            let mut status = stuck("lab", "node1", why, clock::wall_seconds());
+            let mut status = parked_status("lab", "node1", why, clock::wall_seconds());
             status.phase = Phase::Serving;
             fs::write_atomic(&path, &serde_json::to_vec(&status).unwrap(), 0o644).unwrap();
             judge(&read_status(&path), true)
@@ -256,7 +259,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("status.json");
         let pending = Why::new(Rule::PodTest, "pending", "").about("node1");
-        let mut status = stuck("lab", "node1", vec![pending], clock::wall_seconds());
+        let mut status = parked_status("lab", "node1", vec![pending], clock::wall_seconds());
         status.phase = Phase::Serving;
         fs::write_atomic(&path, &serde_json::to_vec(&status).unwrap(), 0o644).unwrap();
 
@@ -299,7 +302,7 @@ mod tests {
     fn a_status_of_another_version_never_ends_a_machine() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("status.json");
-        let status = stuck("lab", "node1", Vec::new(), clock::wall_seconds());
+        let status = parked_status("lab", "node1", Vec::new(), clock::wall_seconds());
         let whole = serde_json::to_value(&status).unwrap();
         let fields: Vec<String> = whole.as_object().unwrap().keys().cloned().collect();
         for field in &fields {

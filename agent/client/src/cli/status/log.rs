@@ -252,11 +252,12 @@ fn verify(
 fn judge_log(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, reported: Option<&Status>) -> VerifyResult {
     let reported = reported.map(|status| &status.decisions).filter(|reported| reported.last > 0);
     let mut hash_in_log = None;
-    let CheckedLog { lines, first, head, torn, mut faults } = walk(older, newer, |line, entry| {
-        if reported.is_some_and(|reported| reported.last == entry.n) {
-            hash_in_log = read(line).ok().map(|(_, head)| head.hash);
-        }
-    });
+    let CheckedLog { lines, first, head, torn_bytes: torn, mut faults } =
+        walk(older, newer, |line, entry| {
+            if reported.is_some_and(|reported| reported.last == entry.n) {
+                hash_in_log = read(line).ok().map(|(_, head)| head.hash);
+            }
+        });
     let last_line_number = newer.bytes.iter().filter(|&&byte| byte == b'\n').count();
     let fault = |what| ChainFault { file: newer.name.to_owned(), line: last_line_number, what };
     match (reported, hash_in_log) {
@@ -330,21 +331,21 @@ fn parse_since(text: &str, now_ms: i64) -> anyhow::Result<i64> {
     match text {
         "today" => Some(midnight),
         "yesterday" => Some(midnight - DAY),
-        _ => time_of_day().or_else(|| Some(now_ms.saturating_sub(milliseconds(text).ok()?))),
+        _ => time_of_day().or_else(|| Some(now_ms.saturating_sub(parse_duration_ms(text).ok()?))),
     }
     .context(
         "give a number and its unit (90s, 30m, 2h, 7d), a time of day in UTC (22:00), today or yesterday",
     )
 }
 
-pub fn milliseconds(text: &str) -> anyhow::Result<i64> {
+pub fn parse_duration_ms(text: &str) -> anyhow::Result<i64> {
     let duration = humantime::parse_duration(text).context("give a number and its unit: 90s, 30m, 2h, 7d")?;
     i64::try_from(duration.as_millis()).context("that is too long")
 }
 
 #[cfg(test)]
 mod tests {
-    use muster_core::status::stuck;
+    use muster_core::status::parked_status;
     use muster_report::decisions::{Decision, DecisionLog};
     use muster_sys::edge::fs;
 
@@ -360,7 +361,7 @@ mod tests {
             ("h", None),
             ("-1h", None),
         ] {
-            assert_eq!(milliseconds(text).ok(), wanted, "{text}");
+            assert_eq!(parse_duration_ms(text).ok(), wanted, "{text}");
         }
         for (unix, wanted) in [
             (0, "1970-01-01 00:00:00"),
@@ -418,7 +419,7 @@ mod tests {
         for rule in ["one", "two", "three"] {
             log.append(&Decision::new(Kind::Verdict, "x", rule, ""), false).unwrap();
         }
-        let mut status = stuck("lab", "node1", Vec::new(), 0);
+        let mut status = parked_status("lab", "node1", Vec::new(), 0);
         (status.decisions.last, status.decisions.head) = (log.head().n, log.head().hash.clone());
         let whole = fs::read(&state.path().join(files::NEWER)).unwrap().unwrap();
         let part = |bytes| ChainFile { name: files::NEWER, bytes };

@@ -16,12 +16,12 @@ use console::Term;
 use muster_core::status::findings::{FindingContext, FixedBy, findings};
 use muster_core::status::headline::headline;
 use muster_core::status::{Status, StatusPeer};
-use muster_core::types::{Phase, Why, span};
+use muster_core::types::{Phase, Why, format_duration};
 use muster_report::{history, status_table, summary, why_text};
 use muster_sys::wrap::wrap;
 
-use self::by_token::{AskedMachine, ServerArg};
-pub use self::freshness::{OLD, age, current, is_old};
+use self::by_token::{QueriedMachine, ServerArg};
+pub use self::freshness::{STALE_AFTER_SECS, age, current, is_status_stale};
 use super::remote::describe_staleness;
 use super::terminal::screen::{self, Detail, Screen, without_counters};
 use super::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
@@ -52,22 +52,26 @@ struct StatusJson<'a> {
 
 /// The warning above a status that is too old.
 fn stale_warning(ctx: &Invocation, status: &Status) -> Option<String> {
-    is_old(status).then(|| match ctx.remote {
+    is_status_stale(status).then(|| match ctx.remote {
         None => describe_stopped_agent(status, age(status)),
         Some(_) => format!("{}\nIts last status was:", describe_staleness(status)),
     })
 }
 
 /// With `--kubeconfig`, the footer that says which machine wrote the status, and when.
-fn name_reporter(ctx: &Invocation, status: &Status) -> String {
+fn describe_reporter(ctx: &Invocation, status: &Status) -> String {
     if ctx.remote.is_none() {
         return String::new();
     }
-    format!("\nAs seen by {}, {} ago.\n", status.node.name, span(age(status).max(0).unsigned_abs()))
+    format!(
+        "\nAs seen by {}, {} ago.\n",
+        status.node.name,
+        format_duration(age(status).max(0).unsigned_abs())
+    )
 }
 
 /// The status of the machine of `--server`, of the cluster of a kubeconfig, or else of this machine.
-fn read_named(ctx: &Invocation, machine: Option<&AskedMachine>) -> anyhow::Result<Status> {
+fn read_selected_status(ctx: &Invocation, machine: Option<&QueriedMachine>) -> anyhow::Result<Status> {
     match (machine, &ctx.remote) {
         (None, _) => ctx.status(),
         (Some(machine), None) => machine.read_status(),
@@ -78,24 +82,24 @@ fn read_named(ctx: &Invocation, machine: Option<&AskedMachine>) -> anyhow::Resul
 fn needs_person(status: &Status) -> bool {
     let found =
         findings(status, &FindingContext { now_unix: status.written_unix, ..FindingContext::default() });
-    is_old(status) || found.iter().any(|finding| finding.fixed_by == FixedBy::You)
+    is_status_stale(status) || found.iter().any(|finding| finding.fixed_by == FixedBy::You)
 }
 
 pub fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
     let machine = args.server.open(&ctx.flags)?;
     let describe = |status: &Status| -> anyhow::Result<String> {
         if !ctx.json {
-            return Ok(render_status(ctx, status, args.detail.is_verbose()) + &name_reporter(ctx, status));
+            return Ok(render_status(ctx, status, args.detail.is_verbose()) + &describe_reporter(ctx, status));
         }
 
-        let stale = (ctx.remote.is_some() || machine.is_some()).then(|| is_old(status));
+        let stale = (ctx.remote.is_some() || machine.is_some()).then(|| is_status_stale(status));
         Ok(serde_json::to_string(&StatusJson { status, machines: status.machines(), stale })? + "\n")
     };
     if args.watch {
-        return watch(ctx.json, || describe(&read_named(ctx, machine.as_ref())?));
+        return watch(ctx.json, || describe(&read_selected_status(ctx, machine.as_ref())?));
     }
 
-    let status = read_named(ctx, machine.as_ref())?;
+    let status = read_selected_status(ctx, machine.as_ref())?;
     print!("{}", describe(&status)?);
     // If nobody has to act, leave out the hint on how to run the commands that the status mentions.
     if !needs_person(&status) {
@@ -117,7 +121,7 @@ fn render_status(ctx: &Invocation, status: &Status, verbose: bool) -> String {
         }
     };
     let events = if verbose { history::section(status, screen::width()) } else { String::new() };
-    screen::fitted(&explain::on_this_machine(&(text + &events)))
+    screen::fit_to_terminal(&explain::with_local_doc_paths(&(text + &events)))
 }
 
 /// Redraws a terminal. On other outputs it prints each status that has changed.
@@ -125,7 +129,7 @@ fn watch(json: bool, render: impl Fn() -> anyhow::Result<String>) -> anyhow::Res
     let mut screen = if json { None } else { Screen::of(Term::buffered_stdout()) };
     let runtime = runtime()?;
     let mut last_text = String::new();
-    while super::output::lost().is_none() {
+    while super::output::flush_and_find_error().is_none() {
         // Keep watching after an error, because Muster may be restarting. JSON output never shows the error.
         let text =
             render().unwrap_or_else(|error| if json { last_text.clone() } else { format!("{error:#}\n") });
@@ -143,7 +147,7 @@ fn watch(json: bool, render: impl Fn() -> anyhow::Result<String>) -> anyhow::Res
 
 pub fn why(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
     let machine = server.open(&ctx.flags)?;
-    let status = read_named(ctx, machine.as_ref())?;
+    let status = read_selected_status(ctx, machine.as_ref())?;
     if ctx.json {
         let Status { phase, why, host, notes, .. } = &status;
         print_json(&serde_json::json!({ "phase": phase, "why": why, "host": host, "notes": notes }))?;
@@ -152,19 +156,19 @@ pub fn why(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
             paragraph!("{warning}\n");
         }
         println!("{}: {}", status.node.name, status.phase);
-        print!("{}", screen::fitted(&explain::on_this_machine(&why_text(&status))));
+        print!("{}", screen::fit_to_terminal(&explain::with_local_doc_paths(&why_text(&status))));
     }
     if let Some(machine) = &machine {
         machine.explain_commands(ctx);
     }
 
     // A stale status is a failure, because the agent has stopped or hangs.
-    let is_stale = age(&status).abs() > OLD;
-    Ok(if is_stale { FAILED } else { code(status.phase) })
+    let is_stale = age(&status).abs() > STALE_AFTER_SECS;
+    Ok(if is_stale { FAILED } else { exit_code_of_phase(status.phase) })
 }
 
 /// The exit code for a node's phase.
-pub fn code(phase: Phase) -> u8 {
+pub fn exit_code_of_phase(phase: Phase) -> u8 {
     match phase {
         Phase::Serving => DONE,
         Phase::Parked => PARKED,
@@ -174,7 +178,9 @@ pub fn code(phase: Phase) -> u8 {
 
 /// The running agent's warnings about this host, and the number of etcd voters that it knows.
 pub fn host_warnings(ctx: &Invocation) -> (Vec<Why>, Option<usize>) {
-    let Some(status) = ctx.status().ok().filter(|status| !is_old(status)) else { return (Vec::new(), None) };
+    let Some(status) = ctx.status().ok().filter(|status| !is_status_stale(status)) else {
+        return (Vec::new(), None);
+    };
     (status.host, Some(status.k3s.voters.len()).filter(|voters| *voters > 0))
 }
 
@@ -186,10 +192,10 @@ pub fn k3s_release(ctx: &Invocation) -> Option<String> {
 /// Warns if the agent has written no status for a long time. Returns whether it warned.
 pub fn warn_if_old(status: &Status) -> bool {
     let age = age(status);
-    if age > OLD {
+    if age > STALE_AFTER_SECS {
         paragraph!("{}\n", describe_stopped_agent(status, age));
     }
-    age > OLD
+    age > STALE_AFTER_SECS
 }
 
 fn describe_stopped_agent(status: &Status, age_seconds: i64) -> String {
@@ -197,7 +203,7 @@ fn describe_stopped_agent(status: &Status, age_seconds: i64) -> String {
         "Muster on {} is stopped or hung: it last wrote its status {} ago. Check: systemctl status muster\n\
          Its last status was:",
         status.node.name,
-        span(age_seconds.unsigned_abs())
+        format_duration(age_seconds.unsigned_abs())
     )
 }
 
@@ -223,7 +229,8 @@ mod tests {
 
     fn status(role: &str, phase: &str, peers: Vec<serde_json::Value>) -> Status {
         let mut value =
-            serde_json::to_value(muster_core::status::stuck("muster", "node3", Vec::new(), 0)).unwrap();
+            serde_json::to_value(muster_core::status::parked_status("muster", "node3", Vec::new(), 0))
+                .unwrap();
         let serves = phase == "serving";
         value["node"]["address"] = "10.0.0.3".into();
         value["node"]["role"] = role.into();
@@ -255,7 +262,7 @@ mod tests {
             format!("{}--- verbose\n{}\n\n{}", summary(status, 79), headline(status), status_table(status))
         };
         let why = |rule: &'static str, detail: &'static str, next: &'static str| {
-            vec![Why::named(rule, detail, next)]
+            vec![Why::with_rule_name(rule, detail, next)]
         };
         let mut silent = whole();
         silent[0] = peer("node1", "server", "serving", Some(55));
@@ -288,7 +295,7 @@ mod tests {
         (slow.wanted.servers, slow.peers[0].ready) = (1, Some(true));
         let mut worker = whole();
         worker[3] = peer("node5", "agent", "serving", Some(240));
-        let mut parked = muster_core::status::stuck(
+        let mut parked = muster_core::status::parked_status(
             "muster",
             "node3",
             why(
@@ -337,7 +344,7 @@ mod tests {
 
     #[test]
     fn the_first_status_says_that_the_cluster_is_starting() {
-        let why = vec![Why::named("founded", "this machine has created the cluster", "")];
+        let why = vec![Why::with_rule_name("founded", "this machine has created the cluster", "")];
         let certificate = Some(muster_core::founding::testing::certificate(1));
         let status =
             Status { phase: Phase::Founding, why, certificate, ..muster_core::status::testing::cluster() };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use console::Term;
 use muster_core::order::{Stage, Step};
-use muster_core::types::{brief, span};
+use muster_core::types::{brief, format_duration};
 use muster_sys::wrap::wrap;
 
 use super::screen::{self, Screen, without_counters};
@@ -93,7 +93,7 @@ fn render_steps(
     }
     if exit_code.is_none() {
         text.extend(note.map(|note| wrap(note, "    ", "    ", width)));
-        text.push_str(&format!("{}. Ctrl-C stops only the watching.\n", span(elapsed.as_secs())));
+        text.push_str(&format!("{}. Ctrl-C stops only the watching.\n", format_duration(elapsed.as_secs())));
     }
     text
 }

@@ -43,7 +43,7 @@ pub fn paragraph(text: &str) {
 }
 
 /// The text for standard output. On a terminal, long lines are broken between words.
-pub fn fitted(text: &str) -> String {
+pub fn fit_to_terminal(text: &str) -> String {
     if Terminal::current().stdout { muster_sys::wrap::fit(text, width()) } else { text.to_owned() }
 }
 
@@ -68,7 +68,7 @@ pub fn is_confirmed(yes: bool) -> bool {
     }
     print!("Continue? [y/N] ");
     // Called only to flush the prompt.
-    crate::cli::output::lost();
+    crate::cli::output::flush_and_find_error();
     let mut answer = String::new();
     let agreed = io::stdin().read_line(&mut answer).is_ok() && matches!(answer.trim(), "y" | "Y" | "yes");
     if !agreed {

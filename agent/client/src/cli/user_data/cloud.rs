@@ -45,7 +45,7 @@ impl Cloud {
     }
 
     /// Whether the cloud has autoscaling groups, which replace a powered-off machine, so that it never comes back.
-    pub(super) fn has_groups(self) -> bool {
+    pub(super) fn has_autoscaling_groups(self) -> bool {
         matches!(self, Self::Aws | Self::Gcp | Self::Azure)
     }
 

@@ -88,7 +88,7 @@ impl FirstBoot {
             set("secret", secret);
         }
 
-        let leaves = self.leaves_on_poweroff || self.cloud.is_some_and(Cloud::has_groups);
+        let leaves = self.leaves_on_poweroff || self.cloud.is_some_and(Cloud::has_autoscaling_groups);
         set("units", if leaves { "muster-leave.service" } else { "" });
         text
     }

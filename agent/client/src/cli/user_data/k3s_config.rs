@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::bail;
 use muster_config::files::yaml::read_flags;
 use muster_config::{
-    K3sFiles, OperatorsFile, deciding_argument, is_for_group, list_conflicting_keys, refused_k3s_keys,
+    K3sFiles, OperatorsFile, deciding_argument, is_cluster_wide_flag, list_conflicting_keys, refused_k3s_keys,
 };
 use muster_core::config::k3s_flags::decides_cluster;
 use muster_core::config::{FoundingMode, Settings};
@@ -75,7 +75,7 @@ fn check_config(file: &OperatorsFile, settings: &Settings) -> anyhow::Result<Vec
             // No warning, because Muster adopts these keys as its own settings.
             "tls-san" | "node-name" | "node-ip" => {}
             // Cluster-wide keys were compared with the settings above.
-            _ if is_for_group(key) => {}
+            _ if is_cluster_wide_flag(key) => {}
             // Only the machines know whether that server is one of them.
             "server" | "s" if creates_cluster => warnings.push(format!(
                 "Warning: {}. Unless that is one of these machines, no cluster is created. Remove it: Muster \

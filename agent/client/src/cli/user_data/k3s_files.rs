@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use muster_config::description::Description;
-use muster_config::files::content::{Flaw, check_content, check_flags, check_named, detect_kind};
+use muster_config::files::content::{Flaw, check_content, check_flags, check_referenced_file, detect_kind};
 use muster_config::files::file_kinds::{Directories, FileKind, path_of};
 use muster_config::files::yaml;
 use muster_config::flag_files::{named_by_flags, named_by_registries};
@@ -224,7 +224,7 @@ impl Collector<'_> {
         }
         if let Some(source) = self.unplaced.remove(file_name(path)).or(nearby) {
             self.add(path, &source)?;
-            return check_named(setting, &self.files[path].content)
+            return check_referenced_file(setting, &self.files[path].content)
                 .with_context(|| source.display().to_string());
         }
 
@@ -296,7 +296,7 @@ impl Collector<'_> {
     }
 
     fn directory_for(&self, kind: FileKind) -> String {
-        kind.place(self).display().to_string().replace('\\', "/").trim_end_matches('/').to_owned()
+        kind.base_path(self).display().to_string().replace('\\', "/").trim_end_matches('/').to_owned()
     }
 
     /// The name that `muster config put` gives a file at this path, if k3s reads it there.

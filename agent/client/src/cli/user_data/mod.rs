@@ -119,7 +119,8 @@ pub fn print_user_data(ctx: &Invocation, args: &UserDataArgs) -> anyhow::Result<
     }
 
     let running = ctx.remote.as_ref().map(RunningCluster::read).transpose()?;
-    let UserData { text, notes } = make_user_data(args, &ctx.flags, release::own_url(), running.as_ref())?;
+    let UserData { text, notes } =
+        make_user_data(args, &ctx.flags, release::own_release_url(), running.as_ref())?;
 
     write_out(&text, args.to.as_deref()).context("cannot write the user-data")?;
     notes.iter().for_each(|note| eprintln!("{note}"));
@@ -133,7 +134,7 @@ fn write_out(text: &str, to: Option<&Path>) -> anyhow::Result<()> {
 
     output::hide_from_other_users();
     print!("{text}");
-    if let Some(cause) = output::lost() {
+    if let Some(cause) = output::flush_and_find_error() {
         bail!(cause);
     }
     Ok(())
@@ -170,8 +171,8 @@ fn make_user_data(
     notes.extend(floating_address::check(settings)?);
     notes.extend(warnings);
     notes.extend(storage::leave_out_local_path(args, &settings.k3s, &mut files));
-    notes.extend(args.from.as_deref().and_then(program::doubt_url));
-    notes.extend(args.ssh_key.is_empty().then(|| ssh_keys::NONE_GIVEN.to_owned()));
+    notes.extend(args.from.as_deref().and_then(program::warn_of_localhost));
+    notes.extend(args.ssh_key.is_empty().then(|| ssh_keys::NO_KEY_NOTE.to_owned()));
     let (program, arm64_program) = choose_programs(args, release_url, &mut notes)?;
     notes.extend(describe_needs(args, settings, token_path)?);
     if let Some(running) = running {
@@ -258,7 +259,8 @@ fn check_size(bytes: usize, cloud: Option<Cloud>) -> anyhow::Result<()> {
 
 fn save_token(path: &Path, token: &Secret) -> anyhow::Result<()> {
     let shown = path.display();
-    token_file::keep(&std::path::absolute(path)?, token).with_context(|| format!("cannot write {shown}"))?;
+    token_file::save_new(&std::path::absolute(path)?, token)
+        .with_context(|| format!("cannot write {shown}"))?;
 
     let saved = read_token_file(path)?;
     ensure!(
@@ -279,7 +281,7 @@ fn describe_needs(args: &UserDataArgs, settings: &Settings, token_path: &str) ->
                 .to_owned(),
         );
     }
-    if args.cloud.is_some_and(Cloud::has_groups) {
+    if args.cloud.is_some_and(Cloud::has_autoscaling_groups) {
         needs.push(format!(
             "Tag the machines muster-cluster={cluster}, and allow them to list instances: docs/discovery.md."
         ));
@@ -310,7 +312,7 @@ fn names_version(url: &str) -> bool {
 
 /// The note on how many machines to boot, and by when. Fails if they would not create exactly one cluster.
 fn describe_boot(settings: &Settings) -> anyhow::Result<String> {
-    let last_day = settings.founds.as_ref().map(|days| days.until);
+    let last_day = settings.founding_days.as_ref().map(|days| days.until);
     if let (Some(last_day), Some(today)) = (last_day, today().yes()) {
         ensure!(
             *today <= last_day,

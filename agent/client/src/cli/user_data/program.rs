@@ -70,7 +70,7 @@ impl Download {
 }
 
 /// A warning if the URL points to localhost, where the machines will not find the file.
-pub(super) fn doubt_url(url: &str) -> Option<String> {
+pub(super) fn warn_of_localhost(url: &str) -> Option<String> {
     let url = reqwest::Url::parse(url).ok()?;
     let host = url.host_str()?.trim_matches(['[', ']']);
     let is_localhost = host == "localhost"

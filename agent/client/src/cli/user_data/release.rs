@@ -17,7 +17,7 @@ pub(super) struct ReleasePrograms {
 }
 
 /// The URL of the directory with the release's files. Only release builds have one.
-pub(super) fn own_url() -> Option<&'static str> {
+pub(super) fn own_release_url() -> Option<&'static str> {
     option_env!("MUSTER_RELEASE_URL").filter(|url| !url.is_empty())
 }
 

@@ -86,10 +86,11 @@ impl RunningCluster {
     /// The changes that a refresh cannot make. Keys that a revision overrides are exempt.
     fn list_conflicts(&self, loaded: &Loaded, new: &PublishedSettings) -> Vec<Conflict> {
         let k3s = &loaded.settings.k3s;
-        let mut conflicts = list_conflicts(new.compared(), self.settings.compared(), &k3s.allow_change);
+        let mut conflicts =
+            list_conflicts(new.for_comparison(), self.settings.for_comparison(), &k3s.allow_change);
         conflicts.retain(|conflict| !self.settings.revised.contains(&conflict.key));
 
-        if k3s.version_named {
+        if k3s.is_version_explicit {
             conflicts.extend(find_release_conflict(&k3s.version, &self.release));
         }
         conflicts
@@ -98,7 +99,7 @@ impl RunningCluster {
     fn describe_changes(&self, loaded: &Loaded, new: &PublishedSettings) -> String {
         let k3s = &loaded.settings.k3s;
         let mut lines = self.settings.describe_changes(new);
-        if k3s.version_named && Release::parse(&k3s.version) > Release::parse(&self.release) {
+        if k3s.is_version_explicit && Release::parse(&k3s.version) > Release::parse(&self.release) {
             lines.push(format!("k3s: {} -> {}, once all servers are replaced", self.release, k3s.version));
         }
 
@@ -122,7 +123,8 @@ impl RunningCluster {
         });
 
         let k3s = &loaded.settings.k3s;
-        let is_older = k3s.version_named && Release::parse(&k3s.version) < Release::parse(&self.release);
+        let is_older =
+            k3s.is_version_explicit && Release::parse(&k3s.version) < Release::parse(&self.release);
         let older = is_older.then(|| {
             format!("Warning: k3s.version is {}, and the cluster keeps {}.", k3s.version, self.release)
         });

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::users_file::read_users_file;
 
-pub(super) const NONE_GIVEN: &str = "These machines get no SSH key from this file. Upgrades, settings and restores need one: --ssh-key ~/.ssh/id_ed25519.pub";
+pub(super) const NO_KEY_NOTE: &str = "These machines get no SSH key from this file. Upgrades, settings and restores need one: --ssh-key ~/.ssh/id_ed25519.pub";
 
 /// Reads files in the form of `authorized_keys`. An error quotes nothing, because the file may be a private key.
 pub(super) fn read_keys(files: &[PathBuf], notes: &mut Vec<String>) -> anyhow::Result<Vec<String>> {

@@ -21,7 +21,7 @@ pub(super) fn leave_out_local_path(
     k3s: &K3sSettings,
     files: &mut Vec<MachineFile>,
 ) -> Option<String> {
-    let is_disposable = args.leave_on_poweroff || args.cloud.is_some_and(Cloud::has_groups);
+    let is_disposable = args.leave_on_poweroff || args.cloud.is_some_and(Cloud::has_autoscaling_groups);
     // The machines use slashes, even if this workstation does not.
     let path: PathBuf = format!("{}/{SKIP_FILE}", k3s.data_dir.display()).into();
     let should_skip = is_disposable && !args.local_path && !args.worker;

@@ -347,10 +347,10 @@ fn values_that_cannot_work_on_the_machines_are_named() {
     assert!(workstation.run("").unwrap().notes.concat().contains("has no keys"));
 
     assert!(
-        program::doubt_url("http://localhost:8000/muster").is_some()
-            && program::doubt_url("http://[::1]/m").is_some()
+        program::warn_of_localhost("http://localhost:8000/muster").is_some()
+            && program::warn_of_localhost("http://[::1]/m").is_some()
     );
-    assert_eq!(program::doubt_url("http://10.0.0.2/muster"), None);
+    assert_eq!(program::warn_of_localhost("http://10.0.0.2/muster"), None);
 }
 
 /// The user-data of a released program whose site gives this answer for the list of checksums.

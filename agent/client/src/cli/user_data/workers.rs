@@ -6,7 +6,7 @@ use muster_config::ExplicitSetting;
 use muster_config::files::yaml::{self, YamlError};
 use muster_config::sources::revision::is_for_workers;
 use muster_core::config::K3sSettings;
-use muster_core::config::k3s_flags::{FlagOwner, plain_key, whose};
+use muster_core::config::k3s_flags::{FlagOwner, owner_of_flag, plain_key};
 use serde_json::Value as Json;
 use zeroize::Zeroizing;
 
@@ -51,6 +51,8 @@ pub(super) fn filter_flags(text: &str) -> Result<Zeroizing<String>, YamlError> {
 /// Whether a worker gets this flag. That includes cluster-wide flags, which Muster reads from k3s's file.
 /// Unknown flags are left out, because they may be secrets.
 fn is_flag_for_workers(flag: &str) -> bool {
-    matches!(whose(flag), Some(FlagOwner::Free | FlagOwner::AllServers | FlagOwner::Group(_)))
-        || matches!(flag, "data-dir" | "d" | "node-name" | "node-ip" | "tls-san")
+    matches!(
+        owner_of_flag(flag),
+        Some(FlagOwner::ServersAndAgents | FlagOwner::AllServers | FlagOwner::SharedSetting(_))
+    ) || matches!(flag, "data-dir" | "d" | "node-name" | "node-ip" | "tls-san")
 }

@@ -3,7 +3,7 @@
 
 use super::{AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, hazard, leave_operation};
 use crate::config::Settings;
-use crate::decide::damage::is_needed;
+use crate::decide::damage::find_need_for_data;
 use crate::decide::observed::Observed;
 use crate::decide::rules::Case;
 use crate::gossip::Role;
@@ -22,7 +22,7 @@ pub fn admit_commit(
         admit(operation, AdmissionPoint::Act, |asked| match (operation, asked, &seen.record.certificate) {
             // A rejoin discards this server's data, so it has its own test of whether the cluster needs that data.
             (Operation::Rejoin, Hazard::Needed, Some(certificate)) => {
-                is_needed(&Case { seen, settings, certificate, role: Role::Server })
+                find_need_for_data(&Case { seen, settings, certificate, role: Role::Server })
             }
             _ => hazard(seen, asked),
         })?;
@@ -34,7 +34,7 @@ pub fn admit_commit(
 /// or continues an operation.
 fn find_operation(seen: &Observed, next: &Record, discarded_by: Option<Rule>) -> Option<Operation> {
     let is_recovering = |record: &Record| matches!(record.data, Data::Recovering { .. });
-    let is_watching = |record: &Record| record.adopting() == Some(AdoptionStep::Watching);
+    let is_watching = |record: &Record| record.pending_adoption_step() == Some(AdoptionStep::Watching);
 
     if is_watching(&seen.record) && !is_watching(next) {
         return Some(Operation::TakeOver);

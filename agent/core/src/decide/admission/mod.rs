@@ -24,7 +24,7 @@ pub(in crate::decide) use running::{waits, waits_to_ask};
 
 pub use crate::types::Hazard;
 use crate::types::receipt::Blocker;
-use crate::types::{Known, Planned, Rule, Why, described};
+use crate::types::{Known, PlannedOperation, Rule, Why, described};
 
 described! {
     /// A change of a machine or of the cluster.
@@ -127,14 +127,14 @@ impl Operation {
     }
 
     /// This operation's entry in the queue of planned operations, so that it does not wait for its own lock.
-    fn queued_as(self) -> Option<Planned> {
+    fn queued_as(self) -> Option<PlannedOperation> {
         match self {
-            Self::AddPasswords => Some(Planned::RotatePasswords),
-            Self::Reboot => Some(Planned::Reboot),
-            Self::ChangeSettings => Some(Planned::Revision),
-            Self::UpgradeK3s => Some(Planned::UpgradeK3s),
-            Self::UpgradeMuster => Some(Planned::UpgradeMuster),
-            Self::RotateKey => Some(Planned::RotateKey),
+            Self::AddPasswords => Some(PlannedOperation::RotatePasswords),
+            Self::Reboot => Some(PlannedOperation::Reboot),
+            Self::ChangeSettings => Some(PlannedOperation::Revision),
+            Self::UpgradeK3s => Some(PlannedOperation::UpgradeK3s),
+            Self::UpgradeMuster => Some(PlannedOperation::UpgradeMuster),
+            Self::RotateKey => Some(PlannedOperation::RotateKey),
             _ => None,
         }
     }
@@ -210,7 +210,7 @@ impl<T> Admitted<T> {
 
 impl Hazard {
     /// The reason to treat this hazard as present, or `None` if it is absent. An unknown hazard counts as present.
-    pub fn assumed(self, found: Known<Why>) -> Option<Why> {
+    pub fn reason_unless_absent(self, found: Known<Why>) -> Option<Why> {
         found.into_result().unwrap_or_else(|unread| {
             let detail = format!("Muster cannot tell whether {}: it {unread}", self.describe());
             Some(Why::new(Rule::RemedyFailed, detail, format!("waits until Muster can read {}", unread.what)))
@@ -229,7 +229,8 @@ pub fn admit(
         Verdict::Wait => moment == AdmissionPoint::Act,
         Verdict::Refuse => true,
     };
-    let refusal = |&hazard: &Hazard| Some(Refusal { hazard, why: hazard.assumed(find(hazard))? });
+    let refusal =
+        |&hazard: &Hazard| Some(Refusal { hazard, why: hazard.reason_unless_absent(find(hazard))? });
     Hazard::ALL.iter().filter(matters).find_map(refusal).map_or(Ok(()), Err)
 }
 
@@ -257,7 +258,9 @@ pub(crate) fn watched(is_watched: Known<()>) -> Known<Why> {
 /// command refuses [`Hazard::Watched`].
 pub fn admit_command(is_watched: &Known<()>) -> Result<(), Refusal> {
     let hazard = Hazard::Watched;
-    hazard.assumed(watched(is_watched.clone())).map_or(Ok(()), |why| Err(Refusal { hazard, why }))
+    hazard
+        .reason_unless_absent(watched(is_watched.clone()))
+        .map_or(Ok(()), |why| Err(Refusal { hazard, why }))
 }
 
 /// [`Hazard::Recovery`] is present while the ledger shows a recovery.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::decide::features;
 use crate::decide::observed::Observed;
-use crate::types::{Instant, Known, Planned, QueueEntry, QueueState, Why};
+use crate::types::{Instant, Known, PlannedOperation, QueueEntry, QueueState, Why};
 
 /// An operation gives up the lock after this time without progress. A trial of k3s takes half as long at most.
 pub const STALL_LIMIT: Duration = Duration::from_secs(600);
@@ -42,7 +42,7 @@ fn list_reported(seen: &Observed) -> Vec<QueueEntry> {
 }
 
 /// Why the operation `asking` must wait for the lock. If `asking` is `None`, any holder is a reason to wait.
-pub(super) fn find_holder(seen: &Observed, asking: Option<Planned>) -> Known<Why> {
+pub(super) fn find_holder(seen: &Observed, asking: Option<PlannedOperation>) -> Known<Why> {
     for entry in list(seen) {
         if entry.holds_lock() && Some(entry.operation) != asking {
             return Known::Yes(entry.operation.explain_wait());
@@ -66,7 +66,7 @@ pub struct StallTimer {
 
 impl StallTimer {
     /// Returns the operations that have stalled, and have not advanced since.
-    pub fn observe(&mut self, seen: &Observed) -> Vec<Planned> {
+    pub fn observe(&mut self, seen: &Observed) -> Vec<PlannedOperation> {
         let mut queue = list_reported(seen);
         // Progress clears the holder, so that its timer starts again below.
         self.holder.take_if(|(entry, _)| !stands_still(entry, &queue));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::decide::heal::DrillTarget;
 use crate::decide::heal::quorum::majority;
-use crate::k3s::step::{Release, step, upgrades};
+use crate::k3s::step::{Release, check_data_compatibility, check_upgrade};
 use crate::types::{CaHash, MusterStage, Why};
 
 /// Shortest time for which a drill stops k3s.
@@ -43,7 +43,7 @@ impl DrillHealth<'_> {
 /// A drill that stops k3s.
 #[derive(Debug, Clone, Copy)]
 pub struct DrillOutage {
-    pub off: DrillTarget,
+    pub target: DrillTarget,
     pub seconds: u64,
     pub voters: usize,
     pub wanted_servers: usize,
@@ -53,7 +53,7 @@ pub struct DrillOutage {
 
 impl DrillOutage {
     pub fn check(self) -> Result<(), String> {
-        let Self { off, seconds, voters, wanted_servers, grace } = self;
+        let Self { target: off, seconds, voters, wanted_servers, grace } = self;
         let longest = off.longest(grace).as_secs();
         let grace = grace.as_secs();
         let others_keep_quorum = voters.saturating_sub(1) >= majority(voters);
@@ -81,7 +81,7 @@ pub struct KeyRotation<'a> {
     /// The name of the key, if k3s encrypts Secrets.
     pub active_key: Option<&'a str>,
     /// Whether the cluster waits for its first key, or is getting it.
-    pub is_first: bool,
+    pub is_first_key: bool,
     /// Each live server, with its release if that is known.
     pub servers: Vec<(&'a str, Option<&'a str>)>,
 }
@@ -98,7 +98,7 @@ impl KeyRotation<'_> {
                  secrets-encrypt rotate-keys, then restart k3s on one server after another"
                     .into()
             }
-            (None, _) if !self.is_first => {
+            (None, _) if !self.is_first_key => {
                 "k3s does not encrypt Secrets in this cluster, so there is no key to replace. Nothing was changed".into()
             }
             (_, Some((name, release))) => format!(
@@ -153,7 +153,7 @@ pub struct Restore<'a> {
     pub ca: &'a CaHash,
     pub release: &'a str,
     /// Whether one of this machine's passwords decrypts the backup.
-    pub opens: bool,
+    pub can_decrypt: bool,
 }
 
 impl Restore<'_> {
@@ -162,12 +162,12 @@ impl Restore<'_> {
         if self.ca != cluster_ca {
             return Err(format!("backup {id} is of another cluster, with the CA {}", self.ca.short()));
         }
-        if !self.opens {
+        if !self.can_decrypt {
             return Err(format!(
                 "backup {id} needs the k3s token that it was made with, and this machine has another"
             ));
         }
-        step(self.release, running_release).map_err(|cause| cause.to_string())
+        check_data_compatibility(self.release, running_release).map_err(|cause| cause.to_string())
     }
 }
 
@@ -176,7 +176,7 @@ impl Restore<'_> {
 pub struct K3sUpgrade<'a> {
     pub release: &'a str,
     /// `k3s.version`, if the operator has set it.
-    pub named: Option<&'a str>,
+    pub configured_release: Option<&'a str>,
     /// The releases of the live servers.
     pub running: Vec<&'a str>,
     /// The release whose checksum is `k3s.sha256`, unless the command has a checksum of its own.
@@ -188,14 +188,16 @@ pub struct K3sUpgrade<'a> {
 impl K3sUpgrade<'_> {
     pub fn check(&self) -> Result<(), String> {
         let release = self.release;
-        if let Some(named) = self.named.filter(|named| Release::parse(named) > Release::parse(release)) {
+        if let Some(named) =
+            self.configured_release.filter(|named| Release::parse(named) > Release::parse(release))
+        {
             return Err(format!(
                 "k3s.version names {named} on this machine, and the newest counts. Change it on all servers first"
             ));
         }
         self.running
             .iter()
-            .try_for_each(|running| upgrades(running, release))
+            .try_for_each(|running| check_upgrade(running, release))
             .map_err(|cause| cause.to_string())?;
         match self.pinned.filter(|pinned| *pinned != release).zip(self.mirror.as_ref()) {
             Some((pinned, mirror)) => Err(format!(
@@ -221,7 +223,8 @@ mod tests {
 
     #[test]
     fn a_drill_needs_a_cluster_in_which_nothing_is_to_be_fixed() {
-        let [untried, silent] = ["backup-untried", "server-silent"].map(|rule| Why::named(rule, "", ""));
+        let [untried, silent] =
+            ["backup-untried", "server-silent"].map(|rule| Why::with_rule_name(rule, "", ""));
         let with = |why| DrillHealth { problems: vec![why], ..DrillHealth::default() };
         let unsure = DrillHealth { not_serving: Some("node2"), ..DrillHealth::default() };
         assert_eq!(DrillHealth::default().check(), Ok(()));
@@ -234,9 +237,10 @@ mod tests {
     #[test]
     fn a_drill_keeps_the_quorum_and_ends_before_a_server_is_replaced() {
         let grace = Duration::from_secs(60);
-        let drill = DrillOutage { off: DrillTarget::K3s, seconds: 30, voters: 3, wanted_servers: 3, grace };
+        let drill =
+            DrillOutage { target: DrillTarget::K3s, seconds: 30, voters: 3, wanted_servers: 3, grace };
         assert_eq!(
-            (drill.check(), DrillOutage { off: DrillTarget::Quorum, voters: 2, ..drill }.check()),
+            (drill.check(), DrillOutage { target: DrillTarget::Quorum, voters: 2, ..drill }.check()),
             (Ok(()), Ok(()))
         );
         refuses(DrillOutage { voters: 2, ..drill }.check(), "quorum");
@@ -248,8 +252,12 @@ mod tests {
     #[test]
     fn a_key_is_rotated_only_where_every_server_survives_it() {
         let check = |active_key, is_first, release| {
-            KeyRotation { active_key, is_first, servers: vec![("node1", Some(NOW)), ("node2", release)] }
-                .check()
+            KeyRotation {
+                active_key,
+                is_first_key: is_first,
+                servers: vec![("node1", Some(NOW)), ("node2", release)],
+            }
+            .check()
         };
         let key = Some("AES-CBC aescbckey");
         assert_eq!((check(key, false, Some(NOW)), check(None, true, Some(NOW))), (Ok(()), Ok(())));
@@ -276,10 +284,10 @@ mod tests {
     #[test]
     fn a_backup_must_fit_the_cluster_its_passwords_and_its_release() {
         let [ours, other] = [1, 2].map(|byte| CaHash::from_digest(&[byte; 32]));
-        let backup = Restore { id: "b", ca: &ours, release: NOW, opens: true };
+        let backup = Restore { id: "b", ca: &ours, release: NOW, can_decrypt: true };
         assert_eq!(backup.check(&ours, NOW), Ok(()));
         refuses(backup.check(&other, NOW), "another cluster");
-        refuses(Restore { opens: false, ..backup }.check(&ours, NOW), "token");
+        refuses(Restore { can_decrypt: false, ..backup }.check(&ours, NOW), "token");
         assert!(Restore { release: NEXT, ..backup }.check(&ours, NOW).is_err());
     }
 
@@ -288,9 +296,12 @@ mod tests {
         let mirror = Some("mirror".to_owned());
         let upgrade =
             || K3sUpgrade { release: NEXT, running: vec![NOW], mirror: mirror.clone(), ..Default::default() };
-        assert_eq!(K3sUpgrade { pinned: Some(NEXT), named: Some(NOW), ..upgrade() }.check(), Ok(()));
+        assert_eq!(
+            K3sUpgrade { pinned: Some(NEXT), configured_release: Some(NOW), ..upgrade() }.check(),
+            Ok(())
+        );
         assert!(K3sUpgrade { running: vec![NOW, OLD], ..upgrade() }.check().is_err());
-        refuses(K3sUpgrade { named: Some("v1.37.2+k3s1"), ..upgrade() }.check(), "k3s.version");
+        refuses(K3sUpgrade { configured_release: Some("v1.37.2+k3s1"), ..upgrade() }.check(), "k3s.version");
         refuses(K3sUpgrade { pinned: Some(NOW), ..upgrade() }.check(), "--sha256");
     }
 }

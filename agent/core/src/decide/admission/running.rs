@@ -8,9 +8,9 @@ use super::{
     AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, admit_change, found, queue, recovery, to,
     watched,
 };
-use crate::decide::change::rollback::has_given_up;
+use crate::decide::change::rollback::runs_failed_release;
 use crate::decide::change::settings::may_have_changed;
-use crate::decide::change::turn_waits::{is_barred, just_restarted};
+use crate::decide::change::turn_waits::{find_restart_blocker, wait_after_restart};
 use crate::decide::hand_over::pods;
 use crate::decide::heal::quorum::{self, MemberChange};
 use crate::decide::heal::split;
@@ -28,7 +28,7 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
         found(next.map(|next| Why::new(rule, hazard.describe(), next)))
     };
     match hazard {
-        Watched => watched(seen.record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
+        Watched => watched(seen.record.pending_adoption_step().map_or(Known::Absent, |_| Known::Yes(()))),
         Recovery => recovery(&seen.record.data),
         Split if is_server => {
             found(seen.record.certificate.as_ref().and_then(|certificate| split(seen, certificate)))
@@ -39,8 +39,8 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
         AgentWatched => found(first_watched(
             seen.live_members().filter(|claim| claim.role == Role::Agent && !claim.token.worker),
         )),
-        Paused => present_if(Rule::Paused, pause::holds(seen)),
-        WouldNotStart => present_if(Rule::K3sSettingsChanged, is_barred(seen)),
+        Paused => present_if(Rule::Paused, pause::advise_if_paused(seen)),
+        WouldNotStart => present_if(Rule::K3sSettingsChanged, find_restart_blocker(seen)),
         ServerLeaving if is_server => found(server_leaves(seen)),
         Needed if is_server => check_quorum_without_us(seen),
         SettingsUntried => present_if(Rule::K3sSettingsChanged, settings_are_untried(seen)),
@@ -141,7 +141,7 @@ fn server_leaves(seen: &Observed) -> Option<Why> {
     let asking =
         seen.other_servers().filter(|claim| claim.asks() == Some(Ask::Leaving) && leaves_before_us(claim));
     let is_other_member =
-        |name: &&String| **name != seen.node.name && quorum::lists(seen.own_members(), name);
+        |name: &&String| **name != seen.node.name && quorum::has_member(seen.own_members(), name);
     let name = deleting.chain(asking.map(|claim| &claim.name)).find(is_other_member)?;
     Some(Why::new(
         Rule::Removing,
@@ -155,9 +155,11 @@ fn check_quorum_without_us(seen: &Observed) -> Known<Why> {
         return Known::unknown("the members of etcd", "no answer");
     };
     let change = MemberChange::RemoveLiving(&seen.node.name);
-    let cause = match quorum::allows(members, &seen.alive(certificate), &change) {
+    let cause = match quorum::allows(members, &seen.live_voter_names(certificate), &change) {
         Err(refusal) => refusal.to_string(),
-        Ok(()) if seen.target(certificate).is_none() => "no other running server answers".to_owned(),
+        Ok(()) if seen.find_join_server(certificate).is_none() => {
+            "no other running server answers".to_owned()
+        }
         Ok(()) => return Known::Absent,
     };
     let detail = format!("that would break the quorum: {cause}");
@@ -168,27 +170,28 @@ fn check_quorum_without_us(seen: &Observed) -> Known<Why> {
 /// flag would be blamed on a good release. Once the binary is replaced, waiting no longer separates the two.
 fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
     let restart = &seen.heal.restart;
-    let is_untried =
-        !restart.changed.is_empty() || restart.settings.tried.is_some() || may_have_changed(seen.view());
-    (is_untried && !restart.release.replaced)
+    let is_untried = !restart.changed_settings.is_empty()
+        || restart.settings.trial_started_at.is_some()
+        || may_have_changed(seen.view());
+    (is_untried && !restart.release.is_binary_replaced)
         .then(|| "waits until k3s has worked with its changed settings".into())
 }
 
 /// Holds an operation back while k3s is on trial. For example, a new Muster would be blamed for k3s's downtime.
 fn k3s_is_on_trial(seen: &Observed) -> Option<Cow<'static, str>> {
-    let is_release_on_trial = seen.heal.since.tried.is_some() && !has_given_up(seen);
-    let are_settings_on_trial = seen.heal.restart.settings.tried.is_some();
+    let is_release_on_trial = seen.heal.since.release_on_trial.is_some() && !runs_failed_release(seen);
+    let are_settings_on_trial = seen.heal.restart.settings.trial_started_at.is_some();
     if is_release_on_trial || are_settings_on_trial {
         return Some("waits until k3s has passed its trial here".into());
     }
-    just_restarted(seen.view())
+    wait_after_restart(seen.view())
 }
 
 /// A live server that is down for its restart, or has not passed the checks after it.
 fn find_unhealthy_server(seen: &Observed) -> Option<Why> {
     seen.other_servers().find_map(|claim| {
         let name = &claim.name;
-        let next = if !claim.is_ready() && quorum::lists(seen.own_members(), name) {
+        let next = if !claim.is_ready() && quorum::has_member(seen.own_members(), name) {
             format!("waits until {name} votes and is ready")
         } else {
             format!("waits until {name} is healthy: {}", brief(&claim.restart.unhealthy.as_ref()?.cause))
@@ -211,9 +214,9 @@ fn find_budget_block(seen: &Observed) -> Option<Why> {
     if !seen.heal.requests.leave.as_ref()?.stops_at_budgets() {
         return None;
     }
-    let blocked_drain = seen.heal.held.get(&seen.node.name)?;
+    let blocked_drain = seen.heal.held_drains.get(&seen.node.name)?;
     let next = "Muster retries within an hour. To retry now, run the command again. To end the pod anyway, add --ignore-budgets";
-    let is_backing_off = blocked_drain.wait(seen.now).is_some();
+    let is_backing_off = blocked_drain.time_until_retry(seen.now).is_some();
     (is_backing_off || seen.k3s.ready.is_unknown())
         .then(|| Why::new(Rule::LeaveRefused, blocked_drain.cause.clone(), next))
 }

@@ -62,8 +62,8 @@ fn a_server_does_not_leave_while_another_one_restarts() {
 #[test]
 fn a_disruption_budget_stops_a_leave_that_a_person_asked_for() {
     let mut seen = leaving(3);
-    let held = HeldDrain { cause: "a budget holds db-0".into(), at: seen.now, earlier: 0 };
-    heal_of(&mut seen).held.insert("node1".into(), held);
+    let held = HeldDrain { cause: "a budget holds db-0".into(), at: seen.now, earlier_attempts: 0 };
+    heal_of(&mut seen).held_drains.insert("node1".into(), held);
     let refusal = stays(&seen).unwrap();
     assert!(
         refusal.starts_with("leave-refused")
@@ -86,7 +86,7 @@ fn a_disruption_budget_stops_a_leave_that_a_person_asked_for() {
 
 fn answer_leave(seen: &Observed) -> State {
     let ours = settings(&[]);
-    let report = Report { plan: decide(seen, &ours), done: Vec::new() };
+    let report = Report { plan: decide(seen, &ours), outcomes: Vec::new() };
     issue_receipts(seen, &ours, &report, &[]).remove(0).state
 }
 
@@ -95,8 +95,8 @@ fn a_leave_that_the_table_holds_is_waiting_and_names_the_hazard() {
     let mut seen = leaving(3);
     assert_eq!(answer_leave(&seen), State::Running);
 
-    let held = HeldDrain { cause: "db-0 stays".into(), at: seen.now, earlier: 0 };
-    heal_of(&mut seen).held.insert("node1".into(), held);
+    let held = HeldDrain { cause: "db-0 stays".into(), at: seen.now, earlier_attempts: 0 };
+    heal_of(&mut seen).held_drains.insert("node1".into(), held);
     let State::Waiting(blocker) = answer_leave(&seen) else { panic!("the order must stay in force") };
     assert_eq!((blocker.hazard, blocker.needs_person), (Some(Hazard::Budget), true));
 }
@@ -173,7 +173,7 @@ fn an_undo_needs_old_files_that_still_fit() {
 
 #[test]
 fn a_reset_creates_no_second_cluster() {
-    let facts = WipeFacts { founds_alone: Some(String::new()), ..server_to_wipe() };
+    let facts = WipeFacts { join_flags_if_sole_founder: Some(String::new()), ..server_to_wipe() };
     assert!(refusal(&facts, Wipe::Reset).contains("muster up --founders 10."));
     assert!(facts.admit(Wipe::Reset, true).is_err());
 }
@@ -190,8 +190,8 @@ fn server_to_wipe() -> WipeFacts {
         has_data: true,
         keys: Known::Absent,
         servers: addresses(2),
-        voters: [(1..=3).map(|number| format!("node{number}")).collect()].into(),
-        voting: addresses(2),
+        voter_lists: [(1..=3).map(|number| format!("node{number}")).collect()].into(),
+        voting_servers: addresses(2),
         ..WipeFacts::default()
     }
 }
@@ -202,20 +202,24 @@ fn refusal(facts: &WipeFacts, wipe: Wipe) -> String {
 
 #[test]
 fn a_machine_that_may_have_the_only_data_keeps_it() {
-    let alone = || WipeFacts { servers: addresses(0), voting: addresses(0), ..server_to_wipe() };
+    let alone = || WipeFacts { servers: addresses(0), voting_servers: addresses(0), ..server_to_wipe() };
     let new = WipeFacts { knows_cluster: false, has_data: false, ..alone() };
-    let agent = WipeFacts { has_data: false, voters: Default::default(), ..server_to_wipe() };
+    let agent = WipeFacts { has_data: false, voter_lists: Default::default(), ..server_to_wipe() };
     for facts in [server_to_wipe(), new, agent] {
         assert_eq!(facts.admit(Wipe::Reset, false), Ok(Admitted(to::WipeMachine)), "{facts:?}");
     }
     for (facts, cause) in [
         (alone(), "only copy"),
         (WipeFacts { has_data: false, ..alone() }, "second one"),
-        (WipeFacts { voters: Default::default(), ..server_to_wipe() }, "do not report"),
-        (WipeFacts { voting: addresses(1), ..server_to_wipe() }, "too few"),
-        (WipeFacts { leaving: addresses(1), ..server_to_wipe() }, "too few"),
+        (WipeFacts { voter_lists: Default::default(), ..server_to_wipe() }, "do not report"),
+        (WipeFacts { voting_servers: addresses(1), ..server_to_wipe() }, "too few"),
+        (WipeFacts { leaving_servers: addresses(1), ..server_to_wipe() }, "too few"),
         (
-            WipeFacts { voting: addresses(1), slow: [address(3)].into(), ..server_to_wipe() },
+            WipeFacts {
+                voting_servers: addresses(1),
+                slow_addresses: [address(3)].into(),
+                ..server_to_wipe()
+            },
             "did not answer in time",
         ),
     ] {
@@ -231,7 +235,7 @@ fn a_machine_that_may_have_the_only_data_keeps_it() {
 #[test]
 fn the_last_server_of_an_external_database_keeps_its_token() {
     let external =
-        WipeFacts { is_external: true, has_data: false, voters: Default::default(), ..server_to_wipe() };
+        WipeFacts { is_external: true, has_data: false, voter_lists: Default::default(), ..server_to_wipe() };
     assert_eq!(refusal(&external, Wipe::Uninstall), "");
     let last = WipeFacts { servers: addresses(0), ..external };
     assert!(refusal(&last, Wipe::Uninstall).contains("only copy of the token"));
@@ -252,7 +256,7 @@ fn the_only_key_to_some_secrets_is_not_wiped() {
         (unread(), Some(["start-b"; 2]), false),
     ] {
         let their_keys = theirs.map_or_else(Known::default, |theirs| Known::Yes(theirs.map(keys).into()));
-        let facts = WipeFacts { keys: own, their_keys, ..server_to_wipe() };
+        let facts = WipeFacts { keys: own, other_servers_keys: their_keys, ..server_to_wipe() };
         for wipe in [Wipe::Reset, Wipe::LeaveAndUninstall, Wipe::Uninstall] {
             assert_eq!(
                 facts.admit(wipe, false).err().map(|refusal| refusal.hazard),

@@ -32,21 +32,21 @@ pub struct WipeFacts {
     /// Whether the cluster is in an external database.
     pub is_external: bool,
     /// Set if the wiped machine would create a cluster of its own. Holds the extra flags for `muster up` to join.
-    pub founds_alone: Option<String>,
+    pub join_flags_if_sole_founder: Option<String>,
     /// The state of the keys for Secrets on this disk. Absent if it has none.
     pub keys: Known<KeyState>,
     /// Other servers that present the cluster's CA.
     pub servers: BTreeSet<IpAddr>,
     /// Addresses that gave no complete answer in time. A server there may work.
-    pub slow: BTreeSet<IpAddr>,
+    pub slow_addresses: BTreeSet<IpAddr>,
     /// The distinct lists of etcd's voters that `servers` reported. There is exactly one if they agree.
-    pub voters: BTreeSet<BTreeSet<String>>,
+    pub voter_lists: BTreeSet<BTreeSet<String>>,
     /// The servers that answered as voters.
-    pub voting: BTreeSet<IpAddr>,
+    pub voting_servers: BTreeSet<IpAddr>,
     /// The servers whose Nodes are being deleted. k3s removes their members next.
-    pub leaving: BTreeSet<IpAddr>,
+    pub leaving_servers: BTreeSet<IpAddr>,
     /// The state of the keys for Secrets that the Nodes of `servers` show.
-    pub their_keys: Known<Vec<KeyState>>,
+    pub other_servers_keys: Known<Vec<KeyState>>,
 }
 
 impl WipeFacts {
@@ -66,7 +66,7 @@ impl WipeFacts {
     }
 
     fn would_found(&self) -> Option<Why> {
-        let (flags, server) = self.founds_alone.as_ref().zip(self.servers.first())?;
+        let (flags, server) = self.join_flags_if_sole_founder.as_ref().zip(self.servers.first())?;
         let next = format!("name a server of the cluster first: muster up --founders {server}{flags}");
         Some(Why::new(
             Rule::DataInUse,
@@ -83,7 +83,7 @@ impl WipeFacts {
             Known::Yes(local_keys) if local_keys.is_rotated() => return Known::Absent,
             local_keys => local_keys.yes(),
         };
-        self.their_keys.as_ref().and_then(|other_keys| {
+        self.other_servers_keys.as_ref().and_then(|other_keys| {
             let is_shared = other_keys.iter().any(|keys| Some(keys) == local_keys || keys.is_rotated());
             let detail = "no other server has this server's key, so it may be the only key to some Secrets";
             found((!is_shared).then(|| {
@@ -101,8 +101,8 @@ impl WipeFacts {
             return None;
         }
         let may_break_quorum = self.has_data && !self.is_external && wipe != Wipe::LeaveAndUninstall;
-        let staying = self.voting.difference(&self.leaving).count();
-        let agreed_voters = if self.voters.len() == 1 { self.voters.first() } else { None };
+        let staying = self.voting_servers.difference(&self.leaving_servers).count();
+        let agreed_voters = if self.voter_lists.len() == 1 { self.voter_lists.first() } else { None };
         let mut detail = match agreed_voters {
             _ if self.servers.is_empty() && self.is_external => {
                 "no other server of this machine's cluster answers. This machine may have the only copy of the token, and \
@@ -124,8 +124,8 @@ impl WipeFacts {
             ),
         };
         let mut next = "start the missing servers, or another machine, and try again";
-        if !self.slow.is_empty() {
-            let slow: Vec<String> = self.slow.iter().map(IpAddr::to_string).collect();
+        if !self.slow_addresses.is_empty() {
+            let slow: Vec<String> = self.slow_addresses.iter().map(IpAddr::to_string).collect();
             detail = format!(
                 "{} did not answer in time, and may be busy or off. So far, {detail}",
                 slow.join(", ")
@@ -163,7 +163,7 @@ pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<Admitted<to::
 pub fn admit_removal(record: &Record, may_run: Option<&Why>) -> Result<Admitted<to::DeleteNode>, Refusal> {
     use Hazard::*;
     admit_change(to::DeleteNode, Operation::Remove, |hazard| match hazard {
-        Watched => watched(record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
+        Watched => watched(record.pending_adoption_step().map_or(Known::Absent, |_| Known::Yes(()))),
         Recovery => recovery(&record.data),
         MayRun => found(may_run.cloned()),
         _ => Known::default(),

@@ -10,7 +10,7 @@ use crate::decide::heal::HealSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan};
 use crate::decide::rules::Case;
-use crate::types::{Known, Rule, Why, span};
+use crate::types::{Known, Rule, Why, format_duration};
 
 /// How long the expiry must persist before a restart. It is longer than the interval between reads of the files.
 const CONFIRM_DELAY: Duration = Duration::from_secs(30);
@@ -19,7 +19,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(1_800);
 const RETRY_DELAY: Duration = Duration::from_secs(3_600);
 
 fn expired_for(heal: &HealSeen) -> Option<Duration> {
-    let secs_left = *heal.restart.leaf_ends.yes()?;
+    let secs_left = *heal.restart.certificate_secs_left.yes()?;
     (secs_left <= 0).then(|| Duration::from_secs(secs_left.unsigned_abs()))
 }
 
@@ -35,7 +35,7 @@ pub(in crate::decide) fn renew_certificates(case: &Case<'_>, plan: &mut Plan) {
 
     let unit = if case.is_server() { &seen.k3s.server_unit } else { &seen.k3s.agent_unit };
     let delay = if *unit == Known::Yes(UnitSeen::Active) { CONFIRM_DELAY } else { START_TIMEOUT };
-    if seen.age(seen.heal.since.expired) < delay {
+    if seen.age(seen.heal.since.certificate_expired) < delay {
         return;
     }
 
@@ -47,7 +47,8 @@ pub(in crate::decide) fn renew_certificates(case: &Case<'_>, plan: &mut Plan) {
         plan.acts.insert(after_configuring, Act::Restart { role, next: false });
     }
 
-    let detail = format!("a certificate of k3s on this machine expired {} ago", span(expired.as_secs()));
+    let detail =
+        format!("a certificate of k3s on this machine expired {} ago", format_duration(expired.as_secs()));
     let next = hold.unwrap_or("k3s is restarted, which renews it; pods keep running".into());
     plan.why.insert(0, Why::new(Rule::CertificateExpired, detail, next));
 }
@@ -61,7 +62,7 @@ fn find_hold(case: &Case<'_>, expired: Duration) -> Option<Cow<'static, str>> {
         );
     }
     // Without a server the kubelet would not start again.
-    if !case.is_server() && seen.target(case.certificate).is_none() {
+    if !case.is_server() && seen.find_join_server(case.certificate).is_none() {
         return Some("waits for a server, which signs the new one".into());
     }
 
@@ -94,13 +95,13 @@ mod tests {
         let mut seen = in_its_turn();
         seen.k3s.ready = Known::unknown("the Node", "401");
         seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
-        heal_of(&mut seen).since.expired = Some(seen.now);
+        heal_of(&mut seen).since.certificate_expired = Some(seen.now);
         seen.now += CONFIRM_DELAY;
 
         let heal = heal_of(&mut seen);
         heal.turn = Known::unknown("the Lease", "401");
         heal.nodes = Known::unknown("the Nodes", "401");
-        heal.restart.leaf_ends = Known::Yes(-60);
+        heal.restart.certificate_secs_left = Known::Yes(-60);
         heal.since.keys_agreed = true;
         StandIn::of(&mut seen).hazard = Some((Hazard::KeysDiffer, Known::unknown("the Nodes", "401")));
         seen
@@ -116,9 +117,9 @@ mod tests {
             &locked_out(),
             restarts,
             &[
-                ("they are valid", |seen| heal_of(seen).restart.leaf_ends = Known::Yes(60)),
+                ("they are valid", |seen| heal_of(seen).restart.certificate_secs_left = Known::Yes(60)),
                 ("k3s is starting", |seen| seen.k3s.server_unit = Known::Yes(UnitSeen::Starting)),
-                ("a restart has not helped", |seen| heal_of(seen).restart.restarted = Some(seen.now)),
+                ("a restart has not helped", |seen| heal_of(seen).restart.restarted_at = Some(seen.now)),
                 ("it may have a key of its own", |seen| heal_of(seen).since.keys_agreed = false),
             ],
         );

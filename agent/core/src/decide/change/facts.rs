@@ -2,56 +2,56 @@
 
 use crate::feature::PodResult;
 use crate::gossip::Unhealthy;
-use crate::types::{Instant, Known, Planned, Unread};
+use crate::types::{Instant, Known, PlannedOperation, Unread};
 
 /// The release of k3s on this machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReleaseSeen {
     /// The running release, if known.
-    pub runs: Option<String>,
+    pub running: Option<String>,
     /// The release that is staged for the next start.
-    pub next: Option<String>,
+    pub staged: Option<String>,
     /// Whether k3s's binary has been replaced since k3s started.
-    pub replaced: bool,
+    pub is_binary_replaced: bool,
 }
 
 /// The facts that can make a planned restart due on this machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestartSeen {
     /// Seconds until the first of k3s's certificates expires.
-    pub leaf_ends: Known<i64>,
+    pub certificate_secs_left: Known<i64>,
     /// When this Muster process last restarted k3s.
-    pub restarted: Option<Instant>,
+    pub restarted_at: Option<Instant>,
     /// Whether this server leads etcd.
-    pub leads: bool,
+    pub is_etcd_leader: bool,
     pub release: ReleaseSeen,
     /// The settings that have changed since k3s started.
-    pub changed: Vec<String>,
+    pub changed_settings: Vec<String>,
     /// The reasons why k3s would not start again.
     pub hazards: Vec<crate::k3s::StartHazard>,
     /// When k3s's binary or files last changed; none if that was long ago.
-    pub ready_since: Option<Instant>,
+    pub files_changed_at: Option<Instant>,
     /// How many servers the cluster should have.
-    pub servers: usize,
+    pub wanted_servers: usize,
     pub health: MachineHealth,
     pub settings: SettingsSeen,
     /// The planned operations, such as an upgrade, that make no progress and so no longer block the others.
-    pub stalled: Vec<Planned>,
+    pub stalled: Vec<PlannedOperation>,
 }
 
 /// The state of k3s's settings: on trial, rolled back, or unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SettingsSeen {
     /// Since when changed settings have been on trial.
-    pub tried: Option<Instant>,
+    pub trial_started_at: Option<Instant>,
     /// Why the operator's settings failed. It stays set while k3s is given the earlier settings instead.
-    pub failed: Option<String>,
+    pub failure_cause: Option<String>,
     /// Whether k3s still runs with the settings that failed.
-    pub runs_failed: bool,
+    pub runs_failed_settings: bool,
     /// A file that must be readable before k3s restarts.
     pub unreadable: Option<Unread>,
     /// Whether the record of the settings that k3s was started with is lost or damaged.
-    pub unrecorded: bool,
+    pub is_start_record_lost: bool,
 }
 
 /// The verdict on this machine. The default is healthy.
@@ -61,9 +61,9 @@ pub struct MachineHealth {
     /// Whether its trial follows a turn, and not a crash or a start by hand.
     pub in_turn: bool,
     /// A workload that stopped recently, outside a trial.
-    pub stopped: Option<String>,
+    pub stopped_workload: Option<String>,
     /// The workloads that have not run for a long time, whether or not they ever did. They delay no restart.
-    pub broken: Vec<String>,
+    pub broken_workloads: Vec<String>,
     pub pods: PodResult,
     /// A Helm job that an upgrade still waits for.
     pub helm_job: Option<Unhealthy>,

@@ -39,7 +39,7 @@ impl<F: Flags> WrittenFlags<F> {
 
     /// Returns the good flags if they must replace `wanted`, because exactly those flags have failed. `failed` is
     /// the saved failure with its cause. A failure of other flags is out of date, and is ignored.
-    pub fn instead_of(&mut self, wanted: &F, good: Option<F>, failed: Option<(F, String)>) -> Option<F> {
+    pub fn choose_fallback(&mut self, wanted: &F, good: Option<F>, failed: Option<(F, String)>) -> Option<F> {
         let good = good.filter(|good| good.can_replace(wanted));
         let cause = failed.filter(|(flags, _)| flags == wanted).map(|(_, cause)| cause);
         if good.is_none() || cause.is_none() {
@@ -64,7 +64,11 @@ impl<F: Flags> WrittenFlags<F> {
     }
 
     /// `Some` if k3s runs with flags that are not known to work. `uses_files`: whether it runs with the current files.
-    pub fn untried(&self, good: Option<&F>, uses_files: impl FnOnce() -> bool) -> Option<UntestedSettings> {
+    pub fn find_untested(
+        &self,
+        good: Option<&F>,
+        uses_files: impl FnOnce() -> bool,
+    ) -> Option<UntestedSettings> {
         let written = self.flags()?;
         if Some(written) == good || !uses_files() {
             return None;
@@ -82,6 +86,10 @@ impl<F: Flags> WrittenFlags<F> {
         if self.runs_failed && self.flags == good() && uses_files() {
             self.runs_failed = false;
         }
-        SettingsSeen { failed: self.failed.clone(), runs_failed: self.runs_failed, ..SettingsSeen::default() }
+        SettingsSeen {
+            failure_cause: self.failed.clone(),
+            runs_failed_settings: self.runs_failed,
+            ..SettingsSeen::default()
+        }
     }
 }

@@ -14,9 +14,11 @@ pub mod trial_limits;
 pub mod turn_waits;
 
 pub use restart::{RENEW_BEFORE, is_due, wants_turn};
-pub(super) use restart::{RENEW_NOW, in_turn, operations_of_restart, waits_for_turn};
-pub(super) use rollback::{gives_up_release, goes_back, is_back, is_on_trial, is_tried};
+pub(super) use restart::{RENEW_NOW, operations_of_restart, plan_due_restart, waits_for_turn};
+pub(super) use rollback::{
+    has_unproven_release, is_on_trial, is_release_rollback_staged, judge_release_trial, plan_release_rollback,
+};
 pub use settings::{SettingsSeen, SettingsTrial, SettingsVerdict, UntestedSettings};
-pub(super) use settings::{restores_settings, settings_are_back, tries_settings};
+pub(super) use settings::{is_settings_rollback_staged, plan_settings_rollback, report_settings_trial};
 pub(super) use trial::list_unhealthy;
 pub use trial::{Check, MachineHealth, Trial, agents_wait_claim, unhealthy_claim};

@@ -4,7 +4,7 @@
 //! A feature adds its own with `find_due`. Nothing else restarts a machine that serves, and nothing else
 //! requests the turn.
 //!
-//! **May it begin?** All reasons wait for the same conditions, in [`in_turn`]:
+//! **May it begin?** All reasons wait for the same conditions, in [`plan_due_restart`]:
 //! - the table in `admission` allows its operation;
 //! - a server holds the Lease `kube-system/muster-restart`, which the engine requests while [`wants_turn`] is
 //!   true. etcd's leader goes last;
@@ -17,12 +17,12 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use super::due::{Due, RequiredServers};
-use super::rollback::{goes_back, has_given_up, is_back};
-use super::settings::{may_have_changed, restores_settings, settings_are_back};
+use super::rollback::{is_release_rollback_staged, plan_release_rollback, runs_failed_release};
+use super::settings::{is_settings_rollback_staged, may_have_changed, plan_settings_rollback};
 use super::trial;
 use super::turn_waits::{
-    just_restarted, leaves_it_to_a_person, outside_its_slot, place, restarted_within, server_is_missing,
-    third_server_is_coming,
+    hash_node_id, restarted_within, wait_after_restart, wait_for_agent_slot, wait_for_missing_server,
+    wait_for_operator, wait_for_third_server,
 };
 use crate::decide::admission::{Operation, waits, waits_to_ask};
 use crate::decide::facts::Binary;
@@ -51,7 +51,8 @@ fn list_due(seen: &Observed, role: Role) -> impl Iterator<Item = Due<Act>> {
 
 /// The operations that a restart of k3s would carry out now.
 pub(in crate::decide) fn operations_of_restart(seen: &Observed, role: Role) -> Vec<Operation> {
-    let is_rollback = has_given_up(seen) && is_back(seen) || settings_are_back(seen);
+    let is_rollback =
+        runs_failed_release(seen) && is_release_rollback_staged(seen) || is_settings_rollback_staged(seen);
     if is_rollback || !seen.is_ready(role) {
         return vec![Operation::Repair];
     }
@@ -64,7 +65,7 @@ pub(in crate::decide) fn operations_of_restart(seen: &Observed, role: Role) -> V
 /// Whether a restart is due here that waits only for its turn.
 pub fn is_due(seen: &Observed) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
-    if seen.record.adopting().is_some() {
+    if seen.record.pending_adoption_step().is_some() {
         return take_over::is_due(seen);
     }
     list_due(seen, role).any(|due| due.hold.is_none())
@@ -78,21 +79,27 @@ pub fn wants_turn(seen: &Observed) -> bool {
 
 /// etcd's leader restarts after the others, so that the leadership changes only once.
 fn goes_last(seen: &Observed) -> bool {
-    seen.heal.restart.leads && seen.live().any(|claim| claim.role == Role::Server && claim.restart.due)
+    seen.heal.restart.is_etcd_leader
+        && seen.live().any(|claim| claim.role == Role::Server && claim.restart.due)
 }
 
 /// Restarts k3s if that is due and allowed, or reports what it waits for.
-pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Certificate, plan: &mut Plan) {
-    plan.why.extend(trial::reports(seen));
+pub(in crate::decide) fn plan_due_restart(
+    seen: &Observed,
+    role: Role,
+    certificate: &Certificate,
+    plan: &mut Plan,
+) {
+    plan.why.extend(trial::report_lasting_faults(seen));
     if matches!(seen.k3s.binary, Binary::Failed { .. }) {
         plan.why.extend(lacks_binary(seen));
     }
     // A rollback waits for no turn, because the other machines wait for this one to be healthy.
-    if has_given_up(seen) && is_back(seen) {
-        return goes_back(seen, role, plan);
+    if runs_failed_release(seen) && is_release_rollback_staged(seen) {
+        return plan_release_rollback(seen, role, plan);
     }
-    if settings_are_back(seen) {
-        return plan.acts.extend(restores_settings(seen, role));
+    if is_settings_rollback_staged(seen) {
+        return plan.acts.extend(plan_settings_rollback(seen, role));
     }
     let with_admission = |due: Due<Act>| Due { hold: due.hold.or_else(|| waits(seen, due.operation)), ..due };
     let due: Vec<Due<Act>> = list_due(seen, role).map(with_admission).collect();
@@ -125,7 +132,7 @@ pub(in crate::decide) fn waits_for_turn(
 ) -> Option<Cow<'static, str>> {
     match role {
         Role::Server => find_server_hold(seen, certificate, RequiredServers::All),
-        _ => outside_its_slot(seen.view(), role),
+        _ => wait_for_agent_slot(seen.view(), role),
     }
 }
 
@@ -159,7 +166,7 @@ fn find_server_hold(
         _ => {}
     }
     if required_servers == RequiredServers::All
-        && let Some(hold) = third_server_is_coming(seen)
+        && let Some(hold) = wait_for_third_server(seen)
     {
         return Some(hold);
     }
@@ -187,7 +194,7 @@ fn program_damaged(seen: &Observed, role: Role) -> Option<Due<Act>> {
         }),
         detail,
         fix,
-        hold: damage::holds_back(seen),
+        hold: damage::find_repair_blocker(seen),
         required_servers: RequiredServers::All,
     })
 }
@@ -205,8 +212,8 @@ const RENEWAL_SPREAD: i64 = 5 * 86_400;
 
 /// A restart is due because k3s's certificates expire soon. The closer the expiry, the less it waits for.
 fn certificates_expire(seen: &Observed, role: Role) -> Option<Due<Act>> {
-    let secs_left = *seen.heal.restart.leaf_ends.yes()?;
-    let spread = if role == Role::Agent { place(&seen.node.id) % RENEWAL_SPREAD } else { 0 };
+    let secs_left = *seen.heal.restart.certificate_secs_left.yes()?;
+    let spread = if role == Role::Agent { hash_node_id(&seen.node.id) % RENEWAL_SPREAD } else { 0 };
     let (operation, required_servers) = if secs_left <= RENEW_NOW {
         (Operation::RenewNow, RequiredServers::Nobody)
     } else if secs_left <= RENEW_SOON {
@@ -230,17 +237,19 @@ fn certificates_expire(seen: &Observed, role: Role) -> Option<Due<Act>> {
 fn settings_changed(seen: &Observed, role: Role) -> Option<Due<Act>> {
     let restart = &seen.heal.restart;
     // An upgrade waits for the settings, so the operator's order to upgrade also covers this restart.
-    let upgrade_order =
-        seen.record.wanted().filter(|wanted| restart.release.next.as_ref() == Some(&wanted.release));
+    let upgrade_order = seen
+        .record
+        .wanted_upgrade()
+        .filter(|wanted| restart.release.staged.as_ref() == Some(&wanted.release));
     let stops_api = role == Role::Server && restart_stops_api(voters(seen.own_members()).count());
     let is_change_assumed = may_have_changed(seen.view());
-    if !is_change_assumed && restart.changed.is_empty() {
+    if !is_change_assumed && restart.changed_settings.is_empty() {
         return None;
     }
-    let wait_for_slot = || just_restarted(seen.view()).or_else(|| outside_its_slot(seen.view(), role));
+    let wait_for_slot = || wait_after_restart(seen.view()).or_else(|| wait_for_agent_slot(seen.view(), role));
     // Whoever applies a revision agrees to its restart, but not to an outage for a change that is only assumed.
     let is_needless_outage_possible = is_change_assumed && stops_api;
-    let is_ordered_by_revision = seen.condition.revision.ordered && !is_needless_outage_possible;
+    let is_ordered_by_revision = seen.condition.revision.is_restart_ordered && !is_needless_outage_possible;
     let is_outage_allowed = upgrade_order.is_some_and(|order| order.outage);
     let hold = if is_change_assumed && restarted_within(seen.view(), Duration::from_secs(3_600)) {
         Some(
@@ -251,9 +260,9 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due<Act>> {
         shared_settings::waits_for_servers(seen.view(), role).or_else(wait_for_slot)
     } else if stops_api && !is_outage_allowed {
         let by_hand = "to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you";
-        server_is_missing(seen.view()).or(Some(by_hand.into()))
+        wait_for_missing_server(seen.view()).or(Some(by_hand.into()))
     } else if role == Role::Server && upgrade_order.is_none() {
-        leaves_it_to_a_person(seen.view()).or_else(wait_for_slot)
+        wait_for_operator(seen.view()).or_else(wait_for_slot)
     } else {
         wait_for_slot()
     };
@@ -263,7 +272,10 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due<Act>> {
         detail: if is_change_assumed {
             "a change waits, and the settings that k3s runs with are unknown".to_owned()
         } else {
-            format!("k3s was started before these settings were changed: {}", restart.changed.join(", "))
+            format!(
+                "k3s was started before these settings were changed: {}",
+                restart.changed_settings.join(", ")
+            )
         },
         fix: "k3s is restarted, which applies them; pods keep running",
         hold,

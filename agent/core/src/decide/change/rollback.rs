@@ -1,13 +1,13 @@
 //! Rolls back a new release of k3s that fails its trial, however the release was installed.
 //! The ledger keeps the last release that passed in `ran`, and one that failed in `halted`.
 
-use super::trial_limits::{can_pass, limit_and_cause};
+use super::trial_limits::{has_enough_servers_for_trial, limit_and_cause};
 use super::turn_waits::{RESTART_TIMEOUT, restarted_within};
 use crate::config::revisions::Progress;
 use crate::decide::heal::RestartSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
-use crate::decide::release::{halted, requested};
+use crate::decide::release::{find_upgrade_request, halted};
 use crate::decide::rules::{Case, RuleResult};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
@@ -15,20 +15,21 @@ use crate::types::{Phase, Rule, Upgrade, Why};
 
 /// Whether a release is on trial here: k3s has never been both ready and healthy with it. The trial does not run
 /// while most servers are off, because no release could pass, nor while changed settings are the first suspect.
-pub(in crate::decide) fn is_tried(seen: &Observed, restart: &RestartSeen) -> bool {
+pub(in crate::decide) fn has_unproven_release(seen: &Observed, restart: &RestartSeen) -> bool {
     let record = &seen.record;
     let Data::Member { role, .. } = record.data else { return false };
     let is_new_release =
-        restart.release.runs.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
-    let has_new_settings = restart.settings.tried.is_some() || restart.settings.runs_failed;
+        restart.release.running.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
+    let has_new_settings =
+        restart.settings.trial_started_at.is_some() || restart.settings.runs_failed_settings;
     let is_failing = !seen.is_ready(role) || restart.health.unhealthy.is_some();
     let is_release_suspect = is_new_release && is_failing && !has_new_settings;
-    record.served && is_release_suspect && can_pass(seen.view(), role)
+    record.served && is_release_suspect && has_enough_servers_for_trial(seen.view(), role)
 }
 
 /// Whether the running release has failed its trial here.
-pub(in crate::decide) fn has_given_up(seen: &Observed) -> bool {
-    let runs = seen.heal.restart.release.runs.as_ref();
+pub(in crate::decide) fn runs_failed_release(seen: &Observed) -> bool {
+    let runs = seen.heal.restart.release.running.as_ref();
     halted(&seen.record, &seen.peers).is_some_and(|halted| Some(&halted.release) == runs)
 }
 
@@ -37,17 +38,17 @@ pub(in crate::decide) fn has_given_up(seen: &Observed) -> bool {
 pub(in crate::decide) fn is_on_trial(seen: &Observed) -> bool {
     let restart = &seen.heal.restart;
     let revision = seen.condition.revision.claim.as_ref().map(|claim| claim.progress);
-    let is_release_on_trial = seen.heal.since.tried.is_some() && !has_given_up(seen);
-    is_release_on_trial || restart.settings.tried.is_some() || revision == Some(Progress::Trying)
+    let is_release_on_trial = seen.heal.since.release_on_trial.is_some() && !runs_failed_release(seen);
+    is_release_on_trial || restart.settings.trial_started_at.is_some() || revision == Some(Progress::Trying)
 }
 
 /// Rolls a machine back if a new release does not pass its trial.
-pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<RuleResult> {
+pub(in crate::decide) fn judge_release_trial(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
-    let release = seen.heal.restart.release.runs.as_ref()?;
+    let release = seen.heal.restart.release.running.as_ref()?;
     let last_good = seen.record.ran.as_ref()?;
-    let elapsed = seen.age(seen.heal.since.tried?);
-    if has_given_up(seen) {
+    let elapsed = seen.age(seen.heal.since.release_on_trial?);
+    if runs_failed_release(seen) {
         return None;
     }
     let unhealthy =
@@ -61,7 +62,7 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<RuleResult>
         let next = format!("only if it does not work by then, this machine goes back to {last_good}");
         return RuleResult::note(Why::new(Rule::K3sUpgrade, detail, next));
     }
-    let request_number = requested(&seen.record, &seen.peers).map_or(0, |wanted| wanted.number);
+    let request_number = find_upgrade_request(&seen.record, &seen.peers).map_or(0, |wanted| wanted.number);
     let cluster = certificate.cluster_id.clone();
     let halted = Some(Upgrade { cause: cause.clone(), ..Upgrade::new(request_number, release, cluster) });
     let next = Record { halted, ..Record::clone(&seen.record) };
@@ -72,16 +73,16 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<RuleResult>
 }
 
 /// Restarts a k3s that has failed its trial, once another binary is in place.
-pub(in crate::decide) fn goes_back(seen: &Observed, role: Role, plan: &mut Plan) {
-    if is_back(seen) && !restarted_within(seen.view(), RESTART_TIMEOUT) {
+pub(in crate::decide) fn plan_release_rollback(seen: &Observed, role: Role, plan: &mut Plan) {
+    if is_release_rollback_staged(seen) && !restarted_within(seen.view(), RESTART_TIMEOUT) {
         plan.acts.push(Act::Restart { role, next: true });
     }
 }
 
 /// Whether k3s does not work with its release, and another one is staged.
-pub(in crate::decide) fn is_back(seen: &Observed) -> bool {
+pub(in crate::decide) fn is_release_rollback_staged(seen: &Observed) -> bool {
     let release = &seen.heal.restart.release;
-    seen.heal.since.tried.is_some() && (release.replaced || release.next.is_some())
+    seen.heal.since.release_on_trial.is_some() && (release.is_binary_replaced || release.staged.is_some())
 }
 
 #[cfg(test)]

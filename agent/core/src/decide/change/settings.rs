@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use super::trial_limits::{READY_WITHIN, can_pass, limit_and_cause};
-use super::turn_waits::{RESTART_TIMEOUT, is_barred, restarted_within};
+use super::trial_limits::{READY_WITHIN, has_enough_servers_for_trial, limit_and_cause};
+use super::turn_waits::{RESTART_TIMEOUT, find_restart_blocker, restarted_within};
 use crate::decide::heal::RestartSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
@@ -83,8 +83,9 @@ impl SettingsTrial {
     /// Remembers a faulty release, and returns true once the machine is healthy with another release.
     fn should_retry_after_faulty_release(&mut self, seen: &Observed, restart: &RestartSeen) -> bool {
         let faulty_release = halted(&seen.record, &seen.peers).map(|upgrade| &upgrade.release);
-        let runs_faulty_release = faulty_release.is_some() && faulty_release == restart.release.runs.as_ref();
-        if restart.settings.failed.is_none() {
+        let runs_faulty_release =
+            faulty_release.is_some() && faulty_release == restart.release.running.as_ref();
+        if restart.settings.failure_cause.is_none() {
             self.ran_faulty_release = false;
         } else if runs_faulty_release {
             self.ran_faulty_release = true;
@@ -97,20 +98,20 @@ impl SettingsTrial {
 fn can_run_trial(seen: &Observed) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
     let is_kept_down = seen.k3s.stopped_by_hand || seen.k3s.missing_mount.is_some();
-    seen.record.served && !is_kept_down && can_pass(seen.view(), role)
+    seen.record.served && !is_kept_down && has_enough_servers_for_trial(seen.view(), role)
 }
 
 /// Reports a trial that has not gone well so far, or that has failed.
-pub(in crate::decide) fn tries_settings(case: &Case<'_>) -> Option<RuleResult> {
+pub(in crate::decide) fn report_settings_trial(case: &Case<'_>) -> Option<RuleResult> {
     let RestartSeen { settings, health, .. } = &case.seen.heal.restart;
-    if let Some(cause) = &settings.failed {
+    if let Some(cause) = &settings.failure_cause {
         let detail =
             format!("k3s did not work with its changed settings, and has the earlier ones again: {cause}");
         let next = "correct or undo the change. After an edit of a file, restart Muster. Planned restarts of other \
                     machines wait until then. See docs/maintenance.md#after-a-restart";
         return RuleResult::note(Why::new(Rule::K3sSettingsFailed, detail, next));
     }
-    let failing_trial_start = if health.unhealthy.is_some() { settings.tried } else { None };
+    let failing_trial_start = if health.unhealthy.is_some() { settings.trial_started_at } else { None };
     let elapsed = case.seen.age(failing_trial_start?).as_secs();
     let limit = READY_WITHIN.as_secs();
     let detail = format!(
@@ -124,14 +125,16 @@ pub(in crate::decide) fn tries_settings(case: &Case<'_>) -> Option<RuleResult> {
 }
 
 /// Whether k3s runs with settings that failed, and the earlier ones are in its files again.
-pub(in crate::decide) fn settings_are_back(seen: &Observed) -> bool {
+pub(in crate::decide) fn is_settings_rollback_staged(seen: &Observed) -> bool {
     let restart = &seen.heal.restart;
-    restart.settings.runs_failed && !restart.changed.is_empty() && is_barred(seen).is_none()
+    restart.settings.runs_failed_settings
+        && !restart.changed_settings.is_empty()
+        && find_restart_blocker(seen).is_none()
 }
 
 /// The restart that applies the earlier settings. It needs no turn, because the others wait for this machine.
-pub(in crate::decide) fn restores_settings(seen: &Observed, role: Role) -> Option<Act> {
-    (settings_are_back(seen) && !restarted_within(seen.view(), RESTART_TIMEOUT))
+pub(in crate::decide) fn plan_settings_rollback(seen: &Observed, role: Role) -> Option<Act> {
+    (is_settings_rollback_staged(seen) && !restarted_within(seen.view(), RESTART_TIMEOUT))
         .then_some(Act::Restart { role, next: false })
 }
 
@@ -140,14 +143,14 @@ pub(in crate::decide) fn restores_settings(seen: &Observed, role: Role) -> Optio
 /// and whose next start would not also switch to a replaced binary.
 pub fn may_have_changed(seen: View<'_>) -> bool {
     let RestartSeen { settings, release, .. } = seen.restart;
-    let is_change_waiting = seen.condition.revision.ordered || release.next.is_some();
-    let can_restart = !release.replaced && seen.k3s.ready.yes() == Some(&true);
-    settings.unrecorded && is_change_waiting && can_restart
+    let is_change_waiting = seen.condition.revision.is_restart_ordered || release.staged.is_some();
+    let can_restart = !release.is_binary_replaced && seen.k3s.ready.yes() == Some(&true);
+    settings.is_start_record_lost && is_change_waiting && can_restart
 }
 
 /// Gossips this server as unhealthy during the trial, so that the next server waits before it gets the same settings.
 pub(super) fn trial_claim(seen: &Observed) -> Option<Unhealthy> {
-    let elapsed = seen.age(seen.heal.restart.settings.tried?);
+    let elapsed = seen.age(seen.heal.restart.settings.trial_started_at?);
     let cause = "k3s must work for a minute with its changed settings";
     (elapsed < READY_WITHIN + PROVEN_AFTER)
         .then(|| Unhealthy { cause: cause.to_owned(), is_persistent: false })
@@ -155,7 +158,7 @@ pub(super) fn trial_claim(seen: &Observed) -> Option<Unhealthy> {
 
 /// Gossips this machine as unhealthy after a rollback, because the next machine would fail in the same way.
 pub(super) fn failure_claim(seen: &Observed) -> Option<Unhealthy> {
-    let cause = seen.heal.restart.settings.failed.as_ref()?;
+    let cause = seen.heal.restart.settings.failure_cause.as_ref()?;
     Some(Unhealthy {
         cause: brief(&format!("it went back to its earlier settings of k3s: {cause}")),
         is_persistent: true,
@@ -242,8 +245,8 @@ mod tests {
         let mut trial = SettingsTrial::default();
         let mut observe = |runs: &str, has_failed: bool, is_healthy: bool| {
             let mut restart = RestartSeen::default();
-            restart.release.runs = Some(runs.to_owned());
-            restart.settings.failed = has_failed.then(|| "no DNS".to_owned());
+            restart.release.running = Some(runs.to_owned());
+            restart.settings.failure_cause = has_failed.then(|| "no DNS".to_owned());
             restart.health.unhealthy =
                 (!is_healthy).then(|| Unhealthy { cause: "no DNS".into(), is_persistent: false });
             trial.observe(&seen, &restart, None)
@@ -259,7 +262,7 @@ mod tests {
     fn the_other_servers_wait_for_the_whole_trial() {
         let mut seen = member();
         assert_eq!(unhealthy_claim(&seen, Role::Server), None);
-        heal_of(&mut seen).restart.settings.tried = Some(seen.now);
+        heal_of(&mut seen).restart.settings.trial_started_at = Some(seen.now);
         assert!(unhealthy_claim(&seen, Role::Server).is_some_and(|unhealthy| !unhealthy.is_persistent));
         seen.now += READY_WITHIN + PROVEN_AFTER;
         assert_eq!(unhealthy_claim(&seen, Role::Server), None, "a verdict that cannot be saved holds nobody");
@@ -277,16 +280,19 @@ mod tests {
             decide(seen, &settings(&[])).acts.contains(&Act::Restart { role: Role::Server, next: false })
         };
         let mut seen = member();
-        heal_of(&mut seen).restart.settings =
-            SettingsSeen { failed: Some("no DNS".into()), runs_failed: true, ..SettingsSeen::default() };
+        heal_of(&mut seen).restart.settings = SettingsSeen {
+            failure_cause: Some("no DNS".into()),
+            runs_failed_settings: true,
+            ..SettingsSeen::default()
+        };
         assert!(!restarts(&seen), "the earlier settings are not written yet");
-        heal_of(&mut seen).restart.changed = vec!["kubelet-arg".into()];
+        heal_of(&mut seen).restart.changed_settings = vec!["kubelet-arg".into()];
         assert!(restarts(&seen));
         let mut down = seen.clone();
         (down.k3s.api, down.k3s.ready) = (Known::Yes(false), Known::Yes(false));
         assert!(restarts(&down));
 
-        heal_of(&mut seen).restart.settings.runs_failed = false;
+        heal_of(&mut seen).restart.settings.runs_failed_settings = false;
         assert!(!restarts(&seen), "a later change waits for its turn");
         assert!(decide(&seen, &settings(&[])).why.iter().any(|why| why.rule == Rule::K3sSettingsFailed));
         for role in [Role::Server, Role::Agent] {

@@ -78,18 +78,22 @@ pub struct Trial {
 impl Trial {
     /// Begins a trial if k3s was started again or is not ready. `kubelet` is the release that the Node shows.
     pub fn observe(&mut self, seen: &Observed, heal: &HealSeen, kubelet: Option<&str>) {
-        let runs = heal.restart.release.runs.as_deref();
+        let runs = heal.restart.release.running.as_deref();
         let new_release = runs.zip(seen.record.ran.as_deref()).is_some_and(|(runs, ran)| runs != ran);
         // A Node stays Ready for a while after its kubelet has stopped.
         let is_stale = new_release && kubelet.and_then(Release::parse) != runs.and_then(Release::parse);
         let is_ready = matches!(seen.record.data, Data::Member { role, .. } if seen.is_ready(role));
         let was_changed = self.is_changed;
         let is_first = !self.has_observed;
-        self.track_start(seen.now, (runs.map(str::to_owned), heal.restart.restarted), is_ready && !is_stale);
+        self.track_start(
+            seen.now,
+            (runs.map(str::to_owned), heal.restart.restarted_at),
+            is_ready && !is_stale,
+        );
         self.predates_muster |= is_first && self.ready.is_some();
         self.has_observed = true;
         let is_change_unproven = was_changed && !self.passed;
-        self.is_changed = new_release || !heal.restart.changed.is_empty() || is_change_unproven;
+        self.is_changed = new_release || !heal.restart.changed_settings.is_empty() || is_change_unproven;
         self.in_turn |= !self.passed && (new_release || heal.own.order == Some(Order::Reboot));
         self.pods.clone_from(&seen.condition.pods);
         self.helm_jobs.releases = Releases {
@@ -210,10 +214,10 @@ impl Trial {
         MachineHealth {
             unhealthy,
             in_turn: self.in_turn,
-            stopped,
+            stopped_workload: stopped,
             pods: self.pods.clone(),
             helm_job: self.helm_jobs.find_obstacle(now),
-            broken: broken.map(|(name, _)| name.clone()).collect(),
+            broken_workloads: broken.map(|(name, _)| name.clone()).collect(),
         }
     }
 }
@@ -238,8 +242,8 @@ pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
         return None;
     }
     let certificate = seen.record.certificate.as_ref()?;
-    let number = seen.record.wanted_number();
-    let runs = seen.heal.restart.release.runs.as_ref();
+    let number = seen.record.wanted_upgrade_number();
+    let runs = seen.heal.restart.release.running.as_ref();
     let gave_up = |claim: &Claim| {
         let halted = claim.restart.halted.as_ref();
         halted.is_some_and(|halted| halted.number >= number && Some(&halted.release) == runs)
@@ -266,7 +270,7 @@ pub(in crate::decide) fn list_unhealthy(seen: &Observed) -> impl Iterator<Item =
 }
 
 /// The faults that have lasted, and an upgrade that an agent has stopped.
-pub(super) fn reports(seen: &Observed) -> impl Iterator<Item = Why> {
+pub(super) fn report_lasting_faults(seen: &Observed) -> impl Iterator<Item = Why> {
     const MOST_REPORTED: usize = 7;
     let lasting = list_unhealthy(seen).filter(|(_, unhealthy)| unhealthy.is_persistent).take(MOST_REPORTED);
     let faults = lasting.map(|(name, unhealthy)| {
@@ -274,7 +278,7 @@ pub(super) fn reports(seen: &Observed) -> impl Iterator<Item = Why> {
         Why::new(Rule::MachineUnwell, format!("{name} is unhealthy: {}", brief(&unhealthy.cause)), next).about(name)
     });
     let halted =
-        agents_wait_claim(seen).filter(|agent| agent.halted).zip(seen.heal.restart.release.runs.as_ref());
+        agents_wait_claim(seen).filter(|agent| agent.halted).zip(seen.heal.restart.release.running.as_ref());
     faults.chain(
         halted.map(|(agent, release)| crate::decide::release::halted_on_agent(&agent.name, release, "")),
     )
@@ -337,7 +341,7 @@ mod tests {
         assert_eq!(machine.finds(5, Ok(&[(DNS, false)])), MachineHealth::default());
         assert_eq!(
             machine.finds(601, Ok(&[(DNS, false)])),
-            MachineHealth { broken: vec![DNS.into()], ..MachineHealth::default() }
+            MachineHealth { broken_workloads: vec![DNS.into()], ..MachineHealth::default() }
         );
         assert_eq!(machine.finds(631, Ok(&[(DNS, true)])), MachineHealth::default());
     }
@@ -365,12 +369,12 @@ mod tests {
     fn a_workload_that_stops_after_the_trial_is_named_and_later_forgotten() {
         let mut machine = Machine::started(&[]);
         machine.passes(&[(DNS, true)]);
-        let stopped = MachineHealth { stopped: Some(DNS.into()), ..MachineHealth::default() };
+        let stopped = MachineHealth { stopped_workload: Some(DNS.into()), ..MachineHealth::default() };
         assert_eq!(machine.finds(31, Ok(&[(DNS, false)])), stopped);
         assert!(machine.1.contains(DNS));
         assert_eq!(
             machine.finds(631, Ok(&[(DNS, false)])),
-            MachineHealth { broken: vec![DNS.into()], ..MachineHealth::default() }
+            MachineHealth { broken_workloads: vec![DNS.into()], ..MachineHealth::default() }
         );
         assert!(machine.1.is_empty());
     }
@@ -415,10 +419,10 @@ mod tests {
         let (mut seen, _) = crate::decide::heal::tests::healer(&crate::decide::tests::settings(&[]));
         let (mut machine, mut heal) = (Machine::started(&[]), HealSeen::default());
         machine.passes(&[]);
-        heal.restart.changed = vec!["10-kubelet.yaml".into()];
+        heal.restart.changed_settings = vec!["10-kubelet.yaml".into()];
         seen.now = Instant::from_secs(100);
         machine.0.observe(&seen, &heal, None);
-        (heal.restart.changed, heal.restart.restarted) = (Vec::new(), Some(seen.now));
+        (heal.restart.changed_settings, heal.restart.restarted_at) = (Vec::new(), Some(seen.now));
         machine.0.observe(&seen, &heal, None);
         assert_eq!([100, 114, 115].map(|second| machine.is_healthy(second, &[])), [false, false, true]);
     }

@@ -14,7 +14,7 @@ pub(super) const READY_WITHIN: Duration = Duration::from_secs(300);
 const BAD_FLAG_LIMIT: Duration = Duration::from_secs(30);
 
 /// Whether enough servers are up for this machine to become healthy.
-pub fn can_pass(seen: View<'_>, role: Role) -> bool {
+pub fn has_enough_servers_for_trial(seen: View<'_>, role: Role) -> bool {
     match role {
         Role::Server => seen.other_servers().count() + 1 >= majority(seen.record.voters.len()),
         _ => seen.other_servers().any(Claim::serves),

@@ -4,14 +4,14 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use crate::decide::heal::quorum::{lists, restart_stops_api};
+use crate::decide::heal::quorum::{has_member, restart_stops_api};
 use crate::decide::observed::Observed;
 use crate::feature::View;
 use crate::gossip::Role;
 use crate::types::{Datastore, NodeId, Upgrade};
 
 /// Why k3s would not start again with the current files.
-pub(in crate::decide) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>> {
+pub(in crate::decide) fn find_restart_blocker(seen: &Observed) -> Option<Cow<'static, str>> {
     let hazard = seen.heal.restart.hazards.first().map(|hazard| hazard.rule());
     let hazard =
         hazard.map(|rule| format!("waits until {rule} is settled: k3s would not start again").into());
@@ -22,9 +22,9 @@ pub(in crate::decide) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>>
 
 /// Blocks the restart if the staged release has failed on another server.
 fn find_failure_elsewhere(seen: &Observed) -> Option<Cow<'static, str>> {
-    let next = seen.heal.restart.release.next.as_ref()?;
+    let next = seen.heal.restart.release.staged.as_ref()?;
     // A failure counts only if it happened under the operator's latest request for an upgrade.
-    let latest_request = seen.record.wanted_number();
+    let latest_request = seen.record.wanted_upgrade_number();
     let is_staged = |halted: &Upgrade| halted.release == *next && halted.number >= latest_request;
     let server =
         &seen.other_servers().find(|claim| claim.restart.halted.as_ref().is_some_and(is_staged))?.name;
@@ -35,7 +35,7 @@ fn find_failure_elsewhere(seen: &Observed) -> Option<Cow<'static, str>> {
 }
 
 /// Why this server should not be restarted by hand now: the cluster temporarily has fewer than three voters.
-pub fn server_is_missing(seen: View<'_>) -> Option<Cow<'static, str>> {
+pub fn wait_for_missing_server(seen: View<'_>) -> Option<Cow<'static, str>> {
     let Some(members) = seen.k3s.members.yes() else {
         return Some("waits until etcd lists its members".into());
     };
@@ -45,7 +45,7 @@ pub fn server_is_missing(seen: View<'_>) -> Option<Cow<'static, str>> {
     if let Some(away) = members.iter().find(|member| member.learner || !is_serving(&member.node)) {
         return Some(format!("waits until {} votes and is ready", away.node).into());
     }
-    let wanted = seen.restart.servers;
+    let wanted = seen.restart.wanted_servers;
     (members.len() == 2 && wanted > 2).then(|| {
         format!(
             "waits for a third server: the cluster has 2 of {wanted}, and the API would be down meanwhile"
@@ -58,15 +58,15 @@ pub fn server_is_missing(seen: View<'_>) -> Option<Cow<'static, str>> {
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Waits while a spare can be promoted, because a restart with fewer than three voters stops the API.
-pub(super) fn third_server_is_coming(seen: &Observed) -> Option<Cow<'static, str>> {
+pub(super) fn wait_for_third_server(seen: &Observed) -> Option<Cow<'static, str>> {
     let members = seen.own_members();
     let lacks_third_server =
-        members.len() < 3 && seen.heal.restart.servers > 2 && seen.datastore() == Datastore::Etcd;
+        members.len() < 3 && seen.heal.restart.wanted_servers > 2 && seen.datastore() == Datastore::Etcd;
     if !lacks_third_server || seen.age(seen.heal.since.wrong_count) >= PROMOTION_TIMEOUT {
         return None;
     }
     seen.live_members()
-        .any(|claim| claim.eligible && !lists(members, &claim.name))
+        .any(|claim| claim.eligible && !has_member(members, &claim.name))
         .then(|| "waits up to 10 minutes for a third server, because the API would be down meanwhile".into())
 }
 
@@ -77,8 +77,8 @@ pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 const OPERATOR_GRACE: Duration = Duration::from_secs(300);
 
 /// Waits for `OPERATOR_GRACE` after a change, because two servers would be down if an operator restarted one now.
-pub fn leaves_it_to_a_person(seen: View<'_>) -> Option<Cow<'static, str>> {
-    let left = OPERATOR_GRACE.checked_sub(seen.age(seen.restart.ready_since?))?;
+pub fn wait_for_operator(seen: View<'_>) -> Option<Cow<'static, str>> {
+    let left = OPERATOR_GRACE.checked_sub(seen.age(seen.restart.files_changed_at?))?;
     let text = format!(
         "k3s is restarted for it in {} s, one machine at a time, unless you restart it first",
         left.as_secs()
@@ -87,12 +87,12 @@ pub fn leaves_it_to_a_person(seen: View<'_>) -> Option<Cow<'static, str>> {
 }
 
 /// A restart is not repeated before it has become visible.
-pub fn just_restarted(seen: View<'_>) -> Option<Cow<'static, str>> {
+pub fn wait_after_restart(seen: View<'_>) -> Option<Cow<'static, str>> {
     restarted_within(seen, RESTART_TIMEOUT).then(|| "k3s has just been restarted".into())
 }
 
 pub fn restarted_within(seen: View<'_>, time: Duration) -> bool {
-    seen.restart.restarted.is_some_and(|at| seen.age(at) < time)
+    seen.restart.restarted_at.is_some_and(|at| seen.age(at) < time)
 }
 
 /// The length of an agent's restart slot, in seconds.
@@ -102,17 +102,17 @@ const SLOT_SECONDS: i64 = 30;
 const MAX_SLOTS: usize = 10;
 
 /// A stable hash of a machine's id, which spreads the agents' restarts over time.
-pub(super) fn place(id: &NodeId) -> i64 {
+pub(super) fn hash_node_id(id: &NodeId) -> i64 {
     id.as_str().bytes().fold(0, |sum, byte| (sum * 31 + i64::from(byte)) % 1_000_003)
 }
 
 /// Makes an agent wait for its recurring time slot, so that agents do not all restart at once. They need no Lease,
 /// because nothing depends on them. Few agents share few slots, so their wait is short.
-pub fn outside_its_slot(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
+pub fn wait_for_agent_slot(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
     let others = seen.live().filter(|claim| claim.role == Role::Agent).count();
     let slots = i64::try_from((others + 1).min(MAX_SLOTS)).unwrap_or(1);
     let current_slot = i64::try_from(seen.now.since_origin().as_secs()).unwrap_or(0) / SLOT_SECONDS;
-    let waits = role == Role::Agent && (current_slot + place(&seen.node.id)) % slots != 0;
+    let waits = role == Role::Agent && (current_slot + hash_node_id(&seen.node.id)) % slots != 0;
     waits.then(|| {
         format!("agents restart one after the other: this one within {} s", slots * SLOT_SECONDS).into()
     })

@@ -33,7 +33,7 @@ fn with_damage(mut seen: Observed, is_etcd: bool) -> Observed {
 
 fn without_healing(seen: &Observed) -> Observed {
     let mut seen = seen.clone();
-    seen.k3s.damage.only_reports = true;
+    seen.k3s.damage.is_healing_off = true;
     seen
 }
 
@@ -67,10 +67,10 @@ fn an_unreadable_etcd_is_reported_keeps_the_other_files_and_vouches_for_no_log()
     let mut seen = with_damage(unhealthy(3, &ours).0, false);
     heal_of(&mut seen).own.log = Some(LogEnd { term: 2, index: 9 });
     seen.k3s.damage.unread = Known::<()>::unknown("db", "I/O error").into_result().err();
-    assert!(repairs(&decide(&seen, &ours)) && whole_log(&seen).is_some());
+    assert!(repairs(&decide(&seen, &ours)) && intact_log_end(&seen).is_some());
     seen.k3s.damage.is_log_in_doubt = true;
     let plan = decide(&seen, &ours);
-    assert!(!repairs(&plan) && !moves_data(&plan) && whole_log(&seen).is_none());
+    assert!(!repairs(&plan) && !moves_data(&plan) && intact_log_end(&seen).is_none());
     assert!(plan.why.iter().any(|why| why.detail == "cannot read db: I/O error"), "{plan:?}");
 }
 
@@ -129,8 +129,8 @@ fn etcds_data_stays_in_a_pause_in_a_trial_without_healing_and_without_a_list_of_
     assert!(moves_data(&decide(&seen, &ours)) && !moves_data(&decide(&without_healing(&seen), &ours)));
     let changes: [fn(&mut Observed); 5] = [
         |seen| heal_of(seen).pause = pause(),
-        |seen| heal_of(seen).restart.settings.tried = Some(seen.now),
-        |seen| heal_of(seen).since.tried = Some(seen.now),
+        |seen| heal_of(seen).restart.settings.trial_started_at = Some(seen.now),
+        |seen| heal_of(seen).since.release_on_trial = Some(seen.now),
         |seen| seen.members = Known::default(),
         |seen| seen.k3s.voter = Known::Yes(true),
     ];

@@ -3,7 +3,7 @@ use crate::config::Settings;
 use crate::database::Founder;
 use crate::decide::K3sWanted;
 use crate::decide::facts::UnitSeen;
-use crate::decide::guard::{GuardFacts, Quorum, holds};
+use crate::decide::guard::{GuardFacts, Quorum, confirm_step};
 use crate::decide::heal::NodeSeen;
 use crate::decide::tests::{
     address, alone, certified, claim, decide, heal_of, hears, record, server, settings, view,
@@ -22,7 +22,7 @@ fn database(keys: Keys, founder: Option<u8>) -> Known<DatabaseSeen> {
         faults: Vec::new(),
         release: "PostgreSQL 15.8".to_owned(),
         revision: 0,
-        raised: 0,
+        raised_revision: 0,
         encrypts: None,
         restored: false,
     })
@@ -78,7 +78,7 @@ fn one_machine_alone_starts_k3s_before_the_keys_are_saved() {
         Fault::Pooled,
         Fault::Collation("en_US".into()),
         Fault::Rights("no".into()),
-        Fault::Case("K3s".into()),
+        Fault::NameDiffersInCase("K3s".into()),
     ] {
         let mut seen = database(Keys::None, Some(1)).yes().cloned().unwrap();
         seen.faults = vec![fault];
@@ -93,7 +93,7 @@ fn a_silent_founder_is_replaced_only_by_an_operators_word() {
     seen.database = database(Keys::Begun, Some(2));
     let plan = nominated(&mut seen, &ours);
     assert!(plan.why[0].next.contains("muster founding open --yes"), "{:?}", plan.why);
-    seen.permission.opened = Some(OpenRequest {
+    seen.permission.open_request = Some(OpenRequest {
         era: 1,
         until_ms: u64::MAX,
         reason: "node2 was deleted".into(),
@@ -123,10 +123,10 @@ fn who_was_overtaken_leaves_the_database_to_the_next_with_its_k3s_stopped_first(
     assert_eq!(decide(&seen, &ours).acts, [Act::FreeDatabase]);
     // A machine keeps its right while it is nominated, or once its cluster is saved.
     record(&mut seen).proposal = Some(Proposal { ballot: ballot(1, 1), certificate: None });
-    assert!(gives_way(&seen).is_none());
+    assert!(release_founding_right(&seen).is_none());
     record(&mut seen).proposal = None;
     seen.database = database(Keys::Saved, Some(1));
-    assert!(gives_way(&seen).is_none());
+    assert!(release_founding_right(&seen).is_none());
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn k3s_is_stopped_where_the_database_is_known_to_hold_another_cluster_and_never_
         seen.database = now.clone();
         let plan = decide(&seen, &ours);
         assert_eq!((rule(&plan), plan.acts.contains(&Act::Halt)), (rule_there, halts), "{what}");
-        let allowed = holds(&Act::Halt, &seen.record, &GuardFacts::new(&seen)).is_ok();
+        let allowed = confirm_step(&Act::Halt, &seen.record, &GuardFacts::new(&seen)).is_ok();
         assert_eq!(allowed, halts, "{what}");
 
         let mut down = member(&ours, false);
@@ -262,7 +262,7 @@ fn a_new_server_takes_its_name_from_a_silent_kubelet_where_nobody_votes() {
         ("an etcd member goes with it", server_on(Datastore::Etcd), Known::Yes(silent()), false),
     ] {
         let facts = GuardFacts { quorum: Known::Yes(quorum), node, ..GuardFacts::new(&seen) };
-        assert_eq!(holds(&step, &seen.record, &facts).is_ok(), allowed, "{what}");
+        assert_eq!(confirm_step(&step, &seen.record, &facts).is_ok(), allowed, "{what}");
     }
     seen.database = Known::Absent;
     assert!(takes(&decide(&seen, &ours)).is_none());
@@ -284,7 +284,7 @@ fn newcomer(ours: &Settings, live: &[u8], silent: &[u8]) -> Observed {
         view(&mut seen).peers.get_mut(&id(*n)).unwrap().live = live.contains(n);
     }
     seen.database = database(Keys::Saved, Some(2));
-    complete(&mut seen);
+    complete_observation(&mut seen);
     seen
 }
 
@@ -376,7 +376,7 @@ fn a_server_that_leaves_moves_its_pods_first() {
     let born = seen.record.certificate.clone().unwrap();
     hears(&mut seen, server(2, &born, &ours), &ours);
     seen.database = database(Keys::Saved, None);
-    complete(&mut seen);
+    complete_observation(&mut seen);
     let node = |n: u8| MemberSeen {
         node: format!("node{n}"),
         learner: false,
@@ -445,14 +445,14 @@ fn k3s_begins_anew_with_a_database_that_was_put_back() {
     seen.database = restored(true);
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), &*plan.acts), ("datastore-restored", &[Act::Halt][..]));
-    assert!(holds(&Act::Halt, &seen.record, &GuardFacts::new(&seen)).is_ok());
+    assert!(confirm_step(&Act::Halt, &seen.record, &GuardFacts::new(&seen)).is_ok());
     // The revision is raised only while k3s is down.
     let mut down = member(&ours, false);
     down.database = restored(true);
     assert_eq!(decide(&down, &ours).acts, [Act::RaiseDatabase]);
     for is_down in [true, false] {
         let facts = GuardFacts { server_down: Known::Yes(is_down), ..GuardFacts::new(&down) };
-        assert_eq!(holds(&Act::RaiseDatabase, &down.record, &facts).is_ok(), is_down);
+        assert_eq!(confirm_step(&Act::RaiseDatabase, &down.record, &facts).is_ok(), is_down);
     }
     down.database = restored(false);
     assert!(decide(&down, &ours).acts.contains(&Act::Start { role: Role::Server }));
@@ -461,9 +461,11 @@ fn k3s_begins_anew_with_a_database_that_was_put_back() {
 #[test]
 fn what_a_database_server_does_to_k3s_is_said() {
     let ours = settings(&[]);
-    for (fault, founds) in
-        [(Fault::Steps(3), false), (Fault::Isolation, true), (Fault::Connections { takes: 30 }, true)]
-    {
+    for (fault, founds) in [
+        (Fault::AutoIncrementStep(3), false),
+        (Fault::Isolation, true),
+        (Fault::Connections { takes: 30 }, true),
+    ] {
         let with = |keys| {
             let mut seen = database(keys, None).yes().cloned().unwrap();
             seen.faults = vec![fault.clone()];
@@ -471,12 +473,12 @@ fn what_a_database_server_does_to_k3s_is_said() {
         };
         let mut seen = alone(&ours);
         seen.database = with(Keys::None);
-        assert_eq!(bar(&seen) == Some(Blocker::Free), founds, "{fault:?}");
+        assert_eq!(find_start_blocker(&seen) == Some(Blocker::Free), founds, "{fault:?}");
         // An existing cluster keeps running.
         let mut seen = member(&ours, true);
         seen.database = with(Keys::Saved);
-        assert_eq!(bar(&seen), None, "{fault:?}");
-        assert_eq!(notes(&seen).unwrap().rule, "datastore-unfit", "{fault:?}");
+        assert_eq!(find_start_blocker(&seen), None, "{fault:?}");
+        assert_eq!(find_warning(&seen).unwrap().rule, "datastore-unfit", "{fault:?}");
     }
 }
 

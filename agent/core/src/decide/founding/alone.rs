@@ -31,7 +31,8 @@ pub(super) fn may_begin(seen: &Observed) -> bool {
 
 /// Whether this machine restores alone, or is about to obey that order.
 pub(in crate::decide) fn is_restorer(seen: &Observed) -> bool {
-    let order = seen.permission.opened.as_ref().filter(|order| order.is_alone && order.restores.is_some());
+    let order =
+        seen.permission.open_request.as_ref().filter(|order| order.is_alone && order.restores.is_some());
     seen.record.restores_alone() || order.is_some_and(|order| order.era > seen.record.era) && may_begin(seen)
 }
 

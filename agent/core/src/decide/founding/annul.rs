@@ -223,7 +223,7 @@ pub fn list_objectors(seen: &Observed) -> Objectors {
 /// if there is no annulment.
 pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<Result<Annulment, Refused>> {
     let record = &seen.record;
-    if let Some(request) = seen.annul.as_ref().filter(|request| request.era == record.era) {
+    if let Some(request) = seen.annul_request.as_ref().filter(|request| request.era == record.era) {
         let objectors = find_objectors(seen, &list_peers(seen, record.era), &request.destroyed);
         if !objectors.is_nobody() {
             let next = if !objectors.has_no_holder() {
@@ -234,7 +234,10 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
                 "nothing was changed. Start them, or name the destroyed ones with --destroyed"
             };
             let detail = format!("era {} was not annulled: {objectors}", record.era);
-            return Some(Err(Refused { why: Why::new(Rule::AnnulmentRefused, detail, next), asked: true }));
+            return Some(Err(Refused {
+                why: Why::new(Rule::AnnulmentRefused, detail, next),
+                is_requested_here: true,
+            }));
         }
         return Some(Ok(Annulment {
             era: request.era,
@@ -244,7 +247,7 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
             restore: None,
         }));
     }
-    if let Some(annulment) = restore::ends(seen, settings) {
+    if let Some(annulment) = restore::build_annulment(seen, settings) {
         return Some(Ok(annulment));
     }
     // No era follows the highest one. Accepting its end would rewrite the ledger on every tick.
@@ -253,7 +256,7 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
     let mut annulments: Vec<&Annulment> = annulments.filter(is_applicable).collect();
     annulments.sort_by_key(|annulment| std::cmp::Reverse(annulment.era));
     // A forged annulment must not hide a real one.
-    let proven = annulments.iter().find(|annulment| trust::ends(seen, settings, annulment));
+    let proven = annulments.iter().find(|annulment| trust::accepts_annulment(seen, settings, annulment));
     let annulment = *proven.or(annulments.first())?;
     let objectors = find_objectors_to_announced(seen, settings, annulment.era);
     if objectors.is_nobody() && proven.is_some() {
@@ -268,7 +271,10 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
         );
         let next = "nothing is changed here. Only if it is true, annul it on this machine, too: \
                     docs/recovery.md#the-founder-is-gone";
-        return Some(Err(Refused { why: Why::new(Rule::AnnulmentUnproven, detail, next), asked: false }));
+        return Some(Err(Refused {
+            why: Why::new(Rule::AnnulmentUnproven, detail, next),
+            is_requested_here: false,
+        }));
     }
     let detail =
         format!("{by} annulled era {}, and this machine does not follow: {objectors}", annulment.era);
@@ -311,12 +317,12 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
         "start them. If they are destroyed, annul the cluster here, too: docs/recovery.md#the-founder-is-gone"
             .to_owned()
     };
-    Some(Err(Refused { why: Why::new(Rule::AnnulmentRefused, detail, next), asked: false }))
+    Some(Err(Refused { why: Why::new(Rule::AnnulmentRefused, detail, next), is_requested_here: false }))
 }
 
 /// An agent whose servers are all gone moves to another cluster with the same CA: a restored one, or the original
 /// after a drill. Its pods keep running, and it has no cluster data to lose.
-pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
+pub(in crate::decide) fn move_orphaned_agent(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
     if !is_orphaned_agent(seen) {
         return None;
@@ -334,7 +340,7 @@ pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
         "every server of this machine's cluster is gone, and {} serves one with the same CA",
         server.name
     );
-    if seen.checks.get(&server.address) != Some(&Known::Yes(theirs.ca_hash.clone())) {
+    if seen.ca_checks.get(&server.address) != Some(&Known::Yes(theirs.ca_hash.clone())) {
         let why = Why::new(Rule::ClusterRestored, detail, "it must show the certificate's CA");
         return Some(acts(Phase::Degraded, why, vec![Act::Check { address: server.address }], FAST_TICK));
     }
@@ -351,7 +357,7 @@ pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
 /// Whether this machine is an agent of a cluster of which no server is live.
 fn is_orphaned_agent(seen: &Observed) -> bool {
     let Data::Member { role: Role::Agent, cluster } = &seen.record.data else { return false };
-    !seen.live().any(|claim| claim.role == Role::Server && claim.is_of(cluster))
+    !seen.live().any(|claim| claim.role == Role::Server && claim.is_in_cluster(cluster))
 }
 
 /// A working server of a later era.
@@ -365,7 +371,7 @@ fn later_server(seen: &Observed) -> Option<&Claim> {
 pub(in crate::decide) struct Refused {
     pub(in crate::decide) why: Why,
     /// Whether it was requested on this machine.
-    pub(in crate::decide) asked: bool,
+    pub(in crate::decide) is_requested_here: bool,
 }
 
 /// The objectors to an annulment that others announce. Silent machines that never claimed to hold data do not
@@ -452,8 +458,9 @@ const ADVISE_ANNULMENT: [Rule; 3] =
 
 /// Removes the advice to annul from a plan while some machine may hold data of a cluster that may have been
 /// chosen.
-pub(in crate::decide) fn temper(seen: &Observed, plan: &mut Plan) {
-    let mut advising_annulment = plan.why.iter_mut().filter(|why| why.is_any(&ADVISE_ANNULMENT)).peekable();
+pub(in crate::decide) fn drop_unsafe_annul_advice(seen: &Observed, plan: &mut Plan) {
+    let mut advising_annulment =
+        plan.why.iter_mut().filter(|why| why.has_any_rule(&ADVISE_ANNULMENT)).peekable();
     if advising_annulment.peek().is_none() {
         return;
     }
@@ -482,7 +489,7 @@ pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment:
         next.deliberate_restore = choice.is_by_person.then_some(next.era);
     }
     if annulment.by == seen.node.id && annulment.restore == Some(RestoreKind::Alone) {
-        next.lone_restore = seen.permission.opened.clone().map(Box::new);
+        next.lone_restore = seen.permission.open_request.clone().map(Box::new);
     }
     if next.data != Data::None {
         next.data =
@@ -499,7 +506,7 @@ pub(in crate::decide) fn annulled_but_live(seen: &Observed, settings: &Settings)
     // A restore keeps the agents. This machine may have followed the annulment without learning of the backup.
     let is_kept = |agent: &Claim| {
         seen.is_restored(annulment.era)
-            || restore::backup(seen, settings).is_some()
+            || restore::find_backup_to_restore(seen, settings).is_some()
             || has_restored_cluster(seen, agent)
     };
     let keeps_cluster_alive =
@@ -519,7 +526,7 @@ pub(in crate::decide) fn annulled_but_live(seen: &Observed, settings: &Settings)
             "no other cluster is created next to it. To join it, make this machine a new node: muster reset";
         return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING_TICK));
     }
-    if seen.age(seen.watch.settled_since) < STABLE_VIEW_PERIOD {
+    if seen.age(seen.watch.peers_stable_since) < STABLE_VIEW_PERIOD {
         let next = "waits until that cluster gives up its data or continues; then this machine joins";
         return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING_TICK));
     }
@@ -544,7 +551,11 @@ fn has_restored_cluster(seen: &Observed, agent: &Claim) -> bool {
 
 /// The final check on every plan that discards k3s's data. A server's data in use may go only if another
 /// server was seen serving the same cluster, or if there is nothing to lose.
-pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &Record) -> Result<(), Why> {
+pub(in crate::decide) fn check_discard(
+    seen: &Observed,
+    settings: &Settings,
+    next: &Record,
+) -> Result<(), Why> {
     let record = &seen.record;
     let cluster_of_data = match &record.data {
         Data::Member { role: Role::Server, .. } | Data::Recovering { .. } => record.certificate.as_ref(),

@@ -26,7 +26,7 @@ pub(in crate::decide) fn find_blocker(seen: &Observed, settings: &Settings) -> O
                     that address answers";
         return Some(Why::new(Rule::ApiAnswers, detail, next));
     }
-    if restore::is_proven(seen, settings) || seen.record.restores_alone() {
+    if restore::is_loss_proven(seen, settings) || seen.record.restores_alone() {
         return None;
     }
     let (address, unread) = seen.api.iter().find_map(|(address, answer)| match answer {
@@ -45,7 +45,7 @@ pub(in crate::decide) fn find_blocker(seen: &Observed, settings: &Settings) -> O
         missing => format!(
             "asked again. Muster needs no answer once all machines that founders lists are up. Not up yet: \
              {}",
-            founders::words(missing)
+            founders::join_addresses(missing)
         ),
     };
     Some(Why::new(Rule::ApiUnknown, detail, next))
@@ -66,16 +66,16 @@ pub(super) fn is_provisional(seen: &Observed, ca: &CaHash) -> bool {
     is_own_cluster
         || nominees(seen).any(|claim| {
             let proposed = claim.proposal.as_ref().and_then(|proposal| proposal.certificate.as_ref());
-            let served_ca = seen.checks.get(&claim.address).and_then(Known::yes);
+            let served_ca = seen.ca_checks.get(&claim.address).and_then(Known::yes);
             proposed.map(|certificate| &certificate.ca_hash) == Some(ca) || served_ca == Some(ca)
         })
 }
 
 /// Requests the nominees' CAs, because a CA that is not on a proposal yet may be the one at the address.
-pub(in crate::decide) fn asks(seen: &Observed) -> Vec<Act> {
+pub(in crate::decide) fn request_nominee_cas(seen: &Observed) -> Vec<Act> {
     let addresses = nominees(seen).map(|claim| claim.address);
     addresses
-        .filter(|address| !seen.checks.contains_key(address))
+        .filter(|address| !seen.ca_checks.contains_key(address))
         .map(|address| Act::Check { address })
         .collect()
 }
@@ -155,9 +155,9 @@ mod tests {
             (&*plan.why[0].rule, plan.acts),
             ("api-answers", vec![Act::Check { address: address(2) }])
         );
-        early.checks.insert(address(2), Known::Yes(CaHash::from_digest(&[1; 32])));
+        early.ca_checks.insert(address(2), Known::Yes(CaHash::from_digest(&[1; 32])));
         assert!(find_blocker(&early, &ours).is_some(), "the nominee serves another CA");
-        early.checks.insert(address(2), Known::Yes(ca.clone()));
+        early.ca_checks.insert(address(2), Known::Yes(ca.clone()));
         assert_eq!(find_blocker(&early, &ours), None);
         // The founder itself.
         let mut own = behind(Known::Yes(ca.clone()), &[2, 3], &ours);

@@ -13,8 +13,8 @@ use crate::decide::facts::{Neighbours, SourceSeen};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Plan, WAITING_TICK, waits};
 use crate::decide::ready::{lacks_binary, lacks_host};
-use crate::decide::rules::{Check, RuleResult, first};
-use crate::gossip::{MOST_MEMBERS, WantedRole};
+use crate::decide::rules::{Check, RuleResult, run_until_plan};
+use crate::gossip::{MAX_GOSSIP_MEMBERS, WantedRole};
 use crate::ledger::Data;
 use crate::types::{Known, Phase, Rule, Why};
 
@@ -60,7 +60,7 @@ const FENCES_OF_LONE_RESTORE: &[Check] = &[
 
 pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let fences = if seen.record.restores_alone() { FENCES_OF_LONE_RESTORE } else { FENCES };
-    first(fences.iter().map(|rule| rule(seen, settings))).0
+    run_until_plan(fences.iter().map(|rule| rule(seen, settings))).0
 }
 
 fn another_machine_restores(seen: &Observed, _: &Settings) -> Option<RuleResult> {
@@ -85,7 +85,7 @@ fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<Rule
                   create a cluster of its own";
     let next = format!(
         "name the machine that creates the cluster, the same one on every machine: founders = [\"{}\"]",
-        founders::lowest(seen)
+        founders::lowest_address(seen)
     );
     wait_in_phase(Phase::Parked, Why::new(Rule::OneFounderManyMachines, detail, next))
 }
@@ -94,7 +94,7 @@ fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<Rule
 /// token would otherwise replace that cluster by an empty one.
 fn group_has_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let Neighbours::Server { address, ca } = &seen.discovery.group.neighbours else { return None };
-    if seen.has_peer_at(*address) || api::is_provisional(seen, ca) || seen.opened().is_some() {
+    if seen.has_peer_at(*address) || api::is_provisional(seen, ca) || seen.founding_allowed_on().is_some() {
         return None;
     }
 
@@ -125,12 +125,12 @@ fn neighbours_are_unknown(seen: &Observed, settings: &Settings) -> Option<RuleRe
 fn explain_missing_list(seen: &Observed, settings: &Settings) -> Option<Why> {
     let group = &seen.discovery.group;
     let is_in_group = group.has_lifecycle || group.id.is_some();
-    if !is_in_group || seen.opened().is_some() || restore::is_proven(seen, settings) {
+    if !is_in_group || seen.founding_allowed_on().is_some() || restore::is_loss_proven(seen, settings) {
         return None;
     }
 
     let clouds = || settings.discovery.clouds.iter().filter(|cloud| cloud.find != InstanceFilter::Metadata);
-    let is_listing = |source: &&SourceSeen| clouds().any(|cloud| cloud.kind.word() == source.source);
+    let is_listing = |source: &&SourceSeen| clouds().any(|cloud| cloud.kind.config_name() == source.source);
     let mut sources = seen.discovery.sources.iter().filter(is_listing);
     if sources.clone().any(|source| source.found.is_some()) {
         return None;
@@ -153,7 +153,7 @@ fn explain_missing_list(seen: &Observed, settings: &Settings) -> Option<Why> {
 fn explain_silence(seen: &Observed, settings: &Settings, addresses: &BTreeSet<IpAddr>) -> Option<Why> {
     let silent: Vec<String> =
         addresses.iter().filter(|address| !seen.has_peer_at(**address)).map(ToString::to_string).collect();
-    if silent.is_empty() || seen.opened().is_some() || restore::is_proven(seen, settings) {
+    if silent.is_empty() || seen.founding_allowed_on().is_some() || restore::is_loss_proven(seen, settings) {
         return None;
     }
 
@@ -192,7 +192,7 @@ fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let crowded = seen.peers.counters.dropped_crowded;
     if crowded > 0 {
         detail.push_str(&format!(
-            "; {crowded} messages name more than {MOST_MEMBERS} members, and gossip carries no more"
+            "; {crowded} messages name more than {MAX_GOSSIP_MEMBERS} members, and gossip carries no more"
         ));
     }
     let sources: Vec<String> = seen.discovery.sources.iter().map(SourceSeen::state).collect();
@@ -247,8 +247,9 @@ fn is_to_be_an_agent(_: &Observed, settings: &Settings) -> Option<RuleResult> {
 
 /// Whether a restore overrides `founding = "never"`: an operator ordered it, or the cloud confirmed the loss.
 fn restores_despite_never(seen: &Observed, settings: &Settings) -> bool {
-    let is_ordered = seen.opened().is_some() && restore::backup(seen, settings).is_some();
-    is_ordered || restore::is_proven(seen, settings)
+    let is_ordered =
+        seen.founding_allowed_on().is_some() && restore::find_backup_to_restore(seen, settings).is_some();
+    is_ordered || restore::is_loss_proven(seen, settings)
 }
 
 fn is_never_to_found(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
@@ -282,11 +283,14 @@ fn api_may_have_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleRe
 fn vxlan_would_be_public(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let own = seen.node.address;
     let address = if is_public(own) { own } else { seen.host.public_address? };
-    if settings.k3s.flannel_backend_named || seen.record.data != Data::None {
+    if settings.k3s.is_flannel_backend_explicit || seen.record.data != Data::None {
         return None;
     }
     let is_in_database = seen.database.yes().is_some_and(|database| database.keys == Keys::Saved);
-    if is_in_database || restore::backup(seen, settings).is_some() || restore::is_proven(seen, settings) {
+    if is_in_database
+        || restore::find_backup_to_restore(seen, settings).is_some()
+        || restore::is_loss_proven(seen, settings)
+    {
         return None;
     }
 

@@ -21,7 +21,7 @@ pub(in crate::decide) fn not_listed(seen: &Observed, settings: &Settings) -> Opt
     let missing = missing(seen, settings);
     let others = match missing.as_slice() {
         [] => "the listed machines are up, and create the cluster".to_owned(),
-        missing => format!("waiting for {}", words(missing)),
+        missing => format!("waiting for {}", join_addresses(missing)),
     };
     let detail = format!("this machine has the address {own}, which founders does not list; {others}");
     let next = format!(
@@ -42,7 +42,7 @@ pub(in crate::decide) fn missing(seen: &Observed, settings: &Settings) -> Vec<Ip
 
 /// The voters seen so far, which are counted because the election is safe only up to a limit. With a list of
 /// founders, voters that were seen under other parameters do not count, because they may have no vote now.
-pub(in crate::decide) fn heard(seen: &Observed, settings: &Settings) -> BTreeSet<NodeId> {
+pub(in crate::decide) fn counted_voters(seen: &Observed, settings: &Settings) -> BTreeSet<NodeId> {
     let record = &seen.record;
     let is_count_valid =
         settings.listed_founders.is_empty() || record.heard_under.as_ref() == Some(&seen.shared.hash);
@@ -57,7 +57,7 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut
     if has_too_few && has_founder_list {
         let missing = missing(seen, settings);
         if !missing.is_empty() {
-            why.detail = format!("{}; not up yet: {}", why.detail, words(&missing)).into();
+            why.detail = format!("{}; not up yet: {}", why.detail, join_addresses(&missing)).into();
         }
     } else if has_too_many && has_founder_list {
         why.next = "too many founders were wiped or replaced before there was a cluster. If there is \
@@ -91,7 +91,7 @@ fn list_possible_founders(seen: &Observed) -> BTreeSet<IpAddr> {
 }
 
 /// The lowest address of a live possible founder. Machines that see each other pick the same one.
-pub(in crate::decide) fn lowest(seen: &Observed) -> IpAddr {
+pub(in crate::decide) fn lowest_address(seen: &Observed) -> IpAddr {
     list_possible_founders(seen).first().copied().unwrap_or(seen.node.address)
 }
 
@@ -109,7 +109,7 @@ fn suggest_founders_line(seen: &Observed, settings: &Settings) -> String {
 }
 
 /// Formats a list such as `10.0.0.11, 10.0.0.12 and 10.0.0.13`.
-pub(in crate::decide) fn words(addresses: &[IpAddr]) -> String {
+pub(in crate::decide) fn join_addresses(addresses: &[IpAddr]) -> String {
     let texts: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
     match texts.split_last() {
         Some((last, [])) => last.clone(),

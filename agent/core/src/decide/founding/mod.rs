@@ -26,4 +26,4 @@ pub(crate) use restore::requested_backup;
 pub use rule::judge;
 pub(super) use seek::decide;
 pub(crate) use seek::permission_claim;
-pub use terms::{Judgement, LiveCheck, Move, Other, Own, Terms};
+pub use terms::{ElectionInputs, Judgement, LiveCheck, LocalNode, Move, PeerNode};

@@ -29,7 +29,7 @@ const NEW_MACHINES_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// The backup to restore automatically, if the configuration allows it and the cluster is lost.
-pub(super) fn automatic<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a str> {
+pub(super) fn find_automatic_backup<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a str> {
     if !settings.backups.restores_automatically() || loss::check_loss(seen, settings).is_err() {
         return None;
     }
@@ -39,7 +39,7 @@ pub(super) fn automatic<'a>(seen: &'a Observed, settings: &Settings) -> Option<&
 /// Why the lost cluster may be running after all. It may have returned since the era began, so it is checked
 /// again.
 fn find_doubt(seen: &Observed, settings: &Settings) -> Option<Doubt> {
-    if seen.opened().is_some() {
+    if seen.founding_allowed_on().is_some() {
         return None;
     }
     let heartbeat = loss::heartbeat(seen)?;
@@ -51,15 +51,15 @@ fn find_doubt(seen: &Observed, settings: &Settings) -> Option<Doubt> {
 
 /// Whether this machine restores a cluster whose termination the cloud has confirmed. The checks for a cluster
 /// that is merely unreachable can then be skipped.
-pub(super) fn is_proven(seen: &Observed, settings: &Settings) -> bool {
+pub(super) fn is_loss_proven(seen: &Observed, settings: &Settings) -> bool {
     loss::needs_proof(seen, settings)
-        && automatic(seen, settings).is_some()
-        && backup(seen, settings).is_some()
+        && find_automatic_backup(seen, settings).is_some()
+        && find_backup_to_restore(seen, settings).is_some()
 }
 
 /// Whether a machine that knows the lost cluster gives it up, and takes part in the restore.
 fn takes_part(seen: &Observed, settings: &Settings) -> bool {
-    if !is_proven(seen, settings) || !loss::is_view_stable(seen) {
+    if !is_loss_proven(seen, settings) || !loss::is_view_stable(seen) {
         return false;
     }
     match seen.record.data {
@@ -84,12 +84,12 @@ fn is_agent_needed(seen: &Observed, settings: &Settings) -> bool {
 
 /// The annulment with which this machine begins a restore. It tells a returning
 /// server of that era that its data is old.
-pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<Annulment> {
+pub(super) fn build_annulment(seen: &Observed, settings: &Settings) -> Option<Annulment> {
     let record = &seen.record;
     let annul_era =
         |era, reason, restore| Annulment { era, cluster_id: None, by: seen.node.id.clone(), reason, restore };
 
-    if let Some(request) = &seen.permission.opened
+    if let Some(request) = &seen.permission.open_request
         && request.restores.is_some()
         && request.era > record.era
     {
@@ -112,7 +112,7 @@ pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<Annulment> {
         return None;
     }
     let era = loss::find_lost_era(seen).filter(|era| *era >= record.era)?;
-    let reason = format!("back to backup {}", automatic(seen, settings)?);
+    let reason = format!("back to backup {}", find_automatic_backup(seen, settings)?);
     Some(annul_era(era, reason, (!loss::needs_proof(seen, settings)).then_some(RestoreKind::OnSilence)))
 }
 
@@ -125,7 +125,7 @@ pub(super) struct Choice {
 
 /// The backup that starts the next era, chosen by a request here or on a live peer, or by the configuration.
 pub(super) fn choose_backup_after(seen: &Observed, settings: &Settings, era: u64) -> Option<Choice> {
-    let request = seen.permission.opened.as_ref().filter(|request| request.era > era);
+    let request = seen.permission.open_request.as_ref().filter(|request| request.era > era);
     if let Some(backup) = request.and_then(|request| request.restores.clone()) {
         return Some(Choice { is_by_person: true, backup });
     }
@@ -138,7 +138,7 @@ pub(super) fn choose_backup_after(seen: &Observed, settings: &Settings, era: u64
     };
     let heard = seen.live().filter(|claim| claim.era > era).filter_map(read_choice).max();
     heard.or_else(|| {
-        let backup = automatic(seen, settings)?.to_owned();
+        let backup = find_automatic_backup(seen, settings)?.to_owned();
         (loss::find_lost_era(seen) == Some(era)).then_some(Choice { is_by_person: false, backup })
     })
 }
@@ -146,18 +146,18 @@ pub(super) fn choose_backup_after(seen: &Observed, settings: &Settings, era: u64
 /// The backup that an operator named on this machine for the founding of this era, or that this machine began
 /// the era with. `record` is the one on disk: peers follow the first claim of an era, so that must name the backup.
 pub(crate) fn requested_backup(seen: &Observed, record: &Record) -> Option<String> {
-    match seen.permission.opened.as_ref().filter(|request| request.era == record.era) {
+    match seen.permission.open_request.as_ref().filter(|request| request.era == record.era) {
         Some(request) => request.restores.clone(),
         None => record.restores.clone(),
     }
 }
 
 /// The backup that a new cluster starts from. An operator's request takes precedence over the configuration.
-pub(super) fn backup(seen: &Observed, settings: &Settings) -> Option<String> {
+pub(super) fn find_backup_to_restore(seen: &Observed, settings: &Settings) -> Option<String> {
     if let Some(request) = seen.open_request() {
         return request.restores.clone();
     }
-    if let Some(claim) = seen.live().find(|claim| claim.opens(seen.record.era)) {
+    if let Some(claim) = seen.live().find(|claim| claim.allows_founding(seen.record.era)) {
         return claim.restores.clone();
     }
 
@@ -168,7 +168,7 @@ pub(super) fn backup(seen: &Observed, settings: &Settings) -> Option<String> {
         Data::Provisional { restores, .. } => restores.as_deref(),
         _ => None,
     };
-    let newest_backup = if is_deliberate { None } else { automatic(seen, settings) };
+    let newest_backup = if is_deliberate { None } else { find_automatic_backup(seen, settings) };
     newest_backup.or(backup_in_progress).or(first_backup_of_era).map(str::to_owned)
 }
 
@@ -176,7 +176,8 @@ pub(super) fn backup(seen: &Observed, settings: &Settings) -> Option<String> {
 pub(super) fn change_backup(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let Data::Provisional { ballot, restores: Some(current_backup) } = &seen.record.data else { return None };
     let is_idle = matches!(seen.heal.restore.reset, ResetSeen::NotRun | ResetSeen::Failed(..));
-    let wanted = backup(seen, settings).filter(|wanted| is_idle && wanted != current_backup)?;
+    let wanted =
+        find_backup_to_restore(seen, settings).filter(|wanted| is_idle && wanted != current_backup)?;
 
     let why = announce(seen, &wanted);
     let next = seen.record.with_data(Data::Provisional { ballot: ballot.clone(), restores: Some(wanted) });
@@ -311,7 +312,7 @@ pub(super) fn seal(seen: &Observed, settings: &Settings) -> Option<Act> {
 /// Whether the marker rules out a second restorer. Outside a cloud, a person's restore also proceeds in a store that
 /// lacks conditional writes.
 pub(super) fn has_exclusive_marker(seen: &Observed, settings: &Settings) -> bool {
-    let is_automatic = settings.backups.restores_automatically() && seen.opened().is_none();
+    let is_automatic = settings.backups.restores_automatically() && seen.founding_allowed_on().is_none();
     (loss::has_cloud(seen, settings) || is_automatic) && !is_copy(seen)
 }
 
@@ -319,14 +320,14 @@ pub(super) fn has_exclusive_marker(seen: &Observed, settings: &Settings) -> bool
 fn is_copy(seen: &Observed) -> bool {
     match seen.open_request() {
         Some(request) => request.is_copy,
-        None => seen.live().any(|claim| claim.opens(seen.record.era) && claim.permission.copy),
+        None => seen.live().any(|claim| claim.allows_founding(seen.record.era) && claim.permission.copy),
     }
 }
 
 /// The machine that has sealed the marker. It keeps its right in a later era, unless a person orders a new restore.
 pub(super) fn find_sealed_restorer(seen: &Observed) -> Option<NodeId> {
     let (marker, era) = loss::store(seen)?.pending_restorer()?;
-    let is_carried_over = era < seen.record.era && seen.opened().is_none();
+    let is_carried_over = era < seen.record.era && seen.founding_allowed_on().is_none();
     let is_valid = era == seen.record.era || is_carried_over;
     if marker.sealed && is_valid && !is_copy(seen) { marker.node.parse().ok() } else { None }
 }
@@ -344,9 +345,10 @@ fn awaits_store(seen: &Observed, backup: &str) -> bool {
 }
 
 fn build_terms(seen: &Observed, settings: &Settings, backup: &str) -> RestoreTerms {
-    let is_ordered = seen.opened().is_some();
+    let is_ordered = seen.founding_allowed_on().is_some();
     let declared_gone_restorer = seen.open_request().and_then(|request| request.replaces.as_deref());
-    let proven_gone_restorer = || automatic(seen, settings).and_then(|_| loss::find_replaced_restorer(seen));
+    let proven_gone_restorer =
+        || find_automatic_backup(seen, settings).and_then(|_| loss::find_replaced_restorer(seen));
 
     // These machines have no data of k3s, so a Node of their name is an earlier machine's, or has no pods left.
     let machines_without_data =

@@ -11,15 +11,20 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Judgement, LiveCheck, Move, Other, Own, Terms};
-use crate::founding::quorum::{self, Free, Registers};
+use super::{ElectionInputs, Judgement, LiveCheck, LocalNode, Move, PeerNode};
+use crate::founding::quorum::{self, ProposalOptions, Registers};
 use crate::founding::{Accepted, Ballot, Certificate, Proposal, Register};
 use crate::types::zones::Zones;
 use crate::types::{Known, NodeId, Phase, Rule, Why, counted};
 
 /// Decides the next moves of a node that knows no certificate, and has passed the checks of `fenced.rs`.
-pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) -> Judgement {
-    let same_era = |other: &&Other| other.era == own.era;
+pub fn judge(
+    own: &LocalNode,
+    others: &[PeerNode],
+    terms: &ElectionInputs,
+    check: &dyn LiveCheck,
+) -> Judgement {
+    let same_era = |other: &&PeerNode| other.era == own.era;
     let registers: Registers = others
         .iter()
         .filter(same_era)
@@ -31,7 +36,7 @@ pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) 
     // counted only by machines that share them.
     let mut comparable = registers.clone();
     comparable.retain(|_, register| has_compatible_vote(register, own, terms));
-    if let Some(certificate) = quorum::chosen(&comparable, terms.founders) {
+    if let Some(certificate) = quorum::find_chosen_certificate(&comparable, terms.founders) {
         let detail = format!("{} approved {}", counted(terms.founders, "machine"), certificate.founder_name);
         let step = Move::Store(Arc::clone(certificate));
         return Judgement::go(
@@ -52,7 +57,7 @@ pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) 
         return Judgement { moves: Vec::new(), phase: Phase::Seeking, why: vec![refusal] };
     }
     let mut judgement = take_part(own, others, &registers, terms, check);
-    let lacks_voters = |why: &Why| why.is_any(&[Rule::WaitingForFounders, Rule::WaitingForPromises]);
+    let lacks_voters = |why: &Why| why.has_any_rule(&[Rule::WaitingForFounders, Rule::WaitingForPromises]);
     if judgement.why.first().is_some_and(lacks_voters) {
         judgement.why.insert(0, refusal);
     }
@@ -61,13 +66,13 @@ pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) 
 
 /// The judgement of a node that may take part, when no certificate is chosen in its view.
 fn take_part(
-    own: &Own,
-    others: &[Other],
+    own: &LocalNode,
+    others: &[PeerNode],
     registers: &Registers,
-    terms: &Terms,
+    terms: &ElectionInputs,
     check: &dyn LiveCheck,
 ) -> Judgement {
-    let same_era = |other: &&Other| other.era == own.era;
+    let same_era = |other: &&PeerNode| other.era == own.era;
     // The vote is safe only up to a bound on the number of voters, so every identity is saved before any promise.
     // This includes machines that promised or voted and are no longer eligible, and nominees known only by their
     // ballot.
@@ -83,7 +88,7 @@ fn take_part(
     let heard = eligible.chain([&own.id]).chain(participants);
     // A machine without a vote under these parameters counts only if it cast one.
     let voted =
-        |other: &Other| other.register.iter().any(|register| has_compatible_vote(register, own, terms));
+        |other: &PeerNode| other.register.iter().any(|register| has_compatible_vote(register, own, terms));
     let voteless: BTreeSet<&NodeId> =
         others.iter().filter(|other| other.unlisted && !voted(other)).map(|other| &other.id).collect();
     let is_new_voter = |id: &&NodeId| !own.heard.contains(*id) && !voteless.contains(*id);
@@ -93,13 +98,13 @@ fn take_part(
         let detail = format!("{} can choose who creates the cluster", counted(voter_count, "machine"));
         return Judgement::go(
             Phase::Seeking,
-            Move::Hear(new_voters),
+            Move::RecordVoters(new_voters),
             Rule::VotersHeard,
             detail,
             "Muster saves their names, and continues",
         );
     }
-    let max_voters = quorum::most_voters(terms.founders);
+    let max_voters = quorum::voter_limit_for(terms.founders);
     if own.heard.len() > max_voters && !terms.is_unbounded {
         return Judgement::wait(
             Phase::Parked,
@@ -113,7 +118,7 @@ fn take_part(
         );
     }
 
-    let voters: Vec<&Other> = others
+    let voters: Vec<&PeerNode> = others
         .iter()
         .filter(same_era)
         .filter(|other| other.live && other.eligible && other.parameters == terms.parameters)
@@ -131,20 +136,20 @@ fn take_part(
 }
 
 /// Whether a certificate has this node's era and parameters.
-fn is_compatible(certificate: &Certificate, own: &Own, terms: &Terms) -> bool {
+fn is_compatible(certificate: &Certificate, own: &LocalNode, terms: &ElectionInputs) -> bool {
     certificate.era == own.era && certificate.parameters_hash == terms.parameters
 }
 
-fn has_compatible_vote(register: &Register, own: &Own, terms: &Terms) -> bool {
+fn has_compatible_vote(register: &Register, own: &LocalNode, terms: &ElectionInputs) -> bool {
     register.voted().is_some_and(|certificate| is_compatible(certificate, own, terms))
 }
 
 /// The acceptor's part: answers the highest visible proposal, including this node's own.
 fn vote(
-    own: &Own,
-    voters: &[&Other],
+    own: &LocalNode,
+    voters: &[&PeerNode],
     registers: &Registers,
-    terms: &Terms,
+    terms: &ElectionInputs,
     check: &dyn LiveCheck,
 ) -> Option<Judgement> {
     // A ballot is unique because only the node it names proposes under it.
@@ -190,7 +195,7 @@ fn vote(
     let unproven = |detail, next| {
         Some(Judgement::go(Phase::Electing, Move::Check(address), Rule::FounderUnproven, detail, next))
     };
-    match check.served(address) {
+    match check.served_ca(address) {
         Known::Yes(served) if served == certificate.ca_hash => {
             let accepted = Accepted { ballot: ballot.clone(), certificate: Arc::clone(certificate) };
             let detail = format!("{} at {address} serves the proposed CA", certificate.founder_name);
@@ -221,10 +226,10 @@ fn count_votes(registers: &Registers, ballot: &Ballot) -> usize {
 
 /// The proposer's part: advances this node's ballot, or nominates this node if it is the best live one.
 fn propose(
-    own: &Own,
-    voters: &[&Other],
+    own: &LocalNode,
+    voters: &[&PeerNode],
     registers: &Registers,
-    terms: &Terms,
+    terms: &ElectionInputs,
     check: &dyn LiveCheck,
 ) -> Judgement {
     if let Some(judgement) = give_way_to_restorer(own, voters, terms) {
@@ -238,7 +243,7 @@ fn propose(
 }
 
 /// Yields to the machine that has the sole right to restore a backup, because another ballot would only delay it.
-fn give_way_to_restorer(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judgement> {
+fn give_way_to_restorer(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionInputs) -> Option<Judgement> {
     let restorer = voters.iter().find(|other| terms.restorer.as_ref() == Some(&other.id))?;
     let detail = format!("{} has restored the backup, and creates the cluster", restorer.name);
     let next = "this machine approves that cluster when it has seen its CA";
@@ -253,11 +258,11 @@ fn give_way_to_restorer(own: &Own, voters: &[&Other], terms: &Terms) -> Option<J
 }
 
 fn advance_own_ballot(
-    own: &Own,
+    own: &LocalNode,
     proposal: &Proposal,
-    voters: &[&Other],
+    voters: &[&PeerNode],
     registers: &Registers,
-    terms: &Terms,
+    terms: &ElectionInputs,
     check: &dyn LiveCheck,
 ) -> Judgement {
     let (ballot, founders) = (&proposal.ballot, terms.founders);
@@ -279,21 +284,21 @@ fn advance_own_ballot(
         let next = "each machine checks the CA and approves it, the founder last";
         return Judgement::wait(Phase::Founding, Rule::WaitingForVotes, detail, next);
     }
-    match quorum::free(registers, ballot, founders) {
-        Free::Promises(count) => Judgement::wait(
+    match quorum::find_proposal_options(registers, ballot, founders) {
+        ProposalOptions::Promises(count) => Judgement::wait(
             Phase::Electing,
             if voters.len() + 1 < founders { Rule::WaitingForFounders } else { Rule::WaitingForPromises },
             format!("{count} of {founders} machines have agreed to this turn (attempt {})", ballot.counter),
             "continues when enough machines answer",
         ),
-        Free::Enough { own: may_propose_own, adopt } => {
+        ProposalOptions::Enough { own: may_propose_own, adopt } => {
             choose_proposal(own, voters, terms, check, may_propose_own, &adopt)
         }
     }
 }
 
 /// Why this node does not nominate itself now: too few machines, or another one's turn.
-fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judgement> {
+fn waits_for_others(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionInputs) -> Option<Judgement> {
     let live_count = voters.len() + 1;
     if live_count < terms.founders {
         return Some(Judgement::wait(
@@ -365,7 +370,7 @@ fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judge
     pause_after_ballot(terms)
 }
 
-fn pause_after_ballot(terms: &Terms) -> Option<Judgement> {
+fn pause_after_ballot(terms: &ElectionInputs) -> Option<Judgement> {
     if terms.may_retry {
         return None;
     }
@@ -375,7 +380,7 @@ fn pause_after_ballot(terms: &Terms) -> Option<Judgement> {
 }
 
 /// Asks for promises under a ballot above all others.
-fn nominate(own: &Own, voters: &[&Other], registers: &Registers) -> Judgement {
+fn nominate(own: &LocalNode, voters: &[&PeerNode], registers: &Registers) -> Judgement {
     let highest =
         quorum::highest_promise(registers).map_or(0, |ballot| ballot.counter).max(own.ballot_counter);
     // A ballot is never reused, so nothing follows the highest counter. Only a lying member can push counters
@@ -401,9 +406,9 @@ fn nominate(own: &Own, voters: &[&Other], registers: &Registers) -> Judgement {
 
 /// Chooses what to propose once a quorum has promised: a certificate that already has votes, or else a new one.
 fn choose_proposal(
-    own: &Own,
-    voters: &[&Other],
-    terms: &Terms,
+    own: &LocalNode,
+    voters: &[&PeerNode],
+    terms: &ElectionInputs,
     check: &dyn LiveCheck,
     may_propose_own: bool,
     adopt: &[&Arc<Certificate>],
@@ -411,8 +416,9 @@ fn choose_proposal(
     // Adopt a vote for a founder that answers: it may already be chosen, and is closest to a quorum.
     let adopt: Vec<&Arc<Certificate>> =
         adopt.iter().copied().filter(|voted| is_compatible(voted, own, terms)).collect();
-    let proven =
-        adopt.iter().find(|voted| check.served(voted.founder_address) == Known::Yes(voted.ca_hash.clone()));
+    let proven = adopt
+        .iter()
+        .find(|voted| check.served_ca(voted.founder_address) == Known::Yes(voted.ca_hash.clone()));
     if let Some(certificate) = proven {
         let detail =
             format!("machines have approved the cluster of {}, and it answers", certificate.founder_name);
@@ -425,7 +431,7 @@ fn choose_proposal(
             "each machine checks the CA and approves it",
         );
     }
-    let unasked = adopt.iter().find(|certificate| check.served(certificate.founder_address).is_unknown());
+    let unasked = adopt.iter().find(|certificate| check.served_ca(certificate.founder_address).is_unknown());
     if let Some(certificate) = unasked {
         let detail = format!("machines have approved the cluster of {}", certificate.founder_name);
         let step = Move::Check(certificate.founder_address);
@@ -450,7 +456,7 @@ fn choose_proposal(
     propose_own_cluster(own, voters, terms)
 }
 
-fn explain_silent_founder(own: &Own, approved: &Certificate) -> (String, &'static str) {
+fn explain_silent_founder(own: &LocalNode, approved: &Certificate) -> (String, &'static str) {
     if approved.founder == own.id && own.provisional.is_absent() {
         let detail = "this machine's cluster was approved, and its data is gone from here";
         return (detail.to_owned(), "if no other machine has joined it: muster founding annul");
@@ -464,7 +470,7 @@ fn explain_silent_founder(own: &Own, approved: &Certificate) -> (String, &'stati
 }
 
 /// Starts this machine's provisional cluster, and proposes it when it is up.
-fn propose_own_cluster(own: &Own, voters: &[&Other], terms: &Terms) -> Judgement {
+fn propose_own_cluster(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionInputs) -> Judgement {
     match &own.provisional {
         Known::Yes(ca_hash) => {
             let certificate = Certificate {
@@ -510,8 +516,8 @@ fn propose_own_cluster(own: &Own, voters: &[&Other], terms: &Terms) -> Judgement
 
 /// Picks the first servers: the founder, then the best-ranked live voters up to the wanted number, spread
 /// over the zones.
-fn first_servers(own: &Own, voters: &[&Other], terms: &Terms) -> Vec<NodeId> {
-    let mut candidates: Vec<&Other> = voters.to_vec();
+fn first_servers(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionInputs) -> Vec<NodeId> {
+    let mut candidates: Vec<&PeerNode> = voters.to_vec();
     let mut zones = Zones::of([terms.zone.as_str()]);
     let mut chosen = vec![own.id.clone()];
     while chosen.len() < terms.servers {

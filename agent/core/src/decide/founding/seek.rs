@@ -6,11 +6,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{LiveCheck, Move, Other, Own, Terms, api, fenced, founders, judge, restore, trust};
+use super::{
+    ElectionInputs, LiveCheck, LocalNode, Move, PeerNode, api, fenced, founders, judge, restore, trust,
+};
 use crate::config::Settings;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{
-    Act, FAST_TICK, K3sWanted, MOVED_ASIDE, Plan, WAITING_TICK, commits, discards, store, waits,
+    Act, FAST_TICK, K3sWanted, MOVED_ASIDE, Plan, WAITING_TICK, commits, discards, store_certificate, waits,
 };
 use crate::decide::{database, loss};
 use crate::founding::{Permission, PermissionClaim, Proposal};
@@ -29,7 +31,7 @@ const MOST_ATTEMPTS: u64 = 3;
 struct FetchedCas<'a>(&'a BTreeMap<IpAddr, Known<CaHash>>);
 
 impl LiveCheck for FetchedCas<'_> {
-    fn served(&self, address: IpAddr) -> Known<CaHash> {
+    fn served_ca(&self, address: IpAddr) -> Known<CaHash> {
         match self.0.get(&address) {
             Some(Known::Yes(ca)) => Known::Yes(ca.clone()),
             // The probe returned no CA. A timeout earns no vote, but must not keep a nominee asking forever.
@@ -48,17 +50,17 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
         plan.acts.extend(provisional_steps);
     }
     if plan.phase == Phase::Seeking && api::shows_other_cluster(seen) {
-        plan.acts.extend(api::asks(seen));
+        plan.acts.extend(api::request_nominee_cas(seen));
     }
     // A lone machine waits for a peer first, but also reports at once if it lacks the permission to begin.
     let has_no_peer = plan.why.first().is_some_and(|why| why.rule == Rule::NoPeerAnswers);
     if has_no_peer && permission_claim(seen, settings, &seen.record).closed {
         plan.why.extend(permission(seen, settings).why());
     }
-    if settings.founds.is_some()
-        && let Some(name) = seen.opened()
+    if settings.founding_days.is_some()
+        && let Some(name) = seen.founding_allowed_on()
     {
-        let request = seen.permission.opened.as_ref();
+        let request = seen.permission.open_request.as_ref();
         let reason = request.map_or_else(String::new, |request| format!(": {}", request.reason));
         let detail = format!("somebody allowed one new cluster on {name}{reason}");
         let next = "this ends by itself after an hour, or when there is a cluster";
@@ -78,7 +80,7 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
 
 /// Runs the founding algorithm, and turns its moves into a plan.
 fn run_election(seen: &Observed, settings: &Settings) -> Plan {
-    if let Some(plan) = database::gives_way(seen) {
+    if let Some(plan) = database::release_founding_right(seen) {
         return plan;
     }
     let begins_again = discard_unstartable_cluster(seen).or_else(|| discard_emptied_cluster(seen));
@@ -88,22 +90,23 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
     let own = describe_own_node(seen, settings);
     // A machine that does not gossip does not vote. Neither does one that reports a certificate, and its
     // report alone must not enter it in the ledger as a participant.
-    let voting = seen.peers.peers.values().filter(|peer| !peer.quiet && peer.claim.certificate.is_none());
-    let others: Vec<Other> = if seen.record.restores_alone() {
+    let voting =
+        seen.peers.peers.values().filter(|peer| !peer.is_polling && peer.claim.certificate.is_none());
+    let others: Vec<PeerNode> = if seen.record.restores_alone() {
         Vec::new()
     } else {
         voting.map(|peer| describe_peer(peer, settings)).collect()
     };
     let terms = collect_inputs(seen, settings);
-    let judgement = judge(&own, &others, &terms, &FetchedCas(&seen.checks));
-    let placeholder = Why::named("", "", "");
+    let judgement = judge(&own, &others, &terms, &FetchedCas(&seen.ca_checks));
+    let placeholder = Why::with_rule_name("", "", "");
     let mut plan = waits(judgement.phase, placeholder, WAITING_TICK);
     plan.why = judgement.why;
     plan.why.iter_mut().for_each(|why| founders::explain(seen, settings, why));
     if let Some(report) = trust::unconfirmed(seen, settings) {
         // If the report is true, the missing voters have stopped voting, and waiting for them would never
         // end.
-        let lacks_voters = plan.why.first().is_some_and(|why| why.is_any(&LACKS_VOTERS));
+        let lacks_voters = plan.why.first().is_some_and(|why| why.has_any_rule(&LACKS_VOTERS));
         plan.why.insert(if lacks_voters { 0 } else { plan.why.len() }, report);
     }
     let record = &seen.record;
@@ -129,7 +132,7 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
                 if let Some(waits) = database::before_founding(seen) {
                     return waits;
                 }
-                let restores = restore::backup(seen, settings);
+                let restores = restore::find_backup_to_restore(seen, settings);
                 // A machine may have promised for a restore whose reason has gone since.
                 if restores.is_none() && terms.permission.is_refused_by_store() {
                     plan.why.splice(0..0, terms.permission.why());
@@ -137,8 +140,8 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
                 }
                 next.data = Data::Provisional { ballot: proposal.ballot.clone(), restores };
             }
-            Move::Store(certificate) => return store(seen, certificate),
-            Move::Hear(new) => {
+            Move::Store(certificate) => return store_certificate(seen, certificate),
+            Move::RecordVoters(new) => {
                 next.heard = own.heard.iter().cloned().chain(new).collect();
                 let listed = !settings.listed_founders.is_empty();
                 next.heard_under = listed.then(|| seen.shared.hash.clone());
@@ -199,7 +202,7 @@ fn discard_emptied_cluster(seen: &Observed) -> Option<Plan> {
         .then(|| discards(&withdrawn, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
 }
 
-fn describe_own_node(seen: &Observed, settings: &Settings) -> Own {
+fn describe_own_node(seen: &Observed, settings: &Settings) -> LocalNode {
     let record = &seen.record;
     let provisional = match (&record.data, durable_ca(seen)) {
         // Peers vote for a cluster once it is published, so publish a restored one only when no other machine
@@ -212,7 +215,7 @@ fn describe_own_node(seen: &Observed, settings: &Settings) -> Own {
         }
         _ => Known::Absent,
     };
-    Own {
+    LocalNode {
         id: seen.node.id.clone(),
         name: seen.node.name.clone(),
         address: seen.node.address,
@@ -220,7 +223,7 @@ fn describe_own_node(seen: &Observed, settings: &Settings) -> Own {
         register: record.register.clone(),
         proposal: record.proposal.clone(),
         ballot_counter: record.ballot_counter,
-        heard: founders::heard(seen, settings),
+        heard: founders::counted_voters(seen, settings),
         provisional,
     }
 }
@@ -256,10 +259,11 @@ fn find_existing_data(seen: &Observed) -> Option<Why> {
 /// Whether this node may start a founding. An operator's request counts on every machine that receives it, so
 /// one request is enough.
 fn permission(seen: &Observed, settings: &Settings) -> Permission {
-    let opened = seen.opened().is_some()
+    let opened = seen.founding_allowed_on().is_some()
         || seen.record.restores.is_some()
-        || restore::automatic(seen, settings).is_some();
-    let permission = Permission::of(settings.founds, &seen.permission.today, opened, &seen.permission.store);
+        || restore::find_automatic_backup(seen, settings).is_some();
+    let permission =
+        Permission::of(settings.founding_days, &seen.permission.today, opened, &seen.permission.store);
 
     if !opened
         && permission == Permission::Open
@@ -276,7 +280,7 @@ pub(crate) fn permission_claim(seen: &Observed, settings: &Settings, record: &Re
     if record.certificate.is_some() {
         return PermissionClaim::default();
     }
-    let request = seen.permission.opened.as_ref().filter(|request| request.era == record.era);
+    let request = seen.permission.open_request.as_ref().filter(|request| request.era == record.era);
     PermissionClaim {
         closed: record.register.promised.is_none() && permission(seen, settings) != Permission::Open,
         opened: request.is_some(),
@@ -286,10 +290,10 @@ pub(crate) fn permission_claim(seen: &Observed, settings: &Settings, record: &Re
     }
 }
 
-fn describe_peer(peer: &crate::gossip::Peer, settings: &Settings) -> Other {
+fn describe_peer(peer: &crate::gossip::Peer, settings: &Settings) -> PeerNode {
     let claim = &peer.claim;
     let votes = settings.gives_vote(claim.address);
-    Other {
+    PeerNode {
         id: claim.owner.clone(),
         name: claim.name.clone(),
         live: peer.live,
@@ -305,16 +309,16 @@ fn describe_peer(peer: &crate::gossip::Peer, settings: &Settings) -> Other {
     }
 }
 
-fn collect_inputs(seen: &Observed, settings: &Settings) -> Terms {
-    let is_restore = restore::backup(seen, settings).is_some();
+fn collect_inputs(seen: &Observed, settings: &Settings) -> ElectionInputs {
+    let is_restore = restore::find_backup_to_restore(seen, settings).is_some();
 
-    Terms {
+    ElectionInputs {
         founders: if seen.record.restores_alone() { 1 } else { settings.founders },
         servers: settings.servers,
         parameters: seen.shared.hash.clone(),
         fitness: seen.node.fitness,
         zone: seen.zone(settings).to_owned(),
-        settled_for: seen.age(seen.watch.settled_since),
+        settled_for: seen.age(seen.watch.peers_stable_since),
         settle: Duration::from_millis(settings.timing.settle_ms),
         nominee_watched_for: seen.age(seen.watch.nominee_since),
         nominee_timeout: choose_nominee_timeout(seen, settings),
@@ -322,7 +326,7 @@ fn collect_inputs(seen: &Observed, settings: &Settings) -> Terms {
         permission: permission(seen, settings),
         is_unbounded: is_restore && restore::has_exclusive_marker(seen, settings),
         restorer: if is_restore { restore::find_sealed_restorer(seen) } else { None },
-        fresh_cluster: seen.fresh_cluster.clone(),
+        fresh_cluster: seen.fresh_cluster_id.clone(),
     }
 }
 
@@ -332,7 +336,9 @@ fn choose_nominee_timeout(seen: &Observed, settings: &Settings) -> Duration {
     const MAX_PERIODS: u64 = 30;
 
     let periods = match &seen.record.register.promised {
-        Some(ballot) if restore::backup(seen, settings).is_some() => ballot.counter.clamp(1, MAX_PERIODS),
+        Some(ballot) if restore::find_backup_to_restore(seen, settings).is_some() => {
+            ballot.counter.clamp(1, MAX_PERIODS)
+        }
         _ => 1,
     };
     Duration::from_millis(settings.timing.nominee_patience_ms * periods)
@@ -342,9 +348,9 @@ fn choose_nominee_timeout(seen: &Observed, settings: &Settings) -> Duration {
 /// count of identities on disk stops the node in time.
 fn warn_of_large_group(seen: &Observed, settings: &Settings) -> Option<Why> {
     let max = usize::try_from(seen.discovery.group_max?).ok()?;
-    let max_voters = crate::founding::quorum::most_voters(settings.founders);
+    let max_voters = crate::founding::quorum::voter_limit_for(settings.founders);
     let founds = settings.listed_founders.is_empty() && settings.may_found(seen.node.address);
-    if max <= max_voters || !founds || restore::backup(seen, settings).is_some() {
+    if max <= max_voters || !founds || restore::find_backup_to_restore(seen, settings).is_some() {
         return None;
     }
     let detail = format!(
@@ -367,7 +373,7 @@ fn keep_provisional(seen: &Observed, settings: &Settings) -> Vec<Act> {
         return Vec::from_iter(seen.runs(Role::Server).then_some(Act::Stop { role: Role::Server }));
     }
     let mut steps = vec![Act::Configure { wanted: K3sWanted::Provisional }];
-    if database::bar(seen).is_some() {
+    if database::find_start_blocker(seen).is_some() {
         return steps;
     }
     if seen.is_stopped(Role::Server) {

@@ -15,7 +15,7 @@ use crate::types::{CaHash, ClusterId, Known, NodeId, ParametersHash, Phase, Rule
 
 /// This node's state on disk. Never taken from gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Own {
+pub struct LocalNode {
     pub id: NodeId,
     pub name: String,
     pub address: IpAddr,
@@ -32,7 +32,7 @@ pub struct Own {
 
 /// Another server-eligible node, as described by its signed claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Other {
+pub struct PeerNode {
     pub id: NodeId,
     pub name: String,
     /// Whether the failure detector considers it live.
@@ -57,7 +57,7 @@ pub struct Other {
 
 /// The agreed parameters, and this node's current situation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Terms {
+pub struct ElectionInputs {
     /// Votes a certificate needs.
     pub founders: usize,
     /// Maximum number of servers on the certificate.
@@ -90,14 +90,14 @@ pub struct Terms {
 /// Recent results of fetching `/cacerts` from founders.
 pub trait LiveCheck {
     /// The hash of the CA served at an address. Absent if nothing answers; unknown without a result so far.
-    fn served(&self, address: IpAddr) -> Known<CaHash>;
+    fn served_ca(&self, address: IpAddr) -> Known<CaHash>;
 }
 
 /// One action of this node in the election.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Move {
     /// Record the identities seen, before making any promise.
-    Hear(BTreeSet<NodeId>),
+    RecordVoters(BTreeSet<NodeId>),
     /// Store the certificate that was chosen.
     Store(Arc<Certificate>),
     Promise(Ballot),

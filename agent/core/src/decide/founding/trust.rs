@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use crate::config::Settings;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{FAST_TICK, Plan, STEADY_TICK, WAITING_TICK, store, waits};
+use crate::decide::plan::{FAST_TICK, Plan, STEADY_TICK, WAITING_TICK, store_certificate, waits};
 use crate::decide::{database, loss};
-use crate::founding::quorum::most_voters;
+use crate::founding::quorum::voter_limit_for;
 use crate::founding::{Annulment, Ballot, Certificate, Proposal, Register};
 use crate::gossip::Claim;
 use crate::ledger::Record;
@@ -23,7 +23,7 @@ use crate::types::{NodeId, Phase, Rule, Why};
 const LISTEN_PERIOD: Duration = Duration::from_secs(3);
 
 /// The plan of a machine without a certificate, when others claim to know one of this era.
-pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Option<Plan> {
+pub(in crate::decide) fn judge_reported_certificate(seen: &Observed, settings: &Settings) -> Option<Plan> {
     if seen.record.certificate.is_some() {
         return None;
     }
@@ -35,7 +35,7 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
         !other
             .certificate
             .as_ref()
-            .is_some_and(|reported| database::is_same(seen, settings, reported, certificate))
+            .is_some_and(|reported| database::is_same_cluster(seen, settings, reported, certificate))
     }) {
         let describe = |claim: &Claim| {
             let cluster = claim.certificate.as_ref().map_or_else(String::new, |reported| {
@@ -58,14 +58,14 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
             let why = explain_unproven(reporter, certificate, &cause, "then it joins");
             return Some(waits(Phase::Seeking, why, FAST_TICK));
         }
-        return Some(store(seen, certificate.clone()));
+        return Some(store_certificate(seen, certificate.clone()));
     }
     let confirmations = confirmations(seen, settings, certificate);
     let has_enough_confirmations =
         confirmations + usize::from(votes_last(seen, certificate)) >= settings.founders;
     let is_confirmed = has_enough_confirmations && has_witness(seen, certificate);
     if is_confirmed || voted_for_claimant(seen, certificate) {
-        return Some(store(seen, certificate.clone()));
+        return Some(store_certificate(seen, certificate.clone()));
     }
     // Voting on this certificate continues, which is safe even if a peer lies about the outcome.
     if is_voted_on(seen, certificate) {
@@ -128,7 +128,7 @@ fn confirmations(seen: &Observed, settings: &Settings, certificate: &Certificate
     // Any number of machines may vote in a restore.
     let is_restored = loss::store(seen).is_some_and(|store| store.vouches_for(certificate));
     let room =
-        if is_restored { usize::MAX } else { most_voters(settings.founders).saturating_sub(heard.len()) };
+        if is_restored { usize::MAX } else { voter_limit_for(settings.founders).saturating_sub(heard.len()) };
     known_voters.len() + strangers.len().min(room)
 }
 
@@ -170,7 +170,11 @@ fn is_voted_on(seen: &Observed, certificate: &Certificate) -> bool {
 /// Whether this machine accepts an annulment: a machine of the founding has moved to the next era, or
 /// `founders` others have. The second rule is for a machine that returns to a group in which all others were
 /// replaced: it knows none of them, and must not stay behind forever.
-pub(in crate::decide) fn ends(seen: &Observed, settings: &Settings, annulment: &Annulment) -> bool {
+pub(in crate::decide) fn accepts_annulment(
+    seen: &Observed,
+    settings: &Settings,
+    annulment: &Annulment,
+) -> bool {
     let record = &seen.record;
     let is_new = record.certificate.is_none() && record.heard.len() < 2;
     // An operator is restoring the cluster, and this machine has no data that contradicts it.

@@ -216,7 +216,7 @@ fn a_newer_release_must_be_one_step_away_and_an_older_one_stops_nothing() {
     let with_release = |release: &str| {
         let mut ours = settings(&[]);
         ours.k3s.version = release.to_owned();
-        ours.k3s.version_named = true;
+        ours.k3s.is_version_explicit = true;
         ours
     };
     let old = with_release("v1.36.3+k3s1");
@@ -362,7 +362,7 @@ fn a_group_creates_no_cluster_before_its_cloud_has_listed_the_machines() {
             hears(&mut seen, claim(number, &ours), &ours);
         }
         seen.discovery.group.has_lifecycle = is_in_group;
-        let source = ours.discovery.clouds[0].kind.word().to_owned();
+        let source = ours.discovery.clouds[0].kind.config_name().to_owned();
         seen.discovery.sources = vec![SourceSeen { source, found, ..SourceSeen::default() }];
 
         let plan = decide(&seen, &ours);

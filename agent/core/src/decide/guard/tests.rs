@@ -117,7 +117,7 @@ fn the_ledger_says_which_steps_may_be_done() {
     };
     for (act, allowed) in rows {
         for (state, data) in states() {
-            let outcome = holds(&act, &with(data), &known);
+            let outcome = confirm_step(&act, &with(data), &known);
             assert_eq!(
                 outcome.is_ok(),
                 allowed.split(' ').any(|one| one == state),
@@ -141,10 +141,10 @@ fn a_drill_stops_a_server_only_where_all_others_vote_and_are_a_majority() {
         (&[1, 2, 3, 4, 5], &[1, 2, 3, 4], false),
     ] {
         let facts = GuardFacts { quorum: quorum(voters, alive), ..facts() };
-        assert_eq!(holds(&pause, &record, &facts).is_ok(), allowed, "{voters:?} {alive:?}");
+        assert_eq!(confirm_step(&pause, &record, &facts).is_ok(), allowed, "{voters:?} {alive:?}");
     }
-    assert!(holds(&pause, &record, &facts()).is_err(), "the members are not known");
-    assert_eq!(asks(&pause), [Question::Quorum]);
+    assert!(confirm_step(&pause, &record, &facts()).is_err(), "the members are not known");
+    assert_eq!(list_questions(&pause), [Question::Quorum]);
 }
 
 #[test]
@@ -152,16 +152,16 @@ fn a_cluster_is_founded_only_for_a_provisional_one_and_beside_no_certificate() {
     let founds = Act::Configure { wanted: K3sWanted::Provisional };
     for (state, data) in states() {
         let without = Record { data, ..Record::new("default") };
-        assert_eq!(holds(&founds, &without, &facts()).is_ok(), state == "provisional", "{state}");
+        assert_eq!(confirm_step(&founds, &without, &facts()).is_ok(), state == "provisional", "{state}");
         let beside = Record { certificate: Some(certificate(2)), ..without };
-        assert!(holds(&founds, &beside, &facts()).is_err(), "{state}, and a cluster is known");
+        assert!(confirm_step(&founds, &beside, &facts()).is_err(), "{state}, and a cluster is known");
     }
 }
 
 /// A step is refused if a fact that it needs was not fetched or is unknown.
 #[test]
 fn without_an_answer_nothing_is_done_that_asks() {
-    let why = || Why::named("dead", "", "");
+    let why = || Why::with_rule_name("dead", "", "");
     let remedy = Remedy::Demote { name: "node3".into(), uid: String::new() };
     let removes = Act::RemoveNode {
         name: "node3".into(),
@@ -181,9 +181,9 @@ fn without_an_answer_nothing_is_done_that_asks() {
         (StandIn::act(None, Guard::MayGoDown(Role::Server)), member(Role::Server)),
     ];
     for (act, data) in rows {
-        assert!(!asks(&act).is_empty(), "{act:?}");
-        let heals = GuardFacts { heals: true, ..facts() };
-        let outcome = holds(&act, &with(data), &heals);
+        assert!(!list_questions(&act).is_empty(), "{act:?}");
+        let heals = GuardFacts { is_healer: true, ..facts() };
+        let outcome = confirm_step(&act, &with(data), &heals);
         assert!(matches!(outcome, Err(Refusal::Unknown(_))), "{act:?}: {outcome:?}");
     }
 }
@@ -192,7 +192,7 @@ fn without_an_answer_nothing_is_done_that_asks() {
 fn etcd_is_not_reset_beside_a_k3s_that_runs() {
     let reset = Act::ResetEtcd { number: 2, attempt: 1 };
     let runs = GuardFacts { server_down: Known::Yes(false), ..facts() };
-    assert!(holds(&reset, &with(recovering(RecoveryStep::Resetting)), &runs).is_err());
+    assert!(confirm_step(&reset, &with(recovering(RecoveryStep::Resetting)), &runs).is_err());
 }
 
 #[test]
@@ -211,9 +211,12 @@ fn a_server_restarts_while_the_others_are_enough() {
         ("the end of its certificates is unknown", unread(), Known::Absent, false),
         ("they end now", unread(), soon(), true),
     ] {
-        let facts = GuardFacts { quorum, leaf_ends, ..facts() };
-        let outcome =
-            holds(&Act::Restart { role: Role::Server, next: false }, &with(member(Role::Server)), &facts);
+        let facts = GuardFacts { quorum, certificate_secs_left: leaf_ends, ..facts() };
+        let outcome = confirm_step(
+            &Act::Restart { role: Role::Server, next: false },
+            &with(member(Role::Server)),
+            &facts,
+        );
         assert_eq!(outcome.is_ok(), may, "{what}: {outcome:?}");
     }
 }
@@ -221,9 +224,10 @@ fn a_server_restarts_while_the_others_are_enough() {
 #[test]
 fn a_server_that_has_been_without_a_node_for_long_waits_for_nobody() {
     let restart = Act::Restart { role: Role::Server, next: false };
-    let two = |nodeless| GuardFacts { quorum: quorum(&[1, 2, 3], &[1, 2]), nodeless, ..facts() };
-    let is_allowed = |nodeless| holds(&restart, &with(member(Role::Server)), &two(nodeless)).is_ok();
-    assert_eq!((is_allowed(NODELESS_ALONE), is_allowed(NODELESS_ALONE / 2)), (true, false));
+    let two =
+        |nodeless| GuardFacts { quorum: quorum(&[1, 2, 3], &[1, 2]), nodeless_for: nodeless, ..facts() };
+    let is_allowed = |nodeless| confirm_step(&restart, &with(member(Role::Server)), &two(nodeless)).is_ok();
+    assert_eq!((is_allowed(NODELESS_OUTAGE_DELAY), is_allowed(NODELESS_OUTAGE_DELAY / 2)), (true, false));
 }
 
 #[test]
@@ -311,7 +315,7 @@ fn a_newcomers_name_is_freed_only_where_its_old_self_is_gone() {
     ];
     for (what, act, quorum, node, may) in rows {
         let facts = GuardFacts { quorum, node, ..facts() };
-        let outcome = holds(&act, &with(member(Role::Server)), &facts);
+        let outcome = confirm_step(&act, &with(member(Role::Server)), &facts);
         assert_eq!(outcome.is_ok(), may, "{what}: {outcome:?}");
     }
 }
@@ -322,10 +326,10 @@ fn a_place_in_a_database_is_taken_and_left_by_who_has_nothing_of_its_own() {
     for (state, data) in states() {
         let without = Record { data, ..Record::new("default") };
         for act in [takes(), Act::FreeDatabase] {
-            assert_eq!(holds(&act, &without, &facts()).is_ok(), state == "none", "{act:?} {state}");
+            assert_eq!(confirm_step(&act, &without, &facts()).is_ok(), state == "none", "{act:?} {state}");
         }
         let beside = Record { certificate: Some(certificate(2)), ..without };
-        assert!(holds(&takes(), &beside, &facts()).is_err(), "{state}, and a cluster is known");
+        assert!(confirm_step(&takes(), &beside, &facts()).is_err(), "{state}, and a cluster is known");
     }
 }
 
@@ -336,15 +340,15 @@ fn a_backup_is_brought_back_only_for_the_founding_that_names_it() {
     let down = GuardFacts { server_down: Known::Yes(true), ..facts() };
     for (state, data) in states() {
         let record = Record { data, ..Record::new("default") };
-        assert!(holds(&restores("monday", 1), &record, &down).is_err(), "{state}");
+        assert!(confirm_step(&restores("monday", 1), &record, &down).is_err(), "{state}");
     }
     let data = Data::Provisional { ballot: ballot(1, 1), restores: Some("monday".into()) };
     let named = Record { data, ..Record::new("default") };
-    assert_eq!(holds(&restores("monday", 1), &named, &down), Ok(()));
-    assert!(holds(&restores("sunday", 1), &named, &down).is_err());
-    assert!(holds(&restores("monday", 2), &named, &down).is_err());
+    assert_eq!(confirm_step(&restores("monday", 1), &named, &down), Ok(()));
+    assert!(confirm_step(&restores("sunday", 1), &named, &down).is_err());
+    assert!(confirm_step(&restores("monday", 2), &named, &down).is_err());
     let beside = Record { certificate: Some(certificate(2)), ..named };
-    assert!(holds(&restores("monday", 1), &beside, &down).is_err());
+    assert!(confirm_step(&restores("monday", 1), &beside, &down).is_err());
 }
 
 #[test]
@@ -357,7 +361,7 @@ fn k3s_is_not_restarted_into_a_file_that_cannot_be_read() {
         (Role::Agent, StandIn::act(None, Guard::MayGoDown(Role::Agent))),
         (Role::Server, Act::StopForDrill { costs_quorum: true }),
     ] {
-        assert!(holds(&act, &with(member(role)), &facts()).is_ok(), "{act:?}");
-        assert!(holds(&act, &with(member(role)), &GuardFacts::new(&seen)).is_err(), "{act:?}");
+        assert!(confirm_step(&act, &with(member(role)), &facts()).is_ok(), "{act:?}");
+        assert!(confirm_step(&act, &with(member(role)), &GuardFacts::new(&seen)).is_err(), "{act:?}");
     }
 }

@@ -23,7 +23,7 @@ use super::rules::{Case, RuleResult};
 use crate::config::{HealingMode, Settings};
 use crate::decide::admission::Operation;
 use crate::gossip::{Claim, Departure, Role, WantedRole};
-use crate::types::{Datastore, Phase, Rule, Why, span};
+use crate::types::{Datastore, Phase, Rule, Why, format_duration};
 
 pub use timer::{DepartureTimer, HOOK_PERIOD};
 
@@ -61,7 +61,7 @@ fn is_overdue(seen: &Observed, settings: &Settings) -> bool {
 
 fn is_successor_late(seen: &Observed, settings: &Settings) -> bool {
     // One spare may fail, and the next one must still have its chance.
-    seen.age(seen.heal.since.departure.began) >= (settings.healing.drain + settings.healing.patience) * 2
+    seen.age(seen.heal.since.departure.began_at) >= (settings.healing.drain + settings.healing.patience) * 2
 }
 
 /// Whether this server or another one powers off, or has a termination notice from its cloud.
@@ -76,7 +76,7 @@ pub(super) fn is_any_server_ending(seen: &Observed) -> bool {
 fn describe_time_left(seen: &Observed) -> String {
     let left = seen.heal.since.departure.time_left(seen.now).unwrap_or_default();
     // Whole minutes, because each change of the text is gossiped.
-    span(left.saturating_sub(REMOVAL_RESERVE).as_secs().div_ceil(60) * 60)
+    format_duration(left.saturating_sub(REMOVAL_RESERVE).as_secs().div_ceil(60) * 60)
 }
 
 /// The other servers that serve and will stay.
@@ -154,7 +154,7 @@ pub(super) fn waits_for_successor(case: &Case<'_>) -> Option<RuleResult> {
 fn report_failed_successor(case: &Case<'_>, reason: &str) -> Option<Why> {
     let Case { seen, settings, .. } = *case;
     let timer = &seen.heal.since.departure;
-    let is_hopeless = find_successor(seen).is_none() && seen.age(timer.began) >= settings.healing.patience;
+    let is_hopeless = find_successor(seen).is_none() && seen.age(timer.began_at) >= settings.healing.patience;
     let has_failed = is_hopeless || is_successor_late(seen, settings);
     if !timer.is_held || !has_failed {
         return None;
@@ -179,13 +179,13 @@ fn expects_successor(case: &Case<'_>) -> bool {
         return false;
     }
 
-    let is_in_sight = timer.successor_seen.is_some_and(|at| seen.age(at) < SUCCESSOR_GRACE);
+    let is_in_sight = timer.successor_seen_at.is_some_and(|at| seen.age(at) < SUCCESSOR_GRACE);
     if is_overdue(seen, settings) {
         let has_time = timer.time_left(seen.now).is_some_and(|left| left > BACKUP_RESERVE);
         return is_in_sight && has_time && list_staying_servers(seen).next().is_none();
     }
 
-    let awaits_next_try = timer.failure_seen.is_some_and(|at| seen.age(at) < RELAUNCH_TIMEOUT);
+    let awaits_next_try = timer.unfit_successor_seen_at.is_some_and(|at| seen.age(at) < RELAUNCH_TIMEOUT);
     let may_be_relaunched = awaits_next_try || find_failed_successor(seen).is_some();
     if timer.is_held && is_unattended(seen) && may_be_relaunched {
         return true;
@@ -193,7 +193,7 @@ fn expects_successor(case: &Case<'_>) -> bool {
 
     // A server that its group holds has the time to wait for a new machine to boot.
     let patience = if timer.deadline.is_some() { SUCCESSOR_GRACE } else { settings.healing.patience };
-    is_in_sight || (is_unattended(seen) && seen.age(timer.began) < patience)
+    is_in_sight || (is_unattended(seen) && seen.age(timer.began_at) < patience)
 }
 
 /// Whether the healer orders successors.

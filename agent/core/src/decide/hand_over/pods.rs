@@ -60,13 +60,14 @@ pub(in crate::decide) fn find_hold(seen: &Observed) -> Option<Why> {
     }
 
     let consequence = format!("it waits for up to {}", describe_time_left(seen));
-    find_blocked_pods(seen).or_else(|| features::object_to_end(seen, &consequence).map(Objection::into_why))
+    find_blocked_pods(seen)
+        .or_else(|| features::object_to_termination(seen, &consequence).map(Objection::into_why))
 }
 
 fn find_blocked_pods(seen: &Observed) -> Option<Why> {
     let time_left_text = describe_time_left(seen);
     if let Some(Objection::HasData(why)) =
-        features::object_to_end(seen, &format!("it waits for up to {time_left_text}"))
+        features::object_to_termination(seen, &format!("it waits for up to {time_left_text}"))
     {
         return Some(why);
     }
@@ -78,8 +79,8 @@ fn find_blocked_pods(seen: &Observed) -> Option<Why> {
         return Some(Why::new(Rule::LeavingWaits, cause, format!("{cause}. It retries for up to 10 min")));
     }
 
-    let cause = &seen.heal.held.get(&seen.node.name)?.cause;
-    if seen.age(seen.heal.since.departure.began) < OPERATOR_ALERT_DELAY {
+    let cause = &seen.heal.held_drains.get(&seen.node.name)?.cause;
+    if seen.age(seen.heal.since.departure.began_at) < OPERATOR_ALERT_DELAY {
         return Some(Why::new(
             Rule::LeavingWaits,
             cause.clone(),

@@ -24,12 +24,12 @@ impl DepartureTimer {
             return;
         }
 
-        self.began.get_or_insert(seen.now);
+        self.began_at.get_or_insert(seen.now);
         if find_successor(seen).is_some() {
-            self.successor_seen = Some(seen.now);
+            self.successor_seen_at = Some(seen.now);
         }
         if find_failed_successor(seen).is_some_and(|claim| !claim.eligible || claim.unusable.is_some()) {
-            self.failure_seen = Some(seen.now);
+            self.unfit_successor_seen_at = Some(seen.now);
         }
 
         let announced_deadline = find_time_limit(seen, requests).map(|period| seen.now + period);
@@ -39,7 +39,7 @@ impl DepartureTimer {
     }
 
     pub(super) fn time_left(&self, now: Instant) -> Option<Duration> {
-        let end_of_hook = if self.is_held { self.began.map(|began| began + HOOK_PERIOD) } else { None };
+        let end_of_hook = if self.is_held { self.began_at.map(|began| began + HOOK_PERIOD) } else { None };
 
         self.deadline.or(end_of_hook).map(|at| at - now)
     }

@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
-use super::healer::{Healer, SETTLE_PERIOD, is_stuck};
-use super::own::of_old_name;
+use super::healer::{Healer, SETTLE_PERIOD, is_deletion_stuck};
+use super::own::report_node_of_old_name;
 use super::quorum::{self, MemberChange};
 use super::remedy::{Advice, Loss, Remedy};
-use super::shape::{surplus, vacancy};
+use super::shape::{fill_vacancy, handle_surplus};
 use super::succession::order_successor;
-use super::verdict::{Judged, SPLIT_DELAY, Verdict};
+use super::verdict::{JudgedServer, SPLIT_DELAY, Verdict};
 use super::{NodeSeen, Order, volumes};
 use crate::config::HealingMode;
 use crate::decide::admission::{operation_of_remedy, waits};
@@ -48,18 +48,18 @@ const HEALING_RULES: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
 ];
 
 /// Adds the cluster's faults and one remedy to the plan of the server that holds the Lease.
-pub(in crate::decide) fn heals(case: &Case<'_>, plan: &mut Plan) {
+pub(in crate::decide) fn plan_healing(case: &Case<'_>, plan: &mut Plan) {
     let Case { seen, settings, certificate, .. } = *case;
     let is_idle = settings.healing.mode == HealingMode::Off
         && !seen.heal.listed_nodes().any(|node| is_rejoining(seen, node));
-    if is_idle || !seen.heal.is_mine(seen.now) {
+    if is_idle || !seen.heal.holds_healer_lease(seen.now) {
         return;
     }
     if let Some(why) = take_over::holds_members(seen) {
         return plan.why.push(why);
     }
     let (Known::Yes(members), Known::Yes(nodes)) = (&seen.k3s.members, &seen.heal.nodes) else { return };
-    plan.why.extend(nodes.iter().filter_map(|node| of_old_name(seen, node)));
+    plan.why.extend(nodes.iter().filter_map(|node| report_node_of_old_name(seen, node)));
     let Some(judged) = &seen.heal.judged else { return };
     let advice = choose(&Healer { seen, settings, certificate, members, judged });
     // A fault of the cluster does not block this node, so its own reason comes first.
@@ -81,9 +81,10 @@ fn is_rejoining(seen: &Observed, node: &NodeSeen) -> bool {
 
 /// With healing off, a member is removed only at the request of its own machine.
 fn let_rejoin(healer: &Healer<'_>) -> Option<Advice> {
-    let is_asking =
-        |server: &&Judged| healer.node(&server.name).is_some_and(|node| is_rejoining(healer.seen, node));
-    let asking: Vec<Judged> = healer.judged.iter().filter(is_asking).cloned().collect();
+    let is_asking = |server: &&JudgedServer| {
+        healer.node(&server.name).is_some_and(|node| is_rejoining(healer.seen, node))
+    };
+    let asking: Vec<JudgedServer> = healer.judged.iter().filter(is_asking).cloned().collect();
 
     wait_for_members_to_agree(healer)
         .or_else(|| wait_for_removal(healer))
@@ -96,7 +97,7 @@ fn choose(healer: &Healer<'_>) -> Advice {
         return apply_admission(healer, let_rejoin(healer).unwrap_or_default());
     }
 
-    let advice = HEALING_RULES.iter().find_map(|rule| rule(healer)).unwrap_or_else(|| vacancy(healer));
+    let advice = HEALING_RULES.iter().find_map(|rule| rule(healer)).unwrap_or_else(|| fill_vacancy(healer));
     let advice = apply_admission(healer, advice);
     // The reason for a drain may be gone when it finishes. Do not leave the machine cordoned.
     let drained = healer.seen.heal.drained.as_deref().and_then(|name| healer.node(name));
@@ -166,7 +167,7 @@ fn wait_for_drain(healer: &Healer<'_>) -> Option<Advice> {
 fn wait_for_members_to_agree(healer: &Healer<'_>) -> Option<Advice> {
     let stranger = healer.judged.iter().find(|server| server.verdict == Verdict::Stranger)?;
     let detail = format!("{} reports that it votes, and this server's etcd does not list it", stranger.name);
-    if healer.age(stranger) >= SPLIT_DELAY {
+    if healer.verdict_age(stranger) >= SPLIT_DELAY {
         let next =
             "there may be two clusters: nothing is changed until an operator has compared their members";
         return Some(Advice::wait(Why::new(Rule::MembersSplit, detail, next)));
@@ -178,12 +179,14 @@ fn wait_for_members_to_agree(healer: &Healer<'_>) -> Option<Advice> {
 fn list_removals<'a>(healer: &Healer<'a>) -> impl Iterator<Item = &'a NodeSeen> {
     let Healer { seen, members, .. } = *healer;
 
-    seen.heal.listed_nodes().filter(move |node| node.deleting && quorum::may_go(members, &node.name))
+    seen.heal
+        .listed_nodes()
+        .filter(move |node| node.deleting && quorum::deletion_removes_member(members, &node.name))
 }
 
 /// The Node whose deletion keeps this lost server in the cluster. Both removals together could leave one copy
 /// of the data, and a server that is only silent may return.
-fn find_blocking_removal<'a>(healer: &Healer<'a>, lost_server: &Judged) -> Option<&'a str> {
+fn find_blocking_removal<'a>(healer: &Healer<'a>, lost_server: &JudgedServer) -> Option<&'a str> {
     if lost_server.evidence.terminated.is_some() {
         return None;
     }
@@ -194,7 +197,7 @@ fn find_blocking_removal<'a>(healer: &Healer<'a>, lost_server: &Judged) -> Optio
 }
 
 fn wait_for_removal(healer: &Healer<'_>) -> Option<Advice> {
-    let node = list_removals(healer).find(|node| !is_stuck(healer, node))?;
+    let node = list_removals(healer).find(|node| !is_deletion_stuck(healer, node))?;
     let detail = format!("{} is being removed", node.name);
     Some(Advice::wait(Why::new(Rule::Removing, detail, "k3s removes its member, then its Node")))
 }
@@ -207,7 +210,7 @@ fn report_stuck_removal(healer: &Healer<'_>) -> Option<Advice> {
     let next = format!("look for the finalizer that blocks it: kubectl get node {name} -o yaml");
 
     let is_vacant = healer.voters() < healer.wanted_servers();
-    let mut advice = if is_vacant { vacancy(healer) } else { Advice::default() };
+    let mut advice = if is_vacant { fill_vacancy(healer) } else { Advice::default() };
     advice.why.push(Why::new(Rule::Removing, detail, next));
     Some(advice)
 }
@@ -234,15 +237,15 @@ fn demote_surplus_server(healer: &Healer<'_>) -> Option<Advice> {
     let staying =
         quorum::voters(healer.members).filter(|member| healer.find_departure(&member.node).is_none());
 
-    (staying.count() > healer.wanted_servers()).then(|| surplus(healer))
+    (staying.count() > healer.wanted_servers()).then(|| handle_surplus(healer))
 }
 
 /// Whether this verdict leads to a removal.
-fn is_lost(healer: &Healer<'_>, server: &Judged) -> bool {
+fn is_lost(healer: &Healer<'_>, server: &JudgedServer) -> bool {
     match server.verdict {
-        Verdict::Dead => healer.age(server) >= healer.settings.healing.grace.max(SETTLE_PERIOD),
-        Verdict::Failing => healer.age(server) >= damage::time_to_serve(healer.seen, healer.settings),
-        Verdict::Gone => healer.age(server) >= SETTLE_PERIOD,
+        Verdict::Dead => healer.verdict_age(server) >= healer.settings.healing.grace.max(SETTLE_PERIOD),
+        Verdict::Failing => healer.verdict_age(server) >= damage::time_to_serve(healer.seen, healer.settings),
+        Verdict::Gone => healer.verdict_age(server) >= SETTLE_PERIOD,
         _ => false,
     }
 }
@@ -262,8 +265,8 @@ fn follow_up_orders(healer: &Healer<'_>) -> Option<Advice> {
             let why = Why::new(Rule::SpareFailed, detail, "another machine is tried");
             return Some(Advice::act(why, Remedy::Withdraw { name: node.name.clone() }));
         }
-        let waited = healer.waited(&node.name);
-        let listed = quorum::lists(healer.members, &node.name);
+        let waited = healer.joining_for(&node.name);
+        let listed = quorum::has_member(healer.members, &node.name);
         // A machine that died while joining blocks all others, and so does a voter that never becomes Ready.
         // etcd removes a slow learner itself.
         let dead = healer.judged.iter().any(|server| server.name == node.name && is_lost(healer, server));
@@ -308,7 +311,7 @@ fn remove_lost_server(healer: &Healer<'_>) -> Option<Advice> {
     // Each server has its own reason, and any of them may need a person.
     let mut waiting = Vec::new();
     for server in healer.judged {
-        let (age, name) = (healer.age(server), &server.name);
+        let (age, name) = (healer.verdict_age(server), &server.name);
         let what = match server.verdict {
             Verdict::Gone => "has been gone",
             Verdict::Dead => "has been silent and not Ready",
@@ -326,7 +329,7 @@ fn remove_lost_server(healer: &Healer<'_>) -> Option<Advice> {
         let replaceable = healer.voters() > healer.wanted_servers()
             || wants_to_rejoin
             || (has_spare && !healer.seen.condition.are_orders_ignored)
-            || !healer.coming(|peer| peer.live).is_empty();
+            || !healer.joining_servers(|peer| peer.live).is_empty();
         if !is_lost(healer, server) {
             let next = if !has_spare && !replaceable {
                 "it remains a member, because no machine can take its place. For the cause, run there: muster why".to_owned()
@@ -336,7 +339,7 @@ fn remove_lost_server(healer: &Healer<'_>) -> Option<Advice> {
             } else {
                 format!("replaced after {} s without a sign of life", healer.settings.healing.grace.as_secs())
             };
-            let next = pause::holds(healer.seen).unwrap_or(next.into());
+            let next = pause::advise_if_paused(healer.seen).unwrap_or(next.into());
             waiting.push(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
             continue;
         }
@@ -384,7 +387,7 @@ fn waits_to_rejoin(claim: &Claim) -> bool {
 
 /// The remedy that removes a lost server, or why it stays for now. It loses only its member: its Node has the
 /// pods, and the labels and taints that people have set.
-fn plan_removal(healer: &Healer<'_>, server: &Judged, diagnosis: String) -> Result<Advice, Why> {
+fn plan_removal(healer: &Healer<'_>, server: &JudgedServer, diagnosis: String) -> Result<Advice, Why> {
     let node = healer.node(&server.name);
     let intact_node = node.filter(|node| !node.deleting);
     if let Some(node) = intact_node.filter(|node| is_node_in_the_way(healer, server, node)) {
@@ -425,7 +428,7 @@ fn plan_removal(healer: &Healer<'_>, server: &Judged, diagnosis: String) -> Resu
 
 /// Whether the Node must be deleted with the member: either etcd has no address for the member, or another machine
 /// waits for the name, and would take over the Node and start its pods.
-fn is_node_in_the_way(healer: &Healer<'_>, server: &Judged, node: &NodeSeen) -> bool {
+fn is_node_in_the_way(healer: &Healer<'_>, server: &JudgedServer, node: &NodeSeen) -> bool {
     let wants_its_name = |claim: &Claim| {
         let is_its_own = node.belongs_to(&claim.owner) || node.is_kept_for(claim);
         claim.name == node.name && claim.asks() == Some(Ask::Name) && !is_its_own
@@ -436,16 +439,16 @@ fn is_node_in_the_way(healer: &Healer<'_>, server: &Judged, node: &NodeSeen) -> 
 
 fn plan_removal_with_node(
     healer: &Healer<'_>,
-    server: &Judged,
+    server: &JudgedServer,
     node: &NodeSeen,
     diagnosis: String,
 ) -> Result<Advice, Why> {
     let name = &server.name;
-    if volumes::keeps(&healer.seen.heal, node, healer.age(server)) {
+    if volumes::awaits_volume_release(&healer.seen.heal, node, healer.verdict_age(server)) {
         let next = "its volumes are freed first; then it is replaced";
         return Err(Why::new(Rule::VolumesFreed, diagnosis, next));
     }
-    if !node.is_left_behind() {
+    if !node.is_kubelet_silent() {
         let next = "it is replaced once Kubernetes has noticed that its kubelet is silent";
         return Err(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
     }

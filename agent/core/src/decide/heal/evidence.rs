@@ -62,7 +62,7 @@ pub enum Verdict {
 
 /// A server with its verdict.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Judged {
+pub struct JudgedServer {
     pub name: String,
     /// Its address, as far as known.
     pub address: Option<IpAddr>,
@@ -74,7 +74,7 @@ pub struct Judged {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Evidence {
     /// Whether its machine is live in gossip; `None` if it was never seen.
-    pub gossip: Option<bool>,
+    pub is_live_in_gossip: Option<bool>,
     /// The report of its own Muster, if that is live.
     pub report: Option<OwnReport>,
     /// The probe's result, if it was probed.

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::quorum::lists;
+use super::quorum::has_member;
 use super::volumes::VOLUME_RELEASE_TIMEOUT;
 use super::{GoneProof, HealSeen, NodeSeen, Remedy};
 use crate::decide::loss;
@@ -13,7 +13,7 @@ use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::{Claim, Peer, Role};
 use crate::ledger::Data;
-use crate::types::{Instance, Phase, Rule, Why, span};
+use crate::types::{Instance, Phase, Rule, Why, format_duration};
 
 /// Limits look-ups during an outage, because hundreds of agents would use up the rate limit of the cloud's API.
 const MAX_ASKING_PEERS: usize = 20;
@@ -31,11 +31,11 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
     let mut wanted = BTreeSet::new();
 
     if seen.record.is_member_server() {
-        let is_healer = heal.is_mine(seen.now);
+        let is_healer = heal.holds_healer_lease(seen.now);
         let silent = seen.claims().filter(|(claim, live)| !live && (is_healer || claim.role == Role::Server));
         wanted.extend(silent.filter_map(|(claim, _)| claim.instance.clone()));
 
-        let nodes = heal.listed_nodes().filter(|node| node.is_left_behind()).chain(heal.silent_nodes());
+        let nodes = heal.listed_nodes().filter(|node| node.is_kubelet_silent()).chain(heal.silent_nodes());
         wanted.extend(nodes.chain(heal.overdue_agents()).filter_map(|node| node.instance.clone()));
         wanted.extend(seen.condition.missed_instances.iter().cloned());
 
@@ -74,7 +74,7 @@ pub fn is_missed(heal: &HealSeen, peer: &Peer) -> bool {
 /// kubelet and its Muster must be silent, too, because its disk may be running in another instance.
 pub(super) fn mark_silent(seen: &Observed) -> Option<(Why, Remedy)> {
     let mut unnoticed =
-        seen.heal.overdue_agents().filter(|node| !node.is_left_behind() && !seen.has_live_machine(node));
+        seen.heal.overdue_agents().filter(|node| !node.is_kubelet_silent() && !seen.has_live_machine(node));
 
     unnoticed.find_map(|node| {
         let instance = node.instance.clone()?;
@@ -95,7 +95,7 @@ pub(super) fn delete_node(seen: &Observed, forget_after: Option<Duration>) -> Op
     let mut abandoned = seen.heal.listed_nodes().chain(seen.heal.silent_nodes()).filter(|node| {
         node.is_safe_to_delete()
             && !node.deleting
-            && !lists(members, &node.name)
+            && !has_member(members, &node.name)
             && !seen.has_live_machine(node)
     });
 
@@ -147,7 +147,7 @@ fn find_long_silence(seen: &Observed, node: &NodeSeen, limit: Duration) -> Optio
         return None;
     }
 
-    Some(format!("it has been silent for more than {}, and has no volume", span(limit.as_secs())))
+    Some(format!("it has been silent for more than {}, and has no volume", format_duration(limit.as_secs())))
 }
 
 #[cfg(test)]
@@ -173,7 +173,7 @@ mod tests {
 
         let heal = heal_of(&mut seen);
         heal.instances.own = Some(Instance::new("aws", "i-1"));
-        heal.instances.fates.insert(instance, fate);
+        heal.instances.statuses.insert(instance, fate);
         heal.since.freed.insert(node.uid.clone(), since);
         heal.since.abandoned.insert(node.uid.clone(), since);
         heal.nodes = Known::Yes(vec![node]);

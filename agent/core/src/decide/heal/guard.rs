@@ -53,7 +53,7 @@ impl Refusal {
     }
 }
 
-pub fn needed<'a, T>(fact: &'a Known<T>, what: &'static str) -> Result<&'a T, Refusal> {
+pub fn require_known<'a, T>(fact: &'a Known<T>, what: &'static str) -> Result<&'a T, Refusal> {
     match fact {
         Known::Yes(value) => Ok(value),
         Known::Absent => Err(Refusal::no(format!("there is no answer about {what}"))),
@@ -62,7 +62,7 @@ pub fn needed<'a, T>(fact: &'a Known<T>, what: &'static str) -> Result<&'a T, Re
 }
 
 /// The facts to fetch again before a remedy is carried out.
-pub fn asks(remedy: &Remedy) -> Vec<Question> {
+pub fn list_remedy_questions(remedy: &Remedy) -> Vec<Question> {
     match remedy {
         Remedy::Remove { address, .. } => {
             address.map(Question::Reach).into_iter().chain([Question::Quorum]).collect()
@@ -85,7 +85,7 @@ pub fn asks(remedy: &Remedy) -> Vec<Question> {
 }
 
 /// Checks whether this machine may carry out a remedy.
-pub fn holds(
+pub fn check_remedy(
     remedy: &Remedy,
     own_name: &str,
     is_healer: bool,
@@ -100,8 +100,8 @@ pub fn holds(
     if !is_own_departure && !is_healer {
         return Err(Refusal::no("another server holds the Lease, or nobody does"));
     }
-    let known_quorum = || needed(quorum, "the members of etcd");
-    let require_silence = |name: &str| match needed(reach, "whether it answers")? {
+    let known_quorum = || require_known(quorum, "the members of etcd");
+    let require_silence = |name: &str| match require_known(reach, "whether it answers")? {
         Reach::Serves | Reach::Answers => {
             Err(Refusal::no(format!("{name} answers again: nothing is removed")))
         }
@@ -115,7 +115,7 @@ pub fn holds(
             known_quorum()?.allows(&MemberChange::RemoveDead(name))
         }
         Remedy::RemoveMember { name, loss: Loss::Failing, .. } => {
-            if *needed(reach, "whether it serves")? == Reach::Serves {
+            if *require_known(reach, "whether it serves")? == Reach::Serves {
                 return Err(Refusal::no(format!("{name} serves again: nothing is removed")));
             }
             known_quorum()?.allows(&MemberChange::RemoveDead(name))
@@ -128,18 +128,19 @@ pub fn holds(
             known_quorum()?.allows(&MemberChange::RemoveLiving(name))
         }
         Remedy::Forget { name, .. } => {
-            if quorum::lists(&known_quorum()?.members, name) {
+            if quorum::has_member(&known_quorum()?.members, name) {
                 return Err(Refusal::no(format!("{name} is a member")));
             }
             Ok(())
         }
         Remedy::Free { name, uid, address, .. } => {
-            let node = needed(node, "its Node")?;
-            if node.uid != *uid || !node.is_left_behind() {
+            let node = require_known(node, "its Node")?;
+            if node.uid != *uid || !node.is_kubelet_silent() {
                 return Err(Refusal::no(format!("the kubelet of node {name} still reports")));
             }
             // A machine that refuses connections is up, and its pods may run.
-            let probe = if address.is_some() { Some(needed(reach, "whether it answers")?) } else { None };
+            let probe =
+                if address.is_some() { Some(require_known(reach, "whether it answers")?) } else { None };
             match probe {
                 None | Some(Reach::Silent) => Ok(()),
                 Some(Reach::Serves | Reach::Answers | Reach::Refuses) => Err(Refusal::no(format!(
@@ -229,7 +230,7 @@ mod tests {
             ("promotes, no Lease", promotes(), false, unread(), silent(), false),
         ];
         for (what, remedy, heals, quorum, reach, allowed) in rows {
-            let said = holds(&remedy, "a", heals, &quorum, &reach, &Known::Absent);
+            let said = check_remedy(&remedy, "a", heals, &quorum, &reach, &Known::Absent);
             assert_eq!(said.is_ok(), allowed, "{what}: {said:?}");
         }
     }
@@ -246,7 +247,7 @@ mod tests {
             |ready| Known::Yes(NodeSeen { ready: Known::Yes(ready), ..crate::decide::heal::tests::node(4) });
         let silent = || node(NodeReady::Unheard("NodeStatusUnknown".into()));
         let said = |address, heals, reach: Known<Reach>, node| {
-            holds(&frees(address), "a", heals, &Known::Absent, &reach, &node).is_ok()
+            check_remedy(&frees(address), "a", heals, &Known::Absent, &reach, &node).is_ok()
         };
         assert!(said(Some(4), true, Known::Yes(Reach::Silent), silent()));
         assert!(said(None, true, Known::Absent, silent()), "another machine has its address");
@@ -261,7 +262,7 @@ mod tests {
             "its kubelet speaks"
         );
         assert!(!said(Some(4), true, Known::Yes(Reach::Silent), Known::Absent));
-        let asked = asks(&frees(Some(4)));
+        let asked = list_remedy_questions(&frees(Some(4)));
         assert_eq!(asked, [Question::Reach([10, 0, 0, 4].into()), Question::Node("node4".into())]);
     }
 
@@ -273,8 +274,8 @@ mod tests {
 
     #[test]
     fn what_a_remedy_needs_it_asks_for() {
-        let asked = asks(&removes("c"));
+        let asked = list_remedy_questions(&removes("c"));
         assert_eq!(asked, [Question::Reach([10, 0, 0, 3].into()), Question::Quorum]);
-        assert_eq!(asks(&promotes()), []);
+        assert_eq!(list_remedy_questions(&promotes()), []);
     }
 }

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::NodeSeen;
-use super::quorum::{MemberChange, QuorumRefusal, allows, lists, voters};
-use super::verdict::{Judged, Verdict};
+use super::quorum::{MemberChange, QuorumRefusal, allows, has_member, voters};
+use super::verdict::{JudgedServer, Verdict};
 use crate::config::Settings;
 use crate::decide::count_wanted_servers;
 use crate::decide::hand_over::claim_departure;
@@ -34,12 +34,12 @@ pub(in crate::decide) struct Healer<'a> {
     /// The members, as the local etcd lists them.
     pub(in crate::decide) members: &'a [MemberSeen],
     /// The members' verdicts.
-    pub(in crate::decide) judged: &'a [Judged],
+    pub(in crate::decide) judged: &'a [JudgedServer],
 }
 
 impl Healer<'_> {
     /// How long a server has had its verdict.
-    pub(in crate::decide) fn age(&self, judged: &Judged) -> Duration {
+    pub(in crate::decide) fn verdict_age(&self, judged: &JudgedServer) -> Duration {
         if judged.verdict == Verdict::Failing {
             return self.seen.age(self.seen.heal.since.failing.get(&judged.name).copied());
         }
@@ -72,7 +72,7 @@ impl Healer<'_> {
 
     /// Checks that a majority of voters is live both before and after a change.
     pub(in crate::decide) fn allows(&self, change: &MemberChange<'_>) -> Result<(), QuorumRefusal> {
-        let mut alive = self.seen.alive(self.certificate);
+        let mut alive = self.seen.live_voter_names(self.certificate);
         for failing in self.judged.iter().filter(|server| server.verdict == Verdict::Failing) {
             alive.remove(&failing.name);
         }
@@ -104,7 +104,7 @@ impl Healer<'_> {
     }
 
     fn has_local_volumes(&self, name: &str) -> bool {
-        self.seen.condition.local_claims.as_ref().is_some_and(|by_node| by_node.contains_key(name))
+        self.seen.condition.local_pvcs.as_ref().is_some_and(|by_node| by_node.contains_key(name))
     }
 
     /// The number of live voters in each zone.
@@ -118,15 +118,15 @@ impl Healer<'_> {
     }
 
     /// Future servers that etcd does not list yet and that have not timed out.
-    pub(in crate::decide) fn coming(&self, is_present: impl Fn(&Peer) -> bool) -> Vec<&Claim> {
-        let is_late = |name: &str| self.waited(name) >= self.settings.healing.patience;
-        on_their_way(self.seen, self.certificate, self.members, is_present)
+    pub(in crate::decide) fn joining_servers(&self, is_present: impl Fn(&Peer) -> bool) -> Vec<&Claim> {
+        let is_late = |name: &str| self.joining_for(name) >= self.settings.healing.patience;
+        list_joining_servers(self.seen, self.certificate, self.members, is_present)
             .filter(|claim| claim.phase != Phase::Parked && !is_late(&claim.name))
             .collect()
     }
 
     /// How long a machine has been joining as a server.
-    pub(in crate::decide) fn waited(&self, name: &str) -> Duration {
+    pub(in crate::decide) fn joining_for(&self, name: &str) -> Duration {
         self.seen.age(self.seen.heal.since.joining.get(name).copied())
     }
 }
@@ -141,7 +141,7 @@ pub fn keeps_place(peer: &Peer, silent: &BTreeMap<NodeId, Instant>, now: Instant
 }
 
 /// Machines that are joining as servers, or about to, and that etcd does not list.
-pub fn on_their_way<'a>(
+pub fn list_joining_servers<'a>(
     seen: &'a Observed,
     certificate: &'a Certificate,
     members: &'a [MemberSeen],
@@ -152,13 +152,13 @@ pub fn on_their_way<'a>(
         .values()
         .filter(move |peer| is_present(peer))
         .map(|peer| &*peer.claim)
-        .filter(|claim| claim.is_of(&certificate.cluster_id))
+        .filter(|claim| claim.is_in_cluster(&certificate.cluster_id))
         .filter(|claim| is_to_be_a_server(claim, certificate))
         // A machine that is leaving does not count as joining.
-        .filter(move |claim| !claim.is_departing() && !lists(members, &claim.name))
+        .filter(move |claim| !claim.is_departing() && !has_member(members, &claim.name))
 }
 
 /// Whether a Node has been in deletion for so long that k3s may never remove its member.
-pub(super) fn is_stuck(healer: &Healer<'_>, node: &NodeSeen) -> bool {
+pub(super) fn is_deletion_stuck(healer: &Healer<'_>, node: &NodeSeen) -> bool {
     healer.seen.heal.deleting_for(node, healer.seen.now) >= REMOVAL_TIMEOUT
 }

@@ -15,13 +15,13 @@ pub struct HeldDrain {
     pub cause: String,
     pub at: Instant,
     /// How many attempts were given up before this one.
-    pub earlier: u32,
+    pub earlier_attempts: u32,
 }
 
 impl HeldDrain {
     /// The time until the next attempt; `None` once that is due.
-    pub fn wait(&self, now: Instant) -> Option<Duration> {
-        let pause = FIRST_PAUSE.saturating_mul(1 << self.earlier.min(8)).min(MAX_PAUSE);
+    pub fn time_until_retry(&self, now: Instant) -> Option<Duration> {
+        let pause = FIRST_PAUSE.saturating_mul(1 << self.earlier_attempts.min(8)).min(MAX_PAUSE);
         let retry_at = self.at + pause;
         (now < retry_at).then(|| retry_at - now)
     }

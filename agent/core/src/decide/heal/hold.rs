@@ -35,13 +35,13 @@ impl DrillTarget {
 
 /// The request that `muster drill` leaves for the agent. It applies to this boot only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
+pub struct DrillRequest {
     pub off: DrillTarget,
     /// End time, in milliseconds since boot.
     pub until_ms: u64,
 }
 
-impl Hold {
+impl DrillRequest {
     /// Creates a request for a drill that starts now.
     pub fn begin(off: DrillTarget, now: Instant, duration: Duration) -> Self {
         Self { off, until_ms: (now + duration).since_origin().as_millis() as u64 }
@@ -73,9 +73,9 @@ mod tests {
 
     #[test]
     fn a_drill_ends_by_itself_and_what_cannot_be_read_is_none() {
-        let text = |hold: &Hold| Known::Yes(serde_json::to_string(hold).unwrap());
-        let hold = Hold::begin(DrillTarget::K3s, at(1_000), seconds(60));
-        let read = |text: &Known<String>, now| Hold::read(text, at(now), seconds(300));
+        let text = |hold: &DrillRequest| Known::Yes(serde_json::to_string(hold).unwrap());
+        let hold = DrillRequest::begin(DrillTarget::K3s, at(1_000), seconds(60));
+        let read = |text: &Known<String>, now| DrillRequest::read(text, at(now), seconds(300));
         assert_eq!(read(&text(&hold), 1_000), Some(hold));
         assert_eq!(read(&text(&hold), 1_059), Some(hold));
         assert_eq!(read(&text(&hold), 1_060), None, "it is over");
@@ -97,9 +97,9 @@ mod tests {
             (DrillTarget::Address, 5, 60),
         ] {
             assert_eq!(off.longest(seconds(grace)), seconds(longest));
-            let long = Hold::begin(off, at(0), seconds(longest + 1));
+            let long = DrillRequest::begin(off, at(0), seconds(longest + 1));
             let text = Known::Yes(serde_json::to_string(&long).unwrap());
-            assert_eq!(Hold::read(&text, at(0), seconds(grace)), None, "{off:?} {grace}");
+            assert_eq!(DrillRequest::read(&text, at(0), seconds(grace)), None, "{off:?} {grace}");
         }
     }
 }

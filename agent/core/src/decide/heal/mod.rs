@@ -33,17 +33,19 @@ mod verdict;
 mod volumes;
 
 pub use census::Census;
-pub(super) use choose::heals;
+pub(super) use choose::plan_healing;
 pub(super) use gone::record_instance;
 pub use gone::{instances_to_look_up, is_missed};
 pub use healer::REMOVAL_TIMEOUT;
-pub(super) use healer::{keeps_place, on_their_way};
+pub(super) use healer::{keeps_place, list_joining_servers};
 pub use held_drain::HeldDrain;
-pub use hold::{DrillTarget, Hold};
-pub(super) use nodeless::{NODELESS_ALONE, registers};
+pub use hold::{DrillRequest, DrillTarget};
+pub(super) use nodeless::{NODELESS_OUTAGE_DELAY, restart_if_node_deleted};
 #[cfg(test)]
 pub(super) use own::tests;
-pub(super) use own::{frees, is_one_server_too_many, marks, voters_changed, was_promoted};
+pub(super) use own::{
+    clean_up_gone_machines, is_one_server_too_many, mark_own_node, voters_changed, was_promoted,
+};
 pub use proof::GoneProof;
 pub use quorum::VACANCY_DELAY;
 pub(super) use quorum_lost::{quorum_lost, servers_lost};
@@ -54,5 +56,5 @@ pub use seen::{
 };
 pub(super) use shape::is_spare_needed;
 pub(super) use split::split;
-pub use verdict::{Evidence, Judged, Membership, OwnServer, SPLIT_DELAY, Verdict, judge, strangers};
-pub use volumes::{ended, hold_volumes};
+pub use verdict::{Evidence, JudgedServer, Membership, OwnServer, SPLIT_DELAY, Verdict, judge, strangers};
+pub use volumes::{list_servers_holding_volumes, list_terminated_names};

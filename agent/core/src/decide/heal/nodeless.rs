@@ -10,14 +10,19 @@ use crate::types::{Rule, Why};
 
 /// How long a server that the quorum needs may lack its Node before k3s is restarted. After that, a few seconds of
 /// outage are the lesser harm.
-pub(in crate::decide) const NODELESS_ALONE: Duration = Duration::from_secs(300);
+pub(in crate::decide) const NODELESS_OUTAGE_DELAY: Duration = Duration::from_secs(300);
 /// How long a machine's own Node must be gone before its k3s is restarted: longer than a start takes.
 const RESTART_DELAY: Duration = Duration::from_secs(60);
 /// The wait after a restart that did not bring the Node back, and the time that a first start may take.
 const LONG_RESTART_DELAY: Duration = Duration::from_secs(600);
 
 /// Restarts k3s after its Node was deleted, because a kubelet registers only at its start.
-pub(in crate::decide) fn registers(seen: &Observed, role: Role, certificate: &Certificate, plan: &mut Plan) {
+pub(in crate::decide) fn restart_if_node_deleted(
+    seen: &Observed,
+    role: Role,
+    certificate: &Certificate,
+    plan: &mut Plan,
+) {
     let Some(since) = seen.heal.since.nodeless else { return };
     if role == Role::Server && !seen.k3s.serves() {
         return;
@@ -29,7 +34,7 @@ pub(in crate::decide) fn registers(seen: &Observed, role: Role, certificate: &Ce
     } else if can_restart_safely {
         RESTART_DELAY
     } else {
-        NODELESS_ALONE
+        NODELESS_OUTAGE_DELAY
     };
     let missing_for = seen.age(since);
     // A starting k3s looks the same, and a first start may take minutes.
@@ -37,7 +42,7 @@ pub(in crate::decide) fn registers(seen: &Observed, role: Role, certificate: &Ce
     if missing_for < report_after {
         return;
     }
-    let may_retry = seen.heal.restart.restarted.is_none_or(|at| seen.age(at) >= LONG_RESTART_DELAY);
+    let may_retry = seen.heal.restart.restarted_at.is_none_or(|at| seen.age(at) >= LONG_RESTART_DELAY);
     let detail = format!(
         "this machine has had no Node for {} s, and k3s registers one only at its start",
         missing_for.as_secs()

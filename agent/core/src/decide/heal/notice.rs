@@ -19,7 +19,7 @@ pub fn follow(
     cluster: &ClusterId,
     peers: &BTreeMap<NodeId, Peer>,
 ) -> Result<(), Why> {
-    let live = || peers.values().filter(|peer| peer.live && peer.claim.is_of(cluster));
+    let live = || peers.values().filter(|peer| peer.live && peer.claim.is_in_cluster(cluster));
     let all = 1 + live().count();
     let notified = 1 + live().filter(|peer| peer.claim.ending).count();
     if notified > all.div_ceil(2) {

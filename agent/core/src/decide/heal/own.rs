@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::healer::SETTLE_PERIOD;
-use super::quorum::{lists, voters};
+use super::quorum::{has_member, voters};
 use super::{NodeSeen, Order, gone, volumes};
 use crate::config::{HealingMode, Settings};
 use crate::decide::count_wanted_servers;
@@ -30,12 +30,12 @@ pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<RuleResult> {
     if staying >= count_wanted_servers(seen, settings) {
         return None;
     }
-    if let Some(why) = give_up::unfit(seen) {
+    if let Some(why) = give_up::find_server_obstacle(seen) {
         let detail = format!("this machine was told to become a server, and cannot be one: {}", why.detail);
         let why = Why::new(Rule::HostUnfitForServer, detail, "another machine is tried soon");
         return RuleResult::plan(waits(Phase::Serving, why, STEADY_TICK));
     }
-    let server = seen.target(certificate)?;
+    let server = seen.find_join_server(certificate)?;
     let next = seen.record.with_data(Data::joining(Role::Server, certificate));
     let detail = format!("this machine was told to become a server; it joins through {}", server.name);
     let why = Why::new(Rule::Promoted, detail, "k3s changes its role on this machine");
@@ -55,7 +55,7 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<RuleR
     let members = seen.members.yes()?;
     let voters = voters(members).filter(|member| !frees_its_place(case, &member.node)).count();
     let wanted = count_wanted_servers(seen, settings);
-    if voters < wanted || lists(members, &seen.node.name) {
+    if voters < wanted || has_member(members, &seen.node.name) {
         return None;
     }
     let reason = format!("there are {voters} of {wanted} servers without this one");
@@ -87,8 +87,8 @@ pub(in crate::decide) fn voters_changed(seen: &Observed) -> Option<BTreeMap<Stri
 }
 
 /// Reports a leftover Node whose machine is live under another name, as Muster 0.1.0 left after a host's rename.
-pub(super) fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
-    if !node.is_left_behind() {
+pub(super) fn report_node_of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
+    if !node.is_kubelet_silent() {
         return None;
     }
     let identity = node.identity.as_deref()?;
@@ -105,9 +105,9 @@ pub(super) fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
 
 /// Frees the volumes of machines that are permanently gone, and deletes their Nodes. This changes no member, so
 /// it neither waits for other remedies nor blocks them.
-pub(in crate::decide) fn frees(seen: &Observed, settings: &Settings) -> Option<(Why, Act)> {
-    let may_be_two_clusters = !seen.heal.since.strangers.is_empty();
-    if !seen.heal.is_mine(seen.now) || may_be_two_clusters {
+pub(in crate::decide) fn clean_up_gone_machines(seen: &Observed, settings: &Settings) -> Option<(Why, Act)> {
+    let may_be_two_clusters = !seen.heal.since.unlisted_voters.is_empty();
+    if !seen.heal.holds_healer_lease(seen.now) || may_be_two_clusters {
         return None;
     }
     let is_healing_on = settings.healing.mode != HealingMode::Off && !seen.is_paused();
@@ -119,7 +119,7 @@ pub(in crate::decide) fn frees(seen: &Observed, settings: &Settings) -> Option<(
 
 /// Writes this server's identity on its Node, unless it is already there. With an external database, the
 /// identity also makes a removed server a member again, if no other machine has taken its place.
-pub(in crate::decide) fn marks(seen: &Observed) -> Option<Act> {
+pub(in crate::decide) fn mark_own_node(seen: &Observed) -> Option<Act> {
     let due = match &seen.heal.own.marked {
         Known::Yes(id) => *id != seen.node.id || seen.age(seen.heal.since.nodeless) >= SETTLE_PERIOD,
         Known::Absent => seen.k3s.serves(),

@@ -45,7 +45,7 @@ pub fn majority(voters: usize) -> usize {
 }
 
 /// The servers needed: a majority, or one with an external database.
-pub fn needed(members: &[MemberSeen], voters: usize) -> usize {
+pub fn servers_needed(members: &[MemberSeen], voters: usize) -> usize {
     match Datastore::of(members) {
         Datastore::Etcd => majority(voters),
         Datastore::Database => voters.min(1),
@@ -57,7 +57,7 @@ pub fn voters(members: &[MemberSeen]) -> impl Iterator<Item = &MemberSeen> {
 }
 
 /// Whether there is a member of this name, with or without a vote.
-pub fn lists(members: &[MemberSeen], name: &str) -> bool {
+pub fn has_member(members: &[MemberSeen], name: &str) -> bool {
     members.iter().any(|member| member.node == name)
 }
 
@@ -81,7 +81,7 @@ pub fn allows(
     }
     let voters: BTreeSet<&str> = voters(members).map(|member| member.node.as_str()).collect();
     let alive_now = voters.iter().filter(|voter| alive.contains(**voter)).count();
-    if alive_now < needed(members, voters.len()) {
+    if alive_now < servers_needed(members, voters.len()) {
         return Err(QuorumRefusal::NoMajorityNow { alive: alive_now, voters: voters.len() });
     }
     if matches!(change, MemberChange::RemoveDead(_)) && alive.contains(name) {
@@ -96,7 +96,7 @@ pub fn allows(
     }
     let alive_after = alive_now - usize::from(alive.contains(name));
     let voters_after = voters.len() - 1;
-    if alive_after < needed(members, voters_after) {
+    if alive_after < servers_needed(members, voters_after) {
         return Err(QuorumRefusal::NoMajorityAfter { alive: alive_after, voters: voters_after });
     }
     Ok(())
@@ -104,9 +104,9 @@ pub fn allows(
 
 /// Whether deleting a Node removes its member now. etcd keeps its last voter, so k3s removes that one only
 /// after another votes.
-pub fn may_go(members: &[MemberSeen], name: &str) -> bool {
+pub fn deletion_removes_member(members: &[MemberSeen], name: &str) -> bool {
     let has_other_voter = voters(members).any(|member| member.node != name);
-    has_other_voter && lists(members, name)
+    has_other_voter && has_member(members, name)
 }
 
 /// Whether the API is down while one of so many servers restarts.

@@ -36,7 +36,7 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
         voters.len(),
         missing.join("; ")
     );
-    let no_votes = seen.live().map(|claim| claim.no_vote).chain([seen.no_vote(&seen.record)]);
+    let no_votes = seen.live().map(|claim| claim.no_vote).chain([seen.find_vote_obstacle(&seen.record)]);
     let damaged_count = no_votes.filter(|cause| *cause == Some(NoVote::Damaged)).count();
     if damaged_count + needed > voters.len() {
         let next = "too few have whole data. On a server that has it: muster recover. Muster changes nothing by itself";
@@ -53,7 +53,7 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
 /// Why the voter of this name and address cannot help to make a quorum; none if it can.
 fn explain_absence(seen: &Observed, name: &str, address: IpAddr) -> Option<String> {
     // For each live server of this name: its address, and why it cannot vote, if it cannot.
-    let own = (name == seen.node.name).then(|| (seen.node.address, seen.no_vote(&seen.record)));
+    let own = (name == seen.node.name).then(|| (seen.node.address, seen.find_vote_obstacle(&seen.record)));
     let others = seen.live().filter(|claim| claim.name == name && claim.role == Role::Server);
     let live: Vec<_> = own.into_iter().chain(others.map(|claim| (claim.address, claim.no_vote))).collect();
     if live.contains(&(address, None)) {

@@ -95,14 +95,14 @@ impl NodeSeen {
 
     /// Whether Kubernetes has lost contact with its kubelet. A Node that is merely not Ready may have just
     /// been registered by the name's new owner.
-    pub fn is_left_behind(&self) -> bool {
+    pub fn is_kubelet_silent(&self) -> bool {
         matches!(self.ready, Known::Yes(NodeReady::Unheard(_)))
     }
 
     /// The condition for every deletion that rests on a machine's silence. Kubernetes starts the pods of a
     /// deleted Node elsewhere, while a machine that is only cut off keeps writing to its volumes.
     pub fn is_safe_to_delete(&self) -> bool {
-        self.is_left_behind() && (!self.held.volumes || self.held.freed)
+        self.is_kubelet_silent() && (!self.held.volumes || self.held.freed)
     }
 
     /// Whether this machine has served under the Node's name.
@@ -119,19 +119,19 @@ impl NodeSeen {
             matches!(claim.role, Role::Undecided | Role::Agent) || claim.asks() == Some(Ask::Name);
         let has_given_up = self.belongs_to(&claim.owner) && has_no_data;
         let ran_as_agent =
-            matches!(claim.role, Role::Server | Role::Agent) && self.is_an_agents_at(claim.address);
+            matches!(claim.role, Role::Server | Role::Agent) && self.is_agent_node_at(claim.address);
 
         self.name == claim.name && (has_given_up || ran_as_agent)
     }
 
     /// Whether no server has ever run under this Node. An etcd member of its name then belongs to an earlier
     /// machine.
-    pub fn is_an_agents(&self) -> bool {
+    pub fn is_agent_node(&self) -> bool {
         !self.server && self.identity.is_none()
     }
 
-    pub fn is_an_agents_at(&self, address: IpAddr) -> bool {
-        self.is_an_agents() && self.addresses.contains(&address)
+    pub fn is_agent_node_at(&self, address: IpAddr) -> bool {
+        self.is_agent_node() && self.addresses.contains(&address)
     }
 }
 
@@ -202,17 +202,17 @@ pub struct HealSeen {
     /// The result of a direct probe of each member.
     pub reach: BTreeMap<IpAddr, Reach>,
     /// Addresses that live machines claim and do not send from. Anyone with the token could forge such a claim.
-    pub mute: BTreeSet<IpAddr>,
+    pub unproven_addresses: BTreeSet<IpAddr>,
     /// Addresses of destroyed machines, with the source of each report.
     pub terminated: BTreeMap<IpAddr, String>,
     pub draining: Option<String>,
     /// The last machine that this process has drained.
     pub drained: Option<String>,
     /// The machines whose last drain, for a reboot or for leaving, was blocked by pods, by name.
-    pub held: BTreeMap<String, super::HeldDrain>,
+    pub held_drains: BTreeMap<String, super::HeldDrain>,
     pub since: Since,
     /// The verdict on each server; none while the members or the Nodes cannot be read.
-    pub judged: Option<Vec<super::Judged>>,
+    pub judged: Option<Vec<super::JudgedServer>>,
     pub pause: Option<PauseSeen>,
     /// The wall clock, in seconds since 1970. It is used for example to end a pause, and to display ages.
     pub now_unix: i64,
@@ -252,11 +252,11 @@ pub struct Requests {
     /// A cloud's termination notice for this machine; `None` if the configuration ignores notices.
     pub notice: Option<String>,
     /// Why that notice is not followed.
-    pub stays: Option<Why>,
+    pub notice_ignored_because: Option<Why>,
     pub recover: Option<RecoverRequest>,
     /// An operator's request to give up this machine's cluster, and to join another one.
     pub fold: Option<FoldRequest>,
-    pub drill: Option<super::Hold>,
+    pub drill: Option<super::DrillRequest>,
     /// A request to recover or fold that cannot be read, and is not carried out.
     pub unread: Option<Why>,
     pub unread_leave: Option<Why>,
@@ -299,13 +299,13 @@ impl HealSeen {
     }
 
     /// Whether this node may act as the healer now.
-    pub fn is_mine(&self, now: Instant) -> bool {
+    pub fn holds_healer_lease(&self, now: Instant) -> bool {
         self.lease.yes().and_then(|holder| holder.until).is_some_and(|until| now < until)
     }
 
     /// Whether this node may still act on a decision made from these facts. `lease` is the current Lease: it
     /// must be this node's, and no other node may have held it in between.
-    pub fn is_still_mine(&self, lease: &Known<Holder>, now: Instant) -> bool {
+    pub fn still_holds_healer_lease(&self, lease: &Known<Holder>, now: Instant) -> bool {
         let until = |lease: &Known<Holder>| lease.yes().and_then(|holder| holder.until);
         // No other node can take the Lease before it expires, which is later than this node's right to act ends.
         let unbroken =
@@ -337,12 +337,21 @@ mod tests {
             Known::Yes(Holder { id: "a".to_owned(), until: at.map(|at| s(at) + AUTHORITY_PERIOD) })
         };
         let seen = HealSeen { lease: renewed(Some(100)), ..HealSeen::default() };
-        assert!(seen.is_still_mine(&renewed(Some(100)), s(108)));
-        assert!(seen.is_still_mine(&renewed(Some(106)), s(111)), "a silent server takes five seconds to ask");
-        assert!(!seen.is_still_mine(&renewed(Some(100)), s(109)), "it was not renewed");
-        assert!(!seen.is_still_mine(&renewed(None), s(105)), "a renewal failed");
-        assert!(!seen.is_still_mine(&Known::unknown("the Lease", "no answer"), s(105)));
-        assert!(!seen.is_still_mine(&renewed(Some(115)), s(115)), "another may have held it meanwhile");
-        assert!(!HealSeen::default().is_still_mine(&renewed(Some(100)), s(101)), "it decided without it");
+        assert!(seen.still_holds_healer_lease(&renewed(Some(100)), s(108)));
+        assert!(
+            seen.still_holds_healer_lease(&renewed(Some(106)), s(111)),
+            "a silent server takes five seconds to ask"
+        );
+        assert!(!seen.still_holds_healer_lease(&renewed(Some(100)), s(109)), "it was not renewed");
+        assert!(!seen.still_holds_healer_lease(&renewed(None), s(105)), "a renewal failed");
+        assert!(!seen.still_holds_healer_lease(&Known::unknown("the Lease", "no answer"), s(105)));
+        assert!(
+            !seen.still_holds_healer_lease(&renewed(Some(115)), s(115)),
+            "another may have held it meanwhile"
+        );
+        assert!(
+            !HealSeen::default().still_holds_healer_lease(&renewed(Some(100)), s(101)),
+            "it decided without it"
+        );
     }
 }

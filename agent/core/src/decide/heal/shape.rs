@@ -20,7 +20,7 @@ use crate::types::{Rule, Why};
 pub const SURPLUS_DELAY: Duration = Duration::from_secs(30);
 
 /// Handles more voters than wanted, all of them live.
-pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
+pub(super) fn handle_surplus(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     let detail = format!("{voters} servers vote and {} are wanted", healer.wanted_servers());
     let wrong_count_for = healer.seen.age(healer.seen.heal.since.wrong_count);
@@ -61,7 +61,7 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
 }
 
 /// Promotes a spare if there are fewer voters than wanted. Otherwise the features may begin a change.
-pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
+pub(super) fn fill_vacancy(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     if voters >= healer.wanted_servers() {
         let unhealthy_server = healer.judged.iter().find(|server| server.verdict != Verdict::Healthy);
@@ -77,7 +77,7 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
     let is_present = |peer: &Peer| {
         keeps_place(peer, &healer.seen.heal.since.silent, healer.seen.now, healer.settings.healing.grace)
     };
-    if let Some(claim) = healer.coming(is_present).first() {
+    if let Some(claim) = healer.joining_servers(is_present).first() {
         let next = format!("{} is on its way", claim.name);
         return Advice::wait(Why::new(Rule::ServerJoining, detail, next));
     }
@@ -109,7 +109,7 @@ pub(in crate::decide) fn is_spare_needed(case: &Case<'_>) -> bool {
     let staying = others().filter(|claim| claim.votes() && !claim.is_departing()).count();
     let has_spare =
         if case.is_server() { others().any(Claim::is_spare) } else { settings.role != WantedRole::Agent };
-    let stays_itself = case.is_server() && seen.heal.since.departure.began.is_none();
+    let stays_itself = case.is_server() && seen.heal.since.departure.began_at.is_none();
     let is_vacant = staying + usize::from(stays_itself) < count_wanted_servers(seen, settings);
     settings.healing.mode != HealingMode::Off && is_vacant && has_spare
 }

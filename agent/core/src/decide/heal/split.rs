@@ -13,7 +13,8 @@ pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Op
     let next = "there may be two clusters, and nothing is changed. Run muster status on both sides, choose \
                 one, and on every machine of the other run muster fold --into NODE";
     let age = |since: &Instant| seen.age(*since);
-    if let Some((name, since)) = seen.heal.since.strangers.iter().find(|(_, since)| age(since) >= SPLIT_DELAY)
+    if let Some((name, since)) =
+        seen.heal.since.unlisted_voters.iter().find(|(_, since)| age(since) >= SPLIT_DELAY)
     {
         let detail = format!(
             "{name} reports that it votes, and has been missing in this server's member list for {} s",

@@ -1,8 +1,8 @@
 //! Replaces departing servers before they leave: the healer (the server with the healing Lease) promotes a spare
 //! as the successor of each. `hand_over` has the departing server's side.
 
-use super::healer::{Healer, is_stuck};
-use super::quorum::{lists, voters};
+use super::healer::{Healer, is_deletion_stuck};
+use super::quorum::{has_member, voters};
 use super::remedy::Advice;
 use super::shape::promote;
 use super::verdict::Verdict;
@@ -39,9 +39,9 @@ pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
 /// Whether a join would fail now. etcd admits no member while one is silent, and a join fails if a member is
 /// removed during its start.
 fn is_membership_unstable(healer: &Healer<'_>) -> bool {
-    let is_member = |name: &str| lists(healer.members, name);
+    let is_member = |name: &str| has_member(healer.members, name);
     let is_being_removed =
-        |node: &NodeSeen| node.deleting && is_member(&node.name) && !is_stuck(healer, node);
+        |node: &NodeSeen| node.deleting && is_member(&node.name) && !is_deletion_stuck(healer, node);
     let is_in_doubt = |verdict| matches!(verdict, Verdict::Dead | Verdict::Gone | Verdict::Stranger);
 
     healer.judged.iter().any(|server| !server.name.is_empty() && is_in_doubt(server.verdict))
@@ -53,7 +53,7 @@ fn is_membership_unstable(healer: &Healer<'_>) -> bool {
 fn is_successor_starting(healer: &Healer<'_>) -> bool {
     let is_ordered = |name: &str| healer.node(name).is_some_and(|node| node.order == Some(Order::Server));
     let mut outsiders =
-        healer.live().filter(|claim| !claim.is_departing() && !lists(healer.members, &claim.name));
+        healer.live().filter(|claim| !claim.is_departing() && !has_member(healer.members, &claim.name));
 
-    outsiders.any(|claim| is_ordered(&claim.name)) || !healer.coming(|peer| peer.live).is_empty()
+    outsiders.any(|claim| is_ordered(&claim.name)) || !healer.joining_servers(|peer| peer.live).is_empty()
 }

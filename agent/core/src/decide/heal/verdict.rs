@@ -7,13 +7,13 @@ use std::fmt;
 use std::time::Duration;
 
 use super::evidence::OwnReport;
-use super::quorum::lists;
+use super::quorum::has_member;
 use super::{GoneProof, HealSeen, NodeSeen, Reach};
 use crate::gossip::{Ask, Claim, Peer, Role};
-use crate::types::recovery::number;
+use crate::types::recovery::recovery_number;
 use crate::types::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, Phase};
 
-pub use crate::decide::heal::evidence::{Evidence, Judged, Membership, Verdict};
+pub use crate::decide::heal::evidence::{Evidence, JudgedServer, Membership, Verdict};
 
 /// How long a server must have voted elsewhere before this counts as a split and not as an old list.
 pub const SPLIT_DELAY: Duration = Duration::from_secs(30);
@@ -43,7 +43,7 @@ impl fmt::Display for Verdict {
 impl Evidence {
     /// One line per witness, for display and the decision log.
     pub fn lines(&self) -> Vec<String> {
-        let gossip = match self.gossip {
+        let gossip = match self.is_live_in_gossip {
             Some(true) => "live",
             Some(false) => "silent",
             None => "never heard",
@@ -92,16 +92,16 @@ pub fn judge(
     members: &[MemberSeen],
     peers: &BTreeMap<NodeId, Peer>,
     seen: &HealSeen,
-) -> Vec<Judged> {
-    let mut judged: Vec<Judged> =
+) -> Vec<JudgedServer> {
+    let mut judged: Vec<JudgedServer> =
         members.iter().map(|member| judge_member(own, member, peers, seen)).collect();
     let datastore = Datastore::of(members);
     for peer in peers.values().filter(|peer| peer.live && peer.claim.role == Role::Server) {
         let claim = &peer.claim;
-        if lists(members, &claim.name) {
+        if has_member(members, &claim.name) {
             continue;
         }
-        judged.push(Judged {
+        judged.push(JudgedServer {
             name: claim.name.clone(),
             address: Some(claim.address),
             verdict: match datastore {
@@ -111,7 +111,7 @@ pub fn judge(
                 Datastore::Etcd | Datastore::Database => Verdict::Returned,
             },
             evidence: Evidence {
-                gossip: Some(true),
+                is_live_in_gossip: Some(true),
                 report: Some(OwnReport::of(claim)),
                 reach: seen.reach.get(&claim.address).copied(),
                 node: Known::Absent,
@@ -137,10 +137,12 @@ pub fn strangers<'a>(
         .values()
         .filter(|peer| peer.live)
         .map(|peer| &*peer.claim)
-        .filter(move |claim| claim.is_of(cluster) && number(claim.recovery.as_ref()) >= recovery)
+        .filter(move |claim| {
+            claim.is_in_cluster(cluster) && recovery_number(claim.recovery.as_ref()) >= recovery
+        })
         .filter(|claim| claim.votes() && Datastore::of(members) == Datastore::Etcd)
         .map(|claim| claim.name.as_str())
-        .filter(|name| !lists(members, name))
+        .filter(|name| !has_member(members, name))
 }
 
 /// Gathers the evidence on one member, and judges it.
@@ -149,7 +151,7 @@ fn judge_member(
     member: &MemberSeen,
     peers: &BTreeMap<NodeId, Peer>,
     seen: &HealSeen,
-) -> Judged {
+) -> JudgedServer {
     let node = seen.node(&member.node);
     let identity = node.and_then(|node| node.identity.as_deref());
     // Find the member's machine by the identity on its Node, or else by name and address in gossip.
@@ -171,7 +173,7 @@ fn judge_member(
     // A claimed address counts only if the machine's gossip comes from it.
     let sends_from_claimed_address = |peer: &&Peer| {
         let address = peer.claim.address;
-        peer.gossip_address.ip().to_canonical() == address && !seen.mute.contains(&address)
+        peer.gossip_address.ip().to_canonical() == address && !seen.unproven_addresses.contains(&address)
     };
     let peer_at_same_address = peers
         .values()
@@ -191,7 +193,7 @@ fn judge_member(
     // A machine that rejoins as a server reports the loss by asking for its name. If no Node has a mark, every
     // live machine with that name and address must be without data or joining.
     let asks_for_name = matches!(seen.nodes, Known::Yes(_))
-        && (identity.is_some() || node.is_none_or(NodeSeen::is_an_agents))
+        && (identity.is_some() || node.is_none_or(NodeSeen::is_agent_node))
         && live_claims().any(|claim| claim.asks() == Some(Ask::Name));
     let joins = |claim: &Claim| claim.role == Role::Server && claim.phase == Phase::Joining;
     let waits_for_name =
@@ -199,9 +201,9 @@ fn judge_member(
     // No mark names the member's machine: its kubelet is silent or an agent has the Node now, and all live
     // machines there report having no data.
     let runs_agent =
-        |node: &NodeSeen| node.is_an_agents() && live_claims().any(|claim| claim.role == Role::Agent);
+        |node: &NodeSeen| node.is_agent_node() && live_claims().any(|claim| claim.role == Role::Agent);
     let unmarked =
-        node.is_some_and(|node| (node.identity.is_none() && node.is_left_behind()) || runs_agent(node));
+        node.is_some_and(|node| (node.identity.is_none() && node.is_kubelet_silent()) || runs_agent(node));
     let live_peers = || member_peers.iter().copied().filter(|peer| peer.live);
     let gave_up = unmarked
         && !is_self
@@ -221,7 +223,7 @@ fn judge_member(
     };
     let membership = if member.learner { Membership::Learner } else { Membership::Voter };
     let evidence = Evidence {
-        gossip,
+        is_live_in_gossip: gossip,
         report: live_claims().next().map(OwnReport::of),
         reach,
         node: node_ready(seen, node),
@@ -233,7 +235,7 @@ fn judge_member(
         replaced,
     };
     let impostor = peer_with_same_name.is_some() && gossip == Some(true) && !is_self && identity.is_some();
-    Judged {
+    JudgedServer {
         name: member.node.clone(),
         address: member.address,
         verdict: if is_self { Verdict::Healthy } else { verdict(&evidence, impostor) },
@@ -261,7 +263,7 @@ fn verdict(evidence: &Evidence, impostor: bool) -> Verdict {
     if evidence.replaced.is_some() && !answers {
         return Verdict::Gone;
     }
-    if evidence.terminated.is_some() && !answers && evidence.gossip != Some(true) {
+    if evidence.terminated.is_some() && !answers && evidence.is_live_in_gossip != Some(true) {
         return Verdict::Gone;
     }
     let not_ready = match &evidence.node {
@@ -270,7 +272,7 @@ fn verdict(evidence: &Evidence, impostor: bool) -> Verdict {
         Known::Unknown(_) => return Verdict::Unknown,
     };
     let is_down = evidence.reach.is_some_and(|reach| reach != Reach::Serves);
-    let is_live = evidence.gossip == Some(true);
+    let is_live = evidence.is_live_in_gossip == Some(true);
     if is_live && !not_ready && !is_down {
         Verdict::Healthy
     } else if !is_live && silent && not_ready {
@@ -303,7 +305,7 @@ mod tests {
 
     fn evidence(gossip: Option<bool>, reach: Option<Reach>, node: Known<NodeReady>) -> Evidence {
         Evidence {
-            gossip,
+            is_live_in_gossip: gossip,
             report: None,
             reach,
             node,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::quorum::lists;
+use super::quorum::has_member;
 use super::{GoneProof, HealSeen, NodeSeen, Remedy};
 use crate::decide::observed::Observed;
 use crate::gossip::Peer;
@@ -16,7 +16,7 @@ use crate::types::{InstancesSeen, NodeId, Rule, Why};
 pub(super) const VOLUME_RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The names of silent machines that their cloud has terminated, so that their Nodes are read, too.
-pub fn ended<'a>(
+pub fn list_terminated_names<'a>(
     peers: &'a BTreeMap<NodeId, Peer>,
     terminated: &'a BTreeMap<IpAddr, String>,
     instances: &'a InstancesSeen,
@@ -29,7 +29,7 @@ pub fn ended<'a>(
 }
 
 /// Whether the deletion of a server's Node must wait, because Kubernetes is about to free its volumes.
-pub(super) fn keeps(seen: &HealSeen, node: &NodeSeen, age: Duration) -> bool {
+pub(super) fn awaits_volume_release(seen: &HealSeen, node: &NodeSeen, age: Duration) -> bool {
     node.held.volumes && age < VOLUME_RELEASE_TIMEOUT && GoneProof::of_node(seen, node).is_some()
 }
 
@@ -47,7 +47,7 @@ pub(in crate::decide) fn plan_volume_release(seen: &Observed, is_healing_on: boo
     let unlisted = heal.silent_nodes().filter(|node| heal.node(&node.name).is_none());
     for node in nodes().chain(unlisted) {
         // Kubernetes holds nothing more for this machine, or still hears its kubelet.
-        if node.held.freed || !node.is_left_behind() {
+        if node.held.freed || !node.is_kubelet_silent() {
             continue;
         }
         // With healing off, only an operator's word releases anything.
@@ -78,14 +78,14 @@ fn release_volumes(seen: &Observed, node: &NodeSeen, by: GoneProof) -> (Why, Rem
 }
 
 /// Servers that were replaced because they were silent, and whose Nodes still hold volumes.
-pub fn hold_volumes(seen: &Observed) -> Vec<String> {
+pub fn list_servers_holding_volumes(seen: &Observed) -> Vec<String> {
     let Some((members, nodes)) = seen.k3s.members.yes().zip(seen.heal.nodes.yes()) else { return Vec::new() };
     let holding = nodes
         .iter()
-        .filter(|node| node.server && node.is_left_behind() && node.held.volumes && !node.held.freed);
+        .filter(|node| node.server && node.is_kubelet_silent() && node.held.volumes && !node.held.freed);
     holding
         .map(|node| node.name.clone())
-        .filter(|name| !lists(members, name) && seen.live().all(|claim| claim.name != *name))
+        .filter(|name| !has_member(members, name) && seen.live().all(|claim| claim.name != *name))
         .collect()
 }
 

@@ -31,7 +31,7 @@ pub(in crate::decide) fn is_overdue(seen: &Observed, settings: &Settings) -> boo
 }
 
 /// Asks a server whether this machine votes after all, unless the answer is recent.
-pub(in crate::decide) fn asks(
+pub(in crate::decide) fn ask_members_if_overdue(
     seen: &Observed,
     settings: &Settings,
     certificate: &Certificate,
@@ -39,7 +39,7 @@ pub(in crate::decide) fn asks(
     if !is_overdue(seen, settings) || seen.members.yes().is_some() {
         return None;
     }
-    Some(ask_members(seen.target(certificate)?, certificate))
+    Some(ask_members(seen.find_join_server(certificate)?, certificate))
 }
 
 /// Whether etcd may promote this server to a voter at any moment, which is so once its etcd has written a log
@@ -57,7 +57,7 @@ pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<RuleR
     }
     let members = seen.members.yes()?;
     let mut voters = voters(members).peekable();
-    if voters.peek().is_none() || voters.any(|member| seen.is_this(member)) {
+    if voters.peek().is_none() || voters.any(|member| seen.is_own_member(member)) {
         return None;
     }
     let cause = seen.k3s.reasons().next().map_or("k3s does not come up".into(), |why| why.detail);
@@ -68,8 +68,8 @@ pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<RuleR
 }
 
 /// Why this machine gave up, for as long as it is not chosen again.
-pub(in crate::decide) fn gave_up(seen: &Observed) -> Option<Why> {
-    let ago = seen.age(seen.watch.gave_up?);
+pub(in crate::decide) fn explain_giving_up(seen: &Observed) -> Option<Why> {
+    let ago = seen.age(seen.watch.gave_up_at?);
     let left = RETRY_DELAY.checked_sub(ago).filter(|left| !left.is_zero())?;
     let detail = format!("{GAVE_UP}, {} s ago", ago.as_secs());
     let next = format!("it may be tried again in {} s; `muster log -v` has the cause", left.as_secs());
@@ -77,12 +77,12 @@ pub(in crate::decide) fn gave_up(seen: &Observed) -> Option<Why> {
 }
 
 /// Why no server may run here, if there is a reason.
-pub(in crate::decide) fn unfit(seen: &Observed) -> Option<Why> {
+pub(in crate::decide) fn find_server_obstacle(seen: &Observed) -> Option<Why> {
     seen.host
         .blocks_server
         .first()
         .cloned()
-        .or_else(|| gave_up(seen))
+        .or_else(|| explain_giving_up(seen))
         .or_else(|| failing_disk(seen))
         .or_else(|| report_failed_rehearsal(seen))
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::{discard, give_up, removed, roles, server};
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, ask_members, commits, configure, waits};
-use crate::decide::ready::{starting, waits_to_run};
-use crate::decide::rules::{Case, RuleResult, Step, first};
+use crate::decide::ready::{explain_k3s_start, waits_to_run};
+use crate::decide::rules::{Case, RuleResult, Step, run_until_plan};
 use crate::decide::{by_hand, damage, database, heal, shared_settings};
 use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::{Data, Record};
@@ -46,11 +46,11 @@ const JOINING: &[Step] = &[
 const REWRITE_AFTER: Duration = Duration::from_secs(60);
 
 pub(in crate::decide) fn decide(case: &Case<'_>) -> Plan {
-    let (plan, notes) = first(JOINING.iter().map(|rule| rule(case)));
+    let (plan, notes) = run_until_plan(JOINING.iter().map(|rule| rule(case)));
     // If no server can admit a machine, report that instead of the queue.
     let mut plan = plan.unwrap_or_else(|| finds_no_server(case));
     plan.why.extend(notes);
-    if let Some(ask) = give_up::asks(case.seen, case.settings, case.certificate)
+    if let Some(ask) = give_up::ask_members_if_overdue(case.seen, case.settings, case.certificate)
         && plan.commit.is_none()
         && !plan.acts.contains(&ask)
     {
@@ -95,7 +95,7 @@ fn votes_by_its_own_log(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     let has_cluster_ca = seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
     let is_voter_by_log = case.is_server() && seen.heal.own.votes_by_log && has_cluster_ca;
-    if !is_voter_by_log || seen.target(certificate).is_some() {
+    if !is_voter_by_log || seen.find_join_server(certificate).is_some() {
         return None;
     }
     let voting_peers = seen.of_cluster(certificate).map(|(claim, _)| claim).filter(|claim| claim.votes());
@@ -105,7 +105,11 @@ fn votes_by_its_own_log(case: &Case<'_>) -> Option<RuleResult> {
         voters.insert(certificate.founder_name.clone(), certificate.founder_address);
     }
     voters.insert(seen.node.name.clone(), seen.node.address);
-    RuleResult::plan(commits(Phase::Joining, starting(seen, role), Record { voters, ..as_member(case) }))
+    RuleResult::plan(commits(
+        Phase::Joining,
+        explain_k3s_start(seen, role),
+        Record { voters, ..as_member(case) },
+    ))
 }
 
 /// Abandons the join, unless this server already votes. The quorum may need a voter, so it becomes a member first.
@@ -116,7 +120,7 @@ fn was_asked_to_leave(case: &Case<'_>) -> Option<RuleResult> {
     }
 
     // While no server serves, `votes_by_its_own_log` decides.
-    if give_up::may_be_promoted(case) && case.seen.target(case.certificate).is_some() {
+    if give_up::may_be_promoted(case) && case.seen.find_join_server(case.certificate).is_some() {
         let detail =
             format!("this server leaves ({}), and etcd may count its vote at any moment", request.reason);
         let next = "continues when it votes, or the cluster has removed its member";
@@ -147,7 +151,11 @@ fn votes_before_it_serves(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
     let voters = heal::voters_changed(seen)?;
-    RuleResult::plan(commits(Phase::Joining, starting(seen, role), Record { voters, ..as_member(case) }))
+    RuleResult::plan(commits(
+        Phase::Joining,
+        explain_k3s_start(seen, role),
+        Record { voters, ..as_member(case) },
+    ))
 }
 
 /// The ledger of this machine once it is a member.
@@ -156,7 +164,7 @@ fn as_member(case: &Case<'_>) -> Record {
 }
 
 fn runs_through_lost_server(case: &Case<'_>) -> bool {
-    case.runs() && server::is_left(case.seen, case.role, case.certificate)
+    case.runs() && server::joins_through_lost_server(case.seen, case.role, case.certificate)
 }
 
 fn lets_k3s_start(case: &Case<'_>) -> Option<RuleResult> {
@@ -171,9 +179,10 @@ fn lets_k3s_start(case: &Case<'_>) -> Option<RuleResult> {
         Some(server) if is_stalled => Some(configure(certificate, case.role, Some(*server))),
         _ => None,
     };
-    let mut plan = plan_k3s_start(case, rewrite.into_iter().chain(removed::asks(seen, certificate)));
-    if seen.target(certificate).is_none() {
-        plan.why.insert(0, server::no_server(seen, certificate));
+    let mut plan =
+        plan_k3s_start(case, rewrite.into_iter().chain(removed::ask_members_if_voteless(seen, certificate)));
+    if seen.find_join_server(certificate).is_none() {
+        plan.why.insert(0, server::explain_no_server(seen, certificate));
     }
     RuleResult::plan(plan)
 }
@@ -183,14 +192,14 @@ fn leaves_a_server_that_is_gone(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
     let stop = Act::Stop { role: case.role };
-    RuleResult::plan(acts(Phase::Joining, server::gone(case.seen), [stop], FAST_TICK))
+    RuleResult::plan(acts(Phase::Joining, server::explain_lost_server(case.seen), [stop], FAST_TICK))
 }
 
 fn takes_its_name(case: &Case<'_>) -> Option<RuleResult> {
     if !case.is_server() || !case.runs() {
         return None;
     }
-    let step = database::takes_its_name(case.seen)?;
+    let step = database::remove_old_own_node(case.seen)?;
     RuleResult::plan(put_faults_first(case, plan_k3s_start(case, [step])))
 }
 
@@ -219,17 +228,17 @@ fn waits_for_the_settings(case: &Case<'_>) -> Option<RuleResult> {
     if case.runs() {
         return None;
     }
-    let why = shared_settings::lacks(case.seen.view())?;
+    let why = shared_settings::explain_missing_settings(case.seen.view())?;
     RuleResult::plan(waits(Phase::Joining, why, WAITING_TICK))
 }
 
 fn waits_for_its_turn(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
-    let server = seen.target(certificate)?;
+    let server = seen.find_join_server(certificate)?;
     if !case.is_server() || case.runs() || seen.datastore() != Datastore::Etcd {
         return None;
     }
-    let first = roles::ahead(seen, certificate)?;
+    let first = roles::find_server_ahead(seen, certificate)?;
     let detail = format!("{} joins first: etcd takes one new server at a time", first.name);
     let why = Why::new(Rule::JoinsSerialised, detail, "continues when that one votes or is gone");
     let wake = if first.is_join_healthy() { FAST_TICK } else { WAITING_TICK };
@@ -239,12 +248,12 @@ fn waits_for_its_turn(case: &Case<'_>) -> Option<RuleResult> {
 /// Waits while etcd still has a member of this name from an earlier attempt, because k3s refuses a second one.
 fn waits_for_its_name(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
-    let server = seen.target(certificate)?;
+    let server = seen.find_join_server(certificate)?;
     if !case.is_server() || case.runs() || seen.k3s.configuration.yes().is_none() {
         return None;
     }
     let (why, wake) = match &seen.members {
-        Known::Yes(members) => (roles::name_held(seen, members)?, WAITING_TICK),
+        Known::Yes(members) => (roles::explain_held_name(seen, members)?, WAITING_TICK),
         Known::Absent | Known::Unknown(_) => {
             let detail = format!("asking {} for the cluster's members", server.name);
             (Why::new(Rule::AskingMembers, detail, "joins when its name is free"), FAST_TICK)
@@ -259,12 +268,12 @@ fn waits_for_its_name(case: &Case<'_>) -> Option<RuleResult> {
 
 fn joins_a_proven_server(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
-    let server = seen.target(certificate)?;
+    let server = seen.find_join_server(certificate)?;
     let check = Act::Check { address: server.address };
-    let plan = match seen.checks.get(&server.address) {
+    let plan = match seen.ca_checks.get(&server.address) {
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => {
             let start = (!case.runs()).then_some(Act::Start { role });
-            let through = server::waiting_in_vain_for(seen, role).unwrap_or(server.address);
+            let through = server::lost_server_of_running_agent(seen, role).unwrap_or(server.address);
             plan_k3s_start(case, [configure(certificate, role, Some(through))].into_iter().chain(start))
         }
         Some(Known::Yes(ca)) => {
@@ -294,7 +303,7 @@ fn finds_no_server(case: &Case<'_>) -> Plan {
     {
         return plan;
     }
-    let why = database::nobody_serves(seen).unwrap_or_else(|| server::no_server(seen, certificate));
+    let why = database::nobody_serves(seen).unwrap_or_else(|| server::explain_no_server(seen, certificate));
     let mut plan = waits(Phase::Joining, why, WAITING_TICK);
     plan.why.extend(seen.k3s.reasons());
     plan.asks = seen.k3s.ask_for_name();
@@ -302,7 +311,10 @@ fn finds_no_server(case: &Case<'_>) -> Plan {
 }
 
 fn plan_k3s_start(case: &Case<'_>, steps: impl IntoIterator<Item = Act>) -> Plan {
-    Plan { is_join_healthy: true, ..acts(Phase::Joining, starting(case.seen, case.role), steps, FAST_TICK) }
+    Plan {
+        is_join_healthy: true,
+        ..acts(Phase::Joining, explain_k3s_start(case.seen, case.role), steps, FAST_TICK)
+    }
 }
 
 /// Puts the reasons of k3s and the gate first, because they are what blocks.

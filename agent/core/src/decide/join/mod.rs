@@ -7,11 +7,11 @@ pub(super) mod removed;
 pub(super) mod roles;
 pub(super) mod server;
 
-use super::heal::quorum::lists;
+use super::heal::quorum::has_member;
 use super::observed::Observed;
 use super::plan::{
     FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, WAITING_TICK, acts, ask_members, commits, configure, discards,
-    not_chosen, waits,
+    explain_not_chosen, waits,
 };
 use super::ready::waits_to_run;
 use super::rules::Case;
@@ -26,7 +26,7 @@ use crate::types::{Datastore, Known, Phase, Rule, Unread, Why};
 use roles::Choice;
 
 pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Plan {
-    if let Some(plan) = database::parked(seen) {
+    if let Some(plan) = database::plan_blocked_server(seen) {
         return plan;
     }
     match &seen.record.data {
@@ -62,7 +62,7 @@ fn plan_provisional(seen: &Observed, certificate: &Certificate) -> Plan {
         return commits(Phase::Joining, Why::new(Rule::CertificateStored, detail, "it joins"), next);
     }
     if certificate.founder != seen.node.id {
-        return discard(seen, not_chosen(certificate));
+        return discard(seen, explain_not_chosen(certificate));
     }
     // No machine can join a cluster that is still provisional. If another server's etcd has run nevertheless, it has
     // joined a clone of this machine, and the clone has the cluster's current data.
@@ -116,14 +116,16 @@ fn plan_newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate
             Known::Unknown(unread) => return waits_for_the_disk(Phase::Joining, unread),
         }
     }
-    if settings.balances {
+    if settings.is_balancer {
         let detail = format!("balancer of cluster {}", settings.cluster);
         return waits(Phase::Serving, Why::new(Rule::Serving, detail, "nothing to do"), STEADY_TICK);
     }
     if let Some(plan) = features::hold(seen, Checkpoint::TakeRole) {
         return plan;
     }
-    if let Some(why) = take_over::holds_members(seen).or_else(|| shared_settings::lacks(seen.view())) {
+    if let Some(why) =
+        take_over::holds_members(seen).or_else(|| shared_settings::explain_missing_settings(seen.view()))
+    {
         return waits(Phase::Joining, why, WAITING_TICK);
     }
     if let Some(plan) = waits_to_run(seen).or_else(|| progress::backs_off(seen)) {
@@ -136,18 +138,18 @@ fn plan_newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate
         Choice::Take(role, why) => {
             commits(Phase::Joining, why, seen.record.with_data(Data::joining(role, certificate)))
         }
-        Choice::Ask => match seen.target(certificate) {
+        Choice::Ask => match seen.find_join_server(certificate) {
             Some(server) => {
                 let detail = format!("asking {} for the cluster's members", server.name);
                 let step = ask_members(server, certificate);
                 let why = Why::new(Rule::AskingMembers, detail, "the role follows from the answer");
                 acts(Phase::Joining, why, vec![step], WAITING_TICK)
             }
-            None => waits(Phase::Joining, server::no_server(seen, certificate), WAITING_TICK),
+            None => waits(Phase::Joining, server::explain_no_server(seen, certificate), WAITING_TICK),
         },
         Choice::Wait(why) => {
-            let step = seen.target(certificate).map(|server| ask_members(server, certificate));
-            let is_name_held = seen.members.yes().is_some_and(|members| lists(members, &seen.node.name));
+            let step = seen.find_join_server(certificate).map(|server| ask_members(server, certificate));
+            let is_name_held = seen.members.yes().is_some_and(|members| has_member(members, &seen.node.name));
             Plan { asks: is_name_held.then_some(Ask::Name), ..acts(Phase::Joining, why, step, WAITING_TICK) }
         }
     }

@@ -19,12 +19,12 @@ use crate::types::{Datastore, Known, Phase, Rule, Why};
 const REMOVAL_NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Asks a working server for the members, if this one runs without a vote and has no recent answer.
-pub(in crate::decide) fn asks(seen: &Observed, certificate: &Certificate) -> Option<Act> {
+pub(in crate::decide) fn ask_members_if_voteless(seen: &Observed, certificate: &Certificate) -> Option<Act> {
     let needs_list = seen.is_voteless() && seen.members.yes().is_none();
     if seen.datastore() == Datastore::Database || !needs_list {
         return None;
     }
-    Some(ask_members(seen.target(certificate)?, certificate))
+    Some(ask_members(seen.find_join_server(certificate)?, certificate))
 }
 
 /// Checks whether this server, or joining machine, was removed. `None` if it was not.
@@ -38,7 +38,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
         // There is no member to remove: any machine with the token can be a server again.
         return None;
     }
-    if let Some(why) = recover::renumbered(seen, certificate) {
+    if let Some(why) = recover::report_changed_addresses(seen, certificate) {
         // Most voters have new addresses. Keep k3s running, because this server may be one that etcd still reaches.
         let start = seen.is_stopped(Role::Server).then_some(Act::Start { role: Role::Server });
         return RuleResult::plan(acts(Phase::Degraded, why, start, WAITING_TICK));
@@ -61,11 +61,11 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
     };
     let symptom = notice.as_ref().map_or(local_sign, |why| &*why.detail);
     // If the missing vote is the only sign, a missing answer proves nothing. Stay a member and keep asking.
-    let has_answer = seen.members.yes().is_some() && seen.target(certificate).is_some();
+    let has_answer = seen.members.yes().is_some() && seen.find_join_server(certificate).is_some();
     if !has_strong_sign && !has_answer {
         return None;
     }
-    let Some(server) = seen.target(certificate) else {
+    let Some(server) = seen.find_join_server(certificate) else {
         let detail = format!("{symptom}; no working server can be asked");
         let next =
             name_last_servers(seen).unwrap_or("continues when one answers: its member list decides".into());
@@ -114,16 +114,19 @@ fn judge_by_list(case: &Case<'_>, server: &Claim, symptom: &str, has_other_sign:
     if voters(members).next().is_none() {
         return ask_again(format!("{symptom}; {} lists no voters", server.name));
     }
-    let reason = match members.iter().find(|member| seen.is_this(member)) {
+    let reason = match members.iter().find(|member| seen.is_own_member(member)) {
         None if !has_other_sign
-            && seen.watch.out_since.is_none_or(|since| seen.age(since) < REMOVAL_NOTICE_PERIOD) =>
+            && seen
+                .watch
+                .removal_reported_since
+                .is_none_or(|since| seen.age(since) < REMOVAL_NOTICE_PERIOD) =>
         {
             return ask_again(format!("{symptom}; {} lists {}", server.name, names(members)));
         }
         None => format!("the cluster has removed this member, and {} lists {}", server.name, names(members)),
         Some(member) if member.address.is_some_and(|address| address != seen.node.address) => {
             // It may still vote, so it gives up its data only if the others are a majority without it.
-            let mut others = seen.alive(certificate);
+            let mut others = seen.live_voter_names(certificate);
             others.remove(&seen.node.name);
             let voters = voters(members).count();
             if others.len() < majority(voters) {
@@ -135,7 +138,7 @@ fn judge_by_list(case: &Case<'_>, server: &Claim, symptom: &str, has_other_sign:
                 seen.node.address
             );
             let copy_check =
-                recover::may_be_a_copy(seen, certificate, old_address, Rule::RemovalUnverified, &detail);
+                recover::check_for_copy(seen, certificate, old_address, Rule::RemovalUnverified, &detail);
             if let Some(plan) = copy_check {
                 return RuleResult::plan(plan);
             }
@@ -156,7 +159,7 @@ fn judge_by_list(case: &Case<'_>, server: &Claim, symptom: &str, has_other_sign:
         let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
         let then = "its data is moved aside, not deleted. It joins as an agent, and a spare takes its place";
         let plan = discards(&record, Rule::Rejoining, reason, then);
-        return RuleResult::plan(damage::repaired(case, RepairCause::NotWorking, plan));
+        return RuleResult::plan(damage::add_repair_step(case, RepairCause::NotWorking, plan));
     }
     let then = "its data is moved aside, not deleted, and it joins as a new node";
     RuleResult::plan(discards(&seen.record, Rule::Rejoining, reason, then))

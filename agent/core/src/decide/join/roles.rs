@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::give_up;
 use crate::config::Settings;
-use crate::decide::heal::quorum::{has_vote, lists};
+use crate::decide::heal::quorum::{has_member, has_vote};
 use crate::decide::observed::Observed;
 use crate::decide::view::is_to_be_a_server;
 use crate::decide::{count_wanted_servers, database};
@@ -36,7 +36,7 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
         let why = Why::new(Rule::RoleAgent, "role = \"agent\" in the configuration", "joins as an agent");
         return Choice::Take(Role::Agent, why);
     }
-    if let Some(why) = give_up::unfit(seen) {
+    if let Some(why) = give_up::find_server_obstacle(seen) {
         let detail = format!("no server may run here: {}", why.detail);
         return Choice::Take(Role::Agent, Why::new(Rule::HostUnfitForServer, detail, "joins as an agent"));
     }
@@ -57,11 +57,11 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
         return Choice::Take(Role::Agent, explain_no_vacancy(wanted, servers().count()));
     }
     let Known::Yes(members) = &seen.members else { return Choice::Ask };
-    if let Some(why) = name_held(seen, members) {
+    if let Some(why) = explain_held_name(seen, members) {
         return Choice::Wait(why);
     }
     // A live first server that is not listed yet keeps its place.
-    let coming = servers().filter(|claim| !lists(members, &claim.name)).count();
+    let coming = servers().filter(|claim| !has_member(members, &claim.name)).count();
     let taken = members.len() + coming;
     // A first server loses its place if it was removed and the place was filled. As a server it would be
     // demoted again, in an endless loop.
@@ -71,7 +71,7 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     if taken >= wanted {
         return Choice::Take(Role::Agent, explain_no_vacancy(wanted, taken));
     }
-    if let Some(why) = database::place_kept(seen, settings, certificate, taken) {
+    if let Some(why) = database::find_reserved_place(seen, settings, certificate, taken) {
         return Choice::Take(Role::Agent, why);
     }
     // A first server that is silent keeps its place for a while: a slow machine must not cost the cluster its
@@ -80,7 +80,7 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
         certificate.first_servers.iter().filter(|id| *id != me).any(|id| {
             seen.peers.peers.get(id).is_none_or(|peer| !peer.live && peer.claim.voter != Some(true))
         });
-    if has_silent_first_server && seen.age(seen.watch.settled_since) < RESERVATION_PERIOD {
+    if has_silent_first_server && seen.age(seen.watch.peers_stable_since) < RESERVATION_PERIOD {
         let detail = format!("a first server is silent; {taken} of {wanted} servers");
         let next =
             format!("its place becomes free if nothing changes for {} s", RESERVATION_PERIOD.as_secs());
@@ -111,10 +111,10 @@ fn compete(seen: &Observed, settings: &Settings, certificate: &Certificate, take
         .filter(|claim| rank(&claim.zone, claim.fitness.class, claim.wants, &claim.owner) > own_rank)
         .count();
     let wins_a_place = taken + better_candidates < wanted;
-    if wins_a_place && seen.peers.asks {
+    if wins_a_place && seen.peers.is_polling {
         // This machine only polls, so the other candidates could not see it take the place. It waits if the
         // members have invited it to gossip, and otherwise leaves the place to the others.
-        return if seen.peers.invited {
+        return if seen.peers.is_invited {
             let detail = format!("{taken} of {wanted} servers, and this machine may take the free place");
             let next = "it becomes a server if it is the best candidate";
             Choice::Wait(Why::new(Rule::MembersCall, detail, next))
@@ -131,7 +131,7 @@ fn compete(seen: &Observed, settings: &Settings, certificate: &Certificate, take
 }
 
 /// Why this node may not join yet, if a member of its name is still in the list.
-pub(in crate::decide) fn name_held(seen: &Observed, members: &[MemberSeen]) -> Option<Why> {
+pub(in crate::decide) fn explain_held_name(seen: &Observed, members: &[MemberSeen]) -> Option<Why> {
     let member = members.iter().find(|member| member.node == seen.node.name)?;
     let place = member.address.map_or_else(|| "an unknown address".to_owned(), |address| address.to_string());
     let detail = format!("a member named {} at {place} is still in the cluster", member.node);
@@ -153,7 +153,10 @@ fn explain_no_vacancy(wanted: usize, taken: usize) -> Why {
 ///
 /// A healthy learner holds nobody back, because k3s needs seconds before it asks to be added, and then retries
 /// until etcd accepts. Only one server starts early in that way, so two never race for the next place.
-pub(in crate::decide) fn ahead<'a>(seen: &'a Observed, certificate: &Certificate) -> Option<&'a Claim> {
+pub(in crate::decide) fn find_server_ahead<'a>(
+    seen: &'a Observed,
+    certificate: &Certificate,
+) -> Option<&'a Claim> {
     let queue_position = |id: &NodeId| {
         let position = certificate.first_servers.iter().position(|server| server == id);
         (position.unwrap_or(usize::MAX), id.clone())
@@ -178,14 +181,14 @@ pub(in crate::decide) fn ahead<'a>(seen: &'a Observed, certificate: &Certificate
 /// known and it has the lowest identity.
 fn frees_names(seen: &Observed) -> bool {
     if seen.heal.lease.yes().is_some() {
-        return seen.heal.is_mine(seen.now);
+        return seen.heal.holds_healer_lease(seen.now);
     }
     !seen.live().any(|claim| claim.serves() && claim.owner < seen.node.id)
 }
 
 /// On the server that frees names: a reimaged machine that asks for its old node name, and whether gossip proves
 /// that its old identity is dead.
-pub(in crate::decide) fn reimaged(seen: &Observed) -> Option<(&Claim, bool)> {
+pub(in crate::decide) fn find_reimaged_machine(seen: &Observed) -> Option<(&Claim, bool)> {
     if !frees_names(seen) {
         return None;
     }

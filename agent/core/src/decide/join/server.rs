@@ -17,22 +17,26 @@ use crate::types::{Known, Phase, Rule, Why};
 const SERVER_GONE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether k3s joins through a machine that is no longer a server, while another server exists.
-pub(in crate::decide) fn is_left(seen: &Observed, role: Role, certificate: &Certificate) -> bool {
+pub(in crate::decide) fn joins_through_lost_server(
+    seen: &Observed,
+    role: Role,
+    certificate: &Certificate,
+) -> bool {
     // A server with data finds the others through etcd's members. An agent may know only the configured server.
     let needs_configured_server = role == Role::Agent || seen.k3s.server_data.is_absent();
     let Known::Yes(join_address) = &seen.k3s.configured_server else { return false };
     // Wait for a server that has been silent for only seconds. If k3s is stopped after it asked to become a
     // learner and before it ran as one, that learner stays and no other machine can join until etcd's leader
     // removes it.
-    let are_peers_stable = seen.age(seen.watch.settled_since) >= SERVER_GONE_TIMEOUT;
+    let are_peers_stable = seen.age(seen.watch.peers_stable_since) >= SERVER_GONE_TIMEOUT;
     are_peers_stable
         && needs_configured_server
         && !has_joined_as_server(seen, *join_address)
-        && seen.target(certificate).is_some()
+        && seen.find_join_server(certificate).is_some()
 }
 
 /// Why k3s is sent to another server while it joins.
-pub(in crate::decide) fn gone(seen: &Observed) -> Why {
+pub(in crate::decide) fn explain_lost_server(seen: &Observed) -> Why {
     let join_address = seen.k3s.configured_server.yes();
     let place = join_address.map_or_else(|| "no address".to_owned(), |address| address.to_string());
     let detail = format!("k3s joins through {place}, which is no longer a server");
@@ -51,7 +55,7 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<RuleResult> {
     if role != Role::Agent || is_ready || !is_server_gone {
         return None;
     }
-    let server = seen.target(certificate)?;
+    let server = seen.find_join_server(certificate)?;
     // k3s is stopped before its file changes. Otherwise the file would name a server that the running k3s
     // does not know.
     let steps = if seen.may_run(role) {
@@ -69,15 +73,15 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<RuleResult> {
 
 /// The server that a running agent was started with. Its file names that server, even if it is gone, until
 /// the agent is sent to another one. A server needs none: it finds the others by etcd's members.
-pub(in crate::decide) fn running_through(seen: &Observed, role: Role) -> Option<IpAddr> {
+pub(in crate::decide) fn server_of_running_agent(seen: &Observed, role: Role) -> Option<IpAddr> {
     let join_address = seen.k3s.configured_server.yes().copied();
     join_address.filter(|address| role == Role::Agent && seen.may_run(role) && *address != seen.node.address)
 }
 
 /// The configured server of a running agent, if it is no longer a server. k3s's configuration must keep that
 /// address until k3s is stopped, because nothing else shows that it needs a restart.
-pub(super) fn waiting_in_vain_for(seen: &Observed, role: Role) -> Option<IpAddr> {
-    running_through(seen, role).filter(|address| !has_joined_as_server(seen, *address))
+pub(super) fn lost_server_of_running_agent(seen: &Observed, role: Role) -> Option<IpAddr> {
+    server_of_running_agent(seen, role).filter(|address| !has_joined_as_server(seen, *address))
 }
 
 fn peers_at(seen: &Observed, address: IpAddr) -> impl Iterator<Item = &Peer> {
@@ -94,7 +98,7 @@ fn has_joined_as_server(seen: &Observed, address: IpAddr) -> bool {
 /// How long the machine at an address has been silent. If another machine is there, or none was ever seen, this is
 /// how long the set of live peers has been unchanged.
 fn gone_for(seen: &Observed, address: IpAddr) -> Duration {
-    let peers_changed_at = seen.watch.settled_since;
+    let peers_changed_at = seen.watch.peers_stable_since;
     let gone_since = |peer: &Peer| match seen.silent_since(&peer.claim) {
         Some(since) if !peer.live => since,
         _ => peers_changed_at,
@@ -122,7 +126,7 @@ pub(in crate::decide) fn stable_server(seen: &Observed, certificate: &Certificat
     {
         return Some(*address);
     }
-    if let Some(server) = seen.target(certificate) {
+    if let Some(server) = seen.find_join_server(certificate) {
         return Some(server.address);
     }
     // Before the second server has joined, its address from the certificate is still better than none: a
@@ -140,7 +144,7 @@ pub(in crate::decide) fn stable_server(seen: &Observed, certificate: &Certificat
 
 /// Why there is no server to join through, and which servers are missing. Advises abandoning the cluster only if
 /// no machine can hold its data: see [`annul`].
-pub(in crate::decide) fn no_server(seen: &Observed, certificate: &Certificate) -> Why {
+pub(in crate::decide) fn explain_no_server(seen: &Observed, certificate: &Certificate) -> Why {
     if let Some(fold) = &seen.record.fold {
         let detail =
             format!("told to join through {} at {}, which does not serve now", fold.name, fold.address);

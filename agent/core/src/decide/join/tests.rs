@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::*;
 use crate::config::revisions::{Progress, RevisionClaim, Stage, Stamp};
 use crate::decide::heal::LeaveRequest;
-use crate::decide::ready::starting;
+use crate::decide::ready::explain_k3s_start;
 use crate::decide::tests::{
     address, certified, decide, etcd_voter, hears, record, rule, server, settings, view,
 };
@@ -217,14 +217,14 @@ fn what_k3s_has_not_shown_yet_is_named() {
         let mine = if role == Role::Server { &mut seen.k3s.server_unit } else { &mut seen.k3s.agent_unit };
         *mine = Known::Yes(running);
         (seen.k3s.voter, seen.k3s.api) = (voter.clone(), ready_api.clone());
-        let why = starting(&seen, role);
+        let why = explain_k3s_start(&seen, role);
         assert_eq!((&*why.rule, &*why.detail), ("k3s-starting", wanted), "{role:?} {running:?} {voter:?}");
     }
     // One that has served has voted before.
     let mut seen = seen.clone();
     record(&mut seen).served = true;
     (seen.k3s.server_unit, seen.k3s.voter) = (Known::Yes(UnitSeen::Active), Known::Yes(false));
-    assert_eq!(starting(&seen, Role::Server).detail, "its etcd member does not vote at the moment");
+    assert_eq!(explain_k3s_start(&seen, Role::Server).detail, "its etcd member does not vote at the moment");
 }
 
 #[test]
@@ -370,7 +370,7 @@ fn each_step_on_the_way_in_has_its_reason() {
             record(seen).certificate = Some(certificate(2));
             view(seen).peers.get_mut(&id(2)).unwrap().claim_mut().certificate = Some(certificate(2));
             seen.members = Known::Yes(Vec::new());
-            (view(seen).asks, view(seen).invited) = (true, true);
+            (view(seen).is_polling, view(seen).is_invited) = (true, true);
         }),
         ("changing-role", "auto", |seen, _| {
             record_role(seen, Role::Server);
@@ -424,7 +424,7 @@ fn a_machine_with_a_role_starts_k3s_only_with_the_clusters_settings() {
             let ours = settings(&[]);
             let (mut seen, born) = certified(&ours);
             record_role(&mut seen, role);
-            seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
+            seen.ca_checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
             seen.condition.revision.claim = Some(own.clone());
             let founder = view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut();
             founder.restart.revision = Some(Box::new(complete.clone()));

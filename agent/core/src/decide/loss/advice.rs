@@ -26,7 +26,7 @@ const LOST_SERVER_RULES: [Rule; 6] = [
 ];
 
 pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, plan: &mut Plan) {
-    for why in plan.why.iter_mut().filter(|why| why.is_any(&LOST_SERVER_RULES)) {
+    for why in plan.why.iter_mut().filter(|why| why.has_any_rule(&LOST_SERVER_RULES)) {
         if let Some(next) = advise_command(seen, why) {
             why.next = next.into();
         }

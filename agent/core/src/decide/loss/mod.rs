@@ -86,7 +86,7 @@ pub(super) fn needs_proof(seen: &Observed, settings: &Settings) -> bool {
     has_cloud(seen, settings) || roster.is_some_and(|roster| !roster.servers.is_empty())
 }
 
-fn answers(seen: &Observed, instance: &Instance) -> bool {
+fn is_instance_live(seen: &Observed, instance: &Instance) -> bool {
     seen.heal.instances.own.as_ref() == Some(instance)
         || seen.live().any(|claim| claim.instance.as_ref() == Some(instance))
 }
@@ -94,7 +94,7 @@ fn answers(seen: &Observed, instance: &Instance) -> bool {
 /// Whether this server may have joined after the roster was written, while the store was unreachable.
 fn may_be_newer(seen: &Observed, roster: &Roster, claim: &Claim) -> bool {
     claim.role == Role::Server
-        && claim.is_of(&roster.cluster)
+        && claim.is_in_cluster(&roster.cluster)
         && seen.age(seen.silent_since(claim)) <= heartbeat_age(seen) + HEARTBEAT_SILENCE
 }
 
@@ -116,7 +116,7 @@ fn missing_servers(seen: &Observed) -> BTreeMap<&Instance, &str> {
     let newer_servers = seen.heard().filter(|claim| may_be_newer(seen, roster, claim));
     let heard = newer_servers.filter_map(|claim| Some((claim.instance.as_ref()?, &*claim.name)));
 
-    listed.chain(heard).filter(|(instance, _)| !answers(seen, instance)).collect()
+    listed.chain(heard).filter(|(instance, _)| !is_instance_live(seen, instance)).collect()
 }
 
 /// The instances whose fate decides whether the cluster, or a restore of it, is lost.
@@ -222,7 +222,7 @@ pub(super) fn list_candidates<'a>(
 }
 
 pub(super) fn is_view_stable(seen: &Observed) -> bool {
-    seen.age(seen.watch.settled_since) >= STABLE_VIEW_PERIOD
+    seen.age(seen.watch.peers_stable_since) >= STABLE_VIEW_PERIOD
 }
 
 #[cfg(test)]

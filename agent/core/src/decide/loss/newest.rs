@@ -5,7 +5,7 @@ use super::store;
 use crate::backup::{DataVersion, Rank};
 use crate::decide::observed::Observed;
 use crate::types::ClusterId;
-use crate::types::recovery::number;
+use crate::types::recovery::recovery_number;
 
 /// Every backup of the lineage in the store or on a live machine, damaged or not. Its `Rank` sorts it and has its ID.
 fn list_backups(seen: &Observed) -> impl Iterator<Item = (Rank<'_>, DataVersion)> {
@@ -37,7 +37,7 @@ pub(in crate::decide) fn find_newest_backup(seen: &Observed) -> Option<(DataVers
 pub(in crate::decide) fn find_newer_backup(seen: &Observed) -> Option<&str> {
     let own_version = DataVersion {
         era: seen.record.era,
-        recovery: number(seen.record.recovery.as_ref()),
+        recovery: recovery_number(seen.record.recovery.as_ref()),
         revision: seen.heal.own.revision.unwrap_or_default(),
     };
     find_newest_backup(seen).filter(|(version, _)| *version > own_version).map(|(_, id)| id)

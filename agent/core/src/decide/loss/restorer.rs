@@ -2,7 +2,7 @@
 //! only one machine restores, the restorer first writes a marker with its name to the store. It sets `sealed` in the
 //! marker before others may join its cluster, so from then on the marker's voters may have the cluster's data, too.
 
-use super::{answers, has_cloud, list_candidates, needs_proof, store};
+use super::{has_cloud, is_instance_live, list_candidates, needs_proof, store};
 use crate::backup::{Restorer, StoreContents};
 use crate::config::Settings;
 use crate::decide::heal::GoneProof;
@@ -17,7 +17,7 @@ pub(in crate::decide) fn build_marker(seen: &Observed, settings: &Settings, back
         let instance = claim.instance.clone().unwrap_or_else(|| Instance::unidentified(&claim.name));
         (instance, claim.name.clone())
     });
-    let is_by_operator = seen.opened().is_some() || seen.record.restores_deliberately();
+    let is_by_operator = seen.founding_allowed_on().is_some() || seen.record.restores_deliberately();
     let is_confirmed = is_by_operator || needs_proof(seen, settings);
     let roster_cluster = store(seen).and_then(StoreContents::roster).map(|roster| roster.cluster.clone());
     Restorer {
@@ -37,7 +37,7 @@ pub(in crate::decide) fn build_marker(seen: &Observed, settings: &Settings, back
 pub(super) fn list_missing(seen: &Observed) -> impl Iterator<Item = &Instance> {
     let pending = store(seen).and_then(StoreContents::pending_restorer).into_iter();
     let machines = pending.flat_map(|(marker, _)| marker.instance.iter().chain(marker.voters.keys()));
-    machines.filter(|instance| !answers(seen, instance))
+    machines.filter(|instance| !is_instance_live(seen, instance))
 }
 
 /// Whether the marker's machine is gone, and no machine that may have joined its cluster is missing without proof.

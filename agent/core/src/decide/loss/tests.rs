@@ -158,7 +158,7 @@ fn a_machine_that_never_founds_names_the_store_that_holds_its_restore() {
     let ours = restoring();
     let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
     hears(&mut seen, claim(2, &ours), &ours);
-    seen.permission.store = StoreContents::denied(true, "AccessDenied".into());
+    seen.permission.store = StoreContents::when_access_denied(true, "AccessDenied".into());
 
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "founding-never");
@@ -168,7 +168,7 @@ fn a_machine_that_never_founds_names_the_store_that_holds_its_restore() {
 #[test]
 fn a_machine_that_never_founds_gossips_for_a_restore() {
     let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 90);
-    view(&mut seen).asks = true;
+    view(&mut seen).is_polling = true;
     assert!(!should_gossip(&seen, &restoring()));
 
     seen.record = decide(&seen, &restoring()).commit.unwrap().into();
@@ -260,7 +260,7 @@ fn a_denial_or_a_heartbeat_forbids_an_empty_cluster() {
         hears(&mut seen, claim(2, &ours), &ours);
         store_of(&mut seen).lineage.clear();
         if is_denied {
-            seen.permission.store = StoreContents::denied(true, "AccessDenied".into());
+            seen.permission.store = StoreContents::when_access_denied(true, "AccessDenied".into());
         }
         rule(&decide(&seen, &ours)).to_string()
     };
@@ -433,7 +433,8 @@ fn a_sign_of_another_cluster_leaves_the_restore_to_a_person() {
 fn new_machines_name_the_place_to_which_the_backups_have_moved() {
     for restores_by_itself in [true, false] {
         let mut ours = settings(&[]);
-        ours.backups.store = Some(StoreSettings { restores: restores_by_itself, ..restoring_store() });
+        ours.backups.store =
+            Some(StoreSettings { restores_automatically: restores_by_itself, ..restoring_store() });
         let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 86_400);
         hears(&mut seen, claim(2, &ours), &ours);
         store_of(&mut seen).heartbeat.as_mut().unwrap().roster =

@@ -5,7 +5,7 @@ use super::*;
 use crate::decide::tests::{address, alone, claim, decide, heal_of, hears, record, server, settings, view};
 use crate::founding::testing::{certificate, id};
 use crate::founding::{Annulment, Certificate, RestoreKind};
-use crate::ledger::{Data, Remembered};
+use crate::ledger::{Data, RememberedPeer};
 use crate::types::{Known, Recovery};
 
 struct Cluster {
@@ -97,7 +97,7 @@ fn silence(seen: &mut Observed, number: u8, time: Duration) {
 }
 
 fn has_alarm(said: &[Why]) -> bool {
-    said.iter().any(|why| why.is_any(&[Rule::TwoClusters, Rule::AnnulmentRefused]))
+    said.iter().any(|why| why.has_any_rule(&[Rule::TwoClusters, Rule::AnnulmentRefused]))
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn the_later_recovery_counts_in_a_split_even_while_it_reboots() {
             seen.k3s.server_data = Known::Yes(());
             seen.k3s.disk_ca = Known::Yes(own.certificate.ca_hash.clone());
             let peer = if other.recovery.as_ref().is_some_and(|one| one.survivor == id(5)) { 5 } else { 6 };
-            let voter = Remembered {
+            let voter = RememberedPeer {
                 name: format!("node{peer}"),
                 address: (address(peer), 7846).into(),
                 voter: true,
@@ -221,7 +221,7 @@ fn an_agent_returns_to_the_original_at_once_after_a_drill_and_after_the_grace_if
     ] {
         let mut seen = copy.member(Role::Agent);
         seen.k3s.agent_data = Known::Yes(());
-        seen.checks.insert(address(2), Known::Yes(original.certificate.ca_hash.clone()));
+        seen.ca_checks.insert(address(2), Known::Yes(original.certificate.ca_hash.clone()));
         hears(&mut seen, copy.server(4), &ours);
         if have_met {
             hears(&mut seen, original.server(2), &ours);

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use super::lost::{lost, newest};
-use super::{begins, decision, heard, is_member, this, witnesses};
+use super::lost::{find_newest_voter, lost};
+use super::{begin_recovery, heard, is_member, new_decision, own_witness, peer_witnesses};
 use crate::config::{HealingMode, Settings};
 use crate::decide::admission::{Operation, admit_now};
 use crate::decide::loss;
@@ -12,8 +12,8 @@ use crate::decide::observed::Observed;
 use crate::decide::rules::RuleResult;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
-use crate::ledger::GivenUp;
-use crate::types::recovery::number;
+use crate::ledger::GivenUpServers;
+use crate::types::recovery::recovery_number;
 use crate::types::{Instance, Rule, Why};
 
 /// Begins a recovery with this server as the survivor, if it has the newest data of all live voters.
@@ -31,8 +31,8 @@ pub(super) fn recover_on_proof(
 
     loss::account_for_servers(seen).ok()?;
     let terminated = loss::list_gone_servers(seen);
-    let (own, voters) = (this(seen), seen.voters());
-    let others = witnesses(seen, certificate);
+    let (own, voters) = (own_witness(seen), seen.voters());
+    let others = peer_witnesses(seen, certificate);
     // `account_for_servers` has also covered the voters that the ledger lacks: each is terminated, or no server.
     let late_voters = voters.keys().filter(|name| !seen.record.voters.contains_key(*name));
     let accounted = terminated.iter().chain(late_voters).cloned().collect();
@@ -40,15 +40,15 @@ pub(super) fn recover_on_proof(
     let mut given_up_voters = lost(&own, &voters, &others, &accounted, accepts_return).ok()?.silent;
     given_up_voters.retain(|name| terminated.contains(name));
 
-    let has_newest_data = newest(&own, &voters, &others)?.name == own.name;
+    let has_newest_data = find_newest_voter(&own, &voters, &others)?.name == own.name;
     if given_up_voters.is_empty() || !has_newest_data || admit_now(seen, Operation::Recover).is_err() {
         return None;
     }
 
     let reason = format!("the cloud reports {} as terminated", given_up_voters.join(", "));
-    let recovery = decision(seen, certificate, &reason);
+    let recovery = new_decision(seen, certificate, &reason);
     let servers = seen.live_in(certificate).filter(|claim| claim.role == Role::Server);
-    let given_up = GivenUp {
+    let given_up = GivenUpServers {
         cluster: recovery.cluster.clone(),
         recovery: recovery.number,
         destroyed: BTreeSet::new(),
@@ -58,7 +58,7 @@ pub(super) fn recover_on_proof(
     };
 
     let detail = format!("recovery {}: this server survives, and {reason}", recovery.number);
-    let mut plan = begins(seen, certificate, recovery, detail);
+    let mut plan = begin_recovery(seen, certificate, recovery, detail);
     plan.commit.as_mut()?.given_up = Some(given_up);
     RuleResult::plan(plan)
 }
@@ -68,7 +68,7 @@ pub(super) fn recover_on_proof(
 fn has_current_data(seen: &Observed, certificate: &Certificate) -> bool {
     let Some(roster) = loss::stored_roster(seen) else { return false };
     let is_listed = seen.heal.instances.own.as_ref().is_some_and(|own| roster.servers.contains_key(own));
-    let recovery = number(seen.record.recovery.as_ref());
+    let recovery = recovery_number(seen.record.recovery.as_ref());
 
     is_member(seen, certificate)
         && seen.k3s.server_data.yes().is_some()
@@ -76,7 +76,7 @@ fn has_current_data(seen: &Observed, certificate: &Certificate) -> bool {
         && loss::find_newer_backup(seen).is_none()
         && roster.cluster == certificate.cluster_id
         && roster.recovery == recovery
-        && heard::highest(seen, certificate) == recovery
+        && heard::highest_recovery_number(seen, certificate) == recovery
         && seen.heard().all(|claim| claim.era <= certificate.era)
 }
 
@@ -106,8 +106,9 @@ pub(super) fn find_roster_doubt(seen: &Observed) -> Option<Why> {
 /// data. No operator has ruled out that it continues the old cluster, so being unreachable does not end the wait.
 pub(super) fn awaited_server(seen: &Observed) -> Option<&str> {
     let recovery = seen.record.recovery.as_ref()?;
-    let has_followed =
-        |claim: &Claim| claim.fenced && claim.recovery.as_ref().is_some_and(|theirs| theirs.is(recovery));
+    let has_followed = |claim: &Claim| {
+        claim.fenced && claim.recovery.as_ref().is_some_and(|theirs| theirs.is_same_decision(recovery))
+    };
     let cannot_return = |instance: &Instance| {
         seen.heal.instances.is_terminated(instance)
             || seen.heard().any(|claim| claim.instance.as_ref() == Some(instance) && has_followed(claim))

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use super::EXPIRES;
-use crate::decide::heal::quorum::lists;
+use super::REFUSAL_ADVICE;
+use crate::decide::heal::quorum::has_member;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, WAITING_TICK, acts, ask_members, commits};
 use crate::decide::rules::RuleResult;
@@ -12,7 +12,7 @@ use crate::decide::view::is_server;
 use crate::founding::{Annulment, Certificate};
 use crate::gossip::Claim;
 use crate::ledger::{Data, Fold, Record};
-use crate::types::recovery::number;
+use crate::types::recovery::recovery_number;
 use crate::types::{Known, Phase, Rule, Why};
 
 /// Handles a `muster fold` request: returns a plan, or the reason for a refusal.
@@ -39,7 +39,7 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> O
         }
         None => return refused(format!("{} knows of no cluster", server.name)),
     }
-    let their_recovery = number(server.recovery.as_ref());
+    let their_recovery = recovery_number(server.recovery.as_ref());
     if let Some(own) = seen.record.recovery.as_ref().filter(|own| own.number > their_recovery) {
         return refused(format!(
             "{0} does not know of recovery {1} of {2}, which would follow this machine there. First run, on \
@@ -53,7 +53,7 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> O
 }
 
 fn refused(cause: String) -> Option<RuleResult> {
-    RuleResult::note(Why::new(Rule::FoldRefused, cause, EXPIRES))
+    RuleResult::note(Why::new(Rule::FoldRefused, cause, REFUSAL_ADVICE))
 }
 
 /// Returns a refusal or a probe until the server works and shows the certificate's CA. For the messages,
@@ -68,7 +68,7 @@ fn verify_server(
     if !server.serves() {
         return refused(format!("{} is not a working server now", server.name));
     }
-    match seen.checks.get(&server.address) {
+    match seen.ca_checks.get(&server.address) {
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => None,
         Some(Known::Yes(ca)) => {
             refused(format!("{} serves CA {}, not {article} certificate's", server.name, ca.short()))
@@ -94,9 +94,9 @@ fn join_other_half(
     };
     if is_server(&seen.record) && !matches!(seen.record.data, Data::Provisional { .. }) {
         // The two are separate clusters only if this server's own list lacks the other server.
-        let lists_me = lists(their_members, &seen.node.name);
+        let lists_me = has_member(their_members, &seen.node.name);
         let own_members = seen.own_members();
-        let are_separate = !own_members.is_empty() && !lists(own_members, &server.name);
+        let are_separate = !own_members.is_empty() && !has_member(own_members, &server.name);
         if lists_me && !are_separate {
             return refused(format!(
                 "{} lists this machine among its members, and no list of this machine's own shows another cluster: muster leave \

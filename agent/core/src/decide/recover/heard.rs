@@ -8,7 +8,7 @@
 use std::cmp::Reverse;
 
 use super::ResetSeen;
-use crate::decide::heal::quorum::lists;
+use crate::decide::heal::quorum::has_member;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Plan, STEADY_TICK, WAITING_TICK, commits, waits};
 use crate::decide::precedence::compare;
@@ -18,7 +18,7 @@ use crate::founding::{Certificate, Precedence};
 use crate::gossip::recovery_signature::is_signed;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
-use crate::types::recovery::number;
+use crate::types::recovery::recovery_number;
 use crate::types::{Known, Phase, Recovery, Rule, Why};
 
 /// A number this high must be forged. Accepting it could leave no number for a real decision.
@@ -36,15 +36,17 @@ fn announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announ
     let own = seen.record.recovery.as_ref();
     let mut found: Vec<Announced<'a>> = Vec::new();
     // After `muster fold --into SERVER`, a machine listens only to that server.
-    let is_relevant = |claim: &Claim| claim.is_of(&certificate.cluster_id) && seen.may_join_through(claim);
+    let is_relevant =
+        |claim: &Claim| claim.is_in_cluster(&certificate.cluster_id) && seen.may_join_through(claim);
     for (claim, live) in seen.claims() {
         let Some(recovery) = &claim.recovery else { continue };
         let is_valid = recovery.cluster == certificate.cluster_id && recovery.number < MAX_RECOVERY_NUMBER;
-        let is_news = recovery.number >= number(own).max(1) && own.is_none_or(|own| !own.is(recovery));
+        let is_news = recovery.number >= recovery_number(own).max(1)
+            && own.is_none_or(|own| !own.is_same_decision(recovery));
         if !is_relevant(claim) || !is_valid || !is_news {
             continue;
         }
-        match found.iter_mut().find(|announced| announced.recovery.is(recovery)) {
+        match found.iter_mut().find(|announced| announced.recovery.is_same_decision(recovery)) {
             Some(announced) => {
                 // Prefer a signed copy: older agents drop the signature when they pass it on.
                 if announced.recovery.signature.is_empty() {
@@ -60,17 +62,17 @@ fn announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announ
 }
 
 /// The highest number of any decision about this cluster.
-pub(in crate::decide) fn highest(seen: &Observed, certificate: &Certificate) -> u64 {
+pub(in crate::decide) fn highest_recovery_number(seen: &Observed, certificate: &Certificate) -> u64 {
     let heard = announced(seen, certificate).first().map_or(0, |announced| announced.recovery.number);
-    heard.max(number(seen.record.recovery.as_ref()))
+    heard.max(recovery_number(seen.record.recovery.as_ref()))
 }
 
 /// The highest decision of others, if it is later than this server's own and so conflicts with its cluster.
-pub(in crate::decide) fn against<'a>(
+pub(in crate::decide) fn find_conflicting_recovery<'a>(
     seen: &'a Observed,
     certificate: &'a Certificate,
 ) -> Option<&'a Recovery> {
-    let own = number(seen.record.recovery.as_ref());
+    let own = recovery_number(seen.record.recovery.as_ref());
     announced(seen, certificate)
         .first()
         .map(|announced| announced.recovery)
@@ -88,15 +90,16 @@ fn drops_decision(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let own = seen.record.recovery.as_ref()?;
     // If the survivor votes and does not know its own unsigned decision, believe the survivor: the decision was
     // made on a copy of its disk that is gone.
-    let denies = |claim: &Claim| claim.owner == own.survivor && number(claim.recovery.as_ref()) < own.number;
+    let denies =
+        |claim: &Claim| claim.owner == own.survivor && recovery_number(claim.recovery.as_ref()) < own.number;
     let denied = own.signature.is_empty() && voting_servers(seen, certificate).any(denies);
     let is_trusted = !denied && knew_survivor_as_voter(&seen.record, certificate, own);
     if seen.holds_data() || is_trusted {
         return None;
     }
     let known = voting_servers(seen, certificate).map(|claim| claim.recovery.as_ref());
-    let latest = known.max_by_key(|known| number(*known))?;
-    if number(latest) >= own.number {
+    let latest = known.max_by_key(|known| recovery_number(*known))?;
+    if recovery_number(latest) >= own.number {
         return None;
     }
     let detail = format!("no server that votes knows of recovery {} of {}", own.number, own.name);
@@ -117,7 +120,7 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
         match check_trust(seen, certificate, &announced) {
             Ok(()) => credible.push(announced),
             // Ignore an invalid decision that has this node's own number.
-            Err(why) if announced.recovery.number > number(own) => doubt = doubt.or(Some(why)),
+            Err(why) if announced.recovery.number > recovery_number(own) => doubt = doubt.or(Some(why)),
             Err(_) => {}
         }
     }
@@ -147,10 +150,10 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
                 return RuleResult::plan(waits(Phase::Parked, why, STEADY_TICK));
             }
         }
-    } else if highest <= number(own) {
+    } else if highest <= recovery_number(own) {
         return doubt.map(RuleResult::Note);
     }
-    if own.is_some_and(|own| own.is(chosen)) {
+    if own.is_some_and(|own| own.is_same_decision(chosen)) {
         return doubt.map(RuleResult::Note);
     }
     RuleResult::plan(adopt_recovery(seen, chosen))
@@ -184,11 +187,12 @@ fn pick_winner<'a>(
 /// How far a decision has come, judged by the ledger and the live machines that announce it.
 fn find_stage(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> RecoveryStage {
     let record = &seen.record;
-    if seen.holds_data() && record.recovery.as_ref().is_some_and(|own| own.is(recovery)) {
+    if seen.holds_data() && record.recovery.as_ref().is_some_and(|own| own.is_same_decision(recovery)) {
         return if has_not_started(seen) { RecoveryStage::Decided } else { RecoveryStage::Serves };
     }
     let live = seen.live_in(certificate);
-    let announcers = live.filter(|claim| claim.recovery.as_ref().is_some_and(|theirs| theirs.is(recovery)));
+    let announcers =
+        live.filter(|claim| claim.recovery.as_ref().is_some_and(|theirs| theirs.is_same_decision(recovery)));
     let stages = announcers.map(|claim| match claim.role {
         Role::Server => RecoveryStage::Serves,
         _ if claim.is_recovering() => RecoveryStage::Decided,
@@ -209,7 +213,7 @@ fn has_not_started(seen: &Observed) -> bool {
 fn add_signature(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     let own = seen.record.recovery.as_ref().filter(|own| own.signature.is_empty())?;
     let heard = seen.of_cluster(certificate).filter_map(|(claim, _)| claim.recovery.as_ref());
-    let mut same = heard.filter(|heard| heard.is(own) && heard.keeps == own.keeps);
+    let mut same = heard.filter(|heard| heard.is_same_decision(own) && heard.keeps == own.keeps);
     let signed = same.find(|heard| is_signed(heard, &seen.record.cluster))?;
     let detail = format!("recovery {}: {} survives, and has signed that", signed.number, signed.name);
     let record = Record { recovery: Some(signed.clone()), ..Record::clone(&seen.record) };
@@ -251,7 +255,7 @@ fn check_trust(seen: &Observed, certificate: &Certificate, announced: &Announced
         return Ok(());
     }
     let servers = || voting_servers(seen, certificate);
-    if let Some(server) = servers().find(|claim| number(claim.recovery.as_ref()) < recovery.number) {
+    if let Some(server) = servers().find(|claim| recovery_number(claim.recovery.as_ref()) < recovery.number) {
         return reject(&format!("{} votes, and does not know of it", server.name), "nothing is changed");
     }
     if signed || from_survivor || servers().next().is_some() {
@@ -339,7 +343,7 @@ fn park_if_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     let votes_now = seen.k3s.votes();
     // `kept_against` is the recovery that an earlier tick found in conflict with this server's quorum.
     let was_recorded =
-        seen.record.kept_against.is_some_and(|kept| kept > number(seen.record.recovery.as_ref()));
+        seen.record.kept_against.is_some_and(|kept| kept > recovery_number(seen.record.recovery.as_ref()));
     // The survivor's cluster stops the etcd of a removed member while k3s keeps running. So use the last
     // known state.
     let was_removed = seen.k3s.voter.is_unknown() && seen.k3s.has_fault(Rule::K3sRemoved);
@@ -361,7 +365,7 @@ fn park_if_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
         }
     }
     let listed = seen.k3s.members.yes();
-    if recovery.keeps && listed.is_some_and(|members| lists(members, name)) {
+    if recovery.keeps && listed.is_some_and(|members| has_member(members, name)) {
         return None;
     }
     // Without etcd's list, use the one in the ledger.
@@ -394,14 +398,14 @@ fn park_if_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
 }
 
 /// Reports servers that vote outside the survivor's cluster and do not know of its recovery.
-pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
+pub(in crate::decide) fn report_dispute(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let recovery = seen.record.recovery.as_ref()?;
     if !seen.k3s.votes() {
         return None;
     }
     let members = seen.k3s.members.yes()?;
     let others: Vec<&str> = voting_servers(seen, certificate)
-        .filter(|claim| compare(&seen.record, claim) == Precedence::Ours && !lists(members, &claim.name))
+        .filter(|claim| compare(&seen.record, claim) == Precedence::Ours && !has_member(members, &claim.name))
         .map(|claim| claim.name.as_str())
         .collect();
     let first = others.first()?;

@@ -63,25 +63,25 @@ pub struct Witness {
     pub address: IpAddr,
     pub live: bool,
     /// Whether it claims to be a server that could vote.
-    pub server: bool,
+    pub could_vote: bool,
     /// Whether it claims to be an agent, or removed from etcd. Its member then never votes again.
-    pub out: bool,
+    pub never_votes_again: bool,
     /// Whether it claims that its etcd data is damaged. Its log may still be the newest.
     pub is_damaged: bool,
     /// Whether it claims that its etcd member votes.
     pub votes: bool,
     /// The end of etcd's log on its disk, if it reports that.
-    pub log: Option<LogEnd>,
+    pub log_end: Option<LogEnd>,
 }
 
 impl Witness {
     fn holds_data(&self) -> bool {
-        self.live && self.server
+        self.live && self.could_vote
     }
 }
 
 /// Voters whose address has changed, with both addresses. etcd still uses the old one.
-pub fn moved<'a>(
+pub fn find_moved_voters<'a>(
     own: &'a Witness,
     voters: &BTreeMap<String, IpAddr>,
     others: &'a [Witness],
@@ -103,17 +103,18 @@ pub fn moved<'a>(
 
 /// The live voter with the newest data; `None` while any live voter does not report the end of its log. A server
 /// that reports its log counts even if `voters` lacks it, because it may have joined while this one was off.
-pub fn newest<'a>(
+pub fn find_newest_voter<'a>(
     own: &'a Witness,
     voters: &BTreeMap<String, IpAddr>,
     others: &'a [Witness],
 ) -> Option<&'a Witness> {
     let living = || others.iter().filter(|witness| witness.holds_data()).chain([own]);
-    let voters = || living().filter(|witness| voters.contains_key(&witness.name) || witness.log.is_some());
-    if voters().any(|witness| witness.log.is_none()) {
+    let voters =
+        || living().filter(|witness| voters.contains_key(&witness.name) || witness.log_end.is_some());
+    if voters().any(|witness| witness.log_end.is_none()) {
         return None;
     }
-    voters().max_by_key(|witness| (witness.log, std::cmp::Reverse(&witness.name)))
+    voters().max_by_key(|witness| (witness.log_end, std::cmp::Reverse(&witness.name)))
 }
 
 /// The voters that a recovery gives up.
@@ -202,13 +203,14 @@ impl RecoveryPreview {
         // Assume that the operator gives up every voter, so that the lists are known even before any declaration.
         let all = voters.keys().cloned().collect();
         let Lost { silent, living } = lost(own, voters, others, &all, true).unwrap_or_default();
-        let moved = moved(own, voters, others).into_iter().map(|(name, both)| (name.to_owned(), both));
+        let moved =
+            find_moved_voters(own, voters, others).into_iter().map(|(name, both)| (name.to_owned(), both));
         Self {
             against: lost(own, voters, others, &BTreeSet::new(), false).err(),
             silent,
             living,
             moved: moved.collect(),
-            newest: newest(own, voters, others).is_some(),
+            newest: find_newest_voter(own, voters, others).is_some(),
         }
     }
 
@@ -242,10 +244,10 @@ pub fn lost(
     if let Some(other) = others.iter().find(|other| other.holds_data() && other.votes) {
         return Err(NotLost::Serves(other.name.clone()));
     }
-    if own.out {
+    if own.never_votes_again {
         return Err(NotLost::Removed);
     }
-    let moved = moved(own, voters, others);
+    let moved = find_moved_voters(own, voters, others);
     // The only voter has everything that was ever acknowledged.
     let moved_alone = voters.len() == 1 && moved.contains_key(own.name.as_str());
     if voters.len() < 2 && !moved_alone {
@@ -265,15 +267,18 @@ pub fn lost(
     if startable.len() >= majority(voters.len()) {
         return Err(NotLost::Startable { live: startable, voters: voters.len() });
     }
-    if let (Some(own_log), Some(newest)) = (own.log, newest(own, voters, others))
-        && let Some(theirs) = newest.log.filter(|theirs| *theirs > own_log)
+    if let (Some(own_log), Some(newest)) = (own.log_end, find_newest_voter(own, voters, others))
+        && let Some(theirs) = newest.log_end.filter(|theirs| *theirs > own_log)
     {
         return Err(NotLost::Newer { name: newest.name.clone(), theirs, own: own_log });
     }
     // A voter that was removed, or whose place an agent has taken, cannot come back.
     let cannot_vote_again = |name: &String| {
         others.iter().any(|witness| {
-            witness.live && witness.out && witness.name == *name && voters.get(name) == Some(&witness.address)
+            witness.live
+                && witness.never_votes_again
+                && witness.name == *name
+                && voters.get(name) == Some(&witness.address)
         })
     };
     let may_come_back = |name: &&String| !destroyed.contains(*name) && !cannot_vote_again(name);
@@ -284,7 +289,7 @@ pub fn lost(
     // An acknowledged entry is in the logs of a majority. The silent voters are given up by now, so this server
     // can lack such an entry unnoticed only if a majority has damaged logs that may be ahead of its own.
     let may_be_ahead = |witness: &&Witness| {
-        let is_covered = witness.log.zip(own.log).is_some_and(|(theirs, own)| theirs <= own);
+        let is_covered = witness.log_end.zip(own.log_end).is_some_and(|(theirs, own)| theirs <= own);
         witness.live && witness.is_damaged && voters.contains_key(&witness.name) && !is_covered
     };
     let ahead: Vec<String> = others.iter().filter(may_be_ahead).map(|witness| witness.name.clone()).collect();
@@ -321,11 +326,11 @@ mod tests {
             name: word[..1].to_owned(),
             address: if word.contains('@') { [10, 0, 1, word.as_bytes()[0]].into() } else { place(word) },
             live: !word.contains('-'),
-            server: !word.contains('~'),
-            out: word.contains("~~"),
+            could_vote: !word.contains('~'),
+            never_votes_again: word.contains("~~"),
             is_damaged: word.contains('#'),
             votes: word.contains('!') || word.contains('-'),
-            log: word.chars().last().and_then(|last| last.to_digit(10)).map(log),
+            log_end: word.chars().last().and_then(|last| last.to_digit(10)).map(log),
         };
         text.split_whitespace().map(witness).collect()
     }
@@ -428,7 +433,7 @@ mod tests {
             let name = |n: usize| format!("s{n}");
             let at = |n: usize, moved: bool| IpAddr::from([10, 0, u8::from(moved), n as u8]);
             let witness = |n: usize, live: bool, moved: bool, end: u32| Witness {
-                name: name(n), address: at(n, moved), live, server: true, out: false, is_damaged: false, votes: false, log: Some(log(end)),
+                name: name(n), address: at(n, moved), live, could_vote: true, never_votes_again: false, is_damaged: false, votes: false, log_end: Some(log(end)),
             };
             let voters: BTreeMap<String, IpAddr> = (0..=others.len()).map(|n| (name(n), at(n, false))).collect();
             let all: BTreeSet<String> = voters.keys().cloned().collect();

@@ -25,20 +25,20 @@ use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
 use super::rules::RuleResult;
 use super::view::{has_begun_joining, has_data_in_use};
 pub use lost::{FoldRequest, RecoverRequest, RecoveryPreview, ResetSeen};
-use lost::{Lost, NotLost, Witness, lost, moved, newest};
+use lost::{Lost, NotLost, Witness, find_moved_voters, find_newest_voter, lost};
 
 use crate::config::Settings;
 use crate::decide::admission::{Operation, admit_now};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, NoVote, Role};
-use crate::ledger::{Data, GivenUp, Record, RecoveryStep};
-use crate::types::recovery::{REASON, number};
+use crate::ledger::{Data, GivenUpServers, Record, RecoveryStep};
+use crate::types::recovery::{MAX_REASON_CHARS, recovery_number};
 use crate::types::{Known, Phase, Recovery, Rule, Why};
 
 /// How long the agent must listen before it considers a machine silent.
 const LISTEN_PERIOD: Duration = Duration::from_secs(15);
 
-const EXPIRES: &str = "nothing was changed; the request expires after 5 minutes";
+const REFUSAL_ADVICE: &str = "nothing was changed; the request expires after 5 minutes";
 
 type RecoveryRule = fn(&Observed, &Certificate) -> Option<RuleResult>;
 
@@ -59,7 +59,7 @@ const RECOVERING: &[RecoveryRule] = &[
     recovers_readdressed_only_voter,
     // A plan of `judge` was taken in `URGENT`, so the remaining rules only return notes.
     heard::judge,
-    heard::disputed,
+    heard::report_dispute,
     |seen, _| seen.heal.requests.unread.clone().map(RuleResult::Note),
 ];
 
@@ -80,17 +80,17 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<RuleResult>
 
 /// The operator's `muster recover` request, unless another decision was made since.
 fn request(seen: &Observed) -> Option<&RecoverRequest> {
-    let known = number(seen.record.recovery.as_ref());
+    let known = recovery_number(seen.record.recovery.as_ref());
     seen.heal.requests.recover.as_ref().filter(|request| request.after == known)
 }
 
 /// The outlook for a recovery by this server now; `None` if this machine is not a server of the cluster.
-pub fn outlook(seen: &Observed) -> Option<RecoveryPreview> {
+pub fn preview_recovery(seen: &Observed) -> Option<RecoveryPreview> {
     let certificate = seen.record.certificate.as_ref().filter(|certificate| is_member(seen, certificate))?;
     if seen.k3s.votes() {
         return Some(RecoveryPreview { against: Some(NotLost::OwnVotes), ..RecoveryPreview::default() });
     }
-    Some(RecoveryPreview::of(&this(seen), &seen.voters(), &witnesses(seen, certificate)))
+    Some(RecoveryPreview::of(&own_witness(seen), &seen.voters(), &peer_witnesses(seen, certificate)))
 }
 
 fn is_member(seen: &Observed, certificate: &Certificate) -> bool {
@@ -98,7 +98,7 @@ fn is_member(seen: &Observed, certificate: &Certificate) -> bool {
 }
 
 fn refused(cause: String) -> Option<RuleResult> {
-    RuleResult::note(Why::new(Rule::RecoveryRefused, cause, EXPIRES))
+    RuleResult::note(Why::new(Rule::RecoveryRefused, cause, REFUSAL_ADVICE))
 }
 
 fn refuse_other_survivor(seen: &Observed, request: &RecoverRequest) -> Option<RuleResult> {
@@ -110,13 +110,13 @@ fn refuse_other_survivor(seen: &Observed, request: &RecoverRequest) -> Option<Ru
 }
 
 /// A new recovery decision, with this server as the survivor.
-fn decision(seen: &Observed, certificate: &Certificate, reason: &str) -> Recovery {
+fn new_decision(seen: &Observed, certificate: &Certificate, reason: &str) -> Recovery {
     Recovery {
-        number: heard::highest(seen, certificate).saturating_add(1),
+        number: heard::highest_recovery_number(seen, certificate).saturating_add(1),
         cluster: certificate.cluster_id.clone(),
         survivor: seen.node.id.clone(),
         name: seen.node.name.clone(),
-        reason: reason.chars().take(REASON).collect(),
+        reason: reason.chars().take(MAX_REASON_CHARS).collect(),
         keeps: false,
         restores: None,
         // The ledger signs it as it is written.
@@ -135,11 +135,11 @@ fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<RuleR
     if request.restores.is_some() {
         return None;
     }
-    let against = heard::against(seen, certificate)?;
+    let against = heard::find_conflicting_recovery(seen, certificate)?;
     if let Some(refusal) = refuse_other_survivor(seen, request) {
         return Some(refusal);
     }
-    let recovery = Recovery { keeps: true, ..decision(seen, certificate, &request.reason) };
+    let recovery = Recovery { keeps: true, ..new_decision(seen, certificate, &request.reason) };
     let detail = format!(
         "recovery {} of {} is void: the cluster that serves here stays",
         against.number, against.name
@@ -159,7 +159,7 @@ fn has_other_server(seen: &Observed, certificate: &Certificate) -> bool {
 
 /// Probes this machine's old address, `old_address`, and parks if the cluster still serves there: this machine may be a
 /// copy of the original. No probe is needed if a live peer has that address now.
-pub(super) fn may_be_a_copy(
+pub(super) fn check_for_copy(
     seen: &Observed,
     certificate: &Certificate,
     old_address: IpAddr,
@@ -169,7 +169,7 @@ pub(super) fn may_be_a_copy(
     if seen.live().any(|claim| claim.address == old_address) {
         return None;
     }
-    match seen.checks.get(&old_address) {
+    match seen.ca_checks.get(&old_address) {
         None => {
             let why =
                 Why::new(rule, detail.to_owned(), "asks the old address first: this disk may be a copy");
@@ -196,11 +196,11 @@ fn recovers_readdressed_only_voter(seen: &Observed, certificate: &Certificate) -
         voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();
     let has_listened = seen.age(seen.watch.started) >= LISTEN_PERIOD;
     let is_only_server = is_only_voter && has_listened && !has_other_server(seen, certificate);
-    if !is_only_server || !seen.is_out() {
+    if !is_only_server || !seen.seems_removed() {
         return None;
     }
-    let (own, others) = (this(seen), witnesses(seen, certificate));
-    let (old_address, new_address) = *moved(&own, voters, &others).get(own.name.as_str())?;
+    let (own, others) = (own_witness(seen), peer_witnesses(seen, certificate));
+    let (old_address, new_address) = *find_moved_voters(&own, voters, &others).get(own.name.as_str())?;
     let accepts_return = false;
     lost(&own, voters, &others, &Default::default(), accepts_return).ok()?;
     if let Err(refusal) = admit_now(seen, Operation::Recover) {
@@ -209,10 +209,10 @@ fn recovers_readdressed_only_voter(seen: &Observed, certificate: &Certificate) -
 
     let reason = format!("its address was {old_address} and is {new_address}");
     let detail = format!("the address of the only server was {old_address} and is {new_address}");
-    let copy_check = may_be_a_copy(seen, certificate, old_address, Rule::RecoveryWaitsForGossip, &detail);
-    RuleResult::plan(
-        copy_check.unwrap_or_else(|| begins(seen, certificate, decision(seen, certificate, &reason), detail)),
-    )
+    let copy_check = check_for_copy(seen, certificate, old_address, Rule::RecoveryWaitsForGossip, &detail);
+    RuleResult::plan(copy_check.unwrap_or_else(|| {
+        begin_recovery(seen, certificate, new_decision(seen, certificate, &reason), detail)
+    }))
 }
 
 fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
@@ -228,12 +228,12 @@ fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Ru
     }
     if let Some(backup) = &request.restores {
         let recovery =
-            Recovery { restores: Some(backup.clone()), ..decision(seen, certificate, &request.reason) };
+            Recovery { restores: Some(backup.clone()), ..new_decision(seen, certificate, &request.reason) };
         let detail =
             format!("recovery {}: the cluster goes back to backup {backup}, on this server", recovery.number);
-        return RuleResult::plan(begins(seen, certificate, recovery, detail));
+        return RuleResult::plan(begin_recovery(seen, certificate, recovery, detail));
     }
-    let (own, others) = (this(seen), witnesses(seen, certificate));
+    let (own, others) = (own_witness(seen), peer_witnesses(seen, certificate));
     let Lost { silent, living } =
         match lost(&own, &seen.voters(), &others, &request.destroyed, request.may_return) {
             Ok(lost) => lost,
@@ -244,7 +244,7 @@ fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Ru
         let detail = "it is not known yet which servers are silent";
         return RuleResult::note(Why::new(Rule::RecoveryWaitsForGossip, detail, next));
     }
-    let recovery = decision(seen, certificate, &request.reason);
+    let recovery = new_decision(seen, certificate, &request.reason);
     let given_up_names: Vec<String> = silent.into_iter().chain(living).collect();
     let detail = format!(
         "recovery {}: this server survives, {} given up",
@@ -252,19 +252,19 @@ fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Ru
         if given_up_names.is_empty() { "the others are".to_owned() } else { given_up_names.join(", ") }
     );
     let destroyed = seen.record.peers.iter().filter(|(_, peer)| request.destroyed.contains(&peer.name));
-    let given_up = GivenUp {
+    let given_up = GivenUpServers {
         cluster: recovery.cluster.clone(),
         recovery: recovery.number,
         destroyed: destroyed.map(|(id, _)| id.clone()).collect(),
         awaited: Default::default(),
     };
 
-    let mut plan = begins(seen, certificate, recovery, detail);
+    let mut plan = begin_recovery(seen, certificate, recovery, detail);
     plan.commit.as_mut()?.given_up = Some(given_up);
     RuleResult::plan(plan)
 }
 
-fn begins(seen: &Observed, certificate: &Certificate, recovery: Recovery, detail: String) -> Plan {
+fn begin_recovery(seen: &Observed, certificate: &Certificate, recovery: Recovery, detail: String) -> Plan {
     let mut next = Record::clone(&seen.record);
     next.data = Data::Recovering {
         cluster: certificate.cluster_id.clone(),
@@ -277,41 +277,41 @@ fn begins(seen: &Observed, certificate: &Certificate, recovery: Recovery, detail
     commits(Phase::Degraded, Why::new(Rule::Recovering, detail, then), next)
 }
 
-fn this(seen: &Observed) -> Witness {
+fn own_witness(seen: &Observed) -> Witness {
     Witness {
         name: seen.node.name.clone(),
         address: seen.node.address,
         live: true,
-        server: !seen.has_tombstone(),
-        out: seen.has_tombstone() || super::damage::of_etcd(seen).is_some(),
+        could_vote: !seen.has_tombstone(),
+        never_votes_again: seen.has_tombstone() || super::damage::describe_etcd_damage(seen).is_some(),
         is_damaged: false,
         votes: seen.k3s.votes(),
-        log: seen.heal.own.log,
+        log_end: seen.heal.own.log,
     }
 }
 
-fn witnesses(seen: &Observed, certificate: &Certificate) -> Vec<Witness> {
+fn peer_witnesses(seen: &Observed, certificate: &Certificate) -> Vec<Witness> {
     seen.of_cluster(certificate)
         .map(|(claim, live)| Witness {
             name: claim.name.clone(),
             address: claim.address,
             live,
-            server: claim.could_vote(),
-            out: claim.role == Role::Agent
+            could_vote: claim.could_vote(),
+            never_votes_again: claim.role == Role::Agent
                 || matches!(claim.no_vote, Some(NoVote::Removed | NoVote::Damaged)),
             is_damaged: claim.no_vote == Some(NoVote::Damaged),
             votes: claim.voter == Some(true),
-            log: claim.log,
+            log_end: claim.log,
         })
         .collect()
 }
 
 /// Reports that too many servers changed their address for etcd to find a majority, and what to do.
-pub(super) fn renumbered(seen: &Observed, certificate: &Certificate) -> Option<Why> {
-    let own = this(seen);
+pub(super) fn report_changed_addresses(seen: &Observed, certificate: &Certificate) -> Option<Why> {
+    let own = own_witness(seen);
     let voters = &*seen.voters();
-    let others = witnesses(seen, certificate);
-    let moved = moved(&own, voters, &others);
+    let others = peer_witnesses(seen, certificate);
+    let moved = find_moved_voters(&own, voters, &others);
     // A voting server may still reach the others over its outgoing connections.
     let serves = others.iter().any(|other| other.live && other.votes) || own.votes;
     if voters.len() < 2 || serves || voters.len() - moved.len() >= majority(voters.len()) {
@@ -325,7 +325,8 @@ pub(super) fn renumbered(seen: &Observed, certificate: &Certificate) -> Option<W
         format!("{} of {} servers have new addresses", moved.len(), voters.len())
     };
     let detail = format!("{who}, and etcd looks for them at the old ones: {}", list.join(", "));
-    let is_live_server = |name: &str| others.iter().any(|peer| peer.live && peer.server && peer.name == name);
+    let is_live_server =
+        |name: &str| others.iter().any(|peer| peer.live && peer.could_vote && peer.name == name);
     let is_silent = |name: &&str| *name != own.name && !is_live_server(name);
     let silent: Vec<&str> = voters.keys().map(String::as_str).filter(is_silent).collect();
     let choice = "give them their old addresses back, or keep the new ones";
@@ -334,7 +335,7 @@ pub(super) fn renumbered(seen: &Observed, certificate: &Certificate) -> Option<W
         format!(
             "{choice}: start {them} first; if that is impossible, muster recover shows what is lost without them"
         )
-    } else if let Some(best) = newest(&own, voters, &others) {
+    } else if let Some(best) = find_newest_voter(&own, voters, &others) {
         let place = if best.name == own.name { "here".to_owned() } else { format!("on {}", best.name) };
         format!("{choice}: {place}, where the newest data is, muster recover --survivor {} --yes", best.name)
     } else {

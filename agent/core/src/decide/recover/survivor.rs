@@ -173,7 +173,7 @@ fn find_unfenced_server<'a>(seen: &'a Observed, certificate: &'a Certificate) ->
     let recovery = seen.record.recovery.as_ref();
     seen.live_in(certificate).filter(|claim| claim.role != Role::Agent).find(|claim| {
         let has_accepted =
-            claim.recovery.as_ref().zip(recovery).is_some_and(|(theirs, ours)| theirs.is(ours));
+            claim.recovery.as_ref().zip(recovery).is_some_and(|(theirs, ours)| theirs.is_same_decision(ours));
         !(claim.fenced && has_accepted)
     })
 }

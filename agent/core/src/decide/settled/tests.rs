@@ -3,7 +3,7 @@
 use super::super::decide;
 use super::super::tests::{alone, certified, claim, hears, record, rule, settings};
 use super::*;
-use crate::decide::plan::store;
+use crate::decide::plan::store_certificate;
 use crate::founding::Annulment;
 use crate::founding::testing::{ballot, certificate, id};
 use crate::gossip::{Claim, Role};
@@ -40,7 +40,7 @@ fn a_certificate_disarms_a_provisional_cluster_that_is_another_ones() {
     {
         let mut seen = alone(&ours);
         record(&mut seen).data = data.clone();
-        let next = store(&seen, certificate(founder)).commit.unwrap();
+        let next = store_certificate(&seen, certificate(founder)).commit.unwrap();
         assert_eq!(next.certificate, Some(certificate(founder)));
         assert_eq!(matches!(next.data, Data::Discarding { .. }), discards, "{data:?} {founder}");
         assert!(discards || next.data == data);

@@ -16,7 +16,7 @@ pub struct Since {
     /// Peers that are unreachable in gossip.
     pub silent: BTreeMap<NodeId, Instant>,
     /// Live servers that claim to vote and are missing in this server's member list.
-    pub strangers: BTreeMap<String, Instant>,
+    pub unlisted_voters: BTreeMap<String, Instant>,
     /// Nodes that are being deleted, by uid.
     pub deleting: BTreeMap<String, Instant>,
     /// Nodes whose pods and volumes are being freed, by uid.
@@ -31,9 +31,9 @@ pub struct Since {
     /// This machine has no Node. Or it is a server on an external database, and its Node has lost that role.
     pub nodeless: Option<Instant>,
     /// k3s is not ready with a release that is new on this machine.
-    pub tried: Option<Instant>,
+    pub release_on_trial: Option<Instant>,
     /// k3s runs with an expired TLS certificate, and is not Ready.
-    pub expired: Option<Instant>,
+    pub certificate_expired: Option<Instant>,
     /// Whether the servers agreed on the keys for encrypting Secrets when the Nodes were last read.
     pub keys_agreed: bool,
     pub departure: DepartureTimer,
@@ -41,14 +41,14 @@ pub struct Since {
     pub(super) notice: Option<Instant>,
     /// Whether `wrong_count` is about too many servers.
     pub(super) too_many: bool,
-    /// When `strangers` was last updated.
-    pub(super) at: Instant,
+    /// When `unlisted_voters` was last updated.
+    pub(super) unlisted_voters_updated_at: Instant,
 }
 
 /// The timers of this machine's departure from the cluster, as times since boot. All are `None` while it stays.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DepartureTimer {
-    pub began: Option<Instant>,
+    pub began_at: Option<Instant>,
     /// When the machine is stopped or terminated, whether or not it has left.
     pub deadline: Option<Instant>,
     /// Whether a lifecycle hook keeps the machine running. It then has no deadline, and may take up to
@@ -57,7 +57,7 @@ pub struct DepartureTimer {
     /// Whether its shutdown has begun.
     pub is_powering_off: bool,
     /// When a possible successor was last seen.
-    pub successor_seen: Option<Instant>,
+    pub successor_seen_at: Option<Instant>,
     /// When a machine was last seen that should replace this one, but cannot.
-    pub failure_seen: Option<Instant>,
+    pub unfit_successor_seen_at: Option<Instant>,
 }

@@ -5,17 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{track_each, track_since};
-use crate::decide::change::{expired, is_tried};
+use crate::decide::change::{expired, has_unproven_release};
 use crate::decide::hand_over::has_survivor;
-use crate::decide::heal::quorum::{lists, voters};
+use crate::decide::heal::quorum::{has_member, voters};
 use crate::decide::heal::{
-    HealSeen, LeaveRequest, Order, OwnServer, Verdict, judge, keeps_place, notice, on_their_way, strangers,
+    HealSeen, LeaveRequest, Order, OwnServer, Verdict, judge, keeps_place, list_joining_servers, notice,
+    strangers,
 };
 use crate::decide::observed::Observed;
 use crate::decide::since::ages::Since;
 use crate::gossip::Peer;
 use crate::ledger::Data;
-use crate::types::recovery::number;
+use crate::types::recovery::recovery_number;
 use crate::types::{Datastore, Instant, Known};
 
 /// A k3s in a crash loop looks dead between its starts. If it looks dead for longer, its machine was off.
@@ -26,7 +27,7 @@ const LONGEST_CRASH_PAUSE: Duration = Duration::from_secs(60);
 fn is_unlisted(seen: &Observed, heal: &HealSeen) -> bool {
     seen.datastore() == Datastore::Database
         && heal.own.marked.yes() == Some(&seen.node.id)
-        && seen.k3s.members.yes().is_some_and(|members| !lists(members, &seen.node.name))
+        && seen.k3s.members.yes().is_some_and(|members| !has_member(members, &seen.node.name))
 }
 
 impl Since {
@@ -37,8 +38,8 @@ impl Since {
         let silent = peers.values().filter(|peer| !peer.live).map(|peer| peer.claim.owner.clone());
         track_each(&mut self.silent, now, silent);
         track_since(&mut self.nodeless, now, heal.own.node.is_absent() || is_unlisted(seen, heal));
-        track_since(&mut self.tried, now, is_tried(seen, &heal.restart));
-        track_since(&mut self.expired, now, expired::is_stuck(seen, heal));
+        track_since(&mut self.release_on_trial, now, has_unproven_release(seen, &heal.restart));
+        track_since(&mut self.certificate_expired, now, expired::is_stuck(seen, heal));
         if let Known::Yes(nodes) = &heal.nodes {
             let deleting_uids = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
             track_each(&mut self.deleting, now, deleting_uids);
@@ -74,7 +75,7 @@ impl Since {
                     heal.requests.leave =
                         Some(LeaveRequest { ignores_budgets, ..LeaveRequest::unattended(notice) });
                 }
-                Err(why) => heal.requests.stays = Some(why),
+                Err(why) => heal.requests.notice_ignored_because = Some(why),
             }
         }
         let own_node_unreadable =
@@ -82,7 +83,7 @@ impl Since {
         track_since(&mut self.own_node_unreadable, now, own_node_unreadable);
 
         if let Some(certificate) = &seen.record.certificate {
-            let recovery = number(seen.record.recovery.as_ref());
+            let recovery = recovery_number(seen.record.recovery.as_ref());
             let strangers = members.map(|list| strangers(list, peers, &certificate.cluster_id, recovery));
             self.update_strangers(now, strangers);
             if let (Some(members), Known::Yes(nodes)) = (members, &heal.nodes) {
@@ -91,7 +92,7 @@ impl Since {
                 let promoted_nodes = nodes.iter().filter(|node| node.order == Some(Order::Server));
 
                 let keeps_its_place = |peer: &Peer| keeps_place(peer, &self.silent, now, grace);
-                let coming = on_their_way(seen, certificate, members, keeps_its_place);
+                let coming = list_joining_servers(seen, certificate, members, keeps_its_place);
                 let joining: BTreeSet<&str> = promoted_nodes
                     .map(|node| node.name.as_str())
                     .chain(coming.map(|claim| claim.name.as_str()))
@@ -155,12 +156,12 @@ impl Since {
     /// be read, because a server that joined just before the quorum was lost stays unlisted until the quorum is
     /// back.
     fn update_strangers<'a>(&mut self, now: Instant, strangers: Option<impl IntoIterator<Item = &'a str>>) {
-        let elapsed = now - std::mem::replace(&mut self.at, now);
+        let elapsed = now - std::mem::replace(&mut self.unlisted_voters_updated_at, now);
         let Some(strangers) = strangers else {
-            self.strangers.values_mut().for_each(|since| *since += elapsed);
+            self.unlisted_voters.values_mut().for_each(|since| *since += elapsed);
             return;
         };
-        track_each(&mut self.strangers, now, strangers.into_iter().map(str::to_owned));
+        track_each(&mut self.unlisted_voters, now, strangers.into_iter().map(str::to_owned));
     }
 }
 
@@ -192,7 +193,7 @@ mod tests {
         let mut watch = Since::default();
         let mut age = |now: u64, strangers: Option<[&str; 1]>| {
             watch.update_strangers(Instant::from_secs(now), strangers);
-            now - watch.strangers["d"].since_origin().as_secs()
+            now - watch.unlisted_voters["d"].since_origin().as_secs()
         };
         assert_eq!(age(100, Some(["d"])), 0);
         assert_eq!(age(104, Some(["d"])), 4);

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::decide::heal::quorum::lists;
+use crate::decide::heal::quorum::has_member;
 use crate::decide::heal::{HealSeen, is_missed};
 use crate::decide::observed::Observed;
 use crate::gossip::{Peer, PeerView};
@@ -50,7 +50,7 @@ impl Departures {
             was_silent
                 && is_missed(heal, peer)
                 && !census.names.contains(&claim.name)
-                && !lists(members, &claim.name)
+                && !has_member(members, &claim.name)
         };
         let found = seen.peers.peers.values().filter(has_departed).take(MAX_ADDED_PER_TICK);
         self.0.extend(found.map(|peer| peer.claim.owner.clone()));

@@ -25,12 +25,12 @@ pub struct Watcher {
 
 impl Watcher {
     pub fn new(now: Instant) -> Self {
-        let watch = Watch { settled_since: now, nominee_since: now, started: now, ..Watch::default() };
+        let watch = Watch { peers_stable_since: now, nominee_since: now, started: now, ..Watch::default() };
         Self { watch, last_tick_at: now, ..Self::default() }
     }
 
     /// Resets the timer of how long this server has not served.
-    pub fn excuse(&mut self, watch: &mut Watch) {
+    pub fn reset_not_serving_timer(&mut self, watch: &mut Watch) {
         (self.watch.not_serving_since, watch.not_serving_since) = (None, None);
     }
 
@@ -44,7 +44,7 @@ impl Watcher {
         wal: &Known<()>,
         dice: u64,
     ) -> Watch {
-        track_since(&mut self.watch.out_since, now, k3s.removal_notice().is_some());
+        track_since(&mut self.watch.removal_reported_since, now, k3s.removal_notice().is_some());
         let running = matches!(k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting));
         // Count from etcd's first start: before it, k3s may wait a long time to be added.
         let voteless = running && wal.yes().is_some() && !k3s.votes();
@@ -56,7 +56,7 @@ impl Watcher {
             || view.peers.iter().filter(|(_, peer)| peer.live && peer.claim.eligible).map(|(owner, _)| owner);
         if !live().eq(&self.live) {
             self.live = live().cloned().collect();
-            self.watch.settled_since = now;
+            self.watch.peers_stable_since = now;
         }
         let proposals = view.live().filter_map(|claim| claim.proposal.as_ref());
         let nominee = proposals.map(|proposal| &proposal.ballot).max();
@@ -94,13 +94,13 @@ impl Watcher {
                 }
             }
             Data::Discarding { .. } if record.gave_up == Some(record.next_discarded()) => {
-                self.watch.gave_up = Some(now);
+                self.watch.gave_up_at = Some(now);
             }
             Data::Discarding { .. } | Data::None => {}
             _ => self.watch.trying_for = Duration::ZERO,
         }
         if record.certificate.is_none() {
-            (self.watch.trying_for, self.watch.gave_up) = (Duration::ZERO, None);
+            (self.watch.trying_for, self.watch.gave_up_at) = (Duration::ZERO, None);
         }
     }
 }
@@ -166,7 +166,7 @@ mod tests {
                 parameters: None,
                 live: true,
                 gossip_address,
-                quiet: false,
+                is_polling: false,
             },
         );
         let mut seen = crate::decide::tests::quiet();
@@ -198,12 +198,12 @@ mod tests {
             let watch = watcher.update(now, view, &record, &seen, &Known::Absent, 0);
             assert_eq!(watch.trying_for.as_secs(), tried, "step {step}");
             let at = if step < 9 { None } else { Some(Instant::from_secs(100)) };
-            assert_eq!(watch.gave_up, at, "step {step}");
+            assert_eq!(watch.gave_up_at, at, "step {step}");
         }
         // This does not carry over to another era.
         record.certificate = None;
         let watch = watcher.update(Instant::from_secs(120), &beside, &record, &seen, &Known::Absent, 0);
-        assert_eq!((watch.trying_for, watch.gave_up), (Duration::ZERO, None));
+        assert_eq!((watch.trying_for, watch.gave_up_at), (Duration::ZERO, None));
     }
 
     #[test]
@@ -222,7 +222,13 @@ mod tests {
                 let gossip_address = ([10, 0, 0, *n], 7846).into();
                 view.peers.insert(
                     id(*n),
-                    Peer { claim: claim.into(), parameters: None, live: *live, gossip_address, quiet: false },
+                    Peer {
+                        claim: claim.into(),
+                        parameters: None,
+                        live: *live,
+                        gossip_address,
+                        is_polling: false,
+                    },
                 );
             }
             view
@@ -252,8 +258,10 @@ mod tests {
         for (step, (nodes, settled, nominee)) in steps.iter().enumerate() {
             let now = Instant::from_secs(step as u64 + 1);
             let watch = watcher.update(now, &view(nodes), &record, &seen, &Known::Absent, 0);
-            let since =
-                (watch.settled_since.since_origin().as_secs(), watch.nominee_since.since_origin().as_secs());
+            let since = (
+                watch.peers_stable_since.since_origin().as_secs(),
+                watch.nominee_since.since_origin().as_secs(),
+            );
             assert_eq!(since, (*settled, *nominee), "second {}", step + 1);
         }
     }

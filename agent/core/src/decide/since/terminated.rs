@@ -14,7 +14,7 @@ pub struct TerminatedPollers(BTreeSet<Instance>);
 
 impl TerminatedPollers {
     pub fn mark_as_silent(&mut self, instances: &InstancesSeen, view: &mut Arc<PeerView>) {
-        let pollers = view.peers.values().filter(|peer| peer.live && peer.quiet);
+        let pollers = view.peers.values().filter(|peer| peer.live && peer.is_polling);
         let recorded = pollers.filter_map(|peer| peer.claim.instance.as_ref());
         let gone = recorded.filter(|instance| self.0.contains(instance) || instances.is_terminated(instance));
         self.0 = gone.cloned().collect();
@@ -23,7 +23,9 @@ impl TerminatedPollers {
         }
 
         for peer in Arc::make_mut(view).peers.values_mut() {
-            if peer.quiet && peer.claim.instance.as_ref().is_some_and(|instance| self.0.contains(instance)) {
+            if peer.is_polling
+                && peer.claim.instance.as_ref().is_some_and(|instance| self.0.contains(instance))
+            {
                 peer.live = false;
             }
         }
@@ -41,13 +43,13 @@ mod tests {
         let mut terminated = TerminatedPollers::default();
         let mut is_live = |instance: &str, fate: Option<InstanceStatus>| {
             let mut worker = peer(7, [10, 0, 0, 7].into(), true);
-            worker.quiet = true;
+            worker.is_polling = true;
             worker.claim_mut().instance = Some(instance.into());
             let peers = [(worker.claim.owner.clone(), worker)].into();
             let mut view = Arc::new(PeerView { peers, ..PeerView::default() });
 
             let mut instances = InstancesSeen::default();
-            instances.fates.extend(fate.map(|fate| (instance.into(), fate)));
+            instances.statuses.extend(fate.map(|fate| (instance.into(), fate)));
             terminated.mark_as_silent(&instances, &mut view);
             view.live().count() == 1
         };

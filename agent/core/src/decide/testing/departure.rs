@@ -32,7 +32,7 @@ pub fn stays(seen: &Observed) -> Option<String> {
     let plan = decide(seen, &settings(&[]));
     let leaves =
         |act: &Act| matches!(act, Act::Heal { remedy: Remedy::Leave { name, .. }, .. } if name == "node1");
-    let why = plan.why.iter().find(|why| why.is_any(&[Rule::LeaveRefused, Rule::LeavingWaits]));
+    let why = plan.why.iter().find(|why| why.has_any_rule(&[Rule::LeaveRefused, Rule::LeavingWaits]));
     assert_eq!(plan.acts.iter().any(leaves), why.is_none(), "{plan:?}");
     why.map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next))
 }
@@ -73,8 +73,8 @@ impl Cluster {
     }
 
     pub fn with_protected_pod(mut self) -> Self {
-        let held = HeldDrain { cause: "a budget holds db-0".into(), at: self.seen.now, earlier: 0 };
-        heal_of(&mut self.seen).held.insert("node1".into(), held);
+        let held = HeldDrain { cause: "a budget holds db-0".into(), at: self.seen.now, earlier_attempts: 0 };
+        heal_of(&mut self.seen).held_drains.insert("node1".into(), held);
         self
     }
 

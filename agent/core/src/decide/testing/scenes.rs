@@ -55,7 +55,7 @@ pub fn alone(settings: &Settings) -> Observed {
     Observed {
         database: Known::Absent,
         now: Instant::from_secs(100),
-        fresh_cluster: ClusterId::from_digest(&[9; 32]),
+        fresh_cluster_id: ClusterId::from_digest(&[9; 32]),
         node: NodeFacts {
             id: id(1),
             name: "node1".into(),
@@ -65,17 +65,17 @@ pub fn alone(settings: &Settings) -> Observed {
             fitness: 2,
         },
         record: Record::new(&settings.cluster).into(),
-        annul: None,
+        annul_request: None,
         permission: crate::founding::PermissionSeen::default(),
         host: HostSeen { prepared: true, ..HostSeen::default() },
         peers: PeerView::default().into(),
         shared: Arc::new(settings.parameters().into()),
         watch: Watch {
             started: Instant::from_secs(40),
-            settled_since: Instant::from_secs(40),
+            peers_stable_since: Instant::from_secs(40),
             ..Watch::default()
         },
-        checks: BTreeMap::new(),
+        ca_checks: BTreeMap::new(),
         members: Known::unknown("members", "not asked"),
         members_are_fresh: true,
         api: BTreeMap::new(),
@@ -118,7 +118,7 @@ pub fn hears(seen: &mut Observed, claim: Claim, settings: &Settings) {
         parameters: Some(settings.parameters()),
         live: true,
         gossip_address,
-        quiet: false,
+        is_polling: false,
         claim: claim.into(),
     };
     let me = seen.node.id.clone();

@@ -15,7 +15,11 @@ pub const OLD: &str = "v1.36.4+k3s1";
 pub const NEW: &str = "v1.37.1+k3s1";
 
 pub fn release(runs: &str, next: Option<&str>) -> ReleaseSeen {
-    ReleaseSeen { runs: Some(runs.into()), next: next.map(str::to_owned), replaced: next.is_some() }
+    ReleaseSeen {
+        running: Some(runs.into()),
+        staged: next.map(str::to_owned),
+        is_binary_replaced: next.is_some(),
+    }
 }
 
 /// Node 1 has its turn, and all three servers have the new release ready.

@@ -30,7 +30,7 @@ fn removed_server(ours: &Settings) -> Observed {
         Rule::K3sRemoved,
         "This node has been removed from the cluster".into(),
     )];
-    seen.watch.out_since = Some(Instant::from_secs(40));
+    seen.watch.removal_reported_since = Some(Instant::from_secs(40));
     let (node, datastore) = ("node2".to_owned(), Datastore::Etcd);
     seen.members =
         Known::Yes(vec![MemberSeen { node, learner: false, address: Some(address(2)), datastore }]);
@@ -50,7 +50,7 @@ fn the_removal_of_earlier_data_does_not_keep_an_empty_machine_from_joining() {
     let born = seen.record.certificate.clone().unwrap();
     record(&mut seen).data = Data::Joining { role: Role::Server, cluster: born.cluster_id.clone() };
     (seen.k3s.server_data, seen.k3s.disk_ca) = (Known::Absent, Known::Absent);
-    seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
+    seen.ca_checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
     let plan = decide(&seen, &ours);
     assert!(starts(&plan) && !discards(&plan), "{plan:?}");
 }

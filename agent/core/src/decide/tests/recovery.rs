@@ -8,7 +8,7 @@ use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::gossip::{NoVote, recovery_signature};
 use crate::identity::NodeKey;
 use crate::k3s::gate::GateLedger;
-use crate::ledger::{Fold, RecoveryStep, Remembered};
+use crate::ledger::{Fold, RecoveryStep, RememberedPeer};
 use crate::types::{Datastore, Instant, LogEnd, MemberSeen, NodeReady, Recovery, Rule};
 
 fn recovery(number: u64, survivor: u8) -> Recovery {
@@ -25,9 +25,9 @@ fn recovery(number: u64, survivor: u8) -> Recovery {
 }
 
 /// A peer's entry in the ledger. The cluster itself has confirmed some peers as voters.
-fn met(n: u8, voter: bool) -> (NodeId, Remembered) {
+fn met(n: u8, voter: bool) -> (NodeId, RememberedPeer) {
     let address = std::net::SocketAddr::new(address(n), 7846);
-    (id(n), Remembered { name: format!("node{n}"), address, voter })
+    (id(n), RememberedPeer { name: format!("node{n}"), address, voter })
 }
 
 fn member(role: Role) -> Data {
@@ -152,7 +152,7 @@ fn who_hears_of_a_decision_keeps_it_and_servers_of_the_time_before_give_up() {
         assert!(discards || next.data == data, "{data:?}");
         // The gate refuses a server from that write on.
         let gate = GateLedger::of(&next);
-        assert!(!discards || (gate.role.is_none() && gate.fenced.is_some()), "{gate:?}");
+        assert!(!discards || (gate.role.is_none() && gate.recovery_obstacle.is_some()), "{gate:?}");
     }
 }
 
@@ -216,7 +216,8 @@ fn one_holder_of_the_token_invents_no_recovery() {
         }),
         ("recovery-unproven", "a first server whose name another machine votes under", &|seen| {
             let (new, kept) = met(4, true);
-            record(seen).peers = [met(2, false), (new, Remembered { name: "node2".into(), ..kept })].into();
+            record(seen).peers =
+                [met(2, false), (new, RememberedPeer { name: "node2".into(), ..kept })].into();
             Arc::make_mut(record(seen).certificate.as_mut().unwrap()).first_servers = vec![id(2), id(3)];
             announces(seen, 2, recovery(1, 2), &ours);
         }),
@@ -429,7 +430,8 @@ fn who_holds_no_data_follows_the_servers_that_vote() {
             hears(&mut seen, server, &ours);
         }
         let next = decide(&seen, &ours).commit;
-        let took = next.is_some_and(|next| next.recovery.is_some_and(|taken| taken.is(&recovery(1, 9))));
+        let took = next
+            .is_some_and(|next| next.recovery.is_some_and(|taken| taken.is_same_decision(&recovery(1, 9))));
         assert_eq!(took, wanted);
     }
     // It drops what it accepted while no server voted, once the servers vote and do not confirm it.
@@ -614,7 +616,7 @@ fn an_only_server_recovers_at_its_new_address_but_not_beside_another_one_of_its_
         view(&mut seen).peers.clear();
         record(&mut seen).peers.clear();
         record(&mut seen).voters = [("node1".to_owned(), address(9))].into();
-        seen.checks.insert(address(9), Known::Absent);
+        seen.ca_checks.insert(address(9), Known::Absent);
         seen.k3s.faults =
             vec![crate::k3s::K3sFault::Logged(Rule::K3sNotAMember, "it is not a member".into())];
         seen.now += Duration::from_secs(60);
@@ -658,7 +660,7 @@ fn the_only_server_goes_on_by_itself_at_a_new_address() {
         let mut seen = renumbered(&ours, [1; 3]);
         view(&mut seen).peers.clear();
         record(&mut seen).voters = [("node1".to_owned(), address(1))].into();
-        seen.checks.insert(address(1), Known::unknown("node1", "timed out"));
+        seen.ca_checks.insert(address(1), Known::unknown("node1", "timed out"));
         change(&mut seen);
         rule(&decide(&seen, &ours)).to_owned()
     };
@@ -666,11 +668,11 @@ fn the_only_server_goes_on_by_itself_at_a_new_address() {
     // A copied disk: the cluster still serves at the original address.
     let serves = |ca: &CaHash| {
         let ca = ca.clone();
-        alone(&move |seen| drop(seen.checks.insert(address(1), Known::Yes(ca.clone()))))
+        alone(&move |seen| drop(seen.ca_checks.insert(address(1), Known::Yes(ca.clone()))))
     };
     assert_eq!(serves(&certificate(1).ca_hash), "identity-cloned");
     assert_eq!(serves(&CaHash::from_digest(&[77; 32])), "recovering");
-    assert_eq!(alone(&|seen| seen.checks.clear()), "recovery-waits-for-gossip");
+    assert_eq!(alone(&|seen| seen.ca_checks.clear()), "recovery-waits-for-gossip");
     assert_ne!(alone(&|seen| seen.node.address = address(1)), "recovering");
     assert_ne!(alone(&|seen| seen.k3s.faults.clear()), "recovering");
     assert_ne!(alone(&|seen| seen.watch.started = Instant::from_secs(99)), "recovering");
@@ -716,10 +718,10 @@ fn nobody_joins_through_a_server_of_the_time_before() {
         record(&mut seen).certificate = Some(certificate(1));
         record(&mut seen).recovery = theirs.clone().filter(|one| one.number == 2).or(Some(recovery(1, 2)));
         hears(&mut seen, Claim { recovery: theirs, ..server(2, &certificate(1), &ours) }, &ours);
-        assert_eq!(seen.target(&certificate(1)).is_some(), wanted);
+        assert_eq!(seen.find_join_server(&certificate(1)).is_some(), wanted);
         // A machine with a fold target asks no other server.
         record(&mut seen).fold = Some(Fold { name: "node9".into(), address: address(9) });
-        assert!(seen.target(&certificate(1)).is_none());
+        assert!(seen.find_join_server(&certificate(1)).is_none());
     }
 }
 
@@ -769,7 +771,7 @@ fn a_machine_goes_over_only_to_a_server_that_is_proven_and_another_cluster() {
         seen.k3s.voter = Known::Yes(true);
         seen.k3s.api = Known::Yes(true);
         seen.k3s.members = list(&[1]);
-        seen.checks.insert(address(2), ca());
+        seen.ca_checks.insert(address(2), ca());
         seen.members = list(&[2, 3]);
         heal_of(&mut seen).requests.fold = Some(FoldRequest { into: into.into(), asked_unix: 0 });
         seen
@@ -791,9 +793,9 @@ fn a_machine_goes_over_only_to_a_server_that_is_proven_and_another_cluster() {
         }),
         ("fold-refused", "node7", &|_| {}),
         ("fold-refused", "node2", &|seen| {
-            seen.checks.insert(address(2), Known::Yes(certificate(7).ca_hash.clone()));
+            seen.ca_checks.insert(address(2), Known::Yes(certificate(7).ca_hash.clone()));
         }),
-        ("fold-asks", "node2", &|seen| seen.checks.clear()),
+        ("fold-asks", "node2", &|seen| seen.ca_checks.clear()),
         ("fold-asks", "node2", &|seen| seen.members = Known::unknown("members", "not asked")),
     ];
     for (wanted, into, change) in cases {
@@ -902,7 +904,7 @@ impl World {
         if crash == Crash::Power {
             self.resets = None;
             let gate = GateLedger::of(&self.record);
-            self.runs = gate.fenced.is_none() && gate.role.is_some();
+            self.runs = gate.recovery_obstacle.is_none() && gate.role.is_some();
         }
         Err(Died)
     }
@@ -981,7 +983,11 @@ impl World {
                 Act::Stop { .. } => self.runs = false,
                 Act::Start { .. } => {
                     let gate = GateLedger::of(&self.record);
-                    assert!(gate.fenced.is_none(), "started against the gate: {:?}", self.record.data);
+                    assert!(
+                        gate.recovery_obstacle.is_none(),
+                        "started against the gate: {:?}",
+                        self.record.data
+                    );
                     self.runs = true;
                     self.flag = false;
                 }

@@ -11,7 +11,7 @@ use crate::types::{MusterProgress, MusterStage, Upgrade};
 
 /// Checks `muster reboot` for these Nodes, each with its boot id. A Node that cannot be rebooted
 /// fails the command, unless `--all` was given: then it is skipped, and returned with the reason.
-pub fn reboots(
+pub fn check_reboots(
     status: &Status,
     nodes: &[(&str, Option<&str>)],
     has_all_flag: bool,
@@ -45,7 +45,7 @@ fn find_reboot_obstacle(machines: &[StatusPeer], node: &str, boot_id: Option<&st
 
 /// Builds the request that cancels the `wanted` upgrade of k3s, by asking for the newest release that a server runs.
 /// `None` if there is nothing to cancel. `configured` is the setting `k3s.version`.
-pub fn cancel_k3s(
+pub fn plan_k3s_cancellation(
     machines: &[StatusPeer],
     wanted: Option<&Upgrade>,
     configured: Option<&str>,
@@ -77,7 +77,7 @@ pub fn cancel_k3s(
 }
 
 /// Builds the request that cancels an upgrade of Muster; `None` if none is under way. `own` is this server's progress.
-pub fn cancel_muster(
+pub fn plan_muster_cancellation(
     machines: &[StatusPeer],
     own: Option<&MusterProgress>,
 ) -> Result<Option<MusterProgress>, String> {
@@ -91,5 +91,5 @@ pub fn cancel_muster(
     };
     let all_over =
         is_over(own) && machines.iter().all(|machine| machine.muster.as_deref().is_some_and(is_over));
-    Ok((!all_over).then(|| own.release.cancellation().at(MusterStage::Done, "")))
+    Ok((!all_over).then(|| own.release.cancellation().into_progress(MusterStage::Done, "")))
 }

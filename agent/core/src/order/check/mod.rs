@@ -6,7 +6,7 @@ pub mod removal;
 
 use crate::decide::admission::Operation;
 use crate::status::Status;
-use crate::types::version::{is_supported, too_old};
+use crate::types::version::{explain_too_old, is_supported};
 use crate::types::{Rule, Why};
 
 /// Fails if the Muster service lists `operation` in its status as one that it would refuse now.
@@ -21,5 +21,9 @@ pub fn admit_by_status(operation: Operation, status: &Status) -> Result<(), Why>
 
 /// A command gives no order to a service that is too old for it.
 fn require_supported(status: &Status) -> Result<(), Why> {
-    if is_supported(Some(&status.version)) { Ok(()) } else { Err(too_old("the running Muster service")) }
+    if is_supported(Some(&status.version)) {
+        Ok(())
+    } else {
+        Err(explain_too_old("the running Muster service"))
+    }
 }

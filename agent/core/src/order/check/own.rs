@@ -17,7 +17,7 @@ const NOT_A_SERVER: &str =
     "this machine is not a server of a cluster. Nothing was changed. To find one: muster status";
 
 /// Checks that this machine is a healthy server, as commands that change the whole cluster require.
-pub fn serving_server<'a>(
+pub fn check_serving_server<'a>(
     record: &'a Record,
     status: Option<&Status>,
 ) -> Result<&'a ClusterId, &'static str> {
@@ -28,7 +28,7 @@ pub fn serving_server<'a>(
 }
 
 /// Checks `muster pause` and `resume`. A degraded server takes the order, too, because a pause needs no quorum.
-pub fn pause(status: Option<&Status>) -> Result<(), String> {
+pub fn check_pause(status: Option<&Status>) -> Result<(), String> {
     let status = status.ok_or(NOT_RUNNING)?;
     if !matches!(status.phase, Phase::Serving | Phase::Degraded) || status.node.role != Role::Server {
         return Err(NOT_A_SERVER.into());
@@ -38,13 +38,13 @@ pub fn pause(status: Option<&Status>) -> Result<(), String> {
 }
 
 /// Why no drill may stop k3s or move the floating address here.
-pub fn drill_place(status: &Status) -> Option<String> {
+pub fn find_drill_obstacle(status: &Status) -> Option<String> {
     (status.node.role != Role::Server || status.phase != Phase::Serving)
         .then(|| format!("{} is not a running server: run this on one of the servers.", status.node.name))
 }
 
 /// Why `muster drill balancer` cannot move the floating address away from this server.
-pub fn address_drill(status: &Status, api_address: Option<&String>) -> Option<String> {
+pub fn find_address_drill_obstacle(status: &Status, api_address: Option<&String>) -> Option<String> {
     let Some(floating) = &status.floating_address else {
         return Some(match api_address {
             Some(address) => format!(
@@ -67,7 +67,7 @@ pub fn address_drill(status: &Status, api_address: Option<&String>) -> Option<St
 }
 
 /// Checks that `muster secrets repair` can run here.
-pub fn key_repair(record: &Record, settings: &Settings) -> Result<(), &'static str> {
+pub fn check_key_repair(record: &Record, settings: &Settings) -> Result<(), &'static str> {
     if !record.is_member_server() {
         Err(NOT_A_SERVER)
     } else if settings.k3s.datastore.is_some() {
@@ -80,7 +80,7 @@ pub fn key_repair(record: &Record, settings: &Settings) -> Result<(), &'static s
 }
 
 /// Checks that `muster founding open`, which allows creating a new cluster, can run here.
-pub fn opening(record: &Record, settings: &Settings) -> Result<(), String> {
+pub fn check_founding_open(record: &Record, settings: &Settings) -> Result<(), String> {
     Err(if let Some(known) = &record.certificate {
         format!(
             "this machine knows a cluster, which {} at {} created, and joins that one. Nothing was changed. \
@@ -102,7 +102,7 @@ pub fn opening(record: &Record, settings: &Settings) -> Result<(), String> {
 
 /// The machines that object to `muster founding annul`, without those declared destroyed.
 /// `None` if the service could not start; the service then judges the request once it runs.
-pub fn annulment(
+pub fn list_annulment_objectors(
     record: &Record,
     status: Option<&Status>,
     destroyed: &BTreeSet<String>,
@@ -168,7 +168,7 @@ impl<'a> RecoverySource<'a> {
 /// confirms that this side of the cluster is the one to keep.
 pub fn keeps_cluster(status: &Status) -> bool {
     let disputes = [Rule::RecoveryAgainstQuorum, Rule::RecoveryUnproven, Rule::RecoveryDisputed];
-    status.k3s.voter == Some(true) && status.why.iter().any(|why| why.is_any(&disputes))
+    status.k3s.voter == Some(true) && status.why.iter().any(|why| why.has_any_rule(&disputes))
 }
 
 /// How `muster uninstall` takes this machine out of its cluster.
@@ -210,24 +210,24 @@ mod tests {
     fn the_cluster_is_changed_only_from_a_server_whose_muster_runs() {
         let (server, well) = (member(Role::Server), Status { version: "0.7.0".into(), ..cluster() });
         let degraded = Status { phase: Phase::Degraded, ..well.clone() };
-        let admits = |status| (serving_server(&server, status).is_ok(), pause(status).is_ok());
+        let admits = |status| (check_serving_server(&server, status).is_ok(), check_pause(status).is_ok());
         assert_eq!(
             [Some(&well), Some(&degraded), None].map(admits),
             [(true, true), (false, true), (false, false)]
         );
-        assert!(serving_server(&member(Role::Agent), Some(&well)).is_err());
+        assert!(check_serving_server(&member(Role::Agent), Some(&well)).is_err());
         let old = Status { version: "0.6.0".into(), ..well };
-        assert!(pause(Some(&old)).unwrap_err().contains("upgrade every machine to Muster 0.7.0 first"));
+        assert!(check_pause(Some(&old)).unwrap_err().contains("upgrade every machine to Muster 0.7.0 first"));
     }
 
     #[test]
     fn a_machine_that_knows_a_cluster_allows_no_other() {
         let (new, ours, nobody) = (Record::new("lab"), settings(&[]), BTreeSet::new());
-        assert_eq!(opening(&new, &ours), Ok(()));
-        assert!(opening(&member(Role::Agent), &ours).is_err());
-        assert!(opening(&new, &Settings { founding: FoundingMode::Never, ..ours }).is_err());
-        assert!(annulment(&member(Role::Server), None, &nobody).unwrap().unwrap().own);
-        assert!(annulment(&new, None, &nobody).is_err(), "the holders of data are unknown");
+        assert_eq!(check_founding_open(&new, &ours), Ok(()));
+        assert!(check_founding_open(&member(Role::Agent), &ours).is_err());
+        assert!(check_founding_open(&new, &Settings { founding: FoundingMode::Never, ..ours }).is_err());
+        assert!(list_annulment_objectors(&member(Role::Server), None, &nobody).unwrap().unwrap().own);
+        assert!(list_annulment_objectors(&new, None, &nobody).is_err(), "the holders of data are unknown");
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub enum Removal {
 }
 
 /// The machine with this name or address. A live one is preferred to unreachable predecessors of the same name.
-pub fn machine<'a>(known: &'a [StatusPeer], wanted: &str) -> Result<Option<&'a StatusPeer>, String> {
+pub fn select_machine<'a>(known: &'a [StatusPeer], wanted: &str) -> Result<Option<&'a StatusPeer>, String> {
     let mut candidates: Vec<&StatusPeer> =
         known.iter().filter(|peer| peer.name == wanted || wanted.parse() == Ok(peer.address)).collect();
     // Live machines come first, then serving ones, then the most recently heard.

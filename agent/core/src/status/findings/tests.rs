@@ -18,7 +18,7 @@ fn peer(name: &str, role: &str) -> StatusPeer {
 
 /// Three servers and a worker, as node1 reports them.
 fn well() -> Status {
-    let mut status = crate::status::stuck("lab", "node1", Vec::new(), NOW);
+    let mut status = crate::status::parked_status("lab", "node1", Vec::new(), NOW);
     (status.phase, status.since_seconds) = (Phase::Serving, 86_400.0);
     (status.node.role, status.node.zone) = (Role::Server, "b".to_owned());
     (status.k3s.voter, status.k3s.ready, status.k3s.api) = (Some(true), Some(true), Some(true));
@@ -90,7 +90,7 @@ fn a_reason_that_might_pass_by_itself_needs_a_person_when_it_stays() {
         (Rule::K3sEtcdAlarm, 1.0, true),
     ] {
         (status.why, status.since_seconds) = (vec![Why::new(rule, "", "")], seconds);
-        assert_eq!(person_needed(&status).is_some(), is_needed, "{rule:?} for {seconds} s");
+        assert_eq!(find_operator_task(&status).is_some(), is_needed, "{rule:?} for {seconds} s");
     }
 }
 
@@ -102,7 +102,7 @@ fn each_fault_is_one_finding_and_says_who_fixes_it() {
         (|_, _| {}, &[]),
         (|seen, _| seen.peers[0].live = false, &[("server-silent", Muster)]),
         (|seen, _| seen.notes.push(Why::new(Rule::BackupFailed, "", "")), &[("backup-failed", You)]),
-        (|seen, _| seen.host.push(Why::named("host.memory", "", "")), &[("host.memory", Nobody)]),
+        (|seen, _| seen.host.push(Why::with_rule_name("host.memory", "", "")), &[("host.memory", Nobody)]),
         (|seen, _| seen.host.push(Why::new(Rule::K3sTokenRotated, "", "")), &[("k3s-token-rotated", You)]),
         (|seen, _| (seen.peers[0].live, seen.wanted.spares) = (false, 0), &[("server-silent", You)]),
         (|seen, _| (seen.peers[0].live, seen.wanted.heals) = (false, false), &[("server-silent", You)]),
@@ -263,7 +263,7 @@ fn each_fault_is_one_finding_and_says_who_fixes_it() {
         (
             |seen, _| {
                 (seen.phase, seen.backup) = (Phase::Parked, None);
-                seen.why = vec![Why::named("token-differs", "", "")];
+                seen.why = vec![Why::with_rule_name("token-differs", "", "")];
             },
             &[("token-differs", You)],
         ),
@@ -380,7 +380,7 @@ fn nobody_is_told_to_start_a_machine_before_the_others_can_have_been_heard() {
 #[test]
 fn what_keeps_k3s_from_running_on_a_host_is_for_a_person_while_k3s_does_not_serve() {
     let mut status = well();
-    status.host = vec![Why::named("host.cgroup.controllers", "without memory", "switch it on")];
+    status.host = vec![Why::with_rule_name("host.cgroup.controllers", "without memory", "switch it on")];
     for (phase, by) in [(Phase::Serving, FixedBy::Nobody), (Phase::Degraded, FixedBy::You)] {
         status.phase = phase;
         let found = findings(&status, &FindingContext { now_unix: NOW, ..FindingContext::default() });
@@ -450,7 +450,7 @@ fn a_rule_weighs_the_same_wherever_the_status_has_it() {
         statuses[1].notes.push(why.clone());
         statuses[2].why.extend([Why::new(Rule::Serving, "", ""), why]);
 
-        let alerts = statuses.map(|status| person_needed(&status).is_some());
+        let alerts = statuses.map(|status| find_operator_task(&status).is_some());
         assert_eq!(alerts, [alerts[0]; 3], "{rule}");
         assert!(alerts[0] || rule.resolved_by() != ResolvedBy::Person, "{rule} lasts until a person acts");
     }

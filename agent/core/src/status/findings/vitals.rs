@@ -7,7 +7,7 @@ use super::{Finding, FixedBy, finding};
 use crate::gossip::Role;
 use crate::k3s::authority::{CA_ADVICE, CA_WARNING_SECONDS, is_ca};
 use crate::status::{Status, StatusEtcd, StatusOutOfMemory};
-use crate::types::{Rule, Why, mebibytes, span};
+use crate::types::{Rule, Why, format_duration, mebibytes};
 
 /// Muster renews certificates 30 days before they expire. After half of that time the renewal has failed.
 const CERTIFICATE_WARNING_SECONDS: i64 = 15 * 86_400;
@@ -63,7 +63,7 @@ fn describe_oom(event: &StatusOutOfMemory) -> Finding {
     let killed = event.victim.as_ref().map(|victim| format!("the kernel OOM-killed the process {victim}"));
     let results: Vec<String> =
         killed.into_iter().chain(event.has_k3s_died.then(|| "k3s died".to_owned())).collect();
-    let detail = format!("memory ran out {} ago: {}", span(event.seconds), results.join(", and "));
+    let detail = format!("memory ran out {} ago: {}", format_duration(event.seconds), results.join(", and "));
     let next = "give pods a memory limit, or use a larger machine. To see whether memory is reserved for k3s: muster doctor";
 
     finding(FixedBy::Nobody, None, Why::new(Rule::OutOfMemory, detail, next))
@@ -78,7 +78,7 @@ fn find_expiring_certificates(all: &BTreeMap<String, i64>, now_unix: i64) -> imp
         if is_clock_unset || left >= within {
             return None;
         }
-        let time = span(left.unsigned_abs());
+        let time = format_duration(left.unsigned_abs());
         Some(if left <= 0 {
             format!("{file} expired {time} ago")
         } else {
@@ -218,7 +218,7 @@ mod tests {
     const NOW: i64 = 2_000_000_000;
 
     fn rules(vitals: serde_json::Value) -> Vec<String> {
-        let mut status = crate::status::stuck("lab", "node1", Vec::new(), NOW);
+        let mut status = crate::status::parked_status("lab", "node1", Vec::new(), NOW);
         status.vitals = serde_json::from_value(vitals).unwrap();
         let mut found = Vec::new();
         findings(&status, NOW, &mut found);
@@ -276,7 +276,7 @@ mod tests {
             ("v1.36.3+k3s1", vec![("agent", "something else"), ("undecided", "v1.20.1+k3s1")], false),
             ("", vec![("agent", "v1.32.0+k3s1")], false),
         ] {
-            let mut status = crate::status::stuck("lab", "node1", Vec::new(), NOW);
+            let mut status = crate::status::parked_status("lab", "node1", Vec::new(), NOW);
             (status.node.role, status.k3s.version) = (Role::Server, own.to_owned());
             let peer = |(role, version): &(&str, &str)| {
                 serde_json::from_value(json!({

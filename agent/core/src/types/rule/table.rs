@@ -201,7 +201,7 @@ rules! {
             "for a minute, a machine's pods have not reached a Service, DNS or the pods of another machine. Or they resolve outside names differently from the machine, or clients cannot reach the ingress"
             | "reports it, and keeps probing"
             | "`muster why` on that machine names the checks. See [the pods' network](maintenance.md#the-pods-network)";
-        IngressUnchecked "ingress-unchecked" Muster(Steady):
+        IngressUnchecked "ingress-unchecked" Muster(Unlimited):
             "the cluster has only one machine, or the ingress of another has never answered, so nobody checks that its firewall admits clients"
             | "connects to the ingress from the machine itself"
             | "open your site from another computer";
@@ -249,7 +249,7 @@ rules! {
             "k3s reads a file on this server that another machine lacks, such as a static pod"
             | "nothing. The file is lost when the servers that have it are replaced"
             | "[give it to the cluster](configuration.md#files): `muster config put FILE`. If the difference is meant, nothing";
-        K3sVersionOverruled "k3s-version-overruled" Muster(Steady):
+        K3sVersionOverruled "k3s-version-overruled" Muster(Unlimited):
             "`k3s.version` on this machine is newer than the release of its cluster"
             | "uses the release of the cluster"
             | "nothing. To change the cluster: `muster upgrade k3s`";
@@ -641,7 +641,7 @@ rules! {
             "the cluster has fewer servers than `servers`"
             | "the machine joins as a server"
             | "";
-        ServersFull "servers-full" Muster(Steady):
+        ServersFull "servers-full" Muster(Unlimited):
             "the cluster has as many servers as `servers`"
             | r#"the machine joins as an agent, even with `role = "server"`"#
             | "";
@@ -681,7 +681,7 @@ rules! {
             "this machine has joined, and is healthy"
             | "serves"
             | "";
-        Serving "serving" Muster(Steady):
+        Serving "serving" Muster(Unlimited):
             "nothing is wrong"
             | ""
             | "";
@@ -795,7 +795,7 @@ rules! {
             "k3s runs with older values of some settings: yours in Muster's configuration, `registries.yaml`, or your own files for k3s"
             | "restarts k3s, which applies them: one server at a time, then the agents. With one or two servers it leaves that to you"
             | "with one or two servers: `systemctl restart k3s`. The API is down for a few seconds";
-        Paused "paused" Muster(Steady):
+        Paused "paused" Muster(Unlimited):
             "somebody ran `muster pause`"
             | "begins no replacement, planned restart or reboot until the time is over"
             | "nothing. To end the [pause](maintenance.md#pause-the-cluster) earlier: `muster resume`";
@@ -939,7 +939,7 @@ rules! {
             "this is the last server, and its machine is being terminated"
             | "stops k3s, and puts a [final backup](backups.md#scaling-to-zero) into the bucket"
             | "";
-        FinalBackupStored "final-backup-stored" Muster(Steady):
+        FinalBackupStored "final-backup-stored" Muster(Unlimited):
             "the last server has put its final backup into the bucket"
             | "keeps k3s stopped until the machine boots again, or its notice is withdrawn"
             | "";
@@ -947,7 +947,7 @@ rules! {
             "the cloud says that more than half of the machines, rounded up, will be terminated, which may be a false alarm"
             | "agents stay; servers leave only if a machine without a notice can keep the cluster"
             | "if it is true: `muster leave --yes` on the machines that will be terminated";
-        WarmPool "warm-pool" Muster(Steady):
+        WarmPool "warm-pool" Muster(Unlimited):
             "this machine is in the warm pool of its autoscaling group"
             | "prepares the host and fetches k3s. It joins when the group puts it in service"
             | "";
@@ -975,11 +975,11 @@ rules! {
             "leaving would lose the quorum or the only key to some Secrets, a disruption budget holds a pod, no successor votes, or a local volume would be lost"
             | "stays, and tries again. A machine that is being terminated stays only [while it has time](clouds.md#pods-and-their-budgets)"
             | "start another server, run `muster secrets repair`, or free the pod. `--ignore-budgets` deletes the pod; `muster leave --cancel` cancels the request";
-        MachineRemoved "machine-removed" Muster(Steady):
+        MachineRemoved "machine-removed" Muster(Unlimited):
             "`muster remove` has revoked this machine's identity"
             | "leaves the cluster, and stays out. The others give it no token, backup, setting or file"
             | "nothing. To let it return, run `muster remove NAME --cancel` on a server, and then `muster leave --cancel` here";
-        LeftCluster "left-cluster" Muster(Steady):
+        LeftCluster "left-cluster" Muster(Unlimited):
             "this machine has left the cluster"
             | "stays out, also after a reboot"
             | "nothing. To join again: `muster leave --cancel`";
@@ -1091,7 +1091,7 @@ rules! {
             "`k3s certificate rotate-ca` installed a CA that the cluster's old CA has not signed. k3s runs until its next start, and then fails"
             | "keeps running. A CA that the old one has signed needs no action"
             | "do not restart k3s or a server. Put the old CA back, as `muster why` says";
-        PodsByOtherInterface "pods-by-other-interface" Muster(Steady):
+        PodsByOtherInterface "pods-by-other-interface" Muster(Unlimited):
             "pods reach each other over another network interface than the one with the node's address. Clusters that began with the first version do that"
             | "keeps running; new machines do the same"
             | "nothing, unless you want to [change it](upgrades.md#upgrade-muster)";

@@ -13,7 +13,7 @@ use muster_core::decide::hand_over::HOOK_PERIOD;
 use muster_sys::edge::clock;
 use tokio::time::Instant;
 
-use super::{Api, Aws, Failure, SpotNotice, accept, child_text, find_text, parse};
+use super::{Api, Aws, Failure, SpotNotice, child_text, find_text, parse, require_success};
 use crate::cloud::error_text;
 
 /// How often the group is asked while this instance moves between two states.
@@ -317,7 +317,7 @@ impl Aws {
         if reply.status == 400 && body.contains("No active Lifecycle Action") {
             return Ok(None);
         }
-        accept(action, reply)?;
+        require_success(action, reply)?;
         Ok(Some(body))
     }
 }

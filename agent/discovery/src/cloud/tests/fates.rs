@@ -10,7 +10,7 @@ const NOT_FOUND: &str =
 async fn fate_of(kind: CloudKind, server: &Server, instance: &str) -> Option<InstanceStatus> {
     let mut lookup = InstanceLookup::new(&[settings(kind, InstanceFilter::Group, server)]);
     lookup.run_round(&[Instance::from(instance)].into()).await;
-    lookup.seen.fates.into_values().next()
+    lookup.seen.statuses.into_values().next()
 }
 
 #[tokio::test]

@@ -200,7 +200,7 @@ async fn each_missing_permission_is_named_until_it_is_granted() {
 async fn a_member_leaves_before_it_returns_to_the_warm_pool() {
     let mut instance = Instance::start("Warmed:Pending:Wait", "Warmed:Stopped").await;
     let api = instance.cloud.api.clone().unwrap();
-    assert!(instance.cloud.provider.own_instance(&api).await.unwrap().ending.unwrap().is_some());
+    assert!(instance.cloud.provider.own_instance(&api).await.unwrap().termination_notice.unwrap().is_some());
 
     let seen = instance.answer_at(0, LEAVING).await;
     assert!(seen.in_warm_pool && seen.hook_holds);

@@ -1,7 +1,7 @@
 //! Tests how a cloud source handles answers and failures, in virtual time, with a scripted provider.
 
 use super::*;
-use crate::run::ask;
+use crate::run::lookup_with_timeout;
 
 #[derive(Default)]
 struct Script {
@@ -74,7 +74,7 @@ fn fake(find: InstanceFilter) -> (Cloud, Arc<Mutex<Script>>) {
 }
 
 fn own_instance(ending: Option<&str>) -> Option<Result<OwnInstance, Failure>> {
-    Some(Ok(OwnInstance { zone: Some("z".to_owned()), ending: Ok(ending.map(str::to_owned)) }))
+    Some(Ok(OwnInstance { zone: Some("z".to_owned()), termination_notice: Ok(ending.map(str::to_owned)) }))
 }
 
 fn listing(machines: u16, group_max: Result<Option<u32>, Failure>) -> Option<Result<Listing, Failure>> {
@@ -90,8 +90,8 @@ fn broken(cause: &str) -> Failure {
 }
 
 async fn settled_look(cloud: &mut Cloud) -> Result<Found, Failure> {
-    let context = LookupContext { enough: watch::channel(true).1, ..context() };
-    ask(cloud, &context).await
+    let context = LookupContext { has_enough_peers: watch::channel(true).1, ..context() };
+    lookup_with_timeout(cloud, &context).await
 }
 
 async fn pass(seconds: u64) {
@@ -101,7 +101,7 @@ async fn pass(seconds: u64) {
 #[tokio::test(start_paused = true)]
 async fn notice_zone_and_largest_size_stand_while_the_questions_for_them_fail_and_not_for_ever() {
     let (mut cloud, script) = fake(InstanceFilter::Group);
-    let facts = |facts: &Facts| (facts.zone.clone(), facts.group_max, facts.ending.clone());
+    let facts = |facts: &Facts| (facts.zone.clone(), facts.group_max, facts.termination_notice.clone());
     let all = (Some("z".to_owned()), Some(9), Some("soon".to_owned()));
     script.lock().unwrap().own_instance = own_instance(Some("soon"));
     script.lock().unwrap().list = listing(2, Ok(Some(9)));
@@ -122,13 +122,13 @@ async fn notice_zone_and_largest_size_stand_while_the_questions_for_them_fail_an
         ("list: status 500", all.clone())
     );
     script.lock().unwrap().own_instance =
-        Some(Ok(OwnInstance { zone: None, ending: Err(broken("notices")) }));
+        Some(Ok(OwnInstance { zone: None, termination_notice: Err(broken("notices")) }));
     assert_eq!(facts(lookup(&mut cloud).await.unwrap_err().facts.as_ref().unwrap()), all);
     // A service that hangs counts as failed.
     script.lock().unwrap().own_instance = None;
     script.lock().unwrap().list = None;
     cloud.list_state.requested_at = None;
-    let failure = ask(&mut cloud, &context()).await.unwrap_err();
+    let failure = lookup_with_timeout(&mut cloud, &context()).await.unwrap_err();
     assert_eq!(failure.cause, "the list did not come to its end in time");
     assert_eq!(facts(failure.facts.as_ref().unwrap()), all);
     // A notice expires; the zone does not change.
@@ -151,9 +151,9 @@ async fn a_notice_is_withdrawn_by_the_service_alone() {
             Ok(found) => found.facts,
             Err(failure) => *failure.facts.unwrap(),
         };
-        assert_eq!(facts.ending.as_deref(), Some("soon"));
+        assert_eq!(facts.termination_notice.as_deref(), Some("soon"));
         script.lock().unwrap().own_instance = own_instance(None);
-        assert_eq!(lookup(&mut cloud).await.unwrap().facts.ending, None);
+        assert_eq!(lookup(&mut cloud).await.unwrap().facts.termination_notice, None);
     }
 }
 
@@ -193,24 +193,24 @@ async fn a_settled_node_hears_of_its_end_within_ten_seconds_and_lists_each_minut
         let found = settled_look(&mut cloud).await.unwrap();
         // Between lists the last result stays valid: an empty answer would remove it.
         assert_eq!(
-            (found.part, found.addresses.len()),
+            (found.is_partial, found.addresses.len()),
             if n % 6 == 0 { (false, 3) } else { (true, 0) },
             "{n}"
         );
-        assert_eq!((found.facts.group_max, found.facts.held.len()), (Some(9), 3));
+        assert_eq!((found.facts.group_max, found.facts.addresses_in_use.len()), (Some(9), 3));
         pass(10).await;
     }
     assert_eq!(script.lock().unwrap().own_instances, 60);
     assert_eq!(script.lock().unwrap().lists, 10);
     script.lock().unwrap().own_instance = own_instance(Some("soon"));
-    assert_eq!(settled_look(&mut cloud).await.unwrap().facts.ending.as_deref(), Some("soon"));
+    assert_eq!(settled_look(&mut cloud).await.unwrap().facts.termination_notice.as_deref(), Some("soon"));
     // After peers are lost, the list is requested at once, and then at growing intervals.
     let lists = script.lock().unwrap().lists;
     let mut at = Vec::new();
     for second in 0..200_u64 {
         let before = script.lock().unwrap().lists;
         if second < 6 || second % 10 == 0 {
-            ask(&mut cloud, &context()).await.unwrap();
+            lookup_with_timeout(&mut cloud, &context()).await.unwrap();
         }
         if script.lock().unwrap().lists > before {
             at.push(second);
@@ -224,18 +224,23 @@ async fn a_settled_node_hears_of_its_end_within_ten_seconds_and_lists_each_minut
 #[tokio::test(start_paused = true)]
 async fn an_api_that_wants_to_be_left_alone_is_and_the_notice_is_heard_all_the_same() {
     let (mut cloud, script) = fake(InstanceFilter::Group);
-    let throttled =
-        |seconds| Some(Err(Failure { again: Some(Duration::from_secs(seconds)), ..broken("too often") }));
+    let throttled = |seconds| {
+        Some(Err(Failure { retry_after: Some(Duration::from_secs(seconds)), ..broken("too often") }))
+    };
     script.lock().unwrap().own_instance = own_instance(None);
     script.lock().unwrap().list = throttled(300);
     let failure = settled_look(&mut cloud).await.unwrap_err();
-    assert_eq!((failure.cause.as_str(), failure.again), ("too often", None), "the source itself is asked on");
+    assert_eq!(
+        (failure.cause.as_str(), failure.retry_after),
+        ("too often", None),
+        "the source itself is asked on"
+    );
     script.lock().unwrap().own_instance = own_instance(Some("soon"));
     for n in 0..30 {
         // Even a node that is alone waits.
-        let failure = ask(&mut cloud, &context()).await.unwrap_err();
+        let failure = lookup_with_timeout(&mut cloud, &context()).await.unwrap_err();
         assert_eq!(
-            (failure.cause.as_str(), failure.facts.unwrap().ending.as_deref()),
+            (failure.cause.as_str(), failure.facts.unwrap().termination_notice.as_deref()),
             ("too often", Some("soon"))
         );
         assert_eq!(script.lock().unwrap().lists, 1, "{n}");
@@ -243,9 +248,9 @@ async fn an_api_that_wants_to_be_left_alone_is_and_the_notice_is_heard_all_the_s
     }
     // The pause that an API can request is limited.
     script.lock().unwrap().list = throttled(1_000_000);
-    assert!(ask(&mut cloud, &context()).await.is_err());
+    assert!(lookup_with_timeout(&mut cloud, &context()).await.is_err());
     assert_eq!((script.lock().unwrap().lists, left_alone(&cloud)), (2, Some(600)));
     script.lock().unwrap().list = listing(1, Ok(None));
     pass(600).await;
-    assert_eq!(ask(&mut cloud, &context()).await.unwrap().addresses.len(), 1);
+    assert_eq!(lookup_with_timeout(&mut cloud, &context()).await.unwrap().addresses.len(), 1);
 }

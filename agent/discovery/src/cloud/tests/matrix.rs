@@ -307,7 +307,7 @@ async fn refused_not_permitted_and_asked_too_often_are_told_and_take_nothing_bac
             assert!(!failure.cause.contains("canary"), "{kind:?}: {}", failure.cause);
             let facts = failure.facts.unwrap();
             let zone = if kind == CloudKind::Aws { "eu-west-1b" } else { "zone-1" };
-            assert_eq!((facts.zone.as_deref(), facts.held.len()), (Some(zone), 2), "{kind:?}");
+            assert_eq!((facts.zone.as_deref(), facts.addresses_in_use.len()), (Some(zone), 2), "{kind:?}");
             assert!(facts.terminated.is_empty(), "{kind:?}: a failed list is nobody's end");
             assert_eq!(left_alone(&cloud), (status == 429).then_some(77), "{kind:?} {status}");
             // No request is sent during a pause. Otherwise the next lookup retries.
@@ -324,7 +324,7 @@ async fn refused_not_permitted_and_asked_too_often_are_told_and_take_nothing_bac
 #[tokio::test]
 async fn a_machine_that_is_not_listed_is_gone_by_the_apis_own_word_alone() {
     for kind in KINDS {
-        let word = kind.word();
+        let word = kind.config_name();
         let id = match kind {
             CloudKind::Aws => "i-2".to_owned(),
             CloudKind::Gcp => "zone-1/vm-2/2".to_owned(),
@@ -445,7 +445,7 @@ async fn azure_tells_of_its_own_end_and_keeps_zone_and_notice_when_the_events_fa
         *events.lock().unwrap() = Some(answer);
         let found = lookup(&mut azure).await.unwrap();
         assert_eq!(found.facts.zone.as_deref(), Some("zone-1"));
-        assert_eq!((found.facts.ending.as_deref(), found.note.as_deref()), (wanted, note));
+        assert_eq!((found.facts.termination_notice.as_deref(), found.note.as_deref()), (wanted, note));
     }
 }
 

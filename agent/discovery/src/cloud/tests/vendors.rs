@@ -5,7 +5,7 @@ mod replay;
 
 use muster_core::config::StoreService;
 use muster_core::types::{Instance, InstanceStatus};
-use muster_sys::edge::exec::{Bounds, bounded};
+use muster_sys::edge::exec::{Bounds, run_bounded};
 
 use self::replay::{Replay, repository};
 use super::*;
@@ -29,7 +29,7 @@ async fn look_up_instance(settings: CloudSettings, instance: &str) {
     let mut lookup = InstanceLookup::new(&[settings]);
     lookup.run_round(&[Instance::from(instance)].into()).await;
     assert_eq!(
-        lookup.seen.fates.into_values().next(),
+        lookup.seen.statuses.into_values().next(),
         Some(InstanceStatus::Exists),
         "{:?}",
         lookup.seen.failure
@@ -108,7 +108,7 @@ async fn azure() {
 
     let store = StoreService::Azure { account: "backups".to_owned() };
     let web = Arc::new(Web::new().unwrap());
-    assert!(store_access(&store, &[finding(InstanceFilter::Metadata)], &web).await.is_ok());
+    assert!(fetch_store_access(&store, &[finding(InstanceFilter::Metadata)], &web).await.is_ok());
 
     // A token is for the endpoint that it is used with, and the SDK was told the public cloud's.
     let own = url_encoded(&format!("http://{}", replay.server.at));
@@ -131,7 +131,7 @@ async fn clouds_with_a_token_in_a_file() {
             "10.0.0.1 10.0.0.2 10.0.0.3",
         ),
     ] {
-        let replay = Replay::start(kind.word()).await;
+        let replay = Replay::start(kind.config_name()).await;
         let settings = CloudSettings {
             endpoint: Some(format!("http://{}{path}", replay.server.at)),
             token_file: Some(token.path().to_owned()),
@@ -148,7 +148,7 @@ async fn clouds_with_a_token_in_a_file() {
 
 async fn run_shell(script: String) -> Option<String> {
     let bounds = Bounds { timeout: Duration::from_secs(120), most_bytes: 1 << 20 };
-    bounded("sh", &["-c".to_owned(), script], &[], bounds).await.ok()
+    run_bounded("sh", &["-c".to_owned(), script], &[], bounds).await.ok()
 }
 
 /// Downloads the program and the token on a machine that has only curl.

@@ -23,7 +23,7 @@ const LONE_ANNOUNCEMENT_COUNT: u32 = 2;
 const REMINDER_DELAY: Duration = Duration::from_secs(15);
 /// A rival that is silent for this time is gone.
 const RIVAL_LIFETIME: Duration = Duration::from_millis(3_500);
-/// How long a holder tolerates a rival. `is_outlasted` adds steps, so that two holders do not give way together.
+/// How long a holder tolerates a rival. `must_yield_to_rival` adds steps, so that two holders do not give way together.
 const RIVAL_TIMEOUT: Duration = Duration::from_secs(4);
 const RIVAL_TIMEOUT_STEP: Duration = Duration::from_secs(2);
 /// Behind a caching switch, a live rival needs one probe to notice the rival test, and this machine needs another to
@@ -125,7 +125,7 @@ impl Neighbours {
 
     /// Whether this holder must give way, because a rival has answered during the rival test or for too long. Having
     /// partners, and then having the lower MAC address, each let a holder wait longer.
-    pub(super) fn is_outlasted(&self, own: MacAddress, is_alone: bool) -> bool {
+    pub(super) fn must_yield_to_rival(&self, own: MacAddress, is_alone: bool) -> bool {
         let Some(rival) = self.rival else { return false };
         let steps = 2 * u32::from(!is_alone) + u32::from(own < rival.mac);
 

@@ -91,7 +91,7 @@ impl Peers {
     }
 
     /// Whether there are peers, and none of them hears this machine.
-    pub(super) fn are_all_deaf(&self) -> bool {
+    pub(super) fn none_hears_this_machine(&self) -> bool {
         !self.all.is_empty() && self.partners().next().is_none()
     }
 
@@ -113,7 +113,7 @@ impl Peers {
         self.adverts().any(|peer| peer.holds && peer.hears.is_empty())
     }
 
-    pub(super) fn see_holder(&self) -> bool {
+    pub(super) fn any_sees_holder(&self) -> bool {
         self.peers_that_hear_anyone().any(|peer| peer.advert.sees_holder)
     }
 

@@ -15,11 +15,11 @@ const MAX_DEMOTION: Duration = Duration::from_secs(16 * 60);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Fitness {
     /// Whether the machine is a load balancer that reaches an API server.
-    pub balances: bool,
+    pub is_working_balancer: bool,
     /// Whether its web ports work. `None` while that is changing.
     pub is_web_open: Option<bool>,
     /// False if it is about to stop or to leave.
-    pub stays: bool,
+    pub is_staying: bool,
     /// Whether its k3s runs, and so its kube-proxy.
     pub runs_k3s: bool,
     pub has_api: bool,
@@ -60,7 +60,7 @@ impl Ranking {
     }
 
     /// Records whether the others reach the address on this machine. If not, the machine is demoted, with backoff.
-    pub(super) fn judge(&mut self, now: Instant, is_reached: Option<bool>) {
+    pub(super) fn record_reachability(&mut self, now: Instant, is_reached: Option<bool>) {
         let Some(is_reached) = is_reached else { return };
         if is_reached {
             self.demotion = Duration::ZERO;
@@ -71,7 +71,7 @@ impl Ranking {
     }
 
     /// This machine's rank as a candidate, which counts only the facts that are certain now.
-    pub(super) fn proven(&self, now: Instant) -> Option<Rank> {
+    pub(super) fn as_candidate(&self, now: Instant) -> Option<Rank> {
         Some(self.rank(now, self.fitness?))
     }
 
@@ -86,7 +86,8 @@ impl Ranking {
     }
 
     fn rank(&self, now: Instant, fitness: Fitness) -> Rank {
-        let Fitness { balances, is_web_open, stays, runs_k3s, has_api } = fitness;
+        let Fitness { is_working_balancer: balances, is_web_open, is_staying: stays, runs_k3s, has_api } =
+            fitness;
         let facts =
             [now >= self.demoted_until, balances, is_web_open == Some(true), stays, runs_k3s, has_api];
 

@@ -9,8 +9,13 @@ use super::*;
 const TICK_INTERVAL: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
 const ROUTER: MacAddress = [4; 6];
-pub const SERVING: Fitness =
-    Fitness { balances: false, is_web_open: Some(true), stays: true, runs_k3s: true, has_api: true };
+pub const SERVING: Fitness = Fitness {
+    is_working_balancer: false,
+    is_web_open: Some(true),
+    is_staying: true,
+    runs_k3s: true,
+    has_api: true,
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arp {
@@ -28,8 +33,8 @@ pub enum Port {
     NoCarrier,
     /// It has a carrier, but passes nothing.
     Dead,
-    Deaf,
-    Mute,
+    SendsOnly,
+    ReceivesOnly,
     /// It reaches only the router and the client.
     Split,
     /// It drops ARP from the floating address.
@@ -55,13 +60,13 @@ pub struct Machine {
     /// The result of its running check (a connection to the floating address), and when that result arrives.
     pending_answer: Option<(Instant, Answer)>,
     /// The machine that this kernel's ARP cache has for the floating address.
-    pub cache: Option<usize>,
+    pub arp_cache: Option<usize>,
     looked_up_at: Instant,
     recent_arp_times: VecDeque<Instant>,
 }
 
 #[derive(Debug, Default)]
-pub struct Watched {
+pub struct Measurements {
     /// How long the client got no answer.
     pub outage: Duration,
     pub with_two_holders: Duration,
@@ -74,13 +79,13 @@ pub struct Watched {
 pub struct Switch {
     pub machines: Vec<Machine>,
     /// The machine to which the client sends. It changes only with an announcement.
-    pub announced: Option<usize>,
+    pub client_target: Option<usize>,
     /// Every n-th advert (election message) is lost.
     pub loses_every: usize,
     pub arp: Arp,
     advert_count: usize,
     now: Instant,
-    measurements: Watched,
+    measurements: Measurements,
 }
 
 pub fn identity(index: usize) -> Identity {
@@ -92,12 +97,12 @@ impl Switch {
     pub fn new(arp: Arp, count: usize) -> Self {
         let mut switch = Self {
             machines: (0..count).map(|_| Machine { fitness: SERVING, ..Machine::default() }).collect(),
-            announced: None,
+            client_target: None,
             loses_every: usize::MAX,
             advert_count: 0,
             arp,
             now: Instant::from_secs(100),
-            measurements: Watched::default(),
+            measurements: Measurements::default(),
         };
         for index in 0..count {
             switch.start(identity(index));
@@ -127,18 +132,18 @@ impl Switch {
         self.machines[index].election.as_ref().unwrap()
     }
 
-    pub fn run(&mut self, seconds: u32) -> Watched {
+    pub fn run(&mut self, seconds: u32) -> Measurements {
         self.run_steps(100 * seconds)
     }
 
-    pub fn run_steps(&mut self, steps: u32) -> Watched {
+    pub fn run_steps(&mut self, steps: u32) -> Measurements {
         for _ in 0..steps {
             self.now += TICK_INTERVAL;
             (0..self.machines.len()).for_each(|index| self.run_round(index));
 
             let serves =
                 |machine: &Machine| machine.is_held && matches!(machine.port, Port::Works | Port::Split);
-            if !self.announced.is_some_and(|index| serves(&self.machines[index])) {
+            if !self.client_target.is_some_and(|index| serves(&self.machines[index])) {
                 self.measurements.outage += TICK_INTERVAL;
             }
             if self.holders().len() > 1 {
@@ -172,7 +177,7 @@ impl Switch {
             fitness: Some(machine.fitness),
             lacks_carrier,
             has_peers: true,
-            misses_server,
+            has_silent_server: misses_server,
             holder_may_be_member,
         };
         let has_changed = std::mem::replace(&mut machine.conditions, conditions) != conditions;
@@ -183,16 +188,16 @@ impl Switch {
         machine.last_round = now;
         machine.is_held =
             election.decide(now, conditions, machine.is_held, std::mem::take(&mut machine.inbox));
-        let output = election.speak(now, machine.is_held);
+        let output = election.finish_round(now, machine.is_held);
         assert!(election.next_round() > now, "the task would spin");
 
         if let Some(advert) = output.advert {
             self.advertise(index, &advert);
         }
-        if let Some(mac) = output.announces {
+        if let Some(mac) = output.announced_mac {
             self.announce(index, usize::from(mac[5]));
         }
-        if output.probes {
+        if output.sends_probe {
             self.probe(index);
         }
         if let Some(check) = output.check {
@@ -201,11 +206,11 @@ impl Switch {
     }
 
     fn can_send(&self, index: usize) -> bool {
-        !matches!(self.machines[index].port, Port::NoCarrier | Port::Dead | Port::Mute)
+        !matches!(self.machines[index].port, Port::NoCarrier | Port::Dead | Port::ReceivesOnly)
     }
 
     fn can_receive(&self, index: usize) -> bool {
-        !matches!(self.machines[index].port, Port::NoCarrier | Port::Dead | Port::Deaf)
+        !matches!(self.machines[index].port, Port::NoCarrier | Port::Dead | Port::SendsOnly)
     }
 
     fn passes_arp(&self, from: usize, to: usize) -> bool {
@@ -242,11 +247,11 @@ impl Switch {
             return;
         }
 
-        self.announced = Some(holder);
+        self.client_target = Some(holder);
         for to in 0..self.machines.len() {
             if self.arp != Arp::Suppresses && to != holder && self.passes_arp(from, to) {
                 self.machines[to].inbox.push(Heard::InUse(identity(holder).mac));
-                self.machines[to].cache.iter_mut().for_each(|cached| *cached = holder);
+                self.machines[to].arp_cache.iter_mut().for_each(|cached| *cached = holder);
             }
         }
     }
@@ -273,7 +278,7 @@ impl Switch {
                 self.passes_arp(*holder, from) && self.machines[*holder].port != Port::Filters
             });
         } else if self.can_send(from) && self.can_receive(from) {
-            arp_holders.extend(self.announced.filter(|holder| *holder != from));
+            arp_holders.extend(self.client_target.filter(|holder| *holder != from));
         }
 
         self.machines[from]
@@ -284,14 +289,14 @@ impl Switch {
 
     fn check(&mut self, from: usize, check: Check) {
         let machine = &self.machines[from];
-        let kernel_retries_arp = machine.cache.is_none() && self.now >= machine.looked_up_at + SECOND;
+        let kernel_retries_arp = machine.arp_cache.is_none() && self.now >= machine.looked_up_at + SECOND;
         if check == Check::Fresh || kernel_retries_arp {
-            self.machines[from].cache = self.request_arp(from);
+            self.machines[from].arp_cache = self.request_arp(from);
             self.machines[from].looked_up_at = self.now;
         }
 
         let reached =
-            self.machines[from].cache.filter(|to| self.passes_ip(from, *to) && self.passes_ip(*to, from));
+            self.machines[from].arp_cache.filter(|to| self.passes_ip(from, *to) && self.passes_ip(*to, from));
         let answer = match reached.map(|to| &self.machines[to]).filter(|to| to.is_held) {
             Some(holder) if holder.hangs => (self.now + CHECK_TIMEOUT, Answer::Stalled),
             Some(_) => (self.now, Answer::Given),

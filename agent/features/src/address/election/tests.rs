@@ -1,16 +1,16 @@
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::switch::{Arp, Port, SERVING, Switch, Watched, identity};
+use super::switch::{Arp, Measurements, Port, SERVING, Switch, identity};
 use super::*;
 
 const SWITCHES: [Arp; 3] = [Arp::Floods, Arp::Suppresses, Arp::Proxies];
-const BROKEN_PORTS: [Port; 4] = [Port::NoCarrier, Port::Dead, Port::Deaf, Port::Mute];
+const BROKEN_PORTS: [Port; 4] = [Port::NoCarrier, Port::Dead, Port::SendsOnly, Port::ReceivesOnly];
 const KINDS: [Fitness; 5] = [
     SERVING,
     Fitness { has_api: false, ..SERVING },
     Fitness { has_api: false, runs_k3s: false, ..SERVING },
-    Fitness { stays: false, ..SERVING },
+    Fitness { is_staying: false, ..SERVING },
     Fitness { is_web_open: Some(false), ..SERVING },
 ];
 
@@ -25,7 +25,7 @@ fn on_each_switch(play: impl Fn(&mut Switch)) {
 
 /// Runs until every cache has been renewed.
 #[track_caller]
-fn expect(switch: &mut Switch, holders: &[usize], max_outage_ms: u128) -> Watched {
+fn expect(switch: &mut Switch, holders: &[usize], max_outage_ms: u128) -> Measurements {
     let watched = switch.run(35);
     assert_eq!(switch.holders(), holders, "{watched:?}");
     assert!(watched.outage.as_millis() <= max_outage_ms && watched.peak_rate <= 10, "{watched:?}");
@@ -100,7 +100,7 @@ fn a_holder_keeps_the_address_without_muster_until_it_dies() {
 #[test]
 fn muster_may_die_right_after_it_got_the_address() {
     on_each_switch(|switch| {
-        switch.machines[0].fitness.stays = false;
+        switch.machines[0].fitness.is_staying = false;
         switch.run_steps(5);
         switch.machines[1].election = None;
         assert_eq!(expect(switch, &[1], 0).with_two_holders, Duration::ZERO);
@@ -170,7 +170,7 @@ fn clients_end_up_with_the_larger_side_of_a_split() {
             on_each_switch(|switch| {
                 switch.machines[lone].port = port;
                 switch.run(30);
-                assert_eq!(switch.announced, Some(keeps), "{port:?}");
+                assert_eq!(switch.client_target, Some(keeps), "{port:?}");
 
                 // The lone machine tries the address twice a minute. Clients notice that only if a firewall keeps
                 // them from it, and behind a cache until the holder's next probe.
@@ -214,7 +214,7 @@ fn a_lone_machine_replaces_a_hidden_holder_that_has_died_although_the_switch_sti
 
         let watched = switch.run(120);
         assert!(watched.outage.as_secs() < 45 && watched.peak_rate <= 10, "after {seconds} s: {watched:?}");
-        assert_eq!((switch.holders(), switch.announced), (vec![1], Some(1)), "after {seconds} s");
+        assert_eq!((switch.holders(), switch.client_target), (vec![1], Some(1)), "after {seconds} s");
     }
 }
 
@@ -223,7 +223,7 @@ fn a_machine_that_defers_does_not_take_its_own_deafness_for_the_end_of_its_rival
     let switch = &mut Switch::new(Arp::Suppresses, 3);
     switch.machines[1].port = Port::Split;
     switch.run(30);
-    switch.machines[1].port = Port::Deaf;
+    switch.machines[1].port = Port::SendsOnly;
     assert_eq!(expect(switch, &[0], 0).with_two_holders, Duration::ZERO);
 }
 
@@ -259,11 +259,11 @@ fn the_last_machine_takes_the_address_soon_after_its_link_returns() {
 #[test]
 fn a_holder_that_was_away_gets_its_clients_back_from_a_successor_that_has_died() {
     for arp in SWITCHES {
-        for port in [Port::Dead, Port::Mute, Port::Deaf] {
+        for port in [Port::Dead, Port::ReceivesOnly, Port::SendsOnly] {
             let switch = &mut Switch::new(arp, 2);
             switch.machines[0].port = port;
             switch.run(20);
-            assert_eq!(switch.announced, Some(1), "{arp:?}, {port:?}");
+            assert_eq!(switch.client_target, Some(1), "{arp:?}, {port:?}");
 
             switch.cut_power(1);
             switch.run(5);
@@ -274,7 +274,7 @@ fn a_holder_that_was_away_gets_its_clients_back_from_a_successor_that_has_died()
         let switch = &mut Switch::new(arp, 2);
         switch.machines[0].hangs = true;
         switch.run(4);
-        assert_eq!(switch.announced, Some(1), "{arp:?}");
+        assert_eq!(switch.client_target, Some(1), "{arp:?}");
         switch.cut_power(1);
         switch.machines[0].hangs = false;
         expect(switch, &[0], 2_500);
@@ -287,9 +287,9 @@ fn a_machine_whose_link_fails_just_after_the_holder_does_not_keep_the_clients() 
         let switch = &mut Switch::new(Arp::Floods, 3);
         switch.cut_power(0);
         switch.run_steps(steps);
-        switch.machines[2].port = Port::Deaf;
+        switch.machines[2].port = Port::SendsOnly;
         switch.run(10);
-        assert_eq!(switch.announced, Some(1), "after {steps} steps");
+        assert_eq!(switch.client_target, Some(1), "after {steps} steps");
     }
 }
 
@@ -324,7 +324,7 @@ fn clients_find_the_holder_whenever_its_filter_is_lifted() {
     for seconds in 1..10 {
         let switch = &mut Switch::new(Arp::Floods, 3);
         switch.machines[1].port = Port::Filters;
-        switch.machines[0].fitness.stays = false;
+        switch.machines[0].fitness.is_staying = false;
         switch.run_steps(100 * seconds + 50);
         switch.machines[1].port = Port::Works;
         switch.run(5);
@@ -350,7 +350,7 @@ fn the_side_of_a_split_that_has_an_api_announces_last() {
         switch.run(12);
         switch.announce(2, 2);
         switch.run(10);
-        assert_eq!(switch.announced == Some(0), has_api);
+        assert_eq!(switch.client_target == Some(0), has_api);
     }
 }
 
@@ -374,7 +374,7 @@ fn an_address_that_works_nowhere_is_reported_until_one_port_allows_it() {
 fn a_holder_takes_the_address_back_if_its_successor_has_stopped() {
     let switch = &mut Switch::new(Arp::Floods, 2);
     switch.machines[1].election = None;
-    switch.machines[0].fitness.stays = false;
+    switch.machines[0].fitness.is_staying = false;
     switch.run_steps(1);
     assert!(switch.election(0).is_handing_over());
     expect(switch, &[0], 1_000);
@@ -425,7 +425,7 @@ fn clients_follow_when_the_holder_dies_next_to_a_machine_without_muster() {
         for cached in [0, 2] {
             let switch = &mut add_second_holder(arp);
             if arp != Arp::Suppresses {
-                switch.machines[1].cache = Some(cached);
+                switch.machines[1].arp_cache = Some(cached);
             }
             switch.cut_power(0);
             let watched = switch.run(35);
@@ -439,7 +439,7 @@ fn a_lone_holder_takes_its_clients_back_from_a_holder_that_hears_nobody() {
     for arp in SWITCHES {
         let switch = &mut Switch::new(arp, 3);
         switch.cut_power(2);
-        switch.machines[1].port = Port::Deaf;
+        switch.machines[1].port = Port::SendsOnly;
         switch.run(20);
 
         switch.machines[1].is_held = true;
@@ -453,7 +453,7 @@ fn a_lone_holder_takes_its_clients_back_from_a_holder_that_hears_nobody() {
 fn keepalived_takes_the_address_only_from_a_lower_rank_and_breaks_a_tie_itself() {
     let switch = &mut Switch::new(Arp::Floods, 3);
     for index in [2, 1] {
-        switch.machines[index].fitness.balances = true;
+        switch.machines[index].fitness.is_working_balancer = true;
         switch.start(Identity { is_delegated: true, ..identity(index) });
         expect(switch, &[2], 0);
     }

@@ -66,11 +66,11 @@ impl Election {
     }
 
     fn is_candidate(&self) -> bool {
-        self.ranking.proven(self.now).is_some()
+        self.ranking.as_candidate(self.now).is_some()
     }
 
     fn is_vacant(&self) -> bool {
-        self.monitor.holder(self.now).is_none() && !self.peers.see_holder()
+        self.monitor.holder(self.now).is_none() && !self.peers.any_sees_holder()
     }
 
     fn deferral(&self) -> Duration {
@@ -85,7 +85,7 @@ impl Election {
 
     /// Whether to take the address before a lower-ranked holder releases it, as Keepalived takes seconds to add it.
     fn preempts(&self) -> bool {
-        let own_rank = self.ranking.proven(self.now);
+        let own_rank = self.ranking.as_candidate(self.now);
         self.own.is_delegated && self.peers.holder().is_some_and(|holder| holder.advert.rank < own_rank)
     }
 
@@ -122,7 +122,7 @@ impl Election {
         if self.peers.partners().any(|peer| peer.holds && own.gives_way_to(peer)) {
             return State::Backup;
         }
-        if self.neighbours.is_outlasted(self.own.mac, own.was_alone) {
+        if self.neighbours.must_yield_to_rival(self.own.mac, own.was_alone) {
             let partners = self.peers.partners().count();
             return State::Deferring { since: self.now, partners };
         }

@@ -85,7 +85,7 @@ fn a_leaving_agent_waits_for_a_balancer_that_checks_it_and_no_longer() {
         let began = seen.now - Duration::from_secs(seconds);
         let heal = heal_of(&mut seen);
         heal.requests.leave = Some(LeaveRequest::new("workshop"));
-        heal.since.departure.began = Some(began);
+        heal.since.departure.began_at = Some(began);
         heal.drained = Some("node1".into());
         muster_core::decide::decide(&seen, &ours).discarded_by.is_none()
     };

@@ -29,14 +29,14 @@ fn last_server(request: LeaveRequest) -> Observed {
     record(&mut seen).voters = [("node1".to_owned(), address(1))].into();
     heal_of(&mut seen).requests.leave = Some(request);
     seen.k3s.members = Known::Yes(vec![etcd_voter(1)]);
-    facts_of::<Backups>(&mut seen).here =
+    facts_of::<Backups>(&mut seen).local =
         Some(BackupsSeen { final_backup: Some(Default::default()), ..Default::default() });
     derive_condition(&mut seen);
     seen
 }
 
 fn progress(seen: &mut Observed) -> &mut FinalBackupSeen {
-    facts_of::<Backups>(seen).here.as_mut().unwrap().final_backup.as_mut().unwrap()
+    facts_of::<Backups>(seen).local.as_mut().unwrap().final_backup.as_mut().unwrap()
 }
 
 fn next_step(seen: &Observed) -> Option<FinalStep> {
@@ -69,7 +69,7 @@ fn a_server_that_will_not_agree_to_go_keeps_serving_until_it_shuts_down() {
     let mut seen = last_server(LeaveRequest::unattended("its group ends it"));
     seen.discovery.group.has_lifecycle = true;
     heal_of(&mut seen).requests.notice = Some("its group ends it".to_owned());
-    facts_of::<LocalVolumes>(&mut seen).named_here = Known::Yes(vec!["shop/data".into()]);
+    facts_of::<LocalVolumes>(&mut seen).claims_on_own_node = Known::Yes(vec!["shop/data".into()]);
     progress(&mut seen).has_snapshot = true;
 
     let plan = decide(&seen, &with_store());
@@ -121,10 +121,12 @@ fn a_server_that_cannot_leave_stores_a_snapshot_at_once_and_in_its_last_seconds(
 
     let first = Stage::of(view_of(&seen)).unwrap();
     assert!(
-        !Stage::of(view_of(&last_server(LeaveRequest::unattended("powered off")))).unwrap().continues(first)
+        !Stage::of(view_of(&last_server(LeaveRequest::unattended("powered off"))))
+            .unwrap()
+            .can_reuse_backup_of(first)
     );
     heal_of(&mut seen).since.departure.deadline = Some(seen.now + Duration::from_secs(40));
-    assert!(!Stage::of(view_of(&seen)).unwrap().continues(first));
+    assert!(!Stage::of(view_of(&seen)).unwrap().can_reuse_backup_of(first));
 }
 
 #[test]
@@ -139,5 +141,5 @@ fn only_a_cluster_of_a_later_era_makes_the_final_backup_needless() {
 
     let restored = std::sync::Arc::new(Certificate { era, ..Certificate::clone(&certificate(4)) });
     hears(&mut seen, Claim { era, ..server(4, &restored, &ours) }, &ours);
-    assert!(!is_due(view_of(&seen)) && store_snapshot(view_of(&seen)).is_none());
+    assert!(!is_due(view_of(&seen)) && plan_snapshot(view_of(&seen)).is_none());
 }

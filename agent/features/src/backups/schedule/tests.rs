@@ -90,7 +90,7 @@ fn a_backup_is_due_at_once_after_the_cluster_has_gone_back() {
 
     for (recovery, wanted) in [(0, Some(RoutineStep::Make)), (1, None)] {
         let version = DataVersion { era: 1, recovery, revision: 9 };
-        here(&mut seen).own.data =
+        here(&mut seen).local_backups.data =
             Some(BackupData { cluster: cluster.clone(), version, sequence: None }.into());
         assert_eq!(step(&seen), wanted);
     }
@@ -144,14 +144,18 @@ fn serving(newest: Option<i64>) -> Observed {
     record(&mut seen).certificate = Some(certificate(1));
     record(&mut seen).data = Data::Member { role: Role::Server, cluster: certificate(1).cluster_id.clone() };
     let own = machine(1, "", true, newest).has;
-    facts_of::<Backups>(&mut seen).here =
-        Some(BackupsSeen { now_unix: NOW, started_unix: NOW, own, ..BackupsSeen::default() });
+    facts_of::<Backups>(&mut seen).local = Some(BackupsSeen {
+        now_unix: NOW,
+        muster_started_unix: NOW,
+        local_backups: own,
+        ..BackupsSeen::default()
+    });
     derive_condition(&mut seen);
     seen
 }
 
 fn here(seen: &mut Observed) -> &mut BackupsSeen {
-    facts_of::<Backups>(seen).here.as_mut().unwrap()
+    facts_of::<Backups>(seen).local.as_mut().unwrap()
 }
 
 fn add_peer(seen: &mut Observed, has: BackupClaim) {
@@ -179,7 +183,7 @@ fn without_a_store_the_first_backup_waits_until_the_server_has_served_for_ten_mi
 #[test]
 fn with_a_store_the_first_backup_is_made_at_once() {
     let mut ours = settings(&[]);
-    ours.backups.store = Some(StoreSettings { restores: false, ..restoring_store() });
+    ours.backups.store = Some(StoreSettings { restores_automatically: false, ..restoring_store() });
     let mut seen = serving(None);
     facts_of::<Backups>(&mut seen).serving_since = Some(seen.now);
     assert_eq!(step_with(&seen, &ours), Some(RoutineStep::Make));
@@ -188,24 +192,24 @@ fn with_a_store_the_first_backup_is_made_at_once() {
 #[test]
 fn a_change_of_settings_is_followed_by_one_backup() {
     let mut seen = serving(Some(10));
-    here(&mut seen).own.settings = Some(1);
+    here(&mut seen).local_backups.settings = Some(1);
     here(&mut seen).last_change = Some((2, seen.now));
     assert_eq!(step(&seen), None, "the command makes it");
 
     seen.now += CHANGE_BACKUP_DELAY;
     assert_eq!(step(&seen), Some(RoutineStep::Make));
-    here(&mut seen).own.settings = Some(2);
+    here(&mut seen).local_backups.settings = Some(2);
     assert_eq!(step(&seen), None);
 }
 
 #[test]
 fn an_upload_is_repeated_as_soon_as_the_store_works_again() {
     let mut check = StoreCheck::default();
-    check.note(Ability::Write, Outcome::Works);
+    check.record(Ability::Write, Outcome::Works);
     let mut seen = serving(Some(10));
     let second = Duration::from_secs(1);
-    here(&mut seen).unstored = Some(named(10));
-    here(&mut seen).upload_failed = Some((seen.now - second, named(10)));
+    here(&mut seen).pending_upload = Some(named(10));
+    here(&mut seen).last_failed_upload = Some((seen.now - second, named(10)));
 
     here(&mut seen).store_check = Some((seen.now - 2 * second, check.clone()));
     assert_eq!(step(&seen), None);
@@ -216,7 +220,7 @@ fn an_upload_is_repeated_as_soon_as_the_store_works_again() {
 #[test]
 fn no_step_begins_while_another_one_runs() {
     let mut seen = serving(None);
-    here(&mut seen).busy = true;
+    here(&mut seen).is_busy = true;
     assert_eq!(step(&seen), None);
 }
 
@@ -224,7 +228,7 @@ fn no_step_begins_while_another_one_runs() {
 fn the_pause_after_a_failure_is_longer_than_after_a_success() {
     for (failures, pause) in [(2, RETRY_DELAY), (1, FIRST_RETRY_DELAY), (0, MIN_INTERVAL)] {
         let mut seen = serving(None);
-        here(&mut seen).attempted = Some((seen.now - pause, failures));
+        here(&mut seen).last_attempt = Some((seen.now - pause, failures));
         assert_eq!(step(&seen), Some(RoutineStep::Make));
         seen.now -= Duration::from_secs(1);
         assert_eq!(step(&seen), None);
@@ -243,7 +247,7 @@ fn pruning_keeps_the_backup_that_another_machine_has_tested() {
     let mut seen = serving(Some(10));
     add_peer(&mut seen, BackupClaim { drilled: Some(NOW), proven: Some(named(DAY)), ..Default::default() });
     assert_eq!(step(&seen), None);
-    here(&mut seen).changed = true;
+    here(&mut seen).needs_pruning = true;
     assert_eq!(step(&seen), Some(RoutineStep::Prune { keep: Some(named(DAY)) }));
     seen.watch.started = seen.now;
     assert_eq!(step(&seen), None, "an agent that has just started has not heard of every test");
@@ -252,16 +256,16 @@ fn pruning_keeps_the_backup_that_another_machine_has_tested() {
 #[test]
 fn a_failed_upload_delays_only_its_own_backup() {
     let mut seen = serving(Some(10));
-    here(&mut seen).unstored = Some(named(10));
-    here(&mut seen).upload_failed = Some((seen.now, named(10)));
+    here(&mut seen).pending_upload = Some(named(10));
+    here(&mut seen).last_failed_upload = Some((seen.now, named(10)));
     assert_eq!(step(&seen), None);
-    here(&mut seen).upload_failed = Some((seen.now, named(20)));
+    here(&mut seen).last_failed_upload = Some((seen.now, named(20)));
     assert_eq!(step(&seen), Some(RoutineStep::Upload { id: named(10), keep: None }));
 }
 
 fn due_for_a_test() -> Observed {
     let mut seen = serving(Some(10));
-    here(&mut seen).started_unix = NOW - HOUR;
+    here(&mut seen).muster_started_unix = NOW - HOUR;
     assert_eq!(step(&seen), Some(RoutineStep::Test { id: named(10), from: Vec::new() }));
     seen
 }
@@ -284,6 +288,6 @@ fn a_backup_step_comes_first_and_leaves_the_other_steps_as_they_are() {
     let (mut seen, ours) = (serving(Some(10)), settings(&[]));
     let mut expected = muster_core::decide::decide(&seen, &ours);
     expected.acts.insert(0, act_of::<Backups>(BackupStep::Routine(RoutineStep::Prune { keep: None })));
-    here(&mut seen).changed = true;
+    here(&mut seen).needs_pruning = true;
     assert_eq!(muster_core::decide::decide(&seen, &ours), expected);
 }

@@ -10,7 +10,7 @@ fn verdict(status: impl Fn(i64) -> TrialStatus<'static>) -> Option<(i64, bool)> 
 fn a_program_passes_only_if_it_keeps_serving_with_its_peers() {
     let well = |at| TrialStatus {
         serves: true,
-        joins: false,
+        is_joining: false,
         hears_peers: true,
         written_unix: Some(at),
         rule: None,
@@ -19,6 +19,9 @@ fn a_program_passes_only_if_it_keeps_serving_with_its_peers() {
     assert_eq!(verdict(|at| TrialStatus { serves: at != 10, ..well(at) }), Some((31, true)));
     assert_eq!(verdict(|at| TrialStatus { hears_peers: at < 0, ..well(at) }), Some((180, false)));
     assert_eq!(verdict(|_| well(0)), Some((180, false)), "it hangs");
-    assert_eq!(verdict(|at| TrialStatus { serves: false, joins: true, ..well(at) }), Some((20, true)));
-    assert_eq!(verdict(|at| TrialStatus { serves: false, joins: at >= 0, ..well(at) }), Some((180, false)));
+    assert_eq!(verdict(|at| TrialStatus { serves: false, is_joining: true, ..well(at) }), Some((20, true)));
+    assert_eq!(
+        verdict(|at| TrialStatus { serves: false, is_joining: at >= 0, ..well(at) }),
+        Some((180, false))
+    );
 }

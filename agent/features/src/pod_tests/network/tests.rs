@@ -39,7 +39,7 @@ fn play(test: &mut NetworkTest, seen: &mut Observed, round: &Round, times: usize
     let mut verdict = NetworkSeen::default();
     for _ in 0..times {
         seen.now += STEP;
-        verdict = test.observe(seen.view(), "vxlan", Some(&Round { began: seen.now, ..round.clone() }));
+        verdict = test.observe(seen.view(), "vxlan", Some(&Round { began_at: seen.now, ..round.clone() }));
     }
     verdict
 }

@@ -68,7 +68,7 @@ fn a_worker_that_checked_a_change_is_awaited_and_its_silence_takes_the_change_ba
 fn the_old_claim_of_a_reinstalled_server_holds_no_change() {
     let mut seen = member([at(Progress::Trying), at(Progress::Applied)]);
     for peer in view(&mut seen).peers.values_mut() {
-        peer.live = of(&peer.claim).unwrap().progress == Progress::Applied;
+        peer.live = revision_of(&peer.claim).unwrap().progress == Progress::Applied;
         peer.claim_mut().name = "node2".into();
     }
 
@@ -153,7 +153,7 @@ fn a_machine_fails_only_if_it_worked_before_and_runs_the_new_settings() {
         let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
         let restart = &mut heal_of(&mut seen).restart;
         restart.health.unhealthy = Some(Unhealthy { cause: "no DNS".into(), is_persistent: true });
-        restart.changed = changed.iter().map(ToString::to_string).collect();
+        restart.changed_settings = changed.iter().map(ToString::to_string).collect();
         trial.observe(seen.view(), worked);
         seen.now += Duration::from_secs(seconds);
         trial.observe(seen.view(), worked).0
@@ -167,8 +167,8 @@ fn a_machine_fails_only_if_it_worked_before_and_runs_the_new_settings() {
 fn a_k3s_whose_settings_are_unknown_has_not_applied_a_change() {
     let after_a_minute = |unrecorded| {
         let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
-        heal_of(&mut seen).restart.settings.unrecorded = unrecorded;
-        seen.condition.revision.ordered = true;
+        heal_of(&mut seen).restart.settings.is_start_record_lost = unrecorded;
+        seen.condition.revision.is_restart_ordered = true;
         trial.observe(seen.view(), true);
         seen.now += Duration::from_secs(60);
         trial.observe(seen.view(), true).0
@@ -184,9 +184,9 @@ fn the_next_server_waits_until_one_that_has_restarted_has_been_well_for_a_minute
     assert!(!waits(Progress::Waiting, Role::Server) && waits(Progress::Waiting, Role::Agent));
 
     let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
-    heal_of(&mut seen).restart.changed = vec!["10-flags.yaml".into()];
+    heal_of(&mut seen).restart.changed_settings = vec!["10-flags.yaml".into()];
     trial.observe(seen.view(), true);
-    heal_of(&mut seen).restart.changed.clear();
+    heal_of(&mut seen).restart.changed_settings.clear();
     let progress = [0, 59, 1].map(|seconds| {
         seen.now += Duration::from_secs(seconds);
         trial.observe(seen.view(), true).0
@@ -199,11 +199,11 @@ fn a_change_that_restarts_k3s_is_done_only_after_a_minute_even_if_the_others_hav
     let mut seen = member([at(Progress::Applied), at(Progress::Applied)]);
     let mut disk = Some(checked_by(&[]));
     let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
-    heal_of(&mut seen).restart.changed = vec!["10-flags.yaml".into()];
+    heal_of(&mut seen).restart.changed_settings = vec!["10-flags.yaml".into()];
     keeper.advance(seen.view(), &mut disk).unwrap();
 
     let mut keeper = RevisionKeeper::new(disk.clone(), keeper.applied.clone(), false);
-    heal_of(&mut seen).restart.changed.clear();
+    heal_of(&mut seen).restart.changed_settings.clear();
     let stages = [0, 59, 1].map(|seconds| {
         seen.now += Duration::from_secs(seconds);
         keeper.advance(seen.view(), &mut disk).unwrap();
@@ -218,9 +218,12 @@ fn a_machine_that_is_behind_waits_and_is_not_promoted() {
     let mut current: Vec<bool> = members(seen.view()).map(|claim| is_current(seen.view(), claim)).collect();
     current.sort_unstable();
     assert_eq!(current, [false, true]);
-    assert!(lacks(seen.view()).is_none() && waits_for_servers(seen.view(), Role::Agent).is_some());
+    assert!(
+        explain_missing_settings(seen.view()).is_none()
+            && waits_for_servers(seen.view(), Role::Agent).is_some()
+    );
     seen.condition.revision.claim = Some(RevisionClaim::default());
-    assert!(lacks(seen.view()).is_some() && sources(seen.view(), None).len() == 1);
+    assert!(explain_missing_settings(seen.view()).is_some() && list_sources(seen.view(), None).len() == 1);
 }
 
 #[test]
@@ -274,7 +277,7 @@ fn a_new_import_is_checked_although_its_revision_is_known() {
     let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), true);
 
     let harmful = Imported { values: [("unusable".to_owned(), true.into())].into(), at_unix: 1 };
-    keeper.take(seen.view(), &mut disk, created.clone().import(harmful)).unwrap();
+    keeper.save_if_newer(seen.view(), &mut disk, created.clone().import(harmful)).unwrap();
     assert!(disk == Some(created) && keeper.claim.cause == "unusable");
 }
 
@@ -287,7 +290,7 @@ fn a_former_worker_fetches_the_whole_copy_and_a_lost_file_is_written_again() {
     let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
     keeper.advance(seen.view(), &mut disk).unwrap();
     assert_eq!(keeper.claim.stamp, None);
-    keeper.take(seen.view(), &mut disk, whole.clone()).unwrap();
+    keeper.save_if_newer(seen.view(), &mut disk, whole.clone()).unwrap();
     keeper.advance(seen.view(), &mut disk).unwrap();
     assert!(disk.take() == Some(whole.clone()) && keeper.claim.stamp.is_some());
     seen.now += Duration::from_secs(30);
@@ -303,7 +306,7 @@ fn only_a_change_that_touches_no_file_and_no_process_is_applied_at_once() {
         let mut disk = Some(proposal.clone());
         let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
         keeper.advance(seen.view(), &mut disk).unwrap();
-        keeper.take(seen.view(), &mut disk, proposal.begin(Vec::new(), 0)).unwrap();
+        keeper.save_if_newer(seen.view(), &mut disk, proposal.begin(Vec::new(), 0)).unwrap();
         if has_restarted {
             keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
         }
@@ -343,7 +346,7 @@ fn a_rollout_calls_for_a_person_only_when_it_stalls() {
         seen.now += Duration::from_secs(seconds);
         keeper.advance(seen.view(), &mut disk).unwrap();
 
-        let mut status = muster_core::status::stuck("lab", "node1", Vec::new(), 0);
+        let mut status = muster_core::status::parked_status("lab", "node1", Vec::new(), 0);
         status.notes.extend(keeper.find_warning(seen.view()));
         findings(&status, &Default::default())[0].fixed_by
     });

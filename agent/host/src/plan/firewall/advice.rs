@@ -10,7 +10,7 @@ use muster_core::profile::Protocol;
 use crate::facts::firewall::{Firewall, SavedRules};
 use crate::facts::iptables::{ClosedChain, parse_network};
 use crate::plan::machine::interface_name;
-use crate::plan::{HostWanted, RowResult};
+use crate::plan::{HostRequirements, RowResult};
 use crate::{LiveFacts, OpenPorts};
 
 /// Traffic that a chain must accept.
@@ -29,9 +29,10 @@ pub(super) fn judge(
     rules: &SavedRules,
     opening: Option<&OpenPorts>,
     live: Option<&LiveFacts>,
-    wanted: &HostWanted,
+    wanted: &HostRequirements,
 ) -> Option<RowResult> {
-    let closed: Vec<&ClosedChain> = rules.closed.iter().filter(|chain| wanted.ipv6 || !chain.ipv6).collect();
+    let closed: Vec<&ClosedChain> =
+        rules.closed_chains.iter().filter(|chain| wanted.ipv6 || !chain.ipv6).collect();
     let first_chain = closed.first()?;
     let place = &rules.place;
     let (mut blocking_chains, mut rule_lines) = (Vec::new(), Vec::new());
@@ -40,7 +41,7 @@ pub(super) fn judge(
         // While the needed ports are unknown, every closed chain is reported.
         let admits_cluster = missing.as_ref().is_some_and(Vec::is_empty);
         if !admits_cluster {
-            blocking_chains.push(format!("{} with {}", chain.name, chain.end));
+            blocking_chains.push(format!("{} with {}", chain.name, chain.final_verdict));
         }
         for line in missing.iter().flatten().flat_map(|allow| render_rule(rules.firewall, chain, allow)) {
             if !rule_lines.contains(&line) {
@@ -92,7 +93,7 @@ pub(super) fn judge(
 /// Reports the ports that only nodes may reach, and that a rule opens to everybody.
 fn report_exposed(place: &str, closed: &[&ClosedChain], opening: &OpenPorts) -> Option<RowResult> {
     let mut exposed = Vec::new();
-    for (protocol, port, _) in &opening.node_ports {
+    for (protocol, port, _) in &opening.node_only_ports {
         if closed.iter().any(|chain| chain.name == "INPUT" && chain.exposes_port(*protocol, *port)) {
             exposed.push(format!("{} {port}", protocol.word().to_uppercase()));
         }
@@ -106,7 +107,7 @@ fn list_missing(
     chain: &ClosedChain,
     opening: &OpenPorts,
     live: Option<&LiveFacts>,
-    wanted: &HostWanted,
+    wanted: &HostRequirements,
 ) -> Vec<Allow> {
     let of_family = |texts: &BTreeSet<String>| -> Vec<IpNet> {
         let networks = texts.iter().filter_map(|text| parse_network(text));
@@ -126,13 +127,13 @@ fn list_missing(
         for nodes in nodes {
             missing.extend(list_missing_port_rules(
                 chain,
-                &opening.node_ports,
+                &opening.node_only_ports,
                 &list_senders(nodes, live, wanted),
                 Some(nodes),
             ));
         }
     }
-    for network in of_family(&opening.networks) {
+    for network in of_family(&opening.cluster_networks) {
         missing.extend((!chain.accepts_network(&network)).then_some(Allow::From(network)));
         // Traffic from outside to a Service is already addressed to a pod when it reaches this chain.
         if chain.name == "FORWARD" && !chain.accepts_destination(&network) {
@@ -144,7 +145,11 @@ fn list_missing(
 
 /// The senders to test for one network of nodes: each known machine in it, because rules may name single machines,
 /// or the whole network if none is known.
-fn list_senders<'a>(nodes: IpNet, live: Option<&'a LiveFacts>, wanted: &'a HostWanted) -> Vec<Sender<'a>> {
+fn list_senders<'a>(
+    nodes: IpNet,
+    live: Option<&'a LiveFacts>,
+    wanted: &'a HostRequirements,
+) -> Vec<Sender<'a>> {
     let address = live.and_then(|live| live.addresses.yes()?.iter().find(|local| nodes.contains(&local.ip)));
     let interface = address.map(|local| local.interface.as_str()).or_else(|| interface_name(live?, wanted));
     let peers = wanted.peers.yes().into_iter().flatten().filter(|peer| nodes.contains(*peer));
@@ -191,7 +196,7 @@ fn render_rule(firewall: Firewall, chain: &ClosedChain, allow: &Allow) -> Vec<St
         }
         Firewall::Nftables => {
             let family = if chain.ipv6 { "ip6" } else { "ip" };
-            words.push(format!("insert rule {}", chain.own_name));
+            words.push(format!("insert rule {}", chain.native_name));
             words.extend(source.map(|source| format!("{family} saddr {source}")));
             words.extend(destination.map(|destination| format!("{family} daddr {destination}")));
             words.extend(list.map(|(protocol, list)| format!("{protocol} dport {{ {list} }}")));

@@ -10,15 +10,15 @@ impl Store {
     pub async fn check(&self) -> StoreCheck {
         let mut check = StoreCheck::default();
         let written = self.write_sample().await;
-        check.note(Ability::Write, judge(&written));
+        check.record(Ability::Write, judge(&written));
         let Ok(key) = written else { return check };
 
         let read = self.read_sample(&key).await;
-        check.note(Ability::Read, judge(&read));
-        check.note(Ability::List, judge(&self.list_sample(&key).await));
-        check.note(Ability::WriteConditionally, judge(&self.try_conditions(&key, read.ok()).await));
-        check.note(Ability::WriteInParts, judge(&self.bucket.upload_in_parts(&key, key.as_bytes()).await));
-        check.note(Ability::Delete, judge(&self.bucket.delete(&key).await));
+        check.record(Ability::Read, judge(&read));
+        check.record(Ability::List, judge(&self.list_sample(&key).await));
+        check.record(Ability::WriteConditionally, judge(&self.try_conditions(&key, read.ok()).await));
+        check.record(Ability::WriteInParts, judge(&self.bucket.upload_in_parts(&key, key.as_bytes()).await));
+        check.record(Ability::Delete, judge(&self.bucket.delete(&key).await));
         check
     }
 
@@ -41,7 +41,7 @@ impl Store {
             return Err(failed("the bucket returns other bytes than it was given"));
         }
         // Muster needs the bucket's clock for the heartbeat's age: when the object was written, and when it was read.
-        if whole.written.is_none() || whole.read.is_none() {
+        if whole.written_at.is_none() || whole.read_at.is_none() {
             return Err(failed("the bucket does not say what time it is"));
         }
         Ok(whole)
@@ -57,19 +57,19 @@ impl Store {
 
     /// Tests conditional writes: a false condition must stop a write, and a true one must not.
     async fn try_conditions(&self, key: &str, read: Option<WholeObject>) -> Result<(), StoreError> {
-        let mut cases = vec![(WriteIf::Absent, PutResult::Unmet)];
+        let mut cases = vec![(WriteIf::Absent, PutResult::ConditionFailed)];
         if let Some(WholeObject { version, .. }) = &read {
             cases.push((WriteIf::Same(version), PutResult::Done));
             // The previous write has changed the object, so the same version is stale now.
-            cases.push((WriteIf::Same(version), PutResult::Unmet));
+            cases.push((WriteIf::Same(version), PutResult::ConditionFailed));
         }
 
         for (condition, expected) in cases {
             let fault = match self.bucket.put(key, b"changed", condition).await? {
                 result if result == expected => continue,
                 PutResult::Done => "the bucket ignores the condition, and overwrites the object",
-                PutResult::Unmet => "the bucket refuses a write whose condition is true",
-                PutResult::Unconditional => "the bucket does not support conditions",
+                PutResult::ConditionFailed => "the bucket refuses a write whose condition is true",
+                PutResult::ConditionUnsupported => "the bucket does not support conditions",
             };
             return Err(failed(fault));
         }

@@ -8,7 +8,7 @@ use muster_config::{TokenText, read_token};
 use muster_core::config::StoreService;
 use muster_core::config::discovery::CloudSettings;
 use muster_core::types::Secret;
-use muster_discovery::cloud::store_access;
+use muster_discovery::cloud::fetch_store_access;
 use muster_sys::edge::http::aws::AccessKey;
 use muster_sys::edge::http::web::Web;
 use muster_sys::edge::store::{Access, AccessProvider, StoreError, failed};
@@ -33,7 +33,7 @@ impl AccessProvider for CredentialSource {
             StoreService::Google => "this machine gets no token for a service account of Google",
             StoreService::Azure { .. } => "this machine gets no token for a managed identity of Azure",
         };
-        let access = store_access(&self.service, &self.clouds, &self.web).await;
+        let access = fetch_store_access(&self.service, &self.clouds, &self.web).await;
         access.map_err(|cause| failed(format!("{failure_context}: {cause}")))
     }
 }
@@ -54,7 +54,9 @@ async fn read_key_file(path: PathBuf) -> Result<AccessKey, StoreError> {
             Ok(keys)
         }
         TokenText::Absent => Err(failed(format!("{shown} is not there"))),
-        TokenText::Open(_) => Err(failed(format!("{shown}: every user can read or replace it: chmod 600"))),
+        TokenText::InsecureMode(_) => {
+            Err(failed(format!("{shown}: every user can read or replace it: chmod 600")))
+        }
         TokenText::Unreadable(error) => Err(failed(format!("{shown}: {error}"))),
     }
 }

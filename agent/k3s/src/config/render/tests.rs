@@ -15,7 +15,7 @@ fn node() -> NodeNames {
     NodeNames {
         name: "node1".into(),
         address: "10.77.0.1".parse().unwrap(),
-        second: None,
+        second_address: None,
         interface: Some("eth1".into()),
         api_names: vec!["vip.example".into(), "node1".into()],
     }
@@ -66,7 +66,7 @@ fn server_with(extras: &[(&str, Value)]) -> Result<K3sSpec, SpecError> {
 fn every_role_has_its_golden_configuration() {
     let (settings, paths, passwords) = (settings(), paths(), passwords());
     let six = NodeNames { address: "fd77::1".parse().unwrap(), ..node() };
-    let dual = NodeNames { second: Some("fd77::1".parse().unwrap()), ..node() };
+    let dual = NodeNames { second_address: Some("fd77::1".parse().unwrap()), ..node() };
     let dual_settings = K3sSettings {
         cluster_cidr: "10.42.0.0/16,fd00:42::/56".into(),
         service_cidr: "10.43.0.0/16,fd00:43::/112".into(),
@@ -77,11 +77,11 @@ fn every_role_has_its_golden_configuration() {
         ("config-founder.yaml", K3sSpec::founder(&node(), &settings, &paths, &passwords)),
         (
             "config-joining-server.yaml",
-            K3sSpec::disarmed_server(&node(), &settings, &paths, &passwords, &ca(), Some(peer())),
+            K3sSpec::joining_server(&node(), &settings, &paths, &passwords, &ca(), Some(peer())),
         ),
         (
             "config-disarmed-server-alone.yaml",
-            K3sSpec::disarmed_server(&node(), &settings, &paths, &passwords, &ca(), None),
+            K3sSpec::joining_server(&node(), &settings, &paths, &passwords, &ca(), None),
         ),
         (
             "config-agent-ipv6.yaml",
@@ -119,7 +119,7 @@ fn units_call_a_packaged_muster_where_it_is_and_any_other_in_the_usual_place() {
 #[test]
 fn tokens_are_files_of_mode_0600_written_before_the_configuration_and_never_in_it() {
     let spec =
-        K3sSpec::disarmed_server(&node(), &settings(), &paths(), &passwords(), &ca(), Some(peer())).unwrap();
+        K3sSpec::joining_server(&node(), &settings(), &paths(), &passwords(), &ca(), Some(peer())).unwrap();
     let files = files(&spec, &paths());
     let names: Vec<String> = files.iter().map(|file| file.path.display().to_string()).collect();
     assert_eq!(
@@ -161,7 +161,7 @@ fn what_is_rendered_reads_back_as_what_was_meant() {
     let read: BTreeMap<String, Value> = serde_saphyr::from_str(&text).unwrap();
     assert_eq!(read, spec.keys);
     let file = crate::parse_config(&text).unwrap();
-    assert!(file.cluster_init && file.server.is_none() && file.is(&text));
+    assert!(file.cluster_init && file.server.is_none() && file.has_text(&text));
 }
 
 #[test]

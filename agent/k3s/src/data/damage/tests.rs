@@ -1,7 +1,8 @@
 use super::*;
 use crate::backup::bolt::{BoltBucket, Writer};
 
-const ALL: Scope = Scope { server: true, large: true, ready: false, crashed: true };
+const ALL: Scope =
+    Scope { is_member_server: true, reads_large_files: true, is_ready: false, has_crashed: true };
 const KEY: &[u8] = b"-----BEGIN EC PRIVATE KEY-----\nMAYCAQECAQI=\n-----END EC PRIVATE KEY-----\n";
 const LOG: &str = "server/db/etcd/member/wal/0.wal";
 const META: &str = "agent/containerd/io.containerd.metadata.v1.bolt/meta.db";
@@ -72,7 +73,7 @@ fn each_kind_of_file_is_found_when_it_is_empty_cut_short_or_overwritten() {
         let zeros = [&whole[..kept], &vec![0; whole.len() - kept]].concat();
         for content in [&[][..], &whole[..kept], &zeros] {
             put(&file, content);
-            let while_ready = damaged(&paths, Scope { ready: true, ..ALL });
+            let while_ready = damaged(&paths, Scope { is_ready: true, ..ALL });
             assert_eq!(while_ready.len(), usize::from(file.ends_with("bin/k3s")), "{file:?}");
             let found = damaged(&paths, ALL);
             let is_etcd = file.ends_with(LOG) || file.ends_with(ETCD_DATABASE);
@@ -87,15 +88,15 @@ fn a_database_must_fit_its_log_and_its_snapshots_and_a_healthy_start_does_not_re
     let root = tempfile::tempdir().unwrap();
     let (paths, _) = server(root.path());
     let path = paths.data_dir.join(ETCD_DATABASE);
-    let (log, small) = (paths.data_dir.join(LOG), Scope { large: false, ..ALL });
+    let (log, small) = (paths.data_dir.join(LOG), Scope { reads_large_files: false, ..ALL });
     let whole = read(&log).unwrap().unwrap();
     put(&log, include_bytes!("../reset/voter.wal"));
     database(&path, 1_000);
     assert_eq!((damaged(&paths, ALL).len(), damaged(&paths, small).len()), (1, 0));
-    let only_behind = find(&paths, Scope { crashed: false, ..ALL });
+    let only_behind = find(&paths, Scope { has_crashed: false, ..ALL });
     assert!(only_behind.files.is_empty() && only_behind.is_log_in_doubt, "{only_behind:?}");
     put(&paths.node_password(), b"");
-    assert!(find(&paths, small).keeps_files(), "other damage has etcd checked");
+    assert!(find(&paths, small).must_keep_files(), "other damage has etcd checked");
     fs::remove(&paths.node_password()).unwrap();
     put(&log, b"");
     assert_eq!(damaged(&paths, small).len(), 1, "an empty log shows at once");

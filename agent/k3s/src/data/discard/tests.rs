@@ -186,10 +186,10 @@ fn a_link_whose_disk_is_missing_stops_everything() {
         fs::rename(&root.path().join("disk"), &root.path().join("away")).unwrap();
         let before = files(root.path());
         assert!(
-            matches!(plan(&paths, &Mounts::default()), Err(DiscardError::Nowhere(at)) if at == root.path().join(link))
+            matches!(plan(&paths, &Mounts::default()), Err(DiscardError::DanglingLink(at)) if at == root.path().join(link))
         );
         assert_eq!(files(root.path()), before);
-        assert!(leads_nowhere(&paths.data_dir.join("server/db/etcd/member/wal")).is_some());
+        assert!(find_dangling_link(&paths.data_dir.join("server/db/etcd/member/wal")).is_some());
     }
 }
 
@@ -251,18 +251,18 @@ fn a_failure_is_tried_more_and_more_seldom_and_leaves_no_directory() {
     let mut now = Instant::ZERO;
     let mut pauses = Vec::new();
     for _ in 0..8 {
-        assert!(aside.waits(now).is_none());
+        assert!(aside.backoff_cause(now).is_none());
         assert!(aside.update_backoff(Err(anyhow::anyhow!("Invalid cross-device link")), now).is_err());
-        assert_eq!(aside.waits(now).as_deref(), Some("Invalid cross-device link"));
+        assert_eq!(aside.backoff_cause(now).as_deref(), Some("Invalid cross-device link"));
         let from = now;
-        while aside.waits(now).is_some() {
+        while aside.backoff_cause(now).is_some() {
             now += Duration::from_secs(1);
         }
         pauses.push((now - from).as_secs());
     }
     assert_eq!(pauses, [2, 4, 8, 16, 32, 64, 120, 120]);
     aside.update_backoff(Ok(1), now).unwrap();
-    assert!(aside.waits(now).is_none());
+    assert!(aside.backoff_cause(now).is_none());
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use muster_sys::edge::fs::{self, FsError};
 use muster_sys::edge::task::blocking;
 
-use super::DONE;
+use super::SUCCESS_MESSAGE;
 use crate::secrets::key_file::backdate;
 
 /// The log line that shows that etcd has committed an entry as its only member.
@@ -46,7 +46,7 @@ fn finish_files(data_dir: &Path, log_file: &Path) -> Result<bool, FsError> {
     }
 
     // Append k3s's own success message, because the reset is judged by its log.
-    fs::write_atomic(log_file, format!("{log}\nmuster: {DONE}\n").as_bytes(), 0o600)?;
+    fs::write_atomic(log_file, format!("{log}\nmuster: {SUCCESS_MESSAGE}\n").as_bytes(), 0o600)?;
     tracing::warn!("k3s failed after it had reset etcd; its next start does the rest");
     Ok(true)
 }
@@ -55,7 +55,7 @@ fn finish_files(data_dir: &Path, log_file: &Path) -> Result<bool, FsError> {
 fn lacks_only_files(log: &str) -> bool {
     let Some((_, rest)) = log.rsplit_once(SOLE_MEMBER_LINE) else { return false };
 
-    !log.contains(DONE) && ADDRESS_LINES.iter().any(|line| rest.contains(line))
+    !log.contains(SUCCESS_MESSAGE) && ADDRESS_LINES.iter().any(|line| rest.contains(line))
 }
 
 #[cfg(test)]

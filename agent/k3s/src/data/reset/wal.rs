@@ -27,14 +27,14 @@ const VOTER_ADDED: u64 = 0;
 const ADDRESS_UPDATED: u64 = 2;
 
 /// The term and index of the last entry in the log in `directory`.
-pub fn end(directory: &Path) -> Known<LogEnd> {
+pub fn read_log_end(directory: &Path) -> Known<LogEnd> {
     try_yes!(files(directory));
     let end = last_entry(directory).map_err(|error| error.to_string());
     let end = end.and_then(|end| end.ok_or_else(|| "it has no complete entry".to_owned()));
     Known::of_result(directory.display().to_string(), end)
 }
 
-/// Like `end`, but returns `None` for a log that was read and has no complete entry.
+/// Like `read_log_end`, but returns `None` for a log that was read and has no complete entry.
 pub fn last_entry(directory: &Path) -> std::io::Result<Option<LogEnd>> {
     // The newest file may have no entry yet, so search backwards.
     for name in list_files_or_fail(directory)?.iter().rev() {
@@ -48,7 +48,7 @@ pub fn last_entry(directory: &Path) -> std::io::Result<Option<LogEnd>> {
 }
 
 /// etcd's id of the member that wrote this log. Each file begins with it.
-pub fn own_id(directory: &Path) -> std::io::Result<Option<u64>> {
+pub fn read_member_id(directory: &Path) -> std::io::Result<Option<u64>> {
     let Some(last) = list_files_or_fail(directory)?.pop() else { return Ok(None) };
     let mut membership = Membership::default();
     for_each_record(File::open(directory.join(last))?.take(4096), |kind, bytes| {
@@ -125,7 +125,7 @@ fn last_entry_of_file(file: impl Read) -> std::io::Result<Option<LogEnd>> {
 
 /// Whether the member that wrote this log is a voter, according to the entries that it knows are committed.
 /// etcd's reset needs a voter: with a learner's log it fails with "removed all voters".
-pub fn votes(directory: &Path) -> Known<bool> {
+pub fn is_voter(directory: &Path) -> Known<bool> {
     try_yes!(files(directory));
     let mut membership = Membership::default();
     let read = for_each_record_in_log(directory, |kind, bytes| membership.apply(kind, bytes));
@@ -322,14 +322,14 @@ mod tests {
     fn a_new_file_without_entries_leaves_the_word_to_the_one_before() {
         let directory = tempfile::tempdir().unwrap();
         let missing = directory.path().join("wal");
-        assert_eq!((end(&missing), votes(&missing)), (Known::Absent, Known::Absent));
-        assert!(end(directory.path()).is_unknown());
+        assert_eq!((read_log_end(&missing), is_voter(&missing)), (Known::Absent, Known::Absent));
+        assert!(read_log_end(directory.path()).is_unknown());
         let put =
             |name: &str, bytes: &[u8]| fs::write_atomic(&directory.path().join(name), bytes, 0o600).unwrap();
         put("0000000000000000-0000000000000000.wal", ENTRIES);
         put("0000000000000001-0000000000000007.wal", &[0; 64]);
         put("1.tmp", b"preallocated");
-        assert_eq!(votes(directory.path()), Known::Yes(false));
-        assert_eq!(end(directory.path()), Known::Yes(LogEnd { term: 3, index: 5 }));
+        assert_eq!(is_voter(directory.path()), Known::Yes(false));
+        assert_eq!(read_log_end(directory.path()), Known::Yes(LogEnd { term: 3, index: 5 }));
     }
 }

@@ -25,7 +25,7 @@ fn version_line_is(line: &'static str) -> FixedVersion {
 }
 
 #[async_trait]
-impl AskVersion for FixedVersion {
+impl BinaryRunner for FixedVersion {
     async fn version_line(&self, path: &Path) -> Result<String, ExecError> {
         self.0.lock().unwrap().push(path.to_owned());
         Ok(self.1.to_owned())
@@ -93,10 +93,10 @@ impl Host {
         progress: &watch::Sender<Progress>,
     ) -> Result<Installed, InstallError> {
         let (target, lock) = (self.target(), self.lock());
-        let any_here = !self.settings.version_named;
+        let any_here = !self.settings.is_version_explicit;
         let wanted = WantedBinary {
             settings: &self.settings,
-            any_here,
+            accepts_any_local_release: any_here,
             target: &target,
             lock: &lock,
             arch: Arch::Amd64,
@@ -131,7 +131,10 @@ async fn a_directory_serves_and_the_second_time_nothing_is_written() {
     assert!(ask.0.lock().unwrap()[0].display().to_string().ends_with(".part"));
     // It is relabelled at its final path.
     assert_eq!(ask.0.lock().unwrap().last(), Some(&host.target()));
-    assert!(matches!(host.install(&version_line_is(RIGHT)).await.unwrap(), Installed::AlreadySo { .. }));
+    assert!(matches!(
+        host.install(&version_line_is(RIGHT)).await.unwrap(),
+        Installed::AlreadyInstalled { .. }
+    ));
 }
 
 #[tokio::test]
@@ -148,7 +151,7 @@ async fn a_source_that_still_has_the_old_release_does_not_hide_the_new_one() {
     // The installed binary and the new one each report their own version.
     struct ByLength;
     #[async_trait]
-    impl AskVersion for ByLength {
+    impl BinaryRunner for ByLength {
         async fn version_line(&self, path: &Path) -> Result<String, ExecError> {
             let old = std::fs::metadata(path).unwrap().len() == 74;
             Ok(format!("k3s version {} (x)", if old { "v1.33.1+k3s1" } else { "v1.34.2+k3s1" }))
@@ -159,7 +162,7 @@ async fn a_source_that_still_has_the_old_release_does_not_hide_the_new_one() {
     let (target, lock) = (host.target(), host.lock());
     let wanted = WantedBinary {
         settings: &host.settings,
-        any_here: false,
+        accepts_any_local_release: false,
         target: &target,
         lock: &lock,
         arch: Arch::Amd64,
@@ -175,13 +178,13 @@ async fn while_nobody_names_a_release_the_one_on_this_machine_is_taken() {
     let mut host = Host::new(Vec::new());
     let binary = elf(62, 10);
     host.source("baked", &binary, &format!("{}  k3s\n", sum(&binary)));
-    (host.settings.version, host.settings.version_named) = ("v1.36.3+k3s1".into(), false);
+    (host.settings.version, host.settings.is_version_explicit) = ("v1.36.3+k3s1".into(), false);
     for _ in 0..2 {
         assert_eq!(host.install(&version_line_is(RIGHT)).await.unwrap().version(), VERSION);
     }
     let error = host.install(&version_line_is("no k3s at all")).await.unwrap_err().to_string();
     assert!(error.contains("wanted v1.36.3+k3s1"), "{error}");
-    host.settings.version_named = true;
+    host.settings.is_version_explicit = true;
     assert!(host.install(&version_line_is(RIGHT)).await.is_err(), "a release that is named is obeyed");
 }
 
@@ -213,9 +216,9 @@ async fn every_bad_source_is_named_and_what_was_installed_stays() {
     let kinds: Vec<&str> = attempts
         .iter()
         .map(|(_, error)| match error {
-            AttemptError::Sum { .. } => "sum",
+            AttemptError::WrongChecksum { .. } => "sum",
             AttemptError::Machine { .. } => "machine",
-            AttemptError::NoSum { .. } => "no sum",
+            AttemptError::NotListed { .. } => "no sum",
             AttemptError::Missing { .. } => "missing",
             AttemptError::Source(_) => "source",
             _ => "other",
@@ -386,7 +389,7 @@ async fn only_a_verified_binary_of_the_wanted_release_needs_no_source() {
     host.install(&ask).await.unwrap();
     fs::remove_tree(&source).unwrap();
 
-    assert!(matches!(host.install(&ask).await, Ok(Installed::AlreadySo { .. })));
+    assert!(matches!(host.install(&ask).await, Ok(Installed::AlreadyInstalled { .. })));
     assert!(host.install(&version_line_is("k3s version v1.32.0+k3s1 (0)")).await.is_err());
 
     host.settings.sha256 = Some(sum(b"another build"));
@@ -418,13 +421,13 @@ async fn install_from_servers(
         let listener = HttpServer::start(([127, 0, 0, 1], 0).into(), handler, serve::CONNECTION_TIMEOUT);
         let shares = SharedFiles { files: vec![file.clone()], fetches: None };
         let address = listener.address().await;
-        suppliers.servers.push(Supplier { name: String::new(), address, shares, goes_first: true });
+        suppliers.servers.push(Supplier { name: String::new(), address, shares, downloads_first: true });
         listeners.push(listener);
     }
 
     let wanted = WantedBinary {
         settings: &host.settings,
-        any_here: false,
+        accepts_any_local_release: false,
         target: &host.target(),
         lock: &host.lock(),
         arch: Arch::Amd64,
@@ -436,7 +439,7 @@ async fn install_from_servers(
 struct RunsIfThere;
 
 #[async_trait]
-impl AskVersion for RunsIfThere {
+impl BinaryRunner for RunsIfThere {
     async fn version_line(&self, path: &Path) -> Result<String, ExecError> {
         Ok(if path.is_file() { RIGHT } else { "" }.to_owned())
     }
@@ -460,7 +463,7 @@ async fn a_servers_damaged_copy_is_refused_and_another_server_supplies_the_binar
 
     fs::remove(&host.lock().with_file_name("k3s-verified")).unwrap();
     let again = install_from_servers(&host, &binary, &[&binary]).await.unwrap();
-    assert!(matches!(again, Installed::AlreadySo { .. }));
+    assert!(matches!(again, Installed::AlreadyInstalled { .. }));
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use muster_core::decide::{Act, Outcome, Plan, Report};
 use muster_core::founding::testing::{ballot, certificate, id};
 use muster_core::founding::{Accepted, Annulment, Proposal};
 use muster_core::gossip::Role;
-use muster_core::ledger::{Data, Record, Remembered};
+use muster_core::ledger::{Data, Record, RememberedPeer};
 use muster_core::types::{Instant, NodeId, Phase, Rule, Why};
 
 use crate::decisions::derive::{DecisionFilter, of_record, of_start};
@@ -37,7 +37,7 @@ fn every_change_of_the_ledger_has_its_decision() {
                 new.ballot_counter += 1;
                 new.heard.insert(id(3));
                 let address = "10.0.0.1:7846".parse().unwrap();
-                new.peers.insert(id(3), Remembered { name: "x".into(), address, voter: false });
+                new.peers.insert(id(3), RememberedPeer { name: "x".into(), address, voter: false });
             },
             &[],
         ),
@@ -176,7 +176,7 @@ fn the_line_of_a_start_says_what_the_ledger_holds() {
 fn report(phase: Phase, rule: &'static str, done: &[(Act, Outcome)]) -> Report {
     let plan = Plan {
         phase,
-        why: vec![Why::named(rule, "detail", "next"), Why::named("second", "more", "")],
+        why: vec![Why::with_rule_name(rule, "detail", "next"), Why::with_rule_name("second", "more", "")],
         commit: None,
         acts: Vec::new(),
         asks: None,
@@ -187,7 +187,7 @@ fn report(phase: Phase, rule: &'static str, done: &[(Act, Outcome)]) -> Report {
         role: Role::Server,
         wake: Duration::ZERO,
     };
-    Report { plan, done: done.to_vec() }
+    Report { plan, outcomes: done.to_vec() }
 }
 
 fn at(seconds: u64) -> Instant {
@@ -211,7 +211,7 @@ fn phases_and_first_reasons_are_told_once() {
         (Phase::Joining, "joining", Some((Entered, "joining"))),
         (Phase::Joining, "joining", None),
     ] {
-        let made = filter.after(at(0), "node1", &report(phase, rule, &[]));
+        let made = filter.after_tick(at(0), "node1", &report(phase, rule, &[]));
         let wanted: Vec<_> = wanted.into_iter().map(|(kind, rule)| (kind, rule.to_owned())).collect();
         assert_eq!(rules(&made), wanted);
         if let Some(line) = made.first() {
@@ -227,16 +227,16 @@ fn what_flaps_is_counted_what_is_new_is_told_and_so_is_where_it_ends() {
         let mut lines = 0;
         for tick in 0..500 {
             let (phase, rule) = if tick % 2 == 0 { (phases[0], "one") } else { (phases[1], "two") };
-            lines += filter.after(at(tick), "n", &report(phase, rule, &[])).len();
+            lines += filter.after_tick(at(tick), "n", &report(phase, rule, &[])).len();
         }
         assert_eq!(lines, 32);
-        let made = filter.after(at(501), "n", &report(Phase::Parked, "three", &[]));
+        let made = filter.after_tick(at(501), "n", &report(Phase::Parked, "three", &[]));
         assert_eq!(made[0].evidence[0], "changes left out before this one: 468");
-        assert_eq!(filter.after(at(502), "n", &report(phases[0], "one", &[])).len(), 0);
-        assert_eq!(filter.after(at(503), "n", &report(phases[0], "one", &[])).len(), 0);
-        let made = filter.after(at(1_300), "n", &report(phases[0], "one", &[]));
+        assert_eq!(filter.after_tick(at(502), "n", &report(phases[0], "one", &[])).len(), 0);
+        assert_eq!(filter.after_tick(at(503), "n", &report(phases[0], "one", &[])).len(), 0);
+        let made = filter.after_tick(at(1_300), "n", &report(phases[0], "one", &[]));
         assert_eq!((made.len(), &*made[0].rule), (1, "one"), "where it stands is filter when there is room");
-        assert_eq!(filter.after(at(9_000), "n", &report(phases[0], "one", &[])).len(), 0);
+        assert_eq!(filter.after_tick(at(9_000), "n", &report(phases[0], "one", &[])).len(), 0);
     }
 }
 
@@ -248,7 +248,7 @@ fn a_node_that_flaps_for_a_year_fills_less_than_the_log_holds() {
         // Ten changes an hour are enough to use up the limit.
         for change in 0..10 {
             let phase = if change % 2 == 0 { Phase::Serving } else { Phase::Degraded };
-            let made = filter.after(at(hour * 3_600 + change * 360), "n", &report(phase, "flaps", &[]));
+            let made = filter.after_tick(at(hour * 3_600 + change * 360), "n", &report(phase, "flaps", &[]));
             bytes += made.iter().map(|line| serde_json::to_vec(line).unwrap().len() + 250).sum::<usize>();
         }
     }
@@ -281,10 +281,10 @@ fn deeds_are_told_before_and_after_and_what_is_tried_again_is_told_once() {
         (Act::FetchK3s, Outcome::Begun, false, &[]),
     ];
     let mut filter = DecisionFilter::default();
-    filter.after(at(0), "node1", &report(Phase::Serving, "serving", &[]));
+    filter.after_tick(at(0), "node1", &report(Phase::Serving, "serving", &[]));
     for (act, outcome, begins, wanted) in steps {
-        assert_eq!(filter.before(act).is_some(), *begins, "{act:?} {outcome:?}");
-        let made = filter.after(
+        assert_eq!(filter.before_act(act).is_some(), *begins, "{act:?} {outcome:?}");
+        let made = filter.after_tick(
             at(0),
             "node1",
             &report(Phase::Serving, "serving", &[(act.clone(), outcome.clone())]),
@@ -292,7 +292,7 @@ fn deeds_are_told_before_and_after_and_what_is_tried_again_is_told_once() {
         let wanted: Vec<_> = wanted.iter().map(|(kind, rule)| (*kind, (*rule).to_owned())).collect();
         assert_eq!(rules(&made), wanted, "{act:?} {outcome:?}");
     }
-    let begins = filter.before(&removal()).expect("a line");
+    let begins = filter.before_act(&removal()).expect("a line");
     assert!(
         begins.kind.is_synced() && begins.detail.starts_with("begins: delete the Node node2 at 10.0.0.2"),
         "{begins:?}"
@@ -303,14 +303,14 @@ fn deeds_are_told_before_and_after_and_what_is_tried_again_is_told_once() {
 fn what_is_not_done_about_others_is_told_when_it_comes_up() {
     let with = |others: &[&'static str]| {
         let mut why = vec![Why::new(Rule::Serving, "server of cluster c", "")];
-        why.extend(others.iter().map(|rule| Why::named(*rule, "node3 is dead since 9 s", "")));
+        why.extend(others.iter().map(|rule| Why::with_rule_name(*rule, "node3 is dead since 9 s", "")));
         let mut one = report(Phase::Serving, "serving", &[]);
         one.plan.why = why;
         one
     };
     let mut filter = DecisionFilter::default();
     let mut after = |seconds, others: &[&'static str]| {
-        rules(&filter.after(Instant::from_secs(seconds), "node1", &with(others)))
+        rules(&filter.after_tick(Instant::from_secs(seconds), "node1", &with(others)))
     };
     let refusal = |rule: &str| vec![(Kind::Refusal, rule.to_owned())];
     after(1, &[]);

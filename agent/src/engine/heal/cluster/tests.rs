@@ -148,7 +148,7 @@ fn a_server_that_reports_no_vote_does_not_count_even_if_its_api_is_ready() {
 #[test]
 fn the_lease_of_the_decision_is_not_enough_for_the_act() {
     let facts = ask(&Machine::new(Cluster::default()), Question::Reach(address(2)));
-    assert_eq!((facts.heals, facts.reach), (false, Known::Yes(Reach::Serves)));
+    assert_eq!((facts.is_healer, facts.reach), (false, Known::Yes(Reach::Serves)));
 }
 
 #[test]

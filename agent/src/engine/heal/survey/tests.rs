@@ -45,11 +45,11 @@ fn build_cluster() -> Machine<Idle> {
     machine
 }
 
-fn ask_servers() -> Questions {
-    Questions { ask: (1..=3).map(address).collect(), ..Questions::default() }
+fn ask_servers() -> SurveyInput {
+    SurveyInput { ask: (1..=3).map(address).collect(), ..SurveyInput::default() }
 }
 
-fn start(real: &mut RealWorld, questions: Questions) {
+fn start(real: &mut RealWorld, questions: SurveyInput) {
     let surveyor = real.surveyor();
     real.survey.run_if(true, surveyor, questions);
 }
@@ -79,14 +79,14 @@ fn a_server_takes_a_free_lease_and_reads_the_servers_and_the_nodes_that_muster_h
     });
 
     machine.call_engine(async |real, _| {
-        start(real, Questions { names: ["node5".to_owned(), String::new()].into(), ..ask_servers() });
+        start(real, SurveyInput { names: ["node5".to_owned(), String::new()].into(), ..ask_servers() });
         let reading = read_after(real, 20).await;
         assert!(is_held(&reading.lease) && is_held(&real.survey.lease()) && !is_held(&reading.turn));
         assert_eq!(list_names(&reading), ["node1", "node2", "node3", "node4", "node5"]);
         assert_eq!(reading.reach, [2, 3].map(|number| (address(number), Reach::Serves)).into());
         assert_eq!(reading.census.unwrap().names.len(), 6);
 
-        start(real, Questions { turn_wanted: true, ..ask_servers() });
+        start(real, SurveyInput { turn_wanted: true, ..ask_servers() });
         assert!(is_held(&read_after(real, 3).await.turn));
 
         real.survey.stop();
@@ -183,7 +183,7 @@ fn all_nodes_are_listed_each_minute_only_if_a_machine_may_be_gone() {
     for (misses_machines, forgets_agents, lists) in [(false, false, 1), (true, false, 2), (false, true, 2)] {
         let machine = build_cluster();
         machine.call_engine(async |real, _| {
-            start(real, Questions { misses_machines, forgets_agents, ..Questions::default() });
+            start(real, SurveyInput { misses_machines, forgets_agents, ..SurveyInput::default() });
             read_after(real, 70).await;
         });
         assert_eq!(count_requests(&machine, "GET /api/v1/nodes?limit=50"), lists);
@@ -275,7 +275,7 @@ fn a_machine_that_can_wait_repeats_its_drain_until_a_slow_pod_has_ended() {
         for earlier in 0..2 {
             let drains = drain(real, DrainFor::Leave).await;
             assert!(drains.drained.is_none() && drains.held["node1"].cause.contains("grace period"));
-            assert_eq!(drains.held["node1"].earlier, earlier);
+            assert_eq!(drains.held["node1"].earlier_attempts, earlier);
         }
 
         machine.with_story(|_, outside| outside.api.remove(POD));

@@ -2,7 +2,7 @@
 
 use muster_core::decide::decide;
 use muster_core::decide::standstill::ledger_damaged;
-use muster_core::status::{stuck, testing};
+use muster_core::status::{parked_status, testing};
 use muster_sys::edge::http::HttpResponse;
 
 use super::*;
@@ -20,7 +20,7 @@ fn answer(outside: &mut Outside, request: &Request) -> Option<HttpResponse> {
 /// Shows each status for so many ticks of a second.
 fn play(machine: &Machine<Idle>, statuses: &[(Status, usize)]) {
     machine.call_engine(async |real, seen| {
-        let report = Report { plan: decide(seen, &real.settings), done: Vec::new() };
+        let report = Report { plan: decide(seen, &real.settings), outcomes: Vec::new() };
         let mut writer = EventWriter::default();
         for (status, ticks) in statuses {
             for _ in 0..*ticks {
@@ -38,7 +38,7 @@ fn count(machine: &Machine<Idle>, call: &str) -> usize {
 #[test]
 fn the_condition_is_written_when_it_changes_and_not_more_than_four_times_a_minute() {
     let healthy = testing::cluster;
-    let broken = || stuck("muster", "node1", vec![ledger_damaged("a torn write")], 0);
+    let broken = || parked_status("muster", "node1", vec![ledger_damaged("a torn write")], 0);
 
     for (statuses, writes, state) in [
         (vec![(healthy(), 60)], 1, "False"),

@@ -65,7 +65,7 @@ impl Balancer {
         let worker = ProgramWorker {
             init: Arc::new(Systemd),
             fault: Arc::default(),
-            runs: BTreeMap::new(),
+            running_configs: BTreeMap::new(),
             muster: PathBuf::new(),
         };
         Self { machine, worker }
@@ -73,9 +73,10 @@ impl Balancer {
 
     /// Returns the orders to systemd, and then the rule of a failure.
     fn keep(&mut self, server: &str, checks_service: bool) -> String {
-        let text = format!("{KEPT}\nbackend {server}\n");
-        let result =
-            self.machine.call_api(async |_| self.worker.keep(Program::Haproxy, &text, checks_service).await);
+        let text = format!("{MANAGED_HEADER}\nbackend {server}\n");
+        let result = self
+            .machine
+            .call_api(async |_| self.worker.ensure_running(Program::Haproxy, &text, checks_service).await);
         let mut words = self.machine.with_story(|host, _| std::mem::take(&mut host.orders));
         words.extend(result.err().map(|why| why.rule.to_string()));
         words.join(" ")
@@ -118,7 +119,7 @@ fn keepalived_decides_alone_soon_after_muster_has_stopped() {
     let run_dir = machine.with_story(|_, outside| outside.paths.root.join("run/muster"));
     machine.call_api(async |_| {
         for (is_for_another, seconds, holds_back) in [(true, 8, true), (false, 0, false), (true, 10, false)] {
-            yields(&run_dir, is_for_another);
+            set_address_elsewhere(&run_dir, is_for_another);
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             assert_eq!(is_elsewhere(&run_dir), holds_back, "{is_for_another} {seconds}");
         }

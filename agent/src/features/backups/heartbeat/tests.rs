@@ -59,10 +59,10 @@ fn serve(machine: &Machine<Idle>, bucket: &str, former: Option<&str>, restores: 
             former.map(|bucket| FormerStore { store: open_store(machine, bucket), is_in_files: true });
         let writer = HeartbeatWriter {
             store: Some(open_store(machine, bucket)),
-            former: Vec::from_iter(former),
-            restores,
-            serving,
-            started: clock::now(),
+            former_stores: Vec::from_iter(former),
+            restores_automatically: restores,
+            input: serving,
+            started_at: clock::now(),
             cache: DescriptionCache::default(),
             copied_by: None,
         };

@@ -18,11 +18,11 @@ use super::neighbour;
 use super::neighbour::MacAddress;
 use crate::edge::fs;
 use crate::edge::net::netif;
-use crate::edge::net::netlink::{ask, encode};
+use crate::edge::net::netlink::{encode, send_request};
 
 /// The message and the advice for an address that a machine outside the cluster has.
-pub fn address_in_use(address: IpAddr, mac: Option<MacAddress>) -> (String, &'static str) {
-    let mac = mac.map_or_else(|| "unknown".to_owned(), neighbour::written);
+pub fn describe_address_in_use(address: IpAddr, mac: Option<MacAddress>) -> (String, &'static str) {
+    let mac = mac.map_or_else(|| "unknown".to_owned(), neighbour::format_mac);
     (
         format!("another machine answers at {address} (api.floating-address); its hardware address is {mac}"),
         "if that is a server whose Muster is stopped, start Muster there. Otherwise take the address from that \
@@ -35,7 +35,7 @@ pub fn address_in_use(address: IpAddr, mac: Option<MacAddress>) -> (String, &'st
 pub struct Interface {
     pub name: String,
     link: LinkAddr,
-    pub hardware: MacAddress,
+    pub mac: MacAddress,
 }
 
 impl Interface {
@@ -44,7 +44,7 @@ impl Interface {
         let interfaces = if_addrs::get_if_addrs()?;
         let others = || interfaces.iter().filter(|entry| entry.ip() != address && !entry.is_loopback());
         let in_same_network =
-            others().find(|entry| netif::shares(address, entry.ip(), netif::prefix_of(entry)));
+            others().find(|entry| netif::is_in_network(address, entry.ip(), netif::prefix_of(entry)));
         let found = in_same_network.or_else(|| others().find(|entry| entry.ip() == node));
         let found = found.ok_or_else(|| io::Error::other("no interface has a network for it"))?;
 
@@ -59,7 +59,7 @@ impl Interface {
         let hardware = link.and_then(|link| link.addr()).filter(|mac| *mac != MacAddress::default());
         let (link, hardware) =
             link.zip(hardware).ok_or_else(|| io::Error::other(format!("{name} has no hardware address")))?;
-        Ok(Self { name, link, hardware })
+        Ok(Self { name, link, mac: hardware })
     }
 
     pub(super) fn index(&self) -> u32 {
@@ -74,12 +74,12 @@ impl Interface {
         lifetime.ifa_valid = seconds;
         message.attributes.push(AddressAttribute::CacheInfo(lifetime));
         message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute));
-        ask(libc::RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, encode(&message)).map(drop)
+        send_request(libc::RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, encode(&message)).map(drop)
     }
 
     /// Removes the address. It is no error if it is not there.
     pub fn remove_address(&self, address: IpAddr) -> io::Result<()> {
-        match ask(libc::RTM_DELADDR, 0, encode(&self.message(address))) {
+        match send_request(libc::RTM_DELADDR, 0, encode(&self.message(address))) {
             Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => Ok(()),
             other => other.map(drop),
         }
@@ -113,11 +113,11 @@ impl Interface {
         }));
 
         // This fails if the kernel has no such entry.
-        let _ = ask(libc::RTM_DELNEIGH, 0, encode(&message));
+        let _ = send_request(libc::RTM_DELNEIGH, 0, encode(&message));
     }
 
     /// Opens a raw socket on this interface for ARP frames, or for ICMPv6 frames if the address is IPv6.
-    pub(super) fn frames(&self, address: IpAddr) -> io::Result<std::fs::File> {
+    pub(super) fn open_raw_socket(&self, address: IpAddr) -> io::Result<std::fs::File> {
         let kind = i32::from(neighbour::ether_type(address).to_be());
         #[expect(unsafe_code, reason = "no safe wrapper takes this protocol")]
         let socket = unsafe {
@@ -142,7 +142,7 @@ fn receive_only_icmp(socket: &OwnedFd) -> io::Result<()> {
     let instruction = |code: u32, jf: u8, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf, k };
     // Load IPv6's "next header" byte. If it is ICMPv6, accept the whole frame. Otherwise skip to the end and drop it.
     let mut instructions = [
-        instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, neighbour::NEXT as u32),
+        instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, neighbour::NEXT_HEADER_OFFSET as u32),
         instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, neighbour::ICMPV6.into()),
         instruction(libc::BPF_RET | libc::BPF_K, 0, u32::MAX),
         instruction(libc::BPF_RET | libc::BPF_K, 0, 0),

@@ -57,7 +57,7 @@ impl Lan {
     /// # Errors
     /// Raw frames need `CAP_NET_RAW`.
     pub fn open(interface: Interface, address: IpAddr) -> io::Result<Self> {
-        let socket = interface.frames(address)?;
+        let socket = interface.open_raw_socket(address)?;
         fcntl(&socket, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         let own_macs =
             nix::ifaddrs::getifaddrs()?.filter_map(|entry| entry.address?.as_link_addr()?.addr()).collect();
@@ -80,13 +80,13 @@ impl Lan {
     /// Probes for the floating address. It first asks for the gateway's MAC address, to recognise a proxy's answer.
     pub fn probe(&mut self) -> io::Result<()> {
         self.ask_for_gateway()?;
-        self.send(&neighbour::question(self.interface.hardware, self.address))
+        self.send(&neighbour::build_probe(self.interface.mac, self.address))
     }
 
     fn ask_for_gateway(&mut self) -> io::Result<()> {
         self.gateway = self.find_gateway();
         if let Some((source, gateway)) = self.find_source().zip(self.gateway)
-            && let Some(lookup) = neighbour::lookup(self.interface.hardware, source, gateway)
+            && let Some(lookup) = neighbour::build_lookup(self.interface.mac, source, gateway)
         {
             self.send(&lookup)?;
         }
@@ -98,7 +98,7 @@ impl Lan {
         self.ask_for_gateway()?;
         let mut frames = Vec::new();
         for _ in 0..PROBE_COUNT {
-            self.send(&neighbour::question(self.interface.hardware, self.address))?;
+            self.send(&neighbour::build_probe(self.interface.mac, self.address))?;
             tokio::time::sleep(PROBE_INTERVAL).await;
             frames.extend(self.read()?);
             if frames.iter().any(|frame| matches!(frame, Frame::InUse(_))) {
@@ -138,9 +138,9 @@ impl Lan {
 
     /// Announces to the LAN that the address belongs to `holder`, which may be another machine's MAC address.
     pub fn announce(&self, holder: MacAddress) -> io::Result<()> {
-        for mut frame in neighbour::announcement(holder, self.address) {
+        for mut frame in neighbour::build_announcement(holder, self.address) {
             // A switch learns a MAC address's port from the frame's source, so that must be this machine.
-            frame[6..12].copy_from_slice(&self.interface.hardware);
+            frame[6..12].copy_from_slice(&self.interface.mac);
             self.send(&frame)?;
         }
         Ok(())
@@ -174,7 +174,7 @@ impl Lan {
     }
 
     fn parse(&self, bytes: &[u8]) -> Option<Frame> {
-        let mac_of = |address| neighbour::holder(bytes, self.interface.hardware, address);
+        let mac_of = |address| neighbour::parse_holder_mac(bytes, self.interface.mac, address);
         if let Some(mac) = mac_of(self.address) {
             return (!self.own_macs.contains(&mac)).then_some(Frame::InUse(mac));
         }

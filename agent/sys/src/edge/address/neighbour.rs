@@ -21,9 +21,9 @@ const OVERRIDE: u32 = 0x2000_0000;
 const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
 const SOURCE_MAC_OPTION: [u8; 2] = [1, 1];
 /// The offset of the IPv6 header's "next header" field, after 14 bytes of Ethernet header.
-pub const NEXT: usize = 14 + 6;
+pub const NEXT_HEADER_OFFSET: usize = 14 + 6;
 /// The offset of the ICMPv6 type, after 40 bytes of IPv6 header. The target address begins 8 bytes later.
-pub const TYPE: usize = 14 + 40;
+pub const ICMP_TYPE_OFFSET: usize = 14 + 40;
 
 /// The Ethernet type of the frames that resolve this address.
 pub fn ether_type(address: IpAddr) -> u16 {
@@ -32,7 +32,7 @@ pub fn ether_type(address: IpAddr) -> u16 {
 
 /// Builds a probe that asks who has the address. It has no sender IP address, so that no neighbour links the
 /// address to this machine.
-pub fn question(own_mac: MacAddress, address: IpAddr) -> Vec<u8> {
+pub fn build_probe(own_mac: MacAddress, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => build_arp(own_mac, REQUEST, Ipv4Addr::UNSPECIFIED, [0; 6], address),
         IpAddr::V6(address) => {
@@ -42,7 +42,7 @@ pub fn question(own_mac: MacAddress, address: IpAddr) -> Vec<u8> {
 }
 
 /// Builds an ordinary request for a neighbour's MAC address. `None` if the addresses are of different families.
-pub fn lookup(own_mac: MacAddress, from: IpAddr, target: IpAddr) -> Option<Vec<u8>> {
+pub fn build_lookup(own_mac: MacAddress, from: IpAddr, target: IpAddr) -> Option<Vec<u8>> {
     match (from, target) {
         (IpAddr::V4(from), IpAddr::V4(target)) => Some(build_arp(own_mac, REQUEST, from, [0; 6], target)),
         (IpAddr::V6(from), IpAddr::V6(target)) => {
@@ -61,7 +61,7 @@ pub fn solicited_group(address: Ipv6Addr) -> Ipv6Addr {
 
 /// Announces to all neighbours that the address is here now. For IPv4 it sends a request and a reply, because
 /// devices differ in which one they accept.
-pub fn announcement(own_mac: MacAddress, address: IpAddr) -> Vec<Vec<u8>> {
+pub fn build_announcement(own_mac: MacAddress, address: IpAddr) -> Vec<Vec<u8>> {
     match address {
         IpAddr::V4(address) => {
             vec![
@@ -78,7 +78,7 @@ pub fn announcement(own_mac: MacAddress, address: IpAddr) -> Vec<Vec<u8>> {
 }
 
 /// The hardware address of another machine, if this frame shows that it has the address.
-pub fn holder(frame: &[u8], own_mac: MacAddress, address: IpAddr) -> Option<MacAddress> {
+pub fn parse_holder_mac(frame: &[u8], own_mac: MacAddress, address: IpAddr) -> Option<MacAddress> {
     let mac_at = |at: usize| frame.get(at..at + 6).and_then(|bytes| MacAddress::try_from(bytes).ok());
     if frame.get(12..14)? != ether_type(address).to_be_bytes() {
         return None;
@@ -87,12 +87,13 @@ pub fn holder(frame: &[u8], own_mac: MacAddress, address: IpAddr) -> Option<MacA
     let found = match address {
         IpAddr::V4(address) if frame.get(28..32)? == address.octets() => mac_at(22)?,
         IpAddr::V6(address)
-            if *frame.get(NEXT)? == ICMPV6
-                && *frame.get(TYPE)? == ADVERTISEMENT
-                && frame.get(TYPE + 8..TYPE + 24)? == address.octets() =>
+            if *frame.get(NEXT_HEADER_OFFSET)? == ICMPV6
+                && *frame.get(ICMP_TYPE_OFFSET)? == ADVERTISEMENT
+                && frame.get(ICMP_TYPE_OFFSET + 8..ICMP_TYPE_OFFSET + 24)? == address.octets() =>
         {
-            let has_mac_option = frame.get(TYPE + 24..TYPE + 26) == Some(&TARGET_MAC_OPTION[..]);
-            mac_at(if has_mac_option { TYPE + 26 } else { 6 })?
+            let has_mac_option =
+                frame.get(ICMP_TYPE_OFFSET + 24..ICMP_TYPE_OFFSET + 26) == Some(&TARGET_MAC_OPTION[..]);
+            mac_at(if has_mac_option { ICMP_TYPE_OFFSET + 26 } else { 6 })?
         }
         IpAddr::V4(_) | IpAddr::V6(_) => return None,
     };
@@ -106,11 +107,11 @@ pub fn is_between_neighbours(frame: &[u8]) -> bool {
     if frame.get(12..14) == Some(&ARP.to_be_bytes()[..]) {
         return true;
     }
-    matches!(frame.get(TYPE), Some(&(SOLICITATION | ADVERTISEMENT))) && frame[22..38] != [0; 16]
+    matches!(frame.get(ICMP_TYPE_OFFSET), Some(&(SOLICITATION | ADVERTISEMENT))) && frame[22..38] != [0; 16]
 }
 
 /// Formats a hardware address in the usual notation.
-pub fn written(hardware: MacAddress) -> String {
+pub fn format_mac(hardware: MacAddress) -> String {
     hardware.map(|byte| format!("{byte:02x}")).join(":")
 }
 
@@ -183,34 +184,34 @@ mod tests {
     #[test]
     fn frames_are_those_that_other_programs_read() {
         let four: IpAddr = "10.0.1.100".parse().unwrap();
-        let probe = hex::encode(question(OWN, four));
+        let probe = hex::encode(build_probe(OWN, four));
         assert_eq!(
             probe,
             "ffffffffffff02000000000108060001080006040001020000000001000000000000000000000a000164"
         );
-        let [request, reply] = announcement(OWN, four).try_into().unwrap();
+        let [request, reply] = build_announcement(OWN, four).try_into().unwrap();
         assert_eq!(request.len(), 42);
         assert_eq!((&request[28..32], &request[38..42]), (&[10, 0, 1, 100][..], &[10, 0, 1, 100][..]));
         assert_eq!((request[21], reply[21]), (1, 2));
         // The checksum over a whole message, including its checksum field, is zero.
         let six: IpAddr = "fd00::1:64".parse().unwrap();
-        for frame in [question(OWN, six), announcement(OWN, six).remove(0)] {
+        for frame in [build_probe(OWN, six), build_announcement(OWN, six).remove(0)] {
             let length = [0, 0, frame[18], frame[19], 0, 0, 0, ICMPV6];
             assert_eq!(checksum(frame[22..54].iter().chain(&length).chain(&frame[54..])), 0);
             assert_eq!(usize::from(frame[19]), frame.len() - 54);
         }
-        assert_eq!(question(OWN, six)[..6], [0x33, 0x33, 0xff, 1, 0, 0x64]);
-        assert_eq!(written(OWN), "02:00:00:00:00:01");
+        assert_eq!(build_probe(OWN, six)[..6], [0x33, 0x33, 0xff, 1, 0, 0x64]);
+        assert_eq!(format_mac(OWN), "02:00:00:00:00:01");
     }
 
     #[test]
     fn an_answer_of_a_switch_names_the_card_in_its_cache() {
         for text in ["10.0.1.100", "fd00::1:64"] {
             let address: IpAddr = text.parse().unwrap();
-            let mut frame = announcement(OTHER, address).remove(0);
+            let mut frame = build_announcement(OTHER, address).remove(0);
             frame[6..12].fill(4);
 
-            assert_eq!(holder(&frame, OWN, address), Some(OTHER), "{text}");
+            assert_eq!(parse_holder_mac(&frame, OWN, address), Some(OTHER), "{text}");
         }
     }
 
@@ -218,16 +219,16 @@ mod tests {
     fn another_machine_that_has_the_address_is_recognised_and_nothing_else_is() {
         for text in ["10.0.1.100", "fd00::1:64"] {
             let address: IpAddr = text.parse().unwrap();
-            for frame in announcement(OTHER, address) {
-                assert_eq!(holder(&frame, OWN, address), Some(OTHER), "{text}");
-                assert_eq!(holder(&frame, OTHER, address), None, "its own");
+            for frame in build_announcement(OTHER, address) {
+                assert_eq!(parse_holder_mac(&frame, OWN, address), Some(OTHER), "{text}");
+                assert_eq!(parse_holder_mac(&frame, OTHER, address), None, "its own");
                 for end in 0..frame.len().min(42) {
-                    let _ = holder(&frame[..end], OWN, address);
+                    let _ = parse_holder_mac(&frame[..end], OWN, address);
                 }
             }
-            assert_eq!(holder(&question(OTHER, address), OWN, address), None, "it asks, too");
+            assert_eq!(parse_holder_mac(&build_probe(OTHER, address), OWN, address), None, "it asks, too");
         }
-        let other = announcement(OTHER, "10.0.1.101".parse().unwrap());
-        assert_eq!(holder(&other[0], OWN, "10.0.1.100".parse().unwrap()), None);
+        let other = build_announcement(OTHER, "10.0.1.101".parse().unwrap());
+        assert_eq!(parse_holder_mac(&other[0], OWN, "10.0.1.100".parse().unwrap()), None);
     }
 }

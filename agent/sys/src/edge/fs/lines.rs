@@ -88,7 +88,7 @@ impl LineFile {
 
     /// Catches up with changes by other programs. A file that was removed or replaced is opened again. Bytes that
     /// another program has appended stay, and a missing line end is added.
-    pub fn settle(&mut self) -> Result<(), FsError> {
+    pub fn catch_up(&mut self) -> Result<(), FsError> {
         let meta = self.file.metadata().map_err(self.fail("look at"))?;
         if meta.nlink() == 0 {
             *self = Self::open(&self.path, self.mode)?;

@@ -72,7 +72,7 @@ impl Mounts {
 
     /// Whether a file system begins at this directory, which must be a path without links: a mount point, or
     /// a subvolume of btrfs. Its content cannot be renamed to a place outside it.
-    pub fn begins(&self, directory: &Path) -> bool {
+    pub fn is_file_system_root(&self, directory: &Path) -> bool {
         let device = |path: &Path| std::fs::symlink_metadata(path).map(|metadata| metadata.dev()).ok();
         let is_on_other_device = match (device(directory), directory.parent().and_then(device)) {
             (Some(own), Some(parent)) => own != parent,
@@ -87,7 +87,7 @@ impl Mounts {
     }
 
     /// Whether something is mounted beneath a directory.
-    pub fn beneath(&self, directory: &Path) -> bool {
+    pub fn has_mount_beneath(&self, directory: &Path) -> bool {
         self.0.iter().any(|point| point != directory && point.starts_with(directory))
     }
 }
@@ -124,16 +124,19 @@ mod tests {
               60 22 254:0 /data/k3s /mnt/my\\040disk rw - ext4 /dev/vda rw\n\
               61 60 7:2 / /mnt/my\\040disk/server/db rw - ext4 /dev/vdb rw\njunk\n",
         );
-        assert!(mounts.begins(Path::new("/mnt/my disk")));
-        assert!(mounts.beneath(Path::new("/mnt/my disk/server")));
-        assert!(!mounts.beneath(Path::new("/mnt/my disk/server/db")));
-        assert!(!mounts.beneath(Path::new("/mnt/my")), "a name that begins alike is another directory");
+        assert!(mounts.is_file_system_root(Path::new("/mnt/my disk")));
+        assert!(mounts.has_mount_beneath(Path::new("/mnt/my disk/server")));
+        assert!(!mounts.has_mount_beneath(Path::new("/mnt/my disk/server/db")));
+        assert!(
+            !mounts.has_mount_beneath(Path::new("/mnt/my")),
+            "a name that begins alike is another directory"
+        );
     }
 
     #[test]
     fn this_machine_has_mounts() {
         let Known::Yes(mounts) = Mounts::now() else { panic!("no mounts") };
-        assert!(mounts.begins(Path::new("/proc")));
+        assert!(mounts.is_file_system_root(Path::new("/proc")));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 use crate::edge::os::{self, OpenOptionsExt};
 
 /// The longest file that a person writes, in bytes. A longer one is a mistake.
-pub const MOST: usize = 1 << 20;
+pub const MAX_TEXT_BYTES: usize = 1 << 20;
 
 /// Bytes that are not text. Errors never quote them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

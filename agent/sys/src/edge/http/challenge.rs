@@ -57,7 +57,7 @@ impl Challenges {
 }
 
 /// Requests a challenge.
-pub async fn challenge(http: &Http, url: &str, timeout: Duration) -> anyhow::Result<String> {
+pub async fn request_challenge(http: &Http, url: &str, timeout: Duration) -> anyhow::Result<String> {
     let request = HttpRequest::anonymous(url, timeout, 4_096);
     let answer = http.get(&request).await?;
     match (answer.status, String::from_utf8(answer.body)) {

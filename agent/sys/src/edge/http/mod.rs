@@ -329,7 +329,7 @@ async fn exchange(
     if let Some(seam) = crate::edge::seam::current() {
         return testing::ask_seam(&*seam, request, most_bytes, sink);
     }
-    let fail = |error: reqwest::Error| why_failed(url, timeout, &error);
+    let fail = |error: reqwest::Error| classify_error(url, timeout, &error);
     let mut response = request.timeout(timeout).send().await.map_err(fail)?;
     let status = response.status().as_u16();
     let headers = response.headers().clone();
@@ -358,7 +358,7 @@ pub async fn read_body(
     most_bytes: usize,
     body: &mut Vec<u8>,
 ) -> Result<(), HttpError> {
-    while let Some(chunk) = response.chunk().await.map_err(|error| why_failed(url, timeout, &error))? {
+    while let Some(chunk) = response.chunk().await.map_err(|error| classify_error(url, timeout, &error))? {
         if body.len() + chunk.len() > most_bytes {
             return Err(HttpError::TooLong { url: url.to_owned(), most_bytes });
         }
@@ -406,7 +406,7 @@ fn client_key(request: &HttpRequest<'_>) -> [u8; 32] {
 }
 
 /// Translates the library's error. It may contain the URL, never a header.
-pub fn why_failed(url: &str, timeout: Duration, error: &reqwest::Error) -> HttpError {
+pub fn classify_error(url: &str, timeout: Duration, error: &reqwest::Error) -> HttpError {
     let url = url.to_owned();
     if error.is_timeout() {
         return HttpError::Timeout { url, timeout };

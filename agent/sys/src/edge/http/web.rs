@@ -230,7 +230,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_proxies_of_the_environment_count_but_not_for_the_link() {
-        use crate::edge::exec::{Bounds, bounded};
+        use crate::edge::exec::{Bounds, run_bounded};
         // The tunnel for TLS is refused: the request for it is proof enough.
         let proxy = Server::start(None, |seen| match seen.method.as_str() {
             "CONNECT" => reply(502, ""),
@@ -254,7 +254,7 @@ mod tests {
                 ("NO_PROXY", spared.to_owned()),
             ];
             let bounds = Bounds { timeout: Duration::from_secs(60), most_bytes: 1 << 20 };
-            let said = bounded(program.to_str().unwrap(), &args, &environment, bounds).await.unwrap();
+            let said = run_bounded(program.to_str().unwrap(), &args, &environment, bounds).await.unwrap();
             let answers: Vec<&str> = said
                 .lines()
                 .filter_map(|line| line.split_once(TOLD))

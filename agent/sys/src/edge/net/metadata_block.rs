@@ -17,7 +17,7 @@ use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use netlink_packet_route::{AddressFamily, IpProtocol};
 
-use super::netlink::{ask, encode};
+use super::netlink::{encode, send_request};
 
 /// The block must come before the rules of CNI plugins and VPNs, which begin at priority 100. It leaves the numbers
 /// below 80 free, because the kernel puts a rule that is added without a priority before the lowest existing one.
@@ -68,7 +68,7 @@ pub fn set() -> io::Result<()> {
     let installed = list_installed()?;
     for rule in list_wanted(&installed).into_iter().filter(|rule| !is_among(rule, &installed)) {
         // Muster's service and its check before a start of k3s may add the same rule at the same time.
-        match ask(libc::RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, rule) {
+        match send_request(libc::RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, rule) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
@@ -78,7 +78,7 @@ pub fn set() -> io::Result<()> {
 
 pub fn remove() -> io::Result<()> {
     for rule in list_wanted(&list_installed()?).into_iter().rev() {
-        match ask(libc::RTM_DELRULE, 0, rule) {
+        match send_request(libc::RTM_DELRULE, 0, rule) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -87,7 +87,7 @@ pub fn remove() -> io::Result<()> {
 }
 
 fn list_installed() -> io::Result<Vec<Vec<u8>>> {
-    let installed = ask(libc::RTM_GETRULE, NLM_F_DUMP, encode(&RuleMessage::default()))?;
+    let installed = send_request(libc::RTM_GETRULE, NLM_F_DUMP, encode(&RuleMessage::default()))?;
     if !has_family(&installed, AddressFamily::Inet) {
         return Err(io::Error::other("this kernel has no routing rules (CONFIG_IP_MULTIPLE_TABLES)"));
     }

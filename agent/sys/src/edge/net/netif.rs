@@ -44,18 +44,18 @@ pub struct AddressSettings<'a> {
     pub interface: Option<&'a str>,
     /// The addresses that k3s already uses on this machine. A member keeps its address for as long as the
     /// machine has it.
-    pub kept: &'a [IpAddr],
+    pub used_by_k3s: &'a [IpAddr],
     /// The addresses that `founders` lists: a machine that has one of them is that founder, whichever
     /// interface has it.
     pub founders: &'a [IpAddr],
     /// Whether this machine only joins, and was given the addresses of servers, as by an invitation.
     pub is_invited: bool,
     /// `node-ip` in a user's own configuration for k3s. It counts if the machine has the address.
-    pub for_k3s: &'a [IpAddr],
+    pub in_user_k3s_config: &'a [IpAddr],
     /// Whether the first pod network is an IPv6 one: a node's address must be of its family.
     pub v6_first: bool,
     /// Whether pods have networks of both families: then the node needs an address of each.
-    pub both: bool,
+    pub is_dual_stack: bool,
     /// The floating address, which may be here for a while and belongs to no node.
     pub floating: Option<IpAddr>,
 }
@@ -170,11 +170,11 @@ pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<
     } else if let Some(interface) = settings.interface {
         best(usable.filter(|address| address.interface == interface).collect())
             .ok_or_else(|| AddressError::Interface(interface.to_owned()))?
-    } else if let Some(kept) = find_address(facts.addresses, settings.kept.first()) {
+    } else if let Some(kept) = find_address(facts.addresses, settings.used_by_k3s.first()) {
         kept.clone()
     } else if let Some(listed) = best(usable.clone().filter(is_founder_address).collect()) {
         listed
-    } else if let Some(configured) = find_address(facts.addresses, settings.for_k3s.first()) {
+    } else if let Some(configured) = find_address(facts.addresses, settings.in_user_k3s_config.first()) {
         configured.clone()
     } else {
         let route = facts.route.ok_or(AddressError::NoRoute)?;
@@ -197,13 +197,13 @@ pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<
         }
         best(eligible).or_else(|| best(routed)).ok_or_else(|| AddressError::Interface(route.to_owned()))?
     };
-    let is_kept = settings.kept.first() == Some(&chosen.ip);
-    let kept_second = if is_kept { find_address(facts.addresses, settings.kept.get(1)) } else { None };
+    let is_kept = settings.used_by_k3s.first() == Some(&chosen.ip);
+    let kept_second = if is_kept { find_address(facts.addresses, settings.used_by_k3s.get(1)) } else { None };
     let second = match settings.ips.get(1) {
         Some(ip) => Some(require_address(*ip)?),
-        None if settings.both && kept_second.is_some() => kept_second.cloned(),
+        None if settings.is_dual_stack && kept_second.is_some() => kept_second.cloned(),
         // flannel takes both addresses from one interface.
-        None if settings.both => {
+        None if settings.is_dual_stack => {
             let is_of_other_family = |address: &&Address| {
                 address.interface == chosen.interface
                     && address.ip.is_ipv4() != chosen.ip.is_ipv4()
@@ -225,7 +225,7 @@ pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<
         because.insert(0, "k3s is set up with it");
     } else if is_founder_address(&&chosen) {
         because.insert(0, "founders lists it");
-    } else if settings.for_k3s.first() == Some(&chosen.ip) {
+    } else if settings.in_user_k3s_config.first() == Some(&chosen.ip) {
         because.insert(0, "k3s's own configuration names it");
     }
     if because.is_empty() {
@@ -293,7 +293,7 @@ fn reason_against(address: &Address, facts: AddressFacts<'_>, settings: AddressS
     if !settings.ips.is_empty() || settings.interface.is_some_and(|interface| interface != address.interface)
     {
         "not the configured one"
-    } else if address.ip.is_ipv6() != settings.v6_first && !settings.both {
+    } else if address.ip.is_ipv6() != settings.v6_first && !settings.is_dual_stack {
         "not of the family of the pod network"
     } else if has_no_network(address) {
         "an address without a network, as virtual ones are"
@@ -382,7 +382,7 @@ pub fn node_address(
 fn refuse_public(peers: &PeerHints, choice: &Choice, settings: AddressSettings<'_>) -> Option<AddressError> {
     let own = choice.ip;
     let was_requested = settings.interface.is_some()
-        || [settings.ips, settings.kept, settings.founders, settings.for_k3s]
+        || [settings.ips, settings.used_by_k3s, settings.founders, settings.in_user_k3s_config]
             .iter()
             .any(|list| list.contains(&own));
     if was_requested
@@ -400,7 +400,7 @@ fn refuse_public(peers: &PeerHints, choice: &Choice, settings: AddressSettings<'
 
 /// Whether an address is in 100.64.0.0/10, which VPNs such as Tailscale use.
 fn is_in_vpn_range(ip: IpAddr) -> bool {
-    shares(ip, Ipv4Addr::new(100, 64, 0, 0).into(), 10)
+    is_in_network(ip, Ipv4Addr::new(100, 64, 0, 0).into(), 10)
 }
 
 /// While the machine boots: an error if an address is probably still to come, such as the one that k3s is set up
@@ -414,7 +414,7 @@ fn wait_for_late_address(
     if !settings.ips.is_empty() || settings.interface.is_some() {
         return None;
     }
-    if let Some(kept) = settings.kept.first() {
+    if let Some(kept) = settings.used_by_k3s.first() {
         let gone = find_address(facts.addresses, Some(kept)).is_none();
         return gone
             .then(|| AddressError::Late(format!("k3s is set up with {kept}, which no interface has")));
@@ -456,7 +456,8 @@ fn sources_for_peers(
         sources.extend(peers.addresses.iter().filter(|peer| own(peer)).map(|peer| peer.ip()));
     }
     for (first, prefix) in &peers.networks {
-        let within = addresses.iter().map(|address| address.ip).filter(|ip| shares(*ip, *first, *prefix));
+        let within =
+            addresses.iter().map(|address| address.ip).filter(|ip| is_in_network(*ip, *first, *prefix));
         let within: Vec<IpAddr> = within.collect();
         if within.is_empty() {
             // Only the route is looked up, so any port will do.
@@ -470,7 +471,7 @@ fn sources_for_peers(
 }
 
 /// Whether two addresses agree in their first `prefix` bits.
-pub fn shares(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
+pub fn is_in_network(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
     IpNet::new(other, prefix).is_ok_and(|network| network.contains(&one))
 }
 
@@ -482,7 +483,7 @@ fn wait_for_seed_names(
     settings: AddressSettings<'_>,
 ) -> Option<AddressError> {
     let is_configured = !settings.ips.is_empty() || settings.interface.is_some();
-    let keeps_address = find_address(facts.addresses, settings.kept.first()).is_some();
+    let keeps_address = find_address(facts.addresses, settings.used_by_k3s.first()).is_some();
     let are_names_unresolved = !peers.names.is_empty() && facts.toward_peers.is_empty();
     if is_configured || keeps_address || !are_names_unresolved {
         return None;
@@ -534,7 +535,7 @@ pub fn interface_of(ip: IpAddr) -> Option<String> {
 }
 
 /// Whether this machine certainly does not have an address. If its addresses are unknown, it may have it.
-pub fn lacks(ip: IpAddr) -> bool {
+pub fn lacks_address(ip: IpAddr) -> bool {
     addresses().is_ok_and(|all| all.iter().all(|address| address.ip != ip))
 }
 
@@ -618,7 +619,8 @@ mod tests {
             (&["100.64.0.1", "100.64.0.2"], &["10.0.0.5"], "10.0.0.5"),
         ] {
             let (founders, kept) = (ips(founders), ips(kept));
-            let settings = AddressSettings { founders: &founders, kept: &kept, ..AddressSettings::default() };
+            let settings =
+                AddressSettings { founders: &founders, used_by_k3s: &kept, ..AddressSettings::default() };
             assert_eq!(choose(facts, settings).unwrap().ip.to_string(), wanted, "{founders:?}");
         }
         // A machine that is not a founder reaches them through the tunnel.
@@ -748,7 +750,7 @@ mod tests {
                 choose(AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] }, settings);
             chosen.map(|choice| (choice.ip, choice.second))
         };
-        let both = AddressSettings { both: true, ..AddressSettings::default() };
+        let both = AddressSettings { is_dual_stack: true, ..AddressSettings::default() };
         let six_first = AddressSettings { v6_first: true, ..both };
         let (four, six) = (ip("10.0.0.5"), ip("fd00::5"));
         assert_eq!(seen(&HOST, both), Ok((four, Some(six))));
@@ -816,7 +818,7 @@ mod tests {
     /// first card.
     fn source_towards(all: &[Address]) -> impl Fn(SocketAddr) -> Option<IpAddr> + '_ {
         |to: SocketAddr| {
-            let near = all.iter().find(|address| shares(address.ip, to.ip(), 24));
+            let near = all.iter().find(|address| is_in_network(address.ip, to.ip(), 24));
             near.or(all.first()).map(|address| address.ip)
         }
     }
@@ -877,7 +879,8 @@ mod tests {
         let chosen = |kept: &[IpAddr], interface| {
             let facts =
                 AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[ip("10.0.1.5")] };
-            choose(facts, AddressSettings { kept, interface, ..AddressSettings::default() }).unwrap()
+            choose(facts, AddressSettings { used_by_k3s: kept, interface, ..AddressSettings::default() })
+                .unwrap()
         };
         let kept = chosen(&[ip("203.0.113.9")], None);
         assert!(kept.ip == ip("203.0.113.9") && kept.to_string().contains("k3s is set up with it"), "{kept}");
@@ -906,7 +909,7 @@ mod tests {
                 facts,
                 AddressSettings { interface: configured, ..AddressSettings::default() },
             ),
-            ("a member", facts, AddressSettings { kept: &kept, ..AddressSettings::default() }),
+            ("a member", facts, AddressSettings { used_by_k3s: &kept, ..AddressSettings::default() }),
         ] {
             assert_eq!(wait_for_seed_names(&names, facts, settings), None, "{what}");
         }
@@ -915,7 +918,7 @@ mod tests {
         let facts = AddressFacts { addresses: &early, route: Some("eth0"), toward_peers: &[] };
         let (near, far) = (peers(&["10.0.1.6"], &[], &[]), peers(&["203.0.113.10"], &[], &[]));
         let kept = [ip("10.0.1.5")];
-        let member = AddressSettings { kept: &kept, ..AddressSettings::default() };
+        let member = AddressSettings { used_by_k3s: &kept, ..AddressSettings::default() };
         let late = |peers, facts, settings| {
             wait_for_late_address(peers, facts, settings, source_towards(&early)).is_some()
         };
@@ -943,7 +946,7 @@ mod tests {
         let public = &CLOUD[..1];
 
         assert!(waits(public, &["10.0.1.6"], plain));
-        assert!(waits(public, &["10.0.1.6"], AddressSettings { kept: &[ip("10.0.1.5")], ..plain }));
+        assert!(waits(public, &["10.0.1.6"], AddressSettings { used_by_k3s: &[ip("10.0.1.5")], ..plain }));
         assert!(!waits(&CLOUD, &["10.0.1.6"], plain), "the private card has come");
         assert!(!waits(public, &["10.0.1.6", "203.0.113.10"], plain), "a peer is public, too");
         assert!(!waits(public, &[], plain));
@@ -952,8 +955,8 @@ mod tests {
         let own = [ip("203.0.113.9")];
         for named in [
             AddressSettings { ips: &own, ..plain },
-            AddressSettings { kept: &own, ..plain },
-            AddressSettings { for_k3s: &own, ..plain },
+            AddressSettings { used_by_k3s: &own, ..plain },
+            AddressSettings { in_user_k3s_config: &own, ..plain },
             AddressSettings { interface: Some("eth0"), ..plain },
         ] {
             assert!(!waits(public, &["10.0.1.6"], named), "{named:?}");

@@ -44,7 +44,7 @@ pub(crate) fn encode(body: &impl Emitable) -> Vec<u8> {
 }
 
 /// Sends a request, and returns the bodies of the kernel's answers. A request that changes something returns none.
-pub(crate) fn ask(kind: u16, flags: u16, body: Vec<u8>) -> io::Result<Vec<Vec<u8>>> {
+pub(crate) fn send_request(kind: u16, flags: u16, body: Vec<u8>) -> io::Result<Vec<Vec<u8>>> {
     #[cfg(feature = "testing")]
     crate::edge::seam::refuse_network()?;
     let mut socket = Socket::new(NETLINK_ROUTE)?;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use netlink_packet_core::{NLM_F_DUMP, NlasIterator, parse_ip};
 use nix::net::if_::if_nametoindex;
 
-use super::netlink::ask;
+use super::netlink::send_request;
 
 const DEVICES: [&str; 2] = ["flannel.1", "flannel-v6.1"];
 /// The size of the kernel's `ndmsg`, and the place of its interface index.
@@ -32,7 +32,7 @@ pub fn list_peers() -> io::Result<Vec<IpAddr>> {
     let mut request = vec![0; HEADER_BYTES];
     request[0] = libc::AF_BRIDGE as u8;
     let mut peers = Vec::new();
-    for entry in ask(libc::RTM_GETNEIGH, NLM_F_DUMP, request)? {
+    for entry in send_request(libc::RTM_GETNEIGH, NLM_F_DUMP, request)? {
         if entry.len() < HEADER_BYTES || !device_indices.iter().any(|index| entry[INTERFACE_INDEX] == *index)
         {
             continue;

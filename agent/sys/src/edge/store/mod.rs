@@ -51,9 +51,9 @@ pub enum WriteIf<'a> {
 pub enum PutResult {
     Done,
     /// The condition is false, and nothing was written.
-    Unmet,
+    ConditionFailed,
     /// The store does not support this condition, and wrote nothing.
-    Unconditional,
+    ConditionUnsupported,
 }
 
 /// An object in a list.
@@ -66,8 +66,8 @@ pub struct Object {
 pub struct WholeObject {
     pub body: Bytes,
     pub version: Version,
-    pub written: Option<SystemTime>,
-    pub read: Option<SystemTime>,
+    pub written_at: Option<SystemTime>,
+    pub read_at: Option<SystemTime>,
 }
 
 pub struct Bucket {
@@ -105,8 +105,8 @@ impl Bucket {
         match (found, client.transport.last_answer()) {
             (Ok(found), Some(answer)) => Ok(Some(WholeObject {
                 version: Version(UpdateVersion { e_tag: found.meta.e_tag, version: found.meta.version }),
-                written: answer.time("last-modified"),
-                read: answer.time("date"),
+                written_at: answer.time("last-modified"),
+                read_at: answer.time("date"),
                 body: answer.body,
             })),
             (Ok(_), None) => Err(failed("the bucket gave no answer")),
@@ -133,14 +133,16 @@ impl Bucket {
         let body = Bytes::copy_from_slice(body);
         let result = self.put_bytes(key, body.clone(), condition).await?;
         let WriteIf::Same(version) = condition else { return Ok(result) };
-        if result != PutResult::Unmet || !self.has_version(key, version).await? {
+        if result != PutResult::ConditionFailed || !self.has_version(key, version).await? {
             return Ok(result);
         }
 
         // The version is current, yet the write was refused. Ceph does that unless the ETag has no quotes:
         // tracker.ceph.com/issues/64439. If the store refuses that form too, it does not support the condition.
         match self.put_bytes(key, body, WriteIf::Same(&version.without_quotes())).await? {
-            PutResult::Unmet if self.has_version(key, version).await? => Ok(PutResult::Unconditional),
+            PutResult::ConditionFailed if self.has_version(key, version).await? => {
+                Ok(PutResult::ConditionUnsupported)
+            }
             result => Ok(result),
         }
     }
@@ -171,9 +173,11 @@ impl Bucket {
             Some(answer) if (200..=204).contains(&answer.status) => Ok(PutResult::Done),
             // 409: another machine writes the same object at this moment, or on Azure has written it.
             Some(answer) if is_conditional && matches!(answer.status, 304 | 409 | 412) => {
-                Ok(PutResult::Unmet)
+                Ok(PutResult::ConditionFailed)
             }
-            Some(answer) if is_conditional && answer.is_not_implemented() => Ok(PutResult::Unconditional),
+            Some(answer) if is_conditional && answer.is_not_implemented() => {
+                Ok(PutResult::ConditionUnsupported)
+            }
             _ => Err(client.explain(&error)),
         }
     }

@@ -21,7 +21,7 @@ const PACKAGE_LOCKS: [&str; 4] = [
 const INHIBITORS: &str = "run/systemd/inhibit";
 
 /// The current obstacle to a reboot of the system below `root`, as a clause.
-pub fn of_reboot(root: &Path) -> Option<String> {
+pub fn find_reboot_obstacle(root: &Path) -> Option<String> {
     if let Some(lock) = PACKAGE_LOCKS.iter().find(|lock| is_locked(&root.join(lock))) {
         return Some(format!("a package manager holds /{lock}"));
     }
@@ -76,10 +76,13 @@ mod tests {
     fn a_package_managers_lock_counts_while_it_is_held() {
         let root = tempfile::tempdir().unwrap();
         put(root.path(), PACKAGE_LOCKS[0], "");
-        assert_eq!(of_reboot(root.path()), None);
+        assert_eq!(find_reboot_obstacle(root.path()), None);
         let file = File::options().write(true).open(root.path().join(PACKAGE_LOCKS[0])).unwrap();
         fcntl(&file, FcntlArg::F_OFD_SETLK(&whole_file())).unwrap();
-        assert_eq!(of_reboot(root.path()).unwrap(), "a package manager holds /var/lib/dpkg/lock-frontend");
+        assert_eq!(
+            find_reboot_obstacle(root.path()).unwrap(),
+            "a package manager holds /var/lib/dpkg/lock-frontend"
+        );
     }
 
     #[test]
@@ -87,10 +90,10 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         put(root.path(), "run/systemd/inhibit/1", "WHAT=shutdown\nMODE=delay\nWHO=kubelet\n");
         put(root.path(), "run/systemd/inhibit/2", "WHAT=sleep:idle\nMODE=block\nWHO=player\n");
-        assert_eq!(of_reboot(root.path()), None);
+        assert_eq!(find_reboot_obstacle(root.path()), None);
         put(root.path(), "run/systemd/inhibit/3", "WHAT=shutdown:sleep\nMODE=block\nWHO=APT\n");
-        assert!(of_reboot(root.path()).unwrap().starts_with("APT blocks"));
+        assert!(find_reboot_obstacle(root.path()).unwrap().starts_with("APT blocks"));
         put(root.path(), "run/systemd/inhibit/0/file", "");
-        assert!(of_reboot(root.path()).unwrap().starts_with("Muster cannot read"));
+        assert!(find_reboot_obstacle(root.path()).unwrap().starts_with("Muster cannot read"));
     }
 }

@@ -89,7 +89,7 @@ impl UnitState {
     /// Whether the gate is holding the unit. Before release 251, systemd reruns a gate that refused every few
     /// seconds, and shows the unit as starting in the meantime.
     fn is_held_by_gate(&self) -> bool {
-        self.sub == "auto-restart" && self.was_gated()
+        self.sub == "auto-restart" && self.was_refused_by_gate()
     }
 
     /// Whether the gate has yet to decide, so that k3s has not begun. OpenRC calls that `starting`.
@@ -98,7 +98,7 @@ impl UnitState {
     }
 
     /// Whether the gate refused the last start.
-    pub fn was_gated(&self) -> bool {
+    pub fn was_refused_by_gate(&self) -> bool {
         self.result == "exec-condition"
     }
 }
@@ -162,7 +162,7 @@ pub trait Init: Send + Sync {
     /// Stops the service and waits until its main process is gone. Pods keep running.
     async fn stop(&self, service: &str, timeout: Duration) -> Result<(), InitError>;
     /// Like [`Init::stop`], but in a shutdown it does not wait for the services that would stop first.
-    async fn stop_out_of_turn(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
+    async fn stop_ignoring_dependencies(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
         self.stop(service, timeout).await
     }
     /// Like [`Init::stop`], but kills a main process that does not end at once, where the init system can.
@@ -257,7 +257,7 @@ impl Init for Systemd {
         self.run("stop", &["stop", &unit(service)], timeout).await
     }
 
-    async fn stop_out_of_turn(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
+    async fn stop_ignoring_dependencies(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
         self.run("stop", &["stop", "--job-mode=ignore-dependencies", &unit(service)], timeout).await
     }
 
@@ -331,12 +331,12 @@ mod tests {
         let text = "LoadState=loaded\nActiveState=inactive\nSubState=dead\nResult=exec-condition\n";
         let states = parse_show(text, 1);
         let state = states[0].yes().unwrap();
-        assert!(state.was_gated() && state.is_down() && !state.enabled);
+        assert!(state.was_refused_by_gate() && state.is_down() && !state.enabled);
         // systemd 250 and older.
         let text = "LoadState=loaded\nActiveState=activating\nSubState=auto-restart\nResult=exec-condition\n";
         let states = parse_show(text, 1);
         let state = states[0].yes().unwrap();
-        assert!(state.was_gated() && state.is_down() && !state.is_up());
+        assert!(state.was_refused_by_gate() && state.is_down() && !state.is_up());
     }
 
     #[test]

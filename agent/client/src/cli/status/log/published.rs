@@ -41,7 +41,7 @@ pub(super) fn show_log(ctx: &Invocation, args: &LogArgs, remote: &Remote) -> any
 fn follow_log(ctx: &Invocation, args: &LogArgs, remote: &Remote, mut previous_log: PublishedReport) {
     let mut last_warning = String::new();
 
-    while output::lost().is_none() {
+    while output::flush_and_find_error().is_none() {
         remote.sleep(POLL_INTERVAL);
         let log = match check_freshness(remote).and_then(|()| remote.read_report(ReportKind::Log)) {
             Ok(log) => log,
@@ -78,7 +78,7 @@ fn follow_log(ctx: &Invocation, args: &LogArgs, remote: &Remote, mut previous_lo
 /// cluster.
 fn check_freshness(remote: &Remote) -> anyhow::Result<()> {
     let status = remote.read_status()?;
-    ensure!(!status::is_old(&status), describe_staleness(&status));
+    ensure!(!status::is_status_stale(&status), describe_staleness(&status));
     Ok(())
 }
 

@@ -47,9 +47,9 @@ fn prepare(operation: Operation) -> Observed {
     heal.turn = Known::Yes(Holder { id: id(1).as_str().into(), until });
 
     match operation {
-        Operation::Restart => heal.restart.changed = vec!["tls-san".to_owned()],
-        Operation::RenewSoon => heal.restart.leaf_ends = Known::Yes(3 * DAY),
-        Operation::RenewNow => heal.restart.leaf_ends = Known::Yes(DAY),
+        Operation::Restart => heal.restart.changed_settings = vec!["tls-san".to_owned()],
+        Operation::RenewSoon => heal.restart.certificate_secs_left = Known::Yes(3 * DAY),
+        Operation::RenewNow => heal.restart.certificate_secs_left = Known::Yes(DAY),
         Operation::UpgradeK3s | Operation::LoadKey => StandIn::of(&mut seen).due = Some(operation),
         Operation::Leave => heal.requests.leave = Some(LeaveRequest::new("workshop")),
         Operation::LeaveUnattended | Operation::HandOver => {
@@ -98,10 +98,10 @@ fn add_hazard(seen: &mut Observed, operation: Operation, hazard: Hazard) {
             record(seen).data =
                 Data::Recovering { cluster, number: 1, attempt: 1, step: RecoveryStep::Starting };
         }
-        Hazard::Split => heal_of(seen).since.strangers = [("node9".to_owned(), Instant::ZERO)].into(),
+        Hazard::Split => heal_of(seen).since.unlisted_voters = [("node9".to_owned(), Instant::ZERO)].into(),
         Hazard::Busy => {
             let is_reboot = operation == Operation::Reboot;
-            let operation = if is_reboot { Planned::Revision } else { Planned::Reboot };
+            let operation = if is_reboot { PlannedOperation::Revision } else { PlannedOperation::Reboot };
             StandIn::of(seen).planned =
                 Some(QueueEntry { state: QueueState::Running, operation, machines_left: 1 });
         }
@@ -130,7 +130,9 @@ fn add_hazard(seen: &mut Observed, operation: Operation, hazard: Hazard) {
             seen.k3s.members = Known::Yes(vec![etcd_voter(1)]);
             seen.members = seen.k3s.members.clone();
         }
-        Hazard::SettingsUntried | Hazard::K3sOnTrial => heal_of(seen).restart.settings.tried = Some(now),
+        Hazard::SettingsUntried | Hazard::K3sOnTrial => {
+            heal_of(seen).restart.settings.trial_started_at = Some(now)
+        }
         Hazard::Unhealthy => {
             claim_of(seen, 5).restart.unhealthy =
                 Some(Unhealthy { cause: "no DNS".into(), is_persistent: false })
@@ -138,7 +140,10 @@ fn add_hazard(seen: &mut Observed, operation: Operation, hazard: Hazard) {
         Hazard::Budget => {
             let heal = heal_of(seen);
             heal.requests.leave.get_or_insert(LeaveRequest::new("workshop"));
-            heal.held.insert("node1".into(), HeldDrain { cause: "db-0 stays".into(), at: now, earlier: 0 });
+            heal.held_drains.insert(
+                "node1".into(),
+                HeldDrain { cause: "db-0 stays".into(), at: now, earlier_attempts: 0 },
+            );
         }
         Hazard::Unmanaged | Hazard::WouldFound | Hazard::MayRun | Hazard::NotServing => {}
     }
@@ -176,7 +181,7 @@ fn begins(operation: Operation, hazard: Hazard) -> bool {
                 .admit()
                 .is_ok()
         }
-        TakeOver => next_ledger().adopting() == Some(AdoptionStep::Switching(Switch::Service)),
+        TakeOver => next_ledger().pending_adoption_step() == Some(AdoptionStep::Switching(Switch::Service)),
         Undo => {
             let mut ledger = (*seen.record).clone();
             let step = if hazard == Hazard::K3sOnTrial {
@@ -209,9 +214,9 @@ fn endangered_server(seen: &Observed) -> WipeFacts {
         is_watched: Known::Yes(()),
         ledger: Some(seen.record.data.clone()),
         keys: Known::Yes(keys("start-a")),
-        their_keys: Known::Yes(vec![keys("start-b")]),
-        voting: addresses(1),
-        founds_alone: Some(String::new()),
+        other_servers_keys: Known::Yes(vec![keys("start-b")]),
+        voting_servers: addresses(1),
+        join_flags_if_sole_founder: Some(String::new()),
         ..server_to_wipe()
     }
 }

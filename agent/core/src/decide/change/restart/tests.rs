@@ -14,23 +14,23 @@ use crate::types::Known;
 fn a_pause_holds_restarts_until_certificates_are_about_to_expire() {
     let restarts = |act: &Act| matches!(act, Act::Restart { .. });
     let (mut changed, mut expiring) = (in_its_turn(), in_its_turn());
-    heal_of(&mut changed).restart.changed = vec!["tls-san".to_owned()];
-    heal_of(&mut expiring).restart.leaf_ends = Known::Yes(3 * 86_400);
+    heal_of(&mut changed).restart.changed_settings = vec!["tls-san".to_owned()];
+    heal_of(&mut expiring).restart.certificate_secs_left = Known::Yes(3 * 86_400);
     for seen in [&mut changed, &mut expiring] {
         happens_unless(seen, restarts, &[PAUSED]);
         heal_of(seen).pause = pause();
         assert!(!super::wants_turn(seen));
     }
-    heal_of(&mut expiring).restart.leaf_ends = Known::Yes(86_400);
+    heal_of(&mut expiring).restart.certificate_secs_left = Known::Yes(86_400);
     assert!(acts(&expiring).iter().any(restarts));
 }
 
 #[test]
 fn a_harmful_drop_in_is_neither_applied_nor_advised() {
     let mut seen = in_its_turn();
-    heal_of(&mut seen).restart.changed = vec!["10.yaml".into()];
+    heal_of(&mut seen).restart.changed_settings = vec!["10.yaml".into()];
     let now = seen.now;
-    heal_of(&mut seen).restart.ready_since = Some(now);
+    heal_of(&mut seen).restart.files_changed_at = Some(now);
     let hazard =
         crate::k3s::StartHazard::FileContradicts { path: "10.yaml".into(), key: "cluster-cidr".into() };
     heal_of(&mut seen).restart.hazards.push(hazard);
@@ -99,14 +99,14 @@ fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
     }
     let installed = Some(old);
     let here = OwnRelease {
-        of_backup: None,
+        backup_release: None,
         node: "node1",
         version: old,
-        named: false,
+        is_version_configured: false,
         installed,
         runs: None,
-        listed: &[],
-        servers: 2,
+        known_servers: &[],
+        wanted_servers: 2,
     };
     let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
     for (role, takes_it) in [(Role::Server, true), (Role::Agent, false)] {
@@ -137,7 +137,7 @@ fn the_survivor_of_a_recovery_keeps_its_ledger() {
 #[test]
 fn no_restart_rests_on_the_claim_of_a_server_that_only_answers() {
     let mut seen = in_its_turn();
-    heal_of(&mut seen).restart.changed = vec!["tls-san".to_owned()];
+    heal_of(&mut seen).restart.changed_settings = vec!["tls-san".to_owned()];
     let restarts = |seen: &Observed| acts(seen).iter().any(|act| matches!(act, Act::Restart { .. }));
     assert!(restarts(&seen));
 

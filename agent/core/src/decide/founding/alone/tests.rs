@@ -11,7 +11,7 @@ fn ordered() -> (Observed, Settings) {
     let ours = Settings { founding: FoundingMode::Never, ..settings(&[]) };
     let mut seen = alone(&ours);
     seen.now += 10 * LISTEN_PERIOD;
-    seen.permission.opened = Some(OpenRequest {
+    seen.permission.open_request = Some(OpenRequest {
         era: 2,
         until_ms: u64::MAX,
         reason: String::new(),
@@ -42,7 +42,7 @@ fn one_machine_restores_without_a_store_also_after_a_reboot_and_publishes_no_fou
     let (mut seen, ours) = ordered();
     assert!(restores(&settle(&mut seen, &ours)));
 
-    seen.permission.opened = None;
+    seen.permission.open_request = None;
     let plan = settle(&mut seen, &ours);
     assert!(restores(&plan));
 
@@ -75,13 +75,13 @@ fn a_retired_token_restores_only_while_no_member_reports_a_live_server() {
     for (is_refused, orphan, may_restore) in [(true, agent, true), (true, None, false), (false, None, true)] {
         let (mut seen, ours) = ordered();
         record(&mut seen).retired_token = Some(ours.token_id());
-        (view(&mut seen).retired, view(&mut seen).orphan) = (is_refused, orphan);
+        (view(&mut seen).is_token_retired, view(&mut seen).orphan) = (is_refused, orphan);
         let plan = settle(&mut seen, &ours);
         assert_eq!((restores(&plan), rule(&plan) != "token-retired"), (may_restore, may_restore));
 
-        seen.permission.opened = None;
+        seen.permission.open_request = None;
         assert_eq!(restores(&settle(&mut seen, &ours)), may_restore, "after a reboot");
-        (view(&mut seen).retired, view(&mut seen).orphan) = (true, None);
+        (view(&mut seen).is_token_retired, view(&mut seen).orphan) = (true, None);
         assert_eq!(rule(&settle(&mut seen, &ours)), "token-retired", "a server has returned");
     }
 }
@@ -92,8 +92,8 @@ fn no_other_order_lets_a_retired_token_create_a_cluster() {
         [|order| order.is_alone = false, |order| order.restores = None, |order| order.era = 1];
     for change in changes {
         let (mut seen, ours) = ordered();
-        change(seen.permission.opened.as_mut().unwrap());
-        (view(&mut seen).retired, view(&mut seen).orphan) = (true, Some([10, 0, 0, 2].into()));
+        change(seen.permission.open_request.as_mut().unwrap());
+        (view(&mut seen).is_token_retired, view(&mut seen).orphan) = (true, Some([10, 0, 0, 2].into()));
         assert_eq!(rule(&settle(&mut seen, &ours)), "token-retired");
     }
 }

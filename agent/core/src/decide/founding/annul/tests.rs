@@ -9,12 +9,12 @@ use crate::decide::tests::{
 use crate::decide::{AnnulRequest, decide};
 use crate::founding::testing::{ballot, certificate, id};
 use crate::gossip::Claim;
-use crate::ledger::Remembered;
+use crate::ledger::RememberedPeer;
 use crate::types::{CaHash, Known, MemberSeen};
 
 fn asks(seen: &mut Observed, destroyed: &[&str]) {
     let destroyed = destroyed.iter().map(|name| (*name).to_owned()).collect();
-    seen.annul = Some(AnnulRequest { era: 1, reason: "burnt".into(), destroyed });
+    seen.annul_request = Some(AnnulRequest { era: 1, reason: "burnt".into(), destroyed });
 }
 
 fn says(era: u64) -> Option<Annulment> {
@@ -143,7 +143,7 @@ fn while_anybody_may_hold_the_clusters_data_nothing_is_annulled_nor_advised() {
             "a machine that the ledger alone remembers",
             |seen, _, _| {
                 let peer =
-                    Remembered { name: "node5".into(), address: (address(5), 7846).into(), voter: false };
+                    RememberedPeer { name: "node5".into(), address: (address(5), 7846).into(), voter: false };
                 record(seen).peers.insert(id(5), peer);
             },
             &["node5"],
@@ -471,7 +471,7 @@ fn nothing_is_founded_beside_an_annulled_cluster_that_lives() {
     assert_eq!((next.era, next.certificate.as_ref()), (1, Some(&born)));
     // Not at once: a founder that has just come back may be about to give it up.
     let mut early = seen.clone();
-    early.watch.settled_since = early.now;
+    early.watch.peers_stable_since = early.now;
     let plan = decide(&early, &ours);
     assert_eq!((rule(&plan), &plan.commit, plan.acts.len()), ("annulled-cluster-lives", &None, 0));
     // A vote in the new era cannot be withdrawn: an operator must reset the machine to a new node.
@@ -541,7 +541,7 @@ fn an_agent_goes_on_in_the_cluster_that_came_after_its_own() {
     let asks = |act: &Act| *act == Act::Check { address: address(6) };
     assert_eq!((rule(&plan), plan.commit.is_none()), ("cluster-restored", true));
     assert!(plan.acts.iter().any(asks), "it must show its authority first: {:?}", plan.acts);
-    seen.checks.insert(address(6), Known::Yes(born.ca_hash.clone()));
+    seen.ca_checks.insert(address(6), Known::Yes(born.ca_hash.clone()));
     let plan = decide(&seen, &ours);
     let next = plan.commit.as_ref().unwrap();
     assert_eq!((rule(&plan), next.era, next.certificate.as_ref().unwrap().era), ("cluster-restored", 2, 2));
@@ -576,14 +576,14 @@ fn no_plan_discards_data_that_nobody_else_holds() {
     (seen.k3s.server_data, seen.k3s.disk_ca) = (Known::Yes(()), Known::Yes(born.ca_hash.clone()));
     heal_of(&mut seen).own.wal = Known::Yes(());
     let next = Record { data: Data::Discarding { reason: "a whim".into() }, ..Record::clone(&seen.record) };
-    let gives_up = |seen: &Observed, next: &Record| gives_up(seen, &ours, next).is_ok();
+    let gives_up = |seen: &Observed, next: &Record| check_discard(seen, &ours, next).is_ok();
     assert!(gives_up(&seen, &next), "node2 serves the same cluster");
     let mut sick = seen.clone();
     view(&mut sick).peers.get_mut(&id(2)).unwrap().claim_mut().api = Some(false);
     assert!(!gives_up(&sick, &next), "a server that does not serve may be lost next");
     silence(&mut seen, 2);
     assert!(!gives_up(&seen, &next));
-    assert_eq!(super::gives_up(&seen, &ours, &next).unwrap_err().rule, "data-in-use");
+    assert_eq!(super::check_discard(&seen, &ours, &next).unwrap_err().rule, "data-in-use");
     let annulled = Record { era: 2, ..next.clone() };
     assert!(!gives_up(&seen, &annulled), "an annulment is no excuse");
     let recovery = crate::types::Recovery {

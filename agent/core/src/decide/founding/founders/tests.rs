@@ -133,7 +133,8 @@ fn founders_that_are_replaced_too_often_are_noticed() {
     assert_eq!(rule, "too-many-founders");
     assert!(next.contains("muster founding annul"), "{next}");
     // The advised command starts a new count.
-    seen.annul = Some(AnnulRequest { era: 1, reason: "replaced".to_owned(), ..AnnulRequest::default() });
+    seen.annul_request =
+        Some(AnnulRequest { era: 1, reason: "replaced".to_owned(), ..AnnulRequest::default() });
     let next = decide(&seen, &ours).commit.unwrap();
     assert_eq!((next.era, next.heard.len(), next.heard_under), (2, 0, None));
 }

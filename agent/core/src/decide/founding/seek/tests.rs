@@ -45,7 +45,7 @@ fn machines_with_an_old_token_found_nothing_until_an_operator_says_so() {
     assert!(permission_claim(&seen, &ours, &seen.record).closed);
 
     // The permission may be given here, or on any live machine of this era that knows no cluster.
-    seen.permission.opened = request(1);
+    seen.permission.open_request = request(1);
     let plan = decide(&seen, &ours);
     assert!(
         plan.commit.is_some() && plan.why.iter().any(|why| why.rule == "founding-opened"),
@@ -53,9 +53,9 @@ fn machines_with_an_old_token_found_nothing_until_an_operator_says_so() {
         plan.why
     );
     assert!(permission_claim(&seen, &ours, &seen.record).opened);
-    seen.permission.opened = request(2);
+    seen.permission.open_request = request(2);
     assert_eq!(rule(&decide(&seen, &ours)), "founding-closed", "a word for another era");
-    seen.permission.opened = None;
+    seen.permission.open_request = None;
 
     let mut told = claim(2, &ours);
     told.permission.opened = true;
@@ -157,8 +157,8 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
         endpoint: None,
         region: None,
         credentials: None,
-        authority: None,
-        restores: true,
+        ca_file: None,
+        restores_automatically: true,
     });
     seen.permission.store = found(Some(Duration::from_secs(3_600)));
     seen.watch.store_read_since = Some(seen.now);
@@ -180,12 +180,12 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
     // The request is for the era after the backup's. That era starts first, and then its founding begins with
     // the backup.
     let request = OpenRequest { restores: Some("one".to_owned()), ..request(4).unwrap() };
-    seen.permission.opened = Some(request);
+    seen.permission.open_request = Some(request);
     let next = decide(&seen, &ours).commit.unwrap();
     assert_eq!((next.era, next.annulment.as_ref().map(|one| one.era)), (4, Some(3)));
     *record(&mut seen) = *next;
     assert_eq!(restore::requested_backup(&seen, &seen.record).as_deref(), Some("one"));
-    assert_eq!(restore::backup(&seen, &ours).as_deref(), Some("one"));
+    assert_eq!(restore::find_backup_to_restore(&seen, &ours).as_deref(), Some("one"));
     let own = ballot(1, 1);
     record(&mut seen).proposal = Some(Proposal { ballot: own.clone(), certificate: None });
     record(&mut seen).data = Data::Provisional { ballot: own, restores: Some("one".to_owned()) };
@@ -272,7 +272,7 @@ fn a_public_address_creates_no_cluster_until_a_backend_is_chosen_and_still_resto
     record(&mut restoring).restores = Some("monday".into());
     assert_ne!(rule(&decide(&restoring, &ours)), "vxlan-public");
 
-    ours.k3s.flannel_backend_named = true;
+    ours.k3s.is_flannel_backend_explicit = true;
     assert_eq!(rule(&decide(&seen, &ours)), "waiting-for-founders");
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
+use crate::decide::founding::{ElectionInputs, Judgement, LiveCheck, LocalNode, Move, PeerNode, judge};
 use crate::founding::testing::{ballot, certificate, id};
 use crate::founding::{Accepted, Ballot, Certificate, Parameters, Permission, Proposal, Register};
 use crate::types::{CaHash, ClusterId, Known, Phase};
@@ -15,7 +15,7 @@ use crate::types::{CaHash, ClusterId, Known, Phase};
 struct Served(BTreeMap<IpAddr, Known<CaHash>>);
 
 impl LiveCheck for Served {
-    fn served(&self, address: IpAddr) -> Known<CaHash> {
+    fn served_ca(&self, address: IpAddr) -> Known<CaHash> {
         self.0.get(&address).cloned().unwrap_or_else(|| Known::unknown("the founder's address", "not asked"))
     }
 }
@@ -34,14 +34,14 @@ impl Served {
 /// Three machines, all founders. This is node 2, in the middle of the ranking. The view is settled and no
 /// timeout has expired.
 struct Situation {
-    own: Own,
-    others: Vec<Other>,
-    terms: Terms,
+    own: LocalNode,
+    others: Vec<PeerNode>,
+    terms: ElectionInputs,
     served: Served,
 }
 
-fn other(n: u8) -> Other {
-    Other {
+fn other(n: u8) -> PeerNode {
+    PeerNode {
         id: id(n),
         name: format!("node{n}"),
         live: true,
@@ -59,7 +59,7 @@ fn other(n: u8) -> Other {
 
 fn situation() -> Situation {
     Situation {
-        own: Own {
+        own: LocalNode {
             id: id(2),
             name: "node2".into(),
             address: [10, 0, 0, 2].into(),
@@ -71,7 +71,7 @@ fn situation() -> Situation {
             provisional: Known::Absent,
         },
         others: vec![other(1), other(3)],
-        terms: Terms {
+        terms: ElectionInputs {
             founders: 3,
             servers: 3,
             parameters: Parameters::default().hash(),
@@ -147,7 +147,7 @@ fn gathering() {
 
     let mut stranger = situation();
     stranger.others.push(other(4));
-    stranger.says("voters-heard", Move::Hear([id(4)].into()));
+    stranger.says("voters-heard", Move::RecordVoters([id(4)].into()));
 
     let mut unsettled = situation().first();
     unsettled.terms.settled_for = Duration::from_secs(4);
@@ -155,10 +155,10 @@ fn gathering() {
 
     // None of these is a voter: a dead one, an unfit one, one with other parameters, one of another era.
     for spoil in [
-        |o: &mut Other| o.live = false,
-        |o: &mut Other| o.eligible = false,
-        |o: &mut Other| o.parameters = Parameters([("a".into(), "b".into())].into()).hash(),
-        |o: &mut Other| o.era = 2,
+        |o: &mut PeerNode| o.live = false,
+        |o: &mut PeerNode| o.eligible = false,
+        |o: &mut PeerNode| o.parameters = Parameters([("a".into(), "b".into())].into()).hash(),
+        |o: &mut PeerNode| o.era = 2,
     ] {
         let mut fewer = situation().first();
         spoil(&mut fewer.others[0]);
@@ -185,10 +185,10 @@ fn whoever_promised_counts_even_if_it_is_not_eligible_any_more() {
     parked.says("founding-elsewhere", None);
     // Its promise names a nominee that was never seen directly.
     parked.others[2].register = Some(promised(&ballot(1, 5), None));
-    parked.says("voters-heard", Move::Hear([id(4), id(5)].into()));
+    parked.says("voters-heard", Move::RecordVoters([id(4), id(5)].into()));
     // A vote keeps the ballot that it was cast under.
     parked.others[2].register = Some(promised(&ballot(2, 1), Some(vote(ballot(1, 6), certificate(6)))));
-    parked.says("voters-heard", Move::Hear([id(4), id(6)].into()));
+    parked.says("voters-heard", Move::RecordVoters([id(4), id(6)].into()));
 }
 
 #[test]
@@ -216,7 +216,7 @@ fn a_ballot_is_above_every_ballot_seen_and_used() {
     used.own.ballot_counter = 8;
     used.says("nominating", Move::Nominate(ballot(9, 2)));
     // The promise of a dead voter counts too.
-    used.others.push(Other { live: false, register: Some(promised(&ballot(11, 1), None)), ..other(4) });
+    used.others.push(PeerNode { live: false, register: Some(promised(&ballot(11, 1), None)), ..other(4) });
     used.own.heard.insert(id(4));
     used.says("nominating", Move::Nominate(ballot(12, 2)));
     used.others[2].register = Some(promised(&ballot(u64::MAX, 1), None));
@@ -381,7 +381,7 @@ fn a_vote_that_may_have_been_chosen_is_carried_on() {
     mine.served = Served::silent(9);
     mine.says("voted-founder-silent", Move::Check([10, 0, 0, 9].into()));
     // A fourth voter makes a quorum possible that does not include that vote.
-    mine.others.push(Other { register: Some(promised(&ballot(5, 2), None)), ..other(4) });
+    mine.others.push(PeerNode { register: Some(promised(&ballot(5, 2), None)), ..other(4) });
     mine.own.heard.insert(id(4));
     assert_eq!(mine.judge().why[0].rule, "proposing");
     // Unknown is not absent: nothing else is proposed while the founder's CA is unknown.
@@ -449,7 +449,7 @@ fn a_closed_door_keeps_out_who_has_not_taken_part() {
     let b = ballot(4, 1);
     let closed = || {
         let mut late = situation().first();
-        late.terms.permission = Permission::Unknown { cause: "the clock is wrong".into() };
+        late.terms.permission = Permission::DateUnknown { cause: "the clock is wrong".into() };
         late
     };
     closed().says("founding-date-unknown", None);

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 
 use super::checker::Violation;
 use super::world::{Rules, World};
-use crate::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
+use crate::decide::founding::{ElectionInputs, Judgement, LiveCheck, LocalNode, Move, PeerNode, judge};
 use crate::founding::{Accepted, Certificate, Proposal};
 use crate::types::{CaHash, ClusterId, Phase, Why};
 
@@ -26,16 +26,23 @@ fn caught(name: &str, rules: &dyn Rules, expected: impl Fn(&Violation) -> bool) 
 /// Allows enough identities for two disjoint sets of `founders`, and does not count them.
 struct BoundBypassed;
 impl Rules for BoundBypassed {
-    fn judge(&self, own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) -> Judgement {
+    fn judge(
+        &self,
+        own: &LocalNode,
+        others: &[PeerNode],
+        terms: &ElectionInputs,
+        check: &dyn LiveCheck,
+    ) -> Judgement {
         let mut own = own.clone();
         own.heard = others.iter().take(terms.founders).map(|other| other.id.clone()).collect();
         own.heard.insert(own.id.clone());
-        let few: Vec<Other> = others.iter().filter(|other| own.heard.contains(&other.id)).cloned().collect();
+        let few: Vec<PeerNode> =
+            others.iter().filter(|other| own.heard.contains(&other.id)).cloned().collect();
         for other in &few {
             let register = other.register.iter();
             own.heard.extend(register.flat_map(|r| r.promised.iter().map(|ballot| ballot.node.clone())));
         }
-        while own.heard.len() > crate::founding::quorum::most_voters(terms.founders) {
+        while own.heard.len() > crate::founding::quorum::voter_limit_for(terms.founders) {
             own.heard.pop_last();
         }
         judge(&own, &few, terms, check)
@@ -47,7 +54,7 @@ impl Rules for BoundBypassed {
 
 struct PromiseForgotten;
 impl Rules for PromiseForgotten {
-    fn restart(&self, own: &mut Own) {
+    fn restart(&self, own: &mut LocalNode) {
         own.register.promised = None;
     }
 }
@@ -55,7 +62,7 @@ impl Rules for PromiseForgotten {
 /// A restart keeps the ballot but forgets its proposal.
 struct BallotReused;
 impl Rules for BallotReused {
-    fn restart(&self, own: &mut Own) {
+    fn restart(&self, own: &mut LocalNode) {
         if let Some(proposal) = &mut own.proposal {
             proposal.certificate = None;
         }
@@ -65,7 +72,13 @@ impl Rules for BallotReused {
 /// A proposer that proposes its own cluster regardless of earlier votes.
 struct VotesIgnored;
 impl Rules for VotesIgnored {
-    fn judge(&self, own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) -> Judgement {
+    fn judge(
+        &self,
+        own: &LocalNode,
+        others: &[PeerNode],
+        terms: &ElectionInputs,
+        check: &dyn LiveCheck,
+    ) -> Judgement {
         let judgement = judge(own, others, terms, check);
         if !matches!(&*judgement.why[0].rule, "carrying-on" | "voted-founder-silent") {
             return judgement;
@@ -82,7 +95,13 @@ impl Rules for VotesIgnored {
 /// A founder that votes for its own cluster before anybody else has reached it.
 struct FounderVotesAtOnce;
 impl Rules for FounderVotesAtOnce {
-    fn judge(&self, own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) -> Judgement {
+    fn judge(
+        &self,
+        own: &LocalNode,
+        others: &[PeerNode],
+        terms: &ElectionInputs,
+        check: &dyn LiveCheck,
+    ) -> Judgement {
         let mut judgement = judge(own, others, terms, check);
         if judgement.why[0].rule == "waiting-for-votes"
             && let Some(Proposal { ballot, certificate: Some(certificate) }) = own.proposal.clone()
@@ -106,7 +125,13 @@ impl Rules for PublishedBeforeSync {
 /// The rule that most tools use: the lowest identity in a large enough view creates the cluster.
 struct LowestIdentity;
 impl Rules for LowestIdentity {
-    fn judge(&self, own: &Own, others: &[Other], terms: &Terms, _: &dyn LiveCheck) -> Judgement {
+    fn judge(
+        &self,
+        own: &LocalNode,
+        others: &[PeerNode],
+        terms: &ElectionInputs,
+        _: &dyn LiveCheck,
+    ) -> Judgement {
         let live = || others.iter().filter(|other| other.live && other.eligible);
         let first = live().all(|other| Reverse(&other.id) < Reverse(&own.id));
         let moves = if first && live().count() + 1 >= terms.founders {
@@ -114,11 +139,11 @@ impl Rules for LowestIdentity {
         } else {
             Vec::new()
         };
-        Judgement { moves, phase: Phase::Seeking, why: vec![Why::named("lowest-identity", "", "")] }
+        Judgement { moves, phase: Phase::Seeking, why: vec![Why::with_rule_name("lowest-identity", "", "")] }
     }
 }
 
-fn found(own: &Own, terms: &Terms) -> Certificate {
+fn found(own: &LocalNode, terms: &ElectionInputs) -> Certificate {
     Certificate {
         cluster_id: ClusterId::from_digest(&hex::decode(own.id.as_str()).unwrap()),
         era: 1,

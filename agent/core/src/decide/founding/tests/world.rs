@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::checker::{Checker, Violation};
-use crate::decide::founding::{Judgement, LiveCheck, Move, Other, Own, Terms, judge};
+use crate::decide::founding::{ElectionInputs, Judgement, LiveCheck, LocalNode, Move, PeerNode, judge};
 use crate::founding::testing::id;
 use crate::founding::{Ballot, Certificate, Parameters, Permission, Proposal, Register};
 use crate::types::{CaHash, ClusterId, Known, NodeId, ParametersHash};
@@ -42,11 +42,17 @@ impl Dice {
 
 /// The rules that a node runs. Every method defaults to the shipped rules; a control breaks exactly one.
 pub(super) trait Rules {
-    fn judge(&self, own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) -> Judgement {
+    fn judge(
+        &self,
+        own: &LocalNode,
+        others: &[PeerNode],
+        terms: &ElectionInputs,
+        check: &dyn LiveCheck,
+    ) -> Judgement {
         judge(own, others, terms, check)
     }
     /// The effect of a restart on the disk.
-    fn restart(&self, _own: &mut Own) {}
+    fn restart(&self, _own: &mut LocalNode) {}
     /// Whether a move is published before it is synced, so that a crash between the two loses it here and not
     /// elsewhere.
     fn publishes_first(&self) -> bool {
@@ -84,7 +90,7 @@ struct Snapshot {
 
 struct Machine {
     identity: usize,
-    own: Own,
+    own: LocalNode,
     certificate: Option<Arc<Certificate>>,
     up: bool,
     eligible: bool,
@@ -146,7 +152,7 @@ fn address(machine: usize) -> IpAddr {
 
 struct Answers(BTreeMap<IpAddr, Known<CaHash>>);
 impl LiveCheck for Answers {
-    fn served(&self, address: IpAddr) -> Known<CaHash> {
+    fn served_ca(&self, address: IpAddr) -> Known<CaHash> {
         self.0.get(&address).cloned().unwrap_or(Known::Absent)
     }
 }
@@ -211,11 +217,11 @@ impl<'a> World<'a> {
         world
     }
 
-    fn born(&mut self, machine: usize) -> Own {
+    fn born(&mut self, machine: usize) -> LocalNode {
         let n = u8::try_from(self.home.len()).unwrap();
         self.home.push(Some(machine));
         self.published.push(Vec::new());
-        Own {
+        LocalNode {
             id: id(n),
             name: format!("node{n}"),
             address: address(machine),
@@ -431,7 +437,7 @@ impl<'a> World<'a> {
         Answers(answers)
     }
 
-    fn terms(&mut self, i: usize, others: &[Other]) -> Terms {
+    fn terms(&mut self, i: usize, others: &[PeerNode]) -> ElectionInputs {
         let (now, dice, calm) = (self.now, &mut self.dice, self.calm);
         let machine = &mut self.machines[i];
         let (settled, watched, may_retry) = if calm {
@@ -455,7 +461,7 @@ impl<'a> World<'a> {
         };
         let mut draw = [0; 32];
         draw[..8].copy_from_slice(&dice.next().to_be_bytes());
-        Terms {
+        ElectionInputs {
             founders: machine.founders,
             servers: 3,
             parameters: machine.parameters.clone(),
@@ -492,11 +498,11 @@ impl<'a> World<'a> {
             self.publish(i);
             return;
         }
-        let others: Vec<Other> = view
+        let others: Vec<PeerNode> = view
             .iter()
             .map(|(j, live, read)| {
                 let snapshot = self.published[*j][*read].clone();
-                Other {
+                PeerNode {
                     id: id(u8::try_from(*j).unwrap()),
                     name: String::new(),
                     live: *live,
@@ -555,7 +561,7 @@ impl<'a> World<'a> {
                 return;
             }
             Move::Store(certificate) => return self.store(i, certificate),
-            Move::Hear(heard) => machine.own.heard.extend(heard),
+            Move::RecordVoters(heard) => machine.own.heard.extend(heard),
             Move::Promise(ballot) => {
                 self.checker.promised(machine.identity, &ballot);
                 machine.own.register.promised = Some(ballot);

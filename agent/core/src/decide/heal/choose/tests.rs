@@ -94,7 +94,7 @@ impl World {
         let owner = claim.owner.clone();
         self.peers.insert(
             owner,
-            Peer { parameters: None, live, gossip_address, quiet: false, claim: claim.into() },
+            Peer { parameters: None, live, gossip_address, is_polling: false, claim: claim.into() },
         );
     }
 
@@ -133,7 +133,7 @@ impl World {
         (seen.now, seen.k3s.voter) = (Instant::from_secs(seconds), Known::Yes(true));
         seen.heal = self.seen.clone().into();
         let claims = self.with_local_volumes.iter().map(|n| (name(*n), vec!["default/db".to_owned()]));
-        seen.condition.local_claims = Some(claims.collect());
+        seen.condition.local_pvcs = Some(claims.collect());
         seen.condition.are_orders_ignored = self.are_orders_ignored;
         view(&mut seen).peers = self.peers.clone();
         record(&mut seen).certificate = Some(certificate(1));
@@ -403,9 +403,9 @@ fn an_address_that_is_only_claimed_replaces_nobody() {
     let liar = Claim { address: address(3), ..claim(9, Role::Agent) };
     world.hears(liar, true);
     assert_eq!(world.advice_after(8), acts("server-removed", 3), "it speaks from there");
-    world.seen.mute.insert(address(3));
+    world.seen.unproven_addresses.insert(address(3));
     assert_eq!(world.advice_after(299), waits("server-silent"), "nothing has come from there");
-    world.seen.mute.clear();
+    world.seen.unproven_addresses.clear();
     world.peers.get_mut(&id(9)).unwrap().gossip_address = (address(9), 7846).into();
     assert_eq!(world.advice_after(299), waits("server-silent"), "the whole grace counts");
 }
@@ -866,7 +866,7 @@ fn a_server_that_votes_elsewhere_stops_all_healing() {
 fn evidence_names_every_witness() {
     let evidence = Evidence {
         report: None,
-        gossip: Some(false),
+        is_live_in_gossip: Some(false),
         reach: Some(Reach::Silent),
         node: Known::Yes(NodeReady::NotReady),
         etcd: Some(Membership::Voter),

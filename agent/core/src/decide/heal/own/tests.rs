@@ -40,11 +40,11 @@ fn certificates_are_renewed_one_server_at_a_time() {
             until: Some(seen.now + std::time::Duration::from_secs(5)),
         })
     };
-    heal_of(&mut seen).restart.leaf_ends = Known::Yes(20 * day);
+    heal_of(&mut seen).restart.certificate_secs_left = Known::Yes(20 * day);
     assert!(!restarts(&seen), "it is not its turn");
     // A server whose restart did not help reports that, and does not keep the turn from the others.
     let mut vain = seen.clone();
-    heal_of(&mut vain).restart.restarted = Some(vain.now - std::time::Duration::from_secs(1));
+    heal_of(&mut vain).restart.restarted_at = Some(vain.now - std::time::Duration::from_secs(1));
     let reason = decide(&vain, &ours).why.into_iter().find(|why| why.rule == "certificate-renewal").unwrap();
     assert!(reason.next.contains("less than a day ago"), "{reason:?}");
     assert!(!change::wants_turn(&vain) && change::wants_turn(&seen));
@@ -54,14 +54,17 @@ fn certificates_are_renewed_one_server_at_a_time() {
     for (what, change) in [
         (
             "time enough",
-            (|seen| heal_of(seen).restart.leaf_ends = Known::Yes(40 * 86_400)) as fn(&mut Observed),
+            (|seen| heal_of(seen).restart.certificate_secs_left = Known::Yes(40 * 86_400))
+                as fn(&mut Observed),
         ),
-        ("not known", |seen| heal_of(seen).restart.leaf_ends = Known::unknown("certificates", "unread")),
+        ("not known", |seen| {
+            heal_of(seen).restart.certificate_secs_left = Known::unknown("certificates", "unread")
+        }),
         ("another server does not vote", |seen| {
             view(seen).peers.get_mut(&id(3)).unwrap().claim_mut().voter = Some(false);
         }),
         ("another server is dead", |seen| view(seen).peers.get_mut(&id(3)).unwrap().live = false),
-        ("it was just restarted", |seen| heal_of(seen).restart.restarted = Some(seen.now)),
+        ("it was just restarted", |seen| heal_of(seen).restart.restarted_at = Some(seen.now)),
     ] {
         let mut other = seen.clone();
         change(&mut other);
@@ -74,13 +77,13 @@ fn certificates_are_renewed_one_server_at_a_time() {
     let fourth = server(4, &born, &ours);
     hears(&mut late, fourth, &ours);
     view(&mut late).peers.get_mut(&id(4)).unwrap().live = false;
-    heal_of(&mut late).restart.leaf_ends = Known::Yes(7 * day);
+    heal_of(&mut late).restart.certificate_secs_left = Known::Yes(7 * day);
     assert!(!restarts(&late), "two of four are no majority");
     late.k3s.members = Known::Yes((1..=3).map(|n| listed(n, n)).collect());
     let mut dead = late.clone();
     view(&mut dead).peers.get_mut(&id(3)).unwrap().live = false;
     assert!(!restarts(&dead), "one of three is no majority");
-    heal_of(&mut dead).restart.leaf_ends = Known::Yes(2 * day);
+    heal_of(&mut dead).restart.certificate_secs_left = Known::Yes(2 * day);
     assert!(restarts(&dead));
     heal_of(&mut dead).turn = Known::Absent;
     assert!(!restarts(&dead), "it is not its turn");
@@ -102,7 +105,7 @@ fn who_waits_for_its_name_asks_for_it_whatever_else_there_is_to_say() {
     let ours = settings(&[]);
     let (mut seen, born) = certified(&ours);
     record(&mut seen).data = Data::Joining { role: Role::Agent, cluster: born.cluster_id.clone() };
-    seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
+    seen.ca_checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
     let reason = |seen: &Observed| {
         let plan = decide(seen, &ours);
         let claim = crate::engine::build_claim(seen, &ours, &plan, &seen.record, Default::default());
@@ -139,7 +142,7 @@ fn a_server_that_sees_two_clusters_says_so_beside_a_lost_quorum() {
     let ours = settings(&[]);
     let (mut seen, _) = stopped_server(&ours);
     let since = seen.now - heal::SPLIT_DELAY;
-    heal_of(&mut seen).since.strangers = [("node9".to_owned(), since)].into();
+    heal_of(&mut seen).since.unlisted_voters = [("node9".to_owned(), since)].into();
     for peer in view(&mut seen).peers.values_mut() {
         peer.live = false;
     }
@@ -230,7 +233,7 @@ fn a_machine_whose_node_was_deleted_restarts_k3s_which_registers_it_again() {
     heal_of(&mut alone).since.nodeless = ago(&alone, 300);
     assert!(restarts(&alone), "an outage of seconds is less than a server without a Node");
     let mut vain = seen.clone();
-    heal_of(&mut vain).restart.restarted = ago(&vain, 500);
+    heal_of(&mut vain).restart.restarted_at = ago(&vain, 500);
     assert!(!restarts(&vain));
     seen.k3s.voter = Known::Yes(false);
     assert!(!restarts(&seen), "it may have been removed");
@@ -267,7 +270,7 @@ fn a_member_that_was_just_added_keeps_its_data_whatever_k3s_says_meanwhile() {
     seen.members = Known::Yes(vec![listed(2, 2), listed(3, 3)]);
     let second = Duration::from_secs(1);
     for (age, gives_up) in [(None, false), (Some(0), false), (Some(9), false), (Some(10), true)] {
-        seen.watch.out_since = age.map(|age| seen.now - age * second);
+        seen.watch.removal_reported_since = age.map(|age| seen.now - age * second);
         let plan = decide(&seen, &ours);
         assert_eq!(discards(&plan), gives_up, "{age:?}: {:?}", plan.why);
         assert!(gives_up || rule(&plan) == "removal-unverified", "{age:?}: {:?}", plan.why);
@@ -362,10 +365,10 @@ fn a_machine_whose_address_changed_joins_anew() {
     let plan = decide(&seen, &ours);
     assert!(!discards(&plan) && plan.acts.contains(&Act::Check { address: address(99) }), "{plan:?}");
     let ca = seen.record.certificate.as_ref().unwrap().ca_hash.clone();
-    seen.checks.insert(address(99), Known::Yes(ca));
+    seen.ca_checks.insert(address(99), Known::Yes(ca));
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), discards(&plan)), ("identity-cloned", false));
-    seen.checks.insert(address(99), Known::unknown("node1", "timed out"));
+    seen.ca_checks.insert(address(99), Known::unknown("node1", "timed out"));
     let plan = decide(&seen, &ours);
     assert!(discards(&plan), "{plan:?}");
     assert!(plan.why[0].detail.contains("10.0.0.99"), "{:?}", plan.why);
@@ -397,7 +400,7 @@ fn a_server_without_its_log_or_its_address_needs_no_word_of_k3s() {
     record(&mut seen).voters.insert("node1".into(), address(99));
     assert_eq!(rule(&decide(&seen, &ours)), "removal-unverified");
     seen.members = Known::Yes(vec![listed(1, 99), listed(2, 2), listed(3, 3)]);
-    seen.checks.insert(address(99), Known::Absent);
+    seen.ca_checks.insert(address(99), Known::Absent);
     assert!(discards(&decide(&seen, &ours)));
     // It votes over its outgoing connections, and another server is dead, so it is needed.
     (seen.k3s.voter, seen.k3s.api) = (Known::Yes(true), Known::Yes(false));
@@ -669,7 +672,7 @@ fn a_voter_that_failed_before_it_was_listed_is_missed_too() {
 
 #[test]
 fn a_recovery_counts_the_same_voters_as_the_report_of_a_lost_quorum() {
-    use crate::decide::recover::{lost::NotLost, outlook};
+    use crate::decide::recover::{lost::NotLost, preview_recovery};
     let at = Instant::from_secs;
     let ours = settings(&[]);
     let (mut seen, born) = stopped_server(&ours);
@@ -686,7 +689,7 @@ fn a_recovery_counts_the_same_voters_as_the_report_of_a_lost_quorum() {
     }
 
     assert!(heal::quorum_lost(&seen).unwrap().detail.starts_with("2 of 4 servers alive"));
-    let outlook = outlook(&seen).unwrap();
+    let outlook = preview_recovery(&seen).unwrap();
     assert_eq!(outlook.against, Some(NotLost::Unconfirmed(vec!["node3".into(), "node4".into()])));
     assert_eq!(outlook.against(&["node3".into(), "node4".into()].into(), false), None);
 }
@@ -697,13 +700,13 @@ fn two_clusters_under_one_certificate_freeze_both_sides() {
     let (seen, born) = healer(&ours);
     let freezes = |plan: &Plan| plan.phase == Phase::Degraded && plan.acts.is_empty();
     let mut one = seen.clone();
-    heal_of(&mut one).restart.leaf_ends = Known::Yes(86_400);
+    heal_of(&mut one).restart.certificate_secs_left = Known::Yes(86_400);
     let at = one.now - std::time::Duration::from_secs(29);
-    heal_of(&mut one).since.strangers.insert("node3".into(), at);
+    heal_of(&mut one).since.unlisted_voters.insert("node3".into(), at);
     let plan = decide(&one, &ours);
     assert_eq!((plan.phase, rule(&plan)), (Phase::Serving, "serving"), "a moment may be a list that is late");
     let at = one.now - std::time::Duration::from_secs(30);
-    heal_of(&mut one).since.strangers.insert("node3".into(), at);
+    heal_of(&mut one).since.unlisted_voters.insert("node3".into(), at);
     let plan = decide(&one, &ours);
     assert_eq!(rule(&plan), "members-split");
     assert!(freezes(&plan), "{plan:?}");

@@ -112,9 +112,9 @@ fn who_gave_up_is_an_agent_and_no_spare_for_a_while() {
         Some(Data::Joining { role, .. }) => Some(*role),
         _ => None,
     };
-    seen.watch.gave_up = Some(seen.now - RETRY_DELAY);
+    seen.watch.gave_up_at = Some(seen.now - RETRY_DELAY);
     assert_eq!(role(&seen), Some(Role::Server));
-    seen.watch.gave_up = Some(seen.now - RETRY_DELAY + Duration::from_secs(1));
+    seen.watch.gave_up_at = Some(seen.now - RETRY_DELAY + Duration::from_secs(1));
     assert_eq!(role(&seen), Some(Role::Agent));
     // As an agent it reports this and is not chosen. Later it can be chosen again.
     record(&mut seen).data = Data::Member { role: Role::Agent, cluster: born.cluster_id.clone() };
@@ -129,6 +129,6 @@ fn who_gave_up_is_an_agent_and_no_spare_for_a_while() {
     assert_eq!(role(&seen), None, "an order that still stands is not carried out");
     assert_eq!(rule(&decide(&seen, &ours)), "host-unfit-for-server");
     heal_of(&mut seen).own.order = None;
-    seen.watch.gave_up = Some(seen.now - RETRY_DELAY);
+    seen.watch.gave_up_at = Some(seen.now - RETRY_DELAY);
     assert!(decide(&seen, &ours).eligible);
 }

@@ -26,7 +26,7 @@ fn chosen(first_servers: [u8; 3], facts: &[Fact]) -> (&'static str, String) {
         Arc::new(Certificate { first_servers: first_servers.map(id).to_vec(), ..(*certificate(2)).clone() });
     let mut seen = alone(&ours);
     hears(&mut seen, server(2, &born, &ours), &ours);
-    seen.watch.settled_since = seen.now - RESERVATION_PERIOD;
+    seen.watch.peers_stable_since = seen.now - RESERVATION_PERIOD;
     for fact in facts {
         match *fact {
             Fact::MovedAside => record(&mut seen).discarded = 1,
@@ -38,7 +38,7 @@ fn chosen(first_servers: [u8; 3], facts: &[Fact]) -> (&'static str, String) {
             Fact::Newcomer(n, class, wants) => {
                 hears(&mut seen, Claim { fitness: Fitness { class }, wants, ..claim(n, &ours) }, &ours);
             }
-            Fact::JustSettled => seen.watch.settled_since += Duration::from_millis(1),
+            Fact::JustSettled => seen.watch.peers_stable_since += Duration::from_millis(1),
         }
     }
     let (choice, rule) = match choose(&seen, &ours, &born) {
@@ -99,7 +99,7 @@ fn a_newcomer_is_taken_in_by_a_live_server_of_its_cluster_that_votes_and_answers
             hears(&mut seen, claim, &ours);
             view(&mut seen).peers.get_mut(&owner).unwrap().live = live;
         }
-        seen.target(&born).map(|claim| claim.name.clone())
+        seen.find_join_server(&born).map(|claim| claim.name.clone())
     };
     let node = |name: &str| Some(name.to_owned());
     assert_eq!(to(vec![(sound(3), true)]), node("node3"));
