@@ -152,7 +152,7 @@ impl PublishedSettings {
     pub fn for_comparison(&self) -> SettingsSummary<'_> {
         let only_reports = self.values.get("healing.mode").is_some_and(|mode| mode == "off");
 
-        SettingsSummary { parameters: &self.parameters, digests: &self.digests, only_reports }
+        SettingsSummary { parameters: &self.parameters, digests: &self.digests, is_healing_off: only_reports }
     }
 
     /// A value, or else its default.

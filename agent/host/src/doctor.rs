@@ -117,7 +117,12 @@ pub fn diagnose(facts: &HostFacts, wanted: &HostRequirements, address: String) -
     }
     let is_unreported = |why: &&Why| host_plan.findings.iter().all(|finding| finding.why.rule != why.rule);
     host_plan.findings.extend(
-        wanted.shared.iter().filter(is_unreported).filter_map(duplicate_id_finding).collect::<Vec<_>>(),
+        wanted
+            .duplicate_identifiers
+            .iter()
+            .filter(is_unreported)
+            .filter_map(duplicate_id_finding)
+            .collect::<Vec<_>>(),
     );
     let fit = match host_plan.blocks() {
         Blocks::Nothing => SuitableRole::Server,
@@ -127,7 +132,7 @@ pub fn diagnose(facts: &HostFacts, wanted: &HostRequirements, address: String) -
     Diagnosis {
         fit,
         asked: wanted.role,
-        balances: wanted.balances,
+        balances: wanted.is_balancer,
         unprivileged: wanted.unprivileged,
         worst: host_plan.worst().cloned(),
         findings: host_plan.ranked().into_iter().cloned().collect(),
@@ -311,7 +316,11 @@ mod tests {
         let auto = HostRequirements::default();
         let agent = HostRequirements { role: WantedRole::Agent, ..HostRequirements::default() };
         let copied = HostRequirements {
-            shared: vec![Why::new(Rule::MachineIdShared, "node2 has the machine-id of this machine", "")],
+            duplicate_identifiers: vec![Why::new(
+                Rule::MachineIdShared,
+                "node2 has the machine-id of this machine",
+                "",
+            )],
             ..HostRequirements::default()
         };
         let broken = |token_only| HostRequirements {
@@ -393,7 +402,7 @@ mod tests {
         put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "1\n");
         let facts = seen(tree.path());
         let why = Why::new(Rule::HostSysctlNetIpv4IpForward, "it was 0, and was set again", "find who");
-        let with_shared = HostRequirements { shared: vec![why], ..serving };
+        let with_shared = HostRequirements { duplicate_identifiers: vec![why], ..serving };
         let diagnosis = diagnose(&facts, &with_shared, String::new());
         assert_eq!(
             (diagnosis.fit, diagnosis.findings.len()),

@@ -70,7 +70,7 @@ pub struct HostRequirements {
     /// The configured role. With `agent`, the rows that only servers need do not apply.
     pub role: WantedRole,
     /// Whether the machine is configured as a balancer. Rows of k3s do not apply then.
-    pub balances: bool,
+    pub is_balancer: bool,
     /// Whether Muster's k3s runs, so that its ports are in use.
     pub k3s_runs: bool,
     /// Whether the ledger records a cluster, whose networks can no longer change.
@@ -83,7 +83,7 @@ pub struct HostRequirements {
     /// Why no node address could be chosen, and what to do. Set only by `muster doctor`.
     pub no_address: Option<(String, &'static str)>,
     /// A message and advice if another machine wrongly has the floating address. Set only by `muster doctor`.
-    pub foreign: Option<(String, &'static str)>,
+    pub floating_address_conflict: Option<(String, &'static str)>,
     /// Whether fast failover is off only because the cluster predates it.
     pub lacks_fast_failover: bool,
     /// Why this member reserves no memory; for the doctor.
@@ -91,9 +91,9 @@ pub struct HostRequirements {
     /// How long the kubelet delays a shutdown.
     pub shutdown_period: Duration,
     /// Whether Muster reboots this machine when its system asks for that.
-    pub reboots_in_turn: bool,
+    pub manages_reboots: bool,
     /// The size of the k3s data that was moved aside, if it is large. Set only by `muster doctor`.
-    pub aside: Option<String>,
+    pub discarded_data_size: Option<String>,
     /// Where k3s keeps its data; none for the usual place.
     pub data_dir: Option<PathBuf>,
     /// Whether the user is not root, and so cannot read everything.
@@ -112,7 +112,7 @@ pub struct HostRequirements {
     pub limits: Limits,
     pub interface: Option<String>,
     /// The wanted numbers of servers and founders, for the doctor.
-    pub counts: Option<(usize, usize)>,
+    pub servers_and_founders: Option<(usize, usize)>,
     /// The voters of etcd as a running agent reports them, for the doctor; none if unknown.
     pub voters: Option<usize>,
     /// The optional modules that were requested.
@@ -122,13 +122,13 @@ pub struct HostRequirements {
     /// The optional packages that were requested.
     pub packages: BTreeSet<String>,
     /// The ports to open; none while the configuration is unknown.
-    pub opening: Option<OpenPorts>,
+    pub ports_to_open: Option<OpenPorts>,
     /// The addresses of the other machines that are known.
     pub peers: Known<BTreeSet<IpAddr>>,
     /// Whether a firewall is opened, or only reported.
     pub open_firewall: bool,
     /// Identifiers that this machine shares with others, as a running agent reports them; for the doctor.
-    pub shared: Vec<Why>,
+    pub duplicate_identifiers: Vec<Why>,
     /// The error in the configuration, and whether it is only that a token is missing; for the doctor.
     pub misconfigured: Option<(String, bool)>,
 }
@@ -143,7 +143,7 @@ impl HostRequirements {
             RowKind::Module(name, _) => !ON_REQUEST.contains(&name) || self.modules.contains(name),
             RowKind::Package(package) => self.packages.contains(package.word()),
             RowKind::Sysctl(IPV6_FORWARDING, _) => self.ipv6,
-            RowKind::Metadata => !self.balances,
+            RowKind::Metadata => !self.is_balancer,
             _ => true,
         }
     }
@@ -190,7 +190,7 @@ impl HostRequirements {
         Self {
             skip,
             role: settings.role,
-            balances,
+            is_balancer: balances,
             k3s_runs,
             knows_cluster: matches!(&record, Known::Yes(Some(record)) if !record.is_new()),
             peers: record.map(|record| node_networks::list_peers(settings, record.as_ref())),
@@ -206,13 +206,13 @@ impl HostRequirements {
             lacking_files: options.lacking_files(&paths),
             options,
             shutdown_period: shutdown_periods.max().unwrap_or(DEFAULT_SHUTDOWN_GRACE),
-            reboots_in_turn: settings.healing.reboots != Reboots::ByHand,
+            manages_reboots: settings.healing.reboots != Reboots::ByHand,
             limits: settings.host.limits,
             interface: settings.interface.clone(),
             modules,
             ipv6: settings.k3s.cluster_cidr.contains(':') || settings.node_ips.iter().any(IpAddr::is_ipv6),
             packages,
-            opening: Some(OpenPorts::of(settings, balances).with_registry(has_registry && !balances)),
+            ports_to_open: Some(OpenPorts::of(settings, balances).with_registry(has_registry && !balances)),
             open_firewall: settings.host.open_firewall,
             ..Self::default()
         }
@@ -383,7 +383,7 @@ pub fn plan(facts: &HostFacts, wanted: &HostRequirements) -> HostPlan {
         rows: Vec::new(),
         steps: Vec::new(),
         findings: Vec::new(),
-        balances: wanted.balances,
+        balances: wanted.is_balancer,
     };
     for name in wanted.skip.iter().filter(|name| row(name).is_none()) {
         plan.findings.push(HostFinding {
@@ -401,7 +401,7 @@ pub fn plan(facts: &HostFacts, wanted: &HostRequirements) -> HostPlan {
     let applies_here = |row: &&Row| {
         let is_for_balancers_too =
             row.need == RequiredBy::Muster || matches!(row.kind, RowKind::Firewall | RowKind::Package(_));
-        row.applies.to(wanted.role) && wanted.requires(row) && (is_for_balancers_too || !wanted.balances)
+        row.applies.to(wanted.role) && wanted.requires(row) && (is_for_balancers_too || !wanted.is_balancer)
     };
     for row in ROWS.iter().filter(applies_here) {
         let is_skipped = wanted.skip.contains(row.name);

@@ -226,7 +226,7 @@ mod tests {
     fn a_worker_opens_the_ports_of_the_servers_registry() {
         let mut worker = settings(&[("MUSTER_ROLE", "agent")]);
         let ports = |settings: &Settings| {
-            crate::HostRequirements::of(settings, false, true).opening.unwrap().describe()
+            crate::HostRequirements::of(settings, false, true).ports_to_open.unwrap().describe()
         };
         assert!(ports(&worker).starts_with("TCP 7846"));
         worker.k3s.server_config.insert("embedded-registry".into(), true.into());

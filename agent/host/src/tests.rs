@@ -144,7 +144,12 @@ fn greedy(tree: &Path) -> HostRequirements {
     HostRequirements {
         modules: ["wireguard".to_owned(), "ip_vs".to_owned()].into(),
         packages: ["iscsi".to_owned(), "nfs".to_owned()].into(),
-        opening: Some(OpenPorts::new(WantedRole::Auto, "vxlan", 7846, &["10.42.0.0/16", "10.43.0.0/16"])),
+        ports_to_open: Some(OpenPorts::new(
+            WantedRole::Auto,
+            "vxlan",
+            7846,
+            &["10.42.0.0/16", "10.43.0.0/16"],
+        )),
         open_firewall: true,
         peers: Known::Yes([[10, 0, 0, 2].into()].into()),
         ..wanted()
@@ -680,7 +685,7 @@ fn reboots_by_unattended_upgrades_are_reported_next_to_musters() {
     ] {
         let root = crate::testing::copy_of("debian-12.cloud-vm.by-hand");
         crate::testing::put(root.path(), "/etc/apt/apt.conf.d/50unattended-upgrades", &text);
-        let wanted = HostRequirements { reboots_in_turn, ..HostRequirements::default() };
+        let wanted = HostRequirements { manages_reboots: reboots_in_turn, ..HostRequirements::default() };
 
         let findings = plan(&probe_as(&Tree::new(root.path()), Scope::Live), &wanted).findings;
         assert_eq!(findings.iter().any(|one| one.row == "automatic-reboot"), is_reported, "{text}");

@@ -301,7 +301,8 @@ pub fn discount_stale_ready(mut node: NodeInfo, k3s_age_secs: Option<i64>, now_u
     const KUBELET_TIMEOUT_SECS: i64 = 60;
     let started =
         k3s_age_secs.filter(|age| *age < KUBELET_TIMEOUT_SECS).map(|age| clock::utc(now_unix - age));
-    let is_old = node.reported.as_ref().zip(started).is_some_and(|(reported, started)| *reported < started);
+    let is_old =
+        node.reported_at.as_ref().zip(started).is_some_and(|(reported, started)| *reported < started);
     if is_old && node.ready == Known::Yes(NodeReady::Ready) {
         node.ready = Known::unknown("the Ready condition", "it is from before this start of k3s");
     }

@@ -370,7 +370,9 @@ impl Probe {
 /// The servers of a cluster in an external database. No etcd lists them, so their Nodes count.
 async fn list_servers(api: &KubeReader<'_>) -> Known<Vec<ListedMember>> {
     match api.nodes(&format!("{}=true", muster_kube::CONTROL_PLANE)).await {
-        Ok(nodes) => Known::Yes(nodes.iter().filter(|node| !node.deleting).map(server_as_member).collect()),
+        Ok(nodes) => {
+            Known::Yes(nodes.iter().filter(|node| !node.is_being_deleted).map(server_as_member).collect())
+        }
         Err(error) => Known::unknown("the servers of the cluster", error.to_string()),
     }
 }

@@ -63,7 +63,7 @@ impl KubeReader<'_> {
 
     /// Whether a volume is attached to a Node, or one of its pods uses one. True if the pods cannot be read.
     pub async fn may_hold_volumes(&self, node: &NodeInfo) -> bool {
-        if node.volumes {
+        if node.has_attached_volumes {
             return true;
         }
         // The out-of-service taint has already told Kubernetes to free the Node's pods.

@@ -306,14 +306,14 @@ fn summarise(
 
 /// Whether the volume is older than the Node. The API's timestamps compare correctly as text.
 fn predates(volume: &Volume, node: &NodeInfo) -> bool {
-    let times = volume.metadata.creation_timestamp.as_ref().zip(node.created.as_ref());
+    let times = volume.metadata.creation_timestamp.as_ref().zip(node.created_at.as_ref());
     times.is_some_and(|(volume, node)| volume < node)
 }
 
 /// Whether a Node was declared destroyed, or has been silent for longer than a reboot takes.
 fn is_down(node: &NodeInfo) -> bool {
     let long_ago = clock::utc(clock::wall_seconds() - SILENCE_SECONDS);
-    let is_old = node.reported.as_ref().is_some_and(|at| *at < long_ago);
+    let is_old = node.reported_at.as_ref().is_some_and(|at| *at < long_ago);
 
     matches!(node.ready, Known::Yes(NodeReady::Unheard(_))) && (is_old || node.is_out_of_service())
 }
@@ -433,7 +433,7 @@ mod tests {
     fn a_volume_that_names_no_instance_is_lost_if_its_node_has_registered_after_it() {
         let is_in_cluster = |registered: &str, annotations: Value| {
             let node =
-                NodeInfo { name: "node4".into(), created: Some(registered.into()), ..NodeInfo::default() };
+                NodeInfo { name: "node4".into(), created_at: Some(registered.into()), ..NodeInfo::default() };
             let mut local = volume(HOSTNAME, &["node4"]);
             local["metadata"] =
                 json!({ "annotations": annotations, "creationTimestamp": "2026-12-19T21:00:00Z" });
@@ -452,7 +452,7 @@ mod tests {
     fn a_node_is_down_after_a_long_silence_and_not_during_a_reboot() {
         let is_down_after = |seconds: i64, ready: NodeReady| {
             let reported = Some(clock::utc(clock::wall_seconds() - seconds));
-            is_down(&NodeInfo { ready: Known::Yes(ready), reported, ..NodeInfo::default() })
+            is_down(&NodeInfo { ready: Known::Yes(ready), reported_at: reported, ..NodeInfo::default() })
         };
 
         assert!(is_down_after(700, NodeReady::Unheard("".into())));

@@ -132,10 +132,11 @@ impl EventQueue {
         // Events that are less than two minutes apart.
         let without_digits = |event: &Event| event.message.replace(|c: char| c.is_ascii_digit(), "");
         let is_same = |other: &Event| {
-            let is_repeat =
-                event.unix.abs_diff(other.unix) < 120 && without_digits(other) == without_digits(&event);
-            let has_same_message = other.message == event.message || is_repeat;
-            other.node == event.node && other.reason == event.reason && has_same_message
+            if other.node != event.node || other.reason != event.reason {
+                return false;
+            }
+            let is_recent = event.unix.abs_diff(other.unix) < 120;
+            other.message == event.message || is_recent && without_digits(other) == without_digits(&event)
         };
         if self.recent.len() < MAX_EVENTS_PER_HOUR && !self.recent.iter().any(|queued| is_same(&queued.event))
         {

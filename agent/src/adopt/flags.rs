@@ -114,7 +114,7 @@ impl K3sFlags {
         flags.0.insert("node-name".to_owned(), vec![node.name.clone()]);
         // A Node lists an address of each IP family even in a single-stack cluster, so keep one for each pod CIDR.
         let addresses = flags.0.entry("node-ip".to_owned()).or_insert_with(|| node.addresses.clone());
-        addresses.truncate(node.pods.len().max(1));
+        addresses.truncate(node.pod_cidrs.len().max(1));
         let address = addresses.first()?.clone();
         // Add k3s's defaults.
         if node.is_server() {

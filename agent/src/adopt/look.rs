@@ -88,9 +88,9 @@ fn describe_node(node: NodeInfo) -> Machine {
         server: node.is_server(),
         ready: node.ready == Known::Yes(NodeReady::Ready),
         // Empty rather than absent, because the JSON report has a string here.
-        k3s_version: node.version.as_deref().map(brief).unwrap_or_default(),
+        k3s_version: node.kubelet_version.as_deref().map(brief).unwrap_or_default(),
         flags: K3sFlags::of(&node),
-        member: node.etcd_name,
+        member: node.etcd_member_name,
         name: node.name,
     }
 }

@@ -155,13 +155,13 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
                 wanted.missing_reserve =
                     memory_reserve::find_missing(&Paths::of(&settings), settings.host.reserves_memory);
             }
-            wanted.counts = Some((settings.servers, settings.founders));
+            wanted.servers_and_founders = Some((settings.servers, settings.founders));
             wanted.lacks_fast_failover = settings.healing.fast_failover.is_none()
                 && ctx.status().is_ok_and(|status| status.fast_failover == Some(false));
             let address = match node_address(&settings) {
                 Ok(choice) => {
                     let description = choice.to_string();
-                    wanted.foreign = find_foreign_holder(&settings, choice.ip);
+                    wanted.floating_address_conflict = find_foreign_holder(&settings, choice.ip);
                     wanted.interface = Some(choice.interface);
                     description
                 }
@@ -190,9 +190,9 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
         let harmless = errors.problems.iter().all(|problem| lacks_token(problem, wanted.unprivileged));
         (errors.to_string(), harmless)
     });
-    (wanted.shared, wanted.voters) = status::host_warnings(ctx);
+    (wanted.duplicate_identifiers, wanted.voters) = status::host_warnings(ctx);
     let old_data = discarded::sum(&data_dir).ok().filter(muster_core::status::Discarded::is_large);
-    wanted.aside = old_data.map(|data| discarded::describe_totals(data.count, data.bytes));
+    wanted.discarded_data_size = old_data.map(|data| discarded::describe_totals(data.count, data.bytes));
     let mut facts = read_facts(root, &wanted);
     // Find the processes that use the ports of k3s, its local API (6444) and the ingress.
     let ports: Vec<u16> = muster_host::PEER_PORTS.into_iter().chain([6444, 80, 443]).collect();

@@ -97,7 +97,8 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
         }
     };
 
-    let place = MachineSetup { name, network: network(chosen.ip), chosen, peers, init };
+    let place =
+        MachineSetup { name, network: network(chosen.ip), address_choice: chosen, peer_hints: peers, init };
     let (mut real, routes) = assemble(loaded, flags, list, place).await?;
     real.peers.listener.begin(settings.gossip_port, real.node.address, routes);
 
@@ -114,8 +115,8 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
 /// This machine's name and address, with its init system and its network.
 pub(super) struct MachineSetup {
     pub(super) name: String,
-    pub(super) chosen: netif::Choice,
-    pub(super) peers: netif::PeerHints,
+    pub(super) address_choice: netif::Choice,
+    pub(super) peer_hints: netif::PeerHints,
     pub(super) init: Arc<dyn Init>,
     pub(super) network: Arc<dyn Network>,
 }
@@ -125,7 +126,7 @@ pub(super) async fn assemble(
     loaded: &Loaded,
     flags: &Flags,
     list: &DriverList,
-    MachineSetup { name, chosen, peers, init, network }: MachineSetup,
+    MachineSetup { name, address_choice: chosen, peer_hints: peers, init, network }: MachineSetup,
 ) -> Result<(RealWorld, Vec<Route>), Why> {
     let (settings, address) = (&loaded.settings, chosen.ip);
     let ledger = open_ledger(settings)?;

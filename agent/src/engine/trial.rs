@@ -28,7 +28,7 @@ impl RealWorld {
         let untried = self.k3s.last_good.untried();
         let settings_version = self.k3s.last_good.written.version();
         TrialReading {
-            kubelet_release: node.and_then(|node| node.version.clone()),
+            kubelet_release: node.and_then(|node| node.kubelet_version.clone()),
             check,
             untested_settings: untried,
             settings_version,

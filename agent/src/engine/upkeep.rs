@@ -52,14 +52,18 @@ impl RealWorld {
         let surveyor = self.surveyor();
         let members = seen.own_members();
         let questions = SurveyInput {
-            ask: members.iter().filter_map(|member| member.address).collect(),
+            member_addresses: members.iter().filter_map(|member| member.address).collect(),
             names: members.iter().map(|member| member.node.clone()).collect(),
-            ended: list_terminated_names(&seen.peers.peers, &seen.discovery.terminated, &seen.heal.instances)
-                .map(str::to_owned)
-                .collect(),
+            terminated: list_terminated_names(
+                &seen.peers.peers,
+                &seen.discovery.terminated,
+                &seen.heal.instances,
+            )
+            .map(str::to_owned)
+            .collect(),
             misses_machines: seen.peers.peers.values().any(|peer| is_missed(&seen.heal, peer)),
             has_cloud: seen.heal.instances.own.is_some(),
-            forgets_agents: self.settings.healing.forget_agents.is_some(),
+            deletes_dead_agents: self.settings.healing.forget_agents.is_some(),
             pod_networks: self.settings.k3s.cluster_cidr.clone(),
             turn_wanted: wants_turn(seen),
         };

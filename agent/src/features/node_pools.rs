@@ -53,7 +53,7 @@ impl Search {
         let wanted = self.wanted.borrow().clone();
 
         let mut outdated = Vec::new();
-        for node in nodes.iter().filter(|node| !node.deleting) {
+        for node in nodes.iter().filter(|node| !node.is_being_deleted) {
             // A Node that cannot be checked counts as outdated, so that `perform` retries and reports the error.
             if !matches!(api.plan_update(&wanted.for_node(node)).await, Ok(None)) {
                 outdated.push(node.name.clone());

@@ -147,8 +147,8 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
         register: register(&node.disk),
         proposal: proposal(&node.disk),
         ballot_counter: node.counter.into(),
-        heard: (0..8).filter(|n| node.heard & (1 << n) != 0).map(id).collect(),
-        provisional: node.k3s.map_or(Known::Absent, |incarnation| Known::Yes(ca(who, incarnation))),
+        seen_voters: (0..8).filter(|n| node.heard & (1 << n) != 0).map(id).collect(),
+        provisional_ca: node.k3s.map_or(Known::Absent, |incarnation| Known::Yes(ca(who, incarnation))),
     };
     let others: Vec<PeerNode> = view
         .iter()
@@ -159,7 +159,7 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
             // A late node claims that it does not take part.
             eligible: (*n < model.first_late() || model.control == Control::NoDoor) && model.may_found(*n),
             unlisted: !model.may_found(*n),
-            is_over_bound: false,
+            is_over_voter_limit: false,
             era: 1,
             parameters: Parameters::default().hash(),
             register: Some(register(claim)),
@@ -171,18 +171,18 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
     // Every timeout has expired and every pause is over. Less time only removes moves, and not moving is
     // always possible here, so this one setting covers all others.
     let terms = ElectionInputs {
-        founders: model.founders,
+        votes_needed: model.founders,
         servers: model.founders,
         parameters: Parameters::default().hash(),
         fitness: 1,
         zone: String::new(),
         settled_for: Duration::from_secs(1_000_000),
-        settle: Duration::ZERO,
+        settle_period: Duration::ZERO,
         nominee_watched_for: Duration::from_secs(1_000_000),
         nominee_timeout: Duration::from_secs(1),
         may_retry: true,
         permission: if node.struck && model.control != Control::NoDoor { closed() } else { Permission::Open },
-        is_unbounded: false,
+        is_voter_limit_lifted: false,
         restorer: None,
         fresh_cluster: ClusterId::from_digest(&[node.disk.proposal.map_or(0, |(b, _)| b.0); 32]),
     };
@@ -250,7 +250,7 @@ fn controlled(
             let mut judgement = judge(own, others, terms, check);
             judgement.moves.clear();
             let live = others.iter().filter(|other| other.live);
-            if live.clone().count() + 1 >= terms.founders && live.clone().all(|other| own.id < other.id) {
+            if live.clone().count() + 1 >= terms.votes_needed && live.clone().all(|other| own.id < other.id) {
                 let value = Value { founder: node(&own.id), incarnation: 0, origin: 0 };
                 judgement.moves.push(Move::Store(certificate(value)));
             }
@@ -266,7 +266,7 @@ fn controlled(
                 .iter()
                 .all(|other| other.register.as_ref().is_none_or(|register| register.accepted.is_none()));
             let live = others.iter().filter(|other| other.live).count();
-            if live + 1 >= terms.founders && leaderless {
+            if live + 1 >= terms.votes_needed && leaderless {
                 let value = Value { founder: node(&own.id), incarnation: 0, origin: 0 };
                 judgement.moves.push(Move::Store(certificate(value)));
             }

@@ -264,7 +264,7 @@ mod tests {
             &Record::new("lab"),
             select_machine(&status.peers, &node.name).unwrap(),
             node,
-            node.volumes,
+            node.has_attached_volumes,
         )
     }
 
@@ -324,7 +324,7 @@ mod tests {
         assert_eq!(plan(&status, &unheard(4)).unwrap(), Removal::DeleteSilentNode);
         assert!(plan(&status, &node(4, NodeReady::Ready)).unwrap_err().to_string().contains("kubelet"));
         assert!(
-            plan(&status, &NodeInfo { volumes: true, ..unheard(4) })
+            plan(&status, &NodeInfo { has_attached_volumes: true, ..unheard(4) })
                 .unwrap_err()
                 .to_string()
                 .contains("has volumes")

@@ -39,7 +39,7 @@ pub struct SettingsSummary<'a> {
     pub parameters: &'a Parameters,
     pub digests: &'a str,
     /// Whether it is known to have `healing.mode = "off"`.
-    pub only_reports: bool,
+    pub is_healing_off: bool,
 }
 
 /// A setting that new machines cannot bring into a running cluster.
@@ -88,7 +88,7 @@ pub fn list_conflicts(
 }
 
 fn find_healing_conflict(new: SettingsSummary<'_>, server: SettingsSummary<'_>) -> Option<Conflict> {
-    (new.only_reports && !server.only_reports).then(|| Conflict {
+    (new.is_healing_off && !server.is_healing_off).then(|| Conflict {
         key: "healing.mode".to_owned(),
         detail: "healing.mode is off, so new servers would leave without a successor".to_owned(),
         advice: "put it back. Or first run on a server: muster config set healing.mode off".to_owned(),
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     fn compared<'a>(parameters: &'a Parameters, digests: &'a str) -> SettingsSummary<'a> {
-        SettingsSummary { parameters, digests, only_reports: false }
+        SettingsSummary { parameters, digests, is_healing_off: false }
     }
 
     fn find_advice(key: &str, ours: Option<&str>, theirs: Option<&str>) -> Option<String> {
@@ -226,7 +226,7 @@ mod tests {
         let parameters = Parameters::default();
         let on = "aaa".repeat(SECTIONS.len());
         let off = "aaaaaaaaaaaabbbaaaaaaaaa";
-        let new = SettingsSummary { only_reports: true, ..compared(&parameters, off) };
+        let new = SettingsSummary { is_healing_off: true, ..compared(&parameters, off) };
         let count = |new, server| list_conflicts(new, server, &[]).len();
 
         assert_eq!(count(new, compared(&parameters, &on)), 1);

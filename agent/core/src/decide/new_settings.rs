@@ -225,7 +225,7 @@ fn own_compared_settings<'a>(seen: &'a Observed, settings: &Settings) -> Setting
     SettingsSummary {
         parameters: &seen.shared.values,
         digests,
-        only_reports: settings.healing.mode == HealingMode::Off,
+        is_healing_off: settings.healing.mode == HealingMode::Off,
     }
 }
 
@@ -244,7 +244,7 @@ fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
         let digests = claim.restart.revision.as_ref().map_or("", |revision| &revision.digests);
         Some(Server {
             claim,
-            settings: SettingsSummary { parameters, digests, only_reports: claim.only_reports },
+            settings: SettingsSummary { parameters, digests, is_healing_off: claim.only_reports },
         })
     });
     comparable.collect()

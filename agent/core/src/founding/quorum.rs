@@ -52,7 +52,7 @@ pub fn find_chosen_certificate<'a>(registers: &Registers<'a>, quorum: usize) -> 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProposalOptions<'a> {
     /// Too few promises so far, with their count.
-    Promises(usize),
+    TooFewPromises(usize),
     Enough {
         /// Whether a quorum of the promises carries no vote, so that the proposer's own certificate may be
         /// proposed.
@@ -74,7 +74,7 @@ pub fn find_proposal_options<'a>(
     let promised: Vec<&'a Register> =
         registers.values().filter(|register| register.promised.as_ref() == Some(ballot)).copied().collect();
     if promised.len() < quorum {
-        return ProposalOptions::Promises(promised.len());
+        return ProposalOptions::TooFewPromises(promised.len());
     }
     let mut votes: Vec<&'a Accepted> =
         promised.iter().filter_map(|register| register.accepted.as_ref()).collect();
@@ -155,7 +155,7 @@ mod tests {
         let higher = register(Some(ballot(3, 1)), None);
         let mine = register(Some(b.clone()), None);
         with_registers(&[mine.clone(), mine.clone(), higher], |r| {
-            assert_eq!(find_proposal_options(r, &b, 3), ProposalOptions::Promises(2));
+            assert_eq!(find_proposal_options(r, &b, 3), ProposalOptions::TooFewPromises(2));
         });
         with_registers(&[mine.clone(), mine.clone(), mine], |r| {
             assert_eq!(find_proposal_options(r, &b, 3), ProposalOptions::Enough { own: true, adopt: vec![] });

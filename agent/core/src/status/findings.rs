@@ -157,7 +157,7 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
     // If all servers are silent, the status already reports that, and no server is left to replace them.
     let all_servers_silent = status.phase == Phase::Degraded
         && status.why.first().is_some_and(|why| why.has_any_rule(&[Rule::NoServerLive]));
-    let silent_machines = cluster.servers_away.iter().chain(&cluster.agents_away);
+    let silent_machines = cluster.silent_servers.iter().chain(&cluster.silent_agents);
     for (name, seconds) in silent_machines.filter(|machine| cluster.is_rebooting(**machine)) {
         let detail = format!("{name} had asked for a reboot, and does not answer");
         let why = Why::new(Rule::Rebooting, detail, "it should be back soon").about(name);
@@ -169,7 +169,7 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
         found.push(finding(FixedBy::You, None, Why::new(Rule::VolumesHeld, detail, next)));
     }
     let no_quorum = status.why.iter().any(|why| why.rule == Rule::QuorumLost);
-    for (name, seconds) in &cluster.servers_away {
+    for (name, seconds) in &cluster.silent_servers {
         if all_servers_silent || cluster.is_rebooting((*name, *seconds)) {
             continue;
         }
@@ -215,7 +215,7 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
         let why = Why::new(Rule::ServerSilent, format!("{name} does not answer"), next).about(name);
         found.push(finding(fixed_by, *seconds, why));
     }
-    for &(name, seconds) in cluster.agents_away.iter().filter(|agent| !cluster.is_rebooting(**agent)) {
+    for &(name, seconds) in cluster.silent_agents.iter().filter(|agent| !cluster.is_rebooting(**agent)) {
         found.push(if status.has_just_started() {
             describe_unheard_agent(name)
         } else if may_be_reloading(status, seconds) {

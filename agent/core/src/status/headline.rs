@@ -103,7 +103,7 @@ pub fn is_superseded(status: &Status, silent: &StatusPeer) -> bool {
 pub struct ClusterSummary<'a> {
     status: &'a Status,
     /// The number of live servers that are voting etcd members.
-    pub vote: usize,
+    pub voting_servers: usize,
     /// Live servers without a known vote, because their etcd does not answer at the moment.
     voteless: Vec<&'a str>,
     agents: usize,
@@ -111,8 +111,8 @@ pub struct ClusterSummary<'a> {
     balancers: usize,
     pub not_ready: Vec<&'a str>,
     joining: Vec<&'a str>,
-    pub servers_away: Vec<SilentMachine<'a>>,
-    pub agents_away: Vec<SilentMachine<'a>>,
+    pub silent_servers: Vec<SilentMachine<'a>>,
+    pub silent_agents: Vec<SilentMachine<'a>>,
 }
 
 impl<'a> ClusterSummary<'a> {
@@ -122,14 +122,14 @@ impl<'a> ClusterSummary<'a> {
         let votes = status.k3s.voter == Some(true);
         let mut cluster = Self {
             status,
-            vote: usize::from(is_server && votes),
+            voting_servers: usize::from(is_server && votes),
             voteless: Vec::from_iter((is_server && !votes).then_some(own)),
             agents: usize::from(status.node.role == Role::Agent),
             balancers: usize::from(status.node.balances),
             not_ready: Vec::from_iter((status.k3s.ready == Some(false)).then_some(own)),
             joining: Vec::new(),
-            servers_away: Vec::new(),
-            agents_away: Vec::new(),
+            silent_servers: Vec::new(),
+            silent_agents: Vec::new(),
         };
         for peer in status.peers.iter().filter(|peer| !peer.in_other_cluster) {
             let name = peer.name.as_str();
@@ -141,7 +141,7 @@ impl<'a> ClusterSummary<'a> {
             }
             if peer.live {
                 match peer.role {
-                    Role::Server if peer.voter == Some(true) => cluster.vote += 1,
+                    Role::Server if peer.voter == Some(true) => cluster.voting_servers += 1,
                     Role::Server => cluster.voteless.push(name),
                     Role::Agent => cluster.agents += 1,
                     Role::Undecided | Role::Unknown => {}
@@ -154,17 +154,17 @@ impl<'a> ClusterSummary<'a> {
             }
             let is_expected_back = peer.why != Rule::Leaving && !is_superseded(status, peer);
             if is_expected_back && peer.role == Role::Server {
-                cluster.servers_away.push((name, peer.silent_seconds));
+                cluster.silent_servers.push((name, peer.silent_seconds));
             } else if is_expected_back {
-                cluster.agents_away.push((name, peer.silent_seconds));
+                cluster.silent_agents.push((name, peer.silent_seconds));
             }
         }
         // Gossip still knows replaced machines for a while. A server filters them by its list of members. An
         // agent, and a server with an external database, only know how many servers there should be.
         if is_server && status.vitals.datastore.is_none() {
-            cluster.servers_away.retain(|(name, _)| status.k3s.voters.contains_key(*name));
-        } else if cluster.vote >= status.wanted.servers {
-            cluster.servers_away.clear();
+            cluster.silent_servers.retain(|(name, _)| status.k3s.voters.contains_key(*name));
+        } else if cluster.voting_servers >= status.wanted.servers {
+            cluster.silent_servers.clear();
         }
         cluster
     }
@@ -181,15 +181,15 @@ impl<'a> ClusterSummary<'a> {
 
     /// The servers that do not answer, and what will happen to them.
     fn describe_silent_servers(&self) -> Option<String> {
-        let who = describe_silence(&self.servers_away)?;
+        let who = describe_silence(&self.silent_servers)?;
         let wanted = &self.status.wanted;
-        let longest = self.servers_away.iter().filter_map(|(_, seconds)| *seconds).max().unwrap_or(0);
-        let (it, is) = if self.servers_away.len() == 1 { ("it", "is") } else { ("they", "are") };
+        let longest = self.silent_servers.iter().filter_map(|(_, seconds)| *seconds).max().unwrap_or(0);
+        let (it, is) = if self.silent_servers.len() == 1 { ("it", "is") } else { ("they", "are") };
         Some(match wanted.grace_seconds.checked_sub(longest) {
-            _ if matches!(*self.servers_away, [one] if self.is_rebooting(one)) => {
+            _ if matches!(*self.silent_servers, [one] if self.is_rebooting(one)) => {
                 format!("{who}; it had asked for a reboot")
             }
-            _ if self.servers_away.iter().all(|(name, _)| self.runs_without_muster(name)) => {
+            _ if self.silent_servers.iter().all(|(name, _)| self.runs_without_muster(name)) => {
                 format!("Muster on {who}; k3s still runs there")
             }
             _ if !wanted.heals => {
@@ -207,13 +207,13 @@ impl<'a> ClusterSummary<'a> {
 
     /// The normal headline: the numbers of servers and agents, followed by the machines that are not healthy.
     fn describe_counts(&self) -> String {
-        let seen = self.vote + self.voteless.len();
+        let seen = self.voting_servers + self.voteless.len();
         let voters = self.status.k3s.voters.len();
         if self.status.only_watches() && seen < voters {
             return format!("Muster watches {seen} of {voters} servers; invite the others");
         }
-        let wanted = self.status.wanted.servers.max(self.vote);
-        let mut text = format!("Control plane: {} of {wanted} up", self.vote);
+        let wanted = self.status.wanted.servers.max(self.voting_servers);
+        let mut text = format!("Control plane: {} of {wanted} up", self.voting_servers);
         for (count, what) in [(self.agents, "agent"), (self.balancers, "balancer")] {
             if count > 0 {
                 text.push_str(&format!("; {}", counted(count, what)));
@@ -245,15 +245,15 @@ impl<'a> ClusterSummary<'a> {
             [one] => text.push_str(&format!("; {one} is degraded")),
             ref several => text.push_str(&format!("; degraded: {}", listed(several))),
         }
-        if let Some(who) = describe_silence(&self.agents_away) {
+        if let Some(who) = describe_silence(&self.silent_agents) {
             text.push_str(&format!("; {who}"));
         }
-        if self.vote < wanted && !self.voteless.is_empty() {
+        if self.voting_servers < wanted && !self.voteless.is_empty() {
             let (who, is) = (self.voteless.join(", "), if self.voteless.len() == 1 { "is" } else { "are" });
             text.push_str(&format!("; {who} {is} not confirmed to be up"));
         }
         match &*self.joining {
-            [] if self.vote + self.voteless.len() >= wanted => {}
+            [] if self.voting_servers + self.voteless.len() >= wanted => {}
             [] if self.status.has_just_started() => {
                 text.push_str("; Muster has just started here and has not heard from every machine yet");
             }

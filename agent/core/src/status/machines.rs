@@ -14,9 +14,9 @@ impl Status {
             _ if peer.has_left() || peer.why == Rule::Leaving || is_superseded(self, peer) => false,
             // A machine in an autoscaling group's warm pool is stopped on purpose.
             _ if peer.why == Rule::WarmPool => false,
-            // Gossip still knows a server for a while after its replacement. `servers_away` leaves those out.
+            // Gossip still knows a server for a while after its replacement. `silent_servers` leaves those out.
             Phase::Serving | Phase::Degraded if peer.role == Role::Server => {
-                cluster.servers_away.iter().any(|(name, _)| *name == peer.name)
+                cluster.silent_servers.iter().any(|(name, _)| *name == peer.name)
             }
             _ => true,
         };

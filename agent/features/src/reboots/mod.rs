@@ -232,13 +232,9 @@ fn begin_next_turn(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
         let next = "no other machine reboots before it is back. If it never returns: docs/recovery.md#programs-of-a-dead-machine";
         return Advice::wait(Why::new(Rule::Rebooting, format!("{name} has its turn to reboot"), next));
     }
-    // Skip duplicated names, because any worker can claim the name of another machine.
-    let is_unique = |name: &str| {
-        name != seen.node.name && seen.live_members().filter(|claim| claim.name == name).count() == 1
-    };
     let asking = seen.live_members().filter(|claim| claim.restart.reboot && claim.phase == Phase::Serving);
     let mut queue: Vec<(&str, Role)> =
-        asking.filter(|claim| is_unique(&claim.name)).map(|claim| (&*claim.name, claim.role)).collect();
+        asking.filter(|claim| claim.name != seen.node.name).map(|claim| (&*claim.name, claim.role)).collect();
     if asks_for_reboot(seen) {
         queue.push((&*seen.node.name, Role::Server));
     }
@@ -246,6 +242,11 @@ fn begin_next_turn(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
 
     let mut why = Vec::new();
     for (name, _) in queue {
+        // Skip duplicated names, because any worker can claim the name of another machine.
+        let claimants = seen.live_members().filter(|claim| claim.name == name).count();
+        if name != seen.node.name && claimants > 1 {
+            continue;
+        }
         if let Some(skipped) = explain_blocked_drain(seen, name) {
             why.push(skipped);
             continue;

@@ -97,8 +97,8 @@ pub(crate) fn is_poll_message(bytes: &[u8]) -> bool {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PollOrReply {
     /// A poll and its sender.
-    Asked(NodeId, PollRequest),
-    Answered(PollReply),
+    Poll(NodeId, PollRequest),
+    Reply(PollReply),
 }
 
 impl PollRequest {
@@ -121,7 +121,7 @@ pub(crate) fn parse_message(cluster: &str, directory: &NodeId, bytes: &[u8]) -> 
     let value = std::str::from_utf8(value).ok()?;
     if kind == POLL_PREFIX {
         let (owner, text) = signed::verify_signed(cluster, POLL_LABEL, value).ok()?;
-        return Some(PollOrReply::Asked(owner, serde_json::from_str(text).ok()?));
+        return Some(PollOrReply::Poll(owner, serde_json::from_str(text).ok()?));
     }
     if kind != REPLY_PREFIX {
         return None;
@@ -130,7 +130,7 @@ pub(crate) fn parse_message(cluster: &str, directory: &NodeId, bytes: &[u8]) -> 
     if signer != *directory {
         return None;
     }
-    serde_json::from_str(text).ok().map(PollOrReply::Answered)
+    serde_json::from_str(text).ok().map(PollOrReply::Reply)
 }
 
 #[cfg(test)]
@@ -146,14 +146,14 @@ mod tests {
         let good = answer.signed("lab", &directory).unwrap();
         assert_eq!(
             parse_message("lab", directory.node_id(), &good),
-            Some(PollOrReply::Answered(answer.clone()))
+            Some(PollOrReply::Reply(answer.clone()))
         );
         assert_eq!(parse_message("other", directory.node_id(), &good), None, "of another cluster");
         let forged = answer.signed("lab", &worker).unwrap();
         assert_eq!(parse_message("lab", directory.node_id(), &forged), None, "another worker made it");
         let question = PollRequest { n: 7, ..PollRequest::default() }.signed("lab", &worker).unwrap();
         assert!(
-            matches!(parse_message("lab", directory.node_id(), &question), Some(PollOrReply::Asked(who, _)) if who == *worker.node_id())
+            matches!(parse_message("lab", directory.node_id(), &question), Some(PollOrReply::Poll(who, _)) if who == *worker.node_id())
         );
         // A signed poll is not accepted as a reply, whatever its prefix.
         let turned = [REPLY_PREFIX, &question[8..]].concat();

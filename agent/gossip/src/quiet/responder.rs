@@ -56,8 +56,8 @@ impl GossipState {
     ) -> Option<PollReply> {
         let (from, bytes, key_scope) = poll_message;
         match parse_message(&self.cluster, &self.directory.as_ref()?.id, bytes)? {
-            PollOrReply::Answered(reply) => Some(reply),
-            PollOrReply::Asked(owner, poll) => {
+            PollOrReply::Reply(reply) => Some(reply),
+            PollOrReply::Poll(owner, poll) => {
                 if let Some(bytes) = self.build_reply((&owner, *from, *key_scope), &poll, gossips) {
                     // A lost reply is requested again.
                     let _ = self.transport.write(*from, &bytes, *key_scope).await;

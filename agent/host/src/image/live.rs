@@ -12,7 +12,7 @@ pub struct RunningProcess {
     /// Its name, as the kernel keeps it: at most 15 bytes.
     pub name: String,
     /// Whether its root directory is the image's root.
-    pub within: bool,
+    pub runs_from_image: bool,
 }
 
 /// Lists all visible processes. `root` is the device and inode of the image's root.
@@ -31,7 +31,7 @@ pub fn list_processes(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<Runn
         let Ok(Some(name)) = fs::read_text(&entry.path().join("comm")) else { continue };
         let within =
             std::fs::metadata(entry.path().join("root/.")).is_ok_and(|at| (at.dev(), at.ino()) == root);
-        all.push(RunningProcess { pid, name: name.trim_end().to_owned(), within });
+        all.push(RunningProcess { pid, name: name.trim_end().to_owned(), runs_from_image: within });
     }
     all.sort_by_key(|runner| runner.pid);
     Ok(all)
@@ -45,7 +45,7 @@ pub fn refusal(
     runners: &[RunningProcess],
 ) -> Option<String> {
     let in_image: Vec<&RunningProcess> =
-        runners.iter().filter(|runner| runner.within && runner.pid != own_pid).collect();
+        runners.iter().filter(|runner| runner.runs_from_image && runner.pid != own_pid).collect();
     if !is_running_root {
         let runner = in_image.first()?;
         return Some(format!(
@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn a_node_is_never_sealed_and_this_machine_only_when_it_is_named() {
-        let runner = |pid, name: &str, within| RunningProcess { pid, name: name.into(), within };
+        let runner =
+            |pid, name: &str, within| RunningProcess { pid, name: name.into(), runs_from_image: within };
         let quiet = [runner(1, "systemd", true), runner(9, "muster", true), runner(50, "k3s-server", false)];
         for (what, live, this_machine, runners, words) in [
             ("an image nobody runs from", false, false, vec![runner(1, "systemd", false)], None),
@@ -117,7 +118,7 @@ mod tests {
     fn this_process_runs_from_this_root() {
         let at = std::fs::metadata("/").unwrap();
         let all = list_processes(Path::new("/proc"), (at.dev(), at.ino())).unwrap();
-        assert!(all.iter().any(|runner| runner.pid == std::process::id() && runner.within));
+        assert!(all.iter().any(|runner| runner.pid == std::process::id() && runner.runs_from_image));
         assert!(list_processes(Path::new("/no/such/proc"), (0, 0)).is_err());
     }
 }

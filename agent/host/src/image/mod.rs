@@ -149,8 +149,11 @@ impl OpenImage {
     }
 
     fn survey(&self) -> Scan {
-        let wanted =
-            ScanOptions { keep: &self.keep, secret: self.secret.as_deref(), live: self.is_running_root };
+        let wanted = ScanOptions {
+            keep: &self.keep,
+            secret: self.secret.as_deref(),
+            is_running_root: self.is_running_root,
+        };
         scan_image(&self.tree, &self.mounts, &wanted)
     }
 

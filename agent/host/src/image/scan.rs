@@ -71,7 +71,7 @@ pub struct ScanOptions<'a> {
     pub secret: Option<&'a [u8]>,
     /// Whether the tree is the running machine's root. Files under a volatile mount (such as a tmpfs) then cannot be
     /// seen, which is not an error.
-    pub live: bool,
+    pub is_running_root: bool,
 }
 
 pub fn scan_image(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanOptions) -> Scan {
@@ -161,7 +161,7 @@ impl Scanner<'_> {
         if !self.mounts.hides(path) {
             return false;
         }
-        if !self.wanted.live {
+        if !self.wanted.is_running_root {
             let cause = "a temporary file system is mounted over it; unmount it and verify again".to_owned();
             self.add_uninspected(path, cause);
         }

@@ -45,11 +45,11 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostRequirements) 
         Check::OddServers => measured::judge_server_count(wanted),
         Check::OtherK3s => other_k3s(live?, wanted),
         Check::NodeAddress => live.and(wanted.no_address.as_ref()).map(to_finding),
-        Check::FloatingAddress => live.and(wanted.foreign.as_ref()).map(to_finding),
+        Check::FloatingAddress => live.and(wanted.floating_address_conflict.as_ref()).map(to_finding),
         Check::MemoryReserve => live.and(wanted.missing_reserve).map(machine::report_missing_reserve),
         Check::AutomaticReboot => machine::judge_automatic_reboot(facts, wanted),
         Check::SudoPath => machine::judge_sudo_path(facts),
-        Check::Discarded => live.and(wanted.aside.as_ref()).map(|aside| {
+        Check::Discarded => live.and(wanted.discarded_data_size.as_ref()).map(|aside| {
             RowResult::missing(
                 format!("data that was moved aside takes {aside}"),
                 "muster discarded lists it; muster discarded --remove --yes removes all but the newest",
@@ -114,7 +114,7 @@ Check::RouterAdvertisements => advertisements(live?),
 /// For an identifier that must be unique: a duplicate that the running Muster has seen on a peer overrides the
 /// local result.
 fn unless_duplicate(judged: Option<RowResult>, rule: Rule, wanted: &HostRequirements) -> Option<RowResult> {
-    match wanted.shared.iter().find(|why| why.rule == rule) {
+    match wanted.duplicate_identifiers.iter().find(|why| why.rule == rule) {
         Some(why) => Some(RowResult::missing(why.detail.clone(), why.next.clone())),
         None => judged,
     }

@@ -18,12 +18,12 @@ pub(super) fn judge(facts: &HostFacts, wanted: &HostRequirements) -> Option<RowR
         try_fact!(files.enabled_units).is_some_and(|enabled| enabled.contains("firewalld.service"));
     let has_ufw = try_fact!(files.ufw).is_some();
     // The nodes' addresses are unknown in an OS image, so the ports that only nodes may reach are opened at boot.
-    let live = if wanted.opening.is_some() { facts.live.as_ref() } else { None };
+    let live = if wanted.ports_to_open.is_some() { facts.live.as_ref() } else { None };
     let nodes = match live.map(|live| node_networks::list(live, wanted)).transpose() {
         Ok(nodes) => nodes.unwrap_or_default(),
         Err(unread) => return Some(RowResult::unknown(&unread)),
     };
-    let opening = wanted.opening.clone().map(|opening| OpenPorts { nodes, ..opening });
+    let opening = wanted.ports_to_open.clone().map(|opening| OpenPorts { nodes, ..opening });
     let opening = opening.as_ref();
     let mut parts = Vec::new();
     if wanted.open_firewall
@@ -122,7 +122,7 @@ mod tests {
     fn wanted(open_firewall: bool) -> HostRequirements {
         let opening = OpenPorts::new(WantedRole::Auto, "vxlan", 7846, &["10.42.0.0/16", "10.43.0.0/16"]);
         HostRequirements {
-            opening: Some(opening),
+            ports_to_open: Some(opening),
             open_firewall,
             peers: Known::Yes([[10, 0, 0, 2].into()].into()),
             ..HostRequirements::default()

@@ -57,7 +57,7 @@ pub(super) fn plan_logind(facts: &HostFacts, period: Duration) -> Option<RowResu
 }
 
 pub(super) fn judge_automatic_reboot(facts: &HostFacts, wanted: &HostRequirements) -> Option<RowResult> {
-    if !wanted.reboots_in_turn {
+    if !wanted.manages_reboots {
         return None;
     }
     let path = try_fact!(facts.files.automatic_reboot)?;

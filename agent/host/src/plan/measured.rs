@@ -42,7 +42,7 @@ pub(super) fn judge_server_count(wanted: &HostRequirements) -> Option<RowResult>
             )
         });
     }
-    let (servers, founders) = wanted.counts?;
+    let (servers, founders) = wanted.servers_and_founders?;
     Some(RowResult::ok(format!(
         "{servers} wanted, of which {} may fail; {founders} {} to create the cluster",
         servers.saturating_sub(1) / 2,
@@ -288,8 +288,12 @@ mod tests {
     #[test]
     fn an_even_number_of_voters_is_told_whatever_was_configured() {
         let judged = |counts, voters| {
-            judge_server_count(&HostRequirements { counts, voters, ..HostRequirements::default() })
-                .map(|judged| (judged.verdict, judged.detail))
+            judge_server_count(&HostRequirements {
+                servers_and_founders: counts,
+                voters,
+                ..HostRequirements::default()
+            })
+            .map(|judged| (judged.verdict, judged.detail))
         };
         let counts = Some((3, 3));
         let message = "3 wanted, of which 1 may fail; 3 machines are needed to create the cluster".to_owned();

@@ -202,7 +202,7 @@ async fn a_serving_server_is_seen_whole() {
     let node = live.node.yes().unwrap();
     assert_eq!(node.roles, ["control-plane", "etcd"]);
     assert_eq!((node.uid.as_str(), node.addresses[0].as_str()), ("u-1", "10.77.0.1"));
-    assert_eq!(node.etcd_name.as_deref(), Some("node1-0badcafe"));
+    assert_eq!(node.etcd_member_name.as_deref(), Some("node1-0badcafe"));
     assert_eq!(facts.binary.yes().unwrap().version, Known::Yes("v1.33.1+k3s1".into()));
     assert_eq!(facts.config.yes().unwrap().server.as_deref(), Some("https://10.77.0.2:6443"));
     assert_eq!(facts.token.yes().unwrap().form, muster_core::k3s::token::TokenForm::Short);

@@ -174,7 +174,7 @@ impl KubeApi<'_> {
 /// Whether a Node names another Node's etcd member, which k3s would remove if this Node were deleted. Removing the
 /// annotation is safe, because a server writes its own again.
 fn names_other_member(node: &NodeInfo) -> bool {
-    let Some(member) = &node.etcd_name else { return false };
+    let Some(member) = &node.etcd_member_name else { return false };
     // k3s names a member `NODE-SUFFIX`.
     member.rsplit_once('-').is_none_or(|(host, _)| host != node.name)
 }

@@ -78,7 +78,7 @@ fn describe(phase: Phase, ready: Option<bool>, why: &str) -> (MachineState, Stri
 fn machines<'a>(status: &'a Status, own: &'a StatusPeer) -> Vec<MachineRow<'a>> {
     let cluster = ClusterSummary::of(status);
     // The silent machines that still belong to the cluster.
-    let away = cluster.servers_away.iter().chain(&cluster.agents_away);
+    let away = cluster.silent_servers.iter().chain(&cluster.silent_agents);
     let away: BTreeSet<&str> = away.map(|(name, _)| *name).collect();
     let live = live_names(status);
     let is_shown = |peer: &StatusPeer| {

@@ -204,7 +204,7 @@ async fn poll(
                 .iter()
                 .filter(has_answered)
                 .filter_map(|node| node.annotations.get(key_file::ANNOTATION));
-            let leaving = nodes.iter().filter(|node| node.deleting).flat_map(|node| &node.addresses);
+            let leaving = nodes.iter().filter(|node| node.is_being_deleted).flat_map(|node| &node.addresses);
             facts.leaving_servers = leaving.flat_map(|address| address.parse()).collect();
             facts.other_servers_keys = Known::Yes(key_states.cloned().map(KeyState).collect());
         } else {

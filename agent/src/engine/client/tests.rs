@@ -85,7 +85,7 @@ fn a_node_is_read_with_the_cause_of_its_state_and_only_the_annotations_that_must
 
     let node = machine.call_api(async |api| api.node("node2").await).yes().cloned().unwrap();
     assert_eq!(node.ready, Known::Yes(NodeReady::NotReady));
-    assert_eq!(node.not_ready.as_deref(), Some("no network"));
+    assert_eq!(node.not_ready_message.as_deref(), Some("no network"));
     assert_eq!(node.addresses, ["10.0.0.2"]);
     assert_eq!(Vec::from_iter(node.annotations.keys()), needed);
 }

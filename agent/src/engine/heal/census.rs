@@ -27,7 +27,7 @@ pub(super) async fn take_census(
 ) -> Census {
     let deadline = clock::now() + POD_CHECK_BUDGET;
     let mut silent = Vec::new();
-    for node in nodes.iter().filter(|node| node_seen(node).is_kubelet_silent() && !node.deleting) {
+    for node in nodes.iter().filter(|node| node_seen(node).is_kubelet_silent() && !node.is_being_deleted) {
         let reads_pods = deletes_dead_agents && clock::now() < deadline;
         silent.push(if reads_pods { inspect_node(api, node).await } else { node_seen(node) });
     }
@@ -36,7 +36,7 @@ pub(super) async fn take_census(
         taken,
         names: nodes.iter().map(|node| node.name.clone()).collect(),
         silent,
-        pod_ranges: nodes.iter().find_map(|node| count_node_capacity(pod_networks, &node.pods)),
+        pod_ranges: nodes.iter().find_map(|node| count_node_capacity(pod_networks, &node.pod_cidrs)),
     }
 }
 
@@ -93,11 +93,11 @@ pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
         order: node.labels.get(ORDER).and_then(|word| Order::read(word)),
         cordoned: node.labels.contains_key(CORDONED),
         server: node.roles.iter().any(|role| role == "etcd"),
-        deleting: node.deleting,
+        deleting: node.is_being_deleted,
         addresses: node.addresses.iter().filter_map(|address| address.parse().ok()).collect(),
         keys: node.annotations.get(key_file::ANNOTATION).cloned().map(KeyState),
         held: Held {
-            volumes: node.volumes || !node.is_out_of_service(),
+            volumes: node.has_attached_volumes || !node.is_out_of_service(),
             destroyed: node.labels.contains_key(DESTROYED),
             freed: node.is_out_of_service(),
         },
@@ -118,7 +118,7 @@ mod tests {
         {
             let taints =
                 Vec::from_iter(is_out_of_service.then(|| Taint::new(OUT_OF_SERVICE, None, "NoExecute")));
-            let node = NodeInfo { volumes: is_attached, taints, ..NodeInfo::default() };
+            let node = NodeInfo { has_attached_volumes: is_attached, taints, ..NodeInfo::default() };
             assert_eq!(node_seen(&node).held.volumes, may_hold, "{node:?}");
         }
     }

@@ -82,7 +82,7 @@ impl RealWorld {
         let node = try_yes!(api.node(name).await);
         Known::Yes(NodeSeen {
             // A Node with an etcd member is a server, even before k3s has labelled it.
-            server: node.etcd_name.is_some() || node.is_server(),
+            server: node.etcd_member_name.is_some() || node.is_server(),
             ..inspect_node(&api, &node).await
         })
     }

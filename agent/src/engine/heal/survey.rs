@@ -79,13 +79,13 @@ struct Findings {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SurveyInput {
-    pub(crate) ask: BTreeSet<IpAddr>,
+    pub(crate) member_addresses: BTreeSet<IpAddr>,
     pub(crate) names: BTreeSet<String>,
     /// Names of machines that their cloud has terminated.
-    pub(crate) ended: BTreeSet<String>,
+    pub(crate) terminated: BTreeSet<String>,
     /// Whether a silent machine may have lost its Node.
     pub(crate) misses_machines: bool,
-    pub(crate) forgets_agents: bool,
+    pub(crate) deletes_dead_agents: bool,
     /// Whether a cloud can confirm that a machine is terminated.
     pub(crate) has_cloud: bool,
     pub(crate) pod_networks: String,
@@ -243,9 +243,11 @@ impl Sensor for SurveyTask {
         let (surveyor, began) = (&self.surveyor, clock::now());
         let questions = self.questions.borrow().clone();
         let mut names = questions.names.clone();
-        // Fetch only terminated machines that still have a Node, because the others stay in `ended` for a day.
+        // Fetch only terminated machines that still have a Node, because the others stay in `terminated` for a day.
         if let Some(census) = output.peek(|last| last.found.census.clone()) {
-            names.extend(questions.ended.intersection(&census.names).take(MAX_TERMINATED_PER_ROUND).cloned());
+            names.extend(
+                questions.terminated.intersection(&census.names).take(MAX_TERMINATED_PER_ROUND).cloned(),
+            );
         }
         let watches_kubelets = questions.has_cloud && output.peek(|last| is_held(&last.found.lease));
         let mut overdue = BTreeSet::new();
@@ -261,7 +263,7 @@ impl Sensor for SurveyTask {
         let (lease, nodes, reach) = tokio::join!(
             surveyor.renew_lease(output, &mut self.lease),
             read_nodes,
-            surveyor.reach_all(&questions.ask)
+            surveyor.reach_all(&questions.member_addresses)
         );
         let turn = if questions.turn_wanted {
             surveyor.lease(lease::TURN_LEASE, &mut self.turn).await
@@ -506,7 +508,7 @@ impl Surveyor {
     /// Takes the census, if that is due. The list is long in a large cluster.
     async fn list_all_nodes(&self, output: &Output<Findings>, questions: &SurveyInput) {
         let now = clock::now();
-        let is_needed = questions.misses_machines || questions.forgets_agents;
+        let is_needed = questions.misses_machines || questions.deletes_dead_agents;
         let interval = if is_needed { CENSUS_INTERVAL } else { IDLE_CENSUS_INTERVAL };
         let is_due =
             |last: &Findings| last.found.census.as_ref().is_none_or(|census| now >= census.taken + interval);
@@ -520,7 +522,8 @@ impl Surveyor {
             Err(error) => return tracing::debug!(error = %chain(&error), "the Nodes were not listed"),
         };
 
-        let census = take_census(&api, &nodes, questions.forgets_agents, &questions.pod_networks, now).await;
+        let census =
+            take_census(&api, &nodes, questions.deletes_dead_agents, &questions.pod_networks, now).await;
         output.amend(|last| last.found.census = Some(Arc::new(census)));
         self.wake.notify_one();
     }

@@ -87,7 +87,7 @@ impl PortSensor {
         Self {
             state_dir: settings.state_dir.clone(),
             has_etcd: settings.k3s.datastore.is_none(),
-            to_open: wanted.opening.as_ref().map(OpenPorts::describe).unwrap_or_default(),
+            to_open: wanted.ports_to_open.as_ref().map(OpenPorts::describe).unwrap_or_default(),
             view,
             ports: PeerPorts::default(),
         }

@@ -350,7 +350,7 @@ impl K3s {
         let runs = match is_same_binary {
             Some(true) => installed.clone(),
             _ => release_at_start()
-                .or_else(|| Some(Release::strip_suffixes(node?.version.as_deref()?).to_owned())),
+                .or_else(|| Some(Release::strip_suffixes(node?.kubelet_version.as_deref()?).to_owned())),
         };
         let differs = |next: &String| runs.as_deref().and_then(Release::parse) != Release::parse(next);
         let installed_next = installed.filter(|next| runs.is_some() && differs(next));

@@ -47,7 +47,7 @@ impl K3s {
             let is_serving_server = record.served && record.is_member_server() && is_ready;
             let node = facts.endpoints.yes().and_then(|live| live.node.yes());
             if is_serving_server && let Some(node) = node {
-                has_changed |= permanent.record_keys(&self.paths, &node.pods);
+                has_changed |= permanent.record_keys(&self.paths, &node.pod_cidrs);
             }
             let is_ready_member = matches!(record.data, Data::Member { .. }) && is_ready;
             if is_ready_member && let Some(role) = facts.running_role().yes() {

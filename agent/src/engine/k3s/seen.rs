@@ -39,7 +39,7 @@ impl K3s {
             seen.server_data = facts.left_by_a_server();
         }
         let node = facts.endpoints.yes().and_then(|live| live.node.yes());
-        seen.not_ready = node.and_then(|node| node.not_ready.clone());
+        seen.not_ready = node.and_then(|node| node.not_ready_message.clone());
         seen.faults.splice(0..0, node.and_then(|node| plugin_missing(&self.settings.flannel_backend, node)));
         let refused = find_gate_refusal(facts, record, &self.paths).map(K3sFault::Gated);
         seen.faults.splice(0..0, refused);
@@ -66,7 +66,7 @@ impl K3s {
 /// The fault of a Node that is not Ready because flannel is off and no other CNI plugin is installed.
 fn plugin_missing(backend: &str, node: &NodeInfo) -> Option<K3sFault> {
     let lacks_plugin =
-        node.not_ready.as_ref().is_some_and(|reason| reason.contains("cni plugin not initialized"));
+        node.not_ready_message.as_ref().is_some_and(|reason| reason.contains("cni plugin not initialized"));
     (backend == "none" && lacks_plugin).then_some(K3sFault::NoNetworkPlugin)
 }
 
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn who_brings_a_network_plug_in_is_told_when_to_install_it() {
         let waits = NodeInfo {
-            not_ready: Some("network not ready: cni plugin not initialized".into()),
+            not_ready_message: Some("network not ready: cni plugin not initialized".into()),
             ..node("10.0.0.3")
         };
         let why = plugin_missing("none", &waits).unwrap().why();

@@ -64,8 +64,8 @@ pub(in crate::engine) fn place_of(name: &str, address: IpAddr) -> MachineSetup {
     };
     MachineSetup {
         name: name.to_owned(),
-        chosen,
-        peers: PeerHints::default(),
+        address_choice: chosen,
+        peer_hints: PeerHints::default(),
         init: Arc::new(Systemd),
         network: Arc::new(MemoryNetwork::default()),
     }

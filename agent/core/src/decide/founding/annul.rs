@@ -129,8 +129,11 @@ fn find_objectors(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<St
         }
         let is_destroyed = destroyed.contains(&other.name) || destroyed.contains(other.id.short());
         let may_hold_data = (other.holds_data || other.may_join) && excused_founder != Some(&other.id);
+        if is_destroyed || !may_hold_data {
+            continue;
+        }
         let was_reimaged = !has_moved(other, record) && is_replaced(other, me, others);
-        if may_hold_data && !is_destroyed && !was_reimaged {
+        if !was_reimaged {
             objectors.silent.insert(other.name.clone());
         }
     }

@@ -36,8 +36,9 @@ pub fn judge(
     // counted only by machines that share them.
     let mut comparable = registers.clone();
     comparable.retain(|_, register| has_compatible_vote(register, own, terms));
-    if let Some(certificate) = quorum::find_chosen_certificate(&comparable, terms.founders) {
-        let detail = format!("{} approved {}", counted(terms.founders, "machine"), certificate.founder_name);
+    if let Some(certificate) = quorum::find_chosen_certificate(&comparable, terms.votes_needed) {
+        let detail =
+            format!("{} approved {}", counted(terms.votes_needed, "machine"), certificate.founder_name);
         let step = Move::Store(Arc::clone(certificate));
         return Judgement::go(
             Phase::Electing,
@@ -79,7 +80,7 @@ fn take_part(
     let eligible = others
         .iter()
         .filter(same_era)
-        .filter(|other| other.eligible || other.is_over_bound)
+        .filter(|other| other.eligible || other.is_over_voter_limit)
         .map(|other| &other.id);
     let participants = registers.iter().flat_map(|(owner, register)| {
         let promised = register.promised.iter().flat_map(|promised| [*owner, &promised.node]);
@@ -91,10 +92,10 @@ fn take_part(
         |other: &PeerNode| other.register.iter().any(|register| has_compatible_vote(register, own, terms));
     let voteless: BTreeSet<&NodeId> =
         others.iter().filter(|other| other.unlisted && !voted(other)).map(|other| &other.id).collect();
-    let is_new_voter = |id: &&NodeId| !own.heard.contains(*id) && !voteless.contains(*id);
+    let is_new_voter = |id: &&NodeId| !own.seen_voters.contains(*id) && !voteless.contains(*id);
     let new_voters: BTreeSet<NodeId> = heard.filter(is_new_voter).cloned().collect();
     if !new_voters.is_empty() {
-        let voter_count = new_voters.len() + own.heard.len();
+        let voter_count = new_voters.len() + own.seen_voters.len();
         let detail = format!("{} can choose who creates the cluster", counted(voter_count, "machine"));
         return Judgement::go(
             Phase::Seeking,
@@ -104,15 +105,15 @@ fn take_part(
             "Muster saves their names, and continues",
         );
     }
-    let max_voters = quorum::voter_limit_for(terms.founders);
-    if own.heard.len() > max_voters && !terms.is_unbounded {
+    let max_voters = quorum::voter_limit_for(terms.votes_needed);
+    if own.seen_voters.len() > max_voters && !terms.is_voter_limit_lifted {
         return Judgement::wait(
             Phase::Parked,
             Rule::TooManyFounders,
             format!(
                 "{} machines could create the cluster, and founders = {} is safe for at most {max_voters}",
-                own.heard.len(),
-                terms.founders
+                own.seen_voters.len(),
+                terms.votes_needed
             ),
             "set founders to more than half of all machines, on every machine, or give machines role = \"agent\"",
         );
@@ -188,7 +189,7 @@ fn vote(
     }
     // The founder votes last: its own vote for a cluster that no peer can reach would bind every later
     // ballot to it.
-    if certificate.founder == own.id && count_votes(registers, ballot) + 1 < terms.founders {
+    if certificate.founder == own.id && count_votes(registers, ballot) + 1 < terms.votes_needed {
         return None;
     }
     let address = certificate.founder_address;
@@ -265,7 +266,7 @@ fn advance_own_ballot(
     terms: &ElectionInputs,
     check: &dyn LiveCheck,
 ) -> Judgement {
-    let (ballot, founders) = (&proposal.ballot, terms.founders);
+    let (ballot, founders) = (&proposal.ballot, terms.votes_needed);
     // Only a live voter's promise blocks the ballot. The register of a machine that is gone is not needed.
     let overtaken = voters
         .iter()
@@ -285,7 +286,7 @@ fn advance_own_ballot(
         return Judgement::wait(Phase::Founding, Rule::WaitingForVotes, detail, next);
     }
     match quorum::find_proposal_options(registers, ballot, founders) {
-        ProposalOptions::Promises(count) => Judgement::wait(
+        ProposalOptions::TooFewPromises(count) => Judgement::wait(
             Phase::Electing,
             if voters.len() + 1 < founders { Rule::WaitingForFounders } else { Rule::WaitingForPromises },
             format!("{count} of {founders} machines have agreed to this turn (attempt {})", ballot.counter),
@@ -300,20 +301,20 @@ fn advance_own_ballot(
 /// Why this node does not nominate itself now: too few machines, or another one's turn.
 fn waits_for_others(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionInputs) -> Option<Judgement> {
     let live_count = voters.len() + 1;
-    if live_count < terms.founders {
+    if live_count < terms.votes_needed {
         return Some(Judgement::wait(
             Phase::Seeking,
             Rule::WaitingForFounders,
-            format!("{live_count} of {} machines that create the cluster are up", terms.founders),
+            format!("{live_count} of {} machines that create the cluster are up", terms.votes_needed),
             "continues when they are up together. Machines with role = \"agent\" or with other settings do \
              not count",
         ));
     }
-    if terms.settled_for < terms.settle {
+    if terms.settled_for < terms.settle_period {
         let detail = format!(
             "{} seen; their number must be stable for {} ms",
             counted(live_count, "node"),
-            terms.settle.as_millis()
+            terms.settle_period.as_millis()
         );
         let next = "then the best machine begins to create the cluster";
         return Some(Judgement::wait(Phase::Seeking, Rule::ViewSettling, detail, next));
@@ -359,7 +360,7 @@ fn waits_for_others(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionInput
             terms.nominee_timeout.saturating_mul(u32::try_from(ahead.count()).unwrap_or(u32::MAX));
         let waited = match nominee {
             Some(_) => terms.nominee_watched_for.saturating_sub(terms.nominee_timeout),
-            None => terms.settled_for.saturating_sub(terms.settle),
+            None => terms.settled_for.saturating_sub(terms.settle_period),
         };
         if waited < own_delay {
             let detail = format!("it is the turn of {} among {live_count}", best.name);
@@ -457,7 +458,7 @@ fn choose_proposal(
 }
 
 fn explain_silent_founder(own: &LocalNode, approved: &Certificate) -> (String, &'static str) {
-    if approved.founder == own.id && own.provisional.is_absent() {
+    if approved.founder == own.id && own.provisional_ca.is_absent() {
         let detail = "this machine's cluster was approved, and its data is gone from here";
         return (detail.to_owned(), "if no other machine has joined it: muster founding annul");
     }
@@ -471,7 +472,7 @@ fn explain_silent_founder(own: &LocalNode, approved: &Certificate) -> (String, &
 
 /// Starts this machine's provisional cluster, and proposes it when it is up.
 fn propose_own_cluster(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionInputs) -> Judgement {
-    match &own.provisional {
+    match &own.provisional_ca {
         Known::Yes(ca_hash) => {
             let certificate = Certificate {
                 cluster_id: terms.fresh_cluster.clone(),
@@ -493,8 +494,10 @@ fn propose_own_cluster(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionIn
             )
         }
         Known::Absent => {
-            let detail =
-                format!("{} agreed that this one creates the cluster", counted(terms.founders, "machine"));
+            let detail = format!(
+                "{} agreed that this one creates the cluster",
+                counted(terms.votes_needed, "machine")
+            );
             let step = Move::StartProvisional;
             Judgement::go(
                 Phase::Founding,

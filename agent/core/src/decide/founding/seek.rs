@@ -142,7 +142,7 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
             }
             Move::Store(certificate) => return store_certificate(seen, certificate),
             Move::RecordVoters(new) => {
-                next.heard = own.heard.iter().cloned().chain(new).collect();
+                next.heard = own.seen_voters.iter().cloned().chain(new).collect();
                 let listed = !settings.listed_founders.is_empty();
                 next.heard_under = listed.then(|| seen.shared.hash.clone());
             }
@@ -223,8 +223,8 @@ fn describe_own_node(seen: &Observed, settings: &Settings) -> LocalNode {
         register: record.register.clone(),
         proposal: record.proposal.clone(),
         ballot_counter: record.ballot_counter,
-        heard: founders::counted_voters(seen, settings),
-        provisional,
+        seen_voters: founders::counted_voters(seen, settings),
+        provisional_ca: provisional,
     }
 }
 
@@ -299,7 +299,7 @@ fn describe_peer(peer: &crate::gossip::Peer, settings: &Settings) -> PeerNode {
         live: peer.live,
         eligible: claim.eligible && !claim.permission.closed && votes,
         unlisted: !votes,
-        is_over_bound: peer.live && claim.why == Rule::TooManyFounders,
+        is_over_voter_limit: peer.live && claim.why == Rule::TooManyFounders,
         era: claim.era,
         parameters: claim.parameters.clone(),
         register: claim.register.clone(),
@@ -313,18 +313,18 @@ fn collect_inputs(seen: &Observed, settings: &Settings) -> ElectionInputs {
     let is_restore = restore::find_backup_to_restore(seen, settings).is_some();
 
     ElectionInputs {
-        founders: if seen.record.restores_alone() { 1 } else { settings.founders },
+        votes_needed: if seen.record.restores_alone() { 1 } else { settings.founders },
         servers: settings.servers,
         parameters: seen.shared.hash.clone(),
         fitness: seen.node.fitness,
         zone: seen.zone(settings).to_owned(),
         settled_for: seen.age(seen.watch.peers_stable_since),
-        settle: Duration::from_millis(settings.timing.settle_ms),
+        settle_period: Duration::from_millis(settings.timing.settle_ms),
         nominee_watched_for: seen.age(seen.watch.nominee_since),
         nominee_timeout: choose_nominee_timeout(seen, settings),
         may_retry: seen.now >= seen.watch.retry_at,
         permission: permission(seen, settings),
-        is_unbounded: is_restore && restore::has_exclusive_marker(seen, settings),
+        is_voter_limit_lifted: is_restore && restore::has_exclusive_marker(seen, settings),
         restorer: if is_restore { restore::find_sealed_restorer(seen) } else { None },
         fresh_cluster: seen.fresh_cluster_id.clone(),
     }

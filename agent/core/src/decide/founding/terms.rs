@@ -25,9 +25,9 @@ pub struct LocalNode {
     /// Highest ballot counter it ever used.
     pub ballot_counter: u64,
     /// All server-eligible identities seen in this era, including its own, as stored on disk.
-    pub heard: BTreeSet<NodeId>,
+    pub seen_voters: BTreeSet<NodeId>,
     /// The CA of the provisional cluster that runs here, once its etcd is healthy: the proof that it works.
-    pub provisional: Known<CaHash>,
+    pub provisional_ca: Known<CaHash>,
 }
 
 /// Another server-eligible node, as described by its signed claim.
@@ -43,7 +43,7 @@ pub struct PeerNode {
     /// that list was set, but such a promise does not make it count towards the voter limit.
     pub unlisted: bool,
     /// Whether it is live, and has stopped voting because it saw the voter limit exceeded. It still counts as a voter.
-    pub is_over_bound: bool,
+    pub is_over_voter_limit: bool,
     pub era: u64,
     pub parameters: ParametersHash,
     /// Its register, if it published one.
@@ -59,7 +59,7 @@ pub struct PeerNode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ElectionInputs {
     /// Votes a certificate needs.
-    pub founders: usize,
+    pub votes_needed: usize,
     /// Maximum number of servers on the certificate.
     pub servers: usize,
     pub parameters: ParametersHash,
@@ -69,7 +69,7 @@ pub struct ElectionInputs {
     /// How long the set of live eligible nodes has been unchanged.
     pub settled_for: Duration,
     /// How long that set must be unchanged.
-    pub settle: Duration,
+    pub settle_period: Duration,
     /// How long the highest proposal of another live node has been watched without an outcome.
     pub nominee_watched_for: Duration,
     /// How long a nominee may take.
@@ -80,7 +80,7 @@ pub struct ElectionInputs {
     pub permission: Permission,
     /// Whether the voter limit is lifted. That is safe in a restore where the nominee must first create a marker
     /// object in the store, by a conditional write that succeeds for only one machine.
-    pub is_unbounded: bool,
+    pub is_voter_limit_lifted: bool,
     /// The machine that has restored the backup and made its marker final. No other one can create the cluster.
     pub restorer: Option<NodeId>,
     /// Random bits for the id of a cluster that this node may propose.

@@ -46,7 +46,7 @@ fn build_cluster() -> Machine<Idle> {
 }
 
 fn ask_servers() -> SurveyInput {
-    SurveyInput { ask: (1..=3).map(address).collect(), ..SurveyInput::default() }
+    SurveyInput { member_addresses: (1..=3).map(address).collect(), ..SurveyInput::default() }
 }
 
 fn start(real: &mut RealWorld, questions: SurveyInput) {
@@ -183,7 +183,14 @@ fn all_nodes_are_listed_each_minute_only_if_a_machine_may_be_gone() {
     for (misses_machines, forgets_agents, lists) in [(false, false, 1), (true, false, 2), (false, true, 2)] {
         let machine = build_cluster();
         machine.call_engine(async |real, _| {
-            start(real, SurveyInput { misses_machines, forgets_agents, ..SurveyInput::default() });
+            start(
+                real,
+                SurveyInput {
+                    misses_machines,
+                    deletes_dead_agents: forgets_agents,
+                    ..SurveyInput::default()
+                },
+            );
             read_after(real, 70).await;
         });
         assert_eq!(count_requests(&machine, "GET /api/v1/nodes?limit=50"), lists);

@@ -239,7 +239,7 @@ fn a_restored_copy_rests_while_another_machine_has_the_turn_unless_it_may_have_v
 }
 
 fn own_of(seen: &Observed) -> Known<CaHash> {
-    describe_own_node(seen, &settings(&[])).provisional
+    describe_own_node(seen, &settings(&[])).provisional_ca
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn other(n: u8) -> PeerNode {
         live: true,
         eligible: true,
         unlisted: false,
-        is_over_bound: false,
+        is_over_voter_limit: false,
         era: 1,
         parameters: Parameters::default().hash(),
         register: Some(Register::default()),
@@ -67,23 +67,23 @@ fn situation() -> Situation {
             register: Register::default(),
             proposal: None,
             ballot_counter: 0,
-            heard: [id(1), id(2), id(3)].into(),
-            provisional: Known::Absent,
+            seen_voters: [id(1), id(2), id(3)].into(),
+            provisional_ca: Known::Absent,
         },
         others: vec![other(1), other(3)],
         terms: ElectionInputs {
-            founders: 3,
+            votes_needed: 3,
             servers: 3,
             parameters: Parameters::default().hash(),
             fitness: 1,
             zone: String::new(),
             settled_for: Duration::from_secs(5),
-            settle: Duration::from_secs(5),
+            settle_period: Duration::from_secs(5),
             nominee_watched_for: Duration::ZERO,
             nominee_timeout: Duration::from_secs(60),
             may_retry: true,
             permission: Permission::Open,
-            is_unbounded: false,
+            is_voter_limit_lifted: false,
             restorer: None,
             fresh_cluster: ClusterId::from_digest(&[7; 32]),
         },
@@ -169,10 +169,10 @@ fn gathering() {
 #[test]
 fn more_identities_than_the_bound_stop_the_voting() {
     let mut crowd = situation().first();
-    crowd.own.heard = (0..6).map(id).collect();
+    crowd.own.seen_voters = (0..6).map(id).collect();
     crowd.says("too-many-founders", None);
     assert_eq!(crowd.judge().phase, Phase::Parked);
-    crowd.own.heard.pop_first();
+    crowd.own.seen_voters.pop_first();
     crowd.says("nominating", Move::Nominate(ballot(1, 2)));
 }
 
@@ -217,7 +217,7 @@ fn a_ballot_is_above_every_ballot_seen_and_used() {
     used.says("nominating", Move::Nominate(ballot(9, 2)));
     // The promise of a dead voter counts too.
     used.others.push(PeerNode { live: false, register: Some(promised(&ballot(11, 1), None)), ..other(4) });
-    used.own.heard.insert(id(4));
+    used.own.seen_voters.insert(id(4));
     used.says("nominating", Move::Nominate(ballot(12, 2)));
     used.others[2].register = Some(promised(&ballot(u64::MAX, 1), None));
     used.says("ballots-used-up", None);
@@ -317,9 +317,9 @@ fn carrying_a_ballot_through() {
     let b = ballot(1, 2);
     let mut mine = situation().promised_to_me(&b);
     mine.says("starting-provisional", Move::StartProvisional);
-    mine.own.provisional = Known::unknown("k3s", "etcd is not healthy");
+    mine.own.provisional_ca = Known::unknown("k3s", "etcd is not healthy");
     mine.says("provisional-starting", Move::StartProvisional);
-    mine.own.provisional = Known::Yes(CaHash::from_digest(&[2; 32]));
+    mine.own.provisional_ca = Known::Yes(CaHash::from_digest(&[2; 32]));
     let judgement = mine.judge();
     assert_eq!(judgement.why[0].rule, "proposing");
     let [Move::Propose(proposed)] = &judgement.moves[..] else { panic!("{judgement:?}") };
@@ -333,9 +333,9 @@ fn carrying_a_ballot_through() {
     // Three of five machines in two zones become servers. They are not all in the founder's zone, and no
     // unfit machine is picked just for its zone.
     let mut spread = situation().promised_to_me(&b);
-    spread.own.provisional = Known::Yes(CaHash::from_digest(&[2; 32]));
+    spread.own.provisional_ca = Known::Yes(CaHash::from_digest(&[2; 32]));
     spread.terms.zone = "a".into();
-    spread.own.heard.extend([id(4), id(5)]);
+    spread.own.seen_voters.extend([id(4), id(5)]);
     spread.others = [1, 3, 4, 5].map(other).into();
     for (other, zone) in spread.others.iter_mut().zip(["a", "a", "b", "c"]) {
         (other.zone, other.register) = (zone.into(), Some(promised(&b, None)));
@@ -366,9 +366,9 @@ fn carrying_a_ballot_through() {
 fn inherits() -> Situation {
     let b = ballot(5, 2);
     let mut mine = situation().promised_to_me(&b);
-    mine.own.heard.insert(id(9));
+    mine.own.seen_voters.insert(id(9));
     mine.others[0].register = Some(promised(&b, Some(vote(ballot(1, 9), certificate(9)))));
-    mine.own.provisional = Known::Yes(CaHash::from_digest(&[2; 32]));
+    mine.own.provisional_ca = Known::Yes(CaHash::from_digest(&[2; 32]));
     mine
 }
 
@@ -382,7 +382,7 @@ fn a_vote_that_may_have_been_chosen_is_carried_on() {
     mine.says("voted-founder-silent", Move::Check([10, 0, 0, 9].into()));
     // A fourth voter makes a quorum possible that does not include that vote.
     mine.others.push(PeerNode { register: Some(promised(&ballot(5, 2), None)), ..other(4) });
-    mine.own.heard.insert(id(4));
+    mine.own.seen_voters.insert(id(4));
     assert_eq!(mine.judge().why[0].rule, "proposing");
     // Unknown is not absent: nothing else is proposed while the founder's CA is unknown.
     mine.served = Served::default();
@@ -392,8 +392,8 @@ fn a_vote_that_may_have_been_chosen_is_carried_on() {
 #[test]
 fn every_founder_that_may_be_carried_on_is_asked_again() {
     let mut mine = inherits();
-    mine.terms.founders = 2;
-    mine.own.heard = [id(1), id(2), id(3)].into();
+    mine.terms.votes_needed = 2;
+    mine.own.seen_voters = [id(1), id(2), id(3)].into();
     let b = ballot(5, 2);
     mine.others[0].register = Some(promised(&b, Some(vote(ballot(1, 1), certificate(1)))));
     mine.others[1].register = Some(promised(&b, Some(vote(ballot(2, 3), certificate(3)))));
@@ -425,7 +425,7 @@ fn chosen_is_stored_whatever_else_is_true() {
     seen.others[1].register = Some(promised(&ballot(1, 1), Some(cast.clone())));
     seen.others[0].live = false;
     seen.others[1].eligible = false;
-    seen.own.heard = (0..9).map(id).collect();
+    seen.own.seen_voters = (0..9).map(id).collect();
     seen.says("certificate-chosen", Move::Store(certificate(1)));
 }
 
@@ -434,7 +434,7 @@ fn votes_of_a_group_that_needs_more_of_them_are_not_counted_by_other_terms() {
     // This machine alone is configured with founders = 2; the others need 3 and have cast 2.
     let cast = vote(ballot(1, 1), certificate(1));
     let mut odd = situation();
-    odd.terms.founders = 2;
+    odd.terms.votes_needed = 2;
     odd.terms.parameters = Parameters([("founders".into(), "2".into())].into()).hash();
     for other in &mut odd.others {
         other.register = Some(promised(&ballot(1, 1), Some(cast.clone())));

@@ -34,16 +34,17 @@ impl Rules for BoundBypassed {
         check: &dyn LiveCheck,
     ) -> Judgement {
         let mut own = own.clone();
-        own.heard = others.iter().take(terms.founders).map(|other| other.id.clone()).collect();
-        own.heard.insert(own.id.clone());
+        own.seen_voters = others.iter().take(terms.votes_needed).map(|other| other.id.clone()).collect();
+        own.seen_voters.insert(own.id.clone());
         let few: Vec<PeerNode> =
-            others.iter().filter(|other| own.heard.contains(&other.id)).cloned().collect();
+            others.iter().filter(|other| own.seen_voters.contains(&other.id)).cloned().collect();
         for other in &few {
             let register = other.register.iter();
-            own.heard.extend(register.flat_map(|r| r.promised.iter().map(|ballot| ballot.node.clone())));
+            own.seen_voters
+                .extend(register.flat_map(|r| r.promised.iter().map(|ballot| ballot.node.clone())));
         }
-        while own.heard.len() > crate::founding::quorum::voter_limit_for(terms.founders) {
-            own.heard.pop_last();
+        while own.seen_voters.len() > crate::founding::quorum::voter_limit_for(terms.votes_needed) {
+            own.seen_voters.pop_last();
         }
         judge(&own, &few, terms, check)
     }
@@ -134,7 +135,7 @@ impl Rules for LowestIdentity {
     ) -> Judgement {
         let live = || others.iter().filter(|other| other.live && other.eligible);
         let first = live().all(|other| Reverse(&other.id) < Reverse(&own.id));
-        let moves = if first && live().count() + 1 >= terms.founders {
+        let moves = if first && live().count() + 1 >= terms.votes_needed {
             vec![Move::Store(found(own, terms).into())]
         } else {
             Vec::new()

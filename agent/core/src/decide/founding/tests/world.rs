@@ -229,8 +229,8 @@ impl<'a> World<'a> {
             register: Register::default(),
             proposal: None,
             ballot_counter: 0,
-            heard: BTreeSet::from([id(n)]),
-            provisional: Known::Absent,
+            seen_voters: BTreeSet::from([id(n)]),
+            provisional_ca: Known::Absent,
         }
     }
 
@@ -462,18 +462,18 @@ impl<'a> World<'a> {
         let mut draw = [0; 32];
         draw[..8].copy_from_slice(&dice.next().to_be_bytes());
         ElectionInputs {
-            founders: machine.founders,
+            votes_needed: machine.founders,
             servers: 3,
             parameters: machine.parameters.clone(),
             fitness: machine.fitness,
             zone: String::new(),
             settled_for: Duration::from_secs(settled),
-            settle: Duration::from_secs(SETTLE),
+            settle_period: Duration::from_secs(SETTLE),
             nominee_watched_for: Duration::from_secs(watched),
             nominee_timeout: Duration::from_secs(PATIENCE),
             may_retry,
             permission: Permission::Open,
-            is_unbounded: false,
+            is_voter_limit_lifted: false,
             restorer: None,
             fresh_cluster: ClusterId::from_digest(&draw),
         }
@@ -508,7 +508,7 @@ impl<'a> World<'a> {
                     live: *live,
                     eligible: snapshot.eligible,
                     unlisted: false,
-                    is_over_bound: false,
+                    is_over_voter_limit: false,
                     era: 1,
                     parameters: snapshot.parameters,
                     register: snapshot.register,
@@ -521,7 +521,7 @@ impl<'a> World<'a> {
         let terms = self.terms(i, &others);
         let answers = self.answers(i);
         let machine = &mut self.machines[i];
-        machine.own.provisional = match &machine.k3s {
+        machine.own.provisional_ca = match &machine.k3s {
             K3s::Up(ca) => Known::Yes(ca.clone()),
             K3s::Starting(_) => Known::unknown("the provisional cluster", "etcd is not healthy"),
             K3s::Never | K3s::Stopped(_) => Known::Absent,
@@ -561,7 +561,7 @@ impl<'a> World<'a> {
                 return;
             }
             Move::Store(certificate) => return self.store(i, certificate),
-            Move::RecordVoters(heard) => machine.own.heard.extend(heard),
+            Move::RecordVoters(heard) => machine.own.seen_voters.extend(heard),
             Move::Promise(ballot) => {
                 self.checker.promised(machine.identity, &ballot);
                 machine.own.register.promised = Some(ballot);
