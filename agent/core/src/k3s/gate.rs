@@ -40,7 +40,7 @@ impl GateLedger {
             _ => None,
         };
         Self {
-            recovery_obstacle: recovery_obstacle,
+            recovery_obstacle,
             adoption: record.adoption.clone(),
             certificate: record.certificate.as_ref().map(|certificate| certificate.ca_hash.clone()),
             may_run_provisional: matches!(record.data, Data::Provisional { .. }),

@@ -81,6 +81,6 @@ impl Drill<'_> {
         };
         let wanted_servers = status.wanted.servers;
         let grace = self.settings.healing.grace;
-        DrillOutage { target: target, seconds, voters, wanted_servers, grace }.check().err()
+        DrillOutage { target, seconds, voters, wanted_servers, grace }.check().err()
     }
 }

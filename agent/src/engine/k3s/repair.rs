@@ -172,7 +172,7 @@ impl K3s {
         let scope = Scope {
             is_member_server: record.is_member_server(),
             reads_large_files: large,
-            is_ready: is_ready,
+            is_ready,
             has_crashed: crashed,
         };
         let last = std::mem::replace(&mut self.file_check_scope, should_check.then_some((since, scope)));

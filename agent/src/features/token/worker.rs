@@ -20,12 +20,7 @@ impl Worker {
         let is_successor = true;
         let change = self.received.as_ref().map(|next| TokenChange::new(next.token.digest(), Stage::Done));
         let received = change.map(|change| (change, is_successor));
-        TokenSeen {
-            id_at_start: self.starting_token.digest(),
-            next: None,
-            received,
-            is_restart_scheduled: is_restart_scheduled,
-        }
+        TokenSeen { id_at_start: self.starting_token.digest(), next: None, received, is_restart_scheduled }
     }
 
     pub(super) fn save(&mut self, state_dir: &Path) -> anyhow::Result<()> {
