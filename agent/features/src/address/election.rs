@@ -358,15 +358,18 @@ impl Election {
 
         match heard {
             Heard::Advert(advert) => {
-                let holds = advert.holds;
-                let held_before = self.peers.insert(now, advert).is_some_and(|earlier| earlier.holds);
+                let (holds, was_alone) = (advert.holds, advert.was_alone);
+                let earlier = self.peers.insert(now, advert);
+                let held_before = earlier.as_ref().is_some_and(|earlier| earlier.holds);
                 if held_before && !holds {
                     self.monitor = HolderMonitor::new(now);
                 }
-                // Announce again, because a new second holder may have drawn the clients away. Not if this machine
-                // was cut off, as it is then about to give way.
-                let is_challenged = holds && !held_before && !self.peers.was_alone(now);
-                if self.is_held && is_challenged {
+                // Announce again, because a new second holder may have drawn the clients away. So may a peer that
+                // was cut off too briefly to be missed here. Not if this machine was cut off, as it is then about to
+                // give way.
+                let was_cut_off = was_alone && earlier.is_some_and(|earlier| !earlier.was_alone);
+                let is_challenged = (holds && !held_before) || was_cut_off;
+                if self.is_held && is_challenged && !self.peers.was_alone(now) {
                     self.neighbours.announce_from(now);
                 }
             }

@@ -450,6 +450,21 @@ fn a_lone_holder_takes_its_clients_back_from_a_holder_that_hears_nobody() {
 }
 
 #[test]
+fn clients_return_from_a_machine_whose_adverts_never_showed_that_it_held_the_address() {
+    for arp in SWITCHES {
+        let switch = &mut Switch::new(arp, 3);
+        switch.machines[1].port = Port::Deaf;
+        switch.run_steps(126);
+        switch.machines[1].port = Port::OnlyArp;
+        switch.run_steps(63);
+        assert_eq!(switch.announced, Some(1), "{arp:?}");
+
+        switch.machines[1].port = Port::Works;
+        expect(switch, &[0], 100);
+    }
+}
+
+#[test]
 fn keepalived_takes_the_address_only_from_a_lower_rank_and_breaks_a_tie_itself() {
     let switch = &mut Switch::new(Arp::Floods, 3);
     for index in [2, 1] {
