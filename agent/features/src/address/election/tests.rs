@@ -453,11 +453,11 @@ fn a_lone_holder_takes_its_clients_back_from_a_holder_that_hears_nobody() {
 fn clients_return_from_a_machine_whose_adverts_never_showed_that_it_held_the_address() {
     for arp in SWITCHES {
         let switch = &mut Switch::new(arp, 3);
-        switch.machines[1].port = Port::Deaf;
+        switch.machines[1].port = Port::SendsOnly;
         switch.run_steps(126);
         switch.machines[1].port = Port::OnlyArp;
         switch.run_steps(63);
-        assert_eq!(switch.announced, Some(1), "{arp:?}");
+        assert_eq!(switch.client_target, Some(1), "{arp:?}");
 
         switch.machines[1].port = Port::Works;
         expect(switch, &[0], 100);
