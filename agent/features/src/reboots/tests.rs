@@ -20,7 +20,8 @@ fn the_healer_orders_one_reboot_at_a_time() {
     });
     let unseen: Obstacle =
         ("its list may lack its own last order", |seen| heal_of(seen).predates_remedy = true);
-    happens_unless(&seen, orders, &[SILENT, PAUSED, taken, unseen]);
+    let resumed: Obstacle = ("it was just suspended", |seen| heal_of(seen).since.resumed = Some(seen.now));
+    happens_unless(&seen, orders, &[SILENT, PAUSED, taken, unseen, resumed]);
 
     node3(&mut seen).order = Some(Order::Reboot);
     let lifts = |act: &Act| matches!(act, Act::Heal { remedy: Remedy::Settle { .. }, .. });

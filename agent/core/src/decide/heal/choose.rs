@@ -66,8 +66,10 @@ pub(in crate::decide) fn plan_healing(case: &Case<'_>, plan: &mut Plan) {
     plan.why.extend(advice.why);
     if let Some((why, remedy)) = advice.remedy {
         plan.why.push(why.clone());
+        // After a suspension, gossip still shows machines as live that have died meanwhile.
+        let has_just_resumed = seen.heal.since.resumed.is_some_and(|at| seen.age(at) < SETTLE_PERIOD);
         // One change at a time: a list of Nodes from before the last remedy may not show that change yet.
-        if !seen.heal.predates_remedy {
+        if !seen.heal.predates_remedy && !has_just_resumed {
             plan.acts.push(Act::Heal { remedy, why });
         }
         plan.wake = plan.wake.min(WAITING_TICK);

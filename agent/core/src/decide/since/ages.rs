@@ -36,6 +36,8 @@ pub struct Since {
     pub certificate_expired: Option<Instant>,
     /// Whether the servers agreed on the keys for encrypting Secrets when the Nodes were last read.
     pub keys_agreed: bool,
+    /// When this process last continued after a suspension, as of a paused virtual machine.
+    pub resumed: Option<Instant>,
     pub departure: DepartureTimer,
     /// The cloud has given notice that it will stop or terminate this machine.
     pub(super) notice: Option<Instant>,
@@ -43,6 +45,7 @@ pub struct Since {
     pub(super) too_many: bool,
     /// When `unlisted_voters` was last updated.
     pub(super) unlisted_voters_updated_at: Instant,
+    pub(super) last_tick: Option<Instant>,
 }
 
 /// The timers of this machine's departure from the cluster, as times since boot. All are `None` while it stays.

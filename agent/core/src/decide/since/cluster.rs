@@ -22,6 +22,9 @@ use crate::types::{Datastore, Instant, Known};
 /// A k3s in a crash loop looks dead between its starts. If it looks dead for longer, its machine was off.
 const LONGEST_CRASH_PAUSE: Duration = Duration::from_secs(60);
 
+/// A longer gap between two ticks means that this process was suspended.
+const LONGEST_TICK: Duration = Duration::from_secs(15);
+
 /// Whether this server on an external database was removed: its Node has this machine's identity mark, but is not
 /// listed as a server. The mark comes with the server label, so a mark without the label means a removal.
 fn is_unlisted(seen: &Observed, heal: &HealSeen) -> bool {
@@ -35,6 +38,7 @@ impl Since {
     /// Nodes cannot be read.
     pub fn update(&mut self, seen: &Observed, heal: &mut HealSeen, target: usize, grace: Duration) {
         let (now, peers, members) = (seen.now, &seen.peers.peers, seen.k3s.members.yes());
+        self.note_tick(now);
         let silent = peers.values().filter(|peer| !peer.live).map(|peer| peer.claim.owner.clone());
         track_each(&mut self.silent, now, silent);
         track_since(&mut self.nodeless, now, heal.own.node.is_absent() || is_unlisted(seen, heal));
@@ -108,6 +112,12 @@ impl Since {
             self.failing.clear();
         }
         heal.since = self.clone();
+    }
+
+    fn note_tick(&mut self, now: Instant) {
+        if self.last_tick.replace(now).is_some_and(|last| now > last + LONGEST_TICK) {
+            self.resumed = Some(now);
+        }
     }
 
     /// Updates the ages of verdicts and newcomers. `wrong_count` compares the number of voters with the target.
@@ -186,6 +196,16 @@ mod tests {
         assert_eq!(look(69, Verdict::Dead), None);
         assert_eq!(look(70, Verdict::Failing), Some(70));
         assert_eq!(look(71, Verdict::Healthy), None);
+    }
+
+    #[test]
+    fn a_long_gap_between_ticks_is_a_suspension_and_the_first_tick_is_none() {
+        let mut since = Since::default();
+        let resumed = [100, 115, 131, 136].map(|second| {
+            since.note_tick(Instant::from_secs(second));
+            since.resumed.map(|at| at.since_origin().as_secs())
+        });
+        assert_eq!(resumed, [None, None, Some(131), Some(131)]);
     }
 
     #[test]
