@@ -16,7 +16,7 @@ use super::sources::k3s_files::K3sFiles;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Settings that a cluster keeps for life: k3s or the other machines would not follow.
+/// Settings that are fixed for a cluster's life, because k3s or the other machines would not accept a change.
 const FIXED: [Key; 6] = [
     Key::Cluster,
     Key::K3sClusterCidr,
@@ -44,7 +44,7 @@ pub struct ConfigWatcher {
 }
 
 impl ConfigWatcher {
-    /// Creates a watcher for an agent that is starting with these settings.
+    /// `loaded` has the settings with which Muster is starting.
     pub fn of(k3s: &'static dyn K3sFiles, root: &Path, env: Env, flags: &Flags, loaded: &Loaded) -> Self {
         Self {
             k3s,
@@ -71,8 +71,8 @@ impl ConfigWatcher {
         self.change_warning.iter().chain(&self.warnings).cloned().collect()
     }
 
-    /// Whether Muster must restart to load its settings, on a machine that is in no cluster. That is so if its
-    /// former cluster's values are still in force, or if it is `parked` and the files have a valid change.
+    /// Whether Muster must restart to load its settings. Only for a machine that is in no cluster: it restarts if
+    /// its former cluster's values still override the files, or if it is `parked` and the files have a valid change.
     pub fn is_outdated(&self, parked: bool) -> bool {
         let has_valid_change = self.change_warning.is_some() && !self.is_invalid;
         self.uses_cluster_values || (parked && has_valid_change)

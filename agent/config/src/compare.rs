@@ -36,8 +36,8 @@ pub fn digests(shown: &[ShownSetting], registries: &str) -> String {
 }
 
 fn read_section(shown: &[ShownSetting], section: &str) -> String {
-    // Pools are hashed with the labels, so that a machine without pools has the same digests as under Muster
-    // 0.7.0.
+    // Pools have no digest of their own, but count as labels, so that a machine without pools has the same digests
+    // as under Muster 0.7.0.
     let has_pools = |row: &ShownSetting| row.key == Key::Pools.name() && row.value != serde_json::json!({});
     let rows =
         shown.iter().filter(|row| row.key.starts_with(section) || (section == "labels" && has_pools(row)));
@@ -46,8 +46,8 @@ fn read_section(shown: &[ShownSetting], section: &str) -> String {
     rows.filter(|row| !is_newer_default(row)).map(|row| row.value.to_string()).collect()
 }
 
-/// The servers' value of a k3s flag or argument that only a manual procedure can change. `None` for any other
-/// name.
+/// The servers' value of a k3s flag, or of one `argument=value` inside a flag, that only a manual procedure can
+/// change. A default value counts as unset. `None` if `name` has no such procedure.
 fn read_procedure_flag(shown: &[ShownSetting], name: &str) -> Option<String> {
     let procedure = procedures().find(|procedure| procedure.name() == name)?;
     let flags = shown.iter().find(|row| row.key == SERVER_CONFIG).and_then(|row| row.value.as_object());
@@ -150,9 +150,9 @@ impl PublishedSettings {
     }
 
     pub fn for_comparison(&self) -> SettingsSummary<'_> {
-        let only_reports = self.values.get("healing.mode").is_some_and(|mode| mode == "off");
+        let is_healing_off = self.values.get("healing.mode").is_some_and(|mode| mode == "off");
 
-        SettingsSummary { parameters: &self.parameters, digests: &self.digests, is_healing_off: only_reports }
+        SettingsSummary { parameters: &self.parameters, digests: &self.digests, is_healing_off }
     }
 
     /// A value, or else its default.
@@ -160,7 +160,7 @@ impl PublishedSettings {
         self.values.get(name).cloned().or_else(|| Some(Key::named(name)?.default()?.json()))
     }
 
-    /// One line for each value that differs on a new machine, unless a revision overrides it.
+    /// One line for each value that differs in a `new` machine's settings, unless a revision overrides that value.
     pub fn describe_changes(&self, new: &Self) -> Vec<String> {
         let names = self.values.keys().chain(new.values.keys());
         let names: Vec<&String> = names.filter(|name| !self.revised.contains(*name)).collect();

@@ -53,7 +53,7 @@ impl<'a, D: Directories> NamedFiles<'a, D> {
         self.files
     }
 
-    /// Adds the file that one of Muster's own keys names, if it names one.
+    /// Adds the file that one of Muster's own keys refers to. Keys that no revision may hold are skipped.
     pub fn add_key(&mut self, key: &str, value: &Value) {
         if let Some(path) = value.as_str()
             && (key.ends_with("-file") || key == "k3s.checksums")
@@ -86,10 +86,11 @@ impl<'a, D: Directories> NamedFiles<'a, D> {
         // k3s creates the files in its data directory, except those that operators put directly into `server`.
         let is_k3s_data = path.starts_with(data) && path.parent() != Some(&data.join("server"));
         let is_made_by_k3s = is_k3s_data || value == "/etc/rancher/k3s/k3s.yaml";
+        // k3s also runs without `registries.yaml`.
         let is_optional = path == FileKind::Registries.base_path(self.paths);
         // Muster cannot check these, because its service has private temporary directories.
-        let is_hidden = ["tmp", "var/tmp"].iter().any(|directory| Path::new(relative).starts_with(directory));
-        if is_made_by_k3s || is_optional || is_hidden {
+        let is_in_tmp = ["tmp", "var/tmp"].iter().any(|directory| Path::new(relative).starts_with(directory));
+        if is_made_by_k3s || is_optional || is_in_tmp {
             return;
         }
 
@@ -102,7 +103,7 @@ impl<'a, D: Directories> NamedFiles<'a, D> {
 
 pub struct FlagFile<'a> {
     pub flag: &'a str,
-    /// The flag itself, or the argument in it.
+    /// The flag itself, or for a flag such as `kubelet-arg` the name of the argument that it passes on.
     pub setting: String,
     pub path: &'a str,
 }

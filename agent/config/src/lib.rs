@@ -22,7 +22,7 @@
 //! machine made for itself. It never comes from TOML text, a command line or the kernel's command line.
 //!
 //! [`load_with`] is the entry point. It reports errors in one line for each file, with the place and the allowed
-//! values. A running agent parks with that reason, and loads again when the [`SourceStamps`] have changed.
+//! values. A running Muster parks with that reason, and reloads when the files' [`SourceStamps`] have changed.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 

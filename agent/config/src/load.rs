@@ -84,7 +84,7 @@ pub struct Loaded {
     pub insecure_files: Vec<(String, String)>,
     /// The revision of the cluster-wide settings that was merged in.
     pub revision: revisions::Revision,
-    /// This machine's own sources, with which another revision can be merged later.
+    /// This machine's local sources, with which another revision can be merged later.
     pub sources: Sources,
 }
 
@@ -156,24 +156,27 @@ pub fn load_with(
     let places = Places::of(root, env, flags);
     let mut fingerprint = places.fingerprint();
     let SourceValues {
-        merged: mut own,
+        merged: mut local,
         mut problems,
         mut doubts,
         mut notes,
-        empty_list_variables: emptied,
+        empty_list_variables,
         revision,
         imported,
         overrides,
     } = places.merge(env, flags, &mut fingerprint);
-    let history = MachineHistory::of(&places, &own);
-    let inherited = Inherited::read(k3s_files, &places, &own, &mut fingerprint).unwrap_or_else(|problem| {
+    let history = MachineHistory::of(&places, &local);
+    // The values from k3s's own files, which fill in the keys that are unset.
+    let inherited = Inherited::read(k3s_files, &places, &local, &mut fingerprint).unwrap_or_else(|problem| {
         problems.push(problem);
         Inherited::default()
     });
-    for (key, name) in emptied.into_iter().filter(|(key, _)| !revision.values.contains_key(key.name())) {
+    for (key, name) in
+        empty_list_variables.into_iter().filter(|(key, _)| !revision.values.contains_key(key.name()))
+    {
         // Muster 0.1.0 read an empty variable as an empty list, and a machine that has run may rely on that.
         let meaning = if history == MachineHistory::HasRun {
-            own.set(key, Value::List(Vec::new()), SetBy::Environment(name.clone()));
+            local.set(key, Value::List(Vec::new()), SetBy::Environment(name.clone()));
             format!(
                 "as an empty {}, as in Muster 0.1.0. Remove it, and what the files set counts",
                 key.name()
@@ -184,10 +187,10 @@ pub fn load_with(
         notes.push(format!("the environment variable {name} is empty, and counts {meaning}"));
     }
     let permanent =
-        if history == MachineHistory::HasRun { read_permanent(k3s_files, &places, &own) } else { None };
+        if history == MachineHistory::HasRun { read_permanent(k3s_files, &places, &local) } else { None };
     let has_database = permanent.as_ref().is_some_and(|flags| flags.contains_key(DATABASE_FLAG));
     let sources = Sources {
-        local: own,
+        local,
         inherited,
         imported,
         overrides,
@@ -197,7 +200,7 @@ pub fn load_with(
     let effective = sources.resolve(&revision);
     let merged = &effective.merged;
 
-    // If the directory is missing, so is everything else, and those errors add nothing.
+    // Stop early if the configuration directory is missing, because all further errors would only follow from that.
     let is_missing_directory =
         |doubt: &ConfigError| matches!(doubt, ConfigError::NoDirectory { .. }) && !history.tolerates(doubt);
     if !problems.is_empty() || doubts.iter().any(is_missing_directory) {
@@ -211,13 +214,13 @@ pub fn load_with(
         problems: Vec::new(),
         doubts: Vec::new(),
     };
-    let cluster = tokens.read_cluster_token(env);
-    let is_worker = matches!(cluster, Some((GroupToken::Worker(_), _)));
+    let cluster_token = tokens.read_cluster_token(env);
+    let is_worker = matches!(cluster_token, Some((GroupToken::Worker(_), _)));
     if is_worker {
         tokens.refuse_server_secrets();
     }
     let previous = if is_worker { None } else { tokens.read_from_key(Key::PreviousTokenFile, token::parse) };
-    let (cluster, previous) = follow_rotation(&mut tokens, cluster, previous);
+    let (cluster_token, previous) = follow_rotation(&mut tokens, cluster_token, previous);
     let parse_server_token = |text: &str| token::parse_k3s(text, K3sUser::Server);
     let k3s = if is_worker { None } else { tokens.read_from_key(Key::K3sTokenFile, parse_server_token) };
     let k3s_agent =
@@ -232,9 +235,10 @@ pub fn load_with(
     let mut other_problems = tokens.problems;
     doubts.append(&mut tokens.doubts);
 
-    let mut rows = vec![token_row(cluster.as_ref().map(|(token, source)| (token, source.to_string())))];
-    let source = cluster.as_ref().map(|(_, source)| source.clone());
-    let secrets = cluster.map(|(token, _)| Secrets { token, previous, k3s, k3s_agent });
+    let mut shown_settings =
+        vec![token_row(cluster_token.as_ref().map(|(token, source)| (token, source.to_string())))];
+    let source = cluster_token.as_ref().map(|(_, source)| source.clone());
+    let secrets = cluster_token.map(|(token, _)| Secrets { token, previous, k3s, k3s_agent });
     // A node name in k3s's own `config.yaml` is shown and checked, but only in a copy of the values. It must not become
     // a setting, because a member keeps the name that it has.
     let mut with_node_name = merged.clone();
@@ -245,48 +249,48 @@ pub fn load_with(
             doubts.push(ConfigError::unfit(&with_node_name, Key::NodeName, value, reason.to_string()));
         }
     }
-    rows.extend(list_masked_settings(&with_node_name));
+    shown_settings.extend(list_masked_settings(&with_node_name));
     let mut remarks: Vec<Remark> = check::remarks::all(merged).collect();
     notes.extend(remarks.iter().map(|remark| remark.text.clone()));
-    let (checked, doubted) = check::settings(merged, secrets);
-    doubts.extend(doubted);
+    let (checked_settings, value_doubts) = check::settings(merged, secrets);
+    doubts.extend(value_doubts);
     let (tolerated, refused): (Vec<_>, Vec<_>) =
         doubts.into_iter().partition(|doubt| history.tolerates(doubt));
     other_problems.extend(refused);
-    let unprotected: Vec<_> = tolerated.iter().filter_map(ConfigError::describe_insecure_file).collect();
+    let insecure_files: Vec<_> = tolerated.iter().filter_map(ConfigError::describe_insecure_file).collect();
     notes.extend(
         tolerated.iter().filter(|doubt| doubt.describe_insecure_file().is_none()).map(ConfigError::note),
     );
     remarks.extend(tolerated.iter().filter_map(Remark::of_doubt));
-    match (checked, source) {
+    match (checked_settings, source) {
         (Ok(mut settings), Some(token_source)) if other_problems.is_empty() => {
             if has_database && settings.k3s.datastore.is_none() {
                 let reason = "this machine's cluster is in an external database, for life. Put the section \
                               [k3s.datastore] back. k3s keeps running";
                 let problem = ConfigError::refused(merged, Key::DatastoreKind, "\"\"".into(), reason);
-                return Err(ConfigErrors { problems: vec![problem], shown: rows, fingerprint });
+                return Err(ConfigErrors { problems: vec![problem], shown: shown_settings, fingerprint });
             }
             effective.write_flags_into(&mut settings.k3s);
-            let Effective { values, overridden, permanent_warning: kept, .. } = effective;
+            let Effective { values, overridden, permanent_warning, .. } = effective;
             Ok(Loaded {
                 settings,
                 values,
-                shown: rows,
+                shown: shown_settings,
                 token_source,
                 fingerprint,
                 notes,
                 doubtful_values: remarks,
                 overridden,
-                permanent_warning: kept,
-                insecure_files: unprotected,
+                permanent_warning,
+                insecure_files,
                 revision,
                 sources,
             })
         }
-        (checked, _) => {
-            let mut problems = checked.err().unwrap_or_default();
+        (checked_settings, _) => {
+            let mut problems = checked_settings.err().unwrap_or_default();
             problems.extend(other_problems);
-            Err(ConfigErrors { problems, shown: rows, fingerprint })
+            Err(ConfigErrors { problems, shown: shown_settings, fingerprint })
         }
     }
 }
@@ -295,10 +299,10 @@ pub fn load_with(
 /// cluster has rotated its token since.
 fn follow_rotation(
     tokens: &mut TokenReader<'_>,
-    cluster: Option<(GroupToken, TokenSource)>,
+    cluster_token: Option<(GroupToken, TokenSource)>,
     previous: Option<Secret>,
 ) -> (Option<(GroupToken, TokenSource)>, Option<Secret>) {
-    match cluster {
+    match cluster_token {
         Some((GroupToken::Cluster(token), source)) => {
             let next = read_next_token(tokens, &next_token_file::FILE).filter(|next| next.supersedes(&token));
             let (token, other) = next.map_or((token, None), |next| next.tokens());
@@ -327,8 +331,8 @@ fn read_next_token<T>(tokens: &mut TokenReader<'_>, file: &fs::state::StateFile<
 }
 
 /// The k3s flags that this machine's cluster keeps for life, or `None` if it has no cluster yet.
-fn read_permanent(k3s_files: &dyn K3sFiles, places: &Places, own: &Merged) -> Option<PermanentFlags> {
-    let state = places.under_root(own.state_dir());
+fn read_permanent(k3s_files: &dyn K3sFiles, places: &Places, local: &Merged) -> Option<PermanentFlags> {
+    let state = places.under_root(local.state_dir());
     let record = muster_sys::ledger::known(&state).assume_absent("the agent parks for an unreadable ledger");
     k3s_files.permanent_flags(&places.under_root(Path::new("/")), &state, &record?.certificate?.ca_hash)
 }
@@ -445,8 +449,8 @@ pub fn load_without_token_with(
     let effective = load_unchecked(k3s_files, root, env, flags);
     let token = GroupToken::Cluster(Secret::new(String::new()));
     let secrets = Secrets { token, previous: None, k3s: None, k3s_agent: None };
-    let (checked, _doubts) = check::settings(&effective.merged, Some(secrets));
-    let mut settings = checked.map_err(|problems| ConfigErrors { problems, ..errors })?;
+    let (checked_settings, _doubts) = check::settings(&effective.merged, Some(secrets));
+    let mut settings = checked_settings.map_err(|problems| ConfigErrors { problems, ..errors })?;
     effective.write_flags_into(&mut settings.k3s);
     Ok(settings)
 }
@@ -455,11 +459,11 @@ pub fn load_without_token_with(
 pub(super) fn load_unchecked(k3s_files: &dyn K3sFiles, root: &Path, env: &Env, flags: &Flags) -> Effective {
     let places = Places::of(root, env, flags);
     let mut stamps = SourceStamps::default();
-    let SourceValues { merged: own, revision, imported, overrides, .. } =
+    let SourceValues { merged: local, revision, imported, overrides, .. } =
         places.merge(env, flags, &mut stamps);
-    let inherited = Inherited::read(k3s_files, &places, &own, &mut stamps).unwrap_or_default();
+    let inherited = Inherited::read(k3s_files, &places, &local, &mut stamps).unwrap_or_default();
     let k3s_file = read_k3s_file(k3s_files, root);
-    Sources { local: own, inherited, imported, overrides, k3s_file, permanent: None }.resolve(&revision)
+    Sources { local, inherited, imported, overrides, k3s_file, permanent: None }.resolve(&revision)
 }
 
 /// Reads the tokens, and collects what is wrong with them.
@@ -528,11 +532,11 @@ impl TokenReader<'_> {
         let Some(path) = self.merged.text(key).map(Path::new).filter(|path| path.has_root()) else {
             return;
         };
-        let beneath = self.places.under_root(path);
-        self.fingerprint.watch(&beneath);
-        if let Ok((_, Some(insecure))) = token_file::read(&beneath, self.places.trusted()) {
+        let real_path = self.places.under_root(path);
+        self.fingerprint.watch(&real_path);
+        if let Ok((_, Some(insecure))) = token_file::read(&real_path, self.places.trusted()) {
             let what = format!("the token in {} ({})", path.display(), key.name());
-            self.doubts.push(access_error(what, path, &beneath, insecure));
+            self.doubts.push(access_error(what, path, &real_path, insecure));
         }
     }
 
@@ -543,17 +547,17 @@ impl TokenReader<'_> {
         what: String,
         parse: impl FnOnce(&str) -> Result<T, TokenError>,
     ) -> Option<Result<T, ConfigError>> {
-        let beneath = self.places.under_root(path);
-        self.fingerprint.watch(&beneath);
-        match token_file::read(&beneath, self.places.trusted()) {
+        let real_path = self.places.under_root(path);
+        self.fingerprint.watch(&real_path);
+        match token_file::read(&real_path, self.places.trusted()) {
             Ok((text, insecure)) => {
                 self.doubts
-                    .extend(insecure.map(|insecure| access_error(what.clone(), path, &beneath, insecure)));
+                    .extend(insecure.map(|insecure| access_error(what.clone(), path, &real_path, insecure)));
                 Some(self.parse(&text, what, parse))
             }
             Err(TokenUnread::Absent) => None,
             Err(TokenUnread::InsecurePermissions(insecure)) => {
-                Some(Err(access_error(what, path, &beneath, insecure)))
+                Some(Err(access_error(what, path, &real_path, insecure)))
             }
             Err(TokenUnread::Failed(source)) => Some(Err(ConfigError::TokenUnreadable { what, source })),
         }
@@ -587,8 +591,8 @@ impl TokenReader<'_> {
 }
 
 /// The error for a secret file that others can read or change.
-fn access_error(what: String, path: &Path, beneath: &Path, insecure: InsecurePermissions) -> ConfigError {
-    let metadata = fs::known_metadata(beneath).assume_absent("the mode is only shown");
+fn access_error(what: String, path: &Path, real_path: &Path, insecure: InsecurePermissions) -> ConfigError {
+    let metadata = fs::known_metadata(real_path).assume_absent("the mode is only shown");
     let mode = metadata.map_or(0, |metadata| metadata.mode());
     ConfigError::InsecurePermissions { what, path: path.to_owned(), mode, wanted: 0o600, insecure }
 }

@@ -75,8 +75,9 @@ pub struct Merged {
 
 impl Default for Merged {
     fn default() -> Self {
-        let set = |key: &Key| Some((*key, SourcedValue { value: key.default()?, origin: SetBy::Default }));
-        Self { values: Key::ALL.iter().filter_map(set).collect(), replaced: BTreeMap::new() }
+        let default_entry =
+            |key: &Key| Some((*key, SourcedValue { value: key.default()?, origin: SetBy::Default }));
+        Self { values: Key::ALL.iter().filter_map(default_entry).collect(), replaced: BTreeMap::new() }
     }
 }
 
@@ -115,7 +116,7 @@ impl Merged {
     /// Replaces or removes a key's value. Unlike [`Self::set`], it does not remember the old value as a layer.
     pub(super) fn reset(&mut self, key: Key, replacement: Option<SourcedValue>) {
         match replacement {
-            Some(set) => self.values.insert(key, set),
+            Some(value) => self.values.insert(key, value),
             None => self.values.remove(&key),
         };
     }
@@ -143,7 +144,6 @@ impl Merged {
         }
     }
 
-    /// A list, empty if unset.
     pub(super) fn list(&self, key: Key) -> &[String] {
         match self.values.get(&key) {
             Some(SourcedValue { value: Value::List(items), .. }) => items,
@@ -151,7 +151,6 @@ impl Merged {
         }
     }
 
-    /// A table, empty if unset.
     pub(super) fn table(&self, key: Key) -> BTreeMap<String, serde_json::Value> {
         match self.values.get(&key) {
             Some(SourcedValue { value: Value::Table(table), .. }) => table.clone(),
@@ -160,7 +159,7 @@ impl Merged {
     }
 
     pub(super) fn origin(&self, key: Key) -> SetBy {
-        self.values.get(&key).map_or(SetBy::Default, |set| set.origin.clone())
+        self.values.get(&key).map_or(SetBy::Default, |value| value.origin.clone())
     }
 }
 

@@ -22,9 +22,9 @@ pub struct Remark {
 
 impl Remark {
     /// The remark for an error about one key's value. `None` for other errors, such as those about a file.
-    pub(super) fn of_doubt(doubt: &ConfigError) -> Option<Self> {
-        let (ConfigError::Refused { key, .. } | ConfigError::Unfit { key, .. }) = doubt else { return None };
-        Some(Self { key: key.clone(), text: doubt.to_string() })
+    pub(super) fn of_doubt(error: &ConfigError) -> Option<Self> {
+        let (ConfigError::Refused { key, .. } | ConfigError::Unfit { key, .. }) = error else { return None };
+        Some(Self { key: key.clone(), text: error.to_string() })
     }
 }
 
@@ -74,9 +74,10 @@ pub enum ConfigError {
     InlineSecret { place: SetBy, key: String, hint: &'static str },
     #[error("{place}: `{key}` must be {wanted}. Here it is {found}")]
     Kind { place: SetBy, key: String, wanted: String, found: String },
-    /// A value with which k3s does not start on a new machine. Existing members may still use it.
+    /// A value with which k3s does not start on a new machine. It is tolerated on a machine that has run before.
     #[error("{key} = {value} ({place}): {reason}")]
     Unfit { key: String, value: String, place: SetBy, reason: String },
+    /// A value that is invalid on every machine.
     #[error("{key} = {value} ({place}): {reason}")]
     Refused {
         key: String,
@@ -147,8 +148,8 @@ impl ConfigError {
         }
     }
 
-    /// The message for a machine that already runs with this setting. The advice for new clusters would do
-    /// harm there.
+    /// The message for a machine that already runs with this setting. It omits the usual advice to change the
+    /// value, which would do harm there.
     pub fn note(&self) -> String {
         match self {
             Self::TextAroundToken { what, around } => {
@@ -172,7 +173,6 @@ impl ConfigError {
 /// configuration at all.
 pub(super) const MAX_PROBLEMS: usize = 20;
 
-/// Shortens a value for an error message.
 pub(super) fn shortened(value: &str) -> String {
     const MAX_CHARACTERS: usize = 300;
     value

@@ -42,7 +42,7 @@ pub(super) fn list_masked_settings(merged: &Merged) -> Vec<ShownSetting> {
         .collect()
 }
 
-/// The row of the token, masked if there is one. A worker token is labelled as such.
+/// The masked row of the token, from the token and the name of its source. A worker token is labelled as such.
 pub(super) fn token_row(token: Option<(&GroupToken, String)>) -> ShownSetting {
     let (value, origin) = match token {
         Some((GroupToken::Cluster(_), source)) => (MASK.into(), source),
@@ -54,7 +54,7 @@ pub(super) fn token_row(token: Option<(&GroupToken, String)>) -> ShownSetting {
     ShownSetting { key: "token".to_owned(), value, origin }
 }
 
-/// Masks a text as needed for this key.
+/// Masks the secret parts of a URL, and any value that should be the path of a secret file but is not a path.
 pub(super) fn masked_text(key: Key, text: &str) -> String {
     if key.names_secret_file() && !text.starts_with('/') {
         // A secret that was put in place of its path must not reach the log.
@@ -85,7 +85,7 @@ pub(super) fn masked_json(key: Key, value: &Value) -> Json {
 
 /// A k3s key for display. An invalid one is cut before anything that could be a value.
 pub fn displayable_key(name: &str) -> String {
-    // A pool's entry is `<pool>.labels`, `<pool>.taints` or `<pool>.<agent flag>`.
+    // A pool's entry is `<pool>.labels` or `<pool>.taints` (applied through the API), or `<pool>.<agent flag>`.
     let is_pool_key = |key: &str| is_applied_through_api(key) || is_for_agents(plain_key(key));
     let is_pool_entry = name.split_once('.').is_some_and(|(pool, key)| is_flag(pool) && is_pool_key(key));
     if is_flag(plain_key(name)) || is_pool_entry { name.to_owned() } else { printable_flag_prefix(name) }

@@ -9,7 +9,7 @@ use super::inspect::read_founder;
 use super::session::{Session, with_deadline};
 use super::sql::{SqlError, SqlErrorKind};
 
-/// How often to try when another client keeps undoing the work, by deleting the row or dropping the database.
+/// How many times to try when another client keeps undoing the work, by deleting the row or dropping the database.
 const MAX_ATTEMPTS: u32 = 20;
 
 /// Claims the right to create the cluster, and returns its holder: this machine or a faster one. Creates a

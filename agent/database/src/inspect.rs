@@ -87,7 +87,9 @@ async fn inspect_missing_database(address: &DatabaseAddress) -> Result<DatabaseS
 async fn inspect_existing_database(session: &mut Session, token: &str) -> Result<DatabaseSeen, SqlError> {
     let server = session.inspect_server().await?;
     let mut bootstrap_rows = Vec::new();
-    let (mut revision, mut raised) = (0, 0);
+    let mut revision = 0;
+    // After a restore, Muster raises kine's revision counter. This is the value to which it last did so.
+    let mut raised_revision = 0;
     let (mut cluster, mut encrypts) = (None, None);
     if server.has_kine_table {
         let answer = session.query(BOOTSTRAP_QUERY, &[]).await?;
@@ -97,7 +99,7 @@ async fn inspect_existing_database(session: &mut Session, token: &str) -> Result
             has_keys: row.is_true(2),
         }));
         revision = read_revision(session).await?;
-        raised = read_last_raise(session).await?;
+        raised_revision = read_last_raise(session).await?;
         encrypts =
             session.query(SECRET_QUERY, &[]).await?.first().map(|row| row.bytes(0) == Some(ENCRYPTED_PREFIX));
         let is_deleted = |row: &SqlRow| row.is_true(0);
@@ -123,7 +125,7 @@ async fn inspect_existing_database(session: &mut Session, token: &str) -> Result
         faults,
         release,
         revision,
-        raised_revision: raised,
+        raised_revision,
         restored: false,
     })
 }

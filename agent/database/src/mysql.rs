@@ -1,4 +1,4 @@
-//! The connection to MySQL or MariaDB, and the checks of whether the server suits k3s.
+//! The connection to MySQL or MariaDB, and the checks of whether the server suits kine, k3s's SQL backend.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -16,8 +16,8 @@ pub(super) struct MysqlSession {
     address: DatabaseAddress,
 }
 
-/// Drops a driver's value on its own thread. Inside the runtime, the driver would leave a task behind that
-/// waits forever for an unresponsive server.
+/// Drops a connection on a separate thread. If dropped inside tokio's runtime, `mysql_async` would leave a task
+/// behind that waits forever for an unresponsive server.
 struct DropOnThread<T: Send + 'static>(Option<T>);
 
 impl<T: Send + 'static> Drop for DropOnThread<T> {

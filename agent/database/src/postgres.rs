@@ -1,4 +1,5 @@
-//! The connection to PostgreSQL, and the checks of whether the server suits k3s.
+//! The connection to PostgreSQL, and the checks of whether the server suits k3s, which stores the cluster in the
+//! table `kine`.
 
 use std::error::Error;
 use std::time::Duration;
@@ -146,10 +147,7 @@ fn sql_error(address: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlErr
     SqlError { kind, text }
 }
 
-/// Returns one row, whose columns are: 0 the version, 1 the lowest connection limit, 2 whether it is read-only, 3
-/// the schema, 4 whether this user may create tables, 5 whether `kine` exists, 6 whether this user owns it, 7 and
-/// 8 a database and a table whose names differ only in case, 9 the client's port, and 10 and 11 whether Muster's
-/// two tables exist.
+/// Returns one row, which starts with the version. [`PostgresSession::inspect_server`] names the other columns.
 const SERVER_QUERY: &str = "
     SELECT current_setting('server_version'),
         (SELECT min(most) FROM (VALUES
@@ -195,39 +193,50 @@ impl PostgresSession {
     pub(super) async fn inspect_server(&mut self) -> Result<ServerInfo, SqlError> {
         let rows = self.query(SERVER_QUERY, &[]).await?;
         let row = rows.first().ok_or(NO_ROW_ERROR)?;
-        let mut faults = Vec::from_iter(sql::check_connection_limit(row.number(1)));
+        let lowest_connection_limit = row.number(1);
+        let is_read_only = row.is_true(2);
         let schema = row.text(3);
-        if row.is_true(2) {
+        let may_create_tables = row.is_true(4);
+        let has_kine_table = row.is_true(5);
+        let may_change_kine_table = row.is_true(6);
+        // Another database and another table, whose names differ from k3s's only in case.
+        let lookalike_names = [row.text(7), row.text(8)];
+        let client_port = row.number(9);
+        let has_founder_table = row.is_true(10);
+        let has_backup_table = row.is_true(11);
+
+        let mut faults = Vec::from_iter(sql::check_connection_limit(lowest_connection_limit));
+        if is_read_only {
             faults.push(Fault::Rights("write: the server takes no writes, as a standby does".to_owned()));
         }
         if schema.is_empty() {
             faults.push(Fault::Rights("create tables: no schema of its search path exists".to_owned()));
-        } else if !row.is_true(4) {
+        } else if !may_create_tables {
             faults.push(Fault::Rights(format!("create tables in the schema {schema}")));
         }
-        if !row.is_true(6) {
+        if !may_change_kine_table {
             faults.push(Fault::Rights("change the table kine: it belongs to another user".to_owned()));
         }
         faults.extend(
-            [7, 8]
-                .map(|at| row.text(at))
-                .into_iter()
-                .filter(|name| !name.is_empty())
-                .map(Fault::NameDiffersInCase),
+            lookalike_names.into_iter().filter(|name| !name.is_empty()).map(Fault::NameDiffersInCase),
         );
-        let (has_kine_table, has_founder_table, has_backup_table) =
-            (row.is_true(5), row.is_true(10), row.is_true(11));
         if has_kine_table {
-            let sorted = self.query(COLLATION_QUERY, &[]).await?;
-            faults.extend(
-                sorted.first().filter(|row| !row.is_true(0)).map(|row| Fault::Collation(row.text(1))),
-            );
+            let rows = self.query(COLLATION_QUERY, &[]).await?;
+            let wrong_collation = rows.first().filter(|row| !row.is_true(0)).map(|row| row.text(1));
+            faults.extend(wrong_collation.map(Fault::Collation));
         }
-        let may_be_behind_pooler = row.number(9) != Some(self.local_port.into());
+        // If the server sees another port than this client uses, something relays the connection.
+        let may_be_behind_pooler = client_port != Some(self.local_port.into());
         if may_be_behind_pooler && self.forgets_statements().await {
             faults.push(Fault::Pooled);
         }
-        Ok(ServerInfo { release: release(row), has_kine_table, has_founder_table, has_backup_table, faults })
+        Ok(ServerInfo {
+            release: read_release(row),
+            has_kine_table,
+            has_founder_table,
+            has_backup_table,
+            faults,
+        })
     }
 
     /// Whether a connection pooler in front of the server loses prepared statements between transactions. That
@@ -239,8 +248,9 @@ impl PostgresSession {
                 drive(&self.address, &mut self.connection, self.client.prepare(BACKEND_QUERY)).await;
             let Ok(prepared) = prepared else { return Some(true) };
             let backend = self.query_backend_prepared(&prepared).await;
-            // If the other connection's transaction occupies the backend that prepared the statement, the next run
-            // must use another backend, and fails. A pooler that pools by statement refuses `BEGIN`.
+            // Occupy a backend with a transaction on the second connection. If a pooler hands out the backend that
+            // prepared the statement, the next run gets another backend, and fails unless the pooler prepares it again.
+            // A pooler that pools by statement refuses `BEGIN` itself.
             let forgets = match (backend, other.execute_simple("BEGIN").await) {
                 (Ok(backend), Ok(())) if other.query_backend().await.ok()? == backend => {
                     self.query_backend_prepared(&prepared).await.is_err()
@@ -278,12 +288,11 @@ impl PostgresSession {
             faults.push(Fault::Rights(format!("create the database {database}")));
         }
         faults.extend(Some(row.text(3)).filter(|name| !name.is_empty()).map(Fault::NameDiffersInCase));
-        Ok(ServerInfo { release: release(row), faults, ..ServerInfo::default() })
+        Ok(ServerInfo { release: read_release(row), faults, ..ServerInfo::default() })
     }
 }
 
-/// The release in the first column.
-fn release(row: &SqlRow) -> String {
+fn read_release(row: &SqlRow) -> String {
     format!("PostgreSQL {}", row.text(0).split(' ').next().unwrap_or_default())
 }
 

@@ -1,4 +1,4 @@
-//! One connection to the database, whichever kind it is.
+//! One connection to k3s's external database, which is PostgreSQL or MySQL.
 
 use std::time::Duration;
 
@@ -20,7 +20,6 @@ pub(super) enum Session {
 }
 
 impl Session {
-    /// Connects to the configured database.
     pub(super) async fn open(address: &DatabaseAddress) -> Result<Self, SqlError> {
         Self::connect(address, Some(&address.database)).await
     }
@@ -76,7 +75,6 @@ impl Session {
         }
     }
 
-    /// The number that a query returns, if it returns one.
     pub(super) async fn query_number(&mut self, query: &str) -> Result<Option<i64>, SqlError> {
         Ok(self.query(query, &[]).await?.first().and_then(|row| row.number(0)))
     }

@@ -9,7 +9,6 @@ use super::DatabaseAddress;
 /// The lowest acceptable connection limit: 50 for each of two k3s servers.
 const MIN_CONNECTIONS: u64 = 100;
 
-/// The kinds of failure that are handled differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SqlErrorKind {
     NoDatabase,
@@ -77,11 +76,10 @@ impl SqlRow {
     }
 }
 
-/// The properties of a database server.
 #[derive(Debug, Default)]
 pub(super) struct ServerInfo {
     pub release: String,
-    /// Kine is k3s's SQL backend. The other two tables are Muster's.
+    /// Kine is k3s's SQL backend. The founder table and the backup table are Muster's.
     pub has_kine_table: bool,
     pub has_founder_table: bool,
     pub has_backup_table: bool,

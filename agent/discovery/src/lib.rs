@@ -96,7 +96,7 @@ pub struct LookupContext {
     pub address_sender: mpsc::UnboundedSender<SocketAddr>,
 }
 
-/// Where a source gets its addresses, the most trusted first. It decides between answers of the same age.
+/// Where a source gets its addresses, the most trusted first. The order breaks ties between answers of the same age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Origin {
     /// The address answered with this cluster's key.

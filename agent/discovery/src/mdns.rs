@@ -36,7 +36,7 @@ pub(super) struct Mdns {
 
 pub(super) struct RunningDaemon {
     daemon: ServiceDaemon,
-    own: SocketAddr,
+    own_address: SocketAddr,
     peers: Peers,
 }
 
@@ -60,7 +60,7 @@ impl Source for Mdns {
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         // Restart the daemon if this node's address has changed.
-        if self.running.as_ref().is_some_and(|running| running.own != context.own_address) {
+        if self.running.as_ref().is_some_and(|running| running.own_address != context.own_address) {
             self.running = None;
         }
         let running = match self.running.take() {
@@ -82,9 +82,9 @@ impl Source for Mdns {
 }
 
 impl RunningDaemon {
-    fn addresses(&self, own: SocketAddr) -> Vec<SocketAddr> {
+    fn addresses(&self, own_address: SocketAddr) -> Vec<SocketAddr> {
         let peers = lock(&self.peers);
-        peers.values().copied().filter(|address| *address != own).collect()
+        peers.values().copied().filter(|address| *address != own_address).collect()
     }
 }
 
@@ -121,7 +121,7 @@ impl Mdns {
                 }
             })
             .context("mDNS")?;
-        Ok(RunningDaemon { daemon, own, peers })
+        Ok(RunningDaemon { daemon, own_address: own, peers })
     }
 }
 

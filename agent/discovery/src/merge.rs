@@ -39,10 +39,10 @@ struct Mentions<'a> {
     lowest_age: Duration,
 }
 
-/// The result has each possible peer of this node's address family once, at most [`MAX_CANDIDATES`] in all.
+/// Lists each possible peer of this node's address family once, at most [`MAX_CANDIDATES`] in all.
 /// The newest answers come first (by the minute), then those with the more trusted origin. If there are too many,
 /// each source first gets an equal share, so that one source's long list cannot crowd out the others.
-pub fn merge(answers: &[SourceAnswer<'_>], own: SocketAddr) -> Vec<Candidate> {
+pub fn merge(answers: &[SourceAnswer<'_>], own_address: SocketAddr) -> Vec<Candidate> {
     let mut by_address: BTreeMap<SocketAddr, Mentions<'_>> = BTreeMap::new();
     let mut source_lists: Vec<BTreeSet<SocketAddr>> = Vec::new();
     for answer in answers {
@@ -50,7 +50,7 @@ pub fn merge(answers: &[SourceAnswer<'_>], own: SocketAddr) -> Vec<Candidate> {
         let rank = (answer.age.as_secs() / 60, answer.origin);
         for address in answer.addresses {
             let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-            if !is_peer(address, own) {
+            if !is_peer(address, own_address) {
                 continue;
             }
             list.insert(address);
@@ -100,20 +100,20 @@ pub fn merge(answers: &[SourceAnswer<'_>], own: SocketAddr) -> Vec<Candidate> {
 }
 
 /// Whether an address can be a peer's: a unicast address of this node's family, but not this node's own.
-pub fn is_peer(address: SocketAddr, own: SocketAddr) -> bool {
+pub fn is_peer(address: SocketAddr, own_address: SocketAddr) -> bool {
     let ip = address.ip();
-    address != own
+    address != own_address
         && address.port() != 0
-        && ip.is_ipv4() == own.is_ipv4()
+        && ip.is_ipv4() == own_address.is_ipv4()
         && !ip.is_unspecified()
         && !ip.is_multicast()
         && ip != IpAddr::V4(Ipv4Addr::BROADCAST)
-        && ip.is_loopback() == own.ip().is_loopback()
+        && ip.is_loopback() == own_address.ip().is_loopback()
 }
 
 /// The facts of all sources together. An address counts as a dead machine's only if no source lists it as in
 /// use, and it is not this node's own.
-pub fn merge_facts<'a>(all: impl IntoIterator<Item = &'a Facts>, own: IpAddr) -> Facts {
+pub fn merge_facts<'a>(all: impl IntoIterator<Item = &'a Facts>, own_address: IpAddr) -> Facts {
     let mut merged = Facts::default();
     for facts in all {
         merged.zone = merged.zone.or_else(|| facts.zone.clone());
@@ -123,7 +123,7 @@ pub fn merge_facts<'a>(all: impl IntoIterator<Item = &'a Facts>, own: IpAddr) ->
         merged.addresses_in_use.extend(&facts.addresses_in_use);
         merged.terminated.extend(facts.terminated.clone());
     }
-    merged.terminated.retain(|ip, _| *ip != own && !merged.addresses_in_use.contains(ip));
+    merged.terminated.retain(|ip, _| *ip != own_address && !merged.addresses_in_use.contains(ip));
     merged
 }
 
@@ -251,17 +251,17 @@ mod tests {
         fn a_merge_invents_nothing_repeats_nothing_and_does_not_depend_on_order(
             lists in prop::collection::vec((origin(), 0_u64..300, addresses()), 0..8),
         ) {
-            let own = at("10.0.0.1:1");
+            let own_address = at("10.0.0.1:1");
             let names: Vec<String> = (0..lists.len()).map(|n| n.to_string()).collect();
             let mut all: Vec<SourceAnswer> = lists
                 .iter()
                 .zip(&names)
                 .map(|((origin, age, addresses), name)| answer(name, *origin, *age, addresses))
                 .collect();
-            let merged = merge(&all, own);
+            let merged = merge(&all, own_address);
             prop_assert!(merged.len() <= MAX_CANDIDATES);
             for (n, candidate) in merged.iter().enumerate() {
-                prop_assert!(is_peer(candidate.address, own));
+                prop_assert!(is_peer(candidate.address, own_address));
                 prop_assert!(candidate.address.ip().is_ipv4());
                 prop_assert!(!merged[..n].iter().any(|earlier| earlier.address == candidate.address));
                 for source in &candidate.sources {
@@ -276,13 +276,13 @@ mod tests {
             // Every source has its share.
             for one in &all {
                 let plain = |a: &SocketAddr| SocketAddr::new(a.ip().to_canonical(), a.port());
-                let fitting: BTreeSet<_> = one.addresses.iter().map(plain).filter(|a| is_peer(*a, own)).collect();
+                let fitting: BTreeSet<_> = one.addresses.iter().map(plain).filter(|a| is_peer(*a, own_address)).collect();
                 let named = merged.iter().filter(|c| c.sources.iter().any(|name| name == one.source)).count();
                 prop_assert!(named >= fitting.len().min(MAX_CANDIDATES / all.len().max(1)));
             }
             // No suitable address is lost.
             let fitting = all.iter().flat_map(|one| one.addresses).filter(|address| {
-                is_peer(SocketAddr::new(address.ip().to_canonical(), address.port()), own)
+                is_peer(SocketAddr::new(address.ip().to_canonical(), address.port()), own_address)
             });
             for address in fitting {
                 let ip = address.ip().to_canonical();
@@ -290,7 +290,7 @@ mod tests {
                 prop_assert!(found || merged.len() == MAX_CANDIDATES);
             }
             all.reverse();
-            prop_assert_eq!(merge(&all, own), merged);
+            prop_assert_eq!(merge(&all, own_address), merged);
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Runs each source of peers in a task of its own, and stores its last answer. Another task greets the addresses
-//! found: it has gossip send them a first message. Discovery is "settled", and slows down, while enough peers are
-//! live.
+//! Runs a `Poller` task for each source of peers, such as DNS or a cloud's API, and stores the source's last answer.
+//! The `Greeter` task makes gossip send a first message to the addresses found. Discovery is "settled", and slows
+//! down, while enough peers are live.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use super::merge::{self, SourceAnswer};
 use super::{Facts, Failure, Found, LookupContext, MAX_PER_SOURCE, Origin, Source};
 
 const MAX_GREETINGS_PER_ROUND: usize = 64;
-/// How long a lost peer still counts as a member of the group.
+/// How long a lost peer still counts towards the group's size. Discovery seeks until a majority of that is live.
 const LOST_PEER_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 /// How many machines are expected, which decides when enough peers are known.
@@ -27,7 +27,7 @@ const LOST_PEER_LIFETIME: Duration = Duration::from_secs(60 * 60);
 pub struct GroupSize {
     /// How many machines must agree to create a cluster.
     pub founders: usize,
-    /// Whether the founders are listed by address. An autoscaling group of any size is then safe.
+    /// Whether the founders are listed by address. If not, a large autoscaling group could create two clusters.
     pub are_founders_listed: bool,
     /// How many servers the cluster should have.
     pub servers: usize,
@@ -350,7 +350,8 @@ impl Greeter {
         drop(view);
         last_live_at.retain(|_, at| now.duration_since(*at) <= LOST_PEER_LIFETIME);
         let GroupSize { founders, are_founders_listed: listed, servers } = self.inputs.size;
-        // A single listed founder could create the cluster alone, but keeps searching because the others need it.
+        // A sole listed founder needs no peer to create the cluster. Count two, so that it still searches for the
+        // other machines, which cannot join without it.
         let founders = if listed { founders.max(2) } else { founders };
         PeerCounts { live, lost: last_live_at.len() - live, founders, servers }
     }

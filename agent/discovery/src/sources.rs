@@ -24,24 +24,24 @@ pub struct SourceInputs {
 /// The sources that the settings enable, and the peers in the ledger.
 pub fn sources(settings: &Settings, inputs: SourceInputs) -> Vec<Box<dyn Source>> {
     let discovery = &settings.discovery;
-    let SourceInputs { port, keys, prober, read_ledger_peers: memory, announce } = inputs;
+    let SourceInputs { port, keys, prober, read_ledger_peers, announce } = inputs;
     let mut sources: Vec<Box<dyn Source>> = Vec::new();
     if !settings.seeds.is_empty() {
         sources.push(Box::new(fixed::Static::new(settings.seeds.clone())));
     }
-    sources.push(Box::new(fixed::LedgerPeers { read_ledger_peers: memory }));
+    sources.push(Box::new(fixed::LedgerPeers { read_ledger_peers }));
     if let Some(settings) = &discovery.dns {
         sources.push(Box::new(dns::Dns::new(settings.clone(), port)));
     }
     if let Some(settings) = &discovery.sweep {
         // The numbers only shuffle the order of the scan, so any constant will do if there is no randomness.
-        let dice = || clock::random().map_or(0x9e37_79b9_7f4a_7c15, u64::from_be_bytes);
+        let random_number = || clock::random().map_or(0x9e37_79b9_7f4a_7c15, u64::from_be_bytes);
         sources.push(Box::new(sweep::Sweep {
             settings: settings.clone(),
             port,
             prober,
             routes: Box::new(sweep::KernelRoutes),
-            random: Box::new(dice),
+            random: Box::new(random_number),
             order: None,
             responders: Vec::new(),
         }));

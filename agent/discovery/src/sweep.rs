@@ -19,14 +19,14 @@ pub const GROUP: Ipv6Addr = Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0x6d75, 0x7374)
 const PROBES_PER_BURST: u32 = 16;
 /// How long to wait for answers after the last probe.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
-/// The longest backlog of probes that a sweep catches up on.
+/// How far a sweep may fall behind its schedule and still catch up.
 const MAX_BACKLOG: Duration = Duration::from_millis(250);
 const MULTICAST_PROBES: u32 = 3;
 
 /// The machine's routing information. Tests replace it.
 pub trait Routes: Send + Sync {
     /// The network of this node's address, and the index of its interface.
-    fn local_network(&self, own: IpAddr) -> Result<(Cidr, u32), Failure>;
+    fn local_network(&self, own_ip: IpAddr) -> Result<(Cidr, u32), Failure>;
     /// The source address of a datagram to this address.
     fn source_address(&self, to: SocketAddr) -> Option<IpAddr>;
 }
@@ -34,9 +34,9 @@ pub trait Routes: Send + Sync {
 pub struct KernelRoutes;
 
 impl Routes for KernelRoutes {
-    fn local_network(&self, own: IpAddr) -> Result<(Cidr, u32), Failure> {
-        let (prefix, index) = netif::network_of(own).map_err(Failure::new)?;
-        Ok((Cidr::around(own, prefix), index))
+    fn local_network(&self, own_ip: IpAddr) -> Result<(Cidr, u32), Failure> {
+        let (prefix, index) = netif::network_of(own_ip).map_err(Failure::new)?;
+        Ok((Cidr::around(own_ip, prefix), index))
     }
 
     fn source_address(&self, to: SocketAddr) -> Option<IpAddr> {
@@ -69,13 +69,13 @@ pub struct SweepOrder {
 }
 
 impl SweepOrder {
-    pub fn over(networks: Vec<Cidr>, dice: u64) -> Self {
+    pub fn over(networks: Vec<Cidr>, seed: u64) -> Self {
         let total: u64 = networks.iter().map(|network| network.hosts()).sum();
-        let mut step = ((dice >> 32) % total.max(1)) | 1;
+        let mut step = ((seed >> 32) % total.max(1)) | 1;
         while gcd(step, total.max(1)) != 1 {
             step += 1;
         }
-        Self { start: dice % total.max(1), networks, total, step, next: 0 }
+        Self { start: seed % total.max(1), networks, total, step, next: 0 }
     }
 
     /// How many addresses were tried so far, and how many there are.
@@ -110,12 +110,15 @@ fn gcd(a: u64, b: u64) -> u64 {
 #[async_trait]
 impl Source for Sweep {
     fn kind(&self) -> SourceKind {
-        // The timeout allows for a /16, the largest permitted network, at the configured rate. It replaces the
-        // 0 below. Pauses grow from 2 s to 60 s while peers are missing, and are 1,800 s otherwise.
+        // The timeout allows for a /16, the largest permitted network, at the configured rate.
         let longest_pass_secs =
             (1 << 16) * self.settings.networks.len().max(1) as u64 / u64::from(self.settings.rate.max(1));
-        let pace =
-            Pace { timeout: Duration::from_secs(longest_pass_secs + 5), ..Pace::of(0, 2_000, 60, 1_800) };
+        let pace = Pace {
+            timeout: Duration::from_secs(longest_pass_secs + 5),
+            first: Duration::from_secs(2),
+            longest: Duration::from_secs(60),
+            settled: Duration::from_secs(1_800),
+        };
         SourceKind { name: "sweep", origin: Origin::Authenticated, pace }
     }
 
@@ -214,16 +217,16 @@ impl Sweep {
         }
     }
 
-    fn networks(&self, own: IpAddr) -> Result<Vec<Cidr>, Failure> {
+    fn networks(&self, own_ip: IpAddr) -> Result<Vec<Cidr>, Failure> {
         let mut networks: Vec<Cidr> = Vec::new();
         for wanted in &self.settings.networks {
             let network = match wanted {
-                SweepNetwork::LocalIfPrivate if is_public(own) => {
+                SweepNetwork::LocalIfPrivate if is_public(own_ip) => {
                     return Err(Failure::new(format!(
-                        "{own} is a public address, so its network is not scanned; name other machines in seeds"
+                        "{own_ip} is a public address, so its network is not scanned; name other machines in seeds"
                     )));
                 }
-                SweepNetwork::Local | SweepNetwork::LocalIfPrivate => self.routes.local_network(own)?.0,
+                SweepNetwork::Local | SweepNetwork::LocalIfPrivate => self.routes.local_network(own_ip)?.0,
                 SweepNetwork::Explicit(network) => *network,
             };
             if let Some(reason) = network.unfit_for_sweep() {
@@ -240,12 +243,12 @@ impl Sweep {
 /// Adds a new responder to the list, and reports it at once, so that gossip can contact it during the sweep.
 fn record_answer(
     answer: Result<SocketAddr, tokio::sync::broadcast::error::RecvError>,
-    met: &mut Vec<SocketAddr>,
+    responders: &mut Vec<SocketAddr>,
     context: &LookupContext,
 ) {
     let Ok(address) = answer else { return };
-    if address != context.own_address && !met.contains(&address) && met.len() < MAX_PER_SOURCE {
-        met.push(address);
+    if address != context.own_address && !responders.contains(&address) && responders.len() < MAX_PER_SOURCE {
+        responders.push(address);
         // If the receiver is gone, the search is about to be dropped.
         let _ = context.address_sender.send(address);
     }

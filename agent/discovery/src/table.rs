@@ -32,24 +32,26 @@ pub struct SourceReport {
 pub struct DiscoveryReport {
     /// Every source, in the order of the configuration.
     pub sources: Vec<SourceReport>,
-    /// The addresses that would be greeted, the best first.
+    /// The addresses that gossip would contact, the best first.
     pub candidates: Vec<Candidate>,
     /// The zone of this machine.
     pub zone: Option<String>,
-    /// The most machines that its group may have.
+    /// The maximum size of this machine's autoscaling group.
     pub group_max: Option<u32>,
     /// Addresses of machines that no longer exist, and the source that reported it.
     pub terminated: BTreeMap<IpAddr, String>,
-    /// The notice that this machine will be taken away.
+    /// The cloud's notice that it will terminate this machine.
     pub ending: Option<String>,
 }
 
 /// Queries all sources once, in parallel.
-pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> DiscoveryReport {
-    // `enough` stays false, so that no source ends its search early.
-    let (_sender, enough) = watch::channel(false);
-    let tasks: Vec<_> =
-        sources.into_iter().map(|source| spawn(lookup(source, own, enough.clone()))).collect();
+pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own_address: SocketAddr) -> DiscoveryReport {
+    // `has_enough_peers` stays false, so that no source ends its search early.
+    let (_sender, has_enough_peers) = watch::channel(false);
+    let tasks: Vec<_> = sources
+        .into_iter()
+        .map(|source| spawn(lookup(source, own_address, has_enough_peers.clone())))
+        .collect();
     let mut lookups = Vec::new();
     for task in tasks {
         // A source that panics is a bug. The answers of the others are still useful.
@@ -63,9 +65,9 @@ pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> Disc
         age: lookup.ended_at.elapsed(),
         addresses: lookup.report.addresses.as_deref().unwrap_or_default(),
     });
-    let candidates = merge::merge(&answers.collect::<Vec<_>>(), own);
+    let candidates = merge::merge(&answers.collect::<Vec<_>>(), own_address);
     let Facts { zone, group_max, terminated, termination_notice: ending, .. } =
-        merge::merge_facts(lookups.iter().map(|lookup| &lookup.facts), own.ip());
+        merge::merge_facts(lookups.iter().map(|lookup| &lookup.facts), own_address.ip());
     let sources = lookups.into_iter().map(|lookup| lookup.report).collect();
     DiscoveryReport { sources, candidates, zone, group_max, terminated, ending }
 }
@@ -77,8 +79,12 @@ struct Lookup {
     facts: Facts,
 }
 
-async fn lookup(mut source: Box<dyn Source>, own: SocketAddr, enough: watch::Receiver<bool>) -> Lookup {
-    let (tell, mut received) = mpsc::unbounded_channel();
+async fn lookup(
+    mut source: Box<dyn Source>,
+    own_address: SocketAddr,
+    has_enough_peers: watch::Receiver<bool>,
+) -> Lookup {
+    let (address_sender, mut received) = mpsc::unbounded_channel();
     let kind = source.kind();
     let began = Instant::now();
     // Collect addresses as they are found, so that they count even if the lookup times out.
@@ -92,7 +98,7 @@ async fn lookup(mut source: Box<dyn Source>, own: SocketAddr, enough: watch::Rec
     });
     let answer = run::lookup_with_timeout(
         source.as_mut(),
-        &LookupContext { own_address: own, has_enough_peers: enough, address_sender: tell },
+        &LookupContext { own_address, has_enough_peers, address_sender },
     )
     .await;
     let ended_at = Instant::now();

@@ -18,11 +18,12 @@ pub(super) const COOKIE_LENGTH: usize = 16;
 /// always reserved, so that a resend with a cookie splits the same way as the first send.
 pub(super) const MAX_PAYLOAD: usize = MAX_DATAGRAM - HEADER_LENGTH - TAG_LENGTH - 1 - COOKIE_LENGTH - 6;
 
-/// The low bits of a counter are a keyed hash of the plaintext, so that a machine that resumes from a snapshot does
-/// not reuse a nonce for other content. The high bits count the session's datagrams.
-/// That leaves 268 million datagrams for a session, which lasts four hours at most.
+/// The counter is the nonce. Its high 28 bits number the session's datagrams: 268 million, for four hours at most. A VM
+/// that resumes from a snapshot repeats those numbers, so the low 36 bits are a keyed hash of the plaintext, which
+/// keeps a nonce from being reused for other content.
 pub(super) const HASH_MASK: u64 = (1 << 36) - 1;
 
+// The first byte of the plaintext. The modules of `seal` describe these kinds.
 pub(super) const KIND_WHOLE: u8 = 1;
 pub(super) const KIND_FRAGMENT: u8 = 2;
 pub(super) const KIND_CHALLENGE: u8 = 3;
@@ -37,7 +38,7 @@ pub(super) const KIND_RETIRED_BY_ORPHAN: u8 = 11;
 /// The bit in the kind byte that says that a cookie follows.
 pub(super) const WITH_COOKIE: u8 = 0x80;
 
-/// A sender's session under one key of the ring.
+/// A sender's session under one key of the key ring.
 pub(super) type SessionRef = (RingKeyId, SessionId);
 
 pub(super) struct Unsealed<'a> {
@@ -48,7 +49,7 @@ pub(super) struct Unsealed<'a> {
     pub(super) body: &'a [u8],
 }
 
-/// A datagram's number in its session. Muster 0.7.0 sends that number as the whole counter.
+/// A datagram's number in its session. Muster 0.7.0 sends no hash, so a small counter is the number itself.
 pub(super) fn sequence(counter: u64) -> u64 {
     if counter <= HASH_MASK { counter } else { counter >> HASH_MASK.count_ones() }
 }

@@ -70,7 +70,7 @@ impl KeyType for IdLength {
 
 /// The active keys, of which the first seals and all open, and the retired ones.
 pub(super) struct Ring {
-    used: Vec<RingKey>,
+    active: Vec<RingKey>,
     retired: Vec<RingKey>,
 }
 
@@ -86,15 +86,15 @@ impl Ring {
         // A key that is in use never counts as retired, even if it is listed.
         let retired = keys.retired.iter().map(|raw| RingKey::new(raw, cluster));
         let retired = retired.filter(|key| ring.iter().all(|known| known.id != key.id)).collect();
-        Self { used: ring, retired }
+        Self { active: ring, retired }
     }
 
     pub(super) fn sealing(&self) -> &RingKey {
-        &self.used[0]
+        &self.active[0]
     }
 
     pub(super) fn by_id(&self, id: &RingKeyId) -> Option<&RingKey> {
-        self.used.iter().find(|key| key.id == *id)
+        self.active.iter().find(|key| key.id == *id)
     }
 
     pub(super) fn retired(&self, id: &RingKeyId) -> Option<&RingKey> {

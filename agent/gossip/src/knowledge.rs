@@ -28,7 +28,7 @@ const MAX_SILENT: usize = MAX_GOSSIP_MEMBERS as usize;
 /// How many unreachable etcd voters are protected from being forgotten: several generations of servers.
 const MAX_SILENT_VOTERS: usize = 32;
 /// Maximum number of one node's parameter values that wait for the claim with their hash.
-const MAX_CANDIDATES: usize = 3;
+const MAX_RECENT_PARAMETERS: usize = 3;
 /// How many of its own claims this node remembers, to recognise them when gossip brings them back.
 const MAX_PUBLISHED: usize = 256;
 
@@ -60,26 +60,26 @@ struct KnownPeer {
     claim: Option<Arc<Claim>>,
     /// The claim as its owner signed it, for forwarding.
     value: Arc<str>,
-    quiet: bool,
+    is_polling: bool,
     claim_hash: [u8; 32],
     /// Recent parameters of this peer. Those whose hash the claim names are the valid ones.
-    candidates: VecDeque<Parameters>,
+    recent_parameters: VecDeque<Parameters>,
     live: bool,
     address: Option<SocketAddr>,
-    /// The value of `clock` when the peer last became unreachable. The lowest are forgotten first.
+    /// `Knowledge::clock` when the peer last became unreachable. The lowest are forgotten first.
     silent_since: u64,
-    /// The value of `clock` when first heard. It protects a newcomer, whose claim arrives before it is live.
+    /// `Knowledge::clock` at first contact. A newcomer's claim arrives before it is live, and must not be evicted.
     first_heard: u64,
 }
 
 pub(super) struct Knowledge {
     cluster: String,
-    own: NodeId,
+    own_id: NodeId,
     entries: BTreeMap<NodeId, KnownPeer>,
     /// The newest claim in this node's name that this process does not remember publishing.
     echo: Option<OwnClaimEcho>,
     /// Whether another process is known to use this node's identity, as a cloned machine does.
-    twin: bool,
+    has_twin: bool,
     /// The hashes of this node's own claims, by generation and counter.
     published: BTreeMap<(u64, u64), [u8; 32]>,
     /// A logical clock that advances whenever a peer is first heard or becomes unreachable.
@@ -87,13 +87,13 @@ pub(super) struct Knowledge {
 }
 
 impl Knowledge {
-    pub(super) fn new(cluster: &str, own: NodeId) -> Self {
+    pub(super) fn new(cluster: &str, own_id: NodeId) -> Self {
         Self {
             cluster: cluster.to_owned(),
-            own,
+            own_id,
             entries: BTreeMap::new(),
             echo: None,
-            twin: false,
+            has_twin: false,
             published: BTreeMap::new(),
             clock: 0,
         }
@@ -122,7 +122,7 @@ impl Knowledge {
     }
 
     fn offer_signed(&mut self, owner: NodeId, key: &str, text: &str, value: &str) -> OfferResult {
-        if owner != self.own && !self.make_room_for(&owner) {
+        if owner != self.own_id && !self.make_room_for(&owner) {
             return OfferResult::Ignored;
         }
         match key {
@@ -148,14 +148,14 @@ impl Knowledge {
             let digest = digest_of_value(&entry.value);
             let found = listed.iter().find(|machine| machine.digest == digest);
             let live = found.is_some();
-            let quiet = found.map_or(entry.quiet, |machine| machine.quiet);
+            let is_polling = found.map_or(entry.is_polling, |machine| machine.quiet);
             let address = found.map(|machine| machine.at).or(entry.address);
-            changed |= (entry.live, entry.quiet, entry.address) != (live, quiet, address);
+            changed |= (entry.live, entry.is_polling, entry.address) != (live, is_polling, address);
             if entry.live && !live {
                 self.clock += 1;
                 entry.silent_since = self.clock;
             }
-            (entry.live, entry.quiet, entry.address) = (live, quiet, address);
+            (entry.live, entry.is_polling, entry.address) = (live, is_polling, address);
         }
         changed | self.forget_surplus()
     }
@@ -164,7 +164,7 @@ impl Knowledge {
         let live = self.entries.values().filter(|entry| entry.live);
         let member = |entry: &KnownPeer| {
             let (claim, value) = (Arc::clone(entry.claim.as_ref()?), Arc::clone(&entry.value));
-            Some(SignedMember { claim, value, address: entry.address?, polls: entry.quiet })
+            Some(SignedMember { claim, value, address: entry.address?, polls: entry.is_polling })
         };
         live.filter_map(member).collect()
     }
@@ -196,7 +196,7 @@ impl Knowledge {
         if claim.v != CLAIM_FORMAT_VERSION || claim.owner != owner {
             return OfferResult::Ignored;
         }
-        if owner == self.own {
+        if owner == self.own_id {
             return self.offer_own_claim(&claim, text);
         }
         let entry = self.ensure_entry(owner);
@@ -232,8 +232,8 @@ impl Knowledge {
             self.published.first_key_value().is_some_and(|((generation, counter), _)| {
                 *generation == claim.generation && *counter <= claim.counter
             });
-        if is_in_remembered_range && !self.twin {
-            self.twin = true;
+        if is_in_remembered_range && !self.has_twin {
+            self.has_twin = true;
             verdict = OfferResult::New;
         }
         verdict
@@ -241,15 +241,15 @@ impl Knowledge {
 
     fn offer_parameters(&mut self, owner: NodeId, text: &str) -> OfferResult {
         let Ok(parameters) = serde_json::from_str::<Parameters>(text) else { return OfferResult::Ignored };
-        if owner == self.own {
+        if owner == self.own_id {
             return OfferResult::Known;
         }
         let entry = self.ensure_entry(owner);
-        if entry.candidates.contains(&parameters) {
+        if entry.recent_parameters.contains(&parameters) {
             return OfferResult::Known;
         }
-        entry.candidates.push_front(parameters);
-        entry.candidates.truncate(MAX_CANDIDATES);
+        entry.recent_parameters.push_front(parameters);
+        entry.recent_parameters.truncate(MAX_RECENT_PARAMETERS);
         OfferResult::New
     }
 
@@ -285,7 +285,7 @@ impl Knowledge {
                 entry.silent_since = self.clock;
             }
             entry.live = is_live;
-            entry.quiet = false;
+            entry.is_polling = false;
             entry.address = address;
         }
         changed | self.forget_surplus()
@@ -304,9 +304,10 @@ impl Knowledge {
         let is_needed_voter = |entry: &KnownPeer| {
             entry.claim.as_ref().is_some_and(|claim| claim.votes() && !live.contains(&claim.name))
         };
-        let evicted = self.entries.iter().filter(|(_, entry)| !entry.live);
-        let mut evicted: Vec<(u64, NodeId)> =
-            evicted.map(|(id, entry)| (entry.silent_since.max(entry.first_heard), id.clone())).collect();
+        let silent_entries = self.entries.iter().filter(|(_, entry)| !entry.live);
+        let mut evicted: Vec<(u64, NodeId)> = silent_entries
+            .map(|(id, entry)| (entry.silent_since.max(entry.first_heard), id.clone()))
+            .collect();
         evicted.sort();
 
         let voters = evicted.iter().rev().map(|(_, id)| id).filter(|id| is_needed_voter(&self.entries[*id]));
@@ -319,24 +320,24 @@ impl Knowledge {
         !evicted.is_empty()
     }
 
-    /// The remembered nodes' addresses, with the order in which they fell silent. The latest has the highest
-    /// number.
+    /// Each remembered node's `silent_since` and address.
     pub(super) fn addresses(&self) -> Vec<(u64, SocketAddr)> {
         self.entries.values().filter_map(|entry| Some((entry.silent_since, entry.address?))).collect()
     }
 
     /// The peers that have both a claim and an address. The view's traffic counters are left at zero.
     pub(super) fn view(&self) -> PeerView {
-        let mut view = PeerView { echo: self.echo, has_twin: self.twin, ..PeerView::default() };
+        let mut view = PeerView { echo: self.echo, has_twin: self.has_twin, ..PeerView::default() };
         for (id, entry) in &self.entries {
             let (Some(claim), Some(address)) = (&entry.claim, entry.address) else { continue };
-            let matching = entry.candidates.iter().find(|candidate| candidate.hash() == claim.parameters);
+            let matching =
+                entry.recent_parameters.iter().find(|candidate| candidate.hash() == claim.parameters);
             let peer = Peer {
                 claim: Arc::clone(claim),
                 parameters: matching.cloned(),
                 live: entry.live,
                 gossip_address: address,
-                is_polling: entry.quiet,
+                is_polling: entry.is_polling,
             };
             view.peers.insert(id.clone(), peer);
         }

@@ -24,7 +24,6 @@ pub trait Wire: Send + Sync + 'static {
     async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)>;
 }
 
-/// Binds [`Wire`]s.
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
     /// Binds an address; port 0 takes a free port.

@@ -15,14 +15,14 @@ pub(crate) struct KeyPurpose {
 }
 
 impl KeyPurpose {
-    fn key(&self, raw: &[u8; 32], cluster: &str) -> Option<LessSafeKey> {
-        let prk = Salt::new(HKDF_SHA256, self.salt).extract(raw);
+    fn key(&self, gossip_key: &[u8; 32], cluster: &str) -> Option<LessSafeKey> {
+        let prk = Salt::new(HKDF_SHA256, self.salt).extract(gossip_key);
         let info = [self.label, cluster.as_bytes()];
         let okm = prk.expand(&info, &AES_256_GCM).ok()?;
         Some(LessSafeKey::new(UnboundKey::from(okm)))
     }
 
-    /// The nonce, followed by the sealed bytes.
+    /// Encrypts with the current gossip key (`keys.seal`). Returns the nonce, followed by the ciphertext.
     pub(crate) fn seal(
         &self,
         keys: &GossipKeys,
@@ -36,7 +36,7 @@ impl KeyPurpose {
         Some([nonce.as_slice(), &sealed].concat())
     }
 
-    /// Decrypts a plaintext of exactly `N` bytes, trying the sealing key and then the other keys of a rotation.
+    /// Decrypts a plaintext of exactly `N` bytes, with the current key or the others of a rotation (`keys.open`).
     pub(crate) fn open<const N: usize>(
         &self,
         keys: &GossipKeys,
@@ -47,9 +47,10 @@ impl KeyPurpose {
         if sealed.len() != N + AES_256_GCM.tag_len() {
             return None;
         }
-        std::iter::once(&keys.seal).chain(&keys.open).find_map(|raw| {
+        std::iter::once(&keys.seal).chain(&keys.open).find_map(|gossip_key| {
             let (nonce, mut sealed) = (Nonce::assume_unique_for_key(*nonce), sealed.to_vec());
-            let plain = self.key(raw, cluster)?.open_in_place(nonce, Aad::empty(), &mut sealed).ok()?;
+            let plain =
+                self.key(gossip_key, cluster)?.open_in_place(nonce, Aad::empty(), &mut sealed).ok()?;
             plain.try_into().ok()
         })
     }

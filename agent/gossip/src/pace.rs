@@ -24,18 +24,18 @@ pub(super) struct ExtraRounds {
     interval: Duration,
     tokens: f64,
     refilled_at: Instant,
-    last: Option<Instant>,
+    last_round_at: Option<Instant>,
     due: Option<Instant>,
 }
 
 impl ExtraRounds {
     pub(super) fn new(now: Instant, interval: Duration) -> Self {
-        Self { interval, tokens: BURST, refilled_at: now, last: None, due: None }
+        Self { interval, tokens: BURST, refilled_at: now, last_round_at: None, due: None }
     }
 
     /// Schedules a round after a delay, unless one is already due earlier.
     pub(super) fn schedule(&mut self, now: Instant, delay: Duration) {
-        let at = self.last.map_or(now + delay, |last| (now + delay).max(last + MIN_ROUND_GAP));
+        let at = self.last_round_at.map_or(now + delay, |last| (now + delay).max(last + MIN_ROUND_GAP));
         self.due = Some(self.due.map_or(at, |due| due.min(at)));
     }
 
@@ -57,7 +57,7 @@ impl ExtraRounds {
             return false;
         }
         self.tokens -= 1.0;
-        self.last = Some(now);
+        self.last_round_at = Some(now);
         true
     }
 }

@@ -15,7 +15,7 @@ const MAX_ADDRESSES: usize = 1_024;
 const MAX_BYTES: usize = 2 * 1024 * 1024;
 
 struct SentMessage {
-    /// The datagram counters that a valid challenge may name.
+    /// The sequence numbers of its datagrams. A valid challenge names one of them.
     counters: RangeInclusive<u64>,
     message: Vec<u8>,
     at: Instant,
@@ -38,8 +38,8 @@ impl PendingMessages {
         counters: RangeInclusive<u64>,
         message: &[u8],
     ) {
-        let earlier = self.remove(&to).filter(|last| is_recent(last, now));
-        let first = earlier.map_or(*counters.start(), |last| *last.counters.start());
+        let earlier = self.remove(&to).filter(|earlier| is_recent(earlier, now));
+        let first = earlier.map_or(*counters.start(), |earlier| *earlier.counters.start());
         let last =
             SentMessage { counters: first..=*counters.end(), message: message.to_vec(), at: now, resends: 0 };
         self.insert(now, to, last);
@@ -65,9 +65,9 @@ impl PendingMessages {
         now: Instant,
         to: SocketAddr,
         counters: RangeInclusive<u64>,
-        repeat: Resend,
+        resend: Resend,
     ) {
-        let Resend { message, resends } = repeat;
+        let Resend { message, resends } = resend;
         self.insert(now, to, SentMessage { counters, message, at: now, resends });
     }
 
@@ -142,8 +142,8 @@ mod tests {
         let mut pending = PendingMessages::default();
         pending.record_sent(NOW, address(1), 1..=1, b"one");
         for counter in 2..5 {
-            let repeat = pending.take_for_resend(NOW, address(1), counter - 1).unwrap();
-            pending.record_resent(NOW, address(1), counter..=counter, repeat);
+            let resend = pending.take_for_resend(NOW, address(1), counter - 1).unwrap();
+            pending.record_resent(NOW, address(1), counter..=counter, resend);
         }
         assert!(pending.take_for_resend(NOW, address(1), 4).is_none());
     }

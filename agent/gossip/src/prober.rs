@@ -26,7 +26,7 @@ impl Prober {
         Self { link, _receiver_task: None }
     }
 
-    /// A prober on its own free port, for a command that runs next to the agent.
+    /// A prober on its own free port, for a command, because Muster's service has the gossip port.
     pub async fn on_own_socket(
         keys: &GossipKeys,
         cluster: &str,

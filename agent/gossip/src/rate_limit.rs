@@ -16,17 +16,17 @@ const MAX_ADDRESSES: usize = 1_024;
 
 struct TokenBucket {
     tokens: f64,
-    at: Instant,
+    refilled_at: Instant,
 }
 
 impl TokenBucket {
     fn full(rate: f64) -> Self {
-        Self { tokens: rate, at: Instant::ZERO }
+        Self { tokens: rate, refilled_at: Instant::ZERO }
     }
 
-    fn refill_and_check(&mut self, now: Instant, rate: f64) -> bool {
-        let waited = (now - self.at).as_secs_f64();
-        self.at = now;
+    fn refill_and_has_token(&mut self, now: Instant, rate: f64) -> bool {
+        let waited = (now - self.refilled_at).as_secs_f64();
+        self.refilled_at = now;
         self.tokens = (self.tokens + waited * rate).min(rate);
         self.tokens >= 1.0
     }
@@ -54,7 +54,7 @@ impl RateLimit {
     pub(super) fn allow(&mut self, now: Instant, address: IpAddr, expected: bool) -> bool {
         let (total, rate) =
             if expected { (&mut self.expected, EXPECTED_RATE) } else { (&mut self.strangers, STRANGER_RATE) };
-        if !total.refill_and_check(now, rate) {
+        if !total.refill_and_has_token(now, rate) {
             return false;
         }
         if self.by_address.len() >= MAX_ADDRESSES && !self.by_address.contains_key(&address) {
@@ -62,7 +62,7 @@ impl RateLimit {
         }
         let for_address =
             self.by_address.entry(address).or_insert_with(|| TokenBucket::full(PER_ADDRESS_RATE));
-        if !for_address.refill_and_check(now, PER_ADDRESS_RATE) {
+        if !for_address.refill_and_has_token(now, PER_ADDRESS_RATE) {
             return false;
         }
         for_address.tokens -= 1.0;

@@ -8,11 +8,11 @@ use muster_core::types::Instant;
 
 /// How long to wait for the rest of a message. Its sender resends it one gossip interval later.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Unfinished messages per session.
+/// The most unfinished messages of one session (one sending process).
 const PER_SESSION: usize = 4;
-/// Bytes held for all unfinished messages together.
+/// The most bytes of all unfinished messages together.
 pub(super) const TOTAL_BYTES: usize = 4 * 1024 * 1024;
-/// Fragments of one message: one bit each in `Partial::received_mask`.
+/// The most fragments of one message: one bit each in `Partial::received_mask`.
 pub(super) const MAX_FRAGMENTS: u8 = 64;
 /// The silence after which missing fragments are requested. It doubles with each unanswered request, because
 /// the round trip may be longer.
@@ -40,7 +40,7 @@ struct Partial {
     started_at: Instant,
     parts: Vec<Vec<u8>>,
     requests_sent: u8,
-    wait: Duration,
+    request_delay: Duration,
     next_request_at: Instant,
 }
 
@@ -97,7 +97,7 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
                 started_at: now,
                 parts,
                 requests_sent: 0,
-                wait: REQUEST_AFTER,
+                request_delay: REQUEST_AFTER,
                 next_request_at: now + REQUEST_AFTER,
             };
             self.partials.insert(key, partial);
@@ -116,7 +116,7 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
         }
         partial.received_mask |= 1 << index;
         partial.bytes += part.len();
-        partial.wait = REQUEST_AFTER;
+        partial.request_delay = REQUEST_AFTER;
         partial.next_request_at = now + REQUEST_AFTER;
         partial.parts[usize::from(index)] = part.to_vec();
         self.bytes += part.len();
@@ -150,8 +150,8 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
                 continue;
             }
             partial.requests_sent += 1;
-            partial.wait *= 2;
-            partial.next_request_at = now + partial.wait;
+            partial.request_delay *= 2;
+            partial.next_request_at = now + partial.request_delay;
             let all = u64::MAX >> (MAX_FRAGMENTS - partial.count);
             missing.push((*from, Missing { message: *message, fragments: all & !partial.received_mask }));
         }

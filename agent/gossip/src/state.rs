@@ -47,7 +47,7 @@ pub(super) struct GossipState {
     pub(super) transport: Arc<TransportState>,
     pub(super) view: watch::Sender<Arc<PeerView>>,
     pub(super) republished: Notify,
-    /// The keys for polls and their replies.
+    /// The keys for polls and their replies, which form a directory of the members.
     pub(super) directory: Option<DirectoryKeys>,
     pub(super) address: SocketAddr,
     /// Whether this node gossips. Otherwise it polls members.
@@ -55,6 +55,7 @@ pub(super) struct GossipState {
     pub(super) poll_queue: tokio::sync::Mutex<mpsc::Receiver<PollMessage>>,
     /// The machines that poll this node.
     pub(super) clients: Mutex<Clients>,
+    /// The polling machines that this node has invited to gossip instead.
     pub(super) invited: Mutex<Invitations>,
     /// Whether members invite this node to gossip, or do not answer its polls.
     pub(super) poll_results: Mutex<PollResults>,
@@ -107,9 +108,11 @@ impl GossipState {
         view.are_polls_unanswered = poll_results.unanswered;
         view.is_polling = !*self.gossips.borrow();
         (view.is_token_retired, view.orphan) = self.transport.read_refusals();
+        // An orphan is an agent that knows no live server. It says so when it refuses a peer's retired token.
         self.transport.sealer().is_orphan =
             is_no_server && view.live().all(|claim| claim.role != Role::Server);
         self.view.send_if_modified(|shown| {
+            // Equal counters keep them out of the comparison.
             view.counters = shown.counters;
             let same = **shown == view;
             if !same {

@@ -1,5 +1,6 @@
-//! The handle on a running gossip, and the supervisor task that restarts it. A node either gossips, or only polls
-//! the gossip members. A claim's version is its generation, which grows with every start, and a counter.
+//! The handle on a running gossip, and the supervisor task that restarts it. A node either gossips (it is then a
+//! "member"), or only polls the members for their view. A claim's version is a pair: the generation, which grows
+//! with every start of the gossip, and a counter.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -51,7 +52,6 @@ pub struct GossipConfig {
     pub listen: SocketAddr,
     /// The address at which others reach this node; port 0 means the port that was bound.
     pub advertise: SocketAddr,
-    /// Keys of the datagrams.
     pub keys: GossipKeys,
     /// The keys for polls and their replies.
     pub directory: Option<DirectoryKeys>,
@@ -103,16 +103,17 @@ impl Gossip {
         if advertise.port() == 0 {
             advertise.set_port(local.port());
         }
-        let sealer = |keys: &GossipKeys| {
+        // A sealer encrypts and decrypts datagrams. Workers have their own token, and so need a second one.
+        let make_sealer = |keys: &GossipKeys| {
             let mut sealer = new_sealer(keys, &config.cluster)?;
             sealer.set_address(advertise);
             Ok::<_, StartError>(sealer)
         };
-        let group_sealer = sealer(&config.keys)?;
+        let group_sealer = make_sealer(&config.keys)?;
         let seed = u64::from_be_bytes(system::random().map_err(StartError::Random)?);
         let workers_keys = config.directory.as_ref().and_then(|directory| directory.workers_keys.as_ref());
-        let workers_sealer = workers_keys.map(sealer).transpose()?;
-        let (sender, post) = mpsc::channel(POLL_QUEUE);
+        let workers_sealer = workers_keys.map(make_sealer).transpose()?;
+        let (poll_sender, poll_receiver) = mpsc::channel(POLL_QUEUE);
         let node = config.signer.node_id().clone();
         let shared = Arc::new(GossipState {
             knowledge: Mutex::new(Knowledge::new(&config.cluster, node.clone())),
@@ -120,11 +121,16 @@ impl Gossip {
             node,
             interval: config.interval,
             signer: config.signer,
-            transport: Arc::new(TransportState::new(group_sealer, workers_sealer, sender, config.interval)),
+            transport: Arc::new(TransportState::new(
+                group_sealer,
+                workers_sealer,
+                poll_sender,
+                config.interval,
+            )),
             directory: config.directory,
             address: advertise,
             gossips: watch::Sender::new(config.gossips),
-            poll_queue: tokio::sync::Mutex::new(post),
+            poll_queue: tokio::sync::Mutex::new(poll_receiver),
             clients: Mutex::default(),
             invited: Mutex::default(),
             poll_results: Mutex::default(),
@@ -164,12 +170,13 @@ impl Gossip {
         if claim.owner != shared.node {
             return Err(PublishError::WrongOwner(claim.owner.clone()));
         }
-        let text = serde_json::to_string(claim).map_err(|_| PublishError::NotSerialisable("the claim"))?;
+        let claim_json =
+            serde_json::to_string(claim).map_err(|_| PublishError::NotSerialisable("the claim"))?;
         let parameters_json =
             serde_json::to_string(parameters).map_err(|_| PublishError::NotSerialisable("the parameters"))?;
-        let number = (claim.generation, claim.counter);
+        let version = (claim.generation, claim.counter);
         let values = [
-            (CLAIM, shared.signer.sign(&shared.cluster, CLAIM, &text)),
+            (CLAIM, shared.signer.sign(&shared.cluster, CLAIM, &claim_json)),
             (PARAMETERS, shared.signer.sign(&shared.cluster, PARAMETERS, &parameters_json)),
         ];
         for (what, (_, value)) in ["the claim", "the parameters"].into_iter().zip(&values) {
@@ -177,19 +184,21 @@ impl Gossip {
                 return Err(PublishError::TooLarge { what, bytes: value.len() });
             }
         }
-        let next = Published { version: number, claim: Arc::new(claim.clone()), values };
+        let next = Published { version, claim: Arc::new(claim.clone()), values };
         let mut published = lock(&shared.published);
         if published.as_ref() == Some(&next) {
             return Ok(());
         }
+        // Only the claim, `values[0]`, needs a later version. The parameters may change without one.
         let claim_differs = |last: &Published| last.values[0] != next.values[0];
-        if published.as_ref().is_some_and(|last| number <= last.version && claim_differs(last)) {
-            let (generation, counter) = number;
+        if published.as_ref().is_some_and(|last| version <= last.version && claim_differs(last)) {
+            let (generation, counter) = version;
             return Err(PublishError::NotLater { generation, counter });
         }
-        shared.knowledge().record_own_claim(claim, &text);
+        shared.knowledge().record_own_claim(claim, &claim_json);
         let last = published.replace(next);
         drop(published);
+        // Prompt the nodes that poll this one to poll again early, if the change matters to them.
         if last.is_some_and(|last| responder::has_news_for_agents(&last.claim, claim)) {
             shared.clients().schedule_prompts();
         }
@@ -199,7 +208,9 @@ impl Gossip {
 
     /// Switches between gossiping (`true`) and polling. A switch to gossiping starts a new generation.
     pub fn set_gossiping(&self, gossips: bool) {
-        if self.shared.gossips.send_if_modified(|current| std::mem::replace(current, gossips) != gossips) {
+        let has_switched =
+            self.shared.gossips.send_if_modified(|current| std::mem::replace(current, gossips) != gossips);
+        if has_switched {
             *lock(&self.shared.poll_results) = PollResults::default();
             self.shared.refresh_view();
         }

@@ -33,6 +33,7 @@ impl ReplayWindow {
         self.seen[word] & bit == 0
     }
 
+    /// Marks a counter as seen. A new highest counter slides the window, and clears the bits that the ring reuses.
     pub fn mark(&mut self, counter: u64) {
         if counter > self.highest {
             if counter - self.highest >= WINDOW {

@@ -18,7 +18,6 @@ use crate::{
     plan,
 };
 
-/// The outcome of one step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "outcome", content = "cause")]
 pub enum StepOutcome {
@@ -30,7 +29,6 @@ pub enum StepOutcome {
     Failed(String),
 }
 
-/// The report of one step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct StepReport {
     pub row: String,
@@ -47,11 +45,9 @@ impl StepReport {
     }
 }
 
-/// The host after [`prepare`]: the last plan, whose steps are those that failed, and everything that was
-/// tried.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PreparationResult {
-    /// The plan after the last change.
+    /// The plan after the last change. Its remaining steps are those that failed.
     pub plan: HostPlan,
     /// Every step of every round.
     pub reports: Vec<StepReport>,
@@ -61,6 +57,7 @@ pub struct PreparationResult {
 /// generated units. If more rounds are needed, something else is reverting the changes.
 const ROUND_LIMIT: usize = 4;
 
+/// How long the list of listening ports is reused. Most rounds are quicker, but turning swap off may take minutes.
 const LISTENERS_MAX_AGE: Duration = Duration::from_secs(1);
 
 /// Checks, plans and applies until nothing is left to do, or nothing more succeeds.
@@ -80,8 +77,7 @@ pub async fn prepare<M: Machine>(
         if !changed {
             return Ok(PreparationResult { plan: round_plan, reports });
         }
-        // Reuse the list of listening ports if the round was quick. Most are, but turning swap off may take
-        // minutes.
+        // `probe_again` reuses the list of listening ports, and `probe_with` reads everything.
         let now = clock::now();
         facts = if now - fully_probed_at < LISTENERS_MAX_AGE {
             probe_again(machine.tree(), machine.scope(), &facts)
@@ -98,8 +94,7 @@ pub async fn prepare<M: Machine>(
 /// it reads the journal and writes nothing.
 ///
 /// # Errors
-/// When the journal cannot be read, trusted or written: then no further change is made. A step that fails is
-/// no error.
+/// When the journal cannot be read, trusted or written: then no further change is made. A failed step is no error.
 pub async fn apply<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<StepReport>, HostError> {
     let journal = JournalFile::load(machine)?;
     if plan.steps.is_empty() && !journal.journal.has_unfinished_work() {
@@ -165,15 +160,15 @@ pub(super) async fn run_pending_reloads<M: Machine>(
     let mut reports = Vec::new();
     for what in journal.journal.pending_reloads().clone() {
         let outcome = reload(machine, journal, what).await?;
-        let name = match what {
+        let row_name = match what {
             Reload::Units => "swap",
             Reload::NetworkManager => "network-manager",
             Reload::Firewalld => "firewall",
             Reload::Logind => "shutdown",
         };
-        let level = row(name).map_or(Level::Recommended, |row| row.level);
+        let level = row(row_name).map_or(Level::Recommended, |row| row.level);
         reports.push(StepReport {
-            row: name.into(),
+            row: row_name.into(),
             level,
             what: format!("let {what} read its files again"),
             outcome,
@@ -221,8 +216,8 @@ async fn perform<M: Machine>(
     perform_one(machine, journal, row, change).await
 }
 
-/// The change for an act, if it needs a new journal entry. Otherwise the act is settled here, and `Err` has its
-/// outcome, which need not be a failure.
+/// Returns the act's change if that needs a new journal entry. Otherwise this finishes the act, and returns its outcome
+/// in `Err`, even on success. `Before`, `After` and `Foreign` mean the old, the wanted and any other state.
 async fn change_to_journal<M: Machine>(
     machine: &mut M,
     journal: &JournalFile,
@@ -254,7 +249,7 @@ fn is_journaled(journal: &JournalFile, change: &Change) -> bool {
 }
 
 async fn redo<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
-    let result = make(machine, change).await;
+    let result = make_change(machine, change).await;
     match (change_state(machine.tree(), change), result) {
         (ChangeState::After, _) => StepOutcome::Done,
         (_, Err(error)) => StepOutcome::Failed(chain(&error)),
@@ -313,7 +308,7 @@ async fn make_and_check<M: Machine>(
     n: u64,
     change: Change,
 ) -> Result<StepOutcome, HostError> {
-    let result = make(machine, &change).await;
+    let result = make_change(machine, &change).await;
     // The effect counts, not the exit code: modprobe fails if a feature is built in, and a rename may have
     // worked although its directory could not be synced.
     match (change_state(machine.tree(), &change), result) {
@@ -362,7 +357,7 @@ fn has_module_feature(tree: &Tree, change: &Change) -> bool {
     effect.is_some_and(|effect| probe_module_effect(tree, effect, &file_systems) == Known::Yes(()))
 }
 
-async fn make<M: Machine>(machine: &mut M, change: &Change) -> Result<(), HostError> {
+async fn make_change<M: Machine>(machine: &mut M, change: &Change) -> Result<(), HostError> {
     match change {
         Change::File { path, after, .. } => machine.put(path, after.as_ref()),
         Change::Directory { path } => machine.make_directory(path),

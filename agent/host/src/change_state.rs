@@ -1,5 +1,4 @@
-//! Reads from the host whether a change, such as a sysctl or a file, is in effect, so Muster can continue after a
-//! crash.
+//! Reads from the host whether a change, such as a sysctl, is in effect, so that Muster can continue after a crash.
 
 use muster_core::types::{Known, chain};
 
@@ -21,6 +20,7 @@ pub(super) enum ChangeState {
 
 pub(super) fn change_state(tree: &Tree, change: &Change) -> ChangeState {
     use ChangeState::{After, Before, Foreign, Unknown};
+    // `Known::Absent` means that the directory, package, rule or key does not exist, and becomes `Before` below.
     let state = match change {
         Change::File { path, before, after } => Known::Yes(match tree.read(path) {
             Ok(current) if current == *after => After,
@@ -29,6 +29,7 @@ pub(super) fn change_state(tree: &Tree, change: &Change) -> ChangeState {
             Err(error) => Unknown(chain(&error)),
         }),
         Change::Directory { path } => tree.exists(path).map(|()| After),
+        // The change turns swap off. A kernel without `/proc/swaps` has no swap.
         Change::Swap { path, .. } => match tree.read_text("/proc/swaps") {
             Known::Absent => Known::Yes(After),
             text => text.map(|text| match swap::parse_swaps(&text) {

@@ -55,7 +55,8 @@ async fn ask_kernel() -> Known<ClockSync> {
         Err(error) => error.to_string(),
     };
     let unknown = |cause: String| Known::unknown("the discipline of the clock", cause);
-    if fs::known_there(Path::new("/run/systemd/system")) != Known::Yes(()) {
+    let has_systemd = fs::known_there(Path::new("/run/systemd/system")) == Known::Yes(());
+    if !has_systemd {
         return unknown(read_error);
     }
     let program = match std::env::current_exe() {
@@ -63,13 +64,14 @@ async fn ask_kernel() -> Known<ClockSync> {
         Err(error) => return unknown(format!("{read_error}; this program's path: {error}")),
     };
     match transient::run(&HELPER_UNIT_PROPERTIES, &[&program, "clock"], QUERY_TIMEOUT).await {
-        Ok(output) => parse(&output).map_or_else(|error| unknown(format!("{error:#}")), Known::Yes),
+        Ok(output) => {
+            parse_helper_output(&output).map_or_else(|error| unknown(format!("{error:#}")), Known::Yes)
+        }
         Err(error) => unknown(format!("{read_error}; outside the sandbox: {error}")),
     }
 }
 
-/// Parses the output of `muster clock`.
-fn parse(text: &str) -> anyhow::Result<ClockSync> {
+fn parse_helper_output(text: &str) -> anyhow::Result<ClockSync> {
     serde_json::from_str(text).context("an answer that is none")
 }
 
@@ -94,9 +96,12 @@ mod tests {
     fn what_the_other_process_prints_is_what_was_asked() {
         let seen = ClockSync { synchronised: true, offset_micros: 1_234 };
         let printed = serde_json::to_string(&seen).unwrap();
-        assert_eq!(parse(&(printed + "\n")).unwrap(), seen);
+        assert_eq!(parse_helper_output(&(printed + "\n")).unwrap(), seen);
         for bad in ["", "{}", "muster: what?", "{\"synchronised\":true,\"offset_micros\":-1}"] {
-            assert!(parse(bad).unwrap_err().to_string().starts_with("an answer that is none"), "{bad}");
+            assert!(
+                parse_helper_output(bad).unwrap_err().to_string().starts_with("an answer that is none"),
+                "{bad}"
+            );
         }
     }
 

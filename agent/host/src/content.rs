@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 /// The bytes of a file. `Debug` shows only the length, because an fstab may hold the password of a network share.
 ///
-/// Serialised as `{"text": …}` when it is UTF-8 and `{"base64": …}` otherwise; that form belongs in the
-/// journal alone.
+/// Serialised as `{"text": …}` when it is UTF-8 and `{"base64": …}` otherwise; that form reveals the
+/// content, so it belongs only in the journal of host changes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Content(Vec<u8>);
 

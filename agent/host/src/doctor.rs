@@ -100,9 +100,10 @@ impl Diagnosis {
     /// Whether the verdict is undecided, because the machine fails only on facts that this user cannot read
     /// without root.
     pub fn is_undecided(&self) -> bool {
-        let worst_block = self.findings.iter().map(|finding| finding.blocks).max();
+        let widest_block = self.findings.iter().map(|finding| finding.blocks).max();
+        // `Missing` means that the requirement was checked and is not met, as opposed to `Unknown`.
         let is_proven_blocker = |finding: &HostFinding| {
-            Some(finding.blocks) == worst_block && finding.verdict == HostVerdict::Missing
+            Some(finding.blocks) == widest_block && finding.verdict == HostVerdict::Missing
         };
         self.unprivileged && !self.fits_configured_role() && !self.findings.iter().any(is_proven_blocker)
     }
@@ -111,19 +112,15 @@ impl Diagnosis {
 /// Judges a machine for both roles, whatever its configuration asks for.
 pub fn diagnose(facts: &HostFacts, wanted: &HostRequirements, address: String) -> Diagnosis {
     let for_both_roles = HostRequirements { role: WantedRole::Auto, ..wanted.clone() };
-    let mut host_plan: HostPlan = plan(facts, &for_both_roles);
+    let mut host_plan = plan(facts, &for_both_roles);
     if wanted.k3s_runs {
         host_plan.findings.extend(wrong_sysctl_findings(&host_plan));
     }
     let is_unreported = |why: &&Why| host_plan.findings.iter().all(|finding| finding.why.rule != why.rule);
-    host_plan.findings.extend(
-        wanted
-            .duplicate_identifiers
-            .iter()
-            .filter(is_unreported)
-            .filter_map(duplicate_id_finding)
-            .collect::<Vec<_>>(),
-    );
+    let duplicates = wanted.duplicate_identifiers.iter().filter(is_unreported);
+    let duplicates: Vec<_> = duplicates.filter_map(duplicate_id_finding).collect();
+    host_plan.findings.extend(duplicates);
+    // The findings block no role, only the server role, or every role.
     let fit = match host_plan.blocks() {
         Blocks::Nothing => SuitableRole::Server,
         Blocks::Server => SuitableRole::Agent,
@@ -145,8 +142,7 @@ pub fn diagnose(facts: &HostFacts, wanted: &HostRequirements, address: String) -
     }
 }
 
-/// Findings for required sysctls that have the wrong value. While k3s runs they are faults, and not only planned
-/// steps.
+/// Findings for required sysctls with a wrong value. While k3s runs they are faults, and not only planned steps.
 fn wrong_sysctl_findings(host_plan: &HostPlan) -> Vec<HostFinding> {
     let is_sysctl = |name: &str| matches!(row(name).map(|row| row.kind), Some(RowKind::Sysctl(..)));
     let is_wrong_sysctl = |row: &&RowState| row.planned && row.level == Level::Needed && is_sysctl(&row.row);

@@ -21,7 +21,6 @@ use crate::{
     HostFacts, HostFinding, HostRequirements, HostVerdict, PEER_PORTS, Scope, Tree, measure, plan, probe_with,
 };
 
-/// A peer to probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeTarget {
     /// Address or name.
@@ -36,13 +35,13 @@ impl std::str::FromStr for ProbeTarget {
     /// `ADDR`, `ADDR:PORT`, `[V6]`, `[V6]:PORT`, `V6`, `NAME`, `NAME:PORT`.
     fn from_str(text: &str) -> anyhow::Result<Self> {
         let bad = || anyhow!("{text:?} is not an address or name, with or without a port");
-        let port = |text: &str| text.parse().ok().filter(|port| *port != 0).ok_or_else(bad);
+        let parse_port = |text: &str| text.parse().ok().filter(|port| *port != 0).ok_or_else(bad);
         let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             Some((host, "")) => (host, None),
-            Some((host, rest)) => (host, Some(port(rest.strip_prefix(':').ok_or_else(bad)?)?)),
+            Some((host, rest)) => (host, Some(parse_port(rest.strip_prefix(':').ok_or_else(bad)?)?)),
             None if text.parse::<std::net::Ipv6Addr>().is_ok() => (text, None),
             None => match text.split_once(':') {
-                Some((host, rest)) => (host, Some(port(rest)?)),
+                Some((host, rest)) => (host, Some(parse_port(rest)?)),
                 None => (text, None),
             },
         };
@@ -80,7 +79,7 @@ pub struct Obstacles {
     pub others: Vec<Why>,
 }
 
-/// The obstacles for `muster config check`, which may run before the agent starts.
+/// The obstacles for `muster config check`, which may run before Muster's service starts.
 pub fn find_start_obstacles(wanted: &HostRequirements) -> Obstacles {
     obstacles(&probe_with(&Tree::new(Path::new("/")), Scope::Live, wanted.data_dir.as_deref()), wanted)
 }

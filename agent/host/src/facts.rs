@@ -70,11 +70,9 @@ pub struct HostUnit {
     pub wanted: bool,
 }
 
-/// The files of the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileFacts {
     pub os: Known<OsRelease>,
-    /// The current `/etc/fstab`.
     pub fstab: Known<FileState>,
     /// Whether systemd's unit directories exist.
     pub systemd: Known<()>,
@@ -90,17 +88,14 @@ pub struct FileFacts {
     pub loadable: Known<BTreeSet<String>>,
     /// Muster's file of modules to load at boot.
     pub modules_file: Known<FileState>,
-    /// Muster's sysctl file.
     pub sysctl_file: Known<FileState>,
     /// Every other sysctl file, in the order in which they are read at boot.
     pub other_sysctl_files: Known<Vec<SysctlFile>>,
     /// Whether NetworkManager's configuration directory exists.
     pub network_manager: Known<()>,
-    /// Muster's NetworkManager file.
     pub network_manager_file: Known<FileState>,
     /// Whether logind is installed.
     pub logind: Known<()>,
-    /// Muster's logind file.
     pub logind_file: Known<FileState>,
     /// The file in which an operator has set their own limit for logind's shutdown delay.
     pub operators_logind_file: Known<String>,
@@ -153,7 +148,6 @@ pub struct LiveFacts {
     pub loaded_modules: Known<BTreeSet<String>>,
     /// For each module of the table, whether its feature is available, loaded or built in.
     pub module_features: BTreeMap<&'static str, Known<()>>,
-    /// Values of the sysctls of the table.
     pub sysctls: BTreeMap<&'static str, Known<String>>,
     /// The mounts at or below `/proc`.
     pub proc_mounts: Known<Vec<Mount>>,
@@ -199,7 +193,6 @@ pub struct LiveFacts {
     pub route4: Known<String>,
     /// Interface of an IPv6 default route.
     pub route6: Known<String>,
-    /// Listening sockets.
     pub listeners: Known<Vec<Listener>>,
     /// The host ports of running pods.
     pub host_ports: Vec<muster_k3s::service::host_ports::HostPort>,

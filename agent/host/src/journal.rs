@@ -47,7 +47,6 @@ pub enum Change {
         before: Option<FileState>,
         after: Option<FileState>,
     },
-    /// A directory that was made.
     Directory {
         /// Absolute path on the host.
         path: String,
@@ -58,17 +57,22 @@ pub enum Change {
         /// The priority it had; negative means that the kernel chose it.
         priority: i32,
     },
-    /// A module that was loaded.
-    Module { name: String },
-    /// A package that was installed.
-    Package { package: Package, manager: Manager },
-    /// A rule that was added to ufw.
+    Module {
+        name: String,
+    },
+    Package {
+        package: Package,
+        manager: Manager,
+    },
     Ufw {
         /// As `ufw allow` takes it.
         rule: String,
     },
-    /// A sysctl that was set.
-    Sysctl { key: String, before: String, after: String },
+    Sysctl {
+        key: String,
+        before: String,
+        after: String,
+    },
 }
 
 impl Change {
@@ -104,7 +108,6 @@ impl Change {
     }
 }
 
-/// Names the thing that was changed, for people.
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -118,7 +121,6 @@ impl fmt::Display for Change {
     }
 }
 
-/// One line of the journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "record", rename_all = "lowercase")]
 pub enum JournalRecord {
@@ -140,7 +142,7 @@ pub enum JournalRecord {
     Owed { what: Reload },
 }
 
-/// The fields that are read from a record of an unknown version.
+/// The fields that are read from a newer version's record. A line without `record` is damaged.
 #[derive(Deserialize)]
 struct NewerRecord {
     #[serde(rename = "record")]
@@ -168,7 +170,6 @@ pub enum JournalError {
     /// A result for a change that has no intent.
     #[error("line {line} of the host journal speaks of change {n}, which is not in it")]
     Stray { line: usize, n: u64 },
-    /// A change with an impossible number.
     #[error(
         "line {line} of the host journal numbers a change {n}, which Muster never counts to; move the journal away to give up undoing what is in it"
     )]
@@ -205,14 +206,14 @@ impl Journal {
     pub fn parse(text: &str) -> Result<Self, JournalError> {
         let mut journal = Self::default();
         for (index, line) in text.split_inclusive('\n').enumerate() {
-            let Some(whole) = line.strip_suffix('\n') else {
+            let Some(line_text) = line.strip_suffix('\n') else {
                 // The line was never completely synced, so its change was never made.
                 journal.torn = true;
                 break;
             };
             let line = index + 1;
             // `None` for a newer version's line, and for the result of a change that such a line began.
-            let record = match serde_json::from_str::<JournalRecord>(whole) {
+            let record = match serde_json::from_str::<JournalRecord>(line_text) {
                 Ok(JournalRecord::Done { n } | JournalRecord::Undone { n })
                     if journal.newer_numbers.contains(&n) && !journal.entries.contains_key(&n) =>
                 {
@@ -220,7 +221,7 @@ impl Journal {
                 }
                 Ok(record) => Some(record),
                 Err(source) => {
-                    let newer_record = serde_json::from_str::<NewerRecord>(whole);
+                    let newer_record = serde_json::from_str::<NewerRecord>(line_text);
                     let n = newer_record.map_err(|_| JournalError::Damaged { line, source })?.n;
                     journal.newer_numbers.extend(n);
                     journal.highest_number = journal.highest_number.max(n.unwrap_or(0));
@@ -231,17 +232,17 @@ impl Journal {
                 return Err(JournalError::Number { line, n: journal.highest_number });
             }
             let Some(record) = record else {
-                journal.newer.push(whole.to_owned());
+                journal.newer.push(line_text.to_owned());
                 continue;
             };
             let intent = if let JournalRecord::Intent { n, .. } = record { Some(n) } else { None };
             if let Some(n) = intent.filter(|n| *n >= ENTRY_NUMBER_LIMIT) {
                 return Err(JournalError::Number { line, n });
             }
-            let round_trips = serde_json::to_string(&record).is_ok_and(|known| known == whole);
+            let round_trips = serde_json::to_string(&record).is_ok_and(|known| known == line_text);
             journal.add(record).map_err(|n| JournalError::Stray { line, n })?;
             if !round_trips && let Some(n) = intent {
-                journal.original_lines.insert(n, whole.to_owned());
+                journal.original_lines.insert(n, line_text.to_owned());
             }
         }
         Ok(journal)

@@ -56,8 +56,8 @@ impl JournalFile {
 
     /// Writes the missing result of each interrupted change, by checking on the host whether it took effect.
     pub(super) fn finish_open<M: Machine>(&mut self, machine: &mut M) -> Result<(), HostError> {
-        let open: Vec<_> = self.journal.entries().filter(|entry| !entry.done).cloned().collect();
-        for entry in open {
+        let interrupted: Vec<_> = self.journal.entries().filter(|entry| !entry.done).cloned().collect();
+        for entry in interrupted {
             if let Change::File { path, .. } = &entry.change
                 && let Err(error) = machine.remove_temporary_file(path)
             {
@@ -66,8 +66,8 @@ impl JournalFile {
                 continue;
             }
             match change_state(machine.tree(), &entry.change) {
-                // If somebody else has changed it since, keep the entry, so that revert reports it and leaves it
-                // alone.
+                // `Foreign` is neither the old nor the new value, so somebody else has changed it since. Record that
+                // as done, too, so that `muster revert` reports it and leaves it alone.
                 ChangeState::After | ChangeState::Foreign => {
                     self.write(machine, JournalRecord::Done { n: entry.n })?
                 }
@@ -75,7 +75,7 @@ impl JournalFile {
                 ChangeState::Unknown(_) => {}
             }
         }
-        // An image needs no reloads, because no program runs in it.
+        // No program runs in an OS image, so record the pending reloads (of systemd, for example) as done.
         if machine.scope() == Scope::Image {
             for what in self.journal.pending_reloads().clone() {
                 self.write(machine, JournalRecord::Reloaded { what })?;

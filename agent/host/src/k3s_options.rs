@@ -45,7 +45,7 @@ impl K3sOptions {
         self.0.iter().any(|options| options.get(key).is_some_and(is_on))
     }
 
-    /// The files that the control plane reads at its start, and that are not on this machine.
+    /// The files that the control plane's arguments tell it to read, and that are missing on this machine.
     pub(super) fn lacking_files(&self, paths: &Paths) -> Vec<String> {
         let keys = ["kube-apiserver-arg", "kube-controller-manager-arg", "kube-scheduler-arg"];
         let lists = self.0.iter().flat_map(|options| keys.iter().filter_map(|key| options.get(*key)));
@@ -86,13 +86,13 @@ fn options_by_role<'a>(settings: &Settings, k3s: &'a K3sSettings) -> Vec<&'a Opt
     }
 }
 
-/// The kubelet configuration that the operator has given, for each role that the machine may take.
+/// The operator's kubelet configuration, without the defaults of k3s and Muster, for each possible role.
 pub(super) fn read_kubelets(settings: &Settings, k3s: &K3sSettings, paths: &Paths) -> Vec<KubeletConfig> {
     let mut kubelets = Vec::new();
     for table in options_by_role(settings, k3s) {
         let flags = KubeletFlags::with_drop_ins(merge(std::iter::once(table)).get("kubelet-arg"), paths);
-        let whole = KubeletConfig::compute(paths, flags.clone(), Layers::Owners);
-        kubelets.push(whole.unwrap_or_else(|_| KubeletConfig::of_flags(flags)));
+        let with_files = KubeletConfig::compute(paths, flags.clone(), Layers::Owners);
+        kubelets.push(with_files.unwrap_or_else(|_| KubeletConfig::of_flags(flags)));
     }
     kubelets
 }

@@ -25,7 +25,6 @@ pub trait Machine: Send {
     /// The host's files, including `/proc` on a running host.
     fn tree(&self) -> &Tree;
     fn scope(&self) -> Scope;
-    /// The journal's text; absent when there is none.
     fn journal(&self) -> Known<String>;
     /// Adds lines to the journal, synced or not.
     ///
@@ -34,7 +33,7 @@ pub trait Machine: Send {
     fn journal_append(&mut self, lines: &str, synced: bool) -> Result<(), HostError>;
     /// Replaces the journal, or removes it.
     fn journal_replace(&mut self, text: Option<&str>) -> Result<(), HostError>;
-    /// Keeps other processes from changing the host until [`Machine::unlock`]. Fails if one holds the lock.
+    /// Keeps other processes from changing the host until [`Machine::unlock`]. Fails if the lock is taken.
     fn lock(&mut self) -> Result<(), HostError>;
     fn unlock(&mut self);
     /// Writes or removes a file or link.
@@ -52,7 +51,7 @@ pub trait Machine: Send {
     /// Turns swap on; a negative priority leaves it to the kernel.
     fn swap_on(&mut self, path: &str, priority: i32) -> impl Future<Output = Result<(), HostError>> + Send;
     /// Loads a module with its dependencies. Callers must check the effect, because modprobe may fail for a
-    /// built-in one.
+    /// built-in module.
     fn load_module(&mut self, name: &str) -> impl Future<Output = Result<(), HostError>> + Send;
     /// Unloads an unused module.
     fn unload_module(&mut self, name: &str) -> impl Future<Output = Result<(), HostError>> + Send;
@@ -80,7 +79,6 @@ pub struct LocalMachine {
 }
 
 impl LocalMachine {
-    /// The running machine, with its state directory.
     pub fn live(state_dir: &Path) -> Self {
         Self {
             tree: Tree::new(&fs::on_host("/")),
@@ -108,11 +106,11 @@ impl LocalMachine {
         command: &[String],
         timeout: Duration,
     ) -> Result<(), exec::ExecError> {
-        let words: Vec<&str> = command.iter().map(String::as_str).collect();
+        let command_line: Vec<&str> = command.iter().map(String::as_str).collect();
         if self.tree.exists("/run/systemd/system").yes().is_some() {
-            return transient::run(&[], &words, timeout).await.map(drop);
+            return transient::run(&[], &command_line, timeout).await.map(drop);
         }
-        let (program, arguments) = words.split_first().unwrap_or((&"true", &[]));
+        let (program, arguments) = command_line.split_first().unwrap_or((&"true", &[]));
         exec::run(program, arguments, timeout).await.map(drop)
     }
 
@@ -298,11 +296,11 @@ async fn swap_call(
     call: impl FnOnce(&CString) -> i32 + Send + 'static,
 ) -> Result<(), HostError> {
     let area = path.clone();
-    let called = tokio::task::spawn_blocking(move || {
+    let result = tokio::task::spawn_blocking(move || {
         let area = CString::new(area).map_err(|_| std::io::ErrorKind::InvalidInput)?;
         if call(&area) == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
     })
     .await
     .unwrap_or_else(|error| Err(std::io::Error::other(error)));
-    called.map_err(|source| HostError::Swap { action, path, source })
+    result.map_err(|source| HostError::Swap { action, path, source })
 }

@@ -23,10 +23,10 @@ pub struct MachineMeasurements {
     pub cores: u32,
 }
 
-/// The most writes, as many as etcd's write-ahead log does for 30 small transactions.
+/// How many writes are timed. Each imitates one small transaction in etcd's write-ahead log.
 const WRITE_COUNT: usize = 30;
 const WRITE_BYTES: usize = 4096;
-/// No write is begun after this time: a disk that needs longer is of the lowest class anyway.
+/// No write is begun after this time: a disk that needs longer gets the lowest [`class`] anyway.
 const TIME_LIMIT: Duration = Duration::from_secs(3);
 
 /// Measures in a directory, or in its nearest existing parent. Blocks during the writes, for at most about 3

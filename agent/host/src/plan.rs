@@ -3,7 +3,7 @@
 //! findings for what a person must fix. Pure: the same facts give the same plan.
 //!
 //! Steps depend only on known facts: if a fact becomes unknown, no step is added. A row that cannot be judged
-//! is reported as unknown, and rules out the same roles as a missing one.
+//! is reported as unknown, and keeps the machine from the same roles (server, or any) as an unmet row would.
 //!
 //! The "doctor" is `muster doctor`. A "balancer" is a machine that only balances load, and runs no k3s.
 
@@ -76,7 +76,7 @@ pub struct HostRequirements {
     /// Whether the ledger records a cluster, whose networks can no longer change.
     pub knows_cluster: bool,
     pub networks: ClusterNetworks,
-    /// The gossip port that must be free. `None` when the agent holds it, or no agent is meant to run.
+    /// The gossip port that must be free. `None` when Muster's service holds it, or is not meant to run.
     pub gossip_port: Option<u16>,
     /// Whether the node address is configured, so that no default route is needed to choose one.
     pub node_address_given: bool,
@@ -86,7 +86,7 @@ pub struct HostRequirements {
     pub floating_address_conflict: Option<(String, &'static str)>,
     /// Whether fast failover is off only because the cluster predates it.
     pub lacks_fast_failover: bool,
-    /// Why this member reserves no memory; for the doctor.
+    /// Why this machine reserves no memory; for the doctor.
     pub missing_reserve: Option<MissingReserve>,
     /// How long the kubelet delays a shutdown.
     pub shutdown_period: Duration,
@@ -113,7 +113,7 @@ pub struct HostRequirements {
     pub interface: Option<String>,
     /// The wanted numbers of servers and founders, for the doctor.
     pub servers_and_founders: Option<(usize, usize)>,
-    /// The voters of etcd as a running agent reports them, for the doctor; none if unknown.
+    /// The voters of etcd as Muster's service reports them, for the doctor; none if unknown.
     pub voters: Option<usize>,
     /// The optional modules that were requested.
     pub modules: BTreeSet<String>,
@@ -127,20 +127,19 @@ pub struct HostRequirements {
     pub peers: Known<BTreeSet<IpAddr>>,
     /// Whether a firewall is opened, or only reported.
     pub open_firewall: bool,
-    /// Identifiers that this machine shares with others, as a running agent reports them; for the doctor.
+    /// Identifiers that this machine shares with others, as Muster's service reports them; for the doctor.
     pub duplicate_identifiers: Vec<Why>,
     /// The error in the configuration, and whether it is only that a token is missing; for the doctor.
     pub misconfigured: Option<(String, bool)>,
 }
 
-/// Modules that are loaded only on request.
-const ON_REQUEST: [&str; 2] = ["wireguard", "ip_vs"];
+const OPTIONAL_MODULES: [&str; 2] = ["wireguard", "ip_vs"];
 
 impl HostRequirements {
-    /// Whether a row applies: all do, except modules, packages and the sysctl that are only on request.
+    /// Whether a row applies. `Metadata` is the row that blocks the cloud's metadata service.
     pub fn requires(&self, row: &Row) -> bool {
         match row.kind {
-            RowKind::Module(name, _) => !ON_REQUEST.contains(&name) || self.modules.contains(name),
+            RowKind::Module(name, _) => !OPTIONAL_MODULES.contains(&name) || self.modules.contains(name),
             RowKind::Package(package) => self.packages.contains(package.word()),
             RowKind::Sysctl(IPV6_FORWARDING, _) => self.ipv6,
             RowKind::Metadata => !self.is_balancer,
@@ -148,14 +147,13 @@ impl HostRequirements {
         }
     }
 
-    /// The wanted state by the settings. `agent_runs` says that Muster's own service runs.
-    pub fn of(settings: &Settings, k3s_runs: bool, agent_runs: bool) -> Self {
+    pub fn of(settings: &Settings, k3s_runs: bool, muster_runs: bool) -> Self {
         let paths = Paths::of(settings);
         let k3s = &settings.k3s;
         let mut skip = settings.host.skip.clone();
         let options = K3sOptions::read(settings, k3s, &paths);
         let kubelets = read_kubelets(settings, k3s, &paths);
-        // Skip two rows if the kubelet is configured, in every role, not to need them.
+        // There is one kubelet configuration for each role. Skip a row if none of them needs it.
         if kubelets.iter().all(|kubelet| kubelet.fields["failCgroupV1"] == false) {
             skip.insert("cgroup.version".to_owned());
         }
@@ -167,12 +165,11 @@ impl HostRequirements {
         // A server's `embedded-registry` flag turns the registry on for workers, too.
         let has_registry = options.is_set("embedded-registry")
             || k3s.server_config.get("embedded-registry").is_some_and(|value| !is_false(value));
-        // WireGuard and IPVS each need their module.
         let mut modules = settings.host.modules.clone();
         if settings.k3s.flannel_backend == "wireguard-native" {
             modules.insert("wireguard".to_owned());
         }
-        if options.has_argument("kube-proxy-arg", "proxy-mode=ipvs").any(|set| set) {
+        if options.has_argument("kube-proxy-arg", "proxy-mode=ipvs").any(|is_set_for_role| is_set_for_role) {
             modules.insert("ip_vs".to_owned());
         }
         let mut packages = settings.host.packages.clone();
@@ -195,7 +192,7 @@ impl HostRequirements {
             knows_cluster: matches!(&record, Known::Yes(Some(record)) if !record.is_new()),
             peers: record.map(|record| node_networks::list_peers(settings, record.as_ref())),
             networks: ClusterNetworks::of(settings),
-            gossip_port: (!agent_runs).then_some(settings.gossip_port),
+            gossip_port: (!muster_runs).then_some(settings.gossip_port),
             node_address_given: !settings.node_ips.is_empty() || settings.interface.is_some(),
             data_dir: Some(settings.k3s.data_dir.clone()),
             node_name_given: settings.node_name.is_some()
@@ -229,7 +226,6 @@ pub enum HostVerdict {
     Skipped,
 }
 
-/// The verdict for one row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RowState {
     pub row: String,
@@ -273,7 +269,6 @@ impl HostPlan {
         self.findings.iter().map(|finding| finding.blocks).max().unwrap_or(Blocks::Nothing)
     }
 
-    /// Whether the node may run k3s at all.
     pub fn may_run(&self) -> bool {
         self.blocks() < Blocks::Everything
     }
@@ -286,7 +281,6 @@ impl HostPlan {
         all
     }
 
-    /// The finding to show first, in the order of `ranked`.
     pub fn worst(&self) -> Option<&HostFinding> {
         self.ranked().into_iter().next()
     }
@@ -372,7 +366,6 @@ impl RowResult {
     }
 }
 
-/// The advice for a user who cannot read something.
 const AS_ROOT: &str = "run this as root, with sudo for one";
 
 /// Judges every row that applies and is not switched off. A machine with a k3s that Muster did not install is
@@ -410,7 +403,9 @@ pub fn plan(facts: &HostFacts, wanted: &HostRequirements) -> HostPlan {
             add_row(&mut plan, row, result, wanted);
         }
     }
-    if plan.rows.iter().any(|row| row.row == OTHER_K3S && row.verdict != HostVerdict::Skipped) {
+    let has_foreign_k3s =
+        plan.rows.iter().any(|state| state.row == OTHER_K3S && state.verdict != HostVerdict::Skipped);
+    if has_foreign_k3s {
         plan.steps.clear();
         plan.rows.iter_mut().for_each(|row| row.planned = false);
     }
@@ -436,7 +431,7 @@ fn judge(row: &Row, facts: &HostFacts, wanted: &HostRequirements) -> Option<RowR
     }
 }
 
-/// A skipped row has no steps, except that skipping the block of the cloud's metadata service removes that block.
+/// A skipped row has no steps, except for `Metadata`: Muster then unblocks the cloud's metadata service.
 fn judge_skipped(row: &Row, facts: &HostFacts) -> RowResult {
     let steps = if row.kind == RowKind::Metadata { metadata::plan_removal(facts) } else { Vec::new() };
     RowResult { verdict: HostVerdict::Skipped, steps, ..RowResult::ok("switched off by host.skip") }

@@ -1,4 +1,4 @@
-//! The ports that nodes need to reach on each other, as data. The rules for firewalls follow from them. Pure.
+//! The table of ports that nodes need to reach on each other, and the firewall rules and docs derived from it.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -93,7 +93,7 @@ pub struct OpenPorts {
     pub ports: BTreeSet<(Protocol, u16, u16)>,
     /// The same for the ports that only `nodes` may reach.
     pub node_only_ports: BTreeSet<(Protocol, u16, u16)>,
-    /// The networks and single addresses of the nodes. The plan fills them in.
+    /// The networks and single addresses of the nodes. Empty until the host's firewall is planned.
     pub nodes: BTreeSet<String>,
     /// Networks that are trusted: those of pods and services.
     pub cluster_networks: BTreeSet<String>,
@@ -131,10 +131,10 @@ impl OpenPorts {
         self
     }
 
-    /// The ports for a role. Each of `cluster_networks` is a comma-separated list.
+    /// The ports for a role. Each of `networks` is a comma-separated list.
     pub fn new(role: WantedRole, backend: &str, gossip: u16, networks: &[&str]) -> Self {
         let networks = networks.iter().flat_map(|list| list.split(','));
-        let mut opening = Self {
+        let mut open_ports = Self {
             cluster_networks: networks.map(|cidr| cidr.trim().to_owned()).collect(),
             ..Self::default()
         };
@@ -142,10 +142,10 @@ impl OpenPorts {
         for port in PORTS.iter().filter(is_needed) {
             let (first, last) = port.first.map_or((gossip, gossip), |first| (first, port.last));
             let ports =
-                if port.is_only_for_nodes { &mut opening.node_only_ports } else { &mut opening.ports };
+                if port.is_only_for_nodes { &mut open_ports.node_only_ports } else { &mut open_ports.ports };
             ports.insert((port.protocol, first, last));
         }
-        opening
+        open_ports
     }
 
     /// The ports in one line.
@@ -218,8 +218,8 @@ mod tests {
 
     #[test]
     fn a_balancer_opens_the_api_and_what_machines_ask_each_other() {
-        let opening = OpenPorts::of(&settings(&[("MUSTER_ROLE", "balancer")]), true);
-        assert_eq!(opening.ufw_rules(), ["6443/tcp", "7846/tcp", "7846/udp"]);
+        let open_ports = OpenPorts::of(&settings(&[("MUSTER_ROLE", "balancer")]), true);
+        assert_eq!(open_ports.ufw_rules(), ["6443/tcp", "7846/tcp", "7846/udp"]);
     }
 
     #[test]
@@ -235,10 +235,10 @@ mod tests {
 
     #[test]
     fn a_role_opens_what_it_needs_and_no_more() {
-        let opening =
+        let open_ports =
             |role, backend| OpenPorts::new(role, backend, 7846, &["10.42.0.0/16,fd42::/56", "10.43.0.0/16"]);
         assert_eq!(
-            OpenPorts { nodes: ["10.0.0.0/24".to_owned()].into(), ..opening(WantedRole::Auto, "vxlan") }
+            OpenPorts { nodes: ["10.0.0.0/24".to_owned()].into(), ..open_ports(WantedRole::Auto, "vxlan") }
                 .ufw_rules(),
             [
                 "6443/tcp",
@@ -252,7 +252,7 @@ mod tests {
                 "from fd42::/56"
             ]
         );
-        let agent = opening(WantedRole::Agent, "wireguard-native");
+        let agent = open_ports(WantedRole::Agent, "wireguard-native");
         assert_eq!(
             agent.describe(),
             "TCP 7846, TCP 10250, UDP 7846, UDP 51820-51821, all from 10.42.0.0/16, all from 10.43.0.0/16, all from fd42::/56"

@@ -29,14 +29,13 @@ pub fn probe_as(tree: &Tree, scope: Scope) -> HostFacts {
     collect(tree, scope, None)
 }
 
-/// Like `probe_as`, with a custom data directory for k3s.
+/// Like [`probe_as`], with a custom data directory for k3s.
 pub fn probe_with(tree: &Tree, scope: Scope, data_dir: Option<&Path>) -> HostFacts {
     let mut facts = probe_as(tree, scope);
     read_data_dir(tree, &mut facts, data_dir);
     facts
 }
 
-/// Reads the facts that depend on k3s's data directory.
 pub(super) fn read_data_dir(tree: &Tree, facts: &mut HostFacts, data_dir: Option<&Path>) {
     if let (Some(live), Some(data_dir)) = (&mut facts.live, data_dir) {
         live.noexec = live::noexec(tree, data_dir);
@@ -104,7 +103,7 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
         loadable,
         modules_file: tree.file_state(MODULES_FILE),
         sysctl_file: tree.file_state(SYSCTL_FILE),
-        other_sysctl_files: sysctl_others(tree, scope),
+        other_sysctl_files: read_other_sysctl_files(tree, scope),
         network_manager: any_there(
             tree,
             &["/usr/lib/NetworkManager", "/usr/sbin/NetworkManager", "/usr/bin/NetworkManager"],
@@ -112,7 +111,7 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
         network_manager_file: tree.file_state(NETWORK_MANAGER_FILE),
         logind: any_there(tree, &["/usr/lib/systemd/systemd-logind", "/lib/systemd/systemd-logind"]),
         logind_file: tree.file_state(LOGIND_FILE),
-        operators_logind_file: logind_own(tree),
+        operators_logind_file: find_operators_logind_file(tree),
         automatic_reboot: automatic_reboot(tree),
         ufw,
         ufw_rules: ufw_rules(tree, firewall::parse_ufw),
@@ -191,6 +190,7 @@ fn units(tree: &Tree, scope: Scope, enabled: &Known<BTreeSet<String>>) -> Known<
     let mut units = BTreeMap::new();
     for name in found {
         let is_enabled = try_known!(enabled.as_ref()).is_some_and(|enabled| enabled.contains(&name));
+        // Generators and devices pull a swap unit in, even if it is not enabled.
         let wanted = name.ends_with(".swap") || is_enabled;
         let in_etc = tree.file_state(&format!("{}/{name}", FileFacts::UNITS));
         units.insert(name, HostUnit { in_etc, wanted });
@@ -238,16 +238,16 @@ fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BT
         Known::Unknown(unread) => return (Known::Unknown(unread.clone()), Known::Unknown(unread)),
     };
     let list_common_modules = |file: &str| {
-        let mut sets: Option<BTreeSet<String>> = None;
+        let mut common: Option<BTreeSet<String>> = None;
         for release in &kernels {
             let text = tree
                 .read_text(&format!("/lib/modules/{release}/{file}"))
                 .or_else(|| tree.read_text(&format!("/usr/lib/modules/{release}/{file}")));
             let Some(text) = try_known!(text) else { continue };
             let set = kernel::parse_module_paths(&text);
-            sets = Some(sets.map_or(set.clone(), |before| before.intersection(&set).cloned().collect()));
+            common = Some(common.map_or(set.clone(), |before| before.intersection(&set).cloned().collect()));
         }
-        sets.map_or(Known::Absent, Known::Yes)
+        common.map_or(Known::Absent, Known::Yes)
     };
     // The list of loadable modules is long, and is needed only for a running kernel.
     let loadable = if scope == Scope::Live { list_common_modules("modules.dep") } else { Known::Absent };
@@ -256,7 +256,7 @@ fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BT
 
 /// The operator's own file that sets logind's `InhibitDelayMaxSec`, if any. Muster's drop-in and the kubelet's do
 /// not count.
-fn logind_own(tree: &Tree) -> Known<String> {
+fn find_operators_logind_file(tree: &Tree) -> Known<String> {
     const DIRECTORY: &str = "/etc/systemd/logind.conf.d";
     let names = try_known!(tree.list_names(DIRECTORY)).unwrap_or_default();
     let others = names.iter().filter(|name| name.ends_with(".conf") && *name != "99-kubelet.conf");
@@ -309,7 +309,7 @@ fn sudo_path_file(tree: &Tree) -> Known<String> {
     found
 }
 
-fn sysctl_others(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> {
+fn read_other_sysctl_files(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> {
     let mut files = Vec::new();
     for directory in sysctl::DIRECTORIES.iter().filter(|path| is_searched(tree, scope, path)) {
         let Some(names) = try_known!(tree.list_names(directory)) else { continue };
@@ -328,11 +328,11 @@ fn sysctl_others(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> {
     if is_openrc(tree)
         && let Known::Yes(text) = tree.read_text("/etc/sysctl.conf")
     {
-        let sets = sysctl::parse_file(&text);
+        let assignments = sysctl::parse_file(&text);
         // The plan compares names to tell which files are read after Muster's: "0" is first, and "" means last.
         let (at, name) =
             if reads_sysctl_conf_first(tree) { (0, "0".to_owned()) } else { (files.len(), String::new()) };
-        files.insert(at, SysctlFile { path: "/etc/sysctl.conf".into(), name, assignments: sets });
+        files.insert(at, SysctlFile { path: "/etc/sysctl.conf".into(), name, assignments });
     }
     Known::Yes(files)
 }
@@ -351,13 +351,13 @@ fn reads_sysctl_conf_first(tree: &Tree) -> bool {
 /// call it only when a port is in use, not on every pass. A name that cannot be found stays unknown.
 pub fn find_socket_owners(tree: &Tree, facts: &mut HostFacts, ports: &[u16]) {
     let Some(LiveFacts { listeners: Known::Yes(listeners), .. }) = &mut facts.live else { return };
-    let mut to_name: Vec<&mut Listener> = listeners
+    let mut unnamed_listeners: Vec<&mut Listener> = listeners
         .iter_mut()
         .filter(|listener| ports.contains(&listener.port) && listener.inode != 0)
         .collect();
     let Known::Yes(processes) = tree.list_names("/proc") else { return };
     for pid in processes.iter().filter(|name| name.bytes().all(|byte| byte.is_ascii_digit())) {
-        if to_name.iter().all(|listener| listener.owner.is_some()) {
+        if unnamed_listeners.iter().all(|listener| listener.owner.is_some()) {
             return;
         }
         let Known::Yes(descriptors) = tree.list_names(&format!("/proc/{pid}/fd")) else { continue };
@@ -366,7 +366,7 @@ pub fn find_socket_owners(tree: &Tree, facts: &mut HostFacts, ports: &[u16]) {
             else {
                 continue;
             };
-            for listener in &mut to_name {
+            for listener in &mut unnamed_listeners {
                 if target == format!("socket:[{}]", listener.inode) {
                     let name = tree.read_text(&format!("/proc/{pid}/comm"));
                     listener.owner = name.yes().map(|name| format!("{} (pid {pid})", name.trim()));

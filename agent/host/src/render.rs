@@ -54,7 +54,7 @@ pub fn logind_file(period: std::time::Duration) -> String {
 
 /// Two firewalld policies (firewalld.policy(5), since 0.9). The first opens ports on the host, and trusts the pod and
 /// service networks. The second forwards those networks' traffic. With policies, the operator's zones stay unchanged.
-pub fn firewalld_policies(opening: &OpenPorts) -> [String; 2] {
+pub fn firewalld_policies(open_ports: &OpenPorts) -> [String; 2] {
     let policy = |egress: &str, body: String| {
         format!(
             "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n\
@@ -72,15 +72,16 @@ pub fn firewalld_policies(opening: &OpenPorts) -> [String; 2] {
     let port_element = |(protocol, first, last): &(Protocol, u16, u16)| {
         format!("  <port port=\"{}\" protocol=\"{}\"/>\n", port_range(*first, *last, '-'), protocol.word())
     };
-    let mut ports: String = opening.ports.iter().map(port_element).collect();
-    for port in opening.node_only_ports.iter().map(|port| format!("  {}", port_element(port))) {
-        ports.extend(opening.nodes.iter().map(|nodes| rule("source", nodes, &port)));
+    let mut ports: String = open_ports.ports.iter().map(port_element).collect();
+    for port in open_ports.node_only_ports.iter().map(|port| format!("  {}", port_element(port))) {
+        ports.extend(open_ports.nodes.iter().map(|nodes| rule("source", nodes, &port)));
     }
-    let vrrp = if opening.vrrp { "  <protocol value=\"vrrp\"/>\n" } else { "" };
-    let from: String = opening.cluster_networks.iter().map(|network| rule("source", network, "")).collect();
-    let to: String =
-        opening.cluster_networks.iter().map(|network| rule("destination", network, "")).collect();
-    [policy("HOST", ports + vrrp + &from), policy("ANY", from + &to)]
+    let vrrp = if open_ports.vrrp { "  <protocol value=\"vrrp\"/>\n" } else { "" };
+    let from_cluster: String =
+        open_ports.cluster_networks.iter().map(|network| rule("source", network, "")).collect();
+    let to_cluster: String =
+        open_ports.cluster_networks.iter().map(|network| rule("destination", network, "")).collect();
+    [policy("HOST", ports + vrrp + &from_cluster), policy("ANY", from_cluster + &to_cluster)]
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Undoes Muster's changes to the host. Each change is recorded in a journal file, which is read backwards here.
-//! Anything that somebody else has changed since is reported and left alone.
+//! Anything that somebody else has changed since is reported and left alone. A `row` is the host requirement for
+//! which a change was made.
 
 use muster_core::profile::{Level, METADATA_ROW, row};
 use muster_core::types::chain;
@@ -54,7 +55,8 @@ async fn undo_journal<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, Ho
         });
     }
     reports.extend(run_pending_reloads(machine, &mut journal).await?);
-    if journal.journal.newer() > 0 {
+    let has_records_of_newer_muster = journal.journal.newer() > 0;
+    if has_records_of_newer_muster {
         let cause = "a newer version of muster made changes that this one does not know: run that version's muster revert";
         reports.push(StepReport {
             row: "journal".into(),

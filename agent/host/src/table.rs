@@ -1,4 +1,5 @@
-//! Renders the plan for preparing a host, its results, and the docs' table of host requirements, called "rows".
+//! Renders the plan for preparing a host, its results, and the docs' table of host requirements. A "row" is one
+//! requirement, such as a kernel module.
 
 use std::fmt::Write;
 
@@ -14,7 +15,7 @@ fn level(level: Level) -> &'static str {
     }
 }
 
-fn blocks(blocks: Blocks) -> &'static str {
+fn blocked_activity(blocks: Blocks) -> &'static str {
     match blocks {
         Blocks::Nothing => "",
         Blocks::Server => "being a server",
@@ -24,7 +25,7 @@ fn blocks(blocks: Blocks) -> &'static str {
 
 /// A finding without its advice.
 pub(super) fn finding_line(finding: &HostFinding) -> String {
-    match blocks(finding.blocks) {
+    match blocked_activity(finding.blocks) {
         "" => format!("{}: {}", finding.row, finding.why.detail),
         what => format!("{}: {} [stops this host from {what}]", finding.row, finding.why.detail),
     }
@@ -79,7 +80,7 @@ pub fn render_table(plan: &HostPlan) -> String {
 
 fn verdict(plan: &HostPlan) -> &'static str {
     // A requirement that could not be checked blocks too, but does not prove that the machine is unfit.
-    let is_proven = |blocks| {
+    let is_proven_to_block = |blocks| {
         plan.findings
             .iter()
             .any(|finding| finding.blocks == blocks && finding.verdict == HostVerdict::Missing)
@@ -91,17 +92,16 @@ fn verdict(plan: &HostPlan) -> &'static str {
         _ if plan.balances => "This machine can be a balancer. It needs no k3s.",
         (Scope::Image, Blocks::Nothing) => "Machines made from this image can run k3s.",
         (Scope::Live, Blocks::Nothing) => "This machine can run k3s as a server or as an agent.",
-        (_, Blocks::Server) if is_proven(Blocks::Server) => {
+        (_, Blocks::Server) if is_proven_to_block(Blocks::Server) => {
             "This machine can run k3s as an agent, but not as a server, for the reasons above."
         }
-        (_, Blocks::Everything) if is_proven(Blocks::Everything) => {
+        (_, Blocks::Everything) if is_proven_to_block(Blocks::Everything) => {
             "This machine cannot run k3s yet, for the reasons above."
         }
         _ => "Muster cannot tell whether this machine can run k3s, for the reasons above.",
     }
 }
 
-/// The results of the steps, one per line.
 pub fn render_reports(reports: &[StepReport]) -> String {
     let mut text = String::new();
     for report in reports {
@@ -143,7 +143,7 @@ pub fn document_table() -> String {
             row.describe_probe(),
             row.describe_change(),
             row.describe_undo(),
-            blocks(row.blocks),
+            blocked_activity(row.blocks),
         );
     }
     text

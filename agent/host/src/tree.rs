@@ -10,14 +10,12 @@ use muster_sys::edge::fs;
 
 use crate::{Content, FileState, HostError};
 
-/// The root that every path of the host is looked up under.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tree {
     root: PathBuf,
 }
 
 impl Tree {
-    /// A tree under a directory; `/` is this machine.
     pub fn new(root: &Path) -> Self {
         Self { root: root.to_owned() }
     }
@@ -30,26 +28,26 @@ impl Tree {
     /// on the way that leads outside is refused, so that preparing an image can never touch the machine that
     /// prepares it.
     pub fn locate(&self, path: &str) -> Result<PathBuf, HostError> {
-        let inner = self.root.join(path.trim_start_matches('/'));
+        let full_path = self.root.join(path.trim_start_matches('/'));
         if self.root == Path::new("/") {
-            return Ok(inner);
+            return Ok(full_path);
         }
-        let fail = |source| HostError::ResolvePath { path: inner.clone(), source };
+        let fail = |source| HostError::ResolvePath { path: full_path.clone(), source };
         let root = self.root.canonicalize().map_err(fail)?;
-        for ancestor in inner.ancestors().skip(1) {
+        for ancestor in full_path.ancestors().skip(1) {
             match ancestor.canonicalize() {
-                Ok(real) if real.starts_with(&root) => return Ok(inner),
-                Ok(_) => return Err(HostError::Outside { path: inner }),
+                Ok(real) if real.starts_with(&root) => return Ok(full_path),
+                Ok(_) => return Err(HostError::Outside { path: full_path }),
                 // A missing directory is fine, but a dangling link is refused, because it may point outside.
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     if !fs::known_there(ancestor).is_absent() {
-                        return Err(HostError::Outside { path: inner });
+                        return Err(HostError::Outside { path: full_path });
                     }
                 }
                 Err(error) => return Err(fail(error)),
             }
         }
-        Err(HostError::Outside { path: inner })
+        Err(HostError::Outside { path: full_path })
     }
 
     /// Reads the file or link at a path, if there is one. Links are not followed.
@@ -90,6 +88,7 @@ impl Tree {
     /// unreadable.
     pub fn read_text(&self, path: &str) -> Known<String> {
         match self.resolve_inside(path) {
+            // A link that masks a unit points to `/dev/null`, which is outside an image.
             Err(HostError::Outside { .. }) if matches!(self.read(path), Ok(Some(state)) if state.masks()) => {
                 Known::Yes(String::new())
             }
@@ -128,8 +127,8 @@ impl Tree {
             return match (at, root) {
                 (Err(error), _) if error.kind() == ErrorKind::NotFound => continue,
                 (Ok(at), Ok(root)) => {
-                    let inner = at.strip_prefix(root).unwrap_or(&at);
-                    Known::Yes(format!("/{}", inner.to_string_lossy().trim_start_matches('/')))
+                    let relative = at.strip_prefix(root).unwrap_or(&at);
+                    Known::Yes(format!("/{}", relative.to_string_lossy().trim_start_matches('/')))
                 }
                 (Err(error), _) | (_, Err(error)) => Known::unknown(name.to_owned(), error.to_string()),
             };
@@ -137,19 +136,20 @@ impl Tree {
         Known::Absent
     }
 
-    /// In an image: `None` if the path does not exist, and an error if it leads outside or is a dangling link.
+    /// The location of a path. In an image all links are followed: the result is `None` if the path does not exist,
+    /// and an error if it leads outside or is a dangling link.
     fn resolve_inside(&self, path: &str) -> Result<Option<PathBuf>, HostError> {
-        let inner = self.root.join(path.trim_start_matches('/'));
+        let full_path = self.root.join(path.trim_start_matches('/'));
         if self.root == Path::new("/") {
-            return Ok(Some(inner));
+            return Ok(Some(full_path));
         }
-        let fail = |source| HostError::ResolvePath { path: inner.clone(), source };
+        let fail = |source| HostError::ResolvePath { path: full_path.clone(), source };
         let root = self.root.canonicalize().map_err(fail)?;
-        match inner.canonicalize() {
+        match full_path.canonicalize() {
             Ok(real) if real.starts_with(&root) => Ok(Some(real)),
-            Ok(_) => Err(HostError::Outside { path: inner }),
-            Err(error) if error.kind() == ErrorKind::NotFound => match fs::known_there(&inner) {
-                Known::Yes(()) => Err(HostError::Outside { path: inner }),
+            Ok(_) => Err(HostError::Outside { path: full_path }),
+            Err(error) if error.kind() == ErrorKind::NotFound => match fs::known_there(&full_path) {
+                Known::Yes(()) => Err(HostError::Outside { path: full_path }),
                 Known::Absent => Ok(None),
                 Known::Unknown(unread) => Err(fs::FsError::from(unread).into()),
             },

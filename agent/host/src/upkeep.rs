@@ -41,7 +41,7 @@ impl UpkeepCheck {
 /// The recent repairs.
 #[derive(Debug, Default)]
 pub struct Upkeep {
-    repaired: BTreeMap<&'static str, RepairRecord>,
+    repairs: BTreeMap<&'static str, RepairRecord>,
 }
 
 #[derive(Debug)]
@@ -56,17 +56,17 @@ impl Upkeep {
     /// The rows whose repair failed within `RETRY_DELAY`, and is not tried again yet.
     pub fn rows_in_backoff(&self, now: Instant) -> BTreeSet<&'static str> {
         let is_in_backoff =
-            |repaired: &RepairRecord| repaired.failure.is_some() && now - repaired.tried_at < RETRY_DELAY;
-        self.repaired.iter().filter(|(_, repaired)| is_in_backoff(repaired)).map(|(row, _)| *row).collect()
+            |record: &RepairRecord| record.failure.is_some() && now - record.tried_at < RETRY_DELAY;
+        self.repairs.iter().filter(|(_, record)| is_in_backoff(record)).map(|(row, _)| *row).collect()
     }
 
     /// Records the result of a check. True if there is anything new to report.
     pub fn record(&mut self, now: Instant, found: &UpkeepCheck) -> bool {
-        let count_before = self.repaired.len();
-        self.repaired.retain(|_, repaired| now - repaired.tried_at < REPORT_DURATION);
+        let count_before = self.repairs.len();
+        self.repairs.retain(|_, record| now - record.tried_at < REPORT_DURATION);
         // Forget a failed repair once its row is no longer wrong.
-        self.repaired.retain(|row, repaired| {
-            repaired.failure.is_none() || found.in_backoff.contains(row) || found.drifted.contains(row)
+        self.repairs.retain(|row, record| {
+            record.failure.is_none() || found.in_backoff.contains(row) || found.drifted.contains(row)
         });
         for row in &found.drifted {
             let reports_of_row = || found.reports.iter().filter(|report| report.row == *row);
@@ -77,30 +77,30 @@ impl Upkeep {
             if reports_of_row().next().is_none() {
                 failure = Some("it cannot be set from here: muster doctor".to_owned());
             }
-            let times = self.repaired.get(row).map_or(0, |repaired| repaired.times);
+            let times = self.repairs.get(row).map_or(0, |record| record.times);
             let what =
                 reports_of_row().map(|report| report.what.as_str()).next().unwrap_or_default().to_owned();
-            self.repaired
+            self.repairs
                 .insert(row, RepairRecord { times: times.saturating_add(1), tried_at: now, what, failure });
         }
-        !found.drifted.is_empty() || self.repaired.len() != count_before
+        !found.drifted.is_empty() || self.repairs.len() != count_before
     }
 
     /// Findings for a person: something on this machine works against k3s.
     pub fn faults(&self) -> Vec<Why> {
-        self.repaired.iter().filter_map(|(name, repaired)| fault(row(name)?, repaired)).collect()
+        self.repairs.iter().filter_map(|(name, record)| fault(row(name)?, record)).collect()
     }
 }
 
-fn fault(row: &Row, repaired: &RepairRecord) -> Option<Why> {
+fn fault(row: &Row, record: &RepairRecord) -> Option<Why> {
     let name = row.name;
     let subject = subject(row);
-    let detail = match &repaired.failure {
+    let detail = match &record.failure {
         // Do not report a failure for a mere recommendation, such as swap that belongs to a container's host.
         Some(_) if row.level == Level::Recommended => return None,
         Some(cause) => format!("{subject} is not as k3s needs it, and Muster could not set it: {cause}"),
         None => {
-            let RepairRecord { times, what, .. } = repaired;
+            let RepairRecord { times, what, .. } = record;
             let times = if *times == 1 { String::new() } else { format!(", {times} times now") };
             format!("something changed {subject} while k3s runs here; Muster set it back{times}: {what}")
         }
@@ -126,10 +126,10 @@ fn subject(row: &Row) -> &'static str {
 pub async fn repair<M: Machine>(
     machine: &mut M,
     wanted: &HostRequirements,
-    resting: &BTreeSet<&'static str>,
+    rows_in_backoff: &BTreeSet<&'static str>,
 ) -> Result<UpkeepCheck, HostError> {
     let (in_backoff, mut drifted): (BTreeSet<_>, BTreeSet<_>) =
-        list_drifted_rows(machine.tree(), wanted).into_iter().partition(|row| resting.contains(row));
+        list_drifted_rows(machine.tree(), wanted).into_iter().partition(|row| rows_in_backoff.contains(row));
     if drifted.is_empty() {
         return Ok(UpkeepCheck::without_repairs(in_backoff));
     }
@@ -157,7 +157,7 @@ fn is_watched(row: &Row) -> bool {
 
 /// The watched rows that are not met. An unreadable value does not count as changed.
 pub fn list_drifted_rows(tree: &Tree, wanted: &HostRequirements) -> BTreeSet<&'static str> {
-    let asked = |row: &&Row| is_watched(row) && wanted.requires(row) && !wanted.skip.contains(row.name);
+    let is_required = |row: &&Row| is_watched(row) && wanted.requires(row) && !wanted.skip.contains(row.name);
     let has_drifted = |row: &&Row| match row.kind {
         RowKind::Sysctl(key, SysctlValue::Exactly(wanted_value)) => {
             sysctl_value(tree, key).yes().is_some_and(|value| collapse_whitespace(value) != wanted_value)
@@ -172,7 +172,7 @@ pub fn list_drifted_rows(tree: &Tree, wanted: &HostRequirements) -> BTreeSet<&'s
         }
         _ => false,
     };
-    ROWS.iter().filter(asked).filter(has_drifted).map(|row| row.name).collect()
+    ROWS.iter().filter(is_required).filter(has_drifted).map(|row| row.name).collect()
 }
 
 /// Whether forwarding is off for an interface by which packets of pods come in.
@@ -182,8 +182,8 @@ fn is_interface_forwarding_off(key: &str, tree: &Tree, wanted: &HostRequirements
     }
     let Known::Yes(all) = switches(tree) else { return false };
     let [v4, v6] = [RouteTable::V4, RouteTable::V6].map(|table| default_route(&routes(tree, table)));
-    let node = wanted.interface.as_ref().or(v4.yes()).or(v6.yes()).map(String::as_str);
-    !super::plan::list_disabled_among(key, &all, node).is_empty()
+    let node_interface = wanted.interface.as_ref().or(v4.yes()).or(v6.yes()).map(String::as_str);
+    !super::plan::list_disabled_among(key, &all, node_interface).is_empty()
 }
 
 #[cfg(test)]

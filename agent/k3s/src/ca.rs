@@ -47,7 +47,7 @@ impl std::fmt::Debug for CaBundle {
 
 impl CaBundle {
     pub fn from_pem(pem: Vec<u8>) -> Result<Self, CaError> {
-        let root = root(&pem)?;
+        let root = find_hashed_root(&pem)?;
         let hash = CaHash::from_digest(digest(&SHA256, root.as_ref().unwrap_or(&pem)).as_ref());
         Ok(Self { pem, hash, root })
     }
@@ -70,12 +70,11 @@ impl CaBundle {
         below.into_iter().map(text).collect::<String>().into_bytes()
     }
 
-    /// The hashes of the root, and of the CAs that have signed its key, directly or through others. Each CA yields
-    /// both hashes that a k3s token (`K10<hash>::`) may have had for it: of its PEM text, and of its DER. `k3s
-    /// certificate rotate-ca` requires the old CA to be among them.
+    /// Recognises a rotated CA: `k3s certificate rotate-ca` requires that the old CA has signed the new root's key.
+    /// Returns the hashes of the root, and of the CAs that have signed its key, directly or through others. Each CA
+    /// yields both hashes that a k3s token may have had for it: of its PEM text, and of its DER.
     ///
-    /// A signature on the first certificate is not enough: anyone can give that one a second chain, to a
-    /// root of their own.
+    /// The search starts at the root, because anyone can chain the bundle's first certificate to a root of their own.
     pub fn signer_hashes(&self) -> Vec<CaHash> {
         let Some(Ok((_, root))) = self.root.as_deref().map(X509Certificate::from_der) else {
             return Vec::new();
@@ -121,10 +120,10 @@ fn follow_signatures<'a, 'b>(
     let cas: Vec<_> = parsed.filter(|(_, certificate)| certificate.is_ca()).collect();
     // Indices into `cas`, which also serve as the queue of a breadth-first search.
     let mut reached: Vec<usize> = (0..cas.len()).filter(|at| is_start(&cas[*at].0.1, &cas[*at].1)).collect();
-    let mut at = 0;
+    let mut queue_position = 0;
     let mut checks_left = MAX_SIGNATURE_CHECKS;
     while checks_left > 0
-        && let Some(from) = reached.get(at).copied()
+        && let Some(from) = reached.get(queue_position).copied()
     {
         for other in 0..cas.len() {
             let (issuer, child) = match direction {
@@ -139,13 +138,13 @@ fn follow_signatures<'a, 'b>(
                 reached.push(other);
             }
         }
-        at += 1;
+        queue_position += 1;
     }
     reached.into_iter().map(|at| cas[at].0).collect()
 }
 
 /// The DER of the root by which k3s hashes this bundle; `None` where it hashes the bytes.
-fn root(pem: &[u8]) -> Result<Option<Vec<u8>>, CaError> {
+fn find_hashed_root(pem: &[u8]) -> Result<Option<Vec<u8>>, CaError> {
     let mut ders = Vec::new();
     for block in Pem::iter_from_buffer(pem) {
         let block =
@@ -161,7 +160,8 @@ fn root(pem: &[u8]) -> Result<Option<Vec<u8>>, CaError> {
         certificates.push((der.as_slice(), certificate));
     }
     let (first, others) = certificates.split_first().ok_or(CaError::Empty { length: pem.len() })?;
-    Ok(root_of(first, others, MAX_CHAIN_LENGTH, &mut { MAX_SIGNATURE_CHECKS }).map(<[u8]>::to_vec))
+    let mut checks_left = MAX_SIGNATURE_CHECKS;
+    Ok(root_of(first, others, MAX_CHAIN_LENGTH, &mut checks_left).map(<[u8]>::to_vec))
 }
 
 /// A certificate's DER, and its parsed form.

@@ -33,8 +33,8 @@ pub fn parse_version(text: &str) -> Option<&str> {
     version.starts_with('v').then_some(version)
 }
 
-/// The keys of a k3s drop-in that decide which cluster k3s joins, by themselves or through an argument. A file
-/// that cannot be parsed yields the key [`UNREADABLE`].
+/// The keys of a k3s drop-in that decide which cluster k3s joins, by themselves or through an argument that they
+/// pass to etcd or the API server. A file that cannot be parsed yields the key [`UNREADABLE`].
 pub fn critical_keys_of(text: &str) -> Vec<String> {
     match read_mapping(text) {
         Ok(map) => map.iter().filter_map(|(key, value)| describe_if_critical(key, value)).collect(),
@@ -161,7 +161,6 @@ pub struct EndpointFacts {
     pub learner: Option<Learner>,
 }
 
-/// Everything known of k3s on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct K3sFacts {
     /// This node's name, as used in requests to the API.
@@ -173,8 +172,8 @@ pub struct K3sFacts {
     pub agent_unit: Known<UnitState>,
     /// The roles whose service file was not written by Muster.
     pub foreign_services: Vec<K3sRole>,
-    /// The role whose foreign service is in use next to Muster's service of the other role. The unit of that role is
-    /// reported as absent above.
+    /// Set if Muster's service has one role, and a foreign service of the other role is in use, too. This is the
+    /// foreign service's role. Its unit counts as absent in `server_unit` or `agent_unit`.
     pub competing_service: Option<K3sRole>,
     /// Whether k3s has issued a certificate with its CA. If not, a CA on disk was placed there by an operator
     /// before the first start.
@@ -184,7 +183,6 @@ pub struct K3sFacts {
     pub token: Known<TokenFile>,
     /// Drop-ins and environment files that affect which cluster k3s is in; absent when there are none.
     pub foreign: Known<Vec<Foreign>>,
-    /// The data directory.
     pub disk: DiskFacts,
     /// The endpoints; absent when no unit runs.
     pub endpoints: Known<EndpointFacts>,
@@ -215,7 +213,6 @@ impl K3sFacts {
         }
     }
 
-    /// The datastore that the configuration names.
     pub fn datastore(&self) -> Datastore {
         self.config.yes().map_or(Datastore::Etcd, |config| config.datastore)
     }
@@ -289,7 +286,7 @@ const STALE_READY_PERIOD: std::time::Duration = std::time::Duration::from_secs(3
 
 /// Whether a Node is Ready. A condition from another boot than the given one does not count.
 fn ready_in(node: &NodeInfo, boot_id: Option<&String>) -> Known<bool> {
-    if boot_id.zip(node.boot_id.as_ref()).is_some_and(|(own, reported)| own != reported) {
+    if boot_id.zip(node.boot_id.as_ref()).is_some_and(|(required, reported)| required != reported) {
         return Known::unknown("the Ready condition", "it is from before this boot");
     }
     node.ready.clone().and_then(NodeReady::known)
@@ -299,11 +296,10 @@ fn ready_in(node: &NodeInfo, boot_id: Option<&String>) -> Known<bool> {
 /// update an unchanged condition, so it counts again once Kubernetes would have noticed a dead kubelet.
 pub fn discount_stale_ready(mut node: NodeInfo, k3s_age_secs: Option<i64>, now_unix: i64) -> NodeInfo {
     const KUBELET_TIMEOUT_SECS: i64 = 60;
-    let started =
-        k3s_age_secs.filter(|age| *age < KUBELET_TIMEOUT_SECS).map(|age| clock::utc(now_unix - age));
-    let is_old =
-        node.reported_at.as_ref().zip(started).is_some_and(|(reported, started)| *reported < started);
-    if is_old && node.ready == Known::Yes(NodeReady::Ready) {
+    let Some(age) = k3s_age_secs.filter(|age| *age < KUBELET_TIMEOUT_SECS) else { return node };
+    let started_at = clock::utc(now_unix - age);
+    let predates_start = node.reported_at.as_ref().is_some_and(|reported_at| *reported_at < started_at);
+    if predates_start && node.ready == Known::Yes(NodeReady::Ready) {
         node.ready = Known::unknown("the Ready condition", "it is from before this start of k3s");
     }
     node

@@ -41,7 +41,8 @@ impl PasswordHistory {
                 .unwrap_or_else(|| Secret::new(String::new())),
             agent: k3s.agent_token.clone().unwrap_or_else(|| settings.worker_keys().agent_password),
         };
-        // A configured `k3s.token` is not derived, so it has no history. The first source is that of `newest`.
+        // A configured `k3s.token` is not derived, so it has no history. A cluster token holds one secret (source) for
+        // each set of passwords, newest first. The first is skipped, because it yields `newest`.
         let token = if k3s.token.is_none() { settings.token.cluster() } else { None };
         let older = token.map(successor::password_sources).into_iter().flatten().skip(1).map(|source| {
             let keys = ClusterKeys::derive(&settings.cluster, &source);

@@ -1,4 +1,5 @@
-//! Reads the full state of k3s on this node: files, units, endpoints, journal.
+//! Reads the full state of k3s on this node: files, units, endpoints, journal. Also reads the facts for the gate.
+//! "Foreign" services and files are those that Muster did not write.
 //!
 //! It is cheap when nothing runs. Endpoints are probed only while a unit is up, and the journal is read only
 //! when a unit is unhealthy. The binary is hashed and run for its version only when the file changes.
@@ -42,7 +43,7 @@ const TAIL_LINES: usize = 1_500;
 /// How long the journal is cached. Reading it costs more than all other probes.
 const JOURNAL_CACHE_LIFETIME: Duration = Duration::from_secs(2);
 const CONTAINERD_SOCKET: &str = "run/k3s/containerd/containerd.sock";
-/// An etcd that is still starting accepts connections and does not answer.
+/// The timeout for asking etcd whether it is a learner. A starting etcd accepts connections and does not answer.
 const LEARNER_TIMEOUT: Duration = Duration::from_millis(500);
 const LEARNER_INTERVAL: Duration = Duration::from_millis(250);
 /// How often to look for the tombstone, the file that k3s writes when its etcd member is removed. A healthy k3s
@@ -71,7 +72,7 @@ pub struct Probe {
     paths: Paths,
     ports: Ports,
     node_name: String,
-    /// k3s releases before April 2024 require it for `/db/info`, even on loopback.
+    /// k3s releases before April 2024 require it to list etcd's members (`/db/info`), even on loopback.
     server_password: Option<Secret>,
     init: Arc<dyn Init>,
     version: Arc<dyn BinaryRunner>,
@@ -109,7 +110,6 @@ impl Probe {
         http: Arc<Http>,
     ) -> Self {
         let ports = Ports::default();
-        let (binary, journal) = (Mutex::default(), Mutex::default());
         Self {
             paths,
             ports,
@@ -118,8 +118,8 @@ impl Probe {
             init,
             version,
             http,
-            binary,
-            journal,
+            binary: Mutex::default(),
+            journal: Mutex::default(),
             exits: Mutex::default(),
         }
     }
@@ -139,10 +139,11 @@ impl Probe {
         };
         let mut server_unit = next_unit();
         let mut agent_unit = next_unit();
-        let strangers = list_foreign_services(&self.paths);
+        let foreign_services = list_foreign_services(&self.paths);
         // A foreign service next to Muster's own is reported separately, and must not count as this node's k3s.
-        let intruder = foreign_service::find_competing_role(&strangers, &server_unit, &agent_unit);
-        match intruder {
+        let competing_service =
+            foreign_service::find_competing_role(&foreign_services, &server_unit, &agent_unit);
+        match competing_service {
             Some(K3sRole::Server) => server_unit = Known::Absent,
             Some(K3sRole::Agent) => agent_unit = Known::Absent,
             None => {}
@@ -157,8 +158,8 @@ impl Probe {
             disk: disk(&self.paths),
             server_unit,
             agent_unit,
-            foreign_services: strangers,
-            competing_service: intruder,
+            foreign_services,
+            competing_service,
             has_issued_certificate: exists(&self.paths.data_dir.join("server/tls/client-admin.crt")),
             endpoints: Known::Absent,
             findings: Known::Absent,
@@ -274,7 +275,7 @@ impl Probe {
                 }
             },
             async { try_yes!(api.as_ref()).ready().await },
-            // Without its own certificate the node has never registered from this disk.
+            // `api` is absent without this node's certificate. The node has then never registered from this disk.
             async { try_yes!(api.as_ref()).node(&self.node_name).await },
         );
         let etcd_healthy = match (role, datastore) {
@@ -282,8 +283,8 @@ impl Probe {
             (K3sRole::Server, Datastore::Database) => api_ready.clone(),
             (K3sRole::Server, Datastore::Etcd) | (K3sRole::Agent, _) => etcd_healthy,
         };
-        let age = facts.unit(role).yes().and_then(|unit| clock::process_seconds(unit.main_pid));
-        let node = node.map(|node| discount_stale_ready(node, age, clock::wall_seconds()));
+        let k3s_uptime = facts.unit(role).yes().and_then(|unit| clock::process_seconds(unit.main_pid));
+        let node = node.map(|node| discount_stale_ready(node, k3s_uptime, clock::wall_seconds()));
         EndpointFacts { ping, ca, members, etcd_healthy, api_ready, node, learner: None }
     }
 
@@ -425,7 +426,6 @@ pub fn config(paths: &Paths) -> Known<ConfigFile> {
         .and_then(|text| Known::of_result(path.display().to_string(), crate::parse_config(&text)))
 }
 
-/// The token file that a configuration names.
 pub fn token(config: &Known<ConfigFile>) -> Known<TokenFile> {
     config.as_ref().and_then(|config| match &config.token_file {
         Some(path) => fs::known_text(path).map(|text| TokenFile::parse(&text)),
@@ -433,7 +433,7 @@ pub fn token(config: &Known<ConfigFile>) -> Known<TokenFile> {
     })
 }
 
-/// The k3s services that Muster did not write. Unreadable ones are left out.
+/// Unreadable services are left out.
 fn list_foreign_services(paths: &Paths) -> Vec<K3sRole> {
     let etc = paths.root.join("etc");
     let is_foreign = |role: &K3sRole| {
@@ -444,7 +444,6 @@ fn list_foreign_services(paths: &Paths) -> Vec<K3sRole> {
     [K3sRole::Server, K3sRole::Agent].into_iter().filter(is_foreign).collect()
 }
 
-/// The data directory.
 pub fn disk(paths: &Paths) -> DiskFacts {
     let data = &paths.data_dir;
     let db = data.join("server/db");
@@ -492,7 +491,7 @@ pub fn foreign(paths: &Paths) -> Known<Vec<Foreign>> {
     if found.is_empty() { Known::Absent } else { Known::Yes(found) }
 }
 
-/// The facts for the gate. Reads only local files.
+/// Reads only local files.
 pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
     let config = config(paths);
     let mut disk = disk(paths);

@@ -42,7 +42,7 @@ pub async fn check_named_release(settings: &K3sSettings) -> Result<()> {
     bail!(failures.join("; "))
 }
 
-/// The release in the first local source that has one.
+/// The release that the machine's image ships: that of the first local source that has one.
 pub async fn find_image_release(settings: &K3sSettings) -> Option<String> {
     for source in settings.sources.iter().filter(|source| matches!(source, BinarySource::Path(_))) {
         if let Ok(release) = read_release(source, settings).await {

@@ -18,7 +18,6 @@ const MAX_METRICS_BYTES: usize = 4 << 20;
 /// Fewer writes than this are too few to judge a disk.
 const MIN_WRITES: u64 = 100;
 
-/// Values from etcd's own metrics.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct EtcdMetrics {
     /// The size of etcd's database file.
@@ -36,7 +35,7 @@ pub struct EtcdMetrics {
 impl EtcdMetrics {
     /// Parses the text format of Prometheus. Missing values stay unknown.
     pub fn parse(text: &str) -> Self {
-        const WRITE: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"";
+        const FSYNC_BUCKET: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"";
         const VERSION: &str = "etcd_cluster_version{cluster_version=\"3.";
         let mut metrics = Self::default();
         for line in text.lines().filter(|line| line.starts_with("etcd_")) {
@@ -52,7 +51,8 @@ impl EtcdMetrics {
                     metrics.cluster_version = name[VERSION.len()..].trim_end_matches("\"}").parse().ok();
                 }
                 _ => {
-                    let upper_bound = name.strip_prefix(WRITE).and_then(|rest| rest.strip_suffix("\"}"));
+                    let upper_bound =
+                        name.strip_prefix(FSYNC_BUCKET).and_then(|rest| rest.strip_suffix("\"}"));
                     let upper_bound = upper_bound.and_then(|text| text.parse::<f64>().ok());
                     metrics.fsync_buckets.extend(upper_bound.zip(number));
                 }
@@ -87,14 +87,13 @@ impl EtcdMetrics {
     }
 }
 
-/// The status that etcd reports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EtcdState {
     /// The id of its leader; none while it has none.
     pub leader: Option<u64>,
     /// The alarms that are raised, such as `NOSPACE`.
     pub alarms: Vec<String>,
-    /// The members whose data are damaged.
+    /// The IDs of the members with a `CORRUPT` alarm.
     pub damaged: Vec<u64>,
 }
 
@@ -108,7 +107,7 @@ impl EtcdState {
             errors: Vec<String>,
         }
         let answer: serde_json::Value = serde_json::from_slice(body).ok()?;
-        // An error of the gateway has no header.
+        // An error from etcd's gRPC gateway is JSON, too, but has no `header`.
         answer.get("header")?;
         let Answer { leader, errors } = serde_json::from_value(answer).ok()?;
         // An alarm reads `memberID:10501334649042878790 alarm:NOSPACE `.

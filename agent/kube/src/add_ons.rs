@@ -225,6 +225,7 @@ impl KubeReader<'_> {
             ..AddOnObjects::default()
         };
 
+        // The add-ons that k3s itself has deployed. Muster's values or budget for any other are left over (stray).
         let mut deployed = Vec::new();
         if found.coredns.as_ref().is_some_and(|coredns| is_from_k3s(&coredns.metadata, AddOn::CoreDns)) {
             deployed.push(AddOn::CoreDns);
@@ -311,6 +312,7 @@ impl KubeApi<'_> {
             AddOnStep::Release { add_on: AddOn::Traefik, .. } => {
                 self.remove_traefik_values(found.traefik_values()?).await
             }
+            // With short HTTP/2 pings, the add-on notices a dead API server sooner.
             AddOnStep::SetPings { add_on, are_short } => {
                 let patch = pings::build_patch(found.deployment_of(*add_on)?, *are_short);
                 self.put(WriteMode::StrategicMerge, &format!("{DEPLOYMENTS}/{}", add_on.name()), &patch, WHAT)

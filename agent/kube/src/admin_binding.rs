@@ -63,6 +63,7 @@ impl KubeApi<'_> {
         }
 
         let what = "the deletion of the binding muster-admins";
+        // 409 means that the UID differs: another server has already replaced the binding.
         match self.delete(&format!("{BINDINGS}/{NAME}"), &binding.metadata.uid, what).await {
             Ok(_) | Err(KubeError::Status { status: 409, .. }) => Ok(()),
             Err(error) => Err(error),

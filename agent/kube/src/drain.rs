@@ -56,7 +56,7 @@ pub fn refused_evictions(remaining: &[Pod]) -> Option<String> {
 
 /// A message about the evicted pods that are still within their grace period; `None` if there are none.
 pub fn stopping_pods(remaining: &[Pod], now_unix: i64) -> Option<String> {
-    // Times in this format sort like their texts.
+    // UTC timestamps compare correctly as text.
     let stuck_before = clock::utc(now_unix - TEARDOWN_SECONDS);
     let is_within_grace = |pod: &&Pod| pod.grace_ends_at.as_ref().is_none_or(|at| *at > stuck_before);
 
@@ -79,7 +79,6 @@ enum EvictionMode {
     Real,
 }
 
-/// The two calls that a drain repeats.
 trait Evictions {
     /// The pods on a machine that can be moved: not those of DaemonSets, not those that the kubelet itself runs
     /// from files, and not those that have ended.
@@ -158,6 +157,7 @@ async fn dry_run_all(api: &impl Evictions, node: &str, timeout: Duration) -> Res
     let deadline = Instant::now() + timeout;
     loop {
         let mut pods = api.movable_pods(node).await?;
+        // No eviction was tried yet, so this finds only a pod without a controller. Waiting would not help.
         if find_reboot_blocker(&pods).is_some() {
             return Ok(pods);
         }
@@ -220,7 +220,8 @@ fn build_cordon_patch(node: &Node) -> Value {
 
 fn movable(pods: &[pod::Pod]) -> Vec<Pod> {
     let should_move = |pod: &&pod::Pod| {
-        // An evicted pod ends before its volumes are freed, so it counts until the kubelet zeroes its grace period.
+        // An evicted pod has ended before its volumes are freed. The kubelet sets its grace period to zero once they
+        // are, so the drain waits for the pod until then.
         let is_tearing_down = pod.metadata.deletion_grace_period_seconds.is_some_and(|seconds| seconds > 0);
         !pod.belongs_to_node() && (!pod.has_ended() || is_tearing_down)
     };

@@ -24,6 +24,7 @@ use super::{KubeApi, KubeError, KubeReader, NodeInfo};
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces";
+/// The EndpointSlice of the API servers.
 const API_SLICE: &str = "default/kubernetes";
 /// A machine may have pods in a hundred namespaces, and each patch waits for etcd's disks.
 const PARALLEL_REQUESTS: usize = 12;
@@ -150,8 +151,9 @@ impl KubeReader<'_> {
             let node: Option<NodeInfo> =
                 self.find_object(&format!("/api/v1/nodes/{}", url_encoded(name))).await?;
             let Some(node) = node else { continue };
-            // Skip the Node if Kubernetes has already noticed the failure, or if another machine has the name now.
-            if node.ready != Known::Yes(NodeReady::Ready) || !node.addresses.contains(&address.to_string()) {
+            let has_kubernetes_noticed = node.ready != Known::Yes(NodeReady::Ready);
+            let is_another_machine = !node.addresses.contains(&address.to_string());
+            if has_kubernetes_noticed || is_another_machine {
                 continue;
             }
             let lease: Option<Object> = self.find_object(&format!("{LEASES}/{}", node.name)).await?;
@@ -194,6 +196,7 @@ impl KubeReader<'_> {
 }
 
 impl KubeApi<'_> {
+    /// Records that the cluster was created with fast failover.
     pub async fn mark_origin(&self) -> Result<(), KubeError> {
         let patch = json!({ "metadata": { "annotations": { FAST_FAILOVER: "true" } } });
         self.put(WriteMode::Merge, KUBE_SYSTEM_PATH, &patch, "the mark of a new cluster").await

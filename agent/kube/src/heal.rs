@@ -66,7 +66,7 @@ impl KubeReader<'_> {
         if node.has_attached_volumes {
             return true;
         }
-        // The out-of-service taint has already told Kubernetes to free the Node's pods.
+        // The pods of an out-of-service Node do not count, because Kubernetes is already force-deleting them.
         !node.is_out_of_service() && self.has_pod_with_volume(&node.name).await.unwrap_or(true)
     }
 
@@ -156,7 +156,7 @@ impl KubeApi<'_> {
         self.put(WriteMode::StrategicMerge, &path, &patch, &format!("the status of node {name}")).await
     }
 
-    /// Adds (if `gone`) or removes the out-of-service taint, together with Muster's label `DESTROYED`. It fails if
+    /// Adds (if the machine is `gone`) or removes the out-of-service taint and Muster's label `DESTROYED`. It fails if
     /// the Node changes meanwhile, because others write the list of taints too.
     pub async fn set_out_of_service(&self, name: &str, uid: &str, gone: bool) -> Result<(), KubeError> {
         self.edit_node(name, uid, |node| build_out_of_service_patch(node, gone)).await

@@ -26,6 +26,7 @@ fn list_annotations(node: &NodeInfo) -> Vec<LeftoverKind> {
     if node.annotations.contains_key(POD_TEST) {
         kinds.push(LeftoverKind::TestAnswer);
     }
+    // Without a boot ID, it is unknown whether the machine has rebooted.
     let is_reboot_over = node.boot_id.is_some() && !has_open_reboot(node);
     if node.annotations.contains_key(REBOOT) && is_reboot_over {
         kinds.push(LeftoverKind::RebootOrder);
@@ -47,7 +48,8 @@ impl KubeReader<'_> {
             }
         }
 
-        for node in self.nodes_as_written("").await? {
+        let any_labels = "";
+        for node in self.nodes_as_written(any_labels).await? {
             for kind in list_annotations(&node) {
                 add(kind, &node.name, &node.resource_version);
             }

@@ -78,8 +78,7 @@ pub enum KubeError {
     Body { what: String, source: serde_json::Error },
 }
 
-/// The fields of a Node that Muster uses. An "order" is a label or annotation that tells Muster to act on the
-/// machine.
+/// The fields of a Node that Muster uses. Its labels and annotations may carry orders for the machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "Node")]
 pub struct NodeInfo {
@@ -93,7 +92,7 @@ pub struct NodeInfo {
     pub ready: Known<NodeReady>,
     /// Roles from its labels, sorted: `control-plane`, `etcd`, ...
     pub roles: Vec<String>,
-    /// Internal addresses.
+    /// The addresses of type `InternalIP`.
     pub addresses: Vec<String>,
     pub etcd_member_name: Option<String>,
     pub is_being_deleted: bool,
@@ -273,7 +272,7 @@ impl KubeReader<'_> {
         Ok((!plans.is_empty()).then_some(UpgradePlans::Other))
     }
 
-    /// A Node as the API stores it, so its orders may be forged.
+    /// A Node as the API stores it. Its orders are not verified, and may be forged.
     async fn node_as_written(&self, name: &str) -> Known<NodeInfo> {
         self.find(&format!("/api/v1/nodes/{name}"), 1024 * 1024, format!("node {name}")).await
     }

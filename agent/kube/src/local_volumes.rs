@@ -1,6 +1,6 @@
-//! Finds local volumes, which only one machine can use. A "claim" is a PersistentVolumeClaim. If its machine is
-//! lost and the user has marked it as expendable, Muster "frees" it: it replaces the claim by an empty one, so
-//! that the pod can start elsewhere. Meanwhile, the volume's annotation `REPLACEMENT` holds the new claim.
+//! Finds local volumes, which a node label (a "pin") ties to one machine. A "claim" is a PersistentVolumeClaim. If its
+//! machine is lost and the user has marked it as expendable, Muster "frees" it: it replaces the claim by an empty one,
+//! so that the pod can start elsewhere. Meanwhile, the volume's annotation `REPLACEMENT` holds the new claim.
 
 mod mounts;
 pub mod rebind;
@@ -23,10 +23,12 @@ use super::{KubeApi, KubeError, KubeReader, NodeInfo};
 
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 const OBJECT_BYTES: usize = 1024 * 1024;
-/// A claim that Muster has deleted, and that a finalizer keeps for longer, is reported as stranded.
+/// A claim that Muster has deleted is reported as stuck if a finalizer keeps it for longer than this.
 const DELETION_SECONDS: i64 = 600;
 /// A kubelet writes its Node's status every five minutes, so a status of this age proves five minutes of silence.
 const SILENCE_SECONDS: i64 = 600;
+/// The empty label selector.
+const ALL_NODES: &str = "";
 const VOLUMES: &str = "/api/v1/persistentvolumes";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const PROVISIONER: &str = "pv.kubernetes.io/provisioned-by";
@@ -54,11 +56,15 @@ impl KubeReader<'_> {
     /// The node of each claim that has a local volume.
     pub async fn locate_local_claims(&self) -> Result<BTreeMap<String, String>, KubeError> {
         let volumes: List<Volume> = self.read(VOLUMES, LIST_BYTES, "the volumes").await?;
-        let nodes = self.nodes_as_written("").await?;
+        let nodes = self.nodes_as_written(ALL_NODES).await?;
 
         let in_use = volumes.items.iter().filter(|volume| !volume.status.is_released());
         Ok(in_use
-            .filter_map(|volume| Some((full_claim_name(volume)?, find_machine(volume, &nodes)?.0)))
+            .filter_map(|volume| {
+                let claim = full_claim_name(volume)?;
+                let (machine, _has_node) = find_machine(volume, &nodes)?;
+                Some((claim, machine))
+            })
             .collect())
     }
 
@@ -90,7 +96,7 @@ impl KubeReader<'_> {
         }
         let classes: List<Object> =
             self.read("/apis/storage.k8s.io/v1/storageclasses", LIST_BYTES, "the classes").await?;
-        Ok(summarise(&volumes.items, &claims.items, &classes.items, &self.nodes("").await?))
+        Ok(summarise(&volumes.items, &claims.items, &classes.items, &self.nodes(ALL_NODES).await?))
     }
 
     /// Whether Muster has deleted this claim, and has failed or crashed before it deleted the pods that hold it.

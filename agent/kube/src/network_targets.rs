@@ -1,4 +1,4 @@
-//! Finds the addresses that a machine probes to test the pod network. No list here grows with the cluster.
+//! Finds the addresses that a machine probes to test the pod network. No API response here grows with the cluster.
 //! `controller` is a client with the certificate of k3s's network policy controller, which may read more than a
 //! kubelet. ServiceLB is k3s's load balancer: for each LoadBalancer Service, its pods forward host ports.
 
@@ -20,7 +20,7 @@ const UNSCHEDULED_PODS: &str = "/api/v1/namespaces/kube-system/pods?fieldSelecto
 const API_SERVICE: &str = "/api/v1/namespaces/default/services/kubernetes";
 const DNS_SERVICE: &str = "/api/v1/namespaces/kube-system/services/kube-dns";
 const DNS_ENDPOINTS: &str = "/api/v1/namespaces/kube-system/endpoints/kube-dns";
-/// The port of the old service "discard". A pod that refuses the connection has been reached.
+/// A port on which no pod should listen ("discard"). A refused connection proves that the pod was reached.
 const CLOSED_PORT: u16 = 9;
 /// ServiceLB names a container after the host port that it forwards.
 const WEB_CONTAINERS: [&str; 2] = ["lb-tcp-80", "lb-tcp-443"];
@@ -74,7 +74,7 @@ struct PolicySpec {
     policy_types: Vec<String>,
 }
 
-/// The pods with an address of their own that are not about to end.
+/// The ready, long-running pods with an address of their own. Muster's test pod is left out.
 fn list_steady_pods(pods: &[Pod]) -> impl Iterator<Item = &Pod> {
     pods.iter().filter(|pod| {
         pod.status.conditions.is_ready()
@@ -114,20 +114,20 @@ fn read_policies(policies: &[Object<PolicySpec>]) -> Policies {
     Policies { ingress: restricts("Ingress"), egress: restricts("Egress") }
 }
 
-/// The address at which the node of this ServiceLB pod must answer HTTP. `None` if it may rightly refuse a client.
+/// Where the node of this ServiceLB pod must answer HTTP. `None` if the node may rightly refuse a client.
 fn find_http_address(pod: &Pod, service: &Object<ServiceSpec>, endpoints: &Endpoints) -> Option<SocketAddr> {
     let spec = &service.spec;
     let is_restricted =
         !spec.load_balancer_source_ranges.is_empty() || service.metadata.annotation(SOURCE_RANGES).is_some();
     let mut ready = endpoints.subsets.iter().flat_map(|subset| &subset.addresses);
-    let has_pods = match spec.external_traffic_policy.as_deref() {
+    let has_ready_backend = match spec.external_traffic_policy.as_deref() {
         Some("Local") => ready.any(|address| address.node == pod.spec.node_name),
         _ => !endpoints.subsets.is_empty(),
     };
 
     let address = parse_address(pod.status.node_address.as_deref(), 80)?;
     let has_same_ip_family = parse_address(spec.address.as_deref(), 80)?.is_ipv4() == address.is_ipv4();
-    (has_pods && has_same_ip_family && !is_restricted).then_some(address)
+    (has_ready_backend && has_same_ip_family && !is_restricted).then_some(address)
 }
 
 impl KubeReader<'_> {
@@ -149,7 +149,8 @@ impl KubeReader<'_> {
         let endpoints =
             controller.find_object(&format!("/api/v1/namespaces/{namespace}/endpoints/{name}")).await?;
         let (Some(service), Some(endpoints)) = (service, endpoints) else { return Ok(None) };
-        if controller.find_policies(&namespace).await?.ingress {
+        let policy_may_block_probe = controller.find_policies(&namespace).await?.ingress;
+        if policy_may_block_probe {
             return Ok(None);
         }
         Ok(find_http_address(pod, &service, &endpoints))

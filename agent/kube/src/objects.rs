@@ -29,7 +29,6 @@ pub struct List<T> {
     pub metadata: ListMetadata,
 }
 
-/// The pagination of a list.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ListMetadata {

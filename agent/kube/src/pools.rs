@@ -2,8 +2,8 @@
 //! `node-label` and `node-taint`. A kubelet applies taints only when it registers, and never removes a label. A
 //! taint that would evict or strand the Node's pods (its "tenants") is "weakened": it gets a milder effect.
 //!
-//! **Muster removes only what it has set.** It records that on the Node, in the same write, and the admission policy
-//! keeps workers from editing the record.
+//! **Muster removes only what it has set.** It records that in an annotation of the Node (the "record", which here is
+//! not the ledger's), in the same write. A Kubernetes admission policy keeps workers from editing the record.
 
 use muster_config::items;
 use muster_core::config::K3sSettings;
@@ -44,7 +44,6 @@ struct Flags {
 }
 
 impl Applied {
-    /// Reads a Node's record. `None` if it is missing or unreadable.
     fn read(node: &NodeInfo) -> Option<Self> {
         serde_json::from_str(node.annotations.get(APPLIED)?).ok()
     }
@@ -137,7 +136,8 @@ pub struct NodeUpdate<'a> {
     pool: Pool,
     flags: Option<Flags>,
     zone: Option<&'a str>,
-    /// Whether k3s has yet to label a new server, or the machine names a pool that does not exist.
+    /// Whether the wanted state is not fully known: k3s's published flags do not match the Node's role yet, or the
+    /// machine names a pool that does not exist.
     is_incomplete: bool,
 }
 
@@ -159,14 +159,14 @@ impl<'a> NodeUpdate<'a> {
         }
 
         let published = read_arguments(node).as_deref().map(Flags::of);
-        let has_server_flags = published.as_ref().map(|flags| flags.is_server);
+        let flags_match_role = published.as_ref().is_some_and(|flags| flags.is_server == node.is_server());
         let flags = published.or_else(|| applied.flags.clone());
         if applied.flags.is_none()
             && let Some(flags) = &flags
         {
-            // The kubelet applied the first flags when it registered, so they count as applied. Their taints become
-            // Muster's only on a Node without a record: later, a worker could list an administrator's taint in its
-            // flags, and then drop it there to make Muster remove it.
+            // These are the first flags that Muster sees, and the kubelet applied them when it registered. Their
+            // taints count as set by Muster only if the Node has no record yet. Otherwise a worker could add an
+            // administrator's taint to its flags, and then drop it there, to make Muster remove it.
             if lacks_record {
                 applied.taints.extend(flags.taints.iter().cloned());
             }
@@ -174,7 +174,7 @@ impl<'a> NodeUpdate<'a> {
         }
 
         let is_pool_unknown = pool_of(node).is_some_and(|name| pools.find_named(name).is_none());
-        let is_incomplete = has_server_flags != Some(node.is_server()) || is_pool_unknown;
+        let is_incomplete = !flags_match_role || is_pool_unknown;
         Self { node, applied, pool, flags, zone, is_incomplete }
     }
 
@@ -278,6 +278,7 @@ impl<'a> NodeUpdate<'a> {
             |earlier: &&Flags| self.flags.iter().all(|flags| flags.is_server == earlier.is_server);
         let earlier_flag_labels =
             self.applied.flags.iter().filter(has_same_role).flat_map(|flags| &flags.labels);
+        // A label that Muster set, and that no pool wants any more, gets its value from the flags, or is removed.
         for (key, value) in self.applied.labels.iter().chain(earlier_flag_labels) {
             if present.get(key) == Some(value) && !self.pool.labels.contains_key(key) {
                 let flag_value = self.flags.as_ref().and_then(|flags| flags.labels.get(key));
@@ -344,7 +345,6 @@ fn has_taint(taints: &[Taint], taint: &Taint) -> bool {
 }
 
 impl KubeReader<'_> {
-    /// The patch for a Node. `None` if it needs none.
     pub async fn plan_update(&self, update: &NodeUpdate<'_>) -> anyhow::Result<Option<Value>> {
         let tenants =
             if update.adds_taint() { self.read_tenants(update.node).await? } else { Tenants::default() };

@@ -39,7 +39,6 @@ impl KubeReader<'_> {
         let mut listed =
             ListedRemovals { version: Some(found.metadata.resource_version), ..Default::default() };
         for (key, text) in &found.data {
-            // Skip keys that are not machine IDs.
             let Ok(id) = key.parse::<NodeId>() else { continue };
             if let Ok(entry) = serde_json::from_str(text) {
                 listed.removals.0.insert(id, entry);

@@ -45,7 +45,7 @@ pub struct PublishedReport {
 }
 
 impl KubeReader<'_> {
-    /// `None` if no server has published it.
+    /// `None` if no server has published a report of this kind.
     pub async fn read_report(&self, kind: ReportKind) -> anyhow::Result<Option<PublishedReport>> {
         let what = format!("the ConfigMap kube-system/{}", kind.name());
         let path = format!("{CONFIG_MAPS}/{}", kind.name());

@@ -13,7 +13,7 @@ use super::{KubeReader, NodeInfo};
 
 const NO_SCHEDULE: &str = "NoSchedule";
 const EFFECTS: [&str; 3] = [PREFER_NO_SCHEDULE, NO_SCHEDULE, "NoExecute"];
-/// Only this many Nodes are read. A pod that none of them would accept counts as pinned to its own.
+/// Only the first 200 Nodes are read. A pod that none of them would accept counts as pinned to its own Node.
 const FIRST_NODES: &str = "/api/v1/nodes?limit=200";
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 
@@ -75,8 +75,8 @@ impl Tenants {
         self.may_be_away = !node.is_available();
         for pod in pods.into_iter().filter(|pod| pod.spec.node_name.is_none() && !pod.belongs_to_node()) {
             let scheduling = pod.spec.scheduling;
-            // Kubernetes's own taints, such as a cordon's, are temporary, so they are ignored. Muster's startup taint
-            // is not ignored, so a new Node gets no tenants here.
+            // Kubernetes's own taints, such as a cordon's, are temporary, so they are ignored. A new Node still has
+            // Muster's startup taint, which does count, so no waiting pod becomes its tenant.
             let allows_pod =
                 |taint: &Taint| labels::is_system_taint(&taint.key) || scheduling.tolerates(taint);
             let fits = scheduling.selects(node) && node.spec.taints.iter().all(allows_pod);

@@ -30,7 +30,7 @@ pub enum Progress {
     Passed,
     /// The test does not apply, for this reason.
     Skipped(String),
-    /// Kubernetes reports this obstacle.
+    /// The part of the test that fails, and the obstacle that Kubernetes reports.
     Blocked(Part, String),
     /// Kubernetes reports no obstacle, and this step is missing.
     Waiting(&'static str),
@@ -84,15 +84,15 @@ fn judge_pod(pod: &Pod, warning: Option<String>) -> Progress {
     let PodStatus { reason, message, conditions, .. } = &pod.status;
     let message = message.as_deref().unwrap_or_default();
 
-    // A full Node, or an admission policy that changed the pod, is no fault of the Node, so the test is skipped.
-    // That does not apply if only a taint keeps the pod from being scheduled.
+    // Skip the test if the Node is full or an admission policy has changed the pod, because neither is a fault of the
+    // Node. A pod that is unschedulable only because of a taint is not excused.
     let mentions =
         |condition: &Condition, word| condition.message.as_ref().is_some_and(|text| text.contains(word));
-    let is_full_or_gated = |condition: &&Condition| match condition.reason.as_deref() {
+    let excuses_node = |condition: &&Condition| match condition.reason.as_deref() {
         Some("Unschedulable") => !mentions(condition, "taint") || mentions(condition, "Insufficient"),
         other => other == Some("SchedulingGated"),
     };
-    if let Some(condition) = conditions.0.iter().find(is_full_or_gated) {
+    if let Some(condition) = conditions.0.iter().find(excuses_node) {
         return Progress::Skipped(condition.message.clone().unwrap_or_default());
     }
     // The kubelet has rejected the pod for lack of a resource, as in `OutOfmemory`.
@@ -112,8 +112,8 @@ fn judge_pod(pod: &Pod, warning: Option<String>) -> Progress {
     }
 }
 
-/// Judges a refusal to create the pod. A policy's denial skips the test. A dead webhook fails the
-/// test, because it blocks all pods, and so does a new cluster that has no default service account yet.
+/// Judges a refusal to create the pod. A policy's denial skips the test. A cause that blocks all pods fails it: a dead
+/// webhook, or a new cluster that has no default service account yet.
 fn judge_refusal(status: u16, message: String) -> Progress {
     let is_new_cluster = message.contains("error looking up service account");
     let is_policy = matches!(status, 400 | 403 | 422) || message.contains("denied the request");
@@ -153,8 +153,9 @@ impl TestPod<'_> {
         let selector = url_encoded(&format!("spec.nodeName={}", self.assignment.node));
         let path = format!("/api/v1/pods?resourceVersion=0&fieldSelector={selector}");
         let pods: List<Pod> = self.api.read(&path, MAX_BYTES, "the list of pods").await?;
-        let since = clock::utc(self.assignment.since);
-        let is_new = |pod: &Pod| pod.status.start_time.as_ref().is_some_and(|start| *start >= since);
+        let test_started_at = clock::utc(self.assignment.since);
+        let is_new =
+            |pod: &Pod| pod.status.start_time.as_ref().is_some_and(|start| *start >= test_started_at);
         if pods.items.iter().any(|pod| is_new(pod) && runs_with_address(pod)) {
             return Ok(self.check_kubelet_access().await);
         }

@@ -17,8 +17,8 @@ use super::objects::pod::Pod;
 use super::objects::{List, Object};
 use super::{KubeError, KubeReader};
 
-const LIST_BYTES: usize = 16 * 1024 * 1024;
-const SYSTEM: &str = "kube-system";
+const MAX_LIST_BYTES: usize = 16 * 1024 * 1024;
+const SYSTEM_NAMESPACE: &str = "kube-system";
 /// A list that tests whether the server can decrypt every Secret: without a resource version, it must read them
 /// all from the datastore. No Secret has this label, so none reaches Muster. Muster writes no test Secret, because
 /// one that is encrypted with a wrong key would break the other servers.
@@ -44,7 +44,7 @@ pub async fn check(api: &KubeReader<'_>, role: K3sRole, node: &str) -> anyhow::R
     let mut found = BTreeMap::new();
     if role == K3sRole::Server {
         read::<IgnoredAny>(api, SECRETS_DECRYPTION_PROBE, "Secrets").await?;
-        let path = format!("/apis/apps/v1/namespaces/{SYSTEM}/deployments");
+        let path = format!("/apis/apps/v1/namespaces/{SYSTEM_NAMESPACE}/deployments");
         found.extend(judge_deployments(read(api, &path, "Deployments").await?));
         found.extend(read_helm_jobs(api).await.context("Jobs cannot be read through it")?);
     }
@@ -60,26 +60,27 @@ pub async fn check(api: &KubeReader<'_>, role: K3sRole, node: &str) -> anyhow::R
 }
 
 async fn read_helm_jobs(api: &KubeReader<'_>) -> Result<BTreeMap<String, bool>, KubeError> {
-    let path =
-        format!("/apis/batch/v1/namespaces/{SYSTEM}/jobs?labelSelector=helmcharts.helm.cattle.io%2Fchart");
-    let jobs: List<Object<IgnoredAny, JobStatus>> = match api.read(&path, LIST_BYTES, "a list").await {
+    let path = format!(
+        "/apis/batch/v1/namespaces/{SYSTEM_NAMESPACE}/jobs?labelSelector=helmcharts.helm.cattle.io%2Fchart"
+    );
+    let jobs: List<Object<IgnoredAny, JobStatus>> = match api.read(&path, MAX_LIST_BYTES, "a list").await {
         Err(KubeError::Status { status: 404, .. }) => return Ok(BTreeMap::new()),
         jobs => jobs?,
     };
 
     let installs = jobs.items.iter().filter(|job| job.metadata.name.starts_with("helm-install-"));
-    let name = |job: &str| format!("{}{SYSTEM}/{job}", helm_jobs::PREFIX);
+    let name = |job: &str| format!("{}{SYSTEM_NAMESPACE}/{job}", helm_jobs::PREFIX);
     Ok(installs.map(|job| (name(&job.metadata.name), job.status.succeeded > 0)).collect())
 }
 
 fn find_stuck_pod(pods: &List<Pod>, now_unix: i64) -> Option<String> {
     const STUCK_AFTER_SECONDS: i64 = 5;
-    const REASONS: [&str; 4] =
+    const STARTUP_WAIT_REASONS: [&str; 4] =
         ["ContainerCreating", "PodInitializing", "CreateContainerError", "RunContainerError"];
 
     let stuck_before = clock::utc(now_unix - STUCK_AFTER_SECONDS);
     let stuck = pods.items.iter().filter(|pod| {
-        let waits = pod.list_wait_reasons().any(|reason| REASONS.contains(&reason));
+        let waits = pod.list_wait_reasons().any(|reason| STARTUP_WAIT_REASONS.contains(&reason));
         let is_recent = pod.status.start_time.as_ref().is_some_and(|start| *start >= stuck_before);
         waits && !is_recent && !pod.metadata.labels.contains_key(POD_TEST)
     });
@@ -89,7 +90,7 @@ fn find_stuck_pod(pods: &List<Pod>, now_unix: i64) -> Option<String> {
 fn collect_grace_periods(pods: &List<Pod>) -> BTreeMap<String, u64> {
     let mut periods = BTreeMap::new();
     for Object { metadata, spec, .. } in &pods.items {
-        // The kubelet knows a static pod by another UID than the API.
+        // The kubelet knows a static pod by the UID in this annotation, not by that of its mirror pod in the API.
         let uid = metadata.annotations.get("kubernetes.io/config.mirror").unwrap_or(&metadata.uid);
         if let Some(Ok(seconds)) = spec.termination_grace_period_seconds.map(u64::try_from) {
             periods.insert(uid.clone(), seconds);
@@ -99,7 +100,7 @@ fn collect_grace_periods(pods: &List<Pod>) -> BTreeMap<String, u64> {
 }
 
 async fn read<T: DeserializeOwned>(api: &KubeReader<'_>, path: &str, kind: &str) -> anyhow::Result<T> {
-    let list = api.read(path, LIST_BYTES, "a list").await;
+    let list = api.read(path, MAX_LIST_BYTES, "a list").await;
     list.with_context(|| format!("{kind} cannot be read through it"))
 }
 
@@ -107,7 +108,7 @@ async fn read<T: DeserializeOwned>(api: &KubeReader<'_>, path: &str, kind: &str)
 /// to an old pod is harmless.
 fn judge_deployments(list: List<Deployment>) -> impl Iterator<Item = (String, bool)> {
     let wanted = list.items.into_iter().filter(|deployment| deployment.spec.replicas != Some(0));
-    let label = |name: &str| format!("deployment {SYSTEM}/{name}");
+    let label = |name: &str| format!("deployment {SYSTEM_NAMESPACE}/{name}");
     wanted.map(move |deployment| (label(&deployment.metadata.name), deployment.status.available_replicas > 0))
 }
 
@@ -116,7 +117,7 @@ fn judge_deployments(list: List<Deployment>) -> impl Iterator<Item = (String, bo
 fn judge_daemon_sets(pods: List<Pod>) -> BTreeMap<String, bool> {
     let mut found = BTreeMap::new();
     for Object { metadata, spec, status } in pods.items {
-        let is_system = metadata.namespace == SYSTEM
+        let is_system = metadata.namespace == SYSTEM_NAMESPACE
             || spec.priority_class_name.is_some_and(|name| name.starts_with("system-"));
         if is_system && let Some(owner) = metadata.find_owner("DaemonSet") {
             let is_ready = status.conditions.is_ready();
@@ -163,8 +164,8 @@ mod tests {
             })
         };
         let found = judge_daemon_sets(list(&[
-            pod(SYSTEM, "DaemonSet", "", "True"),
-            pod(SYSTEM, "DaemonSet", "", "False"),
+            pod(SYSTEM_NAMESPACE, "DaemonSet", "", "True"),
+            pod(SYSTEM_NAMESPACE, "DaemonSet", "", "False"),
             pod("calico", "DaemonSet", "system-node-critical", "False"),
             pod("logs", "DaemonSet", "", "False"),
             pod("dns", "ReplicaSet", "system-cluster-critical", "False"),

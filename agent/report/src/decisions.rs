@@ -70,7 +70,7 @@ impl Kind {
         }
     }
 
-    /// Whether it must be on the disk before the step.
+    /// Whether the line must be synced to the disk before Muster acts on the decision.
     pub fn is_synced(self) -> bool {
         matches!(self, Kind::Remedy | Kind::Refusal)
     }
@@ -105,7 +105,6 @@ impl Decision {
         Self { kind, subject, rule, detail, evidence: Vec::new() }
     }
 
-    /// Adds a fact to the evidence.
     pub fn with_evidence(mut self, fact: impl Into<String>) -> Self {
         self.evidence.push(fact.into());
         self

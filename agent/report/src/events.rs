@@ -19,7 +19,7 @@ pub struct Event {
     pub node: String,
     pub reason: &'static str,
     pub message: String,
-    /// Wall clock, seconds since 1970.
+    /// When it happened, in seconds since 1970.
     pub unix: i64,
 }
 
@@ -59,7 +59,7 @@ struct QueuedEvent {
 impl EventQueue {
     /// Queues the Events of a tick.
     pub fn note(&mut self, now: Instant, report: &Report, status: &Status) {
-        let own = &*status.node.name;
+        let own_name = &*status.node.name;
         // The node, reason and message of each Event.
         let mut found: Vec<(&str, &'static str, String)> = Vec::new();
         for (act, outcome) in &report.outcomes {
@@ -69,17 +69,19 @@ impl EventQueue {
                 Act::Heal { remedy, why } if is_done || *outcome == Outcome::Begun => reason(remedy)
                     .map(|reason| (remedy.subject().0, reason, format!("{}; {}", why.detail, why.next))),
                 Act::Restore { backup, .. } if is_done || *outcome == Outcome::Begun => {
-                    Some((own, "Restored", format!("the cluster is restored from backup {backup}")))
+                    Some((own_name, "Restored", format!("the cluster is restored from backup {backup}")))
                 }
                 _ if !is_done => None,
                 Act::RemoveNode { name, .. } => {
                     Some((&**name, "Replaced", format!("a new machine replaces {name}")))
                 }
-                Act::Repair { why, .. } => Some((own, "Repaired", format!("{}; {}", why.detail, why.next))),
+                Act::Repair { why, .. } => {
+                    Some((own_name, "Repaired", format!("{}; {}", why.detail, why.next)))
+                }
                 Act::Feature(step) => step.declare().log.and_then(|entry| {
                     let peer = status.peers.iter().find(|peer| peer.name == entry.subject);
                     let event = entry.event?;
-                    Some((peer.map_or(own, |peer| &peer.name), event.reason, event.message))
+                    Some((peer.map_or(own_name, |peer| &peer.name), event.reason, event.message))
                 }),
                 _ => None,
             });
@@ -88,15 +90,17 @@ impl EventQueue {
             && report.plan.why.iter().any(|why| why.rule == Rule::Recovered)
         {
             found.push(match &recovery.restores {
-                Some(backup) => (own, "Restored", format!("the cluster went back to backup {backup}")),
+                Some(backup) => (own_name, "Restored", format!("the cluster went back to backup {backup}")),
                 None => (
-                    own,
+                    own_name,
                     "Recovered",
                     format!("the cluster was recovered from this server: {}", recovery.reason),
                 ),
             });
         }
-        found.extend(self.upgrades(status).into_iter().map(|(reason, message)| (own, reason, message)));
+        found.extend(
+            self.detect_upgrades(status).into_iter().map(|(reason, message)| (own_name, reason, message)),
+        );
         for (node, reason, message) in found {
             self.push(
                 now,
@@ -106,7 +110,7 @@ impl EventQueue {
     }
 
     /// The reason and message for each upgrade that has ended since the last tick.
-    fn upgrades(&mut self, status: &Status) -> Vec<(&'static str, String)> {
+    fn detect_upgrades(&mut self, status: &Status) -> Vec<(&'static str, String)> {
         let mut found = Vec::new();
         let release = &status.k3s.version;
         if status.phase == Phase::Serving

@@ -55,28 +55,28 @@ struct Machine {
     muster_version: Option<String>,
 }
 
-/// A rule, and the words that follow the machine's name.
+/// The event's stable name, such as `joined`, and the text that follows the machine's name in the log.
 type Change = (&'static str, String);
 
 impl Machine {
     /// Updates what is remembered, and returns what has changed.
     fn update(&mut self, peer: &StatusPeer, status: &Status) -> Vec<Change> {
-        let mut found = Vec::new();
+        let mut events = Vec::new();
         // A machine that shuts down may be off before it can report that it has left.
-        let went_while_leaving =
+        let went_off_while_leaving =
             !peer.live && peer.why == Rule::Leaving && !status.k3s.voters.contains_key(&peer.name);
-        if peer.has_left() || went_while_leaving {
+        if peer.has_left() || went_off_while_leaving {
             if self.role.is_some() {
-                found.push(("left", "left the cluster".to_owned()));
+                events.push(("left", "left the cluster".to_owned()));
             }
             *self = Self::default();
         } else if !peer.live {
-            found.extend(self.note_silence(peer, status));
+            events.extend(self.note_silence(peer, status));
         } else if peer.phase == Phase::Joining {
             self.was_seen_joining = true;
         } else if peer.phase == Phase::Serving && peer.runs_k3s() {
             let role = if peer.role == Role::Server { "a server" } else { "an agent" };
-            found.extend(match self.role {
+            events.extend(match self.role {
                 None if self.was_seen_joining => Some(("joined", format!("joined as {role}"))),
                 Some(before) if before != peer.role && !self.is_silence_noted => {
                     Some(("role-changed", format!("became {role}")))
@@ -92,14 +92,14 @@ impl Machine {
                 if let (Some(old), Some(new)) = (old, new)
                     && old != new
                 {
-                    found.push(("version-changed", format!("went from {program} {old} to {new}")));
+                    events.push(("version-changed", format!("went from {program} {old} to {new}")));
                 }
             }
             let k3s_version = peer.k3s_version.clone().or(self.k3s_version.take());
             let muster_version = peer.version.clone().or(self.muster_version.take());
             *self = Self { role: Some(peer.role), k3s_version, muster_version, ..Self::default() };
         }
-        found
+        events
     }
 
     /// Reports a lasting silence, once.
@@ -141,7 +141,7 @@ pub struct History {
     /// The last change of the settings. `None` before the first status.
     revision: Option<Option<StatusRevision>>,
     /// The number of the last recovery. `None` until this machine is a member.
-    recoveries: Option<u64>,
+    recovery_number: Option<u64>,
     /// The machine that has begun to restore a lost cluster.
     restorer: Option<String>,
     lacks_quorum: bool,
@@ -156,6 +156,7 @@ impl History {
             return Self::default();
         }
 
+        // Remember the servers that were live, or whose silence began during that run and was too short to be logged.
         let uptime_seconds =
             last.timeline.last().map_or(0.0, |phase| phase.at_seconds + phase.seconds) as u64;
         let has_just_fallen_silent = |peer: &StatusPeer| {
@@ -173,7 +174,7 @@ impl History {
 
     /// The events since the last status.
     pub fn observe(&mut self, now: Instant, status: &Status) -> Vec<Decision> {
-        let mut found = self.find_cluster_events(status);
+        let mut events = self.find_cluster_events(status);
         // Machines with the same change share a line. The key begins with `is_agent`, so servers come first.
         let mut changes: BTreeMap<(bool, Change), Vec<&str>> = BTreeMap::new();
         let own = status.own_as_peer();
@@ -189,17 +190,17 @@ impl History {
             }
         }
         let mut agent_events = Vec::new();
-        for ((is_agent, (rule, words)), names) in changes {
+        for ((is_agent, (rule, phrase)), names) in changes {
             let who = listed(&names);
             let adds_server = !is_agent && matches!(rule, "joined" | "role-changed");
-            let words = match names.len() {
-                1 => words,
-                _ => words.replace("a server", "servers").replace("an agent", "agents"),
+            let phrase = match names.len() {
+                1 => phrase,
+                _ => phrase.replace("a server", "servers").replace("an agent", "agents"),
             };
             let replaced =
                 if adds_server { self.mark_replaced(names.len(), &machines, status) } else { Vec::new() };
             let text = match status.wanted.spares {
-                _ if replaced.is_empty() => format!("{who} {words}"),
+                _ if replaced.is_empty() => format!("{who} {phrase}"),
                 0 => format!("{who} replaced {} as a server; no spare is left", replaced.join(", ")),
                 spares => format!(
                     "{who} replaced {} as a server; {} left",
@@ -207,8 +208,8 @@ impl History {
                     counted(spares, "spare")
                 ),
             };
-            let events = if is_agent { &mut agent_events } else { &mut found };
-            events.push(Decision::new(Kind::Cluster, who, rule, text));
+            let target = if is_agent { &mut agent_events } else { &mut events };
+            target.push(Decision::new(Kind::Cluster, who, rule, text));
         }
         let is_server = |machine: &Machine| machine.role == Some(Role::Server);
         let servers =
@@ -223,15 +224,15 @@ impl History {
             let awaits_successor = |machine: &Machine| is_server(machine) && !machine.replaced;
             self.machines.retain(|name, machine| listed.contains(&**name) || awaits_successor(machine));
         }
-        found.retain(|_| self.passes_rate_limit(now, EVENT_BURST));
-        found.extend(agent_events.into_iter().filter(|_| self.passes_rate_limit(now, AGENT_EVENT_BURST)));
-        found
+        events.retain(|_| self.passes_rate_limit(now, EVENT_BURST));
+        events.extend(agent_events.into_iter().filter(|_| self.passes_rate_limit(now, AGENT_EVENT_BURST)));
+        events
     }
 
     fn find_cluster_events(&mut self, status: &Status) -> Vec<Decision> {
-        let mut found = Vec::new();
+        let mut events = Vec::new();
         let mut note = |subject: &str, rule: &str, text: String| {
-            found.push(Decision::new(Kind::Cluster, subject, rule, text))
+            events.push(Decision::new(Kind::Cluster, subject, rule, text))
         };
         let pause = status.paused().map(|pause| pause.number);
         if self.pause.replace(pause).is_some_and(|before| before != pause) {
@@ -251,10 +252,11 @@ impl History {
             );
         }
         let own = status.own_as_peer();
-        if let Some(restorer) =
-            status.peers.iter().chain([&own]).find(|peer| peer.live && peer.why == Rule::RestoringBackup)
-            && self.restorer.replace(restorer.name.clone()).as_ref() != Some(&restorer.name)
+        let is_restoring = |peer: &&StatusPeer| peer.live && peer.why == Rule::RestoringBackup;
+        if let Some(restorer) = status.peers.iter().chain([&own]).find(is_restoring)
+            && self.restorer.as_ref() != Some(&restorer.name)
         {
+            self.restorer = Some(restorer.name.clone());
             note(
                 "cluster",
                 "recovered",
@@ -263,30 +265,32 @@ impl History {
         }
         // A recovery is logged only if its number rises while this machine is a member. Otherwise a machine that
         // joins later would log an old recovery as new.
-        let recoveries = own.runs_k3s().then(|| recovery::recovery_number(status.recovery.as_deref()));
+        let recovery_number = own.runs_k3s().then(|| recovery::recovery_number(status.recovery.as_deref()));
         if let Some(recovery) = &status.recovery
-            && self.recoveries.is_some_and(|known| known < recovery.number)
+            && self.recovery_number.is_some_and(|known| known < recovery.number)
         {
             note("cluster", "recovered", describe_recovery(recovery));
-            self.recoveries = Some(recovery.number);
+            self.recovery_number = Some(recovery.number);
         }
-        self.recoveries = recoveries.or(self.recoveries);
+        self.recovery_number = recovery_number.or(self.recovery_number);
         if !self.lacks_quorum && status.why.iter().any(|why| why.rule == Rule::QuorumLost) {
             self.lacks_quorum = true;
             note("cluster", "quorum-lost", format!("{} lost the quorum", status.node.name));
-        } else if status.phase == Phase::Serving && std::mem::take(&mut self.lacks_quorum) {
+        } else if self.lacks_quorum && status.phase == Phase::Serving {
+            self.lacks_quorum = false;
             note("cluster", "quorum-back", format!("{} regained the quorum", status.node.name));
         }
         if !status.k3s.voters.keys().eq(&self.voters) {
             let before = std::mem::replace(&mut self.voters, status.k3s.voters.keys().cloned().collect());
             // An empty list means that this machine is no longer a server, and not that all voters were removed.
             if self.voters.is_empty() {
-                return found;
+                return events;
             }
             for name in before.difference(&self.voters) {
-                let is_there = |peer: &StatusPeer| peer.live || peer.has_left() || peer.why == Rule::Leaving;
+                let is_accounted_for =
+                    |peer: &StatusPeer| peer.live || peer.has_left() || peer.why == Rule::Leaving;
                 let is_silent = *name != status.node.name
-                    && !status.peers.iter().any(|peer| peer.name == *name && is_there(peer));
+                    && !status.peers.iter().any(|peer| peer.name == *name && is_accounted_for(peer));
                 let cause = if is_silent { " did not answer, and" } else { "" };
                 note(name, "server-removed", format!("{name}{cause} was removed from the servers"));
                 if is_silent {
@@ -296,7 +300,7 @@ impl History {
                 }
             }
         }
-        found
+        events
     }
 
     /// Marks up to `limit` lost servers as replaced, and returns their names.
@@ -379,9 +383,9 @@ mod tests {
 
         fn after(&mut self, change: impl FnOnce(&mut Status)) -> Vec<String> {
             change(&mut self.1);
-            let found = self.0.observe(Instant::ZERO, &self.1);
+            let events = self.0.observe(Instant::ZERO, &self.1);
             assert_eq!(self.0.observe(Instant::ZERO, &self.1), [], "an event is logged once");
-            found.into_iter().map(|decision| decision.detail).collect()
+            events.into_iter().map(|decision| decision.detail).collect()
         }
     }
 

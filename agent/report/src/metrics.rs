@@ -35,10 +35,10 @@ const PHASES: [Phase; 8] = [
 pub fn text(status: &Status) -> String {
     let mut page = MetricsText(String::new());
     let (node, k3s) = (&status.node, &status.k3s);
-    page.head("muster_info", "gauge", "Muster and its version: always 1.");
+    page.declare("muster_info", "gauge", "Muster and its version: always 1.");
     let labels =
         [("version", &*status.version), ("cluster", &status.cluster), ("node", &node.name), ("id", &node.id)];
-    page.labelled("muster_info", &labels, 1);
+    page.add_series("muster_info", &labels, 1);
     let phases = PHASES.map(|phase| (phase.word(), u8::from(phase == status.phase)));
     page.gauges("muster_phase", "1 for the phase of this node, 0 for the others.", "phase", phases);
     let help = "1 with the rule that muster why names first; absent when there is none.";
@@ -113,13 +113,13 @@ fn write_findings(page: &mut MetricsText, status: &Status) {
     let found = findings::findings(status, &context);
     let series: BTreeSet<(String, &str)> =
         found.iter().map(|finding| (rule_label(&finding.why.rule), finding.fixed_by.word())).collect();
-    page.head(
+    page.declare(
         "muster_finding",
         "gauge",
         "1 for each thing that is wrong with the cluster, and who fixes it.",
     );
     for (rule, fixed_by) in series {
-        page.labelled("muster_finding", &[("rule", &rule), ("fixed_by", fixed_by)], 1);
+        page.add_series("muster_finding", &[("rule", &rule), ("fixed_by", fixed_by)], 1);
     }
 }
 
@@ -154,10 +154,10 @@ fn write_gossip(page: &mut MetricsText, status: &Status) {
 
 fn write_decisions(page: &mut MetricsText, status: &Status) {
     let log = &status.decisions;
-    page.head("muster_decisions_total", "counter", "Decisions since Muster started.");
+    page.declare("muster_decisions_total", "counter", "Decisions since Muster started.");
     for kind in Kind::ALL {
         let count = log.by_kind.get(kind.word()).copied().unwrap_or(0);
-        page.labelled("muster_decisions_total", &[("kind", kind.word())], count);
+        page.add_series("muster_decisions_total", &[("kind", kind.word())], count);
     }
     page.counter("muster_decisions_lost_total", "Decisions that could not be written to the log.", log.lost);
     page.gauge("muster_decision_log_last", "Number of the last line of the decision log.", log.last);
@@ -172,18 +172,18 @@ fn rule_label(name: &str) -> String {
 struct MetricsText(String);
 
 impl MetricsText {
-    fn head(&mut self, name: &str, kind: &str, help: &str) {
+    fn declare(&mut self, name: &str, kind: &str, help: &str) {
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
-    fn labelled(&mut self, name: &str, labels: &[(&str, &str)], value: impl Display) {
+    fn add_series(&mut self, name: &str, labels: &[(&str, &str)], value: impl Display) {
         let labels: Vec<String> =
             labels.iter().map(|(name, value)| format!("{name}=\"{}\"", escaped(value))).collect();
         let _ = writeln!(self.0, "{name}{{{}}} {value}", labels.join(","));
     }
 
     fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
-        self.head(name, "gauge", help);
+        self.declare(name, "gauge", help);
         let _ = writeln!(self.0, "{name} {value}");
     }
 
@@ -195,14 +195,14 @@ impl MetricsText {
         label: &str,
         series: impl IntoIterator<Item = (L, V)>,
     ) {
-        self.head(name, "gauge", help);
+        self.declare(name, "gauge", help);
         for (text, value) in series {
-            self.labelled(name, &[(label, text.as_ref())], value);
+            self.add_series(name, &[(label, text.as_ref())], value);
         }
     }
 
     fn counter(&mut self, name: &str, help: &str, value: u64) {
-        self.head(name, "counter", help);
+        self.declare(name, "counter", help);
         let _ = writeln!(self.0, "{name} {value}");
     }
 

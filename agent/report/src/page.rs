@@ -1,5 +1,5 @@
 //! The status page: one HTML document with the state of the cluster, as this machine knows it. It has no
-//! script, no external resource and no secret. Texts from other machines are escaped and shortened.
+//! script, no external resource and no secret. `name`, `sentence` and `title` shorten texts from other machines.
 
 mod datastore;
 mod machines;
@@ -57,7 +57,7 @@ impl HealthLevel {
         }
     }
 
-    /// The level's class in the style sheet, its sign, its meaning, and the colour of its icon.
+    /// The level's class in the style sheet, its sign, its label, and the URL-encoded colour of its icon.
     fn appearance(self) -> (&'static str, &'static str, &'static str, &'static str) {
         match self {
             Self::Healthy => ("well", "✓", "Healthy", "%23226e49"),
@@ -70,7 +70,7 @@ impl HealthLevel {
 /// Renders the page. `now` is Unix time in seconds, and the decisions are sorted with the newest last.
 pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64) -> String {
     let age = now.saturating_sub(status.written_unix);
-    let (class, sign, word, colour) = HealthLevel::of(status, findings, age).appearance();
+    let (class, sign, label, colour) = HealthLevel::of(status, findings, age).appearance();
     let line = if age > HUNG_AFTER_SECONDS {
         let ago = format_duration(age.unsigned_abs());
         format!("Muster on {} is hung. This is its last status, from {ago} ago", status.node.name)
@@ -90,7 +90,7 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
                 meta http-equiv="refresh" content=(RELOAD_SECONDS);
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 meta name="color-scheme" content="light dark";
-                title { (sign) " " (word) ": " (name(&status.cluster)) }
+                title { (sign) " " (label) ": " (name(&status.cluster)) }
                 link rel="icon" href=(icon);
                 style { (PreEscaped(STYLE)) }
             }
@@ -101,7 +101,7 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
                         span { "as " b { (name(&status.node.name)) } " knows it" } " "
                         span { (utc_time_of_day(now)) " UTC" }
                     }
-                    p.level { i aria-hidden="true" { (sign) } (word) }
+                    p.level { i aria-hidden="true" { (sign) } (label) }
                     h1 { (title(&join_numbers_to_units(&line))) }
                 }
                 main {
@@ -216,7 +216,7 @@ fn voters(status: &Status) -> Markup {
     }
 }
 
-/// A section with one fact and a line about it.
+/// A section with one fact (`lead`) and a line about it (`more`).
 fn fact(heading: &str, lead: &str, more: &str) -> Markup {
     html! { section { h2 { (heading) } p.lead { (name(lead)) } p { (more) } } }
 }

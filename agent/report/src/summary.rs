@@ -31,12 +31,12 @@ pub fn summary(status: &Status, width: usize) -> String {
     for fact in facts {
         text.push_str(&wrap(&fact, "", "  ", width));
     }
-    // A finding that needs no fix is only named at the end, except for a pause.
+    // A finding that needs no fix is only named at the end, as a remark. A pause is still shown in full.
     let is_remark =
         |problem: &Finding| problem.fixed_by == FixedBy::Nobody && problem.why.rule != Rule::Paused;
     let (remarks, problems): (Vec<_>, Vec<_>) = problems(status).into_iter().partition(is_remark);
     for problem in problems.iter().take(MAX_PROBLEMS) {
-        let _ = write!(text, "\n{}", entry(status, problem, width));
+        let _ = write!(text, "\n{}", format_problem(status, problem, width));
     }
     let rest: Vec<&str> =
         problems.iter().skip(MAX_PROBLEMS).chain(&remarks).map(|finding| &*finding.why.rule).collect();
@@ -49,9 +49,9 @@ pub fn summary(status: &Status, width: usize) -> String {
 
 fn table(status: &Status, machines: &[StatusPeer]) -> String {
     let is_own = |machine: &StatusPeer| machine.id == status.node.id;
-    let (omitted, shown): (Vec<_>, Vec<_>) = machines.iter().partition(|machine| {
-        machines.len() > MAX_LISTED_MACHINES && is_healthy_agent(machine) && !is_own(machine)
-    });
+    let is_too_long = machines.len() > MAX_LISTED_MACHINES;
+    let (omitted, shown): (Vec<_>, Vec<_>) =
+        machines.iter().partition(|machine| is_too_long && is_healthy_agent(machine) && !is_own(machine));
     let or_dash = |text: Option<&String>| text.map_or_else(|| "-".to_owned(), |text| brief(text));
     let has_pools = machines.iter().any(|machine| !machine.pool.is_empty());
     let rows = shown.into_iter().map(|machine| {
@@ -125,19 +125,19 @@ fn problems(status: &Status) -> Vec<Finding> {
     if found.iter().any(|finding| finding.why.rule == Rule::QuorumLost) {
         found.retain(|finding| !finding.why.has_any_rule(&[Rule::ServerSilent, Rule::NodeNotReady]));
     }
-    // Unless this machine is serving, the findings already cover its first reason.
+    // `status.why` has this machine's reasons. Unless it is serving, `findings` has already included the first.
     let covered_reasons = usize::from(status.phase != Phase::Serving);
     for why in status.why.iter().skip(covered_reasons) {
-        let same =
+        let says_the_same =
             |finding: &Finding| is_about_same_server(why, &finding.why) || is_same_problem(why, &finding.why);
-        match found.iter().position(same).map(|at| &mut found[at]) {
-            // A silent server should be replaced once its grace period is over. Take this machine's advice then,
-            // because it says why that has not happened.
-            Some(same)
-                if same.fixed_by == FixedBy::Muster
-                    && same.since_seconds > Some(status.wanted.grace_seconds) =>
+        match found.iter().position(says_the_same).map(|at| &mut found[at]) {
+            // Muster should have fixed the problem by now, as by replacing a silent server after the grace period.
+            // So show this machine's advice instead of the finding's, because it says why that has not happened.
+            Some(duplicate)
+                if duplicate.fixed_by == FixedBy::Muster
+                    && duplicate.since_seconds > Some(status.wanted.grace_seconds) =>
             {
-                same.why.next.clone_from(&why.next);
+                duplicate.why.next.clone_from(&why.next);
             }
             Some(_) => {}
             None if why.rule == Rule::Serving => {}
@@ -154,9 +154,10 @@ fn is_same_problem(one: &Why, other: &Why) -> bool {
     one.rule == other.rule && machines.is_none_or(|(one, other)| one == other)
 }
 
-fn entry(status: &Status, problem: &Finding, width: usize) -> String {
+fn format_problem(status: &Status, problem: &Finding, width: usize) -> String {
     let Finding { why, since_seconds, fixed_by } = problem;
-    // The first reason's duration is that of the phase, so name the phase: the text may mention another duration.
+    // For this machine's first reason, `since_seconds` is the time spent in the current phase. Name the phase, so that
+    // this time is not confused with a duration in the reason's own text.
     let phase = if status.why.first() == Some(why) { format!("{} ", status.phase) } else { String::new() };
     let since = since_seconds.filter(|seconds| *seconds > 0);
     let since =

@@ -11,7 +11,7 @@ const MAX_NAMED_VOLUMES: usize = 3;
 /// The lines, or none unless this machine is a working server, because only those know the facts.
 pub(super) fn survival_lines(status: &Status) -> Vec<String> {
     let is_working_server = status.node.role == Role::Server && status.phase == Phase::Serving;
-    // During an adoption, or just after a start, this machine may not hear all servers, and would count too few.
+    // During an adoption, or just after a start, this machine may not know all servers, and would count too few.
     let may_miss_servers = status.only_watches() || status.awaits_servers();
     if !is_working_server || may_miss_servers {
         return Vec::new();

@@ -32,7 +32,7 @@ pub fn status_table(status: &Status) -> String {
     // A silent peer is left out if a live machine has its name, because it was replaced.
     let live = live_names(status);
     let is_large_cluster = status.peers.len() > MAX_LISTED_MACHINES;
-    let (omitted, mut shown): (Vec<&StatusPeer>, Vec<&StatusPeer>) = status
+    let (only_counted, mut shown): (Vec<&StatusPeer>, Vec<&StatusPeer>) = status
         .peers
         .iter()
         .filter(|peer| peer.live || !live.contains(&*peer.name))
@@ -68,8 +68,8 @@ pub fn status_table(status: &Status) -> String {
         };
         text.push_str(&columns(&Vec::from_iter(rows.into_iter().map(without_pool))));
     }
-    if !omitted.is_empty() {
-        let _ = writeln!(text, "and {} healthy agents: --output json lists them", omitted.len());
+    if !only_counted.is_empty() {
+        let _ = writeln!(text, "and {} healthy agents: --output json lists them", only_counted.len());
     }
     let machines = status.machines();
     text.push_str(&version_line("k3s", &machines, |peer| {
@@ -171,18 +171,18 @@ pub fn why_text(status: &Status) -> String {
     format_reasons(status, &status.why.iter().collect::<Vec<_>>(), &findings::list_silence_problems(status))
 }
 
-/// The reasons, with only one entry for each silent server. A finding and a reason from this machine's healing may
-/// both report that server, with different durations.
+/// The reasons, with only one entry for each silent server. Both a finding (a problem that `muster health` derives
+/// from the status) and a reason from this machine's healing may report that server, with different durations.
 fn merged_reasons(status: &Status) -> String {
     let mut silent = findings::list_silence_problems(status);
     let found = findings::findings(status, &FindingContext::default());
     let mut own_reasons = Vec::new();
     for why in &status.why {
         match found.iter().find(|finding| is_about_same_server(why, &finding.why)) {
-            Some(same) if silent.contains(&same.why) => {}
+            Some(matching_finding) if silent.contains(&matching_finding.why) => {}
             // Until the server is due for replacement, show the finding instead of the reason.
-            Some(same) if same.since_seconds <= Some(status.wanted.grace_seconds) => {
-                silent.push(same.why.clone())
+            Some(matching_finding) if matching_finding.since_seconds <= Some(status.wanted.grace_seconds) => {
+                silent.push(matching_finding.why.clone())
             }
             _ => own_reasons.push(why),
         }

@@ -59,7 +59,7 @@ pub(super) fn describe_stray_word(words: &[String]) -> Option<String> {
                 ignored.join(", ")
             ));
         }
-        // No flag is lost. But in `--switch false`, the word looks like a value, while the switch is on.
+        // No flag follows, so none is lost. But `--switch false` misleads: k3s ignores `false`, and the switch is on.
         let text =
             format!("k3s ignores the word after {previous_flag}, and that switch is on. Delete the word");
         return (is_switch && word != "true").then_some(text);

@@ -98,13 +98,13 @@ fn parse(words: Vec<String>) -> BTreeMap<String, Vec<String>> {
 }
 
 impl K3sFlags {
-    /// The flags of a Node, with the values that k3s has chosen for those that Muster writes. `None` if they
-    /// cannot be read.
+    /// The flags of a Node; `None` if they cannot be read. If a flag that Muster always writes is not set, the value
+    /// that k3s has chosen is filled in.
     pub fn of(node: &NodeInfo) -> Option<Self> {
         let mut flags = parse(serde_json::from_str(node.annotations.get(NODE_ARGUMENTS)?).ok()?);
         let variables: BTreeMap<String, String> =
             serde_json::from_str(node.annotations.get(NODE_ENVIRONMENT)?).ok()?;
-        // Only the variables that Muster's systemd unit unsets must become flags. The others stay in effect.
+        // Muster's systemd unit unsets some `K3S_*` variables, so those become flags. The others stay in effect.
         let is_unset = |name: &str| UNSET_VARIABLES.split(' ').any(|unset| unset == name);
         for (name, value) in variables.into_iter().filter(|(name, _)| is_unset(name)) {
             let flag = name.trim_start_matches("K3S_").to_ascii_lowercase().replace('_', "-");
@@ -116,7 +116,7 @@ impl K3sFlags {
         let addresses = flags.0.entry("node-ip".to_owned()).or_insert_with(|| node.addresses.clone());
         addresses.truncate(node.pod_cidrs.len().max(1));
         let address = addresses.first()?.clone();
-        // Add k3s's defaults.
+        // Add k3s's defaults for the flags that are not set.
         if node.is_server() {
             let external = flags.values("node-external-ip").first().and_then(|all| all.split(',').next());
             let (pods, services) = match address.contains(':') {
@@ -156,7 +156,8 @@ impl K3sFlags {
         )
     }
 
-    /// Normalises the flags: splits lists, keeps the last value of a flag that Muster manages, and drops defaults.
+    /// Splits lists and drops defaults. Any other flag that is reserved for Muster (not `is_for_operators`) keeps
+    /// only its last value, and is dropped if that is empty or `false`.
     fn normalised(mut flags: BTreeMap<String, Vec<String>>) -> Self {
         flags.retain(|name, values| {
             if MANAGED_LISTS.contains(&name.as_str()) {
@@ -196,7 +197,6 @@ impl K3sFlags {
         others.map(|(name, values)| (name.clone(), value(name, values))).collect()
     }
 
-    /// These flags with only the values that `keeps` accepts.
     pub fn filter_values(mut self, keeps: impl Fn(&str, &String) -> bool) -> Self {
         self.0.retain(|name, values| {
             values.retain(|value| keeps(name, value));
@@ -239,6 +239,7 @@ impl K3sFlags {
         }
         let mut keys = self.passed_through();
         let s3_refusal = self.s3_refusal();
+        // `s3_refusal` has judged these flags together.
         keys.retain(|name, _| !name.starts_with("etcd-s3-"));
         let refused = refused_k3s_keys(&keys).into_iter();
         let refused =

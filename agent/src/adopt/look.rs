@@ -43,7 +43,7 @@ pub fn explain_silent_api(paths: &Paths, role: K3sRole) -> String {
     let certificates = muster_host::certificates(&paths.data_dir);
     let expired = certificates.yes().into_iter().flatten().filter(|certificate| certificate.ends <= now);
 
-    // Report a CA rather than another certificate.
+    // Prefer an expired CA, because a restart does not renew it.
     match expired.max_by_key(|certificate| certificate.is_ca()) {
         Some(certificate @ CertificateValidity { path, .. }) if certificate.is_ca() => {
             format!("the CA {path} has expired. Replace it (https://docs.k3s.io/cli/certificate)")
@@ -58,7 +58,9 @@ pub fn explain_silent_api(paths: &Paths, role: K3sRole) -> String {
 
 pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<FoundCluster> {
     let api = local_api(http, paths, K3sRole::Server)?;
-    let nodes = api.nodes("").await.with_context(|| explain_silent_api(paths, K3sRole::Server))?;
+    let label_selector = "";
+    let nodes =
+        api.nodes(label_selector).await.with_context(|| explain_silent_api(paths, K3sRole::Server))?;
     let has_etcd_role = nodes.iter().any(|node| node.roles.iter().any(|role| role == "etcd"));
     let machines: Vec<Machine> = nodes.into_iter().map(describe_node).collect();
     let is_there = |file: &str| fs::known_there(&paths.data_dir.join("server/db").join(file)).into_result();

@@ -66,7 +66,7 @@ pub struct Etcd {
     pub alarms: Known<Vec<String>>,
     /// The usable snapshots of all servers.
     pub snapshots: Known<Vec<Snapshot>>,
-    /// Whether sqlite's file lies next to etcd's log on this server.
+    /// Whether this server also has a sqlite database, next to etcd's write-ahead log.
     pub beside_sqlite: bool,
 }
 
@@ -86,14 +86,16 @@ pub struct Machine {
     pub flags: Option<K3sFlags>,
 }
 
-/// Why Muster cannot take this cluster over, as far as the server `name` can see.
-pub fn refusals(found: &FoundCluster, paths: &Paths, name: &str) -> anyhow::Result<Vec<String>> {
+/// Why Muster cannot take this cluster over. The service and the datastore can be checked only on this server.
+pub fn refusals(found: &FoundCluster, paths: &Paths, own_name: &str) -> anyhow::Result<Vec<String>> {
     let mut all = Vec::new();
     for peer in &found.machines {
-        let unlisted = || vec!["does not list its flags on its Node. Restart k3s there".to_owned()];
-        let mut reasons = peer.flags.as_ref().map_or_else(unlisted, K3sFlags::refusals);
-        reasons.extend(too_old(&peer.k3s_version).into_iter().chain(other_etcd_address(found, peer)));
-        if peer.name == name {
+        let lists_no_flags = || vec!["does not list its flags on its Node. Restart k3s there".to_owned()];
+        let mut reasons = peer.flags.as_ref().map_or_else(lists_no_flags, K3sFlags::refusals);
+        reasons.extend(
+            refuse_old_release(&peer.k3s_version).into_iter().chain(refuse_differing_addresses(found, peer)),
+        );
+        if peer.name == own_name {
             let unit_name_refusal = running::find(paths).and_then(|k3s| k3s.refusal(paths));
             let foreign_unit = service::foreign_unit(paths, K3sRole::Server).into_result()?;
             reasons.extend(match (unit_name_refusal, foreign_unit) {
@@ -103,6 +105,7 @@ pub fn refusals(found: &FoundCluster, paths: &Paths, name: &str) -> anyhow::Resu
             });
             match &found.storage {
                 Storage::Sqlite => reasons.extend(sqlite::refusals(paths, &peer.k3s_version)?),
+                // An external datastore is always refused, so give a reason if there is none yet.
                 Storage::External if reasons.is_empty() => reasons.push("has no etcd or sqlite".to_owned()),
                 Storage::External | Storage::Etcd(_) => {}
             }
@@ -112,7 +115,7 @@ pub fn refusals(found: &FoundCluster, paths: &Paths, name: &str) -> anyhow::Resu
     Ok(all)
 }
 
-fn too_old(release: &str) -> Option<String> {
+fn refuse_old_release(release: &str) -> Option<String> {
     (Release::parse(release)? < Release::parse(OLDEST_K3S)?).then(|| {
         let releases = upgrade_path(release, OLDEST_K3S).join(", ");
         format!(
@@ -124,7 +127,7 @@ fn too_old(release: &str) -> Option<String> {
 
 /// Refuses a machine whose Node address differs from its etcd address, as a VPN or cloud controller may cause
 /// without `node-ip`. Muster would move etcd to the Node's address, and k3s would not find its own member.
-fn other_etcd_address(found: &FoundCluster, peer: &Machine) -> Option<String> {
+fn refuse_differing_addresses(found: &FoundCluster, peer: &Machine) -> Option<String> {
     let Storage::Etcd(etcd) = &found.storage else { return None };
     let member = etcd.members.yes()?.iter().find(|member| Some(&member.name) == peer.member.as_ref())?;
     let etcd: IpAddr = url_host(member.peer_urls.first()?).parse().ok()?;

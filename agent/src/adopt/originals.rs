@@ -1,4 +1,4 @@
-//! Saves, removes and restores k3s's files and flags from before Muster took it over, so that it can be undone.
+//! Saves, removes and restores k3s's files and flags from before `muster adopt`, so that the adoption can be undone.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -24,7 +24,7 @@ use super::service::{gate_drop_in_path, unit_file};
 #[derive(Serialize, Deserialize)]
 pub struct Originals {
     pub flags: K3sFlags,
-    /// Every file that taking over may change. The unit is the last.
+    /// Every file that the adoption may change. k3s's unit file is the last.
     files: Vec<(PathBuf, Original)>,
 }
 
@@ -91,7 +91,7 @@ impl Originals {
         if let Some(saved) = Self::read(paths).into_result()? {
             return Ok(saved);
         }
-        let mut names = vec![
+        let mut paths_to_save = vec![
             paths.config(),
             own::kept_file(paths),
             paths.token_file(K3sRole::Server),
@@ -103,12 +103,12 @@ impl Originals {
             foreign_service::copy_path(paths),
             gate_drop_in_path(paths, role),
         ];
-        names.extend(extra_files(paths, ForeignKind::ConfigDropIn)?);
-        names.extend(
+        paths_to_save.extend(extra_files(paths, ForeignKind::ConfigDropIn)?);
+        paths_to_save.extend(
             extra_files(paths, ForeignKind::Environment)?.filter(|path| !fs::known_there(path).is_absent()),
         );
-        names.push(unit_file(paths, role));
-        let files = names.into_iter().map(|path| Original::of(&path).map(|file| (path, file)));
+        paths_to_save.push(unit_file(paths, role));
+        let files = paths_to_save.into_iter().map(|path| Original::of(&path).map(|file| (path, file)));
         let flags = flags.context("k3s's flags cannot be read from its Node")?;
         let saved = Self { flags, files: files.collect::<anyhow::Result<_>>()? };
         FILE.write(&paths.state_dir, &saved)?;

@@ -13,8 +13,8 @@ use super::{Etcd, FoundCluster, Machine, Storage};
 const DAY: i64 = 86_400;
 /// Within this time of a certificate's expiry, every k3s release renews it at startup.
 const RENEWED_WITHIN: i64 = 90 * DAY;
-/// An older snapshot counts as stale. k3s takes one every 12 hours.
-const OLDEST_SNAPSHOT: i64 = 2 * DAY;
+/// k3s takes a snapshot every 12 hours.
+const MAX_SNAPSHOT_AGE: i64 = 2 * DAY;
 
 #[derive(Debug, Default, Serialize)]
 pub struct Assessment {
@@ -26,23 +26,25 @@ pub struct Assessment {
 
 impl Assessment {
     pub fn of(found: &FoundCluster, now_unix: i64) -> Self {
-        let mut all = Self::default();
+        let mut assessment = Self::default();
         match &found.storage {
-            Storage::Etcd(etcd) => all.etcd(found, etcd, now_unix),
-            Storage::Sqlite => all.sqlite(found),
-            Storage::External => all.unchecked.push("the external datastore and its backups".to_owned()),
+            Storage::Etcd(etcd) => assessment.check_etcd(found, etcd, now_unix),
+            Storage::Sqlite => assessment.add_sqlite_risks(found),
+            Storage::External => {
+                assessment.unchecked.push("the external datastore and its backups".to_owned())
+            }
         }
         let down: Vec<&str> =
             found.machines.iter().filter(|node| !node.ready).map(|node| &*node.name).collect();
         if let Some(first) = down.first() {
-            all.add(
+            assessment.add(
                 "node-not-ready",
                 format!("not Ready: {}", listed(&down)),
                 format!("run kubectl describe node {first}, which shows the cause"),
             );
         }
-        all.certificates(found, now_unix);
-        all
+        assessment.check_certificates(found, now_unix);
+        assessment
     }
 
     fn add(&mut self, name: &'static str, detail: impl Into<String>, next: impl Into<String>) {
@@ -57,7 +59,7 @@ impl Assessment {
         fact.yes()
     }
 
-    fn sqlite(&mut self, found: &FoundCluster) {
+    fn add_sqlite_risks(&mut self, found: &FoundCluster) {
         let server = found.data_dir.join("server");
         self.add(
             "no-snapshot",
@@ -74,7 +76,7 @@ impl Assessment {
         );
     }
 
-    fn etcd(&mut self, found: &FoundCluster, etcd: &Etcd, now_unix: i64) {
+    fn check_etcd(&mut self, found: &FoundCluster, etcd: &Etcd, now_unix: i64) {
         if let Some(alarms) = self.value_or_unchecked(&etcd.alarms).filter(|alarms| !alarms.is_empty()) {
             self.add(
                 "etcd-alarm",
@@ -92,10 +94,10 @@ impl Assessment {
         }
         self.check_join_flags(found);
         if let Some(snapshots) = self.value_or_unchecked(&etcd.snapshots) {
-            self.snapshots(found, snapshots, now_unix);
+            self.check_snapshots(found, snapshots, now_unix);
         }
         if let Some(members) = self.value_or_unchecked(&etcd.members) {
-            self.members(&found.machines, members);
+            self.check_members(&found.machines, members);
         }
     }
 
@@ -140,9 +142,9 @@ impl Assessment {
         }
     }
 
-    fn snapshots(&mut self, found: &FoundCluster, snapshots: &[Snapshot], now_unix: i64) {
+    fn check_snapshots(&mut self, found: &FoundCluster, snapshots: &[Snapshot], now_unix: i64) {
         // Times in this format sort as text.
-        let limit = utc(now_unix - OLDEST_SNAPSHOT);
+        let limit = utc(now_unix - MAX_SNAPSHOT_AGE);
         let recent: Vec<&Snapshot> = snapshots.iter().filter(|snapshot| snapshot.taken_at >= limit).collect();
         let token = found.data_dir.join("server/token");
         if recent.is_empty() {
@@ -167,7 +169,7 @@ impl Assessment {
         }
     }
 
-    fn members(&mut self, machines: &[Machine], members: &[ListedMember]) {
+    fn check_members(&mut self, machines: &[Machine], members: &[ListedMember]) {
         let voters: Vec<&ListedMember> = members.iter().filter(|member| !member.is_learner).collect();
         // A Node may lack the annotation with its member's name.
         let has_node = |member: &ListedMember| {
@@ -201,7 +203,7 @@ impl Assessment {
         }
     }
 
-    fn certificates(&mut self, found: &FoundCluster, now_unix: i64) {
+    fn check_certificates(&mut self, found: &FoundCluster, now_unix: i64) {
         let all = self.value_or_unchecked(&found.certificates).into_iter().flatten();
         let expiring = all.filter(|certificate| certificate.ends - now_unix < RENEWED_WITHIN);
         let (authorities, leaves): (Vec<_>, Vec<_>) = expiring.partition(|certificate| certificate.is_ca());

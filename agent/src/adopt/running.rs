@@ -17,7 +17,7 @@ pub struct RunningK3s {
     pub role: K3sRole,
     /// The name of its unit, without `.service`.
     pub service: String,
-    /// A server's data directory. k3s hides its command line, so this is the parent of its working directory.
+    /// A server's data directory. k3s hides its flags, so it is derived from the working directory, `DATA_DIR/server`.
     pub data_dir: Option<PathBuf>,
 }
 
@@ -51,8 +51,8 @@ pub fn find(paths: &Paths) -> Option<RunningK3s> {
 }
 
 impl RunningK3s {
-    /// Why Muster cannot adopt this unit, with the commands that give it the usual name and place. The text
-    /// follows the node's name.
+    /// Why Muster cannot adopt this unit, with the commands that give it the usual name and place. The caller
+    /// puts the node's name in front of the text.
     pub fn refusal(&self, paths: &Paths) -> Option<String> {
         let role = self.role;
         let old = &self.service;
@@ -60,9 +60,9 @@ impl RunningK3s {
         let is_there = |path: &PathBuf| !fs::known_entry(path).is_absent();
         let wanted = unit_file(paths, role);
         let places = UNIT_DIRECTORIES.map(|place| paths.root.join(place).join(format!("{old}.service")));
-        let needs = format!("runs k3s {role} as {old}.service, and Muster needs {}", wanted.display());
+        let problem = format!("runs k3s {role} as {old}.service, and Muster needs {}", wanted.display());
         let Some(unit) = places.iter().find(|path| is_there(path)) else {
-            return Some(format!("{needs}. Write that unit with the same command, and start it instead"));
+            return Some(format!("{problem}. Write that unit with the same command, and start it instead"));
         };
         if *unit == wanted {
             return None;
@@ -86,7 +86,7 @@ impl RunningK3s {
             }
         }
         steps.extend(["systemctl daemon-reload".to_owned(), format!("systemctl enable --now {new}")]);
-        Some(format!("{needs}. Run `{}`, which restarts k3s while pods keep running", steps.join(" && ")))
+        Some(format!("{problem}. Run `{}`, which restarts k3s while pods keep running", steps.join(" && ")))
     }
 }
 

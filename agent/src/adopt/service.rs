@@ -19,7 +19,7 @@ use x509_parser::pem::Pem;
 
 use super::command_line;
 
-/// The keys that k3s's installer writes, and for which Muster's unit has an equal value.
+/// The keys that k3s's installer writes. Muster's unit has them too, so replacing the unit does not lose them.
 const USUAL_KEYS: &str = "Description Documentation Type KillMode Delegate User LimitNOFILE LimitNPROC LimitCORE \
                           TasksMax TimeoutStartSec Restart RestartSec WantedBy ExecStart";
 
@@ -57,12 +57,13 @@ pub fn remove_gate(paths: &Paths, role: K3sRole) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Lists what would be lost or harmed if Muster's unit replaced this one. Each text follows the node's name.
+/// Lists what would be lost or harmed if Muster's unit replaced this one. Each text is a sentence without
+/// its subject: the caller puts the node's name in front.
 pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
     let file = unit_file(paths, role);
     let text = foreign_unit(paths, role).required(&format!("{} is gone", file.display()))?;
-    let unit = text.replace("\\\n", " ");
-    let lines: Vec<(&str, &str)> = unit
+    let joined_text = text.replace("\\\n", " ");
+    let lines: Vec<(&str, &str)> = joined_text
         .lines()
         .filter(|line| !line.trim_start().starts_with(['#', ';']))
         .filter_map(|line| line.split_once('=').map(|(key, value)| (key.trim(), value.trim())))
@@ -85,8 +86,9 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
     let shown_path = file.display();
     let binary = paths.binary.display().to_string();
     let file_and_line = |key: &str, value: &str| {
-        let start = value.split(' ').next().unwrap_or_default();
-        let index = text.lines().position(|line| line.trim_start().starts_with(key) && line.contains(start));
+        let first_word = value.split(' ').next().unwrap_or_default();
+        let index =
+            text.lines().position(|line| line.trim_start().starts_with(key) && line.contains(first_word));
         format!("{shown_path}:{}", index.unwrap_or(0) + 1)
     };
     let describe_lost_line = |(key, value): &(&str, &str)| {

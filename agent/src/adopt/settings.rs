@@ -32,27 +32,28 @@ pub fn of_machine(flags: &K3sFlags, data_dir: &Path) -> Value {
     })
 }
 
-/// The settings of the first adopted server, whose flags are `own`. `muster invite` passes them to the others.
-pub fn of_group(found: &FoundCluster, own: &K3sFlags) -> Value {
+/// The settings of the first adopted server, which has `own_flags`. `muster invite` passes them to the others.
+pub fn of_group(found: &FoundCluster, own_flags: &K3sFlags) -> Value {
     let servers = || found.machines.iter().filter(|node| node.server);
     let agents = found.machines.iter().filter(|node| !node.server);
-    let server_flags = shared(servers()).unwrap_or_default();
+    let server_flags = shared_flags(servers()).unwrap_or_default();
     // In a cluster without agents, future agents get those of the servers' flags that apply to them.
-    let agent_flags =
-        shared(agents).unwrap_or_else(|| server_flags.clone()).filter_values(|name, _| is_for_agents(name));
+    let agent_flags = shared_flags(agents)
+        .unwrap_or_else(|| server_flags.clone())
+        .filter_values(|name, _| is_for_agents(name));
 
-    let mut all = of_machine(own, &found.data_dir);
+    let mut settings = of_machine(own_flags, &found.data_dir);
     // `| 1` rounds up to an odd number of servers.
-    all["servers"] = json!(servers().count() | 1);
-    all["founding"] = json!("never");
-    all["seeds"] = json!(servers().filter_map(|node| node.address).collect::<Vec<_>>());
-    let k3s = &mut all["k3s"];
+    settings["servers"] = json!(servers().count() | 1);
+    settings["founding"] = json!("never");
+    settings["seeds"] = json!(servers().filter_map(|node| node.address).collect::<Vec<_>>());
+    let k3s = &mut settings["k3s"];
     for flag in ["cluster-cidr", "service-cidr", "cluster-dns", "cluster-domain", "flannel-backend"] {
-        if own.has(flag) {
-            k3s[flag] = json!(own.values(flag).join(","));
+        if own_flags.has(flag) {
+            k3s[flag] = json!(own_flags.values(flag).join(","));
         }
     }
-    k3s["disable"] = json!(own.values("disable"));
+    k3s["disable"] = json!(own_flags.values("disable"));
     // Give every server the TLS names of all servers, because clients may later reach any server under them.
     let names = servers().filter_map(|node| node.flags.as_ref()).flat_map(|flags| flags.values("tls-san"));
     k3s["tls-san"] = json!(names.collect::<std::collections::BTreeSet<_>>());
@@ -60,29 +61,29 @@ pub fn of_group(found: &FoundCluster, own: &K3sFlags) -> Value {
     k3s["agent-token-file"] = json!(AGENT_TOKEN);
     k3s["server-config"] = json!(server_flags.passed_through());
     k3s["agent-config"] = json!(agent_flags.passed_through());
-    all
+    settings
 }
 
 /// The flags that these machines have in common. For a single machine, those that do not look machine-specific.
-fn shared<'a>(machines: impl Iterator<Item = &'a Machine>) -> Option<K3sFlags> {
-    let all: Vec<&K3sFlags> = machines.filter_map(|node| node.flags.as_ref()).collect();
+fn shared_flags<'a>(machines: impl Iterator<Item = &'a Machine>) -> Option<K3sFlags> {
+    let flag_sets: Vec<&K3sFlags> = machines.filter_map(|node| node.flags.as_ref()).collect();
     let is_machine_specific = |name: &str, value: &str| {
         // `flannel-iface` is machine-specific unless it is a VPN, which new machines must use, too.
         let is_local_interface = name == "flannel-iface" && kind_of(value) != LinkKind::Vpn;
         name.starts_with("node-") || is_local_interface || value.contains("provider-id")
     };
-    Some((*all.first()?).clone().filter_values(|name, value| match all.len() {
+    Some((*flag_sets.first()?).clone().filter_values(|name, value| match flag_sets.len() {
         1 => !is_machine_specific(name, value),
-        _ => all.iter().all(|other| other.values(name).contains(value)),
+        _ => flag_sets.iter().all(|other| other.values(name).contains(value)),
     }))
 }
 
 /// The flags of this machine that the settings lack, as keys of its `config.user.yaml`.
 pub fn own_keys(flags: &K3sFlags, settings: &K3sSettings, role: K3sRole) -> BTreeMap<String, Value> {
     let table = if role == K3sRole::Server { &settings.server_config } else { &settings.agent_config };
-    let group = K3sFlags::of_keys(table);
-    let rest = flags.clone().filter_values(|name, value| !group.values(name).contains(value));
-    let mut keys = rest.passed_through();
+    let role_flags = K3sFlags::of_keys(table);
+    let extra_flags = flags.clone().filter_values(|name, value| !role_flags.values(name).contains(value));
+    let mut keys = extra_flags.passed_through();
     let names: Vec<&String> =
         flags.values("tls-san").iter().filter(|name| !settings.tls_san.contains(name)).collect();
     if !names.is_empty() {

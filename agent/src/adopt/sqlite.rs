@@ -15,13 +15,12 @@ use muster_sys::edge::http::Http;
 use muster_sys::edge::{clock, fs};
 use tokio::task::JoinSet;
 
-/// sqlite's database, and its log of changes that are not in it yet.
-const FILES: [&str; 2] = [DATABASE_FILE, "state.db-wal"];
+const DATABASE_AND_WAL: [&str; 2] = [DATABASE_FILE, "state.db-wal"];
 const DATABASE_FILE: &str = "state.db";
 /// The directory of the safety copy, next to sqlite's files.
 pub const COPY_DIRECTORY: &str = "sqlite-copy";
-/// etcd's initial revision, above any that sqlite has reached. This forces a client that resumes a watch to list
-/// again. If its revision were in etcd's future, it would see no changes and no error.
+/// etcd's initial revision, above any that sqlite has reached. A client that resumes a watch from sqlite's time is
+/// then too old, and lists again. If the client were ahead of etcd, it would see no changes and no error.
 const FIRST_REVISION: u64 = 100_000_000_000;
 /// The number of concurrent writers in `force_snapshot`. etcd syncs their entries in one batch.
 const WRITERS: usize = 16;
@@ -39,10 +38,10 @@ pub fn directory(paths: &Paths) -> PathBuf {
 }
 
 fn size(paths: &Paths) -> anyhow::Result<u64> {
-    let of = |name: &&str| {
+    let size_of_file = |name: &&str| {
         Ok(fs::known_metadata(&directory(paths).join(name)).into_result()?.map_or(0, |file| file.len()))
     };
-    FILES.iter().map(of).sum()
+    DATABASE_AND_WAL.iter().map(size_of_file).sum()
 }
 
 pub fn mib(paths: &Paths) -> anyhow::Result<u64> {
@@ -68,14 +67,14 @@ pub fn percent_copied(paths: &Paths) -> Option<u64> {
         return None;
     }
     let copy = directory(paths).join(COPY_DIRECTORY);
-    let names = fs::known_names(&copy).assume_absent("no progress is shown then")?;
+    let names = fs::known_names(&copy).assume_absent("an unreadable copy only hides the progress")?;
     let files = names.iter().map(|name| fs::known_metadata(&copy.join(name)));
     let copied: u64 =
-        files.filter_map(|file| Some(file.assume_absent("less progress is shown then")?.len())).sum();
+        files.filter_map(|file| Some(file.assume_absent("it only lowers the progress shown")?.len())).sum();
     Some((copied * 10).checked_div(size(paths).ok()?)? * 10).filter(|percent| *percent < 100)
 }
 
-/// Why the migration would fail. Each text follows the node's name.
+/// Why the migration would fail. The caller puts the node's name in front of each text.
 pub fn refusals(paths: &Paths, release: &str) -> anyhow::Result<Vec<String>> {
     let db = directory(paths);
     let mut found = Vec::new();
@@ -112,7 +111,7 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
         fs::remove_tree(&db.join(COPY_DIRECTORY))?;
     }
     fs::create_directory(&db.join(COPY_DIRECTORY), 0o700)?;
-    for name in FILES {
+    for name in DATABASE_AND_WAL {
         let (from, to) = (db.join(name), db.join(COPY_DIRECTORY).join(name));
         let sum = sum_of_file(&from).await?;
         if sum.is_some() {
@@ -132,7 +131,8 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
 pub fn lacks_snapshot(paths: &Paths) -> bool {
     let db = directory(paths);
     let names = || {
-        fs::known_names(&db.join("etcd/member/snap")).assume_absent("the take-over then waits for a snapshot")
+        fs::known_names(&db.join("etcd/member/snap"))
+            .assume_absent("an unreadable directory only makes the adoption wait")
     };
     let has_snapshot = || names().into_iter().flatten().any(|name| name.ends_with(".snap"));
     let may_be_migrated = !fs::known_there(&db.join("state.db.migrated")).is_absent();
@@ -141,7 +141,7 @@ pub fn lacks_snapshot(paths: &Paths) -> bool {
 
 /// Adds empty entries to etcd's log until etcd writes a snapshot. With k3s's settings that takes 10,000.
 pub async fn force_snapshot(http: Arc<Http>, paths: Paths) -> anyhow::Result<()> {
-    // Wait first, because k3s may still be starting and a failure is not retried at once.
+    // Wait first, because k3s may still be starting, and the caller does not retry a failure at once.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let write = |_| {
         let (http, paths) = (Arc::clone(&http), paths.clone());

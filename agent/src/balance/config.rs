@@ -10,7 +10,7 @@ pub const MANAGED_HEADER: &str = "# Muster keeps this file: what you write here 
 const EXAMPLE_SERVERS: [&str; 5] =
     ["127.0.0.1:4331", "127.0.0.1:5001", "127.0.0.1:5002", "127.0.0.1:5003", "127.0.0.1:5004"];
 
-/// HAProxy's frontend and backends, under its defaults. `bind` is where it listens, and `port` is where
+/// HAProxy's `defaults` and `listen` sections. `bind` is where it listens, and `port` is where
 /// servers report their readiness. A server's name is a DNS name or an address, so it needs no escaping.
 pub fn haproxy(servers: &[(String, IpAddr)], bind: &str, port: u16) -> String {
     let line =

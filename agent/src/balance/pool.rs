@@ -54,7 +54,10 @@ impl Servers {
     fn record_check(&mut self, at: SocketAddr, result: CheckResult) {
         let Some(server) = self.0.get_mut(&at) else { return };
         match result {
-            CheckResult::Ready => (server.is_healthy, server.failed_checks) = (true, 0),
+            CheckResult::Ready => {
+                server.is_healthy = true;
+                server.failed_checks = 0;
+            }
             CheckResult::Draining => server.is_healthy = false,
             CheckResult::Failed => {
                 server.failed_checks = server.failed_checks.saturating_add(1);
@@ -66,11 +69,9 @@ impl Servers {
     /// The servers in the order to try: healthy ones first, by fewest connections. Unhealthy ones follow as a last
     /// resort, because their check may be wrong.
     fn order(&self) -> Vec<SocketAddr> {
-        let members = self.0.iter().filter(|(_, server)| server.is_member);
-        let mut order: Vec<_> =
-            members.map(|(at, server)| ((!server.is_usable(), server.open_connections), *at)).collect();
-        order.sort_unstable();
-        order.into_iter().map(|(_, at)| at).collect()
+        let mut members: Vec<_> = self.0.iter().filter(|(_, server)| server.is_member).collect();
+        members.sort_by_key(|(_, server)| (!server.is_usable(), server.open_connections));
+        members.into_iter().map(|(at, _)| *at).collect()
     }
 
     /// Whether this server's connections should be closed: it takes no requests, and another server does.
@@ -80,7 +81,6 @@ impl Servers {
     }
 }
 
-/// The API servers of a cluster.
 #[derive(Debug, Default)]
 pub struct Pool {
     servers: Mutex<Servers>,

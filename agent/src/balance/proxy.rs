@@ -43,7 +43,6 @@ enum Side {
     Server,
 }
 
-/// How busy a connection is.
 #[derive(Debug, Default)]
 struct Activity {
     /// When the last bytes were sent, in milliseconds since the boot.
@@ -94,8 +93,8 @@ impl Proxy {
         self.at
     }
 
-    /// Closes every connection, if possible while all are idle. A client whose connection is closed reconnects at
-    /// once, while a client that is not told may wait for half a minute.
+    /// Closes every connection, once all are idle or after `drain_timeout`. Their clients then reconnect at once.
+    /// If the address just moved away, they might wait for half a minute.
     pub async fn end(mut self, drain_timeout: Duration) {
         // Ask Linux, because it also knows the clients that k3s accepted at this address while no proxy listened.
         let is_quiet = || sockets::list_activity(self.at).is_ok_and(|all| quiet::are_quiet(&all));
@@ -118,19 +117,19 @@ async fn accept(listener: TcpListener, pool: Arc<Pool>, mut ended: oneshot::Rece
     let permits = Arc::new(Semaphore::new(max_connections()));
     loop {
         let next = async {
-            let slot = Arc::clone(&permits).acquire_owned().await;
-            (listener.accept().await, slot)
+            let permit = Arc::clone(&permits).acquire_owned().await;
+            (listener.accept().await, permit)
         };
         tokio::select! {
             biased;
             _ = &mut ended => break,
             Some(_) = open.join_next() => {}
-            (accepted, slot) = next => match accepted {
+            (accepted, permit) = next => match accepted {
                 Ok((client, _)) => {
                     let pool = Arc::clone(&pool);
                     open.spawn(async move {
                         forward_connection(&client, &pool).await;
-                        drop(slot);
+                        drop(permit);
                     });
                 }
                 // Closed before it was accepted.

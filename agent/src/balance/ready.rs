@@ -23,7 +23,7 @@ pub const LOOKS_ONLY: &str = muster_client::cli::status::cluster::LOOKS_ONLY;
 /// A balancer whose last check is this old no longer uses this server.
 const BALANCER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long Muster's own balancer needs to move connections away: it checks every second.
-const OWN_DRAIN_TIME: Duration = Duration::from_secs(4);
+const MUSTER_DRAIN_TIME: Duration = Duration::from_secs(4);
 /// After this time a server that announced a stop, and still runs, accepts requests again.
 const STOP_REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 
@@ -35,7 +35,7 @@ struct ReadyState {
     leaving_since: Option<Instant>,
     /// After a stop was announced: the time at which the balancers will have drained this server.
     drained_at: Option<Instant>,
-    /// When Muster's own balancer last checked the API, and when any other balancer did.
+    /// When Muster's own balancer last checked the API, and when a third-party balancer did.
     muster_checked_at: Option<Instant>,
     others_checked_at: Option<Instant>,
     /// Whether the web ports should get traffic. `None` until Muster has decided; until then only the ports count.
@@ -57,13 +57,13 @@ fn is_recent(check: Option<Instant>, now: Instant) -> bool {
 
 impl ReadyState {
     fn is_ready(&self, now: Instant) -> bool {
-        self.is_api_ready == Some(true) && self.leaving_since.is_none() && self.announced_stop(now).is_none()
+        self.is_api_ready == Some(true) && self.leaving_since.is_none() && self.stop_drain_end(now).is_none()
     }
 
     fn takes_web_traffic(&self, now: Instant) -> bool {
         match self.web {
             Some(WebTraffic::Refused) => false,
-            Some(WebTraffic::Accepted) => self.announced_stop(now).is_none(),
+            Some(WebTraffic::Accepted) => self.stop_drain_end(now).is_none(),
             // `Needed` means that no other server could take the traffic.
             Some(WebTraffic::Needed) | None => true,
         }
@@ -76,13 +76,13 @@ impl ReadyState {
     }
 
     /// When the drain for the announced stop ends. `None` without an announcement, or if it has expired.
-    fn announced_stop(&self, now: Instant) -> Option<Instant> {
+    fn stop_drain_end(&self, now: Instant) -> Option<Instant> {
         self.drained_at.filter(|until| now < *until + STOP_REQUEST_LIFETIME)
     }
 
     /// Whether k3s may stop now. The first call announces the stop, which starts the drain.
     fn may_stop(&mut self, now: Instant) -> bool {
-        if let Some(until) = self.announced_stop(now) {
+        if let Some(until) = self.stop_drain_end(now) {
             return now >= until;
         }
 
@@ -99,7 +99,7 @@ impl ReadyState {
         let duration = if is_recent(self.others_checked_at, now) {
             BALANCER_DRAIN_TIME
         } else if is_recent(self.muster_checked_at, now) {
-            OWN_DRAIN_TIME
+            MUSTER_DRAIN_TIME
         } else {
             return None;
         };
@@ -116,7 +116,6 @@ impl ReadyState {
     }
 }
 
-/// Whether this machine's API and web ports take requests.
 #[derive(Debug, Default)]
 pub struct Ready(Mutex<ReadyState>);
 
@@ -142,7 +141,7 @@ impl Ready {
     }
 
     pub fn is_stop_announced(&self) -> bool {
-        self.state().announced_stop(clock::now()).is_some()
+        self.state().stop_drain_end(clock::now()).is_some()
     }
 
     /// Whether k3s may be stopped: balancers have sent their connections elsewhere, or there are none. The
@@ -177,13 +176,13 @@ impl Ready {
         Some(respond(state.is_ready(now)))
     }
 
-    /// The response to the balancer of a web port at the address `own`. `None` if the request is for something
+    /// The response to the balancer of a web port at `node_address`. `None` if the request is for something
     /// else. Only ports 80 and 443 are tried, so that nobody can use this to scan ports behind a firewall.
-    pub fn answer_for_web<T>(&self, request: &Request<T>, own: IpAddr) -> Option<PendingResponse> {
+    pub fn answer_for_web<T>(&self, request: &Request<T>, node_address: IpAddr) -> Option<PendingResponse> {
         let port = request.uri().path().strip_prefix(PATH)?.strip_prefix('/')?.parse().ok()?;
         let is_check = WEB_PORTS.contains(&port) && CHECK_METHODS.contains(request.method());
 
-        is_check.then(|| self.check_web_port(SocketAddr::new(own, port)))
+        is_check.then(|| self.check_web_port(SocketAddr::new(node_address, port)))
     }
 
     fn check_web_port(&self, at: SocketAddr) -> PendingResponse {

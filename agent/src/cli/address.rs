@@ -72,8 +72,11 @@ pub(super) async fn answer_checks(node_address: SocketAddr) -> anyhow::Result<u8
 
 /// The servers by name. Unreachable ones stay in the list, because the balancer detects when they are back.
 fn list_servers(status: &Status) -> BTreeMap<&str, IpAddr> {
-    let this_server = (status.node.role == Role::Server).then_some(&status.node);
-    let this_server = this_server.and_then(|node| Some((node.name.as_str(), node.address?)));
+    let node = &status.node;
+    let this_server = match node.role {
+        Role::Server => node.address.map(|address| (node.name.as_str(), address)),
+        _ => None,
+    };
     let peers = status.peers.iter().filter(|peer| peer.role == Role::Server);
     let voters = status.k3s.voters.iter().map(|(name, at)| (name.as_str(), *at));
     voters.chain(peers.map(|peer| (peer.name.as_str(), peer.address))).chain(this_server).collect()

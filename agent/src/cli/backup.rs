@@ -135,7 +135,7 @@ pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result
         BackupCommand::Check => check::check(ctx, &settings),
         BackupCommand::Show { id } => {
             let found = LocalBackup::get(ctx, &settings, &id)?;
-            let (about, manifest) = found.open(None)?;
+            let (about, manifest) = found.open(/* unpack into */ None)?;
             if ctx.json {
                 print_json(&serde_json::json!({ "about": about, "manifest": manifest }))?;
             } else {
@@ -217,7 +217,6 @@ fn warn_of_replaced_data(reasons: &[Why]) -> Option<&'static str> {
     )
 }
 
-/// Makes a backup at an operator's request.
 pub(super) fn make_manual_backup(ctx: &Invocation, settings: &Settings) -> anyhow::Result<BackupHeader> {
     make_backup(ctx, settings, Reason::Hand)
 }
@@ -429,7 +428,7 @@ pub(super) fn restore_in_sandbox(
     result.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause:#}"))
 }
 
-/// Makes a backup, and tries a change on it in a sandbox. It fails only if the change causes a failure. If the
+/// Makes a backup, and tries a change on it in a sandbox. It fails only if the change breaks k3s there. If the
 /// rehearsal cannot run, it only prints a note.
 pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehearsal) -> anyhow::Result<()> {
     if !rehearsal.skipped.is_empty() {
@@ -455,6 +454,7 @@ pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehear
         let baseline = ctx.load().map(|loaded| Rehearsal::of(&loaded.settings, &loaded.revision))?;
         runtime()?.block_on(drill::rehearse(settings, &finder, &id, init.as_ref(), [rehearsal, &baseline]))
     };
+    // `Ok` holds the failure that the change caused, if any. Without a start of k3s, only names were checked.
     match try_rehearsal() {
         Ok(None) if !rehearsal.starts_k3s() => {
             println!("k3s knows the names of the control plane's arguments.")

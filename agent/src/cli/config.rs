@@ -50,7 +50,7 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
 }
 
 /// `muster config check`: prints each fault of the configuration or the host on one line, and fails if there is
-/// any. Remarks are only advice. A machine's first boot runs this before or while Muster's service starts.
+/// any. Remarks are only advice. It also runs at a machine's first boot, when Muster's service may not be up yet.
 pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let root = std::path::Path::new("/");
     let env = Env::of_command();
@@ -68,8 +68,8 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
             remarks.extend(loaded.permanent_warning.map(|why| format!("{}; {}", why.detail, why.next)));
             remarks.extend(loaded.notes);
             remarks.extend(loaded.overridden.into_iter().map(|line| line.text));
-            let unprotected = loaded.insecure_files.iter();
-            remarks.extend(unprotected.map(|(what, command)| format!("{what}. Run: {command}")));
+            let insecure_files = loaded.insecure_files.iter();
+            remarks.extend(insecure_files.map(|(what, command)| format!("{what}. Run: {command}")));
             remarks.extend(warn_of_undated_token(&settings));
             remarks.extend(warn_of_unnamed_founder(&settings));
             remarks.extend(warn_of_unpinned_checksum(&settings));
@@ -94,11 +94,10 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
         check_floating_address(local_settings, &Paths::of(local_settings), None).err()
     });
     let address_errors: Vec<String> = address_errors.map(|cause| cause.to_string()).collect();
-    let k3s_conflict = local_settings.as_ref().and_then(find_conflict);
+    let k3s_conflict = local_settings.as_ref().and_then(find_k3s_conflict);
     if k3s_conflict.is_none() {
         remarks.extend(local_settings.iter().flat_map(list_ineffective_settings));
     }
-    // Permanent obstacles on the host fail the check. The other obstacles are only remarks.
     let obstacles =
         local_settings.map(|settings| find_start_obstacles(&super::host::wanted_here(ctx, &settings)));
     let Obstacles { permanent: mut host_faults, others } = obstacles.unwrap_or_default();
@@ -134,9 +133,9 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(if is_valid { DONE } else { FAILED })
 }
 
-/// Warns if no date limits the creation of a cluster, so that new machines could create an empty one at any time.
+/// Warns if neither the token nor `founding-until` limits the days on which a cluster may be created
+/// (`founding_days`). New machines could then create an empty cluster at any time.
 fn warn_of_undated_token(settings: &Settings) -> Option<String> {
-    // `settings.founds` is the limit on when a cluster may be created, from the token or `founding-until`.
     let may_create_cluster = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
     (may_create_cluster && settings.founding_days.is_none() && settings.looks_for_peers()).then(|| {
         "The token has no date, and founding-until is not set: if all machines are replaced at once, even in years, the new ones create an \
@@ -170,9 +169,9 @@ fn warn_of_unpinned_checksum(settings: &Settings) -> Option<String> {
     })
 }
 
-/// Finds a value in k3s's own files that Muster's settings lack. It is reported only while this machine could
-/// still create a cluster, which would not have that value.
-fn find_conflict(settings: &Settings) -> Option<Why> {
+/// Finds a value in k3s's own files that Muster's settings lack. A new cluster would be created without that value,
+/// so it is reported only while this machine could still create one.
+fn find_k3s_conflict(settings: &Settings) -> Option<Why> {
     let record = muster_sys::ledger::peek(&settings.state_dir).ok()?;
     let paths = Paths::of(settings);
     let conflict = blocks_founding(record.as_ref(), &settings.k3s, &paths, &|host| settings.names_host(host));

@@ -32,7 +32,7 @@ const LIVE_ROOT: &str = "/";
 
 pub(super) fn plan(ctx: &Invocation, root: &Path) -> anyhow::Result<u8> {
     let root = &resolve_root(root)?;
-    let (wanted, _) = load_wanted(ctx, root)?;
+    let (wanted, _state_dir) = load_wanted(ctx, root)?;
     let plan = muster_host::plan(&read_facts(root, &wanted), &wanted);
     ctx.print(&plan, || muster_host::render_table(&plan))?;
     Ok(DONE)
@@ -79,8 +79,8 @@ pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result
         let enabled = muster_host::probe_as(&tree, Scope::Image).files.enabled_units;
         let may_be_enabled = |unit: &str| enabled.yes().is_none_or(|enabled| enabled.contains(unit));
         let k3s = K3sState {
-            runs: muster_host::k3s_process(&tree),
-            has_data: has_data(&state_dir),
+            running_process: muster_host::k3s_process(&tree),
+            has_k3s_data: has_k3s_data(&state_dir),
             starts_at_boot: may_be_enabled("k3s.service") || may_be_enabled("k3s-agent.service"),
         };
         if let Some(refused) = k3s.find_revert_blocker(yes) {
@@ -102,18 +102,17 @@ pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result
 
 /// The facts about k3s that decide whether a revert is safe, because k3s needs the host settings that it undoes.
 struct K3sState {
-    /// A running process of k3s, if there is one.
-    runs: Known<String>,
+    running_process: Known<String>,
     /// Whether k3s has data of Muster's cluster here.
-    has_data: bool,
+    has_k3s_data: bool,
     starts_at_boot: bool,
 }
 
 impl K3sState {
     fn find_revert_blocker(&self, yes: bool) -> Option<String> {
         let consequence = "without these settings its pods lose their network";
-        match &self.runs {
-            Known::Yes(process) if self.has_data => Some(format!(
+        match &self.running_process {
+            Known::Yes(process) if self.has_k3s_data => Some(format!(
                 "k3s runs on this machine ({process}), and {consequence}. Nothing was changed.\nTo take this \
                  machine out of its cluster first: muster leave --yes\nTo end k3s here for good, and the \
                  cluster if this is its last server: for unit in muster k3s k3s-agent; do systemctl disable \
@@ -126,7 +125,7 @@ impl K3sState {
             Known::Unknown(unread) => {
                 Some(format!("{unread}, so Muster cannot tell whether k3s runs here. Nothing was changed"))
             }
-            Known::Absent if self.has_data && self.starts_at_boot && !yes => Some(
+            Known::Absent if self.has_k3s_data && self.starts_at_boot && !yes => Some(
                 "this machine is a member of a cluster, and k3s will start here again. It then needs what this command undoes.\n\
                  Nothing was changed. To do it anyway: muster revert --yes"
                     .to_owned(),
@@ -177,7 +176,7 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
         Err(_) => {
             let state_dir = ctx.state_dir();
             let wanted = HostRequirements {
-                k3s_runs: has_data(&state_dir),
+                k3s_runs: has_k3s_data(&state_dir),
                 k3s_version: status::k3s_release(ctx).unwrap_or_default(),
                 unprivileged: !is_root(),
                 ..HostRequirements::default()
@@ -187,8 +186,9 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
         }
     };
     wanted.misconfigured = errors.map(|errors| {
-        let harmless = errors.problems.iter().all(|problem| lacks_token(problem, wanted.unprivileged));
-        (errors.to_string(), harmless)
+        let lacks_only_token =
+            errors.problems.iter().all(|problem| lacks_token(problem, wanted.unprivileged));
+        (errors.to_string(), lacks_only_token)
     });
     (wanted.duplicate_identifiers, wanted.voters) = status::host_warnings(ctx);
     let old_data = discarded::sum(&data_dir).ok().filter(muster_core::status::Discarded::is_large);
@@ -208,7 +208,7 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
     facts.examined = Some(examined);
     let diagnosis = muster_host::diagnose(&facts, &wanted, address);
     ctx.print(&diagnosis, || muster_host::render_diagnosis(&diagnosis, verbose))?;
-    // The diagnosis is open if it depends on facts that only root can read. The exit code then gives no verdict.
+    // The diagnosis is undecided if it depends on facts that only root can read.
     Ok(if diagnosis.is_undecided() {
         FAILED
     } else {
@@ -216,8 +216,8 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
     })
 }
 
-/// Describes a machine that uses the floating address, but is not a server of any cluster. Also `None` if this
-/// user lacks the privilege to probe.
+/// Describes a machine that uses the floating address, but is not a server of any cluster, and gives advice. `None`
+/// if there is no such machine, or if this user lacks the privilege to probe.
 fn find_foreign_holder(settings: &Settings, node: IpAddr) -> Option<(String, &'static str)> {
     let occupant = find_occupant(settings, node).filter(|occupant| occupant.ca_hash.is_none())?;
     Some(describe_address_in_use(settings.floating_address?, occupant.mac))
@@ -233,17 +233,15 @@ fn lacks_token(problem: &ConfigError, unprivileged: bool) -> bool {
     }
 }
 
-/// The doctor's exit code: success if the machine `suffices` for its configured role, otherwise the role it fits.
-fn doctor_exit_code(fit: SuitableRole, suffices: bool) -> u8 {
+fn doctor_exit_code(fit: SuitableRole, fits_configured_role: bool) -> u8 {
     match fit {
-        _ if suffices => DONE,
+        _ if fits_configured_role => DONE,
         SuitableRole::Server | SuitableRole::Agent => AGENT_ONLY,
         SuitableRole::Neither => NEITHER,
     }
 }
 
-/// The maximum number of peers from the ledger to which the network path is measured.
-const PATH_PEER_LIMIT: usize = 8;
+const MAX_PATH_PEERS: usize = 8;
 
 /// The hosts to which the network path is measured: the given peers, or else those in this machine's ledger.
 fn path_peers(peers: &[ProbeTarget], state_dir: &Path) -> Vec<String> {
@@ -252,7 +250,7 @@ fn path_peers(peers: &[ProbeTarget], state_dir: &Path) -> Vec<String> {
         && let Ok(Some(record)) = ledger::peek(state_dir)
     {
         hosts =
-            record.peers.values().map(|peer| peer.address.ip().to_string()).take(PATH_PEER_LIMIT).collect();
+            record.peers.values().map(|peer| peer.address.ip().to_string()).take(MAX_PATH_PEERS).collect();
     }
     hosts.sort();
     hosts.dedup();
@@ -272,7 +270,7 @@ pub(super) fn probe_network(namespace: &Path, probes: &str) -> anyhow::Result<u8
 
 /// Whether the ledger records k3s data here, which makes a running k3s Muster's. An unreadable ledger counts
 /// as yes.
-fn has_data(state_dir: &Path) -> bool {
+fn has_k3s_data(state_dir: &Path) -> bool {
     ledger::peek(state_dir).map_or(true, |record| record.is_some_and(|record| record.data != Data::None))
 }
 
@@ -304,7 +302,8 @@ fn load_wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostRequirement
     let wanted = if root == Path::new(LIVE_ROOT) {
         wanted_here(ctx, &settings)
     } else {
-        let (k3s_runs, muster_runs) = (false, true);
+        let k3s_runs = false;
+        let muster_runs = true;
         HostRequirements::of(&settings, k3s_runs, muster_runs)
     };
     Ok((wanted, settings.state_dir))
@@ -314,7 +313,7 @@ fn load_wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostRequirement
 /// that judges the machine starts from it.
 pub(super) fn wanted_here(ctx: &Invocation, settings: &Settings) -> HostRequirements {
     let muster_runs = true;
-    let wanted = HostRequirements::of(settings, has_data(&settings.state_dir), muster_runs);
+    let wanted = HostRequirements::of(settings, has_k3s_data(&settings.state_dir), muster_runs);
     // Once a cluster is known, its servers decide the release, and Muster's status reports it.
     let reported = if wanted.knows_cluster || wanted.k3s_runs { status::k3s_release(ctx) } else { None };
     let to_install = || Some(runtime().ok()?.block_on(muster_host::release_to_install(&settings.k3s)));
@@ -332,13 +331,17 @@ mod tests {
     /// Uses the literal numbers that scripts rely on, not the constants.
     #[test]
     fn the_doctors_exit_codes_are_those_of_the_page() {
-        for (fit, suffices, number) in [
+        for (fit, fits_configured_role, number) in [
             (SuitableRole::Server, true, 0),
             (SuitableRole::Agent, true, 0),
             (SuitableRole::Agent, false, 5),
             (SuitableRole::Neither, false, 6),
         ] {
-            assert_eq!(doctor_exit_code(fit, suffices), number, "{fit:?}, {suffices}");
+            assert_eq!(
+                doctor_exit_code(fit, fits_configured_role),
+                number,
+                "{fit:?}, {fits_configured_role}"
+            );
         }
     }
 
@@ -379,11 +382,11 @@ mod tests {
 
     #[test]
     fn nothing_is_undone_under_a_k3s_that_runs_and_a_member_is_asked_about() {
-        let runs = || Known::Yes("k3s-server, process 47".to_owned());
-        for (what, runs, has_data, starts_at_boot, yes, words) in [
+        let running_process = || Known::Yes("k3s-server, process 47".to_owned());
+        for (what, running_process, has_k3s_data, starts_at_boot, yes, words) in [
             ("a bare machine", Known::Absent, false, false, false, None),
-            ("k3s serves", runs(), true, true, true, Some("muster leave --yes")),
-            ("somebody else's k3s serves", runs(), false, true, true, Some("Do not stop it")),
+            ("k3s serves", running_process(), true, true, true, Some("muster leave --yes")),
+            ("somebody else's k3s serves", running_process(), false, true, true, Some("Do not stop it")),
             ("a member that is stopped", Known::Absent, true, true, false, Some("muster revert --yes")),
             ("the same, with the word", Known::Absent, true, true, true, None),
             ("k3s was switched off for good", Known::Absent, true, false, false, None),
@@ -396,7 +399,7 @@ mod tests {
                 Some("Muster cannot tell"),
             ),
         ] {
-            let message = K3sState { runs, has_data, starts_at_boot }.find_revert_blocker(yes);
+            let message = K3sState { running_process, has_k3s_data, starts_at_boot }.find_revert_blocker(yes);
             match words {
                 None => assert_eq!(message, None, "{what}"),
                 Some(words) => {

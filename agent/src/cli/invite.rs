@@ -39,8 +39,9 @@ pub(super) struct InviteArgs {
 
 struct Invitation<'a> {
     cluster: &'a str,
-    /// The address from which the new machine downloads the binary. `sum` is the binary's SHA-256.
+    /// The address from which the new machine downloads the binary.
     server: SocketAddr,
+    /// The binary's SHA-256.
     sum: String,
     files: Vec<(PathBuf, Zeroizing<String>)>,
     /// The arguments of `muster adopt`, if the machine may already be a node of this cluster.
@@ -58,7 +59,7 @@ pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 
 fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     let ServingServer { settings, status, record, .. } = ServingServer::here(ctx, "muster invite")?;
-    // `kept` is set if this machine's files differ from the values that the cluster keeps for life.
+    // This warning means that this machine's files contradict a setting that is fixed for the cluster's life.
     if let Some(why) = ctx.load()?.permanent_warning {
         bail!("{}, so a new machine would get wrong settings. First: {}", why.detail, why.next);
     }
@@ -90,7 +91,7 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
         Some(certificate) if is_adopted => Some(format!("--invited {}{worker_flag}", certificate.ca_hash)),
         _ => None,
     };
-    // `store` saves the binary where this server offers it for download, and returns its checksum.
+    // `save_program` puts the binary where this server offers it for download, and returns its checksum.
     let script = script(&Invitation {
         cluster: &settings.cluster,
         server,
@@ -152,7 +153,7 @@ fn files(
     servers: &[IpAddr],
     worker: bool,
 ) -> anyhow::Result<Vec<(PathBuf, Zeroizing<String>)>> {
-    // The token may never expire, and a machine that cannot reach this cluster must not create another one.
+    // `founding = "never"`, because a machine that cannot reach this cluster must not create another one.
     let mut document = json!({ "founding": "never", "token-file": TOKEN_FILE, "seeds": [] });
     if worker {
         document["role"] = "agent".into();
@@ -206,9 +207,9 @@ fn script(invitation: &Invitation<'_>) -> Zeroizing<String> {
         ("@PROCESSOR@", std::env::consts::ARCH.to_owned()),
     ];
     let template = values.iter().fold(SCRIPT.to_owned(), |text, (name, value)| text.replace(name, value));
-    let adopt_arguments =
+    let adopt_command =
         adopt_arguments.as_ref().map(|arguments| format!("  \"$program\" adopt {arguments}\n"));
-    let mut commands = Zeroizing::new(adopt_arguments.unwrap_or_default());
+    let mut commands = Zeroizing::new(adopt_command.unwrap_or_default());
     for (path, text) in files {
         let mut eof = "END_OF_FILE".to_owned();
         while text.contains(&eof) {

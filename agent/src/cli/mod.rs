@@ -107,7 +107,6 @@ fn report_usage(error: &clap::Error) -> ExitCode {
     ExitCode::from(USAGE)
 }
 
-/// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
     muster_sys::edge::secrecy::no_dumps();
     let parsed = parse(std::env::args_os());
@@ -139,18 +138,18 @@ fn execute(mut cli: Cli) -> ExitCode {
     };
     let remote = match cli.kubeconfig.as_ref().map(remote::Remote::open).transpose() {
         Ok(remote) => remote,
-        Err(error) => return exit_code(Err(error), false),
+        Err(error) => return exit_code(Err(error), /* is_read_only: */ false),
     };
     let ctx = &Invocation { flags: cli.settings, json, remote, k3s_files: &K3sOnDisk };
-    let only_shows = cli.command.is_read_only();
+    let is_read_only = cli.command.is_read_only();
     // reqwest uses the process's default TLS provider, so install ring. A second install fails harmlessly.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    if only_shows {
+    if is_read_only {
         // Exit quietly when piped into `head`. Commands that change something run to completion instead.
         sigpipe::reset();
     }
     if let Err(error) = on_workstation::refuse_history(ctx, &cli.command) {
-        return exit_code(Err(error), only_shows);
+        return exit_code(Err(error), is_read_only);
     }
     // Some commands are refused while Muster only watches a k3s that another installer still manages.
     if cli.command.needs_take_over()
@@ -245,7 +244,7 @@ fn execute(mut cli: Cli) -> ExitCode {
         Command::Version => version(ctx),
     };
 
-    let code = exit_code(code, only_shows);
+    let code = exit_code(code, is_read_only);
     ctx.explain_commands();
     code
 }

@@ -53,7 +53,7 @@ pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
     else {
         return Ok(FAILED);
     };
-    conclude(ctx, &after, || {
+    report(ctx, &after, || {
         let mut lines = vec![format!(
             "Paused for {}: no replacement, planned restart or reboot begins. Backups and the floating address continue.",
             format_duration(args.seconds)
@@ -75,8 +75,9 @@ pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
 pub(super) fn resume(ctx: &Invocation) -> anyhow::Result<u8> {
     let before = server_status(ctx, "muster resume")?;
     // Send the order even if no pause is known here, because an unreachable server may still know of a pause.
-    let Some(after) = order_pause(ctx, &before, "", 0)? else { return Ok(FAILED) };
-    conclude(ctx, &after, || {
+    let (no_reason, zero_seconds) = ("", 0);
+    let Some(after) = order_pause(ctx, &before, no_reason, zero_seconds)? else { return Ok(FAILED) };
+    report(ctx, &after, || {
         let Some(old) = before.paused() else { return vec!["The cluster is not paused.".to_owned()] };
         let mut lines = vec![format!("The pause has ended ({}).", old.origin())];
         if before.wanted.heals {
@@ -132,7 +133,7 @@ fn order_pause(
 }
 
 /// Prints the result. The exit code is `WAITING` if a server has not received the order yet.
-fn conclude(ctx: &Invocation, pause: &StatusPause, lines: impl Fn() -> Vec<String>) -> anyhow::Result<u8> {
+fn report(ctx: &Invocation, pause: &StatusPause, lines: impl Fn() -> Vec<String>) -> anyhow::Result<u8> {
     if ctx.json {
         print_json(pause)?;
     } else {

@@ -26,7 +26,8 @@ use super::{execute, parse, report_usage, support};
 
 /// Serves one request on stdin and stdout. `connection` is `SSH_CONNECTION`, whose last word is the port of sshd.
 pub(super) fn relay(connection: &str) -> ExitCode {
-    serve(connection).unwrap_or_else(|error| exit_code(Err(error), false))
+    let is_read_only = false;
+    serve(connection).unwrap_or_else(|error| exit_code(Err(error), is_read_only))
 }
 
 fn serve(connection: &str) -> anyhow::Result<ExitCode> {
@@ -65,7 +66,8 @@ fn serve(connection: &str) -> anyhow::Result<ExitCode> {
     if code == ExitCode::from(FAILED) && !is_root() {
         eprintln!("This did not run as root. Log in as root, or as a user whose sudo needs no password.");
     }
-    // With `MUSTER_SSH`, a command that Muster has recommended works as printed. Otherwise it needs `--ssh`.
+    // The output may recommend further commands. They work as printed only if the workstation took its destination
+    // from the variable `MUSTER_SSH`. Otherwise they need `--ssh`.
     let has_ssh_flag = !request.is_default;
     if is_read_by_operator && has_ssh_flag && output::has_recommended_command() {
         eprintln!(
@@ -147,7 +149,7 @@ fn run_with_files(mut cli: Cli, state_dir: &Path) -> anyhow::Result<ExitCode> {
         *input = fetch(input.clone())?.display().to_string();
     }
 
-    let Some(result) = find_result(&mut cli.command) else {
+    let Some(result) = find_output_path(&mut cli.command) else {
         reply(&Reply::Start {
             only_shows: cli.command.is_read_only(),
             prints_secret: prints_secret(&cli.command),
@@ -207,7 +209,7 @@ fn list_backup_inputs(cli: &mut Cli) -> Vec<&mut String> {
 }
 
 /// The argument that names the command's output file or directory, if it has one.
-fn find_result(command: &mut Command) -> Option<&mut PathBuf> {
+fn find_output_path(command: &mut Command) -> Option<&mut PathBuf> {
     match command {
         Command::Backup(BackupCommand::Get { to, .. } | BackupCommand::Save { to, .. }) => Some(to),
         Command::Config(ConfigCommand::Cluster(RevisionCommand::Export { to })) => to.as_mut(),

@@ -103,13 +103,15 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
     let server = ServingServer::here(ctx, "muster secrets rotate")?;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let paths = Paths::of(settings);
-    let read_key_state =
-        || key_file::state(&paths).assume_absent("without it, no rotation starts or counts as done");
-    // `from` is the key state before the rotation. If a request is pending already, only follow that rotation.
-    let from = match requests::read::<KeysRequest>(state_dir) {
+    let read_key_state = || {
+        key_file::state(&paths)
+            .assume_absent("with an unreadable key state, no rotation starts or counts as done")
+    };
+    // If a request is pending already, only follow that rotation.
+    let state_before = match requests::read::<KeysRequest>(state_dir) {
         Known::Yes(pending) => pending.from,
         Known::Absent | Known::Unknown(_) => {
-            check(&server, &paths)?;
+            require_rotatable(&server, &paths)?;
             let from =
                 read_key_state().context("k3s's state of encryption cannot be read. Nothing was changed")?;
             if !server.may_restart(yes, "muster secrets rotate") {
@@ -121,10 +123,10 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
         }
     };
     println!("The servers restart one at a time, in three rounds. Ctrl-C does not stop them.");
-    let is_over = || fs::known_there(&requests::path::<KeysRequest>(state_dir)).is_absent();
+    let is_request_gone = || fs::known_there(&requests::path::<KeysRequest>(state_dir)).is_absent();
     let follow = Follow { timeout: Some(ROTATION_TIMEOUT), ..Follow::default() };
     let answer = follow_order(ctx, follow, &mut |status| {
-        read_key_rotation(status, is_over(), &from, read_key_state().as_ref())
+        read_key_rotation(status, is_request_gone(), &state_before, read_key_state().as_ref())
     })?;
 
     match answer.code {
@@ -156,7 +158,7 @@ fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 /// Fails if the key cannot be rotated now, given k3s's state of encryption and the servers' versions.
-fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {
+fn require_rotatable(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {
     let ServingServer { settings, status, .. } = server;
     let (http, password) = (&Http::new(), &Passwords::of(settings).server);
     let api = EncryptionApi { http, paths, loopback: loopback(&settings.k3s.service_cidr), password };

@@ -27,7 +27,8 @@ const SETTLE_PERIOD: Duration = Duration::from_secs(5);
 pub(super) fn detect_watching(paths: &Paths) -> Known<()> {
     let is_asked = matches!(requests::read(&paths.state_dir), Known::Yes(AdoptRequest::Watch { .. }));
     let in_ledger = matches!(ledger::peek(&paths.state_dir), Ok(Some(record)) if record.pending_adoption_step().is_some());
-    let has_gate = |role| fs::known_there(&service::gate_drop_in(paths, role, false).path);
+    let migrates_to_etcd = false; // It does not affect the path.
+    let has_gate = |role| fs::known_there(&service::gate_drop_in(paths, role, migrates_to_etcd).path);
     if is_asked || in_ledger {
         Known::Yes(())
     } else {
@@ -36,26 +37,26 @@ pub(super) fn detect_watching(paths: &Paths) -> Known<()> {
 }
 
 pub(super) fn is_watched(ctx: &Invocation) -> bool {
-    detect_watching(&ctx.local_k3s().0)
-        .assume_absent("the answer only selects which progress is displayed")
-        .is_some()
+    let (paths, _) = ctx.local_k3s();
+    detect_watching(&paths).assume_absent("the answer only selects which progress is displayed").is_some()
 }
 
 /// Fails on a watched machine. It guards the commands that need a k3s that Muster manages.
 pub(super) fn refuse_if_watched(ctx: &Invocation) -> anyhow::Result<()> {
-    let admitted = admission::admit_command(&detect_watching(&ctx.local_k3s().0));
+    let (paths, _) = ctx.local_k3s();
+    let admitted = admission::admit_command(&detect_watching(&paths));
     admitted.map_err(|refusal| anyhow!("nothing was changed: {refusal}"))
 }
 
-/// Follows this machine until Muster watches a k3s that serves.
+/// Shows the progress until Muster watches a k3s that serves. A cluster in SQLite is first migrated to etcd.
 pub(super) fn follow_until_watched(ctx: &Invocation) -> anyhow::Result<u8> {
-    let paths = ctx.local_k3s().0;
+    let (paths, _) = ctx.local_k3s();
     let has_file = |name| fs::known_there(&sqlite::directory(&paths).join(name));
     let sqlite_files = fs::any_there(["state.db", sqlite::COPY_DIRECTORY].map(has_file));
     let may_migrate = sqlite_files.assume_absent("at worst, the command ends a little early").is_some();
-    let settle = if may_migrate { SETTLE_PERIOD } else { Duration::ZERO };
+    let settle_time = if may_migrate { SETTLE_PERIOD } else { Duration::ZERO };
 
-    let follow = Follow { settle_time: settle, prints_receipt: false, ..Follow::default() };
+    let follow = Follow { settle_time, prints_receipt: false, ..Follow::default() };
     let answer = follow_order(ctx, follow, &mut |status| {
         let serves = status.phase == Phase::Serving;
         let copied =

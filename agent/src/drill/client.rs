@@ -19,12 +19,10 @@ use super::DrillParticipants;
 /// Name of the Lease in `kube-system`.
 const LEASE: &str = "muster-drill";
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
-/// A holder that has not renewed its Lease for this long is gone. It is longer than an election in etcd
-/// takes.
+/// A holder that has not renewed its Lease for this long is gone. An election in etcd takes less time.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_ATTEMPTS_PER_ENDPOINT: usize = 3;
 
-/// The results of one kind of request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestStats {
     pub asked: u64,
@@ -49,7 +47,6 @@ impl RequestStats {
     }
 }
 
-/// The client's measurements.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientReport {
     /// The addresses that it used, one after the other when one fails.
@@ -82,13 +79,13 @@ pub struct DrillClient {
     /// The holder that this client writes into the Lease.
     pub holder: String,
     /// The Lease as it was last read, which the next write replaces.
-    last: Option<lease::LeaseSeen>,
+    last_lease: Option<lease::LeaseSeen>,
 }
 
 impl DrillClient {
     /// A client that authenticates with this server's admin certificate.
     pub fn new(paths: &Paths, endpoints: Vec<String>, holder: String) -> Self {
-        Self { paths: paths.clone(), endpoints, endpoint: 0, holder, last: None }
+        Self { paths: paths.clone(), endpoints, endpoint: 0, holder, last_lease: None }
     }
 
     fn api<'a>(&self, http: &'a Http) -> anyhow::Result<KubeApi<'a>> {
@@ -206,9 +203,10 @@ impl DrillClient {
         let was_read = !matches!(read, Known::Unknown(_));
         report.reads.record(sent, clock::now(), was_read);
         if let Known::Yes(lease) = read {
-            self.last = Some(lease);
+            self.last_lease = Some(lease);
         }
-        let Some(previous) = self.last.as_ref().filter(|last| last.is_held_by(&self.holder)) else {
+        // Write only while this client holds the Lease.
+        let Some(previous) = self.last_lease.as_ref().filter(|lease| lease.is_held_by(&self.holder)) else {
             return was_read;
         };
         // Count a failed read's time towards this write, which it delayed. Otherwise an outage would seem shorter.

@@ -23,7 +23,6 @@ pub enum DrillOutcome {
     Failed,
 }
 
-/// One drill.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DrillRecord {
     /// The kind of drill: server, balancer, quorum or restore.
@@ -36,7 +35,7 @@ pub struct DrillRecord {
     /// The events of the drill, one sentence each.
     #[serde(default, rename = "said")]
     pub events: Vec<String>,
-    /// The client's measurements.
+    /// The measurements of the test client that sends requests during the outage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client: Option<ClientReport>,
     /// How long after the end of the outage the cluster was healthy again, in seconds.

@@ -34,7 +34,7 @@ impl RealWorld {
                 self.k3s.fetch();
                 Outcome::Begun
             }
-            // A missing answer is a result, too: the next decision sees it.
+            // Fetches the CA of the k3s at this address. No answer is a result, too, which the next tick sees.
             Act::Check { address } => {
                 self.peers.supervisors.check(address, self.node.address).await;
                 Outcome::Done
@@ -51,12 +51,12 @@ impl RealWorld {
                     |id| self.k3s.password_history.by_id(id),
                 );
                 let password = &peer_passwords.unwrap_or(&self.k3s.passwords).server;
-                // After a CA rotation, the server presents a successor of `ca`, which the permanent settings list.
+                // After a CA rotation, the server presents a successor of `ca`. `permanent` lists the cluster's CAs.
                 let permanent = self.k3s.permanent().filter(|permanent| permanent.is_of(&ca));
-                let is_ours = |served: &CaHash| {
+                let is_cluster_ca = |served: &CaHash| {
                     *served == ca || permanent.is_some_and(|permanent| permanent.has_ca(served))
                 };
-                self.peers.supervisors.ask_members(address, is_ours, password).await.into_result()?;
+                self.peers.supervisors.ask_members(address, is_cluster_ca, password).await.into_result()?;
                 Outcome::Done
             }
             Act::Configure { wanted } => self.configure(&wanted).await?,
@@ -103,6 +103,7 @@ impl RealWorld {
                 Some(role) => self.stop_in_turn(role).await,
                 None => refuse_without_role(),
             },
+            // The external database lacks this cluster, or holds an earlier state of it.
             Act::Halt => self.stop(K3sRole::Server).await,
             Act::RaiseDatabase => self.database.raise_revision().await?,
             Act::PromoteLearner { member } => {
@@ -141,16 +142,16 @@ impl RealWorld {
     }
 
     pub(super) fn node_names(&self) -> NodeNames {
-        // An adopted k3s keeps choosing the interface, unless its own flags name one.
+        // During an adoption Muster names no interface for flannel, so that k3s keeps the one that it uses.
         let is_adopting = lock(&self.ledger).record().pending_adoption_step().is_some();
         let peers = self.peers.view.borrow().clone();
         let own_interface = netif::interface_of(self.node.address);
-        let is_configured = if is_adopting {
+        let config_names_interface = if is_adopting {
             Some(false)
         } else {
             muster_k3s::config::own::sets_flannel_interface(&self.k3s.paths)
         };
-        let interface = pods::interface_for_k3s(own_interface, is_configured, peers.live());
+        let interface = pods::interface_for_k3s(own_interface, config_names_interface, peers.live());
         NodeNames {
             name: self.node.name.clone(),
             address: self.node.address,
@@ -200,8 +201,7 @@ impl RealWorld {
         }
         let is_member = lock(&self.ledger).record().is_member();
         if let Err(error) = self.group.write_provider_id(&self.k3s.paths, is_member) {
-            // A member ignores the error, because it has its Node already and its k3s must start even on a full
-            // disk.
+            // A member ignores the error: its Node is registered already, and k3s must start even on a full disk.
             anyhow::ensure!(is_member, error);
         }
         let outcome = self.k3s.configure(&spec).await?;

@@ -30,7 +30,7 @@ pub(super) struct AddressWatch {
 enum Change {
     /// The machine has a usable address, which Muster would pick up after a restart.
     Replaced,
-    /// This address has disappeared, and nothing replaces it.
+    /// This address has disappeared, and no other replaces it.
     Gone(IpAddr),
 }
 
@@ -64,7 +64,8 @@ impl AddressWatch {
 
 impl RealWorld {
     pub(super) fn watch_address(&mut self, now: Instant) {
-        let (node, watch) = (&self.node, &mut self.address_watch);
+        let node = &self.node;
+        let watch = &mut self.address_watch;
         if watch.original.is_some() && now < watch.checked_at + INTERVAL {
             return;
         }
@@ -75,7 +76,8 @@ impl RealWorld {
             return;
         };
 
-        let choose = || choose_address(&self.settings, &node.peers, false).ok();
+        let is_booting = false;
+        let choose = || choose_address(&self.settings, &node.peers, is_booting).ok();
         let change = find_change(original, node.second, &all, choose);
         watch.record(change);
     }
@@ -95,6 +97,7 @@ fn find_change(
         return None;
     }
 
+    // If Muster would choose the same IP again, then its interface, its prefix or the second address has changed.
     let chosen = choose().and_then(|choice| find(choice.ip));
     if chosen.is_some_and(|chosen| chosen.ip == original.ip || is_successor(chosen, original)) {
         return Some(Change::Replaced);

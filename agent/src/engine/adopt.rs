@@ -29,9 +29,9 @@ use crate::adopt::{service, settings, sqlite};
 /// The last adoption step for which this process has changed files, and the result.
 pub(super) type LastAdoptionResult = Option<(AdoptionStep, Result<(), String>)>;
 
-/// The result that Muster starts and stops with: a failed copy of sqlite's file. If the adoption is at that step,
-/// k3s goes back to sqlite, because a second copy would prolong the outage, and might be interrupted too. At any
-/// other step, `read_adoption` drops this result.
+/// The migration to etcd begins with a copy of sqlite's file, while k3s is stopped. Whenever Muster starts or stops,
+/// it assumes that this copy has failed. k3s then goes back to sqlite, because a second copy would prolong the
+/// outage, and might be interrupted too. At any other step of the adoption, `read_adoption` drops this result.
 pub(super) fn interrupted_copy() -> LastAdoptionResult {
     Some((Switching(Switch::Datastore), Err("Muster was stopped while it copied sqlite's file".to_owned())))
 }
@@ -45,10 +45,11 @@ impl RealWorld {
     pub(super) async fn finish_migration_before_exit(&mut self) {
         let migration_step = |world: &Self| {
             let ledger = lock(&world.ledger);
-            let moving = ledger.record().adoption.as_ref().filter(|adoption| adoption.sqlite);
-            moving.map(|adoption| adoption.step).filter(|step| *step != Watching)
+            let migration = ledger.record().adoption.as_ref().filter(|adoption| adoption.sqlite);
+            migration.map(|adoption| adoption.step).filter(|step| *step != Watching)
         };
-        (self.sqlite_job, self.adoption_work) = (Default::default(), interrupted_copy());
+        self.sqlite_job = Default::default();
+        self.adoption_work = interrupted_copy();
         let settings = self.settings.clone();
         let resume = async {
             while let Some(step) = migration_step(self) {
@@ -70,7 +71,7 @@ impl RealWorld {
         let step = record.pending_adoption_step();
         self.adoption_work.take_if(|(worked_step, _)| Some(*worked_step) != step);
         let obstacle = match (step, record.role().and_then(K3sRole::of)) {
-            (Some(Watching), Some(role)) => Some(self.obstacle(record, role)),
+            (Some(Watching), Some(role)) => Some(self.find_obstacle(record, role)),
             (Some(Trying(Switch::Service)), Some(role)) => Some(self.difference_after_start(role)),
             _ => None,
         };
@@ -83,18 +84,10 @@ impl RealWorld {
         }
         let disk = if step.is_some() { self.k3s.facts().map(|facts| &facts.disk) } else { None };
         let (wal, sqlite) = disk.map(|disk| (disk.wal.clone(), disk.sqlite.clone())).unwrap_or_default();
-        let work = self.adoption_work.as_ref().map(|(_, result)| result.clone());
+        let last_result = self.adoption_work.as_ref().map(|(_, result)| result.clone());
         let is_migrating = step == Some(Trying(Switch::Datastore));
         let sqlite_mib = if is_migrating { sqlite::mib(&self.k3s.paths).unwrap_or(0) } else { 0 };
-        AdoptionSeen {
-            request,
-            obstacle,
-            wal,
-            sqlite,
-            sqlite_mib,
-            last_result: work,
-            ..AdoptionSeen::default()
-        }
+        AdoptionSeen { request, obstacle, wal, sqlite, sqlite_mib, last_result, ..AdoptionSeen::default() }
     }
 
     fn running_flags(&self) -> Option<K3sFlags> {
@@ -115,7 +108,7 @@ impl RealWorld {
 
     /// Why the adoption cannot go on, if anything prevents it: a refused flag or service, or a difference between
     /// the flags that k3s runs with and those that Muster would write.
-    fn obstacle(&self, record: &Record, role: K3sRole) -> anyhow::Result<Option<String>> {
+    fn find_obstacle(&self, record: &Record, role: K3sRole) -> anyhow::Result<Option<String>> {
         let flags = self.running_flags().context("its Node does not have them")?;
         if let Some(refusal) =
             flags.refusals().into_iter().chain(service::refusals(&self.k3s.paths, role)?).next()
@@ -125,6 +118,7 @@ impl RealWorld {
         let (ledger_role, certificate) =
             record.role().zip(record.certificate.as_ref()).context("there is no cluster")?;
         let (server, ca) = (Some(self.node.address), certificate.ca_hash.clone());
+        // Compute Muster's flags as if the installer's were already saved in the operator's file.
         let (path, keys) = (own::kept_file(&self.k3s.paths), self.list_installer_flags(&flags, role));
         let k3s =
             self.resolve_with(Some(OperatorsFile { path, keys, is_drop_in: false, text: String::new() }));
@@ -145,12 +139,12 @@ impl RealWorld {
         let paths = &self.k3s.paths;
         let uses_musters_token_file =
             |flags: &K3sFlags| flags.values("token-file") == [paths.token_file(role).display().to_string()];
-        let now = self
+        let flags = self
             .running_flags()
             .filter(uses_musters_token_file)
             .context("its Node does not show the new ones yet")?;
         let differences =
-            Originals::read(paths).required("the old ones are gone")?.flags.differences(&now).join(", ");
+            Originals::read(paths).required("the old ones are gone")?.flags.differences(&flags).join(", ");
         let text =
             format!("k3s started with other values of these flags on {}: {differences}", self.node.name);
         Ok((!differences.is_empty()).then_some(text))
@@ -158,6 +152,7 @@ impl RealWorld {
 
     pub(super) async fn adopt(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
         let step = lock(&self.ledger).record().pending_adoption_step().context("no adoption is under way")?;
+        // Until a migrated etcd has a snapshot, a new member would replay an incomplete log, and get other data.
         if step == Watching && sqlite::lacks_snapshot(&self.k3s.paths) {
             if let Some(Err(cause)) = self.sqlite_job.poll() {
                 tracing::warn!("etcd has not written its first snapshot yet: {cause:#}");
@@ -165,7 +160,7 @@ impl RealWorld {
             let work = sqlite::force_snapshot(Arc::clone(&self.http), self.k3s.paths.clone());
             self.sqlite_job.begin(&self.wake, work);
         }
-        // The copy runs as a job, because copying gigabytes takes longer than the watchdog allows for a tick.
+        // sqlite's file is copied in the background, because gigabytes take longer than the watchdog allows a tick.
         let copied = if step == Switching(Switch::Datastore) { self.sqlite_job.poll() } else { Some(Ok(())) };
         let done = match copied {
             Some(Ok(())) => self.change_files(step, wanted).await,

@@ -90,7 +90,7 @@ impl Context<'_> {
         self.host.find_host_blocker(release)
     }
 
-    /// A client with a server's certificate.
+    /// A Kubernetes API client with a server's certificate.
     pub(crate) fn reader(&self) -> Reader {
         Reader {
             http: Arc::clone(self.http),
@@ -147,6 +147,7 @@ impl Controls<'_> {
         self.listener().has_traffic_moved_away()
     }
 
+    /// Hands etcd's leadership to another server.
     pub(crate) async fn pass_leadership_on(&self) {
         leadership::hand_over(self.http, self.k3s(), &self.node.name, self.view).await;
     }

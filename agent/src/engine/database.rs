@@ -42,6 +42,7 @@ struct RevisionTracker {
     state_dir: PathBuf,
     cluster: Option<ClusterId>,
     highest: i64,
+    /// The revision that was last written to `REVISION_FILE`, and when.
     saved: Option<(i64, Instant)>,
     /// Whether the last inspection suggested a restore. Two inspections in a row must agree, because a single
     /// one may have reached a lagging replica.
@@ -63,7 +64,7 @@ impl RevisionTracker {
 
     /// Sets `seen.restored` by comparing the inspected revision with the highest known one.
     fn compare(&mut self, seen: &mut DatabaseSeen) {
-        // The published reading omits the revision, because every change of a reading wakes the loop.
+        // Take the revision out of `seen`: it changes all the time, and every change of a reading wakes the loop.
         let current = std::mem::take(&mut seen.revision);
         let cluster = seen.cluster.as_deref().map(cluster_of);
         if cluster.is_none() || cluster != self.cluster {
@@ -78,7 +79,6 @@ impl RevisionTracker {
         }
     }
 
-    /// Records the highest revision, and saves it once a minute.
     fn record(&mut self, revision: i64) {
         self.highest = revision;
         let now = clock::now();
@@ -161,8 +161,8 @@ impl Database {
     }
 
     /// Inspects the database after a change, so that the next tick sees the change.
-    async fn inspect(&self, place: &DatabaseAddress) {
-        let seen = muster_database::inspect(place, self.token.expose()).await;
+    async fn inspect(&self, address: &DatabaseAddress) {
+        let seen = muster_database::inspect(address, self.token.expose()).await;
         self.probe.output.update(|last| {
             *last = Some(seen);
             false // The loop need not be woken.
@@ -188,23 +188,24 @@ impl Database {
         dead_holder: Option<&str>,
     ) -> anyhow::Result<Outcome> {
         let founder = self.seen(clock::now()).yes().and_then(|seen| seen.founder.clone());
-        let place = self.address().context("cannot read the database")?;
+        let address = self.address().context("cannot read the database")?;
         if let Some(gone) = founder.filter(|founder| Some(&*founder.node) == dead_holder) {
-            muster_database::release_founder_row(&place, &gone).await.into_result()?;
+            muster_database::release_founder_row(&address, &gone).await.into_result()?;
         }
-        let holder = muster_database::claim_founder_row(&place, me).await;
-        self.inspect(&place).await;
+        let holder = muster_database::claim_founder_row(&address, me).await;
+        self.inspect(&address).await;
         Ok(match holder.required("the database did not report who creates the cluster in it")? {
             founder if founder == *me => Outcome::Done,
             founder => Outcome::Refused(format!("{} creates the cluster in the database", founder.name)),
         })
     }
 
-    /// Raises the revision of a restored database above every revision seen before.
+    /// Raises the revision of a restored database above every revision seen before, because Kubernetes' clients
+    /// expect it never to go back.
     pub(super) async fn raise_revision(&self) -> anyhow::Result<Outcome> {
-        let place = self.address()?;
+        let address = self.address()?;
         let highest = lock(&self.revision).highest;
-        let raised = muster_database::raise_revision(&place, highest)
+        let raised = muster_database::raise_revision(&address, highest)
             .await
             .required("the database did not report its counter of changes")?;
         lock(&self.revision).record(raised);
@@ -217,9 +218,9 @@ impl Database {
     }
 
     pub(super) async fn release_founding_lock(&self, me: &Founder) -> anyhow::Result<Outcome> {
-        let place = self.address().context("cannot read the database")?;
-        let freed = muster_database::release_founder_row(&place, me).await;
-        self.inspect(&place).await;
+        let address = self.address().context("cannot read the database")?;
+        let freed = muster_database::release_founder_row(&address, me).await;
+        self.inspect(&address).await;
         Ok(freed.into_result().map(|_| Outcome::Done)?)
     }
 
@@ -237,7 +238,7 @@ impl Database {
 /// Inspects the database with the password that its file has now.
 pub(super) async fn inspect_with(settings: &DatastoreSettings, token: &str) -> Known<DatabaseSeen> {
     match muster_database::database_address(settings) {
-        Ok(place) => muster_database::inspect(&place, token).await,
+        Ok(address) => muster_database::inspect(&address, token).await,
         Err(cause) => Known::unknown("the database", cause.to_string()),
     }
 }

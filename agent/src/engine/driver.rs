@@ -1,5 +1,4 @@
-//! The trait for a feature's driver. A feature decides with pure functions; its driver reads the facts for it,
-//! with background tasks called sensors, and performs the steps that it plans.
+//! The trait for a feature's driver, which reads the feature's facts and performs the steps that the feature plans.
 //!
 //! **Only [`Driver::perform`] changes anything.** Everything else gets a client that cannot write. The exceptions
 //! run on their own timers, independent of the loop: the Leases, the heartbeat and the check of the backup store,
@@ -47,8 +46,8 @@ pub(crate) trait Driver: Sized + 'static {
 
     // Most drivers need none of the rest.
 
-    /// Whether the runner must forget its last attempt at this step, which cancels the job or ends the backoff.
-    /// The engine asks before `update_sensors`.
+    /// Whether the engine must forget its last attempt at this step, which cancels the step's background job or
+    /// ends its backoff. Called before `update_sensors`.
     fn is_obsolete(
         &self,
         _step: &<Self::Feature as Feature>::Step,
@@ -58,7 +57,7 @@ pub(crate) trait Driver: Sized + 'static {
         false
     }
 
-    /// Fills in the values that the engine needs from this feature.
+    /// Fills in this feature's part of the [`Supplies`].
     fn supply(&self, _seen: View<'_, Self::Feature>, _supplies: &mut Supplies) {}
 
     /// Adds facts to the status that are only for display.
@@ -76,7 +75,7 @@ pub(crate) trait Driver: Sized + 'static {
 
     async fn prepare_for_k3s_stop(&self) {}
 
-    /// Called just before Muster stops. Probes and jobs end by themselves.
+    /// Called just before Muster stops. Sensors and jobs end by themselves.
     async fn shut_down(&mut self, _is_rebooting: bool) {}
 }
 
@@ -112,7 +111,7 @@ pub(crate) struct Supplies {
     pub(crate) fetching_images_of: Option<String>,
     /// The PersistentVolumeClaims whose pods could start on no other machine.
     pub(crate) local_claims: Vec<String>,
-    /// The settings that workstations are shown.
+    /// The settings that are published for the CLI on operators' workstations.
     pub(crate) settings: Option<Arc<Loaded>>,
     /// Warnings about this machine that a receipt may include.
     pub(crate) warnings: Vec<Why>,

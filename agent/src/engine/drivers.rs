@@ -81,9 +81,9 @@ impl Drivers {
         // Deliver the results of finished jobs first, because facts read without them would make the steps repeat.
         for (step, result) in self.jobs.take_ended() {
             let outcome = match result {
-                Ok(deliver) => {
+                Ok(store_result) => {
                     let index = self.find_driver_index(&step);
-                    deliver(&mut *self.running[index] as &mut dyn Any);
+                    store_result(&mut *self.running[index] as &mut dyn Any);
                     Outcome::Done
                 }
                 Err(error) => {
@@ -107,6 +107,7 @@ impl Drivers {
         features
     }
 
+    /// Cancels the jobs and retries of obsolete steps, then lets each driver update its sensors and the supplies.
     pub(super) fn update_sensors(&mut self, seen: &Observed, context: Context<'_>) {
         let attempted = Vec::from_iter(context.retries.attempts().iter().map(|attempt| attempt.step.clone()));
         for step in &attempted {
@@ -131,6 +132,7 @@ impl Drivers {
         context: Context<'_>,
     ) -> anyhow::Result<Outcome> {
         let index = self.find_driver_index(&step);
+        // The performing driver may stop k3s, for which the other drivers must prepare. So borrow them separately.
         let (before, rest) = self.running.split_at_mut(index);
         let (performer, after) = rest.split_at_mut(1);
 

@@ -1,6 +1,8 @@
 //! Watches this machine's autoscaling group, extends its lifecycle hooks, and answers `GET /arrived`, which tells
-//! the group that a new machine is ready. Completing a hook is called consent, and the feature `consent` does it.
-//! `Answers` is what this machine tells its group, such as that it has arrived.
+//! the group that a new machine is ready. `Answers` is what this machine tells its group, such as that it has arrived.
+//! Completing a hook is called consent, and the feature `consent` does it.
+//!
+//! It also writes this machine's provider ID for k3s, and holds the state of the settings and neighbour checks.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -105,8 +107,8 @@ impl Group {
         });
 
         let has_arrived = answers.has_arrived && !seen.discovery.group.in_warm_pool;
-        // An older Muster saved no arrival. After an upgrade, a server that has served must still pass during an
-        // outage, or its group might replace it.
+        // An older Muster saved no arrival, and no machine can arrive during an outage. So a server that has served
+        // before passes `/arrived` in an outage anyway, or its group might replace it.
         if has_arrived || (seen.record.served && group::is_server_in_outage(seen)) {
             self.probe.0.store(true, Ordering::Relaxed);
         }
@@ -116,7 +118,8 @@ impl Group {
     }
 
     fn publish(&self, answers: Answers) {
-        if self.answers.send_if_modified(|last| std::mem::replace(last, answers) != answers) {
+        let has_changed = self.answers.send_if_modified(|last| std::mem::replace(last, answers) != answers);
+        if has_changed {
             self.link.output.amend(CloudReading::withdraw_consent);
         }
     }
@@ -125,7 +128,7 @@ impl Group {
         match self.link.get(clock::now()).provider_id {
             Some(id) => provider_id::write(paths, &id),
             None if is_member => Ok(()),
-            // Remove the file, because an image may contain the ID of the machine that it was made from.
+            // A new machine's file may come from its OS image, with the ID of the machine that the image was made from.
             None => fs::remove(&provider_id::path(paths)),
         }
     }

@@ -8,13 +8,14 @@ use muster_core::types::{Instant, chain};
 use muster_kube::KubeReader;
 use muster_sys::edge::clock;
 
-/// How long a Lease must be unrenewed to count as overdue. A kubelet renews it every 10 s. After the end of this
-/// range, the periodic list of all Nodes finds the Node.
+/// How long a Lease must be unrenewed to count as overdue. A kubelet renews it every 10 s. A longer silence is left
+/// out, because by then Muster's periodic list of all Nodes has found it.
 const OVERDUE: Range<Duration> = Duration::from_secs(12)..Duration::from_secs(300);
 /// The pause between two lists grows by this much for each Lease, so that a long list is read less often.
 const PAUSE_PER_LEASE: Duration = Duration::from_millis(20);
 
 struct Renewal {
+    /// The Lease's `resourceVersion`, which each renewal changes.
     version: String,
     /// When this version was first seen, by this machine's clock, because the kubelet's clock may be wrong.
     first_seen_at: Instant,

@@ -13,8 +13,8 @@
 //! GET /backups/ID  a backup                             features::backups
 //! ```
 //!
-//! A removed machine gets only the answers for load balancers. So does everybody while the record of removals is
-//! unknown.
+//! A machine that was removed from the cluster is answered only under `/ready`. Until the list of removed machines
+//! has been read, that applies to every caller.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -34,7 +34,7 @@ use tokio::sync::Notify;
 
 use crate::balance::Ready;
 
-/// How long a requested reboot may take to stop Muster, because pods are stopped first.
+/// How long this machine counts as rebooting after the request. Muster keeps running while the pods are stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A request handler. It returns `None` if the request is for another route.
@@ -106,7 +106,8 @@ impl Listener {
         let was_announced = self.ready.is_stop_announced();
         let may_stop = self.ready.may_stop();
 
-        // Wake the loop, so that the floating address moves at once, while this server still answers.
+        // If `may_stop` has just announced the stop, wake the loop, so that the floating address moves while this
+        // server still answers.
         if !was_announced && self.ready.is_stop_announced() {
             self.wake.notify_one();
         }

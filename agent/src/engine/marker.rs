@@ -34,7 +34,8 @@ pub(crate) fn list_discarded(data_dir: &Path) -> anyhow::Result<BTreeSet<PathBuf
     Ok(found)
 }
 
-/// Marks the directories that one step creates. If Muster crashes during the step, they stay unmarked.
+/// Marks the directories that one step moves aside, by comparing the lists before and after the step. If Muster
+/// crashes during the step, they stay unmarked.
 pub(crate) struct Marker {
     data_dir: PathBuf,
     before: BTreeSet<PathBuf>,
@@ -43,7 +44,8 @@ pub(crate) struct Marker {
 
 impl Marker {
     pub(super) fn before_act(act: &Act, record: &Record, data_dir: &Path) -> Option<Self> {
-        Self::before_step(data_dir, redundant::find_holder(act, record)?, clock::wall_seconds())
+        let branch_with_same_data = redundant::find_holder(act, record)?;
+        Self::before_step(data_dir, branch_with_same_data, clock::wall_seconds())
     }
 
     pub(crate) fn before_step(data_dir: &Path, branch: Branch, now_unix: i64) -> Option<Self> {

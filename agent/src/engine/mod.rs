@@ -141,8 +141,8 @@ impl RealWorld {
         (&mut self.drivers, context)
     }
 
-    /// Whether Muster restarts itself instead of exiting. The service manager would pause first, and starts nothing
-    /// during a shutdown. True for a server or an agent, and for a new machine that has got the cluster's settings.
+    /// Whether Muster restarts itself, instead of exiting and leaving that to the service manager, which would pause
+    /// first and starts nothing during a shutdown. True for a server, an agent, or a new machine with new settings.
     pub(crate) fn restarts_in_place(&self) -> bool {
         let record = lock(&self.ledger).record().clone();
         record.role().is_some() || (record.certificate.is_some() && self.drivers.is_outdated())
@@ -185,6 +185,7 @@ impl World for RealWorld {
             ledger.commit(record).map_err(|error| ledger_unwritable(chain(&error)))?;
             (old, ledger.record().clone())
         };
+        // If the disk was found to be rolled back, the ledger has raised its generation, and gossip must restart.
         self.peers.is_outdated |= old.rolled_back_unix != new.rolled_back_unix;
         // Log after the ledger is written, so that the log reports only what is on disk. After a crash in
         // between, the next start logs it.
@@ -219,6 +220,7 @@ impl World for RealWorld {
 
     async fn perform(&mut self, act: Admitted<Act>, seen: &Observed) -> Outcome {
         self.reporter.decisions.log_before_act(act.get());
+        // The act may move k3s's data aside. If the cluster also holds that data, the marker allows pruning it later.
         let marker =
             marker::Marker::before_act(act.get(), lock(&self.ledger).record(), &self.k3s.paths.data_dir);
         let outcome = self.act(act, seen).await.unwrap_or_else(Outcome::failed);
@@ -249,6 +251,7 @@ impl World for RealWorld {
     }
 
     fn take_new_settings(&mut self) -> Option<Settings> {
+        // A feature supplies the cluster's newest settings. The running loop adopts only `healing` and `pools`.
         let new = &self.drivers.supplies.settings.as_ref()?.settings;
         if new.healing == self.settings.healing && new.pools == self.settings.pools {
             return None;

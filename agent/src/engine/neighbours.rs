@@ -57,7 +57,8 @@ impl RealWorld {
     }
 }
 
-async fn find_server(http: Arc<Http>, addresses: Vec<IpAddr>, before: Neighbours) -> Neighbours {
+/// Asks each address for its k3s CA. A server that was found earlier is kept while it gives no clear answer.
+async fn find_server(http: Arc<Http>, addresses: Vec<IpAddr>, previous_result: Neighbours) -> Neighbours {
     let mut answers = Vec::new();
 
     for batch in addresses.chunks(MAX_CONCURRENT_PROBES) {
@@ -70,7 +71,7 @@ async fn find_server(http: Arc<Http>, addresses: Vec<IpAddr>, before: Neighbours
         }
         answers.extend(requests.join_all().await);
     }
-    before.update(answers)
+    previous_result.update(answers)
 }
 
 #[cfg(test)]

@@ -39,11 +39,12 @@ impl RealWorld {
                 }
             }
         };
-        let dice = u64::from_be_bytes(std::array::from_fn(|at| random[24 + at]));
+        let random_bits = u64::from_be_bytes(std::array::from_fn(|at| random[24 + at]));
         self.follow_host_name(&record);
         self.reload_k3s_file_if_edited();
         self.watch_address(now);
         self.k3s.refresh(now, &record).await;
+        // An unknown CA may be this cluster's after a rotation. A server's CA bundle shows if the old CA signed it.
         if self.k3s.has_seen_unknown_ca()
             && let Some(server) = peers.live().find(|claim| claim.role == Role::Server)
         {
@@ -66,17 +67,18 @@ impl RealWorld {
         discovery.group = self.group.read(now);
         let (annul, permission) = self.read_founding(&record, &mut faults);
         let requests = self.read_requests(now, &record, discovery.termination_notice.clone(), &mut faults);
-        let request = or_report(read_unexpired(&self.settings.state_dir, &record), &mut faults);
+        let adoption_request =
+            take_or_note_fault(read_unexpired(&self.settings.state_dir, &record), &mut faults);
         self.reporter.warnings = self.warnings(&peers, &record);
         self.reporter.warnings.extend(faults);
-        let adoption = self.read_adoption(&record, request);
+        let adoption = self.read_adoption(&record, adoption_request);
         let heal = HealReadings { adoption, ..self.read_healing(now, &record, &peers, &k3s, requests).await };
         let (drivers, context) = self.split_off_drivers();
         let features = drivers.read(Tick { now, record: &record, peers: &peers, k3s: &k3s }, context).await;
         Readings {
             now,
             fresh_cluster: ClusterId::from_digest(&random),
-            random_bits: dice,
+            random_bits,
             node: NodeFacts {
                 id: self.node.id.clone(),
                 name: self.node.name.clone(),
@@ -131,7 +133,7 @@ impl RealWorld {
 
     fn host_seen(&mut self, now: Instant, peers: &PeerView, record: &Record) -> HostSeen {
         self.host.refresh(now);
-        // Only a new machine waits for a check against its release, because a member's k3s must start in any case.
+        // Only a new machine waits until the host is checked for its k3s release. A member's k3s must start anyway.
         let release = if record.data == Data::None { self.k3s.release() } else { None };
         let mut seen = self.host.seen(release);
         seen.is_check_due = self.host.is_due(now, self.k3s.release());
@@ -155,7 +157,7 @@ impl RealWorld {
                 || peer_claims().any(|claim| matches_host(&claim.name, claim.address))
         };
         seen.blocks_server.extend(self.k3s.blocks_founding(record, &is_cluster_host));
-        seen.blocks_server.extend(family_mismatch(
+        seen.blocks_server.extend(find_ip_family_mismatch(
             &self.settings.k3s.cluster_cidr,
             self.node.address,
             record,
@@ -170,10 +172,10 @@ impl RealWorld {
         record: &Record,
         faults: &mut Vec<Why>,
     ) -> (Option<AnnulRequest>, PermissionSeen) {
-        let annul = or_report(read_unexpired(&self.settings.state_dir, record), faults);
-        let opened = or_report(read_unexpired(&self.settings.run_dir, record), faults);
+        let annul = take_or_note_fault(read_unexpired(&self.settings.state_dir, record), faults);
+        let open_request = take_or_note_fault(read_unexpired(&self.settings.run_dir, record), faults);
         let store = self.backups.read(&self.settings);
-        (annul, PermissionSeen { today: muster_sys::edge::date::today(), open_request: opened, store })
+        (annul, PermissionSeen { today: muster_sys::edge::date::today(), open_request, store })
     }
 
     /// Reads the other requests of operators; a request's type selects its file. `notice` is the cloud's
@@ -188,20 +190,24 @@ impl RealWorld {
         let (state, run) = (&self.settings.state_dir, &self.settings.run_dir);
         faults.extend(self.drivers.list.requests.iter().filter_map(|file| (file.find_fault)(state)));
         // A request in the run directory comes from a power-off. It is more urgent, so it is read first.
-        let (leave, unread_leave) =
-            match read_or_warn(run).transpose().or_else(|| read_or_warn(state).transpose()).transpose() {
-                Ok(leave) => (leave, None),
-                // An unreadable request may be the one that keeps a departed machine out. A member keeps running.
-                Err(fault) if record.data == Data::None => {
-                    (Some(LeaveRequest::new(fault.detail.to_string())), None)
-                }
-                Err(fault) => (None, Some(fault)),
-            };
+        let leave_request = match read_or_warn(run) {
+            Ok(None) => read_or_warn(state),
+            found_or_unreadable => found_or_unreadable,
+        };
+        let (leave, unread_leave) = match leave_request {
+            Ok(leave) => (leave, None),
+            // A machine without data may have left because of this unreadable request, so it must not join again.
+            // A member only reports the fault, and keeps running.
+            Err(fault) if record.data == Data::None => {
+                (Some(LeaveRequest::new(fault.detail.to_string())), None)
+            }
+            Err(fault) => (None, Some(fault)),
+        };
         let mut unread = Vec::new();
-        let recover = or_report(read_unexpired(state, record), &mut unread);
+        let recover = take_or_note_fault(read_unexpired(state, record), &mut unread);
         // To fold is to give up this cluster and join another. `Requests::unread` holds only one fault, so a second
         // fault becomes a warning.
-        let fold = or_report(
+        let fold = take_or_note_fault(
             read_unexpired(state, record),
             if unread.is_empty() { &mut unread } else { &mut *faults },
         );
@@ -209,7 +215,7 @@ impl RealWorld {
             leave,
             notice_ignored_because: None,
             unread_leave,
-            pause: or_report(read_unexpired(state, record), faults),
+            pause: take_or_note_fault(read_unexpired(state, record), faults),
             recover,
             fold,
             unread: unread.into_iter().next(),
@@ -220,12 +226,12 @@ impl RealWorld {
 }
 
 /// Returns the request, or adds the reason why it is unreadable to `unread`.
-fn or_report<R>(found: Result<Option<R>, Why>, unread: &mut Vec<Why>) -> Option<R> {
+fn take_or_note_fault<R>(found: Result<Option<R>, Why>, unread: &mut Vec<Why>) -> Option<R> {
     found.map_err(|fault| unread.push(fault)).ok()?
 }
 
 /// Before a cluster is known: why k3s would refuse this address with the configured pod networks.
-fn family_mismatch(pods: &str, address: IpAddr, record: &Record) -> Option<Why> {
+fn find_ip_family_mismatch(pods: &str, address: IpAddr, record: &Record) -> Option<Why> {
     let is_ipv4 = !pods.split(',').next().unwrap_or_default().contains(':');
     if !record.is_new() || address.is_ipv4() == is_ipv4 {
         return None;
@@ -244,15 +250,17 @@ mod tests {
     #[test]
     fn a_machine_with_ipv6_alone_is_told_both_networks_before_anything_is_founded() {
         let (new, v6) = (Record::new("lab"), "fd00::1".parse().unwrap());
-        let why = family_mismatch("10.42.0.0/16", v6, &new).unwrap();
+        let why = find_ip_family_mismatch("10.42.0.0/16", v6, &new).unwrap();
         for key in ["cluster-cidr = \"fd42::/56\"", "service-cidr = \"fd43::/112\""] {
             assert!(why.next.contains(key), "{why:?}");
         }
-        assert_eq!(family_mismatch("fd42::/56", v6, &new), None);
-        assert!(family_mismatch("fd42::/56,10.42.0.0/16", "10.0.0.1".parse().unwrap(), &new).is_some());
+        assert_eq!(find_ip_family_mismatch("fd42::/56", v6, &new), None);
+        assert!(
+            find_ip_family_mismatch("fd42::/56,10.42.0.0/16", "10.0.0.1".parse().unwrap(), &new).is_some()
+        );
         let member = Record { data: Data::Discarding { reason: String::new() }, ..new };
         assert_eq!(
-            family_mismatch("10.42.0.0/16", v6, &member),
+            find_ip_family_mismatch("10.42.0.0/16", v6, &member),
             None,
             "whoever was in a cluster keeps its own"
         );

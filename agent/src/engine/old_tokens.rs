@@ -50,12 +50,11 @@ pub(crate) struct OldTokens {
     name: String,
     /// None with a worker token.
     keys: Option<GossipKeys>,
-    /// A token contains its predecessors. These are their keys, which `MAX_KEYS` never drops. The first token's key
+    /// The keys of the earlier tokens inside the current one. `MAX_KEYS` never drops them. The first token's key
     /// matters most, because only that token could create a cluster.
     inherited_keys: BTreeSet<String>,
     stored: Option<StoredKeys>,
-    /// Whether `stored` is saved in its file.
-    written: bool,
+    is_saved: bool,
     /// Whether the keys have changed since `update` last returned them to gossip.
     has_new_keys: bool,
 }
@@ -80,19 +79,27 @@ impl OldTokens {
         let Some(keys) = &mut self.keys else { return };
         let ring = KeyRing::gossip(&self.name, &GroupToken::Cluster(token.clone()), other);
         let open: Vec<KeyBytes> = ring.iter().skip(1).map(|key| *key.expose()).collect();
-        if (&keys.seal, &keys.open) != (ring.sealing().expose(), &open) {
-            (keys.seal, keys.open, self.has_new_keys) = (*ring.sealing().expose(), open, true);
+        let seal = *ring.sealing().expose();
+        if keys.seal != seal || keys.open != open {
+            keys.seal = seal;
+            keys.open = open;
+            self.has_new_keys = true;
             self.inherited_keys = derive_inherited_keys(&self.name, &token);
         }
     }
 
-    /// Learns from the peers, and returns the key ring if it changed. `retires` says whether keys that are
-    /// out of use may be retired.
-    pub(crate) fn update(&mut self, record: &Record, peers: &PeerView, retires: bool) -> Option<GossipKeys> {
+    /// Adds the retired keys that peers announce, saves the file, and returns gossip's keys if they changed. If
+    /// `may_retire` (most servers send with the new key), it also retires the keys that this machine no longer accepts.
+    pub(crate) fn update(
+        &mut self,
+        record: &Record,
+        peers: &PeerView,
+        may_retire: bool,
+    ) -> Option<GossipKeys> {
         let keys = self.keys.as_ref()?;
         let cluster = &record.certificate.as_ref()?.cluster_id;
-        let known = self.stored.take().filter(|stored| stored.cluster == *cluster);
-        let before = known.unwrap_or_else(|| self.read(cluster));
+        let cached = self.stored.take().filter(|stored| stored.cluster == *cluster);
+        let before = cached.unwrap_or_else(|| self.read(cluster));
         let mut stored = before.clone();
         let ring: BTreeSet<String> = std::iter::once(&keys.seal).chain(&keys.open).map(hex::encode).collect();
         stored.used.extend(ring.iter().cloned());
@@ -101,7 +108,7 @@ impl OldTokens {
         for sealed in members.flat_map(|claim| &claim.token.past) {
             stored.retired.extend(past::open(keys, &self.name, sealed).map(hex::encode));
         }
-        if retires {
+        if may_retire {
             stored.retired.extend(stored.used.difference(&ring).cloned());
             stored.used.clone_from(&ring);
         }
@@ -111,15 +118,15 @@ impl OldTokens {
         {
             stored.retired.remove(&key);
         }
-        if stored != before || !self.written {
-            // The next tick retries. The ledger reports what is wrong with the disk.
+        if stored != before || !self.is_saved {
+            // Each tick retries a failed write, so warn only when the previous write had succeeded.
             let written = FILE.write(&self.state_dir, &stored);
-            if self.written
+            if self.is_saved
                 && let Err(error) = &written
             {
                 tracing::warn!(error = %chain(error), "the retired tokens could not be written");
             }
-            self.written = written.is_ok();
+            self.is_saved = written.is_ok();
         }
         let retired: Vec<KeyBytes> = stored.retired.iter().filter_map(|key| decode_key(key)).collect();
         let has_retired_changed = stored.retired.len() != keys.retired.len() || retired != keys.retired;

@@ -37,8 +37,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a service may take to run after its start was ordered.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The files of the reset that restores a backup. `ballot` numbers this attempt to create the cluster. The
-/// recovery number is 0, which no recovery has, because those count from 1.
+/// A reset's files are named by a recovery number and an attempt. A restore into a new cluster uses the number 0,
+/// because recoveries count from 1. `ballot` numbers the attempt to create that cluster.
 pub(super) fn restore_files(paths: &Paths, ballot: u64) -> ResetFiles {
     ResetFiles::new(paths, 0, u32::try_from(ballot).unwrap_or(u32::MAX))
 }
@@ -82,12 +82,12 @@ pub(super) struct Reset {
     job: Job<anyhow::Result<()>>,
     begun_at: Option<Instant>,
     failure: Option<String>,
-    /// The machine that has the right to restore the cluster.
+    /// The other machine that has the right to restore the cluster, if that made the preparation fail.
     pub(super) restorer: Option<String>,
     /// The release of the backup, if it must replace the installed one.
     pub(super) release: Option<String>,
     awaits_release: bool,
-    /// Whether the backup's patch release could not be fetched.
+    /// Whether the installed k3s may restore the backup, because the backup's patch release could not be fetched.
     pub(super) accepts_older_patch: bool,
     /// The backup for which this machine's right to restore is final, so that no other machine may restore it.
     pub(super) sealed_backup: Option<String>,
@@ -98,9 +98,8 @@ pub(super) struct Reset {
     /// The IDs of the backups that have no intact copy.
     damaged: BTreeSet<String>,
     /// The backup that `failure` is about.
-    backup: String,
-    /// When etcd's files were last read.
-    log: Option<(Instant, EtcdFiles)>,
+    attempted_backup: String,
+    cached_etcd_files: Option<(Instant, EtcdFiles)>,
 }
 
 impl Reset {
@@ -143,7 +142,6 @@ impl Reset {
     /// backup, so that a lost cluster does not stay down for a patch release.
     pub(super) fn give_up_patch_release(&mut self, binary: &Binary, k3s: &K3s) {
         let has_failed = self.awaits_release && matches!(binary, Binary::Failed { .. });
-        // `step` checks that k3s can go from the first release to the second.
         let is_dispensable =
             |release: &mut String| has_failed && check_data_compatibility(release, &k3s.version()).is_ok();
         let Some(release) = self.release.take_if(is_dispensable) else { return };
@@ -154,7 +152,7 @@ impl Reset {
         self.failure = None;
     }
 
-    async fn seen(&mut self, files: &ResetFiles, k3s: &K3s) -> ResetSeen {
+    async fn read_progress(&mut self, files: &ResetFiles, k3s: &K3s) -> ResetSeen {
         if self.poll_is_preparing() {
             return ResetSeen::Running;
         }
@@ -195,7 +193,7 @@ impl RealWorld {
         k3s: &K3sSeen,
         peers: &PeerView,
     ) -> EtcdFiles {
-        match self.reset.log {
+        match self.reset.cached_etcd_files {
             _ if !tasks::reads_etcd_log(record, k3s, peers) => EtcdFiles::default(),
             Some((at, files)) if now - at < LOG_INTERVAL => files,
             _ => {
@@ -207,7 +205,7 @@ impl RealWorld {
                     revision: snapshot::read_revision(&member.join("snap/db")).ok(),
                 };
                 let files = tokio::task::spawn_blocking(read).await.unwrap_or_default();
-                self.reset.log = Some((clock::now(), files));
+                self.reset.cached_etcd_files = Some((clock::now(), files));
                 files
             }
         }
@@ -218,15 +216,15 @@ impl RealWorld {
         let (reset, k3s) = (&mut self.reset, &self.k3s);
         match &record.data {
             Data::Recovering { number, attempt, step: RecoveryStep::Resetting, .. } => RestoreSeen {
-                reset: reset.seen(&ResetFiles::new(&k3s.paths, *number, *attempt), k3s).await,
+                reset: reset.read_progress(&ResetFiles::new(&k3s.paths, *number, *attempt), k3s).await,
                 ..RestoreSeen::default()
             },
             Data::Provisional { ballot, restores: Some(backup) } => {
-                if std::mem::replace(&mut reset.backup, backup.clone()) != *backup {
+                if std::mem::replace(&mut reset.attempted_backup, backup.clone()) != *backup {
                     reset.failure = None;
                 }
                 RestoreSeen {
-                    reset: reset.seen(&restore_files(&k3s.paths, ballot.counter), k3s).await,
+                    reset: reset.read_progress(&restore_files(&k3s.paths, ballot.counter), k3s).await,
                     sealed: reset.sealed_backup.as_ref() == Some(backup),
                     restorer: reset.restorer.clone(),
                     damaged: reset.damaged.clone(),

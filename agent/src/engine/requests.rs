@@ -1,4 +1,4 @@
-//! Requests from operators' commands to the local agent: one file per kind, writable only by root. The agent
+//! Requests from operators' commands to the local service: one file per kind, writable only by root. The service
 //! reads them in every tick, and a new one wakes it. Those that must survive a reboot are in the state
 //! directory, the others in the run directory.
 
@@ -116,7 +116,6 @@ pub(crate) fn read_or_warn<R: Request>(directory: &Path) -> Result<Option<R>, Wh
     })
 }
 
-/// Reads a request, unless it has expired.
 pub(crate) fn read_unexpired<R: Request + Expires>(
     directory: &Path,
     record: &Record,
@@ -125,7 +124,8 @@ pub(crate) fn read_unexpired<R: Request + Expires>(
 }
 
 fn is_current<R: Request + Expires>(request: &R, directory: &Path, record: &Record) -> bool {
-    let file = fs::known_metadata(&path::<R>(directory)).assume_absent("the file has just been read");
+    let file = fs::known_metadata(&path::<R>(directory))
+        .assume_absent("a failure is unlikely, because the file has just been read");
     let written_unix = file.map(|file| file.mtime());
     request
         .is_still_valid(record, ReadAt { monotonic: clock::now(), unix: clock::wall_seconds(), written_unix })

@@ -1,6 +1,6 @@
 //! Restores a backup as a new cluster: fetches it, checks it, and hands it to k3s's reset of etcd. The cluster is
-//! provisional until the other founders approve it. A record in the store (the backup bucket) gives one machine
-//! the right to restore.
+//! provisional until the other founders approve it. A marker object in the store gives one machine the right to
+//! restore. `folder` is where that marker is, and is `None` for a copy of a cluster, which needs no such right.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -103,7 +103,7 @@ impl RealWorld {
         let init = Arc::clone(&self.k3s.init);
         self.reset.begin(&self.wake, async move {
             let log = job.files.log.clone();
-            // If an earlier attempt's reset only needed finishing, nothing else is left to do.
+            // If an earlier attempt was interrupted at the end of k3s's reset, finish that instead of starting over.
             if unfinished::finish_reset(job.paths.data_dir.clone(), log.clone()).await? {
                 return Ok(());
             }
@@ -126,6 +126,7 @@ impl RealWorld {
         let data = lock(&self.ledger).record().data.clone();
         match data {
             Data::Provisional { restores: Some(_), .. } => self.reset.settings = read_k3s_settings(&checker)?,
+            // The restored cluster was approved, so its settings stay.
             Data::Member { .. } => {}
             _ => self.reset.settings = None,
         }
@@ -135,7 +136,7 @@ impl RealWorld {
     /// Makes the right to restore final, once the cluster serves here and before the other founders approve it.
     pub(crate) async fn finalize_restore_right(&mut self, backup: &str, folder: Option<&str>) -> Outcome {
         let store = self.backups.finder.clone().and_then(|finder| finder.store);
-        let done = seal(store.as_deref(), folder, self.node.id.as_str()).await;
+        let done = finalize_marker(store.as_deref(), folder, self.node.id.as_str()).await;
         self.reset.restorer = done.as_ref().err().and_then(RestoreClaimed::by);
         match done {
             Ok(()) => {
@@ -148,7 +149,7 @@ impl RealWorld {
     }
 }
 
-async fn seal(store: Option<&Store>, folder: Option<&str>, node: &str) -> anyhow::Result<()> {
+async fn finalize_marker(store: Option<&Store>, folder: Option<&str>, node: &str) -> anyhow::Result<()> {
     let Some(folder) = folder else { return Ok(()) };
     match store.context("there is no bucket")?.seal_marker(folder, node).await? {
         ClaimResult::Granted | ClaimResult::Unknown => Ok(()),
@@ -169,10 +170,10 @@ fn unpack(
     // A backup whose key this machine lacks must not count as damaged, because falling back to an older one would
     // lose data.
     let has_key =
-        || pack::about(file).is_ok_and(|about| key.derive_file_key(about.token.as_deref(), "").is_some());
+        || pack::about(file).is_ok_and(|header| key.derive_file_key(header.token.as_deref(), "").is_some());
     let cause = match pack::open(file, key, Some(unpack_dir)) {
-        Ok((about, manifest)) if about.id == id => return Ok((about, manifest)),
-        Ok((about, _)) => format!("its file holds {}", about.id),
+        Ok((header, manifest)) if header.id == id => return Ok((header, manifest)),
+        Ok((header, _)) => format!("its file holds {}", header.id),
         Err(error @ (PackError::Damaged(_) | PackError::NotABackup)) => error.to_string(),
         Err(PackError::Undecryptable) if has_key() => "it is damaged".to_owned(),
         Err(error) => return Err(error.into()),
@@ -186,8 +187,8 @@ impl RestoreJob {
 
         let scratch = self.finder.backup_dir.scratch_dir()?;
         let unpack_dir = scratch.path().join("open");
-        let (about, manifest) = self.open_intact_copy(scratch.path(), &unpack_dir).await?;
-        tokio::task::spawn_blocking(move || self.place_backup(&unpack_dir, about, &manifest)).await?
+        let (header, manifest) = self.open_intact_copy(scratch.path(), &unpack_dir).await?;
+        tokio::task::spawn_blocking(move || self.place_backup(&unpack_dir, header, &manifest)).await?
     }
 
     /// Takes the right to restore, so that two halves of a partitioned network do not both restore the cluster.
@@ -197,6 +198,7 @@ impl RestoreJob {
         let store = self.finder.store.as_ref().context("there is no bucket")?;
         match store.claim_restore(folder, restorer, heard, replaces.as_deref()).await? {
             ClaimResult::Granted => Ok(()),
+            // The store ignores conditional writes, so it cannot rule out a rival. Only an operator may take that risk.
             ClaimResult::Unknown if *is_ordered => Ok(store.claim_for_operator(folder, restorer).await?),
             ClaimResult::Unknown => bail!(
                 "this bucket cannot tell whether another machine does the same. Run muster recover --from \
@@ -237,8 +239,13 @@ impl RestoreJob {
     }
 
     /// Puts the snapshot and k3s's files in place, after removing what an earlier attempt left.
-    fn place_backup(self, unpack_dir: &Path, about: BackupHeader, manifest: &Manifest) -> anyhow::Result<()> {
-        let id = &about.id;
+    fn place_backup(
+        self,
+        unpack_dir: &Path,
+        header: BackupHeader,
+        manifest: &Manifest,
+    ) -> anyhow::Result<()> {
+        let id = &header.id;
         ensure!(
             manifest.has_snapshot(),
             "backup {id} is of a cluster in an external database, and holds files alone"
@@ -247,18 +254,18 @@ impl RestoreJob {
             manifest.opens_with(&self.history),
             "backup {id} needs the k3s token that it was made with, and this machine has another"
         );
-        let can_read_data = check_data_compatibility(&about.k3s, &self.installed_release).is_ok();
-        let is_older_than_backup = Release::parse(&self.installed_release) < Release::parse(&about.k3s);
+        let can_read_data = check_data_compatibility(&header.k3s, &self.installed_release).is_ok();
+        let is_older_than_backup = Release::parse(&self.installed_release) < Release::parse(&header.k3s);
         if !can_read_data || (is_older_than_backup && !self.accepts_older_patch) {
-            RESTORED_RELEASE.replace(&self.paths.state_dir, &about.k3s)?;
-            bail!(NeedsRelease(about.k3s));
+            RESTORED_RELEASE.replace(&self.paths.state_dir, &header.k3s)?;
+            bail!(NeedsRelease(header.k3s));
         }
 
         let source = unpack_dir.join(SNAPSHOT);
         let mut gone_nodes = self.terms.gone_nodes.clone();
         let members = snapshot::list_members(&source)?;
-        // An agent that restores its cluster keeps its Node, with the labels and taints that people gave it. The
-        // Secret with its node password is still removed, because the password is new.
+        // The Nodes of lost machines are left out of the snapshot. But a former agent that restores its cluster keeps
+        // its own Node, for the labels and taints. Its node password is new, so that Secret is still left out.
         let kept_node = self.former_node.as_deref().filter(|name| !members.contains(*name));
         if self.terms.forgets_members {
             gone_nodes.extend(members);
@@ -267,6 +274,7 @@ impl RestoreJob {
         let is_left_out =
             |key: &[u8]| snapshot::is_of_a_machine(key, |name| gone_nodes.contains(name)) && !is_kept(key);
         let target = snapshot_path(&self.paths, &self.backup);
+        // k3s encrypts its bootstrap data with the server password, which may have changed since the backup.
         let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);
         snapshot::prepare(&source, &target, &is_left_out, &rekey)?;
         tracing::warn!(id, "the cluster goes back to {}", describe_time(id).unwrap_or_default());
@@ -276,7 +284,7 @@ impl RestoreJob {
         fs::remove_synced(&self.files.log)?;
         self.configure_reset(unpack_dir, &target)?;
 
-        let choice = Choice::Inherited(about.reserves_memory);
+        let choice = Choice::Inherited(header.reserves_memory);
         if let Err(error) = memory_reserve::write_drop_in(&self.paths, K3sRole::Server, choice) {
             tracing::warn!("the kubelet's reserve of memory was not written: {error:#}");
         }

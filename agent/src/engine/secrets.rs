@@ -1,5 +1,6 @@
 //! Chooses the flags that k3s needs to match its cluster even if this machine's settings differ, above all
-//! `secrets-encryption`. "Keys" are the encryption keys for Secrets.
+//! `secrets-encryption`. "Keys" are the encryption keys for Secrets. k3s generates a key if its key file is
+//! missing, but every server of an existing cluster must use that cluster's keys.
 
 use anyhow::Context as _;
 use muster_core::config::K3sSettings;
@@ -33,7 +34,7 @@ impl RealWorld {
     pub(crate) fn k3s_settings(&self, wanted: &K3sWanted) -> K3sSettings {
         let mut settings = self.reset.settings.as_ref().unwrap_or(&self.settings.k3s).clone();
         if self.is_joining_as_server() {
-            // k3s admits a server only with the cluster's values. An allowed change follows afterwards.
+            // k3s admits a server only with the cluster's values, so hold back even the changes that are allowed.
             settings.allow_change.clear();
         }
         if let K3sWanted::InCluster { role, .. } = wanted
@@ -51,7 +52,8 @@ impl RealWorld {
     /// Whether k3s gets `secrets-encryption`. A server with keys keeps the flag whatever the settings say, and a
     /// member whose data directory does not show whether it has keys keeps the value in k3s's configuration.
     pub(crate) fn should_encrypt_secrets(&self, settings: &K3sSettings) -> bool {
-        let (paths, is_member) = (&self.k3s.paths, lock(&self.ledger).record().is_member_server());
+        let paths = &self.k3s.paths;
+        let is_member = lock(&self.ledger).record().is_member_server();
         let wanted = encryption::is_wanted(settings, paths);
         match encryption::has_keys(paths) {
             Some(has_keys) => has_keys || wanted,
@@ -60,13 +62,14 @@ impl RealWorld {
         }
     }
 
-    /// Sets `secrets-encryption` as the cluster needs it, and keeps any server but a new cluster's first from
-    /// making a key. `peer_encrypts` is the flag of the server that this one joins through, if it is joining.
+    /// Sets `secrets-encryption` as the cluster needs it, and lets only a new cluster's first server generate a key.
+    /// `peer_encrypts` is the flag of the server through which this machine joins, or `None` if it is not joining.
     pub(crate) fn with_clusters_keys(
         &self,
         spec: K3sSpec,
         peer_encrypts: Option<bool>,
     ) -> anyhow::Result<K3sSpec> {
+        // `has_keys` is `None` until a k3s server has started on this disk.
         let has_started = encryption::has_keys(&self.k3s.paths).is_some();
         let is_fresh = !has_started && !lock(&self.ledger).record().is_member_server();
         let is_server = spec.role == K3sRole::Server;
@@ -85,7 +88,8 @@ impl RealWorld {
 
     /// Without a server to ask, the database shows whether the cluster is new, and whether it encrypts.
     fn with_keys_of_database(&self, spec: K3sSpec) -> anyhow::Result<K3sSpec> {
-        let (paths, database) = (&self.k3s.paths, self.database.seen(clock::now()));
+        let paths = &self.k3s.paths;
+        let database = self.database.seen(clock::now());
         let by_default = encryption::is_wanted_when_new(&self.settings.k3s, paths);
         // The default does no harm here, because k3s is not started while the database does not answer.
         let Known::Yes(database) = database else { return Ok(spec.with_encryption(by_default)) };
@@ -109,9 +113,9 @@ impl RealWorld {
         let base = server_url(*server);
         let served_ca = SupervisorApi::new(&self.http).cacerts(&base).await;
         // Trust the CA that the cluster was created with, or one that a rotation has added since.
-        let permanent = self.k3s.permanent().filter(|permanent| permanent.is_of(ca));
+        let cluster_values = self.k3s.permanent().filter(|saved| saved.is_of(ca));
         let trusted_ca = served_ca.yes().filter(|served| {
-            served.hash() == ca || permanent.is_some_and(|saved| saved.has_ca(served.hash()))
+            served.hash() == ca || cluster_values.is_some_and(|saved| saved.has_ca(served.hash()))
         });
         let trusted_ca = trusted_ca.with_context(|| format!("{base} does not show the cluster's CA"))?;
         let flags =

@@ -1,5 +1,5 @@
-//! Tests a new machine's settings where they differ from every server's, before the machine becomes a server:
-//! k3s's flags, password, database and release. Flags are "rehearsed": k3s is started with them in a sandbox.
+//! Before an agent may become a server, tests those of its settings that no current server shares: k3s's
+//! flags, password, database and release. Flags are "rehearsed": k3s is started with them in a sandbox.
 //! `decide/new_settings.rs` decides which checks are due.
 
 use std::net::IpAddr;
@@ -37,7 +37,7 @@ pub(super) struct SettingsCheck {
     /// The checks that are still to do. Each is removed once it has a final result.
     due_checks: DueChecks,
     flags_failure: Option<String>,
-    rehearsals: u32,
+    rehearsal_attempts: u32,
     started_at: Instant,
     /// The server that is asked whether it accepts this machine's k3s password.
     password_server: watch::Receiver<Option<IpAddr>>,
@@ -51,7 +51,8 @@ pub(super) struct SettingsCheck {
 }
 
 impl RealWorld {
-    /// Starts the check when it is due. It is never stopped here, so that it can remove its sandbox.
+    /// Starts the check in the background when it is due. It is never cancelled here, because it would then leave
+    /// its sandbox behind.
     pub(super) fn update_settings_check(&mut self, seen: &Observed) {
         let Some(certificate) = &seen.record.certificate else { return };
         if !seen.record.is_member() || seen.k3s.ready != Known::Yes(true) {
@@ -61,14 +62,15 @@ impl RealWorld {
         self.group.password_server.send_replace(due.and_then(|due| due.password));
         let Some(due) = due else { return };
 
-        self.group.settings_check.run_if(true, || {
+        let should_run = true;
+        self.group.settings_check.run_if(should_run, || {
             let stored = revision::FILE.read(&self.settings.state_dir);
-            let stored = stored.assume_absent("the configuration does not load with a damaged file");
+            let stored = stored.assume_absent("with a damaged file, the settings would not have loaded");
             let revision = stored.as_ref().map(Revisions::in_force);
             SettingsCheck {
                 due_checks: due,
                 flags_failure: None,
-                rehearsals: 0,
+                rehearsal_attempts: 0,
                 started_at: clock::now(),
                 password_server: self.group.password_server.subscribe(),
                 rehearsal: Rehearsal::of(&self.settings, &revision.cloned().unwrap_or_default()),
@@ -142,7 +144,7 @@ impl SettingsCheck {
             return Ok(());
         }
 
-        self.rehearsals += 1;
+        self.rehearsal_attempts += 1;
         let result = drill::rehearse_flags(&self.settings, self.init.as_ref(), &self.rehearsal).await;
         match result {
             Ok(None) => tracing::info!("the rehearsal of this machine's flags has passed"),
@@ -152,7 +154,7 @@ impl SettingsCheck {
             }
             Err(cause) => {
                 tracing::warn!("the rehearsal of this machine's flags has no result: {cause:#}");
-                if !gives_up_rehearsal(self.rehearsals, clock::now() - self.started_at) {
+                if !gives_up_rehearsal(self.rehearsal_attempts, clock::now() - self.started_at) {
                     return Err(cause);
                 }
                 tracing::warn!(

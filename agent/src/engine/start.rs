@@ -62,7 +62,7 @@ use crate::adopt::settings::ADDRESSES;
 /// The first failure. Everything opened before it is closed again.
 pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<RealWorld, Why> {
     let settings = &loaded.settings;
-    // A member cannot start without k3s's configuration, which has the name and the address that it must keep.
+    // A cluster member must keep its name and address, which are in k3s's configuration, so that must be readable.
     if let Known::Unknown(unread) = fs::known_bytes(&Paths::of(settings).config())
         && read_saved_record(settings).is_some_and(|record| record.is_member())
     {
@@ -76,11 +76,12 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     }
     let name = member_name.map_or_else(|| node_name(settings), Ok)?;
     // Use a blocking thread, because the peers' names may take seconds to resolve.
-    let copy = settings.clone();
-    let peers = tokio::task::spawn_blocking(move || find_peer_hints(&copy)).await;
-    let peers = peers.map_err(|error| explain_no_address(&AddressError::Unreadable(error.to_string())))?;
+    let settings_copy = settings.clone();
+    let peer_hints = tokio::task::spawn_blocking(move || find_peer_hints(&settings_copy))
+        .await
+        .map_err(|error| explain_no_address(&AddressError::Unreadable(error.to_string())))?;
     let is_booting = clock::since_boot() < INTERFACE_TIMEOUT;
-    let chosen = choose_address(settings, &peers, is_booting);
+    let chosen = choose_address(settings, &peer_hints, is_booting);
     let chosen = chosen.map_err(|error| explain_no_address(&error))?;
     tracing::info!(address = %chosen, "node address");
     let init = match systemd::detect() {
@@ -97,14 +98,14 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
         }
     };
 
-    let place =
-        MachineSetup { name, network: network(chosen.ip), address_choice: chosen, peer_hints: peers, init };
-    let (mut real, routes) = assemble(loaded, flags, list, place).await?;
+    let setup = MachineSetup { name, network: network(chosen.ip), address_choice: chosen, peer_hints, init };
+    let (mut real, routes) = assemble(loaded, flags, list, setup).await?;
     real.peers.listener.begin(settings.gossip_port, real.node.address, routes);
 
-    let mut names = Vec::from_iter(list.requests.iter().map(|request| request.name));
-    names.push(crate::revisions::REQUEST.name);
-    real.request_watch = requests::watch(settings, names, &real.wake)
+    // Commands pass their requests to Muster as files. Wake the loop as soon as such a file is written.
+    let mut request_names = Vec::from_iter(list.requests.iter().map(|request| request.name));
+    request_names.push(crate::revisions::REQUEST.name);
+    real.request_watch = requests::watch(settings, request_names, &real.wake)
         .inspect_err(
             |error| tracing::warn!(%error, "inotify has failed, so commands take a few seconds longer"),
         )
@@ -112,7 +113,6 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     Ok(real)
 }
 
-/// This machine's name and address, with its init system and its network.
 pub(super) struct MachineSetup {
     pub(super) name: String,
     pub(super) address_choice: netif::Choice,
@@ -195,11 +195,12 @@ pub(super) async fn assemble(
 }
 
 fn list_own_routes(real: &RealWorld, status: Arc<StatusEndpoint>) -> Vec<Route> {
-    let (arrival, share) = (real.group.probe.clone(), Arc::clone(&real.k3s.share));
+    let arrival_probe = real.group.probe.clone();
+    let shared_files = Arc::clone(&real.k3s.share);
     vec![
-        route(move |request| arrival.answer(request)),
+        route(move |request| arrival_probe.answer(request)),
         route(move |request| status.answer(request)),
-        route(move |request| share.answer(request)),
+        route(move |request| shared_files.answer(request)),
     ]
 }
 
@@ -242,7 +243,7 @@ pub fn node_address(settings: &Settings) -> Result<netif::Choice, AddressError> 
 }
 
 impl RealWorld {
-    /// Whether the agent must restart with another address, as when a private network or a VPN comes up late.
+    /// Whether Muster must restart with another address, as when a private network or a VPN comes up late.
     /// A machine that is in a cluster, or is creating one, keeps its address for as long as it has it.
     pub(super) fn has_better_address(&self, record: &Record) -> bool {
         record.is_new()
@@ -256,14 +257,14 @@ pub(super) fn choose_address(
     peers: &netif::PeerHints,
     booting: bool,
 ) -> Result<netif::Choice, AddressError> {
-    let kept = read_configured_addresses(settings);
+    let used_by_k3s = read_configured_addresses(settings);
     let operators_addresses =
         read_operators_config(settings).map(|file| addresses(&file)).unwrap_or_default();
     let founders: Vec<IpAddr> = settings.listed_founders.iter().copied().collect();
     let wanted = netif::AddressSettings {
         ips: &settings.node_ips,
         interface: settings.interface.as_deref(),
-        used_by_k3s: &kept,
+        used_by_k3s: &used_by_k3s,
         founders: &founders,
         is_invited: settings.founding == FoundingMode::Never
             && settings.seeds.iter().any(|seed| matches!(seed, Seed::Address(_))),
@@ -317,7 +318,7 @@ fn ensure_k3s_config_parses(paths: &Paths, is_member: bool) -> Result<(), Unread
 }
 
 fn read_saved_record(settings: &Settings) -> Option<Record> {
-    muster_sys::ledger::known(&settings.state_dir).assume_absent("the agent parks for an unreadable ledger")
+    muster_sys::ledger::known(&settings.state_dir).assume_absent("Muster parks if the ledger is unreadable")
 }
 
 /// k3s's configuration as Muster wrote it, if `is_relevant` is true for the ledger's state of the data.
@@ -443,8 +444,9 @@ async fn start_gossip(
     signer: Signer,
     ledger: &SharedLedger,
 ) -> Result<Gossip, Why> {
-    let next = Arc::clone(ledger);
-    let next_generation = move || lock(&next).next_generation().map_err(Into::into);
+    // Each start of gossip takes a higher generation from the ledger, so that peers prefer its claims to older ones.
+    let ledger = Arc::clone(ledger);
+    let next_generation = move || lock(&ledger).next_generation().map_err(Into::into);
     let generation = next_generation().map_err(|error: Box<dyn std::error::Error + Send + Sync>| {
         ledger_unwritable(chain(error.as_ref()))
     })?;
@@ -475,35 +477,36 @@ async fn start_gossip(
 fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed: &Arc<Notify>) -> Discovery {
     let role = lock(ledger).record().role();
     let ledger = Arc::clone(ledger);
-    let memory =
+    let read_ledger_peers =
         move || Ok(lock(&ledger).record().peers.values().map(|peer| peer.address).collect::<Vec<_>>());
     let source_inputs = SourceInputs {
         port: settings.gossip_port,
         keys: gossip_keys(settings),
         prober: gossip.prober(),
-        read_ledger_peers: Box::new(memory),
+        read_ledger_peers: Box::new(read_ledger_peers),
         announce: true,
     };
     // Only jitter depends on this. A kernel without randomness fails the start elsewhere.
-    let dice = || clock::random().map_or(0, u64::from_be_bytes);
-    let joins = !settings.may_found(gossip.address().ip()) && role != Some(muster_core::gossip::Role::Server);
+    let random_number = || clock::random().map_or(0, u64::from_be_bytes);
+    let only_joins =
+        !settings.may_found(gossip.address().ip()) && role != Some(muster_core::gossip::Role::Server);
     let discovery_inputs = DiscoveryInputs {
         own: gossip.address(),
         size: GroupSize {
             // Even in a cluster of one server, a machine that joins must find that server.
-            founders: if joins { settings.founders.max(2) } else { settings.founders },
+            founders: if only_joins { settings.founders.max(2) } else { settings.founders },
             are_founders_listed: !settings.listed_founders.is_empty(),
             servers: settings.servers,
         },
         view: gossip.view(),
         greet: Box::new(gossip.greeter()),
-        random: Arc::new(dice),
+        random: Arc::new(random_number),
         changed: Arc::clone(changed),
     };
     Discovery::start(muster_discovery::sources(settings, source_inputs), discovery_inputs)
 }
 
-/// The keys for messages between members and machines that do not gossip.
+/// The keys for polls and their replies: a machine that does not gossip polls a member for the claims instead.
 fn directory_keys(settings: &Settings) -> Option<DirectoryKeys> {
     let workers = settings.worker_keys();
     let Some(keys) = settings.cluster_keys() else {

@@ -29,14 +29,14 @@ pub(crate) struct BackupStore {
 
 impl BackupStore {
     pub(crate) fn new(settings: &Settings, http: &Arc<Http>, wake: &Arc<Notify>) -> Self {
-        let (store, unfit) = match Store::new(settings) {
+        let (store, setup_error) = match Store::new(settings) {
             Ok(store) => (store.map(Arc::new), None),
             Err(cause) => (None, Some(format!("{cause:#}"))),
         };
         let backup_dir = BackupDir::new(&settings.state_dir);
         let finder =
             settings.backup_key().map(|key| Finder { backup_dir, key, store, http: Arc::clone(http) });
-        Self { finder, setup_error: unfit, search: Probe::new(wake) }
+        Self { finder, setup_error, search: Probe::new(wake) }
     }
 
     pub(super) fn update_search(&mut self, seen: &Observed, settings: &Settings) {
@@ -52,7 +52,7 @@ impl BackupStore {
     pub(super) fn read(&self, settings: &Settings) -> Known<Arc<StoreContents>> {
         let Some(finder) = &self.finder else { return Known::Absent };
         if settings.k3s.datastore.is_some() {
-            // The database itself tells whether there was a cluster.
+            // An external database itself tells whether there was a cluster.
             return Known::Absent;
         }
         if let Some(cause) = &self.setup_error {
@@ -78,7 +78,8 @@ impl Sensor for Search {
     const MAX_AGE: Duration = Duration::from_secs(60);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        output.publish(Some(match self.store.read_contents(None, &mut self.cache).await {
+        let chosen_backup = None;
+        output.publish(Some(match self.store.read_contents(chosen_backup, &mut self.cache).await {
             Ok(contents) => Known::Yes(contents.into()),
             Err(StoreError::Denied(cause)) => {
                 tracing::info!(cause, "this machine may not look for backups in the bucket");

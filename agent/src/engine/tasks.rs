@@ -63,11 +63,11 @@ static LAST_PANIC: Mutex<Option<(Instant, String)>> = Mutex::new(None);
 
 /// Makes [`last_panic`] report the panics of this process.
 pub(crate) fn record_panics() {
-    let print = std::panic::take_hook();
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let place = panic.location().map_or_else(String::new, ToString::to_string);
         *lock(&LAST_PANIC) = Some((clock::now(), place));
-        print(panic);
+        previous_hook(panic);
     }));
 }
 
@@ -112,7 +112,10 @@ impl<T> Output<T> {
     where
         T: PartialEq,
     {
-        self.update(|last| std::mem::replace(last, reading) != *last);
+        self.update(|current| {
+            let previous = std::mem::replace(current, reading);
+            previous != *current
+        });
     }
 
     /// Changes the reading, resets its age, and wakes the loop if `change` returns true.
@@ -197,7 +200,7 @@ impl<T> Default for Job<T> {
 }
 
 impl<T: Send + 'static> Job<T> {
-    /// Starts a job that wakes the loop when it ends. Returns false until the previous job's result is collected.
+    /// Starts a job that wakes the loop when it ends. If a job is pending, it starts nothing and returns false.
     pub(crate) fn begin(
         &mut self,
         wake: &Arc<Notify>,

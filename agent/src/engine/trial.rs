@@ -25,19 +25,20 @@ impl RealWorld {
         let node = self.k3s.facts().and_then(|facts| facts.endpoints.yes()?.node.yes());
         let read_saved_workloads = || RUNNING_WORKLOADS.read(&self.settings.state_dir);
         let check = self.health.workload_check.poll().map(|check| (check, read_saved_workloads()));
-        let untried = self.k3s.last_good.untried();
+        let untested_settings = self.k3s.last_good.untried();
         let settings_version = self.k3s.last_good.written.version();
         TrialReading {
             kubelet_release: node.and_then(|node| node.kubelet_version.clone()),
             check,
-            untested_settings: untried,
+            untested_settings,
             settings_version,
         }
     }
 
+    /// Saves the list of running workloads if it has changed, and starts the next check if one is due.
     pub(crate) fn update_trial(&mut self, seen: &Observed) {
-        if let Some(working) = self.memory.unsaved_workloads.take()
-            && let Err(error) = RUNNING_WORKLOADS.replace(&self.settings.state_dir, &working)
+        if let Some(running_workloads) = self.memory.unsaved_workloads.take()
+            && let Err(error) = RUNNING_WORKLOADS.replace(&self.settings.state_dir, &running_workloads)
         {
             tracing::warn!(error = %chain(&error), "the list of running workloads could not be saved; tried again");
         }

@@ -1,5 +1,5 @@
-//! Saves facts, and starts or stops the background tasks, on every tick of the control loop, whatever it has
-//! planned.
+//! The upkeep on every tick, whatever the plan: saves facts, deletes expired requests, accepts orders to leave,
+//! starts or stops the background tasks, and switches gossip's keys in a token rotation.
 
 use muster_core::decide::change::wants_turn;
 use muster_core::decide::heal::{instances_to_look_up, is_missed, list_terminated_names};
@@ -14,6 +14,7 @@ use crate::engine::requests;
 
 impl RealWorld {
     pub(super) fn save_facts(&mut self, seen: &Observed) {
+        // Each of these writes a fact about k3s to disk, so that it survives a restart of Muster.
         self.k3s.save_permanent();
         self.k3s.save_release();
         self.k3s.save_mounts();
@@ -25,12 +26,12 @@ impl RealWorld {
         {
             tracing::warn!(error = %chain(&error), "the gate of k3s could not be told whether the database is the right one");
         }
-        if let Some(judged) = &seen.heal.judged {
-            self.reporter.decisions.note_verdicts(judged);
+        if let Some(server_verdicts) = &seen.heal.judged {
+            self.reporter.decisions.note_verdicts(server_verdicts);
         }
         requests::delete_expired(&self.settings.state_dir, &self.settings.run_dir, &seen.record);
-        for request in &self.drivers.list.requests {
-            (request.delete_expired)(&self.settings.state_dir, &seen.record);
+        for feature_request in &self.drivers.list.requests {
+            (feature_request.delete_expired)(&self.settings.state_dir, &seen.record);
         }
         self.delete_finished_drill();
         // An order from `muster remove` arrives in gossip or on this machine's Node, and becomes a request to leave.
@@ -49,9 +50,10 @@ impl RealWorld {
 
     /// Starts and stops the background tasks, and tells them what they need to know.
     pub(super) fn update_tasks(&mut self, seen: &Observed) {
+        // The survey is the task that reads the cluster's state for healing. The surveyor is its API client.
         let surveyor = self.surveyor();
         let members = seen.own_members();
-        let questions = SurveyInput {
+        let survey_input = SurveyInput {
             member_addresses: members.iter().filter_map(|member| member.address).collect(),
             names: members.iter().map(|member| member.node.clone()).collect(),
             terminated: list_terminated_names(
@@ -70,8 +72,9 @@ impl RealWorld {
         self.health.vitals.run_if(tasks::reads_vitals(seen), || VitalsSensor(surveyor.clone().into()));
         self.watch_memory(seen);
         self.peers.listener.refuse(seen.peers.list_removed_addresses());
-        self.survey.run_if(tasks::surveys(seen), surveyor, questions);
+        self.survey.run_if(tasks::surveys(seen), surveyor, survey_input);
         self.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);
+        // Once the reason for a drain has passed, pods return, so the next change must drain this machine again.
         if !seen.needs_own_drain() {
             self.survey.forget_drain(&self.node.name);
         }
@@ -95,8 +98,8 @@ impl RealWorld {
         self.survey.follow_leave(seen, &supplies.local_claims);
         self.reporter.warnings.append(&mut supplies.warnings);
         // Switch gossip to the new token now, before this machine announces that it uses that token.
-        if let Some((token, other)) = supplies.gossip_tokens.take() {
-            self.peers.old_tokens.switch_to(token, other.as_ref());
+        if let Some((sending_token, also_accepted)) = supplies.gossip_tokens.take() {
+            self.peers.old_tokens.switch_to(sending_token, also_accepted.as_ref());
         }
         let may_retire_old_tokens = is_used_by_most(seen.view(), &self.settings);
         if let Some(keys) = self.peers.old_tokens.update(&seen.record, &seen.peers, may_retire_old_tokens) {

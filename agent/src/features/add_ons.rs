@@ -1,5 +1,5 @@
 //! The driver for k3s's add-ons, CoreDNS and Traefik: reads their objects in the background, and performs the
-//! changes that the feature plans. Only a server for which `find_preconditions` returns a value manages them.
+//! changes that the feature plans. Only the server that holds the healer's Lease manages them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +34,7 @@ const NO_ADMIN: &str = "there is no admin certificate";
 pub(super) struct AddOnDriver {
     probe: Probe<AddOnSensor>,
     pace: watch::Sender<Pace>,
+    /// The settings and cluster facts on which the steps depend. `None` unless this server manages the add-ons.
     preconditions: Option<Preconditions>,
     /// Plans the steps that spread the add-ons' pods over the machines.
     spreader: Spreader,
@@ -43,13 +44,13 @@ pub(super) struct AddOnDriver {
     valid_from: Instant,
 }
 
-/// When the sensor reads.
+/// Tells the sensor when to read: often after a change or while a Node is drained, and otherwise rarely.
 #[derive(Clone, Copy, Default)]
 struct Pace {
     /// When the preconditions or an add-on last changed.
     changed_at: Instant,
     is_draining: bool,
-    /// The delay between an update of this value and the next reading.
+    /// How long the sensor waits before it reads, once it has received a new `Pace`.
     delay: Duration,
 }
 
@@ -68,8 +69,8 @@ impl Driver for AddOnDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> AddOns {
-        let (began, objects) = self.probe.get(tick.now);
-        self.objects = if began >= self.valid_from { objects } else { None };
+        let (began_at, objects) = self.probe.get(tick.now);
+        self.objects = if began_at >= self.valid_from { objects } else { None };
         let cluster = self.objects.as_ref().map(|objects| objects.seen.clone());
         if let Some(cluster) = &cluster {
             self.spreader.record_reading(cluster);
@@ -78,12 +79,12 @@ impl Driver for AddOnDriver {
     }
 
     fn update_sensors(&mut self, seen: View<'_, AddOns>, context: &Context<'_>) {
-        let before = std::mem::replace(&mut self.preconditions, find_preconditions(seen, context.settings));
+        let previous = std::mem::replace(&mut self.preconditions, find_preconditions(seen, context.settings));
         let Some(preconditions) = &self.preconditions else {
             self.spreader = Spreader::default();
             return self.probe.stop();
         };
-        if before.as_ref() != Some(preconditions) {
+        if previous.as_ref() != Some(preconditions) {
             self.pace.send_replace(Pace {
                 changed_at: seen.now,
                 is_draining: preconditions.is_draining,
@@ -95,7 +96,10 @@ impl Driver for AddOnDriver {
         if let Some(objects) = &self.objects
             && self.spreader.list_steps(preconditions, &objects.seen).is_empty()
         {
-            self.probe.output.amend(|(_, last)| drop(last.take_if(|last| Arc::ptr_eq(last, objects))));
+            // The sensor may have stored a newer reading meanwhile, which must stay.
+            self.probe
+                .output
+                .amend(|(_, stored)| drop(stored.take_if(|stored| Arc::ptr_eq(stored, objects))));
         }
         self.probe.run_if(true, || AddOnSensor { reader: context.reader(), pace: self.pace.subscribe() });
     }
@@ -108,7 +112,8 @@ impl Driver for AddOnDriver {
     ) -> anyhow::Result<Outcome> {
         let objects = self.objects.as_ref().context("the add-ons were not read")?;
         let writer = controls.reader().into_writer(&step)?;
-        let (api, step) = (writer.kube().required(NO_ADMIN)?, step.get());
+        let api = writer.kube().required(NO_ADMIN)?;
+        let step = step.get();
 
         let result = timeout(CHANGE_TIMEOUT, api.change_add_ons(objects, step)).await;
         self.pace.send_modify(|pace| pace.delay = BUSY_INTERVAL);
@@ -138,15 +143,18 @@ impl Sensor for AddOnSensor {
     /// When the reading began, and what it found.
     type Reading = (Instant, Option<Arc<AddOnObjects>>);
 
+    /// Reads once, and waits for the interval or a new `Pace`. Returns the further delay before the next reading.
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let (began, pace) = (clock::now(), *self.pace.borrow_and_update());
+        let began_at = clock::now();
+        let pace = *self.pace.borrow_and_update();
         let objects = self
             .read_objects()
             .await
             .inspect_err(|error| tracing::debug!("the add-ons were not read: {error:#}"));
-        output.update(|last| {
-            *last = (began, objects.ok().map(Arc::new));
-            last.1.is_some()
+        output.update(|reading| {
+            let wakes_loop = objects.is_ok();
+            *reading = (began_at, objects.ok().map(Arc::new));
+            wakes_loop
         });
 
         let is_busy = pace.is_draining || clock::now() < pace.changed_at + BUSY_PERIOD;

@@ -1,5 +1,5 @@
 //! The driver for the ClusterRoleBinding that gives administrators' kubeconfigs their rights: reads it in the
-//! background, and creates or replaces it.
+//! background, and creates or replaces it. The binding names a group that depends on the current token.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::engine::tasks::{Output, Probe, Sensor};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-const NO_ADMIN: &str = "there is no admin certificate";
+const NO_ADMIN_CERTIFICATE: &str = "there is no admin certificate";
 
 async fn read_bound_group(api: &KubeReader<'_>) -> anyhow::Result<BoundSubject> {
     let Some(binding) = api.find_admin_binding().await? else { return Ok(BoundSubject::Nobody) };
@@ -29,7 +29,7 @@ impl Sensor for BindingSensor {
     type Reading = BoundSubject;
 
     async fn read(&mut self, output: &Output<BoundSubject>) -> Duration {
-        let bound = async { read_bound_group(&self.0.kube().required(NO_ADMIN)?).await }.await;
+        let bound = async { read_bound_group(&self.0.kube().required(NO_ADMIN_CERTIFICATE)?).await }.await;
         // The last reading stays after a failure, because each step reads the binding again.
         let Ok(bound) = bound else { return RETRY_DELAY };
         output.publish(bound);
@@ -50,9 +50,9 @@ impl Driver for BindingDriver {
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> AdminBinding {
         // Prefer the token that this machine gossips, because during a rotation the settings have an older one.
-        let claimed = context.claim().and_then(|claim| claim.token.uses.clone());
-        let token = Some(claimed.unwrap_or_else(|| context.settings.token_id()));
-        AdminBinding { token_id: token, bound: self.probe.get(tick.now) }
+        let gossiped_token_id = context.claim().and_then(|claim| claim.token.uses.clone());
+        let token_id = Some(gossiped_token_id.unwrap_or_else(|| context.settings.token_id()));
+        AdminBinding { token_id, bound: self.probe.get(tick.now) }
     }
 
     fn update_sensors(&mut self, seen: View<'_, AdminBinding>, context: &Context<'_>) {
@@ -68,7 +68,7 @@ impl Driver for BindingDriver {
         let writer = controls.reader().into_writer(&step)?;
         let step = step.into_inner();
         let work = async move {
-            let api = writer.kube().required(NO_ADMIN)?;
+            let api = writer.kube().required(NO_ADMIN_CERTIFICATE)?;
             if let BindingStep::Replace { group } = &step {
                 api.delete_other_admin_binding(group).await?;
             }

@@ -72,6 +72,7 @@ impl Sensor for SpaceSensor {
         }
 
         let is_urgent = reading.usage.is_none() || !reading.alarms.is_empty();
+        // etcd may have restarted with a larger quota, so read the quota again next time.
         self.next_quota_read_at = Instant::ZERO;
         output.publish(reading);
         if is_urgent { URGENT_INTERVAL } else { USUAL_INTERVAL }
@@ -109,7 +110,7 @@ impl Driver for SpaceDriver {
         if let Some(attempt) = context.last_attempt::<SpaceStep>()
             && !attempt.is_running()
         {
-            // Discard the reading, because even a failed step may have changed the database.
+            // Stopping the probe discards its reading. Even a failed step may have changed the database.
             if self.seen.running.take().is_some() {
                 self.probe.stop();
             }
@@ -163,6 +164,7 @@ impl Driver for SpaceDriver {
             status.vitals.etcd.get_or_insert_default();
         }
         let Some(etcd) = &mut status.vitals.etcd else { return };
+        // `largest` is measured only if the data is still near the quota after a compaction.
         let is_stuck = self.failure.is_some() || !self.largest.is_empty();
         etcd.frees_space = is_enabled(seen) && !is_stuck;
         etcd.not_freed = self.failure.as_deref().map(brief);
@@ -172,7 +174,7 @@ impl Driver for SpaceDriver {
 
 impl SpaceDriver {
     fn record_result(&mut self, StepResult { usage, largest }: StepResult) {
-        // Discard the reading, because one from before the step would trigger the step again.
+        // Stopping the probe discards its reading from before the step, which would trigger the step again.
         self.probe.stop();
         self.seen.record_success(clock::now(), usage);
         self.failure = None;

@@ -71,10 +71,10 @@ impl Driver for UpkeepDriver {
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> HostUpkeep {
         let drifted = self.check.get(tick.now);
-        // Leave out the settings that are in backoff after a failed repair.
-        let changed = &drifted - &self.upkeep.rows_in_backoff(tick.now);
+        // Leave out the settings ("rows" of the table of host checks) that are in backoff after a failed repair.
+        let due_for_repair = &drifted - &self.upkeep.rows_in_backoff(tick.now);
         self.upkeep.record(tick.now, &UpkeepCheck::without_repairs(drifted));
-        HostUpkeep { failing_checks: changed, lacks_host_ports: self.ports.get(tick.now) }
+        HostUpkeep { failing_checks: due_for_repair, lacks_host_ports: self.ports.get(tick.now) }
     }
 
     fn update_sensors(&mut self, seen: View<'_, HostUpkeep>, context: &Context<'_>) {
@@ -98,7 +98,7 @@ impl Driver for UpkeepDriver {
             return Ok(controls.start_job(work, |driver: &mut Self, ()| driver.ports.output.publish(false)));
         }
 
-        // There is no profile while Muster prepares the host again, so there is nothing to correct.
+        // The profile (what k3s needs of this host) is missing until the host is prepared: nothing to correct yet.
         let Some(wanted) = controls.host_profile() else { return Ok(Outcome::AlreadySo) };
         let in_backoff = self.upkeep.rows_in_backoff(seen.now);
         let mut machine = LocalMachine::live(&controls.settings.state_dir);

@@ -60,9 +60,10 @@ impl Driver for LeftoverDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Leftovers {
-        // Without a claim yet, assume that this server's own pod test runs, so that its pod is not deleted.
-        let is_tested = context.claim().is_none_or(|claim| claim.restart.pod_test.is_some());
-        Leftovers { found: self.search.get(tick.now), asks_for_pod_test: is_tested }
+        // A machine asks in its claim for a test pod to be run on it. Before this server's first claim, assume that it
+        // does, so that its test pod is not deleted.
+        let asks_for_pod_test = context.claim().is_none_or(|claim| claim.restart.pod_test.is_some());
+        Leftovers { found: self.search.get(tick.now), asks_for_pod_test }
     }
 
     fn update_sensors(&mut self, seen: View<'_, Leftovers>, context: &Context<'_>) {

@@ -25,6 +25,7 @@ const URGENT_INTERVAL: Duration = Duration::from_secs(4);
 
 pub(super) struct VolumeDriver {
     probe: Probe<Lister>,
+    /// True while a machine is about to go down, so that changed PVCs must be noticed within seconds.
     is_urgent: watch::Sender<bool>,
     unreachable_count: usize,
 }
@@ -54,10 +55,12 @@ impl Driver for VolumeDriver {
         // replacement takes its name.
         let unreachable =
             seen.peers.peers.values().filter(|peer| !peer.live && peer.claim.instance.is_some()).count();
-        let has_lost_one = unreachable > self.unreachable_count;
+        let has_newly_unreachable = unreachable > self.unreachable_count;
         self.unreachable_count = unreachable;
-        self.is_urgent
-            .send_if_modified(|last| std::mem::replace(last, is_urgent) != is_urgent || has_lost_one);
+        // The lister wakes, and lists at once, whenever this closure returns true.
+        self.is_urgent.send_if_modified(|last| {
+            std::mem::replace(last, is_urgent) != is_urgent || has_newly_unreachable
+        });
 
         let lister = || Lister { reader: context.reader(), is_urgent: self.is_urgent.subscribe() };
         self.probe.run_if(seen.core.serves(), lister);
@@ -106,6 +109,7 @@ async fn take_step(step: Admitted<VolumeStep>, context: &Context<'_>) -> anyhow:
     Ok(Outcome::Done)
 }
 
+/// Where a Node has no cloud instance, identifies a volume's machine by the live machine that has the Node's name.
 fn add_machines(list: ClaimList, context: &Context<'_>) -> ClaimList {
     list.with_machines(&Vec::from_iter(context.peers().live().chain(context.claim())))
 }
@@ -122,7 +126,8 @@ impl Sensor for Lister {
     const DELAY: Duration = Duration::from_secs(1);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        // An urgent list is marked as only seconds old, so it is dropped when the next request fails.
+        // A list that is read in a hurry is marked `is_recent`, and decisions trust it to be only seconds old. So it
+        // is dropped when a later request fails, whereas a normal list stays until `MAX_AGE`.
         let is_recent = *self.is_urgent.borrow_and_update();
         if let Known::Yes(api) = self.reader.kube() {
             match api.list_local_claims().await {

@@ -57,29 +57,29 @@ fn sum_for_own_arch(release: &MusterRelease) -> Option<&String> {
     release.sums.get(&Arch::here()?.to_string())
 }
 
-/// Saves a program, and returns its checksum.
+/// Returns the program's checksum.
 pub(crate) fn save_program(state_dir: &Path, bytes: &[u8]) -> Result<String, fs::FsError> {
     let (directory, sum) = (state_dir.join(DIRECTORY), sum_of(bytes));
     fs::create_directory(&directory, 0o700)?;
     fs::write_atomic(&directory.join(&sum), bytes, 0o600).map(|()| sum)
 }
 
-fn read_checked(path: &Path, sum: &str) -> Option<Vec<u8>> {
+fn read_if_sum_matches(path: &Path, sum: &str) -> Option<Vec<u8>> {
     fs::read(path).ok()?.filter(|bytes| sum_of(bytes) == sum)
 }
 
 /// The program of a release for this machine, if it is here and undamaged.
 pub(crate) fn read_stored_program(state_dir: &Path, release: &MusterRelease) -> Option<Vec<u8>> {
     let sum = sum_for_own_arch(release)?;
-    read_checked(&path(state_dir, sum)?, sum)
+    read_if_sum_matches(&path(state_dir, sum)?, sum)
 }
 
-fn answer<T>(state_dir: &Path, request: &Request<T>) -> Option<Response<Body>> {
+fn serve_program<T>(state_dir: &Path, request: &Request<T>) -> Option<Response<Body>> {
     let file = path(state_dir, request.uri().path().strip_prefix("/programs/")?)?;
     Some(Response::new(Body::from(tokio::fs::File::from_std(std::fs::File::open(file).ok()?))))
 }
 
-/// How far this machine is with the newest release of its cluster.
+/// This machine's progress in upgrading to the release that its cluster wants. `None` outside a cluster.
 pub(crate) fn read_progress(state_dir: &Path, record: &Record) -> Option<MusterProgress> {
     record.certificate.as_ref()?;
     let saved: MusterProgress = requests::read_unexpired(state_dir, record).ok()??;
@@ -87,7 +87,8 @@ pub(crate) fn read_progress(state_dir: &Path, record: &Record) -> Option<MusterP
     Some(if is_done { saved.release.into_progress(MusterStage::Done, "") } else { saved })
 }
 
-/// Whether a package, an image or an operator has made the upgrade needless.
+/// Whether a package, an image or an operator has made the upgrade needless. A machine that skipped the upgrade is
+/// done once it runs the wanted version. Any other must run a newer one, as the wanted binary may be a rebuild.
 fn has_caught_up(stage: MusterStage, wanted_vs_running: Ordering) -> bool {
     match stage {
         MusterStage::Skipped => wanted_vs_running.is_le(),
@@ -122,7 +123,7 @@ impl Driver for MusterDriver {
 
     fn route(&self, context: &Context<'_>) -> Option<Route> {
         let state_dir = context.settings.state_dir.clone();
-        Some(route(move |request| answer(&state_dir, request)))
+        Some(route(move |request| serve_program(&state_dir, request)))
     }
 
     fn is_outdated(&self) -> bool {
@@ -131,6 +132,7 @@ impl Driver for MusterDriver {
 }
 
 impl MusterDriver {
+    /// Saves the result of the finished download of `release`, or else starts that download.
     fn fetch_muster(
         &mut self,
         controls: &mut Controls<'_>,
@@ -148,9 +150,9 @@ impl MusterDriver {
                 // A result that is still at `Fetching` means that the download has failed.
                 Outcome::Done if result.stage == MusterStage::Fetching => Outcome::Failed(result.cause),
                 Outcome::Done => Outcome::Done,
-                unsaved => {
+                save_failure => {
                     self.fetched = Some(result);
-                    unsaved
+                    save_failure
                 }
             };
         }
@@ -211,7 +213,7 @@ impl Download {
         let running = fs::own_program().unwrap_or_default();
         let installed = match sum_for_own_arch(&release) {
             None => Installed::OtherArchitecture,
-            Some(sum) if read_checked(&running, sum).is_some() => Installed::Already,
+            Some(sum) if read_if_sum_matches(&running, sum).is_some() => Installed::Already,
             _ if running == Path::new(PACKAGED_MUSTER) => Installed::ByPackage,
             _ if is_read_only(&running) => Installed::ReadOnly,
             _ if running != program("muster") => Installed::ByHand,
@@ -222,7 +224,7 @@ impl Download {
 
     async fn fetch(&self, sum: &str) -> anyhow::Result<()> {
         let file = path(&self.state_dir, sum).context("its checksum is not a SHA-256")?;
-        if read_checked(&file, sum).is_some() {
+        if read_if_sum_matches(&file, sum).is_some() {
             return Ok(());
         }
         let mut cause = anyhow!("no server has it");
@@ -262,13 +264,14 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let sum = save_program(state.path(), b"a program").unwrap();
         fs::write_atomic(&state.path().join("ledger.json"), b"a key", 0o600).unwrap();
-        let serves = |path: &str| answer(state.path(), &Request::get(path).body(()).unwrap()).is_some();
+        let serves =
+            |path: &str| serve_program(state.path(), &Request::get(path).body(()).unwrap()).is_some();
         assert!(serves(&format!("/programs/{sum}")));
         assert!(!serves("/programs/../ledger.json") && !serves("/programs/"));
 
         let file = path(state.path(), &sum).unwrap();
-        assert!(read_checked(&file, &sum).is_some());
+        assert!(read_if_sum_matches(&file, &sum).is_some());
         fs::write_atomic(&file, b"another program", 0o600).unwrap();
-        assert_eq!(read_checked(&file, &sum), None);
+        assert_eq!(read_if_sum_matches(&file, &sum), None);
     }
 }

@@ -22,7 +22,7 @@ use crate::engine::tasks::{Output, Probe, Sensor};
 const INTERVAL: Duration = Duration::from_secs(5);
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
 const LONGEST_INTERVAL: Duration = Duration::from_secs(60);
-const NO_ADMIN: &str = "there is no admin certificate";
+const NO_ADMIN_CERTIFICATE: &str = "there is no admin certificate";
 
 #[derive(Clone, Default)]
 struct Wanted {
@@ -48,8 +48,9 @@ struct Search {
 impl Search {
     /// Publishes the names of the outdated Nodes, and returns the interval until the next search.
     async fn publish_outdated(&self, output: &Output<Vec<String>>) -> anyhow::Result<Duration> {
-        let api = self.reader.kube().required(NO_ADMIN)?;
-        let nodes = api.nodes_as_written("").await?;
+        let api = self.reader.kube().required(NO_ADMIN_CERTIFICATE)?;
+        let no_selector = "";
+        let nodes = api.nodes_as_written(no_selector).await?;
         let wanted = self.wanted.borrow().clone();
 
         let mut outdated = Vec::new();
@@ -102,6 +103,7 @@ impl Driver for PoolDriver {
     }
 
     fn update_sensors(&mut self, seen: View<'_, NodePools>, context: &Context<'_>) {
+        // Only the one server that manages Muster's objects in the API searches.
         if seen.manages_objects() {
             let mut zones: BTreeMap<String, String> =
                 seen.live_members().map(|member| (member.name.clone(), member.zone.clone())).collect();
@@ -133,7 +135,7 @@ impl Driver for PoolDriver {
         let UpdateNodes(names) = step.into_inner();
         let wanted = self.wanted.borrow().clone();
         let work = async move {
-            let api = writer.kube().required(NO_ADMIN)?;
+            let api = writer.kube().required(NO_ADMIN_CERTIFICATE)?;
             // One Node that refuses must not hold up the others.
             let mut outcome = Ok(());
             for name in names {

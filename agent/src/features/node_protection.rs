@@ -18,7 +18,8 @@ const NO_ADMIN: &str = "there is no admin certificate";
 struct PolicyCheck {
     reader: Reader,
     node: String,
-    /// Cached once true, because only a restart of k3s changes it, and each test adds a refusal to the audit log.
+    /// Whether the API has refused a test write. Cached once true, because only a restart of k3s changes it, and each
+    /// test adds a refusal to the audit log.
     is_enforced: bool,
 }
 

@@ -75,16 +75,15 @@ impl Driver for PasswordDriver {
         let etcd = reader.etcd_for(&step)?;
         let wanted = k3s.password_history.newest();
         let entries = etcd.bootstrap_entries().await?;
-        let old =
-            k3s.password_history.all().skip(1).map(spec::Passwords::id).filter(|id| entries.contains_key(id));
-        let old: Vec<String> = old.collect();
+        let all_but_newest = k3s.password_history.all().skip(1).map(spec::Passwords::id);
+        let old_ids: Vec<String> = all_but_newest.filter(|id| entries.contains_key(id)).collect();
         match step.get() {
             PasswordStep::AddPassword if !entries.contains_key(&wanted.id()) => {
                 let value = bootstrap::entry_for(wanted, &entries, &k3s.password_history)?;
                 etcd.add_bootstrap_entry(&wanted.id(), &value).await.map(|()| Outcome::Done)
             }
-            PasswordStep::RemoveOldPasswords if !old.is_empty() => {
-                etcd.remove_bootstrap_entries(&old, &wanted.id()).await.map(|()| Outcome::Done)
+            PasswordStep::RemoveOldPasswords if !old_ids.is_empty() => {
+                etcd.remove_bootstrap_entries(&old_ids, &wanted.id()).await.map(|()| Outcome::Done)
             }
             _ => Ok(Outcome::AlreadySo),
         }

@@ -19,6 +19,7 @@ use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Supplies, Tick};
 use crate::engine::tasks::{Output, Probe, Sensor};
 
+// The second argument tells the operator what happens if the file is damaged.
 const FILE: StateFile<Saved> = StateFile::json(
     "removed-machines.json",
     "a server copies it from the cluster again, and until then gives other machines no token, backup or setting. \
@@ -77,7 +78,8 @@ impl Driver for RemovalDriver {
         if self.saved.is_unknown() {
             self.saved = FILE.read(&context.settings.state_dir);
         }
-        // A former server does not learn that a removal was cancelled, so it ignores its file.
+        // The file counts only on a server, and only for its current cluster. A former server no longer reads the
+        // ConfigMap, so its file would keep refusing a machine whose removal was cancelled.
         let certificate =
             if tick.record.is_member_server() { tick.record.certificate.as_ref() } else { None };
         let saved =
@@ -114,6 +116,7 @@ impl Driver for RemovalDriver {
             return Ok(Outcome::Done);
         }
 
+        // The other step writes the merged list to the ConfigMap.
         let writer = controls.reader().into_writer(&step)?;
         let listed = self.listed.clone().context("the ConfigMap was not read")?;
         let work = async move {

@@ -1,6 +1,7 @@
 //! Fetches, saves and applies revisions (versions of the cluster's settings and files). Every machine has a "copy"
-//! of the revisions in `revisions.json`, which only this service writes, and a "stamp" is a copy's version.
-//! `RevisionKeeper` decides what to do, and this file does its I/O.
+//! of the revisions in `revisions.json`, which only this service writes. `RevisionKeeper` decides what to do, and this
+//! file does its I/O. It also compares this machine's settings and files with its peers', in an overview for commands.
+//! An "import" takes the settings that an operator has written into the servers' files into the revisions.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -45,7 +46,7 @@ use crate::revisions::named_files::list_missing_files;
 use crate::revisions::{OVERVIEW, REQUEST, import};
 
 const APPLIED: StateFile<Applied> = StateFile::json("revision-applied.json", LEARNED_AGAIN);
-const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
+const READ_FILES_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Gives the keeper access to this machine's files.
 struct Disk<'a> {
@@ -110,7 +111,10 @@ impl RevisionStore for Disk<'_> {
 
     fn switch_to(&mut self, revision: &Revision) -> bool {
         let next = load(&self.paths.root, &self.env.clone().with_revision(revision.clone()), self.flags);
-        let Some(next) = next.ok().filter(|next| self.loaded.can_switch_to(next)) else { return false };
+        let Ok(next) = next else { return false };
+        if !self.loaded.can_switch_to(&next) {
+            return false;
+        }
 
         tracing::info!(revision = revision.number, "the new settings need no restart");
         *self.loaded = Arc::new(next);
@@ -140,17 +144,17 @@ pub(super) struct RevisionDriver {
     local_files: Vec<LocalFile>,
     missing_file: Option<Why>,
     import_warning: Option<Why>,
-    compared_at: Option<Instant>,
+    files_read_at: Option<Instant>,
     /// The machines that have a newer copy. They are asked round-robin.
     sources: Vec<(IpAddr, Stamp)>,
     fetch_count: usize,
     /// The copy fetched from one of `sources`, until the keeper has taken it.
-    fetched: Option<Revisions>,
+    fetched_copy: Option<Revisions>,
     /// The stamp of a copy that a command or a restore has left in `REQUEST`, until the keeper has taken it.
-    requested: Option<Stamp>,
+    requested_stamp: Option<Stamp>,
     image: Probe<ImageRelease>,
     overview: Option<Overview>,
-    fault: Option<Why>,
+    step_failure: Option<Why>,
     /// Whether a step has run since the last observation.
     has_stepped: bool,
 }
@@ -162,10 +166,15 @@ impl Driver for RevisionDriver {
 
     async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self {
         let settings = context.settings;
-        let (state, exchange) = (&settings.state_dir, Exchange::new(settings));
-        let stored = FILE.read(state).assume_absent("the configuration does not load with a damaged file");
-        let applied = APPLIED.read(state).assume_absent("the change is then tried again").unwrap_or_default();
-        let mut keeper = RevisionKeeper::new(stored, applied, settings.cluster_keys().is_none());
+        let state_dir = &settings.state_dir;
+        let exchange = Exchange::new(settings);
+        let stored = FILE
+            .read(state_dir)
+            .assume_absent("with a damaged file, loading the settings has already failed");
+        let applied =
+            APPLIED.read(state_dir).assume_absent("the change is then tried again").unwrap_or_default();
+        let is_worker = settings.cluster_keys().is_none();
+        let mut keeper = RevisionKeeper::new(stored, applied, is_worker);
         keeper.running = launch.loaded.revision.values.clone();
         keeper.running_import.clone_from(&launch.loaded.sources.imported);
         keeper.claim.overrides = brief(&launch.loaded.sources.list_overrides().join(", "));
@@ -178,24 +187,25 @@ impl Driver for RevisionDriver {
             local_files: Vec::new(),
             missing_file: None,
             import_warning: None,
-            compared_at: None,
+            files_read_at: None,
             sources: Vec::new(),
             fetch_count: 0,
-            fetched: None,
-            requested: None,
+            fetched_copy: None,
+            requested_stamp: None,
             image: Probe::new(context.wake),
             overview: None,
-            fault: None,
+            step_failure: None,
             has_stepped: false,
         }
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> ClusterSettings {
-        self.requested = None;
-        // The keeper takes no copy before the cluster is chosen.
+        self.requested_stamp = None;
+        // The keeper takes no copy before this machine has the cluster's birth certificate.
         if tick.record.certificate.is_some() {
             let request = REQUEST.read(&context.settings.state_dir);
-            self.requested = request.assume_absent("the keeper cannot take it").map(|copy| copy.stamp);
+            self.requested_stamp =
+                request.assume_absent("an unreadable request cannot be carried out").map(|copy| copy.stamp);
         }
 
         self.build_facts()
@@ -212,8 +222,8 @@ impl Driver for RevisionDriver {
             RevisionStep::Fetch(_) => return Ok(self.fetch_copy(controls)),
             RevisionStep::RemoveFiles => cluster_files::put(&controls.k3s().paths, &Default::default()),
         };
-        // A failure blocks nothing, so it is a note in the status.
-        self.fault = result.err().map(|cause| {
+        // A failure must block nothing, so the step still succeeds, and the status gets a note.
+        self.step_failure = result.err().map(|cause| {
             Why::new(
                 Rule::SettingsRefused,
                 format!("the cluster's settings cannot be applied here: {cause:#}"),
@@ -232,11 +242,11 @@ impl Driver for RevisionDriver {
     fn show(&mut self, seen: View<'_, ClusterSettings>, context: &Context<'_>, status: &mut Status) {
         // No step runs while another tool manages k3s. Commands still read the overview, so update it here.
         if !std::mem::take(&mut self.has_stepped) {
-            self.fault = None;
+            self.step_failure = None;
             self.update_overview_and_wake(seen, context);
         }
         status.revision = self.keeper.last_change();
-        status.notes.extend(self.why(seen.shared()));
+        status.notes.extend(self.find_first_warning(seen.shared()));
     }
 
     fn route(&self, _: &Context<'_>) -> Option<Route> {
@@ -253,8 +263,8 @@ impl RevisionDriver {
     fn build_facts(&self) -> ClusterSettings {
         let newest = self.sources.iter().map(|(_, stamp)| stamp).max();
         ClusterSettings {
-            revision: self.keeper.seen(self.requested.as_ref()),
-            missing_copy: if self.fetched.is_none() { newest.cloned() } else { None },
+            revision: self.keeper.seen(self.requested_stamp.as_ref()),
+            missing_copy: if self.fetched_copy.is_none() { newest.cloned() } else { None },
         }
     }
 
@@ -264,25 +274,23 @@ impl RevisionDriver {
             return Outcome::AlreadySo;
         }
         self.fetch_count += 1;
-        let from = SocketAddr::new(
-            self.sources[self.fetch_count % self.sources.len()].0,
-            controls.settings.gossip_port,
-        );
+        let (address, _) = self.sources[self.fetch_count % self.sources.len()];
+        let from = SocketAddr::new(address, controls.settings.gossip_port);
         let exchange = Arc::clone(&self.exchange);
         let http = Arc::clone(controls.http);
 
         let request = async move {
             exchange.fetch(&http, from).await.context("the cluster's settings were not fetched")
         };
-        controls.start_job(request, |driver: &mut Self, copy| driver.fetched = Some(copy))
+        controls.start_job(request, |driver: &mut Self, copy| driver.fetched_copy = Some(copy))
     }
 
     fn follow_revisions(&mut self, context: &Context<'_>, seen: View<'_>) -> anyhow::Result<()> {
-        let state = &context.settings.state_dir;
+        let state_dir = &context.settings.state_dir;
         let loaded_number = self.loaded.revision.number;
         let paths = &context.k3s().paths;
         let disk = &mut Disk { paths, env: &self.env, flags: &self.flags, loaded: &mut self.loaded, seen };
-        if let Known::Yes(copy) = REQUEST.read(state) {
+        if let Known::Yes(copy) = REQUEST.read(state_dir) {
             let stamp = copy.stamp.clone();
             self.keeper.take_request(seen, disk, copy)?;
             // Keep a refused request from a restore, because it is the only copy. A refused request from a command
@@ -290,12 +298,12 @@ impl RevisionDriver {
             let is_from_command = stamp.stage == Stage::Rolling;
             let is_refused = self.keeper.claim.refuses == Some(stamp);
             if is_from_command || !is_refused {
-                fs::remove(&REQUEST.path(state))?;
+                fs::remove(&REQUEST.path(state_dir))?;
             }
         }
-        if let Some(copy) = self.fetched.clone() {
+        if let Some(copy) = self.fetched_copy.clone() {
             self.keeper.save_if_newer(seen, disk, copy)?;
-            self.fetched = None;
+            self.fetched_copy = None;
         }
         if let Some(copy) = import::build_import_if_due(seen, &self.keeper, disk.loaded) {
             self.keeper.save_if_newer(seen, disk, copy)?;
@@ -303,10 +311,11 @@ impl RevisionDriver {
         self.sources = self.keeper.sources(seen);
         self.keeper.advance(seen, disk)?;
 
-        let has_changed = self.keeper.stored().is_some_and(|copy| copy.in_force().number != loaded_number);
-        if has_changed || self.compared_at.is_none_or(|at| seen.now >= at + COMPARE_INTERVAL) {
+        let has_new_revision =
+            self.keeper.stored().is_some_and(|copy| copy.in_force().number != loaded_number);
+        if has_new_revision || self.files_read_at.is_none_or(|at| seen.now >= at + READ_FILES_INTERVAL) {
             self.read_files(paths, seen);
-            self.compared_at = Some(seen.now);
+            self.files_read_at = Some(seen.now);
         }
         Ok(())
     }
@@ -331,13 +340,13 @@ impl RevisionDriver {
         }
     }
 
-    fn why(&self, seen: View<'_>) -> Option<Why> {
-        let warning = self.fault.clone().or_else(|| self.keeper.find_warning(seen));
-        let of_files = self.missing_file.as_ref().or(self.import_warning.as_ref());
-        warning.or_else(|| of_files.cloned()).or_else(|| self.report_lacking(seen))
+    fn find_first_warning(&self, seen: View<'_>) -> Option<Why> {
+        let warning = self.step_failure.clone().or_else(|| self.keeper.find_warning(seen));
+        let file_warning = self.missing_file.as_ref().or(self.import_warning.as_ref());
+        warning.or_else(|| file_warning.cloned()).or_else(|| self.report_peer_lacking_files(seen))
     }
 
-    fn report_lacking(&self, seen: View<'_>) -> Option<Why> {
+    fn report_peer_lacking_files(&self, seen: View<'_>) -> Option<Why> {
         if !seen.record.is_member_server() {
             return None;
         }
@@ -350,18 +359,17 @@ impl RevisionDriver {
         ))
     }
 
-    /// The files that this server uses and `other` lacks.
-    fn list_lacking(&self, other: &Claim) -> Vec<String> {
+    fn list_files_lacking_on(&self, other: &Claim) -> Vec<String> {
         // Compare only if both have the same copy, because another copy may carry other files.
-        let theirs = other
+        let their_files = other
             .restart
             .revision
             .as_ref()
             .filter(|their_revision| their_revision.stamp == self.keeper.claim.stamp)
             .and_then(|their_revision| their_revision.files.as_ref());
         let may_be_server = other.eligible || other.role == Role::Server;
-        theirs
-            .map(|theirs| local_files::list_lacking(&self.local_files, theirs, may_be_server))
+        their_files
+            .map(|their_files| local_files::list_lacking(&self.local_files, their_files, may_be_server))
             .unwrap_or_default()
     }
 
@@ -407,7 +415,6 @@ impl RevisionDriver {
     }
 
     fn write_overview(&mut self, seen: View<'_>, run_dir: &Path) {
-        let (name, revision) = (seen.node.name.clone(), Some(self.keeper.claim.clone()));
         let others = shared_settings::members(seen).map(|claim| Machine {
             name: claim.name.clone(),
             role: claim.role,
@@ -429,14 +436,17 @@ impl RevisionDriver {
                 .collect(),
             ]
             .concat(),
-            lacks: self.list_lacking(claim),
+            lacks: self.list_files_lacking_on(claim),
         });
-        let own = Machine { name, role: Role::Server, revision, differs: Vec::new(), lacks: Vec::new() };
+        let name = seen.node.name.clone();
+        let revision = Some(self.keeper.claim.clone());
+        let this_server =
+            Machine { name, role: Role::Server, revision, differs: Vec::new(), lacks: Vec::new() };
         let awaited = self.keeper.stored().map(|copy| rollout::list_awaited(seen, copy)).unwrap_or_default();
         let overview = Overview {
             refused: self.keeper.refused.clone(),
             awaited: awaited.into_iter().map(brief).collect(),
-            machines: [own].into_iter().chain(others).collect(),
+            machines: [this_server].into_iter().chain(others).collect(),
         };
         if self.overview.as_ref() != Some(&overview)
             && let Ok(bytes) = serde_json::to_vec(&overview)

@@ -62,6 +62,7 @@ impl Driver for KeysDriver {
     }
 }
 
+/// Asks k3s to take one step of the rotation, unless its passwords (the server and agent tokens) may be changing.
 async fn change_keys(controls: &mut Controls<'_>, step: KeyStep) -> Outcome {
     match is_changing_passwords(controls).await {
         Ok(false) => {}
@@ -87,12 +88,14 @@ async fn change_keys(controls: &mut Controls<'_>, step: KeyStep) -> Outcome {
 
 fn read_keys(context: &Context<'_>) -> KeysSeen {
     let k3s = context.k3s();
+    // `Started` is a fingerprint of k3s's files: as they are now, or as they were when k3s started.
+    let (current_files, _changed_at) = &k3s.on_disk;
     let settings = &context.settings.k3s;
     KeysSeen {
         count: key_file::count(&k3s.paths),
         is_encryption_wanted: encryption::is_wanted(settings, &k3s.paths),
         obstacle: encryption::find_rotation_obstacle(settings, &k3s.paths, &k3s.version()),
-        on_disk: k3s.on_disk.0.as_ref().and_then(Started::key_state),
+        on_disk: current_files.as_ref().and_then(Started::key_state),
         at_start: Started::read(&k3s.paths).as_ref().and_then(Started::key_state),
     }
 }

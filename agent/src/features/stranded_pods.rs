@@ -72,7 +72,8 @@ impl Driver for StrandedPodDriver {
         let paths = controls.k3s().paths.clone();
         self.restarts += 1;
         let restart = async move { restart_all(&paths.root, &paths.data_dir).await };
-        Ok(controls.start_job(restart, |_: &mut Self, ()| {}))
+        let ignore_result = |_: &mut Self, ()| {};
+        Ok(controls.start_job(restart, ignore_result))
     }
 }
 

@@ -1,5 +1,6 @@
 //! Compatibility tests against samples of the JSON that released versions wrote. No field may be removed, renamed,
 //! made mandatory or given another meaning. No closed list (an enum that rejects unknown values) may grow.
+//! `FIRST` and `SECOND` name two released sets of samples.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ fn round_trip<T: Serialize + DeserializeOwned>(value: &Value) -> Result<Value, s
     serde_json::to_value(serde_json::from_value::<T>(value.clone())?)
 }
 
-/// The formats whose enums may grow, because a reader keeps and skips an unknown line of the journal or the log.
+/// The formats whose enums may grow. Each record is a line, and an older Muster keeps and skips an unknown line.
 const OPEN_FORMATS: [&str; 2] = ["decision", "host-journal"];
 
 const FORMATS: [(&str, RoundTrip); 10] = [
@@ -68,8 +69,8 @@ fn load_formats() -> Vec<(&'static str, RoundTrip, Vec<Value>)> {
     let mut samples: BTreeMap<String, Vec<Value>> =
         serde_json::from_str(&sample(FIRST, "fields.json")).unwrap();
     let later: BTreeMap<String, Vec<Value>> = serde_json::from_str(&sample(SECOND, "fields.json")).unwrap();
-    for (name, more) in later {
-        samples.get_mut(&name).unwrap_or_else(|| panic!("{name} is no format")).extend(more);
+    for (name, later_samples) in later {
+        samples.get_mut(&name).unwrap_or_else(|| panic!("{name} is no format")).extend(later_samples);
     }
     let known: Vec<_> = FORMATS
         .iter()

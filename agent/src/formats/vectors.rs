@@ -30,15 +30,16 @@ fn a_datagram_is_sealed_as_it_was() {
     let to = SocketAddr::from(([10, 0, 0, 2], 7846));
     let mut out = Vec::new();
     sealer.seal(Instant::ZERO, to, b"a message of gossip", &mut out).unwrap();
-    let released = hex::decode(concat!(
+    let vector = hex::decode(concat!(
         "0118dfacfc000102030405060708090a0b0c0d0e0f0000000000000001",
         "91296a4860502dd223e56064321aec6aaaf799194c918f29bd03a2253f26d06ae967cc68"
     ))
     .unwrap();
-    // The first 21 bytes (version, key ID, session) match. Only the counter, and so the ciphertext, differ.
+    // The fixed vector has another nonce counter, and so another ciphertext. Compare only the length and the first
+    // 21 bytes (version, key ID, session).
+    assert_eq!((&out[0].bytes[..21], out[0].bytes.len()), (&vector[..21], vector.len()));
     // A receiver challenges a new session only after it has decrypted the datagram, so `Challenged` is success.
-    assert_eq!((&out[0].bytes[..21], out[0].bytes.len()), (&released[..21], released.len()));
-    for datagram in [&released, &out[0].bytes] {
+    for datagram in [&vector, &out[0].bytes] {
         let mut receiver = Sealer::new(&GossipKeys::single(*keys.gossip.expose()), "lab", [9; 16], [9; 32]);
         assert_eq!(receiver.open(Instant::ZERO, to, datagram, &mut Vec::new()), Opened::Challenged);
     }

@@ -42,7 +42,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn for_workers(revisions: &Revisions) -> Revisions {
     let mut copy = Revisions { earlier: None, older: Vec::new(), is_partial: true, ..revisions.clone() };
     for revision in [&mut copy.before, &mut copy.after] {
-        // The list of files to delete (prune) is stored among the values, so save it and put it back afterwards.
+        // A "complete" revision lists the files to delete among its values. Filtering drops the list, so restore it.
         let pruned = revision.is_complete().then(|| revision.pruned_files());
         keep_for_workers(&mut revision.values);
         revision.files.retain(|name, _| agents_need(name));
@@ -56,7 +56,7 @@ fn for_workers(revisions: &Revisions) -> Revisions {
     for change in &mut copy.history {
         change.lines.clear();
         change.names.clear();
-        // The cause is hidden, because k3s's error may quote a server's flag.
+        // Hide why a change was rolled back, because k3s's error may quote a server's flag.
         if let Some(failure) = &mut change.undone {
             failure.cause = "a server has the cause".to_owned();
         }
@@ -81,7 +81,7 @@ pub(crate) struct Exchange {
     signer: Option<Signer>,
     state_dir: PathBuf,
     /// The cached answer for each path, and the version of the file from which they were made.
-    offers: Mutex<(FileVersion, [Option<Bytes>; 2])>,
+    cache: Mutex<(FileVersion, [Option<Bytes>; 2])>,
 }
 
 fn cipher(key: &SealingKey) -> Option<LessSafeKey> {
@@ -93,7 +93,7 @@ impl Exchange {
     pub(crate) fn new(settings: &Settings) -> Self {
         let members = settings.cluster_keys();
         let workers = settings.worker_keys();
-        // For members, `directory` is the seed of the signing key. For workers, it is only that key's identity.
+        // In the members' keys, the field `directory` is the signing key's seed. In the workers', it is that key's ID.
         let pair = members
             .as_ref()
             .and_then(|keys| Ed25519KeyPair::from_seed_unchecked(keys.directory.expose()).ok());
@@ -103,19 +103,19 @@ impl Exchange {
             trusted_signer: workers.directory,
             signer: pair.map(Signer::new),
             state_dir: settings.state_dir.clone(),
-            offers: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 
     /// The encrypted answer for a path. It is cached until the file changes, because anybody may ask for it.
-    fn offer(&self, audience: usize) -> Option<Bytes> {
+    fn sealed_answer(&self, audience: usize) -> Option<Bytes> {
         let file = fs::known_metadata(&FILE.path(&self.state_dir)).assume_absent("nothing is offered")?;
         let version = (file.ino(), file.mtime(), file.mtime_nsec());
-        let mut offers = lock(&self.offers);
-        let (cached_version, answers) = &mut *offers;
+        let mut cache = lock(&self.cache);
+        let (cached_version, answers) = &mut *cache;
         if *cached_version != version {
             let all = FILE.read(&self.state_dir).assume_absent("nothing is offered")?;
-            // A former worker has only the workers' part, which members must not take for the whole.
+            // A former worker may still have only the workers' copy, which members must not take for the whole.
             let for_members = if all.is_partial { None } else { self.seal(MEMBERS, &all) };
             *answers = [for_members, self.seal(WORKERS, &for_workers(&all))];
             *cached_version = version;
@@ -149,7 +149,7 @@ impl Exchange {
     /// Serves a request for one of the two paths. `None` for any other request, and while there is no revision.
     pub(crate) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
         let audience = PATHS.iter().position(|path| *path == request.uri().path())?;
-        Some(Response::new(Body::from(self.offer(audience)?)))
+        Some(Response::new(Body::from(self.sealed_answer(audience)?)))
     }
 
     pub(crate) async fn fetch(&self, http: &Http, from: SocketAddr) -> anyhow::Result<Revisions> {
@@ -194,7 +194,7 @@ mod tests {
         all.imported = Some(Imported { values: all.after.values.clone(), at_unix: 0 });
         all.history[0].undone = Some(Failure { machine: "a".into(), cause: "bad flag hunter2".into() });
         FILE.write(state.path(), &all).unwrap();
-        let [whole, part] = [0, 1].map(|audience| server.offer(audience).unwrap());
+        let [whole, part] = [0, 1].map(|audience| server.sealed_answer(audience).unwrap());
         assert!(server.open(0, &whole) == Some(all.clone()));
         assert!(!String::from_utf8_lossy(&part).contains(&hex::encode("hunter2")));
         assert!(worker.open(0, &whole).is_none() && worker.open(1, &whole).is_none());
@@ -212,6 +212,9 @@ mod tests {
         );
         assert!(worker.open(1, &worker.seal(1, &all).unwrap()).is_none());
         FILE.write(state.path(), &worker.open(1, &part).unwrap()).unwrap();
-        assert!(Exchange::new(&settings).offer(0).is_none(), "a former worker offers its part as the whole");
+        assert!(
+            Exchange::new(&settings).sealed_answer(0).is_none(),
+            "a former worker offers its part as the whole"
+        );
     }
 }

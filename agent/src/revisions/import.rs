@@ -30,18 +30,20 @@ pub(crate) fn build_import_if_due(
 ) -> Option<Revisions> {
     let import_at = |at_unix| Imported { values: loaded.sources.list_importable(), at_unix };
     let Some(stored) = keeper.stored() else {
+        // The import with which a cluster is created has the time zero.
         let ca = &seen.record.certificate.as_ref()?.ca_hash;
         return import::has_just_founded(seen)
             .then(|| Revisions::of_new_cluster(ca, &seen.node.name, import_at(0)));
     };
 
-    // Compare the values, too, because the claim on which `is_agreed` relies may be older than the last import.
+    // `is_agreed` judges by the servers' claims, which may predate the last import. So compare the values, too.
     let is_due = import::is_agreed(seen, &keeper.claim)
         && stored.imported.as_ref()?.values != loaded.sources.list_importable();
     is_due.then(|| stored.clone().import(import_at(clock::wall_seconds())))
 }
 
-/// The keys whose line in a file has no effect, although the file was written after the cluster's value last changed.
+/// The keys that a local file sets in vain, because the cluster's settings override them. Only a file written after
+/// the cluster's value last changed counts, because an older file is merely out of date.
 pub(crate) fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisions) -> Vec<String> {
     let mut keys = Vec::new();
     for line in &loaded.overridden {
@@ -64,8 +66,7 @@ pub(crate) fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisio
     keys
 }
 
-/// Warns of a line in a worker's file that the imported settings override. Only a file written after the last
-/// import counts, because an older one is merely out of date.
+/// Warns of a line that the imported settings override, in a worker's file that was written after the last import.
 pub(crate) fn report_ignored_line(paths: &Paths, loaded: &Loaded) -> Option<Why> {
     let at_unix = loaded.sources.imported.as_ref()?.at_unix;
     let line = loaded.overridden.iter().find(|line| {

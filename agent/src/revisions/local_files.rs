@@ -65,8 +65,8 @@ fn is_generated(path: &Path) -> bool {
 pub(crate) fn list_implicit(paths: &Paths) -> Vec<LocalFile> {
     let mut files = Vec::new();
 
-    // `StaticPod` is skipped, because `ServerPod` covers the same directory. So static pods count as files for servers
-    // only: nothing tells whether agents need them.
+    // `StaticPod` (for all machines) and `ServerPod` (for servers) share a directory. Nothing tells whether agents
+    // need a file in it, so only `ServerPod` is searched.
     for kind in FileKind::all().filter(|kind| !kind.needs_setting() && *kind != FileKind::StaticPod) {
         for path in find_files(&kind.base_path(paths), MAX_DEPTH) {
             // Among manifests only `.skip` files matter, because a manifest's objects stay in the cluster without it.
@@ -80,6 +80,7 @@ pub(crate) fn list_implicit(paths: &Paths) -> Vec<LocalFile> {
 
     let begins_with =
         |path: &Path, start| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(start));
+    // Add credential providers, images and charts, except for k3s's own airgap images and Traefik charts.
     let providers = find_files(fs::directory_of(&paths.root.join(CREDENTIAL_PROVIDERS)), 2);
     let images = find_files(&paths.data_dir.join("agent/images"), 1);
     let images = images.into_iter().filter(|path| !begins_with(path, "k3s-airgap"));
@@ -104,13 +105,13 @@ pub(crate) fn list_local(paths: &Paths, loaded: &Loaded) -> Vec<LocalFile> {
 }
 
 /// Reads this server's own settings and files, as the base to which a revision or a description is applied.
-/// `expected` has the names of further files to read, because they are about to be compared.
+/// `compared_names` are further files to read, because the caller is about to compare them.
 pub(crate) fn read_cluster<'a>(
     paths: &Paths,
     loaded: &'a Loaded,
-    expected: &BTreeSet<String>,
+    compared_names: &BTreeSet<String>,
 ) -> Cluster<'a> {
-    let mut names = expected.clone();
+    let mut names = compared_names.clone();
     names.extend(loaded.revision.files.keys().cloned());
     names.extend(loaded.revision.pruned_files());
     let listed_paths: Vec<PathBuf> = names.iter().filter_map(|name| path_of(paths, name).ok()).collect();
@@ -128,7 +129,7 @@ pub(crate) fn read_cluster<'a>(
             if listed_paths.contains(&path) || is_generated(&path) || name == LOCAL_STORAGE_SKIP_FILE {
                 continue;
             }
-            let text = read(&name).filter(|text| could_be_carried(paths, &name, text));
+            let text = read(&name).filter(|text| could_be_distributed(paths, &name, text));
             own_files.extend(text.map(|text| (name, text)));
         }
     }
@@ -136,7 +137,7 @@ pub(crate) fn read_cluster<'a>(
 }
 
 /// Whether a revision could distribute this file, unlike k3s's own manifests or a drop-in with a node address.
-fn could_be_carried(paths: &Paths, name: &str, text: &str) -> bool {
+fn could_be_distributed(paths: &Paths, name: &str, text: &str) -> bool {
     matches!(check_content(name, text, [].into_iter()), Ok(()) | Err(Flaw::Ignored(_)))
         && cluster_files::check(paths, name, text).is_ok()
 }

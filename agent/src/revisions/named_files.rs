@@ -34,7 +34,7 @@ pub(crate) fn list_named_files(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile>
     }
 
     let k3s = &loaded.settings.k3s;
-    // The second argument says whether agents read these flags, too.
+    // The second argument is `agents_read_flags`: only servers read `server_config`.
     collector.add_flags(&k3s.server_config, false);
     collector.add_flags(&k3s.agent_config, true);
     for flags in read_drop_ins(paths, &loaded.revision) {
@@ -45,13 +45,13 @@ pub(crate) fn list_named_files(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile>
     collector.finish()
 }
 
-/// Whether the revision has a file for this path.
 pub(crate) fn is_carried(paths: &Paths, revision: &Revision, path: &Path) -> bool {
     revision.files.keys().any(|name| path_of(paths, name).is_ok_and(|place| place == path))
 }
 
 /// The files that this machine needs, now or as a server, and does not have once these settings are in force.
 pub(crate) fn list_missing_files(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
+    // A balancer only forwards API traffic and runs no k3s, so no file counts as missing there.
     let is_balancer = loaded.settings.is_balancer;
     let mut files = list_named_files(paths, loaded);
     files.retain(|file| file.is_for_agents || loaded.settings.role != WantedRole::Agent);
@@ -60,7 +60,8 @@ pub(crate) fn list_missing_files(paths: &Paths, loaded: &Loaded) -> Vec<NamedFil
         return files;
     }
 
-    // A file that exists only because an earlier revision installed it will be removed, so it counts as missing.
+    // A file that only an earlier revision carried will be removed, so it counts as missing. `REPLACED` records
+    // what was at each path before a revision wrote there: `None` if there was no file.
     let originals =
         REPLACED.read(&paths.state_dir).assume_absent("no file is removed while this record is damaged");
     let added_by_revision = originals.iter().flatten().filter(|(_, original)| original.is_none());

@@ -53,9 +53,10 @@ struct StartupInputs {
 
 impl Effects {
     pub(crate) fn of(paths: &Paths, ca: &CaHash, before: &Loaded, after: &Loaded) -> anyhow::Result<Self> {
-        let cluster = read_cluster(paths, before, &after.revision.files.keys().cloned().collect());
-        let old_state = cluster.state(&before.revision);
-        let new_state = cluster.state(&after.revision);
+        // A state is this server's own settings and files, with a revision applied on top.
+        let base = read_cluster(paths, before, &after.revision.files.keys().cloned().collect());
+        let old_state = base.state(&before.revision);
+        let new_state = base.state(&after.revision);
 
         let needs_restart = |role| {
             anyhow::Ok(

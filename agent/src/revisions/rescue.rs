@@ -1,6 +1,6 @@
 //! Keeps the cluster's settings up to date on a machine where Muster's control loop cannot start. The settings may
 //! be the cause, so `muster config undo` must still reach this machine. A damaged settings file is replaced in the
-//! same way. A "copy" is one machine's stored settings; its stamp orders it among the others.
+//! same way. A "copy" is one machine's `Revisions`, which it stores in `FILE`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -62,8 +62,10 @@ impl Rescue {
 
         // A command on this machine leaves its copy in `REQUEST`. An undo is accepted. New settings on trial are not,
         // because only a running loop can admit a change.
-        let request = REQUEST.read(state_dir).assume_absent("the command reports that it gets no answer");
+        let request =
+            REQUEST.read(state_dir).assume_absent("the command then times out, and tells the operator");
         let copies = self.fetched.drain(..).chain(request.filter(|copy| !copy.is_on_trial()));
+        // The CA identifies the cluster. Any stamp is newer than that of a damaged file (`None`).
         let newer =
             copies.filter(|copy| copy.ca == certificate.ca_hash && Some(&copy.stamp) > saved_stamp.as_ref());
         let Some(newest) = newer.max_by_key(|copy| copy.stamp.clone()) else { return Ok(false) };

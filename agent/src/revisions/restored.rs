@@ -22,7 +22,8 @@ use super::named_files::{list_missing_files, list_named_files};
 /// Saves the settings of a backup and installs its files, replacing those of an earlier attempt.
 pub(crate) fn apply(checker: &Checker<'_>, revisions: Option<&Revisions>) -> anyhow::Result<()> {
     let state_dir = &checker.paths.state_dir;
-    // `REQUEST` is the file from which the control loop takes its next revisions, as it does after a command.
+    // Save the whole revisions in the file `REQUEST`. The control loop applies them only once this machine has the
+    // birth certificate, which is after the approval.
     match revisions {
         Some(revisions) => REQUEST.replace(state_dir, revisions)?,
         None => fs::remove(&REQUEST.path(state_dir))?,
@@ -55,10 +56,11 @@ fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loade
     part.files.retain(|name, text| cluster_files::check(paths, name, text).is_ok());
     let loaded = checker.load_with(&part)?;
 
-    // Leave out the files of Muster's own settings, such as the bucket's key, which may have changed since.
-    // Muster's own settings are the valid keys of a revision (`check_key`) that do not begin with `k3s.`.
+    // Do not overwrite a file that this machine's settings for Muster refer to, such as the bucket's key, because
+    // the backup's copy may be outdated. `check_key` accepts the settings that a revision can contain.
+    let is_muster_setting = |name: &str| check_key(name).is_ok() && !name.starts_with("k3s.");
     let mut muster_files = list_named_files(paths, &loaded);
-    muster_files.retain(|file| check_key(&file.setting).is_ok() && !file.setting.starts_with("k3s."));
+    muster_files.retain(|file| is_muster_setting(&file.setting));
     let is_muster_file = |path: &Path| muster_files.iter().any(|file| file.path == path);
     part.files.retain(|name, _| path_of(paths, name).is_ok_and(|path| !is_muster_file(&path)));
 
@@ -72,7 +74,8 @@ fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loade
         );
         part.values.retain(|_, value| !value.to_string().contains(&*path));
     }
-    // The list of files to delete (prune) is stored among the values, so the filter above dropped it. Put it back.
+    // A "complete" revision replaces each machine's cluster-wide settings, and lists files to delete (prune). That
+    // list is a value outside `k3s.` and `api.`, so `part` has lost it. Put it back.
     if whole.is_complete() {
         part.make_complete(whole.pruned_files());
     }

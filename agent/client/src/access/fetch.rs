@@ -60,6 +60,7 @@ pub async fn fetch_authority(server: &str, key: &AccessKey) -> Result<Authority,
         }
     };
     let get_decrypted = async |file: AccessFile, trust: &Trust| {
+        // A file's name is derived from the token, so with another cluster's token the file is not found.
         let sealed = get(key.file_name(file).expose(), trust).await?.ok_or(FetchError::OtherToken)?;
         key.open(file, &sealed)
             .ok_or_else(|| FetchError::Unverified("the token does not open its answer".to_owned()))
@@ -67,7 +68,8 @@ pub async fn fetch_authority(server: &str, key: &AccessKey) -> Result<Authority,
 
     // The first two requests, for the index page and the server CA, cannot verify TLS yet. The server CA is trusted
     // because the token decrypts it, and it then verifies the third request.
-    if get("", &Trust::Anyone).await?.as_deref() != Some(COMPLETE) {
+    let index_page = get("", &Trust::Anyone).await?;
+    if index_page.as_deref() != Some(COMPLETE) {
         return Err(FetchError::NotOffered);
     }
     let server_ca = get_decrypted(AccessFile::ServerCa, &Trust::Anyone).await?;

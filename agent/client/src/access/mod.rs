@@ -11,8 +11,8 @@
 //!   | <--  the clients' CA and its key, sealed         |
 //! ```
 //!
-//! k3s's own `server-bootstrap` endpoint is not used. It is off with an external database, and it needs the server
-//! password, which TLS alone cannot protect because the servers' CA also signs each kubelet's certificate.
+//! k3s's own `server-bootstrap` endpoint is not used. It is off with an external database. It also needs the server
+//! password, which a node could steal by posing as a server, because the servers' CA signs each kubelet's certificate.
 
 pub mod fetch;
 #[cfg(unix)]
@@ -33,7 +33,7 @@ use zeroize::Zeroize;
 
 /// The directory in `server/static`.
 const DIRECTORY: &str = "muster";
-/// The directory's index page once both files are there. The number is that of the format.
+/// The content of the directory's index page once both files are there. The 1 is the version of the format.
 const COMPLETE: &[u8] = b"muster access 1\n";
 
 /// What a kubeconfig is made from. Certificates and key are PEM.

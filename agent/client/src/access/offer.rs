@@ -1,6 +1,7 @@
-//! The server's side of `muster kubeconfig --token-file`: offers the cluster's CAs in two files, encrypted with
-//! the token, which k3s serves through a symlink. They are in the run directory, so no disk, backup or image has
-//! them.
+//! The server's side of `muster kubeconfig --token-file`: offers the cluster's CAs in two files, which k3s serves
+//! through a symlink. The token encrypts them, and determines their secret names. They are in the run directory, so no
+//! disk, backup or image has them. The client's file also says whether backups fail, and whether its admin group is
+//! bound.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use super::{Admins, Authority, COMPLETE, DIRECTORY, find_admin_group};
 /// How often the files are rewritten, because the CAs may have changed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Without this file, k3s would list the directory's names.
+/// Keeps k3s from listing the secret names. It is empty until both files are there, and then contains `COMPLETE`.
 const INDEX: &str = "index.html";
 
 /// Keeps the files up to date. Dropping it removes them, because a stopped Muster would miss a token rotation.
@@ -84,7 +85,7 @@ impl Offer {
 
     fn write_files(&self, token: &Secret) -> anyhow::Result<()> {
         let key = &AccessKey::derive(token);
-        // Remove an old token's files first, so that they go even if the new ones cannot be written.
+        // Remove an old token's files first, so that they are gone even if the new ones cannot be written.
         self.withdraw_except(&[AccessFile::ServerCa, AccessFile::ClientCa].map(|file| key.file_name(file)))?;
         let mut authority = Authority::read(&self.cluster, &self.k3s_data_dir)?;
         authority.store_failure.clone_from(&self.store_failure);

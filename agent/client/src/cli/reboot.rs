@@ -1,5 +1,6 @@
 //! `muster reboot`: orders a rolling reboot by annotating each Node with its current boot ID, and follows the
-//! progress. The order is open until the boot ID changes. The rules are those for a reboot after an OS update.
+//! progress. The order is open until the boot ID changes. Each machine reboots as it would after an OS update:
+//! drained, and one at a time.
 
 use std::time::Duration;
 
@@ -22,8 +23,9 @@ use super::remote::Remote;
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation};
 
-/// How often the Nodes are listed while the command waits.
-const LIST_INTERVAL: Duration = Duration::from_secs(3);
+const NODE_LIST_INTERVAL: Duration = Duration::from_secs(3);
+/// The label selector that matches every Node.
+const ALL_NODES: &str = "";
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct RebootArgs {
@@ -51,7 +53,7 @@ pub fn reboot_by_kubeconfig(ctx: &Invocation, remote: &Remote, args: &RebootArgs
 
 pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyhow::Result<u8> {
     let Cluster { status, api, runtime, .. } = cluster;
-    let nodes = runtime.block_on(api.nodes_as_written(""))?;
+    let nodes = runtime.block_on(api.nodes_as_written(ALL_NODES))?;
     let set_order = |node: &NodeInfo, boot_id: Option<&str>| {
         let fields = json!({ "metadata": { "annotations": { REBOOT: boot_id } } });
         runtime.block_on(api.merge_node(&node.name, fields, Some(&node.uid))).context("run the command again")
@@ -82,8 +84,8 @@ pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyh
     let mut next_list_at = Instant::ZERO;
     let answer = submit_and_follow(ctx, Follow { wait: args.wait, ..Follow::default() }, submit, |status| {
         if clock::now() >= next_list_at {
-            current_nodes = runtime.block_on(api.nodes_as_written("")).ok();
-            next_list_at = clock::now() + LIST_INTERVAL;
+            current_nodes = runtime.block_on(api.nodes_as_written(ALL_NODES)).ok();
+            next_list_at = clock::now() + NODE_LIST_INTERVAL;
         }
         build_receipt(status, &ordered, current_nodes.as_deref())
     })?;

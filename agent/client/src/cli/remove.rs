@@ -1,5 +1,5 @@
 //! `muster remove NAME`: takes any machine out of the cluster. It first revokes the machine's identity, so that
-//! the servers refuse it. The "order" is a Node annotation that tells the machine to drain itself and stop k3s.
+//! the servers refuse it. An order, in an annotation of its Node, then tells it to drain itself and stop k3s.
 //!
 //! ```text
 //! its identity is revoked --> order on its Node --> it leaves, as after muster leave --> its Node is deleted
@@ -121,6 +121,7 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
     }
 
     if matches!(removal, Removal::Leave(_)) {
+        // The servers discard an order that is written before the admission policy protects the Node from forgery.
         runtime.block_on(await_protection(status, api, name))?;
     }
     revocation.record(&cluster)?;
@@ -146,8 +147,9 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
             let current_node = required(current_node, "the Node is gone")?;
             describe_node(status, &current_node, has_volumes(&current_node)).admit_deletion(record)
         } else {
-            // The machine has left, so there is no evidence that its Node is still in use.
-            admit_removal(record, None)
+            // The machine has left, so its Node is no longer in use.
+            let evidence_of_use = None;
+            admit_removal(record, evidence_of_use)
         };
         let admitted = admitted.map_err(|refusal| anyhow!("the Node was not deleted: {refusal}"))?;
         runtime.block_on(delete_node(api, &node, admitted))?;
@@ -175,8 +177,7 @@ fn remove_without_node(
     Ok(DONE)
 }
 
-/// Deletes the Node. `Admitted` proves that the safety checks passed. The UID protects a new Node of the same
-/// name.
+/// `Admitted` proves that the safety checks passed. The UID protects a new Node of the same name.
 async fn delete_node(api: &KubeApi<'_>, node: &NodeInfo, _: Admitted<to::DeleteNode>) -> anyhow::Result<()> {
     api.delete_node(&node.name, &node.uid).await?;
     Ok(())

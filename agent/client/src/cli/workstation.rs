@@ -59,7 +59,8 @@ fn read_stream(path: &Path) -> anyhow::Result<Zeroizing<String>> {
     const MAX_BYTES: usize = 2 * (muster_core::identity::token::LONGEST + 16);
 
     let stream: Box<dyn Read> = if path == Path::new("-") {
-        ensure!(!Terminal::current().stdin, "--token-file - reads the token from a pipe, and there is none");
+        let is_stdin_a_terminal = Terminal::current().stdin;
+        ensure!(!is_stdin_a_terminal, "--token-file - reads the token from a pipe, and there is none");
         Box::new(io::stdin())
     } else {
         Box::new(std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?)
@@ -107,6 +108,7 @@ pub fn print_worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
     };
 
     let token = read_cluster_token(Path::new(path))?;
+    // The settings are loaded only for the cluster's name, from which the keys are derived, too.
     let flags = muster_config::Flags { token_file: None, ..ctx.flags.clone() };
     let settings =
         muster_config::load_without_token_with(ctx.k3s_files, Path::new("/"), &Env::of_command(), &flags)?;
@@ -114,7 +116,7 @@ pub fn print_worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 /// Prints a token that can create a cluster for the given number of days.
-pub fn new_token(ctx: &Invocation, founds_for: u16) -> anyhow::Result<u8> {
+pub fn new_token(ctx: &Invocation, founding_days: u16) -> anyhow::Result<u8> {
     let bytes = clock::random().context("cannot generate a token")?;
     let day = match today() {
         Known::Yes(day) => day,
@@ -123,7 +125,7 @@ pub fn new_token(ctx: &Invocation, founds_for: u16) -> anyhow::Result<u8> {
             bail!("{}, and a token carries the day on which it was made: set the clock first", unread.cause)
         }
     };
-    print_token(ctx, TokenDate { day, founding_days: founds_for }.token(bytes).expose())
+    print_token(ctx, TokenDate { day, founding_days }.token(bytes).expose())
 }
 
 /// Prints the worker token that is derived from this machine's cluster token.

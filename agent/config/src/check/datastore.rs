@@ -30,7 +30,8 @@ impl Checker<'_> {
         });
         if self.merged.get(Key::DatastoreKind).is_none() {
             let key = KEYS_THAT_NEED_KIND.into_iter().find(|key| self.merged.get(*key).is_some())?;
-            self.refuse(key, "***", "k3s.datastore.kind is missing: postgres or mysql");
+            let masked_value = "***";
+            self.refuse(key, masked_value, "k3s.datastore.kind is missing: postgres or mysql");
             return None;
         }
         let host = self.text(Key::DatastoreHost, host);
@@ -47,14 +48,14 @@ impl Checker<'_> {
             }
         }
         let tls = self.keyword(Key::DatastoreTls) == "on";
-        let authority = self.text(Key::DatastoreCaFile, names::absolute_path);
+        let ca_file = self.text(Key::DatastoreCaFile, names::absolute_path);
         let client = self.client_certificate();
         let backup_within = self.integer(Key::DatastoreBackupWithinH, |hours| match hours {
             0..=8_760 => Ok(Duration::from_secs(3_600 * hours)),
             _ => bail!("use 0 to 8760 hours"),
         });
         let kind = kind?;
-        let trust = if tls { DatabaseTrust::Authorities(authority) } else { DatabaseTrust::Plain };
+        let trust = if tls { DatabaseTrust::Authorities(ca_file) } else { DatabaseTrust::Plain };
         Some(DatastoreSettings {
             kind,
             host: host?,
@@ -100,7 +101,6 @@ fn host(text: &str) -> anyhow::Result<String> {
     names::dns_name(text)
 }
 
-/// Parses the name of a database or of a user.
 fn identifier(text: &str) -> anyhow::Result<String> {
     if text.is_empty() || text.len() > 64 || text.chars().any(|c| c.is_control() || c.is_whitespace()) {
         bail!("use 1 to 64 characters without spaces");

@@ -50,6 +50,7 @@ impl Checker<'_> {
         if let Some(program) = command.first()
             && let Err(reason) = names::absolute_path(program)
         {
+            // The value is masked, because the command's arguments may be secret.
             self.refuse(Key::DiscoveryExecCommand, "***", format!("the program: {reason}"));
         }
         let file = self.text(Key::DiscoveryFile, names::absolute_path);
@@ -65,8 +66,8 @@ impl Checker<'_> {
         })
     }
 
-    /// The networks to sweep. Without any other source of peers, the default is the local network, so that a
-    /// machine with only a token finds its cluster.
+    /// The networks to sweep (to probe address by address). Without any other source of peers, the default is the
+    /// local network, so that a machine with only a token finds its cluster.
     fn sweep(&mut self, is_standalone: bool) -> Vec<SweepNetwork> {
         let has_other_source = has_discovery_source(self.merged) || super::has_peer_addresses(self.merged);
         let sweeps_by_default = !has_other_source && !is_standalone;
@@ -88,7 +89,7 @@ impl Checker<'_> {
 
     fn cloud(&mut self, kind: CloudKind, key: Key) -> Option<CloudSettings> {
         let find = self.text(key, |text| parse_filter(kind, text));
-        // Each cloud has only some of these keys in its section.
+        // `sibling` finds the first of these keys that exists in this cloud's section, as the sections differ.
         let section = key.name().trim_end_matches("find");
         let sibling = |names: &[&str]| names.iter().find_map(|name| Key::named(&format!("{section}{name}")));
         let secret_file_key = sibling(&["token-file", "secret-file"]);

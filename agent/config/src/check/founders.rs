@@ -26,7 +26,7 @@ pub(super) struct Founders {
 }
 
 impl Checker<'_> {
-    /// The founders, if they and the number of servers are valid.
+    /// The founders, if they are valid. `servers` is the configured number of servers, or `None` if that is invalid.
     pub(super) fn founders(&mut self, servers: Option<usize>) -> Option<Founders> {
         if let Some(Value::List(_)) = self.merged.get(Key::Founders).map(|set| &set.value) {
             return self.check_founder_list(servers);
@@ -39,6 +39,7 @@ impl Checker<'_> {
             n => Ok(votes_among(usize::try_from(n)?)),
         });
         let votes = match self.merged.get(Key::Founders) {
+            // By default, as many votes as there are servers, and at least a majority of `machines`.
             None => servers?.max(min_votes.unwrap_or_default()),
             Some(_) => self.integer(Key::Founders, |founders| match founders {
                 0 => bail!("at least 1 machine is needed to create the cluster"),
@@ -61,7 +62,8 @@ impl Checker<'_> {
             let reason = "the list of founders is enough for a cluster of any size. Remove machines";
             self.refuse(Key::Machines, &machines.to_string(), reason);
         }
-        let (given, problems_before) = (self.merged.list(Key::Founders).join(", "), self.problems.len());
+        let list_as_written = self.merged.list(Key::Founders).join(", ");
+        let problems_before = self.problems.len();
         let listed: BTreeSet<IpAddr> = self.list(Key::Founders, names::founder).into_iter().collect();
         if self.problems.len() > problems_before {
             return None;
@@ -80,7 +82,7 @@ impl Checker<'_> {
                 "{count} machines are listed, and the limit is {MAX_LISTED_FOUNDERS}. Three are enough for a cluster of any size"
             ),
         };
-        self.refuse(Key::Founders, if given.is_empty() { "[]" } else { &given }, reason);
+        self.refuse(Key::Founders, if list_as_written.is_empty() { "[]" } else { &list_as_written }, reason);
         None
     }
 }

@@ -94,11 +94,11 @@ const ARGUMENTS: [Argument; 25] = [
 
 /// The keys of `k3s.server-config` or `k3s.agent-config` that are refused, as written, each with the reason.
 pub fn refused(table: &BTreeMap<String, Value>) -> Vec<(&str, String)> {
-    let mut seen = BTreeSet::new();
+    let mut earlier_keys = BTreeSet::new();
     let mut found = Vec::new();
     for (name, value) in table {
         let key = plain_key(name);
-        if is_flag(key) && !seen.insert(key) {
+        if is_flag(key) && !earlier_keys.insert(key) {
             found.push((name.as_str(), "it is there twice, in two spellings".to_owned()));
         } else if let Some(reason) = refusal(key, value) {
             found.push((name.as_str(), reason));
@@ -107,7 +107,7 @@ pub fn refused(table: &BTreeMap<String, Value>) -> Vec<(&str, String)> {
     found
 }
 
-/// Why a plain key is refused with this value, if it is.
+/// Why a key is refused with this value, if it is. `key` has neither leading dashes nor a trailing `+`.
 fn refusal(key: &str, value: &Value) -> Option<String> {
     if !is_flag(key) {
         return Some(NOT_A_FLAG.to_owned());

@@ -107,7 +107,6 @@ pub(super) fn is_standalone_machine(merged: &Merged) -> bool {
         && !merged.is_never_server()
 }
 
-/// Whether addresses of other machines are given: as seeds or as founders.
 fn has_peer_addresses(merged: &Merged) -> bool {
     !merged.list(Key::Seeds).is_empty() || !merged.list(Key::Founders).is_empty()
 }
@@ -126,7 +125,7 @@ impl<'a> Checker<'a> {
         let servers = self.servers();
         let founders = self.founders(servers);
         // Like an agent, a balancer never creates a cluster, votes or becomes a server.
-        let (role, balances) = match self.keyword(Key::Role) {
+        let (role, is_balancer) = match self.keyword(Key::Role) {
             "auto" => (WantedRole::Auto, false),
             "server" => (WantedRole::Server, false),
             word => (WantedRole::Agent, word == "balancer"),
@@ -177,7 +176,7 @@ impl<'a> Checker<'a> {
         let mut backups = self.backups();
         let secrets = secrets?;
         if let GroupToken::Worker(_) = secrets.token {
-            // Backups are encrypted with a key that such a machine does not have.
+            // Backups are encrypted with a key that a machine with only a worker token does not have.
             backups.on = false;
             backups.store = None;
         }
@@ -188,7 +187,7 @@ impl<'a> Checker<'a> {
             founders: founders.votes,
             listed_founders: founders.listed,
             role,
-            is_balancer: balances,
+            is_balancer,
             balancer_engine: engine,
             zone,
             founding,
@@ -384,8 +383,8 @@ impl<'a> Checker<'a> {
         let endpoint = self.text(Key::BackupEndpoint, names::web_url);
         let region = self.text(Key::BackupRegion, discovery::plain_word);
         let credentials = self.text(Key::BackupCredentialsFile, names::absolute_path);
-        let authority = self.text(Key::BackupCaFile, names::absolute_path);
-        let restores = self.keyword(Key::BackupRestore) == "latest";
+        let ca_file = self.text(Key::BackupCaFile, names::absolute_path);
+        let restores_automatically = self.keyword(Key::BackupRestore) == "latest";
         if self.merged.text(Key::BackupBucket).is_none()
             && let Some(url) = &endpoint
         {
@@ -405,14 +404,14 @@ impl<'a> Checker<'a> {
             endpoint,
             region,
             credentials,
-            ca_file: authority,
-            restores_automatically: restores,
+            ca_file,
+            restores_automatically,
         })
     }
 
     fn k3s(&mut self, secrets: Option<&Secrets>) -> Option<K3sSettings> {
         let version = self.text(Key::K3sVersion, names::k3s_version);
-        let version_named = self.merged.origin(Key::K3sVersion) != super::merge::SetBy::Default;
+        let is_version_explicit = self.merged.origin(Key::K3sVersion) != super::merge::SetBy::Default;
         let sources = self.list(Key::K3sSources, names::source);
         if self.merged.list(Key::K3sSources).is_empty() {
             self.refuse(Key::K3sSources, "[]", "at least one path or URL is needed to get k3s from");
@@ -433,7 +432,8 @@ impl<'a> Checker<'a> {
         let server_config = self.check_k3s_flags(Key::K3sServerConfig);
         let agent_config = self.check_k3s_flags(Key::K3sAgentConfig);
         let is_worker = self.merged.is_never_server();
-        // An entry is a flag that takes a manual procedure to change, or a flag in use that is newer than this Muster.
+        // `k3s.allow-change` may list the flags that take a manual procedure to change, and configured flags that
+        // this Muster does not know, because they are newer.
         let allow_change = self.list(Key::K3sAllowChange, |text| {
             let names: Vec<&str> = procedures().map(|procedure| procedure.name()).collect();
             let mut flags = server_config.keys().chain(agent_config.keys());
@@ -446,7 +446,7 @@ impl<'a> Checker<'a> {
         Some(K3sSettings {
             allow_change,
             version: version?,
-            is_version_explicit: version_named,
+            is_version_explicit,
             sources,
             checksums,
             sha256,

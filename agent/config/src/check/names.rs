@@ -207,7 +207,7 @@ pub fn founder(text: &str) -> anyhow::Result<IpAddr> {
 pub fn floating_address(text: &str) -> anyhow::Result<IpAddr> {
     let host = text.split_once("://").map_or(text, |(_, rest)| rest);
     let bare_host = host.split('/').next().unwrap_or(host);
-    let bare_host = address_and_port(bare_host, 6443)
+    let bare_host = address_and_port(bare_host, API_PORT)
         .map_or_else(|| bare_host.to_owned(), |found| found.ip().to_string());
     match node_ip(&bare_host) {
         Ok(address) if text.parse::<IpAddr>().is_ok() => Ok(address),
@@ -283,7 +283,6 @@ pub fn k3s_version(text: &str) -> anyhow::Result<String> {
     Ok(text.to_owned())
 }
 
-/// A path that does not depend on where the program was started.
 pub fn absolute_path(text: &str) -> anyhow::Result<PathBuf> {
     let path = Path::new(text);
     ensure!(path.has_root(), "it needs a full path, which begins with /");
@@ -315,6 +314,7 @@ pub fn url(text: &str, schemes: &[&str]) -> anyhow::Result<String> {
     ensure!(!authority.contains('@'), "a URL must not hold a user name or password: it is shown and logged");
     ensure!(!rest.contains(['?', '#']), "a base URL has no query and no fragment; {allowed}");
     ensure!(!path.contains(|c: char| c.is_whitespace() || c.is_control()), "a URL has no blanks; {allowed}");
+    // An authority has the syntax of a seed. The default port is not used.
     ensure!(seed(authority, 443).is_ok(), "`{authority}` is no host; {allowed}");
     // A bare IPv6 address parses, but clients need brackets.
     let is_bare_ipv6 = authority.parse::<Ipv6Addr>().is_ok();
@@ -349,7 +349,7 @@ pub fn san(text: &str) -> anyhow::Result<String> {
     if text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { dns_name(text) }
 }
 
-/// A short name of lowercase words: a packaged component.
+/// The name of a component that k3s ships, such as `traefik`.
 pub fn component(text: &str) -> anyhow::Result<String> {
     let is_valid =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';

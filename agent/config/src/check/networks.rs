@@ -45,7 +45,7 @@ impl Checker<'_> {
         self.text(Key::NodeIp, read).unwrap_or_default()
     }
 
-    /// Warns if none of the listed `founders` has the first pod network's address family.
+    /// Warns if no founder has an address of the first pod network's family, because k3s would start on none of them.
     pub fn check_founders_family(&mut self, founders: &BTreeSet<IpAddr>) {
         let pods = self.pod_networks();
         let Some(first) = pods.first() else { return };

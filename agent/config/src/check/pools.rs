@@ -32,6 +32,7 @@ impl Checker<'_> {
 
     pub(super) fn pools(&mut self) -> Pools {
         let mut pools = BTreeMap::<String, Pool>::new();
+        // The two settings for the labels of a role count as labels of that role's pool.
         for (name, key) in [(SERVERS, Key::LabelsServer), (AGENTS, Key::LabelsAgent)] {
             for (label, value) in self.list(key, |text| Ok(labels::parse(text)?)) {
                 pools.entry(name.to_owned()).or_default().labels.insert(label, value);
@@ -42,7 +43,8 @@ impl Checker<'_> {
             let Err(reason) = add_entry(&mut pools, &entry, &value) else { continue };
             if self.problems.len() < MAX_PROBLEMS {
                 let parts: Vec<String> = entry.splitn(2, '.').map(displayable_key).collect();
-                let (key, place) = (format!("pools.{}", parts.join(".")), self.merged.origin(Key::Pools));
+                let key = format!("pools.{}", parts.join("."));
+                let place = self.merged.origin(Key::Pools);
                 let reason = format!("{reason:#}");
                 self.problems.push(ConfigError::Refused { key, value: "***".into(), place, reason });
             }

@@ -54,9 +54,9 @@ fn ignored_s3_secret(merged: &Merged) -> Option<String> {
 
 /// Warnings about names in `host.skip` that resemble no host check (a "row").
 fn unknown_rows(merged: &Merged) -> impl Iterator<Item = String> {
-    let names =
+    let well_formed =
         merged.list(Key::HostSkip).iter().take(MAX_PROBLEMS).filter(|name| names::host_row(name).is_ok());
-    names.filter(|name| row(name).is_none() && suggest_host_check(name).is_none()).map(|name| {
+    well_formed.filter(|name| row(name).is_none() && suggest_host_check(name).is_none()).map(|name| {
         let (name, place) = (shortened(name), merged.origin(Key::HostSkip));
         let rows: Vec<&str> = ROWS.iter().map(|row| row.name).collect();
         format!(
@@ -85,6 +85,7 @@ fn misspelt_add_ons(merged: &Merged) -> impl Iterator<Item = String> {
 /// A key that has no effect, because the one that switches its feature on is missing.
 fn find_unused(merged: &Merged, key: Key) -> Option<Remark> {
     let (section, _) = key.name().rsplit_once('.')?;
+    // Other keys belong to a section such as `discovery.aws`, which its key `find` switches on.
     let switch = match key {
         Key::BackupRegion | Key::BackupCredentialsFile | Key::BackupCaFile | Key::BackupRestore => {
             Key::BackupBucket
@@ -174,7 +175,7 @@ fn advise_on_flag(merged: &Merged, table: Key, flag: &str, value: &Value) -> Opt
             "setting labels or taints that no existing Node would get. Use the labels and taints of a pool: \
              docs/node-pools.md"
         }
-        // An invalid key is not reported, because its name may be a pasted secret.
+        // k3s has no such flag. A key that does not even look like a flag is not shown, as it may be a pasted secret.
         None if names::is_flag(flag) && !merged.list(Key::K3sAllowChange).iter().any(|name| name == flag) => {
             "no flag of k3s, so servers skip it and agents do not start. Remove it. If a newer k3s has it, name it in \
              k3s.allow-change, too"

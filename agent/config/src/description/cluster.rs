@@ -47,7 +47,7 @@ pub struct Applied {
 }
 
 impl Cluster<'_> {
-    /// Every value and file that is in force with a revision, wherever it comes from.
+    /// Every value and file that is in force with `revision`: its own, and those of the server's files.
     pub fn state(&self, revision: &Revision) -> Revision {
         let mut values = BTreeMap::new();
         for (name, setting) in self.sources.resolve_for_cluster(revision) {
@@ -97,8 +97,8 @@ impl Cluster<'_> {
         self.apply_files(&mut applied, description, current)?;
         if mode == Mode::Prune {
             self.prune_files(&mut applied.revision, description, current);
-            // Copy the defaults of the machine image into the revision. A machine that joined by `muster invite` has
-            // them only in its own file, which a pruned revision overrides.
+            // A pruned revision replaces the cluster-wide settings in each machine's own file. A machine that joined by
+            // `muster invite` has the image's defaults only there, so copy them into the revision.
             let image_defaults = self.sources.list_image_defaults(&applied.revision);
             applied.revision.values.extend(image_defaults);
             refuse_lost_options(
@@ -164,9 +164,11 @@ impl Cluster<'_> {
 
         let mut pruned = current.pruned_files();
         pruned.extend(self.state(current).files.into_keys());
+        // Only files that take effect by themselves are pruned. The others do nothing unless a setting names them.
         pruned.retain(|name| {
             FileKind::of(name).is_some_and(|kind| !kind.needs_setting()) && !description.has_file(name)
         });
+        // A "complete" revision is the only source of cluster-wide settings, and lists the files to remove.
         next.make_complete(pruned);
     }
 }
@@ -177,8 +179,8 @@ impl Description {
     }
 }
 
-/// Whether adding this file to the revision restarts k3s even if its content is the same. Muster records what k3s
-/// started with, but counts such a file only once a revision has it, so adding the file looks like a change.
+/// Whether adding this file to the revision restarts k3s even if its content is the same. Muster restarts k3s when
+/// its inputs change. These files count as inputs only once a revision has them, so adding one looks like a change.
 fn restarts_k3s_when_added(name: &str) -> bool {
     FileKind::of(name)
         .is_some_and(|kind| kind.needs_setting() || matches!(kind, FileKind::Containerd | FileKind::Kubelet))

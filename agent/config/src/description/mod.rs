@@ -28,7 +28,7 @@ use crate::sources::revision::masked;
 
 /// The key that lists a description's files and directories.
 pub const FILES_KEY: &str = "files";
-/// The most that a description or a revision may hold. Each file has at most [`text::MOST`].
+/// The most that a description or a revision may hold. Each file has at most [`text::MAX_TEXT_BYTES`].
 pub const MAX_BYTES: usize = 4 << 20;
 const MAX_FILES: usize = 500;
 const MAX_SETTINGS: usize = 2_000;
@@ -128,7 +128,8 @@ impl Description {
     pub fn check_files(&self) -> anyhow::Result<()> {
         for file in &self.files {
             let Some(name) = &file.name else { continue };
-            if let Err(Flaw::Unusable(cause)) = check_content(name, &file.text, [].into_iter()) {
+            let no_other_files = [].into_iter();
+            if let Err(Flaw::Unusable(cause)) = check_content(name, &file.text, no_other_files) {
                 bail!("{}: {cause}", file.source);
             }
         }
@@ -144,6 +145,7 @@ impl Description {
         self.directory.join(&file.source)
     }
 
+    /// Adds one entry of the list `files`, which may be written as a Windows path.
     fn add_entry(&mut self, entry: &str) -> anyhow::Result<()> {
         let entry = entry.replace('\\', "/");
         let parts: Vec<&str> = entry.split('/').filter(|part| !["", "."].contains(part)).collect();
@@ -159,11 +161,11 @@ impl Description {
         Ok(())
     }
 
-    /// Adds a file, or all files below a directory, and returns their number. Hidden files and Markdown are left
-    /// out.
+    /// Adds a file, or all files below a directory except hidden ones and Markdown. Returns their number.
     fn add_tree(&mut self, source: &str) -> anyhow::Result<usize> {
         let local_path = self.directory.join(source);
-        if fs::known_directory(&local_path).into_result()?.is_none() {
+        let is_directory = fs::known_directory(&local_path).into_result()?.is_some();
+        if !is_directory {
             let text = read_file(&local_path)?;
             let name = self.choose_name(source, &text).with_context(|| source.to_owned())?;
             let path = path_of(self, &name).with_context(|| source.to_owned())?;
@@ -181,8 +183,7 @@ impl Description {
         Ok(file_count)
     }
 
-    /// The file's name in a revision. A path such as `static-pods/a.yaml` gives its kind; otherwise its content
-    /// does.
+    /// The file's name in a revision. Its kind follows from a path such as `static-pods/a.yaml`, or from its content.
     fn choose_name(&self, source: &str, text: &str) -> anyhow::Result<String> {
         if path_of(self, source).is_ok() {
             return Ok(source.to_owned());
@@ -243,9 +244,8 @@ impl Description {
             self.named.insert(file.path.clone());
             let source = file.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let local_path = self.directory.join(&source);
-            if self.files.iter().any(|listed| listed.path == file.path)
-                || fs::known_file(&local_path).is_absent()
-            {
+            let is_listed = self.files.iter().any(|listed| listed.path == file.path);
+            if is_listed || fs::known_file(&local_path).is_absent() {
                 continue;
             }
 

@@ -41,7 +41,7 @@ pub(super) fn add_layers(values: &mut SettingsByName, table: Key, file: Option<&
     }
 }
 
-/// The flags of `config.yaml`, except those that Muster manages, or that would keep an agent from starting.
+/// The flags of `config.yaml`, without those that Muster manages. An agent gets no server flags, which would stop it.
 fn read_file(file: &OperatorsFile, table: Key) -> Flags {
     let managed = BTreeSet::from_iter(refused(&file.keys).into_iter().map(|(flag, _)| flag));
     let names = file.text.lines().map(|line| plain_key(line.split(':').next().unwrap_or_default()));
@@ -62,6 +62,7 @@ fn read_file(file: &OperatorsFile, table: Key) -> Flags {
 /// Merges in the pool's flags. They apply to servers and agents alike, because a promotion does not change a
 /// machine's hardware or pods.
 fn merge_pool(flags: &mut Flags, values: &SettingsByName, role: &str) {
+    // A list of one item, which keeps the origin of the setting that caused it.
     let with_item = |cause: &Setting, item: &str| Setting { value: json!([item]), ..cause.clone() };
     let pool = values.get(Key::Pool.name());
 
@@ -81,15 +82,16 @@ fn merge_pool(flags: &mut Flags, values: &SettingsByName, role: &str) {
         merge_flag(flags, "node-label", with_item(pool, &format!("{POOL_LABEL}={name}")));
     }
 
-    // Keep pods off a new Node until a server has applied the labels and taints of its pools.
+    // A server applies a pool's labels and taints through the API, and a startup taint keeps pods off until then.
+    // Each role has a built-in pool, too.
     let role_taints = find_setting(values, &format!("pools.{role}.taints"));
     if let Some(cause) = pool.or(role_taints.filter(|taints| !texts(&taints.value).is_empty())) {
         merge_flag(flags, "node-taint", with_item(cause, STARTUP_TAINT));
     }
 }
 
-/// A later value replaces an earlier one. In a list, it replaces only the items of the same name, and none if its flag
-/// ends in `+`.
+/// A later value replaces an earlier one. Lists are merged: a later `name=value` replaces the earlier items of that
+/// name, unless the flag ends in `+`, which only appends.
 fn merge_flag(flags: &mut Flags, flag: &str, mut later: Setting) {
     let appends = flag.ends_with('+');
 

@@ -1,6 +1,6 @@
-//! Importing: the cluster stores the values in its servers' configuration files that workers need, and workers use
-//! those instead of their own. A machine that may become a server keeps its files, because a server's flags need
-//! files and credentials that no import carries.
+//! Importing: workers need some of the values in the servers' configuration files. The cluster stores (imports) those
+//! values, and workers use them instead of their own. A machine that may become a server keeps using its own files,
+//! because a server's flags need files and credentials that no import carries.
 //!
 //! ```text
 //! creation   the founder's files become the cluster's settings
@@ -48,7 +48,7 @@ impl Sources {
         values
     }
 
-    /// A key for which this machine runs with its own value, and the cluster has imported another one. A key that
+    /// A key whose value on this machine differs from the value that the cluster has imported. A key that
     /// `revision` or `override.toml` sets does not count, because neither of the two values is in force then.
     pub fn find_differing_key(&self, revision: &Revision) -> Option<String> {
         self.list_keys_to_import(revision).into_iter().find(|name| !self.overrides.contains_key(name))

@@ -1,7 +1,8 @@
 //! A machine's effective configuration, with the origin of each value. [`Sources::resolve`] decides which source
 //! wins: this machine's files, the values imported from the servers' files, the revision, or `override.toml`. It reads
 //! no file, so a preview can call it with any revision. A *complete* revision replaces all cluster-wide values of
-//! the files, whereas any other revision overrides only the keys that it sets.
+//! the files, whereas any other revision overrides only the keys that it sets. Imported values apply only to workers,
+//! and only until a revision is complete. A *table* is a key whose value is a map of k3s flags.
 
 mod flags;
 mod import;
@@ -120,7 +121,7 @@ impl Effective {
     }
 }
 
-/// Looks a setting up by name. A flag is found with or without its trailing `+`.
+/// Looks a setting up by name. A flag is found with or without a trailing `+`, k3s's mark for "append".
 pub fn find_setting<'a>(values: &'a SettingsByName, name: &str) -> Option<&'a Setting> {
     let name = plain_key(name);
     values.get(name).or_else(|| values.get(&format!("{name}+")))
@@ -161,7 +162,7 @@ impl Sources {
             base.reset(*key, extract_local_part(*key, &self.local));
         }
         self.inherited.apply(&mut base);
-        let kept =
+        let permanent_warning =
             self.permanent.as_ref().and_then(|flags| permanent::apply_cluster_values(&mut base, flags));
 
         let mut merged = base.clone();
@@ -183,14 +184,14 @@ impl Sources {
 
         let mut values = SettingsByName::new();
         for key in Key::ALL {
-            let Some(set) = merged.get(*key) else { continue };
-            for (name, setting) in flatten(*key, set) {
+            let Some(sourced) = merged.get(*key) else { continue };
+            for (name, setting) in flatten(*key, sourced) {
                 let origin = origins.get(&name).cloned().unwrap_or_else(|| base.origin(*key));
                 values.insert(name, Setting { origin, ..setting });
             }
         }
 
-        Effective { values, overridden: Vec::new(), permanent_warning: kept, merged, own_tls_san: Vec::new() }
+        Effective { values, overridden: Vec::new(), permanent_warning, merged, own_tls_san: Vec::new() }
     }
 
     /// The cluster-wide values that this machine has from its image, and that a revision does not set.
@@ -223,6 +224,7 @@ impl Sources {
                 }
 
                 for (name, line) in flatten(*key, layer) {
+                    // Find the source that wins over this line. The first matching arm decides.
                     let winner = match (find_setting(&effective.values, &name), &deciding_source) {
                         (Some(in_force), _) if in_force.value == line.value => continue,
                         // A value that the cluster keeps for life has a warning of its own.
@@ -279,10 +281,10 @@ fn is_needed_to_join(name: &str) -> bool {
 
 /// The part of this machine's value that still applies although the cluster decides the key: the default of the
 /// image or of Muster, and the flags that describe this machine, such as its external address.
-fn extract_local_part(key: Key, own: &Merged) -> Option<SourcedValue> {
-    let last = own.get(key)?;
+fn extract_local_part(key: Key, local: &Merged) -> Option<SourcedValue> {
+    let last = local.get(key)?;
     let Value::Table(table) = &last.value else {
-        return own.list_layers(key).into_iter().rfind(|set| set.origin.is_default()).cloned();
+        return local.list_layers(key).into_iter().rfind(|sourced| sourced.origin.is_default()).cloned();
     };
 
     // Only the last table counts. The flags of an image's table that it has replaced do not come back.
@@ -297,10 +299,10 @@ fn extract_local_part(key: Key, own: &Merged) -> Option<SourcedValue> {
 }
 
 /// Converts a key's value into settings by their full names. A table becomes one setting for each flag.
-pub(crate) fn flatten(key: Key, set: &SourcedValue) -> SettingsByName {
-    let origin = &set.origin;
-    let Value::Table(table) = &set.value else {
-        let setting = Setting { value: set.value.json(), origin: origin.clone(), scope: key.scope() };
+pub(crate) fn flatten(key: Key, sourced: &SourcedValue) -> SettingsByName {
+    let origin = &sourced.origin;
+    let Value::Table(table) = &sourced.value else {
+        let setting = Setting { value: sourced.value.json(), origin: origin.clone(), scope: key.scope() };
         return [(key.name().to_owned(), setting)].into();
     };
 
@@ -352,11 +354,11 @@ mod tests {
 
     #[test]
     fn a_complete_revision_hides_only_the_cluster_wide_settings_of_a_machine() {
-        let own = "zone = 'a'\nseeds = ['10.0.0.1']\nhealing = { grace-s = 900, drain-s = 9 }\nbackup.bucket = 'old'\n\
+        let local = "zone = 'a'\nseeds = ['10.0.0.1']\nhealing = { grace-s = 900, drain-s = 9 }\nbackup.bucket = 'old'\n\
                    [k3s.agent-config]\ndebug = true\nnode-taint = ['gpu:NoSchedule']\nnode-external-ip = '192.0.2.1'";
         let sources = read_sources(&[
             ("/usr/lib/muster/conf.d/image.toml", "healing.drain-s = 30"),
-            ("/etc/muster/muster.toml", own),
+            ("/etc/muster/muster.toml", local),
         ]);
         let mut revision = Revision { number: 2, ..Revision::default() };
         assert!(sources.resolve(&revision).overridden.is_empty());

@@ -1,4 +1,4 @@
-//! The networks, the domain and the datastore that a cluster keeps for life. No other source wins over them.
+//! The networks, the domain and the datastore that a cluster keeps for life. They override all other settings.
 
 use std::net::IpAddr;
 
@@ -10,14 +10,14 @@ use crate::sources::k3s_files::{DATABASE_FLAG, PermanentFlags};
 use crate::{networks, texts};
 
 /// Puts the cluster's values in place of the configured ones, and reports those that differ.
-pub(super) fn apply_cluster_values(merged: &mut Merged, flags: &PermanentFlags) -> Option<Why> {
+pub(super) fn apply_cluster_values(merged: &mut Merged, recorded: &PermanentFlags) -> Option<Why> {
     let mut differences = Vec::new();
     let mut corrections = Vec::new();
 
     for key in [Key::K3sClusterCidr, Key::K3sServiceCidr, Key::K3sClusterDomain, Key::K3sClusterDns] {
         let name = key.name();
         let in_cluster =
-            flags.get(name.trim_start_matches("k3s.")).map(|text| normalise(text)).unwrap_or_default();
+            recorded.get(name.trim_start_matches("k3s.")).map(|text| normalise(text)).unwrap_or_default();
         let configured = normalise(merged.text(key).unwrap_or_default());
         // An empty DNS address means k3s's default. For the other keys, empty means that no value was recorded.
         let is_unrecorded = in_cluster.is_empty() && key != Key::K3sClusterDns;
@@ -33,7 +33,7 @@ pub(super) fn apply_cluster_values(merged: &mut Merged, flags: &PermanentFlags) 
     }
 
     let configures_database = merged.text(Key::DatastoreKind).is_some_and(|kind| kind != "etcd");
-    if configures_database && !flags.contains_key(DATABASE_FLAG) {
+    if configures_database && !recorded.contains_key(DATABASE_FLAG) {
         differences.push("k3s.datastore names a database, and this cluster is in k3s's own etcd".to_owned());
         corrections.push("no section k3s.datastore".to_owned());
         for key in Key::ALL.iter().filter(|key| key.name().starts_with("k3s.datastore.")) {
@@ -54,7 +54,10 @@ pub(super) fn apply_cluster_values(merged: &mut Merged, flags: &PermanentFlags) 
 fn normalise(text: &str) -> String {
     let mut parts = Vec::new();
     for part in texts(&text.into()) {
-        parts.push(part.parse::<IpAddr>().map_or_else(|_| networks(&[part]), |address| address.to_string()));
+        parts.push(match part.parse::<IpAddr>() {
+            Ok(address) => address.to_string(),
+            Err(_) => networks(&[part]),
+        });
     }
     parts.join(",")
 }

@@ -24,7 +24,6 @@ const METRICS_SERVER_ADD_ONS: [&str; 7] = [
     "resource-reader",
 ];
 
-/// What is wrong with a file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Flaw {
     /// k3s could never use it.
@@ -90,7 +89,7 @@ fn is_component_config(document: &Value) -> bool {
         || is_kubeconfig
 }
 
-/// The kind that a file's name and content show. `None` if that is unclear.
+/// Infers a file's kind from its name and content. `None` if that is unclear.
 pub fn detect_kind(file_name: &str, text: &str) -> anyhow::Result<Option<FileKind>> {
     match file_name.rsplit('.').next() {
         _ if [REGISTRIES, "registries.yml"].contains(&file_name) => return Ok(Some(FileKind::Registries)),
@@ -204,6 +203,7 @@ pub fn check_content<'a>(
 /// the API server would not start with a bad one.
 pub fn check_referenced_file(setting: &str, text: &str) -> anyhow::Result<()> {
     if setting == "audit-policy-file"
+        // The kind's prefix stands in for a file name, and no other files come with it.
         && let Err(Flaw::Unusable(cause)) =
             check_content(FileKind::AuditPolicy.prefix(), text, [].into_iter())
     {

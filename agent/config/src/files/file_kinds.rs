@@ -1,7 +1,7 @@
 //! The kinds of file that Muster distributes to all machines as part of a revision: their names there, their paths
-//! on a machine, and which machines get them. The paths are those that k3s reads without a flag (`pkg/agent/config`,
-//! `pkg/agent/containerd`, `pkg/deploy`, `pkg/configfilearg`). The kinds `File` and `ServerFile` are the exception:
-//! they are files to which a setting refers by path.
+//! on a machine, and which machines get them. The paths are those that k3s reads without a flag (in k3s's source:
+//! `pkg/agent/config`, `pkg/agent/containerd`, `pkg/deploy`, `pkg/configfilearg`). The kinds `File` and `ServerFile`
+//! are the exception: they are files to which a setting refers by path.
 
 use std::path::{Path, PathBuf};
 
@@ -172,16 +172,16 @@ fn may_write(paths: &impl Directories, suffix: &str) -> bool {
             && !path.ends_with(AUDIT);
     }
 
-    let is_of_k3s = suffix.strip_prefix("etc/rancher/k3s/").is_some_and(|name| {
+    let is_k3s_file = suffix.strip_prefix("etc/rancher/k3s/").is_some_and(|name| {
         name.starts_with("config.") || ["k3s.yaml", REGISTRIES].contains(&name) || TOKEN_FILES.contains(&name)
     });
-    let is_of_muster = suffix.strip_prefix("etc/muster/").is_some_and(|name| {
+    let is_muster_file = suffix.strip_prefix("etc/muster/").is_some_and(|name| {
         name.ends_with(".toml") || ["conf.d", "token", "k3s-token", "k3s-agent-token"].contains(&name)
     });
     let is_in_writable_directory =
         WRITABLE_DIRECTORIES.iter().any(|directory| suffix.starts_with(&format!("{directory}/")));
 
-    (is_in_writable_directory || suffix == CREDENTIAL_PROVIDERS) && !is_of_k3s && !is_of_muster
+    (is_in_writable_directory || suffix == CREDENTIAL_PROVIDERS) && !is_k3s_file && !is_muster_file
 }
 
 /// The path on a machine for a file's name in a revision.

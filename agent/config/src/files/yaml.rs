@@ -12,9 +12,10 @@ use serde_saphyr::granit_parser::{
 
 use crate::sources::k3s_files::items;
 
-/// The largest file. Real ones have a few kilobytes.
+/// Real files have a few kilobytes.
 pub const MAX_BYTES: usize = 1 << 20;
-/// The most bytes, counted as JSON, that aliases may repeat in a file of k3s flags. It also limits a non-text key.
+/// The most bytes, counted as JSON, that aliases may repeat in a file of k3s flags. It also limits the size of a key
+/// that is itself a list or mapping.
 const MAX_REPEATED: usize = 16_384;
 /// The most memory that the copies for one file's anchors and aliases may take. It stops alias bombs.
 const MAX_COPIED: usize = 48 << 20;
@@ -165,7 +166,6 @@ fn find_escaped_apostrophe(quoted: &str) -> Option<usize> {
     }
 }
 
-/// About how many bytes of memory a value takes.
 fn estimate_memory(value: &Value) -> usize {
     /// A `BTreeMap` allocates a node for eleven entries, even if it has only one.
     const MAPPING: usize = 640;

@@ -20,7 +20,7 @@ impl Key {
         plain[..end].trim_end_matches('.').to_owned()
     }
 
-    /// The default, in Markdown.
+    /// The default, in Markdown. A key's `unset` text, which describes the default in words, takes precedence.
     fn describe_default(self) -> String {
         match self.default() {
             _ if !self.unset().is_empty() => self.unset().to_owned(),

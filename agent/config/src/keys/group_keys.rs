@@ -48,11 +48,11 @@ pub fn list_conflicting_keys(keys: &BTreeMap<String, Value>, settings: &K3sSetti
             "k3s.service-cidr" => correct_if_different(setting, networks(&given), &settings.service_cidr),
             "k3s.cluster-dns" => {
                 let services = keys.get("service-cidr").map(|value| networks(&texts(value)));
-                let usual = || default_dns(services.as_ref().unwrap_or(&settings.service_cidr));
+                let default_address = || default_dns(services.as_ref().unwrap_or(&settings.service_cidr));
                 correct_if_different(
                     setting,
                     given.join(","),
-                    &settings.cluster_dns.clone().unwrap_or_else(usual),
+                    &settings.cluster_dns.clone().unwrap_or_else(default_address),
                 )
             }
             "k3s.data-dir" => {
@@ -62,6 +62,7 @@ pub fn list_conflicting_keys(keys: &BTreeMap<String, Value>, settings: &K3sSetti
             // k3s has dropped this flag, and ignores it.
             _ if plain_key(key) == "no-deploy" => None,
             "k3s.disable" => extend_disabled(&given, &settings.disable),
+            // All remaining keys are plain flags, except those of the datastore, which the arms below handle.
             _ if setting != "k3s.datastore" => {
                 let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == plain_key(key));
                 shared.and_then(|(_, configured)| correct_if_different(setting, given.join(","), configured))
@@ -128,8 +129,9 @@ fn correct_if_different(setting: &str, given: String, configured: &str) -> Optio
 
 /// The combined list of disabled components, if k3s's file disables more than the settings.
 fn extend_disabled(given: &[String], configured: &[String]) -> Option<String> {
-    let more = given.iter().filter(|name| names::component(name).is_ok() && !configured.contains(name));
-    let all: Vec<&String> = configured.iter().chain(more).collect();
+    let also_disabled =
+        given.iter().filter(|name| names::component(name).is_ok() && !configured.contains(name));
+    let all: Vec<&String> = configured.iter().chain(also_disabled).collect();
     (all.len() > configured.len()).then(|| {
         format!("disable = [{}]", all.into_iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", "))
     })
@@ -144,7 +146,7 @@ fn quoted(text: &str) -> String {
     Value::from(text).to_string()
 }
 
-/// The parts of a k3s `datastore-endpoint`, without its password.
+/// The parts of a k3s `datastore-endpoint` URL, without its password.
 struct EndpointParts {
     kind: DatabaseKind,
     host: String,

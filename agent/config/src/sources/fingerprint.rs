@@ -1,4 +1,4 @@
-//! Records the state of the sources when they were read, to detect changes.
+//! Records the metadata (a `Stamp`) of the configuration's files when they are read, to detect later changes.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ enum Stamp {
         device: u64,
         mode: u32,
         owner: (u32, u32),
+        /// The size, then `mtime` and `ctime`. `None` for a directory or a device.
         size_and_times: Option<(u64, [i64; 4])>,
     },
 }
@@ -31,7 +32,6 @@ pub struct SourceStamps {
     stamps: Stamps,
 }
 
-/// Whether a symbolic link at a path was followed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Link {
     NotFollowed,
@@ -63,12 +63,10 @@ impl SourceStamps {
         Self { directories, files, stamps }
     }
 
-    /// The same sources as they are now.
     pub fn read_again(&self) -> Self {
         Self::read(self.directories.clone(), self.files.clone())
     }
 
-    /// Whether the sources are still as they were.
     pub fn is_unchanged(&self) -> bool {
         self.read_again() == *self
     }

@@ -1,8 +1,8 @@
 //! Takes cluster-wide settings from k3s's own files, where Muster's key is unset.
 //!
-//! This happens only before a machine is in a cluster. The agent saves the inherited values, and they apply
+//! This happens only before a machine is in a cluster. Muster saves the inherited values, and they apply
 //! from then on: a later edit of those files cannot move k3s's data or change the cluster's networks. A
-//! member that an older version set up has saved nothing, and stays as it is.
+//! member that an older version set up has saved nothing, and so inherits nothing.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -48,19 +48,20 @@ struct InheritedValue {
 pub struct Inherited(BTreeMap<String, InheritedValue>);
 
 impl Inherited {
-    /// Reads the values from the files, or the saved values if this machine is in a cluster.
+    /// Reads the values from k3s's files, or the saved values if this machine is in a cluster. `stamps` collects the
+    /// files whose change must trigger a reload.
     pub fn read(
         k3s: &dyn K3sFiles,
         places: &Places,
         merged: &Merged,
         stamps: &mut SourceStamps,
     ) -> Result<Self, ConfigError> {
-        let state = places.under_root(merged.state_dir());
-        if is_in_cluster(&state) {
-            return FILE.read(&state).into_result().map(Option::unwrap_or_default).map_err(|unread| {
-                stamps.watch(&FILE.path(&state));
+        let state_dir = places.under_root(merged.state_dir());
+        if is_in_cluster(&state_dir) {
+            return FILE.read(&state_dir).into_result().map(Option::unwrap_or_default).map_err(|unread| {
+                stamps.watch(&FILE.path(&state_dir));
                 ConfigError::Unreadable {
-                    path: FILE.path(&state),
+                    path: FILE.path(&state_dir),
                     source: std::io::Error::other(unread.cause),
                 }
             });
@@ -90,23 +91,23 @@ impl Inherited {
     }
 
     /// Saves the values for the time when this machine is in a cluster.
-    pub fn save(&self, state: &Path) -> Result<(), FsError> {
-        match FILE.read(state) {
+    pub fn save(&self, state_dir: &Path) -> Result<(), FsError> {
+        match FILE.read(state_dir) {
             Known::Absent if self.0.is_empty() => Ok(()),
             Known::Yes(saved) if saved == *self => Ok(()),
-            _ => fs::create_directory(state, 0o700).and_then(|()| FILE.replace(state, self)),
+            _ => fs::create_directory(state_dir, 0o700).and_then(|()| FILE.replace(state_dir, self)),
         }
     }
 }
 
 /// Whether the ledger shows that this machine is in a cluster. A damaged ledger counts as yes. A ledger that this
 /// user may not read counts as no, because the saved values would be unreadable too.
-fn is_in_cluster(state: &Path) -> bool {
-    match muster_sys::ledger::peek(state) {
+fn is_in_cluster(state_dir: &Path) -> bool {
+    match muster_sys::ledger::peek(state_dir) {
         Ok(record) => record.is_some_and(|record| {
             record.certificate.is_some() || record.data != muster_core::ledger::Data::None
         }),
-        Err(_) => fs::read(&state.join("ledger.json")).is_ok(),
+        Err(_) => fs::read(&state_dir.join("ledger.json")).is_ok(),
     }
 }
 
@@ -152,7 +153,8 @@ pub fn node_name(k3s: &dyn K3sFiles, places: &Places, merged: &Merged) -> Option
         |config: &ConfigFile| config.by_muster && config.node_name.as_ref() != Some(&name);
     let is_overruled = is_in_cluster(&places.under_root(merged.state_dir()))
         && config_on_disk.yes().is_some_and(muster_wrote_other_name);
-    (!is_overruled).then(|| {
-        (name, SetBy::File { path: without_root(&file.path, &root), line: file.line_of("node-name") })
-    })
+    if is_overruled {
+        return None;
+    }
+    Some((name, SetBy::File { path: without_root(&file.path, &root), line: file.line_of("node-name") }))
 }

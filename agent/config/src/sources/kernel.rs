@@ -1,9 +1,8 @@
 //! Settings on the kernel's command line, for machines that boot from a network:
 //! `muster.servers=3 muster.seeds=a,b`.
 //!
-//! The command line is for one boot: it overrides all files, and the environment overrides it. Everybody on
-//! the machine can read it, and every pod that reads `/proc`: a token is refused there. `muster.config-url`
-//! and `muster.token-url` name where the rest is fetched from.
+//! The command line overrides all files, and the environment overrides it. Every user and every pod can read it, so
+//! a token is refused there. `muster.token-url` and `muster.config-url` say where to fetch the token and more settings.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -187,7 +186,8 @@ impl ToFetch {
     }
 
     pub fn max_bytes(&self) -> usize {
-        if self.secret { muster_core::identity::token::LONGEST + 16 } else { 64 << 10 }
+        let room_for_white_space = 16;
+        if self.secret { muster_core::identity::token::LONGEST + room_for_white_space } else { 64 << 10 }
     }
 
     /// Checks a download before it is saved: an error page is neither a configuration nor a token. The

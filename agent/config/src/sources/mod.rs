@@ -51,7 +51,7 @@ pub struct Env {
     pub kubeconfig: Option<PathBuf>,
     /// A revision to use in place of the saved one.
     revision: Option<Revision>,
-    /// An import to use in place of the saved one.
+    /// Settings imported from k3s's own files, to use in place of the saved import.
     imported: Option<Imported>,
     is_without_cluster: bool,
 }
@@ -86,7 +86,8 @@ impl Env {
     }
 
     /// Adds the token that systemd would pass to the unit: the system's credential first, then the file in the
-    /// credential store. A directory that this user may not read is used only if `MUSTER_TOKEN` is unset.
+    /// credential store. A directory that this user may not read might hold the token, so it is chosen unless
+    /// `MUSTER_TOKEN` is set.
     pub(super) fn with_credentials_of_the_unit(mut self, root: &Path) -> Self {
         let places = ["/run/credentials/@system", "/etc/credstore"];
         let file = |place: &str| root.join(place.trim_start_matches('/')).join(CREDENTIAL);
@@ -118,7 +119,6 @@ impl Env {
         self.variables.get("MUSTER_OUTPUT").map_or_else(String::new, |text| text.trim().to_owned())
     }
 
-    /// The destination in MUSTER_SSH.
     pub fn ssh(&self) -> Option<&str> {
         self.variables.get("MUSTER_SSH").map(|text| text.trim()).filter(|text| !text.is_empty())
     }
@@ -221,12 +221,11 @@ impl Places {
         self.trusted
     }
 
-    /// The location of a configured path under the root.
     pub(super) fn under_root(&self, path: &Path) -> PathBuf {
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// The current state of the sources.
+    /// A snapshot of the files and directories, by which a later change is detected.
     pub(super) fn fingerprint(&self) -> SourceStamps {
         let (mut directories, mut files) = (Vec::new(), Vec::new());
         for place in &self.places {
@@ -238,7 +237,6 @@ impl Places {
         SourceStamps::read(directories, files)
     }
 
-    /// The directories that hold the files, each once.
     fn directories(&self) -> BTreeSet<PathBuf> {
         let directory_of = |place: &Place| match place {
             Place::File(path) => path.parent().map(Path::to_owned),
@@ -259,16 +257,16 @@ impl Places {
             }
         }
         for path in self.directories() {
-            let beneath = self.under_root(&path);
-            let metadata = fs::known_metadata(&beneath).assume_absent("listing the directory fails, too");
+            let rooted_path = self.under_root(&path);
+            let metadata = fs::known_metadata(&rooted_path).assume_absent("listing the directory fails, too");
             let Some(metadata) = metadata else { continue };
             // A container's configuration is often a volume that everybody could write to, and that is
             // mounted read-only.
-            if os::is_read_only(&beneath) {
+            if os::is_read_only(&rooted_path) {
                 continue;
             }
             if let Some(insecure) = self.trusted.check(&metadata) {
-                stamps.watch(&beneath);
+                stamps.watch(&rooted_path);
                 let what = format!("the directory {}", path.display());
                 let mode = metadata.mode();
                 doubts.push(ConfigError::InsecurePermissions { what, path, mode, wanted: 0o755, insecure });
@@ -375,11 +373,11 @@ impl Places {
         let SourceValues { merged, problems, doubts, .. } = &mut values;
         doubts.extend(self.find_misnamed_files(stamps));
         for path in self.files(problems) {
-            let beneath = self.under_root(&path);
+            let rooted_path = self.under_root(&path);
             let mut opened = None;
             // A link to /dev/null reads as an empty file. As in systemd, it masks an earlier file of the same
             // name.
-            let read = text::read_if(&beneath, text::MAX_TEXT_BYTES, |metadata| {
+            let read = text::read_if(&rooted_path, text::MAX_TEXT_BYTES, |metadata| {
                 opened = Some(metadata.clone());
                 true // Read the file whatever its permissions are.
             });
@@ -394,7 +392,7 @@ impl Places {
             }
             match read {
                 Ok(None) => {
-                    if let Some(target) = muster_sys::edge::fs::known_link(&beneath)
+                    if let Some(target) = muster_sys::edge::fs::known_link(&rooted_path)
                         .assume_absent("without a link, the file is simply missing")
                     {
                         doubts.push(ConfigError::DeadLink { path, target });
@@ -426,7 +424,6 @@ impl Places {
     }
 }
 
-/// The part of a name before the first dot.
 fn stem(name: &str) -> &str {
     name.split('.').next().unwrap_or_default()
 }

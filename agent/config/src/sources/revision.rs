@@ -60,10 +60,10 @@ pub fn is_for_workers<'a>(name: &str, mut all: impl Iterator<Item = &'a str>) ->
         return owner_of_flag(plain_key(flag)) == Some(FlagOwner::AllServers);
     }
 
-    let has_secret =
+    let cloud_has_secret =
         |cloud| all.any(|other| other.starts_with(cloud) && audience_of(other) == Audience::Servers);
     let cloud = name.rsplit_once('.').map(|(table, _)| table).filter(|table| table.starts_with("discovery."));
-    audience_of(name) == Audience::Workers && !cloud.is_some_and(has_secret)
+    audience_of(name) == Audience::Workers && !cloud.is_some_and(cloud_has_secret)
 }
 
 /// Who may receive a setting. An unknown key, from a newer version, goes only to servers because it may be a
@@ -137,7 +137,7 @@ pub fn values_of(path: &Path, text: &str) -> Result<BTreeMap<String, Json>, Conf
     Ok(values)
 }
 
-/// A value by its full name. A table has one for each entry.
+/// Pairs a value with its full name. A table yields a pair for each of its entries.
 pub(crate) fn flatten(key: Key, value: &Value) -> Vec<(String, Json)> {
     let Value::Table(table) = value else { return vec![(key.name().to_owned(), value.json())] };
     table.iter().map(|(entry, value)| (format!("{}.{entry}", key.name()), value.clone())).collect()
@@ -204,11 +204,14 @@ pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, stamps
     let state = places.under_root(merged.state_dir());
     let path = FILE.path(&state);
     let stored = FILE.read(&state);
+    // The import is the values that the cluster has taken from its servers' files. `env` overrides the stored
+    // import and revision when a caller tries out a proposed change.
     *imported = env.imported.clone().or_else(|| stored.yes()?.imported.clone());
     *revision = match (&env.revision, stored) {
         (Some(proposed), _) => proposed.clone(),
         (_, Known::Yes(revisions)) => revisions.in_force().clone(),
-        // An ordinary user who cannot look into the state directory gets the default revision instead of an error.
+        // An unreadable file is an error for root, and for a user who can see whether it exists. A user who cannot
+        // even look into the state directory gets the default revision below.
         (_, Known::Unknown(unread))
             if muster_sys::edge::os::is_root() || !fs::known_there(&path).is_unknown() =>
         {
@@ -223,10 +226,10 @@ pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, stamps
     }
 
     let path = Path::new(OVERRIDE);
-    let beneath = places.under_root(path);
-    stamps.watch(&beneath);
+    let path_under_root = places.under_root(path);
+    stamps.watch(&path_under_root);
     let mut is_insecure = false;
-    let read = text::read_if(&beneath, text::MAX_TEXT_BYTES, |metadata| {
+    let read = text::read_if(&path_under_root, text::MAX_TEXT_BYTES, |metadata| {
         is_insecure = places.trusted().check(metadata).is_some();
         true // Read the file whatever its permissions are.
     });

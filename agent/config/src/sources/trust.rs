@@ -20,6 +20,7 @@ const UNMAPPED_ID: u32 = 65_534;
 /// Users and groups who may change configuration and tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trusted {
+    /// The owner and the group of the root directory.
     owner: u32,
     group: u32,
     /// Owner and group of the directory given with `--config-dir`.
@@ -34,9 +35,9 @@ pub enum InsecurePermissions {
     Owner(u32),
     /// This group can change it.
     Group(u32),
-    /// By everybody.
+    /// Everybody can change it.
     Writable,
-    /// By everybody, although it is a secret.
+    /// Everybody can read it, although it is a secret.
     Readable,
 }
 

@@ -13,7 +13,6 @@ use zeroize::Zeroizing;
 
 use crate::sources::trust::{InsecurePermissions, Trusted};
 
-/// The content of a token file.
 pub enum TokenText {
     Absent,
     Unreadable(io::Error),
@@ -22,7 +21,6 @@ pub enum TokenText {
     Text(Zeroizing<String>),
 }
 
-/// Why the text of a token was not read.
 pub enum TokenUnread {
     Absent,
     InsecurePermissions(InsecurePermissions),
@@ -48,7 +46,7 @@ pub fn read(
     path: &Path,
     trusted: Trusted,
 ) -> Result<(Zeroizing<String>, Option<InsecurePermissions>), TokenUnread> {
-    // Without O_NONBLOCK a pipe in the place of the file would hold the agent forever.
+    // Without O_NONBLOCK a pipe in the place of the file would block Muster forever.
     let opened = OpenOptions::new().read(true).custom_flags(os::O_NONBLOCK).open(path);
     let file = opened.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => TokenUnread::Absent,
@@ -74,7 +72,6 @@ pub fn read(
     }
 }
 
-/// Text around a token that is not a part of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SurroundingText {
     /// The text of an example.
@@ -91,7 +88,8 @@ pub enum SurroundingText {
 }
 
 impl SurroundingText {
-    /// Names the mistake and its fix, for a machine that has not run with this token yet.
+    /// Names the mistake and its fix, for a machine that has not run with this token yet. The caller prefixes the
+    /// subject.
     pub fn advice_for_new_machine(self) -> &'static str {
         match self {
             SurroundingText::Example => {
@@ -183,7 +181,6 @@ pub fn save_new(path: &Path, token: &Secret) -> io::Result<()> {
     let directory = path.parent().unwrap_or_else(|| Path::new("/"));
     fs::create_directory(directory, 0o700)
         .map_err(|error| io::Error::new(error.io().kind(), error.io().to_string()))?;
-    // `tempfile` makes its files with mode 0600.
     let mut file = tempfile::Builder::new().prefix(".muster-").tempfile_in(directory)?;
     os::set_mode(file.as_file(), 0o600)?;
     file.write_all(token.expose().as_bytes())?;

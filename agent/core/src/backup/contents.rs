@@ -2,7 +2,8 @@
 //!
 //! The heartbeat is an object that the running cluster rewrites; its roster describes that cluster. A lineage is a
 //! cluster with those restored from it, which share one CA. Each restore begins a new era. The restorer is the
-//! machine that performs it, and that first writes a marker into the store to exclude all others.
+//! machine that performs it, and that first writes a marker into the store to exclude all others. A rewind is an
+//! operator's return to an older backup. A fork is a second cluster of the lineage, such as a restored copy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,15 +12,14 @@ use super::{BackupInfo, DataVersion, Heartbeat, Rank, Restorer, Roster, describe
 use crate::founding::Certificate;
 use crate::types::{CaHash, ClusterId, Known};
 
-/// By how many seconds the clocks of two servers may differ: a store allows each to be wrong by 15 minutes.
+/// By how many seconds the clocks of two servers may differ. S3 accepts requests from a clock that is 15 minutes off.
 const MAX_CLOCK_DIFFERENCE: i64 = 30 * 60;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoreContents {
     /// The backups that lead up to the cluster of the heartbeat, the newest first.
     pub lineage: Vec<BackupInfo>,
-    /// All other backups, sorted by name: those of unrelated clusters, of copies, and those that an operator gave
-    /// up.
+    /// All other backups, sorted by name: those of unrelated clusters and of forks, and those that a rewind undid.
     pub foreign: Vec<BackupInfo>,
     /// The backups whose description is damaged.
     pub unreadable: BTreeSet<String>,
@@ -96,7 +96,8 @@ impl StoreContents {
         }
 
         let rewind = self.roster().and_then(|roster| roster.rewind.as_ref());
-        match (self.lineage.first(), self.list_rivals().max_by_key(|rival| rival.taken_unix), rewind) {
+        let newest_rival = self.list_rivals().max_by_key(|rival| rival.taken_unix);
+        match (self.lineage.first(), newest_rival, rewind) {
             (Some(own), Some(other), _) => {
                 Err(Ambiguity::TwoHistories { own: own.id.clone(), other: other.id.clone() })
             }
@@ -105,7 +106,7 @@ impl StoreContents {
         }
     }
 
-    /// The backups of other clusters that clients may have used after the lineage's last one.
+    /// The backups of other clusters that may still have run, and taken writes, after the lineage's last backup.
     pub fn list_rivals(&self) -> impl Iterator<Item = &BackupInfo> {
         self.list_all().filter(|other| {
             let is_fork = Some(&other.ca) == self.ca() && self.is_fork(&other.cluster, other.version);
@@ -126,8 +127,8 @@ impl StoreContents {
 
     /// Whether the cluster of the heartbeat does not continue this backup, although it has the same CA.
     pub fn is_given_up(&self, rank: Rank<'_>, cluster: &ClusterId, version: DataVersion) -> bool {
-        // A rewind is an operator's return to an older backup. It undoes the backups made between that target and the
-        // rewind. If the target is not in the store, all backups from before the rewind count as undone.
+        // A rewind undoes the backups made after its target (`rewind.backup`) and before itself (`rewind.since`). If
+        // the target is not in the store, all backups from before the rewind count as undone.
         let rewind = self.roster().and_then(|roster| roster.rewind.as_ref());
         let is_undone = rewind
             .filter(|rewind| rewind.backup != rank.id && version < rewind.since)
@@ -142,7 +143,7 @@ impl StoreContents {
 
     /// Whether this data is of a fork: another cluster of the lineage, whose era is no earlier than the heartbeat's.
     fn is_fork(&self, cluster: &ClusterId, version: DataVersion) -> bool {
-        // Muster 0.4.0 writes neither a CA nor an era.
+        // A roster without a CA is from Muster 0.4.0. It has no era either, so it cannot reveal a fork.
         let roster = self.roster().filter(|roster| roster.ca.is_some() && roster.ca.as_ref() == self.ca());
         roster.is_some_and(|roster| version.era >= roster.era && *cluster != roster.cluster)
     }
@@ -156,9 +157,9 @@ impl StoreContents {
         self.list_all().filter(|backup| Some(&backup.ca) == self.ca())
     }
 
-    /// What a machine assumes when the store denies it read access. With automatic restores the contents are
-    /// unknown. Without them, write-only credentials are allowed, and only the token's expiry prevents a new,
-    /// empty cluster.
+    /// What a machine assumes when the store denies it read access. If it `restores` automatically, the contents are
+    /// unknown. Otherwise write-only credentials are allowed, so the store counts as absent, and only the token's
+    /// expiry prevents a new, empty cluster.
     pub fn when_access_denied(restores: bool, cause: String) -> Known<Arc<Self>> {
         if restores { Known::unknown("the bucket", cause) } else { Known::Absent }
     }
@@ -184,7 +185,8 @@ impl StoreContents {
         newest.zip(made_at(id)).is_none_or(|(newest, created)| created + MAX_CLOCK_DIFFERENCE >= newest)
     }
 
-    /// Whether the store names this cluster, or its founder as the only restorer.
+    /// Whether the store has a backup of this cluster, or a sealed (final) marker that names its founder as the
+    /// restorer.
     pub fn vouches_for(&self, certificate: &Certificate) -> bool {
         let id = &certificate.cluster_id;
         self.restorer
@@ -202,7 +204,7 @@ impl StoreContents {
         self.list_related().map(|backup| backup.version.era).max().unwrap_or_default()
     }
 
-    /// The machine that restores the lineage's last cluster, with the era that it has begun.
+    /// The restorer and its new era, unless a cluster of that era has served already.
     pub fn pending_restorer(&self) -> Option<(&Restorer, u64)> {
         let restorer = self.restorer.as_ref()?;
         // Muster 0.4.0 writes no era into the marker. A restore's era is at least the one after the last backup's.
@@ -210,7 +212,7 @@ impl StoreContents {
         (era > self.last_era()).then_some((restorer, era))
     }
 
-    /// The era for a restore that gives up everything in the store. If a pending restorer has sealed (finalised)
+    /// The era for a restore that gives up everything in the store. If a pending restorer has sealed
     /// its marker, machines may have voted for its cluster, so its era is used up.
     pub fn next_era(&self) -> u64 {
         match self.pending_restorer() {

@@ -1,10 +1,10 @@
-//! Which cluster may write to a folder of the store. The heartbeat's content is its *roster*. A *lineage* is a
-//! cluster with those restored from it, which share one CA.
+//! Decides which cluster may write to a folder of the store. The folder's owner keeps rewriting a *heartbeat*
+//! object, whose *roster* names that cluster. A machine that restores a backup writes a *marker* object, and seals
+//! (finalises) it. A *lineage* is a cluster and the clusters restored from it, which all share one CA.
 //!
-//! The invariant: the folder's heartbeat, an object that a running cluster keeps rewriting, names its owner. A
-//! restored cluster succeeds that owner only if the machine that restored it has sealed (finalised) a marker
-//! there, and no cluster succeeds an owner that still writes. There are two exceptions, which take the folder at
-//! once: a cluster that was wrongly presumed lost and restored elsewhere, and the recovered half of a split.
+//! A restored cluster takes the folder over only if its marker is sealed and the owner has stopped writing. Two
+//! kinds of cluster take the folder at once: an original that was wrongly presumed lost and restored elsewhere, and
+//! the half of a split cluster that has the later recovery.
 
 use super::{BackupInfo, DataVersion, HEARTBEAT_SILENCE, Heartbeat, Restorer, Rewind, Roster};
 use crate::founding::{Certificate, LineagePosition, Precedence};
@@ -14,9 +14,9 @@ use crate::types::ClusterId;
 pub enum FolderRole {
     /// It writes the heartbeat, and stores backups.
     Owner,
-    /// An unrelated cluster. It stores backups, because they cannot pass for the owner's.
+    /// An unrelated cluster. It may store backups, because they cannot be mistaken for the owner's.
     Guest { owner: ClusterId },
-    /// It has the same origin as the owner, so it writes nothing.
+    /// A cluster of the owner's lineage. It writes nothing, because its backups could be mistaken for the owner's.
     Copy { owner: ClusterId },
 }
 
@@ -46,8 +46,8 @@ impl FolderSeen {
         let owner = roster.cluster.clone();
 
         if owner == own.cluster_id {
-            // The heartbeat shows a later recovery of this cluster. Yield only while the recovered half writes,
-            // because it may be this cluster itself, whose disks have gone back to a time before the recovery.
+            // `Theirs` means that the heartbeat shows a later recovery than ours. Yield only while it is fresh: an
+            // old heartbeat may be our own, if our disks were rolled back to a time before that recovery.
             let yields = precedence == Precedence::Theirs && heartbeat.age < HEARTBEAT_SILENCE;
             return if yields { FolderRole::Copy { owner } } else { FolderRole::Owner };
         }
@@ -60,13 +60,11 @@ impl FolderSeen {
         let mut own_backups =
             self.backups.iter().filter(|backup| backup.ca == own.ca_hash && backup.cluster == own.cluster_id);
         if !self.shares_lineage(own, roster, precedence) {
-            // A cluster that was a guest while the owner still wrote stays one. The owner may have scaled to zero.
-            let came_later = own_backups.all(|backup| backup.taken_unix > heartbeat.written_unix);
-            return if came_later && is_owner_silent {
-                FolderRole::Owner
-            } else {
-                FolderRole::Guest { owner }
-            };
+            // If this cluster made backups while the owner still wrote, it stays a guest, because the owner may only
+            // have scaled to zero.
+            let began_after_owner = own_backups.all(|backup| backup.taken_unix > heartbeat.written_unix);
+            let takes_over = began_after_owner && is_owner_silent;
+            return if takes_over { FolderRole::Owner } else { FolderRole::Guest { owner } };
         }
 
         // A cluster that Muster 0.5.0 restored with `restore = "ask"` has left the old heartbeat in place. Its backups,
@@ -93,7 +91,7 @@ impl FolderSeen {
     /// Which prevails, this cluster or the folder's owner. If this cluster was itself restored on a presumed loss,
     /// that is ignored here, because `find_role` lets it succeed only an owner that is still silent.
     fn compare(&self, own: &Certificate, recovery: u64, owner: &Roster) -> Precedence {
-        // Muster 0.4.0 writes no CA.
+        // Muster 0.4.0 writes no CA into the roster, so fall back to the CA of one of the owner's backups.
         let stored = self.backups.iter().find(|backup| backup.cluster == owner.cluster);
         let Some(ca) = owner.ca.as_ref().or(stored.map(|backup| &backup.ca)) else {
             return Precedence::Unrelated;
@@ -131,6 +129,7 @@ impl FolderSeen {
     /// The roster for the owner's next heartbeat, with the last rewind (an operator's return to an older backup).
     /// Only the store remembers that rewind across recoveries and restores.
     pub fn complete_roster(&self, roster: &Roster, own: &Certificate) -> Roster {
+        // A restore counts as a rewind if an operator chose its backup.
         let chosen = self.find_own_marker(own).and_then(|marker| marker.chosen.clone());
         let of_restore =
             chosen.map(|backup| Rewind { backup, since: DataVersion { era: own.era, ..Default::default() } });

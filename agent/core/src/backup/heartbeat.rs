@@ -11,12 +11,12 @@ use crate::types::{CaHash, ClusterId, Instance};
 
 /// A heartbeat of this age counts as stopped. A running server rewrites it every minute.
 pub const HEARTBEAT_SILENCE: Duration = Duration::from_secs(90);
-/// How many seconds older than a backup the heartbeat of its cluster may be: a store takes requests from clocks that
-/// are wrong by up to 15 minutes.
+/// How much newer than its cluster's last heartbeat a backup may seem. The server's clock dates the backup, and a store
+/// accepts requests from a clock that is wrong by up to 15 minutes.
 const MAX_LAG_SECONDS: i64 = 20 * 60;
 
-/// The heartbeat's content: every machine that may hold the cluster's data. A server's own list of voters may be
-/// old, so the proof that a cluster is lost rests on this list.
+/// The heartbeat's content. It lists every machine that may hold the cluster's data. Muster proves that a cluster is
+/// lost with this list, because the list of voters that a server has saved may be out of date.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
     pub cluster: ClusterId,
@@ -25,13 +25,13 @@ pub struct Roster {
     pub ca: Option<CaHash>,
     #[serde(default)]
     pub era: u64,
-    /// The number of the cluster's latest recovery.
+    /// The number of the cluster's latest recovery from a lost quorum.
     pub recovery: u64,
     /// The name of each server, including those that are joining. Empty if the cluster has no cloud.
     pub servers: BTreeMap<Instance, String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Rewind>,
-    /// Where the cluster keeps its backups, if it has left this folder.
+    /// Where the cluster keeps its backups, if it no longer uses the bucket folder with this heartbeat.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<String>,
     /// Whether `muster pause` is in force. If so, the heartbeat may have stopped on purpose.
@@ -76,7 +76,6 @@ impl Roster {
 pub struct Heartbeat {
     /// By the store's clock.
     pub age: Duration,
-    /// In seconds since 1970.
     pub written_unix: i64,
     /// An older Muster may write none.
     pub roster: Option<Roster>,

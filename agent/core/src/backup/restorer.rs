@@ -1,7 +1,7 @@
 //! The marker object in the store that lets only one machine restore a cluster.
 //!
-//! Machines elect the founder of the restored cluster by Paxos. A nominee is a candidate, and its ballot numbers
-//! its attempt. The era grows with each restore, so attempts sort by era, then ballot.
+//! A candidate for founder (a "nominee") takes the marker and restores the backup. The other machines then vote on
+//! its cluster, by Paxos. Attempts sort by era, which grows with each restore, and then by Paxos ballot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,6 @@ use crate::types::{ClusterId, Instance};
 pub struct Restorer {
     /// Node ID.
     pub node: String,
-    /// Display name.
     pub name: String,
     /// Counter of its ballot.
     pub ballot: u64,
@@ -30,7 +29,7 @@ pub struct Restorer {
     /// The other machines that may join the restored cluster before its first heartbeat, with their names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub voters: BTreeMap<Instance, String>,
-    /// The backup, if a person has chosen it.
+    /// The backup, if an operator has chosen it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chosen: Option<String>,
     /// The old cluster, if the only evidence of its loss is that its heartbeat has stopped.
@@ -42,13 +41,13 @@ impl Restorer {
     /// Whether this marker already grants what the requested marker would, so that it need not be rewritten.
     pub fn covers(&self, requested: &Restorer) -> bool {
         let is_same_restore = self.node == requested.node && self.era == requested.era;
-        let is_current = self.ballot >= requested.ballot && self.chosen == requested.chosen;
-        is_same_restore && (self.sealed || is_current)
+        let is_up_to_date = self.ballot >= requested.ballot && self.chosen == requested.chosen;
+        is_same_restore && (self.sealed || is_up_to_date)
     }
 
-    /// Whether the nominee `nominee` may take this marker. It may if it `replaces` the holder, which is gone. It also
-    /// may if its ballot is no lower and it has `heard` the holder in gossip, so that one vote decides between
-    /// them. A sealed marker yields only to a replacement in a later era.
+    /// Whether `nominee` may take this marker from its holder. It may if the holder is gone, and `replaces` is its node
+    /// ID. It also may if its ballot is no lower and it has `heard` the holder in gossip, because both then take part
+    /// in the same election, which only one can win. A sealed marker yields only to a replacement in a later era.
     pub fn yields_to(&self, nominee: &Restorer, heard: &BTreeSet<String>, replaces: Option<&str>) -> bool {
         let is_outranked =
             heard.contains(&self.node) && (self.era, self.ballot) <= (nominee.era, nominee.ballot);

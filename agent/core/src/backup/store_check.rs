@@ -98,13 +98,13 @@ impl StoreCheck {
         self.0.get(&Ability::Write) == Some(&Outcome::Works)
     }
 
-    /// Whether the credentials may not write or replace the marker, the object that lets only one machine restore.
+    /// Whether the store refuses to write or replace the restore marker, the object that lets only one machine restore.
     pub fn denies_marker(&self) -> bool {
         let is_denied = |ability| matches!(self.0.get(ability), Some(Outcome::Denied(_)));
         [Ability::Write, Ability::WriteConditionally].iter().any(is_denied)
     }
 
-    /// A note on write-only credentials. They are a valid choice, but the operator must know before a disaster.
+    /// A note if the credentials are write-only. That is valid, but the operator must know it before a disaster.
     pub fn remark(&self, store: &StoreSettings) -> Option<Why> {
         let stops_restore =
             |missing: &MissingAbility<'_>| matches!(missing.ability, Ability::Read | Ability::List);

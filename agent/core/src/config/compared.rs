@@ -1,5 +1,6 @@
 //! Finds settings that a new machine cannot bring into a running cluster, as when an instance refresh replaces all
-//! machines. It compares the parameters, and a short digest of each other *part* of the settings.
+//! machines. Machines gossip their parameters in full. Of the other settings they gossip only a short digest for each
+//! *part*: a section, a file, or a single flag of k3s.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +10,11 @@ use crate::k3s::step::{Release, check_upgrade};
 
 pub const SERVER_CONFIG: &str = "k3s.server-config";
 pub const REGISTRIES: &str = "registries.yaml";
-/// The flags and arguments whose change needs a manual procedure, and that neither k3s nor the parameters compare.
+/// The flags and arguments whose change needs a manual procedure. Each has its own digest, because it is not a
+/// parameter, and k3s would not notice a difference either.
 pub const MANUAL_CHANGE_PARTS: [&str; 4] =
     ["servicelb-namespace", "encryption-provider-config", "service-account-issuer", "node-cidr-mask-size"];
-/// The parts of the settings that have a digest. Machines of different versions match digests by position, and
+/// The sections and files that have a digest. Machines of different versions match digests by position, and
 /// those of [`MANUAL_CHANGE_PARTS`] follow these. So do not extend this list: append a new part after both lists.
 const SECTIONS: [&str; 8] =
     [SERVER_CONFIG, "backup", "k3s.agent-config", "api", "healing", "host", "labels", REGISTRIES];
@@ -23,17 +25,18 @@ pub fn list_parts() -> impl Iterator<Item = &'static str> {
     SECTIONS.into_iter().chain(MANUAL_CHANGE_PARTS)
 }
 
-/// The parts in which the digests of two machines differ. Only the parts that both have are compared.
+/// The parts in which the concatenated digests of two machines differ. Only the parts that both have are compared,
+/// and for a worker not those that only servers use.
 pub fn list_differing_parts(ours: &str, theirs: &str, is_worker: bool) -> Vec<&'static str> {
-    let is_of_servers =
+    let is_only_for_servers =
         |part: &str| [SERVER_CONFIG, "backup"].contains(&part) || MANUAL_CHANGE_PARTS.contains(&part);
     let digests = ours.as_bytes().chunks(DIGEST_LENGTH).zip(theirs.as_bytes().chunks(DIGEST_LENGTH));
 
     let differing = list_parts().zip(digests).filter(|(_, (ours, theirs))| ours != theirs);
-    differing.map(|(part, _)| part).filter(|part| !(is_worker && is_of_servers(part))).collect()
+    differing.map(|(part, _)| part).filter(|part| !(is_worker && is_only_for_servers(part))).collect()
 }
 
-/// The summary of its settings that a machine publishes.
+/// What a machine gossips about its settings.
 #[derive(Debug, Clone, Copy)]
 pub struct SettingsSummary<'a> {
     pub parameters: &'a Parameters,
@@ -58,33 +61,34 @@ pub fn list_conflicts(
     allowed: &[String],
 ) -> Vec<Conflict> {
     let keys = new.parameters.0.keys().chain(server.parameters.0.keys());
+    // A trailing `+` makes k3s append to a flag. With or without it, the key means the same flag.
     let keys: BTreeSet<&str> = keys.map(|key| key.trim_end_matches('+')).collect();
 
-    let of_parameters = keys.into_iter().filter_map(|key| {
-        let ours = read_value(new.parameters, key);
-        let theirs = read_value(server.parameters, key);
-        if ours == theirs {
+    let parameter_conflicts = keys.into_iter().filter_map(|key| {
+        let new_value = read_value(new.parameters, key);
+        let cluster_value = read_value(server.parameters, key);
+        if new_value == cluster_value {
             return None;
         }
-        let advice = advise(key, ours, theirs, allowed)?;
+        let advice = advise(key, new_value, cluster_value, allowed)?;
 
-        let detail = format!("{key} is {}, and the cluster has {}", show(ours), show(theirs));
+        let detail = format!("{key} is {}, and the cluster has {}", show(new_value), show(cluster_value));
         Some(Conflict { key: key.to_owned(), detail, advice })
     });
 
     let is_worker = false;
     let differing_parts = list_differing_parts(new.digests, server.digests, is_worker);
     let needed_procedures = procedures().filter(|procedure| differing_parts.contains(&procedure.name()));
-    let of_digests = needed_procedures.filter_map(|procedure| {
+    let flag_conflicts = needed_procedures.filter_map(|procedure| {
         Some(Conflict {
             key: format!("{SERVER_CONFIG}.{}", procedure.flag),
             detail: format!("{} in {SERVER_CONFIG} is not that of the cluster", procedure.name()),
             advice: advise_on_procedure(procedure.name(), allowed)?,
         })
     });
-    let of_healing =
+    let healing_conflict =
         if differing_parts.contains(&"healing") { find_healing_conflict(new, server) } else { None };
-    of_parameters.chain(of_digests).chain(of_healing).collect()
+    parameter_conflicts.chain(flag_conflicts).chain(healing_conflict).collect()
 }
 
 fn find_healing_conflict(new: SettingsSummary<'_>, server: SettingsSummary<'_>) -> Option<Conflict> {
@@ -134,34 +138,34 @@ fn show(value: &str) -> &str {
     if value.is_empty() { "unset" } else { value }
 }
 
-/// The advice if the new machine has the value `ours`, and the cluster has `theirs`. `None` if replacing the machines
-/// is enough to make the change.
-fn advise(key: &str, ours: &str, theirs: &str, allowed: &[String]) -> Option<String> {
-    let by_command = |reason: &str| {
-        let command = if ours.is_empty() && key != "k3s.disable" {
+/// The advice for a parameter that differs. `None` if replacing the machines is enough to make the change.
+fn advise(key: &str, new_value: &str, cluster_value: &str, allowed: &[String]) -> Option<String> {
+    let advise_config_set = |reason: &str| {
+        let command = if new_value.is_empty() && key != "k3s.disable" {
             let default = match flag_of(key) {
                 "secrets-encryption-provider" => "aescbc",
                 _ => "false",
             };
             format!("{key} {default}")
         } else {
-            format!("{key} '{ours}'")
+            format!("{key} '{new_value}'")
         };
         Some(format!("put it back: {reason}. Or first run on a server: muster config set {command}"))
     };
-    let for_life = || Some("put it back: this cannot be changed in an existing cluster".to_owned());
-    let lacks_service_lb = |disabled: &str| disabled.split(',').any(|name| name == "servicelb");
+    let advise_unchangeable =
+        || Some("put it back: this cannot be changed in an existing cluster".to_owned());
+    let disables_service_lb = |disabled: &str| disabled.split(',').any(|name| name == "servicelb");
 
     match flag_of(key) {
         "cluster" | "founders" | "service-node-port-range" => None,
-        "servers" if can_resize(ours.parse().ok()?, theirs.parse().ok()?) => None,
-        "servers" => by_command("a refresh changes this only from three servers upwards"),
-        "disable" if lacks_service_lb(ours) == lacks_service_lb(theirs) => None,
-        "secrets-encryption" if theirs.is_empty() => None,
-        "secrets-encryption" | "datastore" => for_life(),
-        flag if is_kept_for_life(flag) => for_life(),
+        "servers" if can_resize(new_value.parse().ok()?, cluster_value.parse().ok()?) => None,
+        "servers" => advise_config_set("a refresh changes this only from three servers upwards"),
+        "disable" if disables_service_lb(new_value) == disables_service_lb(cluster_value) => None,
+        "secrets-encryption" if cluster_value.is_empty() => None,
+        "secrets-encryption" | "datastore" => advise_unchangeable(),
+        flag if is_kept_for_life(flag) => advise_unchangeable(),
         flag if procedures().any(|procedure| procedure.name() == flag) => advise_on_procedure(flag, allowed),
-        _ => by_command("k3s refuses a new server with another value"),
+        _ => advise_config_set("k3s refuses a new server with another value"),
     }
 }
 

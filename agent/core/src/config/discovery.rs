@@ -12,11 +12,9 @@ pub use super::cidr::Cidr;
 pub struct DiscoverySettings {
     pub dns: Option<DnsSettings>,
     pub sweep: Option<SweepSettings>,
-    /// Multicast DNS.
     pub mdns: bool,
     pub exec: Option<ExecSettings>,
     pub file: Option<PathBuf>,
-    /// Cloud APIs, in the order of the table of keys.
     pub clouds: Vec<CloudSettings>,
 }
 
@@ -32,7 +30,7 @@ pub struct DnsSettings {
 pub enum SweepNetwork {
     /// The network of this node's address.
     Local,
-    /// The default: `Local`, unless that address is public, because providers lock machines that scan their
+    /// The default: `Local`, unless that address is public, because providers suspend machines that scan their
     /// neighbours.
     LocalIfPrivate,
     Explicit(Cidr),
@@ -48,7 +46,6 @@ pub struct SweepSettings {
 /// A program that prints addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecSettings {
-    /// The program and its arguments.
     pub command: Vec<String>,
     pub timeout: Duration,
 }
@@ -83,7 +80,7 @@ impl CloudKind {
 /// Which machines to request from a cloud API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InstanceFilter {
-    /// No peers: only the metadata service, for the zone and notices.
+    /// No peers: only the metadata service, for the zone and termination notices.
     Metadata,
     /// The machines of this machine's scaling group.
     Group,
@@ -123,7 +120,7 @@ impl DiscoverySettings {
     }
 }
 
-/// Whether strangers can have addresses next to this one, and send to it. VPNs and carriers use 100.64.0.0/10.
+/// Whether the address is on the public internet. 100.64.0.0/10, which VPNs and carrier-grade NAT use, is not.
 pub fn is_public(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(v4) => {
@@ -145,11 +142,11 @@ impl Cidr {
     }
 
     /// The host address at this index, counted from 0.
-    pub fn host(self, number: u64) -> Option<Ipv4Addr> {
+    pub fn host(self, index: u64) -> Option<Ipv4Addr> {
         let IpAddr::V4(first) = self.first() else { return None };
         // The first and the last address belong to no host, unless the network has no others.
-        let number = number + u64::from(self.prefix() < 31);
-        Some(Ipv4Addr::from(u32::from(first).checked_add(u32::try_from(number).ok()?)?))
+        let offset = index + u64::from(self.prefix() < 31);
+        Some(Ipv4Addr::from(u32::from(first).checked_add(u32::try_from(offset).ok()?)?))
     }
 
     /// Why the network cannot be swept, if it cannot.

@@ -27,15 +27,14 @@ pub enum Stage {
 pub struct NextToken {
     pub token: Secret,
     pub stage: Stage,
-    /// The machines that get the new token: the members when it was made, and those that came before the rotation
-    /// was done. Empty until the agent has listed them.
+    /// The machines that get the new token: the members when it was made, and those that joined before the rotation
+    /// was done. Empty until Muster has listed them.
     pub members: BTreeSet<NodeId>,
     /// The machines that get the new worker token, once the rotation is done.
     pub workers: BTreeSet<NodeId>,
-    /// The machines that were off during an earlier rotation for a leak, and so got no token. They stay out of
+    /// The machines that missed a token because they were off during an earlier `leaked` rotation. They stay out of
     /// `members` while they are off.
     pub left_out: BTreeSet<NodeId>,
-    /// When it was made, seconds since 1970.
     pub made_unix: i64,
     /// Whether the old token has leaked. Then the change waits only for servers, and machines that are off do
     /// not get the new token.
@@ -61,23 +60,23 @@ struct NextTokenText<T> {
     leaked: bool,
 }
 
-/// For this long after a rotation, workers may not have polled this server with their new token yet. So another
-/// rotation within this time keeps the list of workers.
+/// For this long after a rotation, workers may not have contacted this server with their new token yet, so a new
+/// list of workers could lack them. Another rotation within this time therefore inherits the list.
 const WORKERS_RETURN_SECONDS: i64 = 86_400;
 
 impl NextToken {
     /// The first stage of a rotation.
     pub fn new(token: Secret, made_unix: i64, leaked: bool) -> Self {
-        let (members, workers, left_out) = Default::default();
+        let [members, workers, left_out]: [BTreeSet<NodeId>; 3] = Default::default();
         Self { token, stage: Stage::Known, members, workers, left_out, made_unix, leaked }
     }
 
-    /// Carries `left_out` and `workers` over from the previous rotation. `known` are the machines this server
-    /// remembers.
-    pub fn inherit(&mut self, earlier: &Self, known: &BTreeSet<NodeId>) {
+    /// Carries `left_out` and `workers` over from the previous rotation. `remembered` is every machine that this
+    /// server knows.
+    pub fn inherit(&mut self, earlier: &Self, remembered: &BTreeSet<NodeId>) {
         // After a leak, every known machine that did not get the token is left out. Otherwise the old list carries
         // over.
-        let candidates = if earlier.leaked { known.clone() } else { &earlier.left_out & known };
+        let candidates = if earlier.leaked { remembered.clone() } else { &earlier.left_out & remembered };
         self.left_out = &candidates - &earlier.members;
 
         let is_recent = self.made_unix.saturating_sub(earlier.made_unix) < WORKERS_RETURN_SECONDS;
@@ -128,7 +127,8 @@ impl NextToken {
     /// What this machine gossips about the rotation. `id` gives a token's public id.
     pub fn claim(&self, id: impl Fn(&Secret) -> String) -> TokenClaim {
         let knows = (self.stage != Stage::Done).then(|| id(&self.token));
-        TokenClaim { uses: Some(id(&self.tokens().0)), knows, ..TokenClaim::default() }
+        let (sending_token, _) = self.tokens();
+        TokenClaim { uses: Some(id(&sending_token)), knows, ..TokenClaim::default() }
     }
 
     /// The token to send with, and another one to accept.
@@ -155,18 +155,18 @@ mod tests {
 
     #[test]
     fn a_machine_that_was_off_during_a_leak_is_left_out_of_later_changes() {
-        let known = BTreeSet::from([id(1), id(2)]);
+        let remembered = BTreeSet::from([id(1), id(2)]);
         let mut earlier = NextToken { members: [id(1)].into(), ..made(0, true) };
         for _ in 0..3 {
             let mut next = made(0, false);
-            next.inherit(&earlier, &known);
+            next.inherit(&earlier, &remembered);
             assert_eq!(next.left_out, [id(2)].into());
             earlier = NextToken { members: [id(1)].into(), ..next };
         }
 
         // It was given the token by hand, and was live at the last change.
         let mut next = made(0, false);
-        next.inherit(&NextToken { members: known.clone(), ..earlier }, &known);
+        next.inherit(&NextToken { members: remembered.clone(), ..earlier }, &remembered);
         assert!(next.left_out.is_empty());
     }
 

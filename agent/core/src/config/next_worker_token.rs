@@ -13,7 +13,7 @@ use crate::types::Secret;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NextWorkerToken {
     pub token: WorkerToken,
-    /// The digests of the older worker tokens. Any other token in the configuration is newer, and wins.
+    /// The digests of the older worker tokens. A configured token that is not among them is newer, and is used instead.
     replaces: BTreeSet<String>,
 }
 

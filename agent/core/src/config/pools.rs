@@ -7,14 +7,13 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// The pool of every server.
+/// The pools of the two roles. Every Node is in one of them.
 pub const SERVERS: &str = "servers";
-/// The pool of every agent.
 pub const AGENTS: &str = "agents";
 /// The label with which a kubelet names its pool. It is outside `muster.internal/`, where no kubelet may write.
 pub const POOL_LABEL: &str = "node.muster.internal/pool";
 /// Keeps pods off a new Node until a server has given it the labels and taints of its pools. The kubelet does not
-/// register those itself, because k3s would then have to restart for each change.
+/// register these labels and taints itself, because k3s would then have to restart for each change.
 pub const STARTUP_TAINT: &str = "muster.internal/uninitialized:NoSchedule";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,7 +28,7 @@ pub struct Pool {
 pub struct Pools(pub BTreeMap<String, Pool>);
 
 impl Pools {
-    /// The pool that a machine names. An agent cannot name the pool of the servers.
+    /// The pool that a machine names. `None` for a role's pool, so that an agent cannot get the servers' labels.
     pub fn find_named(&self, name: &str) -> Option<&Pool> {
         if is_role_pool(name) { None } else { self.0.get(name) }
     }

@@ -17,13 +17,14 @@ use crate::types::{CaHash, FormatVersion};
 
 /// How many changes the history keeps.
 const MAX_HISTORY: usize = 100;
-/// How many older revisions are kept for further undos, and their total size. Every version of Muster fetches at
-/// most 16 MiB, of which the three newest revisions may take 12.
+/// The limits for `Revisions::older`. Every version of Muster fetches a copy of at most 16 MiB, of which the three
+/// newest revisions may take 12.
 const MAX_OLDER: usize = 9;
 const MAX_OLDER_BYTES: usize = 3 << 20;
 
-/// The key in `Revision::values` that marks the revision as complete, and lists its pruned files. It is not a field,
-/// because Muster 0.7.0 would silently drop an unknown field, whereas it refuses a revision with an unknown key.
+/// The key in `Revision::values` that marks a revision as complete: it replaces each machine's cluster-wide settings,
+/// instead of overriding some. The value lists the pruned files, which machines remove from their disks. It is not a
+/// field, because Muster 0.7.0 would silently drop an unknown field, whereas it refuses an unknown key.
 pub const PRUNE: &str = "prune";
 
 /// The stage of a change. No variant may be added, because older versions could not parse it.
@@ -41,7 +42,7 @@ pub enum Stage {
 pub struct Stamp {
     pub number: u64,
     pub stage: Stage,
-    /// Counts the proposals for this number, and the imports since.
+    /// Grows with each new proposal for this number, and with each import of the servers' files ([`Imported`]).
     pub attempt: u64,
     /// The server on which it was proposed.
     pub by: String,
@@ -71,12 +72,11 @@ impl std::fmt::Debug for Revision {
 }
 
 impl Revision {
-    /// Whether it is the only authority for cluster-wide settings. Otherwise it only overrides those of each machine.
+    /// See [`PRUNE`].
     pub fn is_complete(&self) -> bool {
         self.values.contains_key(PRUNE)
     }
 
-    /// Makes the revision complete, and lists the `pruned` files, which machines remove from their own disks.
     pub fn make_complete(&mut self, pruned: BTreeSet<String>) {
         self.values.insert(PRUNE.to_owned(), Vec::from_iter(pruned).into());
     }
@@ -196,15 +196,15 @@ impl Revisions {
         self
     }
 
-    /// The copy that proposes the settings `after`; `None` while a change is rolling out. A proposal that never
-    /// began gives up its number. `highest` is the highest number that any machine has begun, which may be ahead
-    /// of `known` after a restore.
+    /// The copy that proposes the settings `after`; `None` while a change is rolling out. It reuses the number of a
+    /// proposal that never began. `known` is this machine's copy, which may be behind `highest_begun` (the highest
+    /// number whose rollout any machine has begun) after a restore.
     pub fn propose(
         known: Option<&Self>,
         ca: &CaHash,
         by: &str,
         after: Revision,
-        highest: u64,
+        highest_begun: u64,
     ) -> Option<Self> {
         if known.is_some_and(Self::is_on_trial) {
             return None;
@@ -214,8 +214,8 @@ impl Revisions {
             Some(Stamp { stage: Stage::Proposed, number, attempt, .. }) => (*number, attempt + 1),
             other => (other.map_or(0, |stamp| stamp.number) + 1, 0),
         };
-        // Skip the numbers that are already used, but by a bounded distance, because `highest` comes from peers.
-        let first_unused = highest.saturating_add(1);
+        // Skip the numbers that are already used, but by a bounded distance, because `highest_begun` comes from peers.
+        let first_unused = highest_begun.saturating_add(1);
         let number = first_unused.min(next + MAX_HISTORY as u64).max(next);
 
         let mut undo_targets = known.map(Self::list_undo_targets).unwrap_or_default();
@@ -240,13 +240,13 @@ impl Revisions {
     }
 
     /// The copy that takes the last change back. `None` if no earlier settings are kept.
-    pub fn undo(&self, by: &str, highest: u64, lines: Vec<String>, at_unix: i64) -> Option<Self> {
+    pub fn undo(&self, by: &str, highest_begun: u64, lines: Vec<String>, at_unix: i64) -> Option<Self> {
         if self.is_on_trial() {
             let failure = Failure { machine: by.to_owned(), cause: "muster config undo".to_owned() };
             return Some(self.clone().end(Err(failure)));
         }
 
-        let proposal = Self::propose(Some(self), &self.ca, by, self.previous()?.clone(), highest)?;
+        let proposal = Self::propose(Some(self), &self.ca, by, self.previous()?.clone(), highest_begun)?;
         Some(Self { is_undo: true, ..proposal }.begin(lines, at_unix))
     }
 
@@ -372,7 +372,7 @@ pub struct RevisionClaim {
     /// The reason for its refusal or failure.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cause: String,
-    /// The keys that a person has overridden there.
+    /// The keys that an operator has overridden on that machine.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub overrides: String,
     /// Three hexadecimal digits for each part of its settings that `muster config diff` compares.

@@ -68,7 +68,7 @@ pub struct DatastoreSettings {
     pub trust: DatabaseTrust,
     /// Certificate and key of this machine.
     pub client: Option<(PathBuf, PathBuf)>,
-    /// Maximum age of its last backup; zero if backups are not recorded.
+    /// Maximum age of the database's last backup; zero if its backups are not recorded.
     pub backup_within: Duration,
 }
 
@@ -111,9 +111,9 @@ pub struct K3sSettings {
     pub agent_token: Option<Secret>,
     /// The database that keeps the cluster instead of k3s's own etcd.
     pub datastore: Option<DatastoreSettings>,
-    /// More keys for the servers' config.yaml, with those of the operator's `config.yaml` and this machine's pool.
+    /// Extra flags for a server's k3s, including those from the operator's `config.yaml` and from this machine's pool.
     pub server_config: BTreeMap<String, serde_json::Value>,
-    /// More keys for the agents' config.yaml.
+    /// The same for an agent's k3s.
     pub agent_config: BTreeMap<String, serde_json::Value>,
     /// The keys of `server_config` that only this machine has. Machines do not compare them.
     pub local_flags: BTreeSet<String>,
@@ -124,9 +124,8 @@ pub struct K3sSettings {
 }
 
 impl K3sSettings {
-    /// The flags of k3s that must be the same on all machines; empty where k3s's default applies. Each is the
-    /// setting `k3s.<flag>`. Servers get them, machines compare them, and k3s's own files must agree with
-    /// them. Before adding one, read [`Settings::parameters`].
+    /// The flags of k3s that must be the same on all machines and in k3s's own files; empty where k3s's default
+    /// applies. Each is the setting `k3s.<flag>`. Before adding one, read [`Settings::parameters`].
     pub fn shared_flags(&self) -> [(&'static str, &str); 5] {
         [
             ("cluster-cidr", &self.cluster_cidr),
@@ -140,7 +139,7 @@ impl K3sSettings {
 
 impl fmt::Debug for K3sSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Raw keys by name only: an operator may have put a secret into a value.
+        // Show only the names of the extra flags, because an operator may have put a secret into a value.
         f.debug_struct("K3sSettings")
             .field("version", &self.version)
             .field("sources", &self.sources)
@@ -158,14 +157,13 @@ impl fmt::Debug for K3sSettings {
     }
 }
 
-/// Pace of the protocol. Time only decides when to try; nothing here is needed for safety.
+/// The pace of gossip and founding. Time only decides when to try; nothing here is needed for safety.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     pub gossip_interval_ms: u64,
-    /// How long the set of eligible nodes must be stable before a node stands as founder, in milliseconds.
+    /// How long the set of eligible nodes must be stable before one of them attempts to create the cluster.
     pub settle_ms: u64,
-    /// How long a candidate for founder may take to start its cluster before the next one is tried, in
-    /// milliseconds.
+    /// How long the chosen founder (the nominee) may take to start its cluster before the next one is tried.
     pub nominee_patience_ms: u64,
 }
 
@@ -214,7 +212,7 @@ pub struct HostSettings {
     pub limits: Limits,
 }
 
-/// Whether this node replaces dead servers while it is the healer, which one server at a time is, by a Lease.
+/// Whether this node replaces dead servers while it is the healer (the server that holds the Lease for repairs).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum HealingMode {
     #[default]

@@ -32,7 +32,7 @@ pub enum Fault {
     Pooled,
     /// The server's auto-increment has this step instead of 1, so k3s waits for row IDs that never come.
     AutoIncrementStep(u64),
-    /// The server's isolation of snapshots keeps k3s from deleting old rows.
+    /// The server's snapshot isolation keeps k3s from deleting old rows.
     Isolation,
     /// The server accepts fewer connections than k3s needs.
     Connections {
@@ -62,7 +62,7 @@ pub struct DatabaseSeen {
     pub faults: Vec<Fault>,
     /// The server's release, such as `PostgreSQL 15.8`.
     pub release: String,
-    /// The revision of kine, k3s's SQL backend. If it is lower than at the last inspection, the database was restored.
+    /// The change counter of kine, k3s's SQL backend. It falls only if the database is restored.
     pub revision: i64,
     /// The value to which Muster last raised kine's revision after a restore; 0 if it never did.
     pub raised_revision: i64,

@@ -1,6 +1,11 @@
 //! The rules for a machine whose k3s another tool has installed. Until Muster has taken that k3s over, no other
 //! rule applies there, so nothing heals, upgrades, discards or prepares the host. Muster first only watches k3s.
-//! It then switches the datastore or the systemd unit, checks the result in a trial, and reverts if that fails.
+//! It then switches the datastore (sqlite to etcd) or the systemd unit (the take-over), and checks it in a trial:
+//!
+//! ```text
+//! Watching -> Switching -> Trying -> Done, or back to Watching after a switch of the datastore
+//!                          Trying fails -> Stopping -> Reverting -> Resuming -> Watching
+//! ```
 //!
 //! **k3s starts only on the cluster's whole data, and with either all of the old files or all of the new ones.**
 //! So the ledger closes the gate before the first file changes, and opens it after the last one.
@@ -27,7 +32,7 @@ use crate::types::{Adoption, AdoptionClaim, Known, Phase, Rule, Switch, Why, bri
 
 pub use crate::decide::facts::{AdoptRequest, AdoptionSeen};
 
-/// How long a server waits to be stopped with the gate closed, before it puts its files back.
+/// How long a server with new files waits for its turn to stop k3s. The gate is closed meanwhile, so it then reverts.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The length of a trial in which k3s does not even start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -52,12 +57,14 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
         Trying(switch) => plan_trial(case, adoption, switch),
         Stopping(switch) if seen.is_stopped(role) => commit_step(case, adoption, Reverting(switch)),
         Stopping(_) => continue_step(case, adoption, Some(Act::Stop { role })),
-        // The old files are back. Start k3s now, because `Resuming` would take a k3s that is still stopping as running.
+        // The old files are back. Start k3s in this same tick: `Resuming` skips the start if k3s seems to run, as a
+        // k3s that is still shutting down does.
         Reverting(_) if seen.heal.adoption.last_result == Some(Ok(())) => {
             Plan { acts: vec![Act::Start { role }], ..commit_step(case, adoption, Resuming) }
         }
         Reverting(_) => continue_step(case, adoption, Some(update_files(case))),
         Resuming if case.runs() => {
+            // If sqlite's file is gone, k3s has finished the migration to etcd after all.
             let sqlite = adoption.sqlite && !seen.heal.adoption.sqlite.is_absent();
             commit_step(case, &Adoption { sqlite, ..adoption.clone() }, Watching)
         }
@@ -112,8 +119,8 @@ fn begin_adoption(seen: &Observed, settings: &Settings) -> Option<Plan> {
     Some(commits(Phase::Joining, describe_step(step), next))
 }
 
-/// Saves a newer take-over order from an operator or a server. The number 0 means no order. Servers gossip the order
-/// forever, so that it also reaches machines that are off now.
+/// Saves a newer take-over order from an operator or a server. `order` is its serial number, or 0 before the first.
+/// Servers gossip it forever, even after their own take-over, so that it also reaches machines that are off now.
 fn save_newer_order(case: &Case<'_>, adoption: &Adoption) -> Option<Plan> {
     let seen = case.seen;
     let asked = match seen.heal.adoption.request {
@@ -172,17 +179,19 @@ fn plan_watching(case: &Case<'_>, adoption: &Adoption) -> Plan {
             "invite every machine, then run on a server: muster adopt --take-over",
         ),
         _ => {
-            let hold =
-                explain_wait(seen, role).or_else(|| change::waits_for_turn(seen, role, case.certificate));
-            let hold = hold.or_else(|| admission::waits(seen, Operation::TakeOver));
-            let Some(hold) = hold else { return commit_step(case, adoption, Switching(Switch::Service)) };
+            let blocker = explain_wait(seen, role)
+                .or_else(|| change::waits_for_turn(seen, role, case.certificate))
+                .or_else(|| admission::waits(seen, Operation::TakeOver));
+            let Some(blocker) = blocker else {
+                return commit_step(case, adoption, Switching(Switch::Service));
+            };
             plan.wake = WAITING_TICK;
             let next = match missing_server(seen) {
                 Some(name) => {
-                    format!("{hold}. Only if {name} was reset or destroyed: kubectl delete node {name}")
+                    format!("{blocker}. Only if {name} was reset or destroyed: kubectl delete node {name}")
                         .into()
                 }
-                None => hold,
+                None => blocker,
             };
             Why::new(Rule::Adopting, "Muster is about to take k3s over on this machine", next)
         }
@@ -232,9 +241,9 @@ fn explain_not_ready(case: &Case<'_>) -> Why {
 /// is made from the flags that k3s reports. After a crash in between, the machine reverts and begins again.
 fn plan_switch(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     let Case { seen, role, .. } = *case;
-    let AdoptionSeen { last_result: work, since, .. } = &seen.heal.adoption;
+    let AdoptionSeen { last_result: file_update, since, .. } = &seen.heal.adoption;
     let is_stopped = seen.is_stopped(role);
-    let act = match (work, switch) {
+    let act = match (file_update, switch) {
         (Some(Err(cause)), _) => return commit_failure(case, adoption, Reverting(switch), cause),
         (Some(Ok(())), _) if is_stopped => return commit_step(case, adoption, Trying(switch)),
         (None, Switch::Datastore) if is_stopped => update_files(case),
@@ -334,12 +343,12 @@ fn describe_step(step: AdoptionStep) -> Why {
 /// What this machine gossips about its adoption. `record` is the ledger as it is on disk.
 pub fn claim(seen: &Observed, record: &Record) -> Option<Box<AdoptionClaim>> {
     let Adoption { step, order, failed, .. } = record.adoption.as_ref()?;
-    let found = seen.heal.adoption.obstacle.yes().filter(|_| *step == Watching);
+    let current_obstacle = seen.heal.adoption.obstacle.yes().filter(|_| *step == Watching);
     Some(Box::new(AdoptionClaim {
         order: *order,
         watched: *step != Done,
         switching: !matches!(step, Watching | Done),
-        obstacle: failed.as_ref().or(found).map(|text| brief(text)),
+        obstacle: failed.as_ref().or(current_obstacle).map(|text| brief(text)),
         failed: failed.is_some(),
     }))
 }

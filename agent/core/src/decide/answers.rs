@@ -17,7 +17,7 @@ use crate::gossip::{Claim, Role};
 use crate::types::{Datastore, Hazard, Known, MemberSeen, NodeId, Why};
 
 impl Observed {
-    /// The part that every feature sees.
+    /// The part that every feature sees. It lacks a feature's own facts (`own`), which `view_of` adds.
     pub fn view(&self) -> View<'_> {
         View {
             own: &(),

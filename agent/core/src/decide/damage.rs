@@ -2,8 +2,8 @@
 //! k3s, or rejoining etcd as a new member. If none helps, the healer (the server that holds the healing Lease)
 //! replaces the server.
 //!
-//! **etcd's data moves only on evidence of damage, while a majority of the voters serves without this server, and
-//! while no other server is in trouble.** Nothing is deleted but image layers.
+//! **etcd's data is moved aside only on evidence of damage, while a majority of the voters serves without this server,
+//! and while no other server is in trouble.** Nothing is deleted but image layers.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::types::{Datastore, Known, LogEnd, Phase, Rule, Why};
 const MAX_REPAIRS_PER_HOUR: usize = 3;
 /// How long k3s may accept connections without answering. It doubles with each repair.
 const HANG_TIMEOUT: Duration = Duration::from_secs(120);
-/// The least time for a start of k3s and its restart after a hang, even if the healing grace period is shorter.
+/// The least that `time_to_serve` allows: enough for k3s to start, hang, and be restarted.
 const SHORTEST_GRACE: Duration = Duration::from_secs(240);
 
 pub(super) fn describe(file: &DamagedFile) -> String {
@@ -60,6 +60,7 @@ pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
         ));
     }
     let (first, others) = seen.k3s.damage.files.split_first()?;
+    // If etcd may be damaged as well, the files must stay, because k3s could restore some of them only from etcd.
     if seen.is_ready(role) || seen.k3s.damage.must_keep_files() {
         return None;
     }
@@ -123,10 +124,12 @@ pub(super) fn restarts_hung(case: &Case<'_>) -> Option<RuleResult> {
     ))
 }
 
-/// Describes the damage to this server's etcd, if any. A log that was rolled back passes the check of the files,
-/// so only the fault that k3s logs reveals it.
+/// Describes the damage to this server's etcd, if any. A write-ahead log that has lost its last entries looks intact on
+/// disk, so only an error in k3s's output reveals it.
 pub(super) fn describe_etcd_damage(seen: &Observed) -> Option<String> {
-    if !seen.record.is_member_server() || seen.k3s.votes() || seen.datastore() != Datastore::Etcd {
+    let is_etcd_server = seen.record.is_member_server() && seen.datastore() == Datastore::Etcd;
+    // `votes` means that the local member is a healthy voter, so its data works.
+    if !is_etcd_server || seen.k3s.votes() {
         return None;
     }
     let behind = || "etcd's log lacks entries that this server has confirmed".to_owned();
@@ -146,16 +149,16 @@ pub(super) fn rejoins(case: &Case<'_>) -> Option<RuleResult> {
     let detail = describe_etcd_damage(seen)?;
     let next = match may_rejoin(case) {
         Ok(()) => {
-            let then = "its data is moved aside, not deleted, and it joins again under the same name";
+            let next = "its data is moved aside, not deleted, and it joins again under the same name";
             return RuleResult::plan(add_repair_step(
                 case,
                 RepairCause::DamagedEtcd,
-                discards(&seen.record, Rule::DataDamaged, detail, then),
+                discards(&seen.record, Rule::DataDamaged, detail, next),
             ));
         }
         Err(next) => next,
     };
-    // k3s keeps trying: the quorum may need this server, and etcd may cope with the damage.
+    // It may not rejoin yet, so keep starting k3s: the quorum may need this server, and etcd may cope with the damage.
     let start = seen.is_stopped(role).then_some(Act::Start { role });
     let ask = seen.find_join_server(certificate).map(|server| ask_members(server, certificate));
     let why = Why::new(Rule::DataDamaged, detail, next);
@@ -164,18 +167,19 @@ pub(super) fn rejoins(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(plan)
 }
 
-/// How long a server may run without serving. All etcds have about the same size, so the local size is used.
+/// How long any server may run without serving. Its etcd takes about as long to load as the local one.
 pub(super) fn time_to_serve(seen: &Observed, settings: &Settings) -> Duration {
     settings.healing.grace.max(SHORTEST_GRACE) + time_to_load(seen.k3s.damage.etcd_bytes)
 }
 
-/// Whether this server has tried in vain to serve for so long that another machine should.
+/// Whether this server has tried in vain to serve for so long that another machine should replace it.
 pub(super) fn fails_to_serve(seen: &Observed, settings: &Settings) -> bool {
     seen.age(seen.watch.not_serving_since) >= time_to_serve(seen, settings)
 }
 
 /// Whether k3s is down for a reason that a replacement of this server must not cut short.
 pub fn is_excused(seen: &Observed) -> bool {
+    // `loaded_at` is when a starting k3s last made progress with loading a large etcd.
     let is_loading = seen.watch.loaded_at.is_some_and(|at| seen.age(at) < HANG_TIMEOUT);
     seen.k3s.stopped_by_hand || is_on_trial(seen) || is_loading
 }
@@ -185,10 +189,8 @@ pub fn is_excused(seen: &Observed) -> bool {
 /// quorum may need its vote.
 pub(super) fn reports_failure_to_serve(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, .. } = *case;
-    if !fails_to_serve(seen, settings)
-        || seen.datastore() != Datastore::Etcd
-        || seen.k3s.voter != Known::Yes(false)
-    {
+    let is_etcd_known_to_fail = seen.datastore() == Datastore::Etcd && seen.k3s.voter == Known::Yes(false);
+    if !fails_to_serve(seen, settings) || !is_etcd_known_to_fail {
         return None;
     }
     let cause = seen.k3s.reasons().next().map_or("etcd does not reach its quorum".into(), |why| why.detail);
@@ -221,7 +223,7 @@ fn may_rejoin(case: &Case<'_>) -> Result<(), Cow<'static, str>> {
     }
 }
 
-/// Why the cluster may need this server's data. Its own etcd cannot tell, so another server lists the members.
+/// Why the cluster may need this server's data. Unless the local etcd works, the member list comes from another server.
 pub(super) fn find_need_for_data(case: &Case<'_>) -> Known<Why> {
     let Case { seen, certificate, .. } = *case;
     let needed = |next: String| Known::Yes(Why::new(Rule::DataInUse, Hazard::Needed.describe(), next));
@@ -242,7 +244,7 @@ pub(super) fn find_need_for_data(case: &Case<'_>) -> Known<Why> {
             also_damaged.name
         ));
     }
-    // The phase rules out a server that suspects two clusters, or whose encryption keys for Secrets differ.
+    // A server can serve without `Phase::Serving`, if it suspects a split cluster or has other keys for Secrets.
     let is_healthy =
         |claim: &&Claim| claim.serves() && claim.phase == Phase::Serving && seen.is_current(claim);
     if let Some(other) = others().find(|claim| !is_healthy(claim)) {
@@ -297,7 +299,7 @@ fn newest_backup(seen: &Observed) -> Option<String> {
     Some(format!("The newest backup is {id}, {minutes} min old"))
 }
 
-/// Reports signs of a failing disk, which keep this machine from being chosen as a server.
+/// Reports signs of a failing disk. They keep this machine from being chosen as a server.
 pub(super) fn failing_disk(seen: &Observed) -> Option<Why> {
     let damage = &seen.k3s.damage;
     let sign = match damage.times_damaged {

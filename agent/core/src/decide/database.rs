@@ -1,9 +1,10 @@
-//! An external database: whether it is the right one, and which machine may create the cluster in it.
+//! Rules for a cluster on an external database: whether the database is the right one, which machine may create the
+//! cluster in it, and how servers join and are replaced without etcd.
 //!
-//! A cluster in a database cannot be moved aside. So only the machine that creates it, the founder,
-//! starts k3s before the cluster's keys are saved there; afterwards every k3s with the token continues that
-//! cluster. The cluster's id comes from the UID of `kube-system`, because an emptied database gets a new UID under
-//! the same CA.
+//! Unlike a provisional cluster on a disk, one in a database cannot be discarded. So the database records one
+//! founder, and only that machine starts k3s until the cluster's keys (its CAs) are saved there. Afterwards every
+//! k3s with the token continues that cluster. The cluster's id comes from the UID of `kube-system`, because
+//! an emptied database gets a new UID under the same CA.
 
 use ring::digest::{SHA256, digest};
 
@@ -18,7 +19,7 @@ use crate::gossip::{Ask, Role, WantedRole};
 use crate::ledger::Data;
 use crate::types::{ClusterId, Datastore, Known, MemberSeen, Phase, Rule, Why};
 
-/// The id of the cluster whose `kube-system` has this UID.
+/// The id of the cluster whose `kube-system` has this UID (`DatabaseSeen::cluster`).
 pub fn cluster_of(uid: &str) -> ClusterId {
     ClusterId::from_digest(
         digest(&SHA256, format!("muster cluster of kube-system {uid}").as_bytes()).as_ref(),
@@ -73,7 +74,7 @@ pub fn find_start_blocker(seen: &Observed) -> Option<Blocker> {
         let next = "compare k3s.datastore and the token with those of the cluster's other machines; a new cluster needs an empty database";
         return Some(Blocker::Wrong(Why::new(Rule::DatastoreOtherToken, detail, next)));
     }
-    if let Some(fault) = database.faults.iter().find(|fault| !is_tolerable(fault)) {
+    if let Some(fault) = database.faults.iter().find(|fault| !lets_k3s_start(fault)) {
         return Some(Blocker::Wrong(explain_fault(fault)));
     }
     match (database.keys, &database.founder) {
@@ -103,8 +104,7 @@ fn restored_blocker() -> Blocker {
     Blocker::Restored(Why::new(Rule::DatastoreRestored, detail, next))
 }
 
-/// Whether k3s can start despite this fault.
-fn is_tolerable(fault: &Fault) -> bool {
+fn lets_k3s_start(fault: &Fault) -> bool {
     matches!(fault, Fault::Connections { .. } | Fault::Isolation)
 }
 
@@ -129,7 +129,6 @@ fn explain_other_founder(seen: &Observed, node: &str, name: &str) -> Why {
     Why::new(Rule::DatastoreFounder, detail, next)
 }
 
-/// Why k3s could not use the database.
 fn explain_fault(fault: &Fault) -> Why {
     let (detail, next) = match fault {
         Fault::Collation(name) => (
@@ -173,7 +172,7 @@ pub(super) fn find_warning(seen: &Observed) -> Option<Why> {
     let faults = &seen.database.yes()?.faults;
     faults
         .iter()
-        .find(|fault| is_tolerable(fault) || matches!(fault, Fault::AutoIncrementStep(_)))
+        .find(|fault| lets_k3s_start(fault) || matches!(fault, Fault::AutoIncrementStep(_)))
         .map(explain_fault)
 }
 
@@ -205,12 +204,12 @@ fn find_gone_founder(seen: &Observed) -> Option<&str> {
     (!live && seen.founding_allowed_on().is_some()).then_some(founder)
 }
 
-/// Releases the right to create the cluster if this machine is not using it, or was overtaken before it saved
-/// its keys.
+/// Releases the right to create the cluster if this machine holds it, but neither has an attempt under way
+/// (`record.proposal`) nor has saved the keys. A provisional cluster is discarded first.
 pub(super) fn release_founding_right(seen: &Observed) -> Option<Plan> {
     let database = seen.database.yes()?;
-    let is_founder = database.founder.as_ref().is_some_and(|founder| founder.node == seen.node.id.as_str());
-    if !is_founder || database.keys == Keys::Saved || seen.record.proposal.is_some() {
+    let holds_right = database.founder.as_ref().is_some_and(|founder| founder.node == seen.node.id.as_str());
+    if !holds_right || database.keys == Keys::Saved || seen.record.proposal.is_some() {
         return None;
     }
     match seen.record.data {
@@ -240,8 +239,8 @@ pub(super) fn plan_blocked_server(seen: &Observed) -> Option<Plan> {
         Blocker::Wrong(why) if running => Some(acts(Phase::Parked, why, vec![Act::Halt], FAST_TICK)),
         Blocker::Wrong(why) => Some(waits(Phase::Parked, why, FAST_TICK)),
         Blocker::Restored(why) => {
-            let down = seen.is_stopped(Role::Server);
-            let step = if down { Act::RaiseDatabase } else { Act::Halt };
+            // Stop k3s, then raise the database's revision above every revision that clients have seen.
+            let step = if seen.is_stopped(Role::Server) { Act::RaiseDatabase } else { Act::Halt };
             Some(acts(Phase::Degraded, why, vec![step], FAST_TICK))
         }
         Blocker::Free | Blocker::Taken(_) => None,
@@ -252,8 +251,9 @@ pub(super) fn plan_blocked_server(seen: &Observed) -> Option<Plan> {
 /// the server deletes that Node itself once its kubelet is silent.
 pub(super) fn remove_old_own_node(seen: &Observed) -> Option<Act> {
     let is_name_held = seen.k3s.has_fault(Rule::NameHeld);
-    let serves = seen.datastore() == Datastore::Database && seen.k3s.api == Known::Yes(true);
-    (is_name_held && serves).then(|| Act::RemoveNode {
+    let is_api_ready_on_database =
+        seen.datastore() == Datastore::Database && seen.k3s.api == Known::Yes(true);
+    (is_name_held && is_api_ready_on_database).then(|| Act::RemoveNode {
         name: seen.node.name.clone(),
         address: seen.node.address,
         by: seen.node.id.clone(),
@@ -304,13 +304,13 @@ pub(super) fn was_replaced(case: &Case<'_>) -> Option<RuleResult> {
     if !case.is_server() || seen.datastore() != Datastore::Database {
         return None;
     }
-    let since = seen.heal.since.nodeless?;
-    // Use the local API's list; while it does not answer, the Node may exist. A server that is not listed has
-    // no place either, or is still joining.
+    // A server is removed by deleting its Node, or the Node's server role.
+    let removed_since = seen.heal.since.nodeless?;
+    // Count only the servers that the local API lists, because the others were removed, too, or are still joining.
     let members = seen.k3s.members.yes()?;
     let mut others = seen.live_voter_names(certificate);
     others.retain(|name| *name != seen.node.name && members.iter().any(|member| member.node == *name));
-    if others.len() < settings.servers || seen.age(since) < VACANCY_DELAY {
+    if others.len() < settings.servers || seen.age(removed_since) < VACANCY_DELAY {
         return None;
     }
     let reason = format!("this server was removed, and there are {} servers without it", others.len());
@@ -319,8 +319,8 @@ pub(super) fn was_replaced(case: &Case<'_>) -> Option<RuleResult> {
 
 /// A joining server starts even if no other one serves, because the database has all that k3s needs.
 pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: bool) -> Option<Plan> {
-    let saved = seen.database.yes().is_some_and(is_saved) && find_start_blocker(seen).is_none();
-    if !saved || running {
+    let is_database_ready = seen.database.yes().is_some_and(is_saved) && find_start_blocker(seen).is_none();
+    if !is_database_ready || running {
         return None;
     }
     let steps = [configure(certificate, Role::Server, None), Act::Start { role: Role::Server }];
@@ -347,8 +347,8 @@ pub(super) fn is_same_cluster(
     one == other || (may_compare_loosely && has_same_id_and_ca)
 }
 
-/// Why a machine cannot join yet while no server serves: the database has the whole cluster, whichever
-/// servers are lost.
+/// Explains a joining machine's wait while no server serves. Any server will do, even a new one, because the
+/// database has the whole cluster.
 pub(super) fn nobody_serves(seen: &Observed) -> Option<Why> {
     if seen.datastore() == Datastore::Etcd {
         return None;

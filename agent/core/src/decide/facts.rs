@@ -1,5 +1,5 @@
 //! The facts about this machine, its host, its k3s and its cloud, which are the input of Muster's decisions. A
-//! group is a cloud's scaling group. "The agent" is Muster's own process.
+//! group is a cloud's autoscaling group. A lifecycle hook makes AWS wait before it launches or terminates a machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ pub struct GroupSeen {
     /// Whether Muster's launch hook keeps this machine out of service.
     pub awaits_arrival: bool,
     /// Whether Muster's termination hook keeps this machine running. The cloud's API has then confirmed the
-    /// notice.
+    /// termination notice.
     pub hook_holds: bool,
     /// The time until the hook expires. Set only if its heartbeats fail, and it is about to expire.
     pub hook_expires_in: Option<Duration>,
@@ -43,7 +43,7 @@ pub struct GroupSeen {
     pub neighbours: Neighbours,
 }
 
-/// The machines that the cloud lists next to this one, and that do not answer in gossip.
+/// Whether a k3s server runs on the other machines that the cloud lists, and that do not answer in gossip.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Neighbours {
     /// There are none, or each has refused the connection.
@@ -86,8 +86,8 @@ impl Neighbours {
 /// The answer that lets a group put this machine in service, or terminate it. It cannot be taken back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Consent {
-    /// Completes lifecycle hooks on AWS. There may be two, because AWS does not say which one waits on the way
-    /// into a warm pool. `target` is the lifecycle state, which tells two waits of the same hook apart.
+    /// Completes lifecycle hooks on AWS. For a machine that enters a warm pool, AWS does not say which hook waits,
+    /// so both are listed. `target` is the next lifecycle state, which tells two waits of the same hook apart.
     CompleteHooks { group: String, hooks: Vec<&'static str>, target: String },
     /// Approves a termination on Azure.
     ApproveEvent { id: String },
@@ -107,7 +107,6 @@ pub enum GroupFailure {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DiscoverySeen {
     pub group: GroupSeen,
-    /// The zone this machine runs in.
     pub zone: Option<String>,
     /// The most machines that this machine's group may have.
     pub group_max: Option<u32>,
@@ -148,7 +147,6 @@ impl SourceSeen {
         }
     }
 
-    /// The state with the answer's age.
     pub fn state_with_age(&self) -> String {
         match self.age_ms {
             Some(age) => format!("{}, {} s ago", self.state(), age / 1_000),
@@ -157,7 +155,7 @@ impl SourceSeen {
     }
 }
 
-/// The request to abandon a cluster that `muster founding annul` left for the agent.
+/// The request to abandon a cluster that `muster founding annul` left for Muster's service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct AnnulRequest {
     /// The era to end. A request for another era is stale and ignored.
@@ -174,7 +172,7 @@ pub struct NodeFacts {
     /// Its Kubernetes name.
     pub name: String,
     pub address: IpAddr,
-    /// Its gossip generation.
+    /// Its gossip generation, which counts the starts of Muster.
     pub generation: u64,
     /// The counter of its latest claim.
     pub counter: u64,
@@ -213,7 +211,7 @@ pub struct ClosedPort {
     pub to_open: String,
 }
 
-/// Timers in the agent's memory. Safety never depends on them.
+/// Timers in Muster's memory. Safety never depends on them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Watch {
     /// When the set of live eligible peers last changed.
@@ -222,9 +220,9 @@ pub struct Watch {
     pub nominee_since: Instant,
     /// This node does not propose to create the cluster before this time.
     pub retry_at: Instant,
-    /// When the agent started.
+    /// When Muster started.
     pub started: Instant,
-    /// Since when k3s has continuously reported that it was removed.
+    /// Since when k3s has continuously reported that its etcd member was removed.
     pub removal_reported_since: Option<Instant>,
     /// Since when the local server has run with an etcd log but without a known vote.
     pub voteless_since: Option<Instant>,
@@ -233,7 +231,7 @@ pub struct Watch {
     /// How long this machine has tried to become a server of a serving cluster. Time spent waiting for others
     /// is not counted.
     pub trying_for: Duration,
-    /// When it gave up trying.
+    /// When this machine gave up becoming a server.
     pub gave_up_at: Option<Instant>,
     /// Since when this machine has made no progress towards Ready, although no known cause blocks it.
     pub stalled_since: Option<Instant>,
@@ -243,22 +241,21 @@ pub struct Watch {
     pub not_serving_since: Option<Instant>,
     /// When a start of k3s last made progress with a large etcd.
     pub loaded_at: Option<Instant>,
-    /// How often it has moved its data aside since it was last Ready.
+    /// How often this machine has moved k3s's data aside since it was last Ready.
     pub failed_joins: u32,
     /// When it last moved its data aside.
     pub discarded_at: Instant,
-    /// Since when this agent has read the backup bucket without a failure.
+    /// Since when Muster has read the backup bucket without a failure.
     pub store_read_since: Option<Instant>,
 }
 
-/// The state of the k3s binary.
+/// The download of the k3s binary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Binary {
     /// Missing, or not the wanted one. Fetching has not begun.
     #[default]
     Wanted,
     Fetching {
-        /// The current step and its progress.
         progress: String,
     },
     /// In place.
@@ -272,7 +269,7 @@ pub enum Binary {
     },
 }
 
-/// The relevant states of a systemd unit.
+/// The state of a systemd unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnitSeen {
     /// Stopped, or never started, or its start condition refused.
@@ -298,7 +295,7 @@ pub struct K3sSeen {
     pub agent_data: Known<()>,
     /// The hash of the CA on disk, for server data.
     pub disk_ca: Known<CaHash>,
-    /// The hash that the local `/cacerts` serves.
+    /// The hash of the CA that the local `/cacerts` serves.
     pub served_ca: Known<CaHash>,
     /// Whether the local etcd member votes and is healthy.
     pub voter: Known<bool>,
@@ -306,7 +303,6 @@ pub struct K3sSeen {
     pub members: Known<Vec<MemberSeen>>,
     /// Whether the API answers `/readyz`.
     pub api: Known<bool>,
-    /// Whether this node is Ready.
     pub ready: Known<bool>,
     /// Whether there is a configuration of k3s on disk.
     pub configuration: Known<()>,
@@ -361,7 +357,7 @@ pub enum CheckResult {
     DatabaseUnusable(String),
 }
 
-/// The request that `muster adopt` leaves for the agent.
+/// The request that `muster adopt` leaves for Muster's service, to adopt a k3s that another tool installed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AdoptRequest {
@@ -391,7 +387,7 @@ pub struct AdoptionSeen {
     pub sqlite_mib: u64,
     /// The result of the last [`Act::Adopt`](super::Act::Adopt) in the adoption's current step.
     pub last_result: Option<Result<(), String>>,
-    /// When this agent first saw that step.
+    /// When Muster first saw that step.
     pub since: Instant,
 }
 

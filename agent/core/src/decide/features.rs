@@ -1,4 +1,4 @@
-//! Calls the hooks of all features, and merges their answers into the core's plan.
+//! Calls the hooks of all features (such as backups or reboots), and merges their answers into the core's plan.
 
 use super::observed::Observed;
 use super::plan::{Act, Plan, WAITING_TICK, waits};
@@ -13,10 +13,12 @@ use crate::types::{Hazard, Known, Phase, QueueEntry, Why};
 pub(super) fn plan(seen: &Observed, settings: &Settings, plan: &mut Plan) -> Vec<FeatureStep> {
     let mut steps = Vec::new();
     for feature in seen.features.iter() {
+        // `plan.commit` is the record that this tick will write to the ledger, if it changes.
+        let next_record = plan.commit.as_deref().unwrap_or(&seen.record);
         let situation = Situation {
             phase: plan.phase,
             role: plan.role,
-            remains_server: plan.commit.as_deref().unwrap_or(&seen.record).is_member_server(),
+            remains_server: next_record.is_member_server(),
             manages_cluster: plan.manages_cluster,
             discarded_by: plan.discarded_by,
             reasons: &plan.why,
@@ -27,7 +29,8 @@ pub(super) fn plan(seen: &Observed, settings: &Settings, plan: &mut Plan) -> Vec
     steps
 }
 
-/// The features' steps while another tool runs k3s: only those that need no guard.
+/// The features' steps while another tool runs k3s: only those that need no guard. The features work on a copy of
+/// the plan, so their reasons and saved state are dropped.
 pub(super) fn plan_unmanaged(seen: &Observed, settings: &Settings, core_plan: &Plan) -> Vec<FeatureStep> {
     let mut steps = plan(seen, settings, &mut core_plan.clone());
     steps.retain(|step| step.declare().guard == Guard::None);
@@ -56,11 +59,13 @@ fn merge_work(seen: &Observed, work: Work<FeatureStep>, plan: &mut Plan) -> Vec<
     work.steps
 }
 
+/// The features' actions that wait for this machine's turn.
 pub(super) fn list_due(seen: &Observed, role: Role) -> impl Iterator<Item = Due<Act>> {
     let due = seen.features.iter().filter_map(move |feature| feature.find_due(seen.view(), role));
     due.map(|due| due.map_act(Act::Feature))
 }
 
+/// The features' cluster-wide operations, such as a rolling reboot, for admission's queue.
 pub(super) fn list_planned(seen: &Observed) -> Vec<Known<QueueEntry>> {
     if !seen.record.is_member_server() {
         return Vec::new();
@@ -75,7 +80,7 @@ pub(super) fn find_hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
     answers.find(|answer| !answer.is_absent()).unwrap_or(Known::Absent)
 }
 
-/// The plan to wait, if a feature keeps this machine from passing the checkpoint.
+/// The plan to wait, if a feature stops this machine at this point of its way into or out of the cluster.
 pub(super) fn hold(seen: &Observed, checkpoint: Checkpoint) -> Option<Plan> {
     let hold = seen.features.iter().find_map(|feature| feature.hold(seen.view(), checkpoint))?;
     let mut plan = waits(hold.phase, hold.why, hold.wake);
@@ -84,15 +89,17 @@ pub(super) fn hold(seen: &Observed, checkpoint: Checkpoint) -> Option<Plan> {
     Some(plan)
 }
 
-/// A feature's objection to this machine's termination. `consequence` tells the operator what the machine does.
+/// A feature's objection to this machine's termination. `consequence` is the text for what happens meanwhile.
 pub(super) fn object_to_termination(seen: &Observed, consequence: &str) -> Option<Objection> {
     seen.features.iter().find_map(|feature| feature.object_to_end(seen.view(), consequence))
 }
 
+/// Whether a feature has saved every write of the cluster elsewhere, so that even the last server may go.
 pub(super) fn have_stored_cluster(seen: &Observed) -> bool {
     seen.features.iter().any(|feature| feature.has_stored_cluster(seen.view()))
 }
 
+/// An action that a feature asks of the healer, the server that repairs the cluster.
 pub(super) fn advise_healer(seen: &Observed, phase: HealerPhase<'_>) -> Option<Advice> {
     seen.features.iter().find_map(|feature| feature.advise_healer(seen.view(), phase))
 }

@@ -27,6 +27,7 @@ pub fn may_start(role: K3sRole, facts: &GateFacts, data_dir: &Path) -> Result<()
     check_adoption(facts)?;
     let is_member = facts.ledger.yes().is_some_and(|ledger| ledger.member);
     let has_data = !facts.disk.ca.is_absent() || !facts.disk.kubelet_certificate.is_absent();
+    // If the data's disk is not mounted, k3s would start on the empty mount point.
     if let Some(mount) = facts.missing_mount.as_ref().filter(|mount| mount.hides_data(is_member, has_data)) {
         return Err(mount.why());
     }
@@ -65,7 +66,9 @@ pub fn may_start_watched(role: K3sRole, facts: &GateFacts) -> Result<(), Why> {
         return Ok(());
     }
     let adoption = facts.ledger.yes().and_then(|ledger| ledger.adoption.as_ref());
-    let (disk, may_be_sqlite) = (&facts.disk, adoption.is_none_or(|adoption| adoption.sqlite));
+    let may_be_sqlite = adoption.is_none_or(|adoption| adoption.sqlite);
+    let disk = &facts.disk;
+    // `wal` is etcd's write-ahead log. The tombstone is the file that etcd leaves on a member that was removed.
     match (&disk.wal, &disk.sqlite) {
         // The migration to etcd broke off. k3s would treat the partial log as complete, and not copy again.
         (Known::Yes(()), Known::Yes(()) | Known::Unknown(_)) if may_be_sqlite => {
@@ -102,10 +105,10 @@ fn refuse(rule: Rule, detail: impl Into<Cow<'static, str>>, next: &'static str) 
     Err(Why::new(rule, detail, next))
 }
 
-/// Why the last start was refused, from the gate's answer now.
-pub fn last_refusal(asked: Result<(), Why>) -> Why {
+/// Why the last start was refused. The gate is asked again for that, and if it now agrees, the reason is generic.
+pub fn last_refusal(current_answer: Result<(), Why>) -> Why {
     let (detail, next) = ("the gate refused the last start", "started again by itself; journalctl -u k3s");
-    asked.err().unwrap_or_else(|| Why::new(Rule::GateRefused, detail, next))
+    current_answer.err().unwrap_or_else(|| Why::new(Rule::GateRefused, detail, next))
 }
 
 fn refuse_without_record() -> Result<(), Why> {
@@ -135,11 +138,11 @@ fn check_config(config: &ConfigFile, data_dir: &Path) -> Result<(), Why> {
         return refuse(Rule::GateTokenInConfig, "config.yaml holds a token itself", ADVICE_WAIT);
     }
     let default = Path::new("/var/lib/rancher/k3s");
-    let named = config.data_dir.as_deref().unwrap_or(default);
-    if named != data_dir {
+    let configured_dir = config.data_dir.as_deref().unwrap_or(default);
+    if configured_dir != data_dir {
         let detail = format!(
             "config.yaml says data-dir {}, muster's configuration says {}",
-            named.display(),
+            configured_dir.display(),
             data_dir.display()
         );
         return refuse(Rule::GateDataDir, detail, ADVICE_WAIT);
@@ -147,7 +150,7 @@ fn check_config(config: &ConfigFile, data_dir: &Path) -> Result<(), Why> {
     Ok(())
 }
 
-/// Whether a drop-in key moves the data or overrides it at every start.
+/// Whether a drop-in key moves the data or overrides it at every start. `d` is k3s's short form of `data-dir`.
 fn overrides_data(key: &str) -> bool {
     ["cluster-reset", "etcd-arg:", "kube-apiserver-arg:"].iter().any(|begin| key.starts_with(begin))
         || ["data-dir", "d", "rootless"].contains(&key)
@@ -162,8 +165,8 @@ fn check_drop_ins(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
         Known::Unknown(unread) => return refuse(Rule::GateForeignConfig, unread.to_string(), ADVICE_PARKED),
     };
     for file in foreign.iter().filter(|file| file.kind == ForeignKind::ConfigDropIn) {
-        let harmful = |key: &&String| !has_data || overrides_data(key);
-        if let Some(key) = file.keys.iter().find(harmful) {
+        let is_harmful = |key: &&String| !has_data || overrides_data(key);
+        if let Some(key) = file.keys.iter().find(is_harmful) {
             if key == crate::k3s::facts::UNREADABLE {
                 let detail = format!("{} is not valid YAML", file.path.display());
                 return refuse(
@@ -184,8 +187,8 @@ fn check_etcd_server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombston
     check_drop_ins(facts, wal)?;
     check_token(facts, wal)?;
     if tombstone {
-        // Even with `server:` set: if that peer does not answer at this very restart, k3s has moved its
-        // database away and may continue alone.
+        // Refuse even with `server:` set. On a tombstone, k3s moves its database away in order to join again. If
+        // that server does not answer just then, k3s may continue alone.
         let detail = "the cluster has removed this member, and its etcd left a tombstone";
         return refuse(
             Rule::GateTombstone,
@@ -372,14 +375,17 @@ fn check_token(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
 
 /// Requires a token that pins the CA, because a bare password joins whatever cluster answers.
 fn check_pinned(ca: &CaHash, facts: &GateFacts, user: &str) -> Result<(), Why> {
-    let Some((pinned, named)) = read_token_pin(facts) else {
+    let Some((pinned, found_user)) = read_token_pin(facts) else {
         return refuse(Rule::GateTokenNotPinned, "the token does not pin the cluster's CA", ADVICE_WAIT);
     };
-    if pinned == ca && named == user {
+    if pinned == ca && found_user == user {
         return Ok(());
     }
-    let detail =
-        format!("the token is {named}'s for the CA {}, wanted {user}'s for {}", pinned.short(), ca.short());
+    let detail = format!(
+        "the token is {found_user}'s for the CA {}, wanted {user}'s for {}",
+        pinned.short(),
+        ca.short()
+    );
     refuse(Rule::GateTokenNotPinned, detail, ADVICE_WAIT)
 }
 

@@ -1,4 +1,5 @@
-//! Decides whether a machine gossips or only polls members. Servers, founders and a few spares gossip.
+//! Decides whether a machine takes part in gossip, or only polls the machines that do. Servers, founders and a few
+//! spares gossip. "Listed" founders are those whose addresses the settings name.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -11,13 +12,13 @@ use crate::ledger::{Data, Record};
 use crate::types::NodeId;
 use crate::types::zones::Zones;
 
-/// How long a machine polls for listed founders, which may boot later. Then it gossips.
+/// How long after its start a machine only polls, because the listed founders may still be booting.
 const FOUNDER_BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether this machine gossips before it has seen any peer. Servers must not poll first: if they start together,
-/// each would take the others for machines that do not gossip, and keep their first claims for minutes.
-pub fn gossips_at_start(settings: &Settings, own: IpAddr, record: &Record) -> bool {
-    let may_be_founder = settings.may_found(own) && record.role() != Some(Role::Agent);
+/// each would take the others for polling machines, and would not update their claims for minutes.
+pub fn gossips_at_start(settings: &Settings, own_address: IpAddr, record: &Record) -> bool {
+    let may_be_founder = settings.may_found(own_address) && record.role() != Some(Role::Agent);
     let has_cluster_token = settings.token.cluster().is_some();
     may_be_founder || (has_cluster_token && always_gossips(record))
 }
@@ -27,30 +28,29 @@ fn always_gossips(record: &Record) -> bool {
     has_server_data || record.restores_alone()
 }
 
-/// Whether this machine should gossip now.
 pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     // A worker token does not allow gossip.
     if settings.token.cluster().is_none() {
         return false;
     }
     let gossips_now = !seen.peers.is_polling;
-    let undecided = seen.record.data == Data::None;
+    let has_no_role = seen.record.data == Data::None;
     if always_gossips(&seen.record) {
         return true;
     }
-    // A restore needs this machine's vote, even with `founding = "never"`.
-    let restores = seen.record.certificate.is_none() && seen.record.restores.is_some();
-    if restores && settings.role != WantedRole::Agent && settings.gives_vote(seen.node.address) {
+    // The machines vote on a cluster that is restored from a backup, even those with `founding = "never"`.
+    let is_restore_pending = seen.record.certificate.is_none() && seen.record.restores.is_some();
+    if is_restore_pending && settings.role != WantedRole::Agent && settings.gives_vote(seen.node.address) {
         return true;
     }
     let live = || seen.live();
     // In a large group, the waiting machines poll the few founders instead of all gossiping with each other.
     let awaits_founders =
-        undecided && seen.record.certificate.is_none() && !settings.may_found(seen.node.address);
+        has_no_role && seen.record.certificate.is_none() && !settings.may_found(seen.node.address);
     if awaits_founders && !settings.listed_founders.is_empty() {
         let hears_founder = || live().any(|claim| settings.gives_vote(claim.address));
-        let may_founders_boot = seen.age(seen.watch.started) < FOUNDER_BOOT_TIMEOUT;
-        if may_founders_boot || (gossips_now && hears_founder()) {
+        let may_founders_still_boot = seen.age(seen.watch.started) < FOUNDER_BOOT_TIMEOUT;
+        if may_founders_still_boot || (gossips_now && hears_founder()) {
             return false;
         }
     }
@@ -61,22 +61,23 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
         return true;
     }
     if settings.role == WantedRole::Agent {
-        // A machine with the role `balancer` keeps gossiping until the cluster has all its servers. Otherwise new
-        // servers would not see it for a while.
+        // A worker never starts to gossip here, and stops once it has found a server. A worker that is a load balancer
+        // continues until the cluster has all its servers, because new servers are slow to notice a polling machine.
         let servers = || live().filter(|claim| claim.role == Role::Server).count();
         let awaits_servers = settings.is_balancer && servers() < settings.servers;
         return gossips_now && (!hears_server() || awaits_servers);
     }
     if !gossips_now {
-        // Every machine must see a possible founder.
-        let founds = seen.record.certificate.is_none() && settings.may_found(seen.node.address);
-        return seen.peers.is_invited || (undecided && founds);
+        // Start to gossip if the members ask for it, or as a possible founder, which every machine must see.
+        let is_possible_founder = seen.record.certificate.is_none() && settings.may_found(seen.node.address);
+        return seen.peers.is_invited || (has_no_role && is_possible_founder);
     }
-    // Machines without a role must see each other.
-    undecided || !hears_server() || ranks_among_gossiping_agents(seen, settings, live())
+    // Keep gossiping until this machine has a role and has found a server. After that, only the best spares continue.
+    has_no_role || !hears_server() || ranks_among_gossiping_agents(seen, settings, live())
 }
 
-/// Whether this machine is one of the best spares, which are spread over the zones.
+/// Whether this machine is one of the best spares. They are picked one at a time, by hardware class and by how few
+/// earlier picks their zone has. The lower ID breaks a tie.
 fn ranks_among_gossiping_agents<'a>(
     seen: &'a Observed,
     settings: &'a Settings,

@@ -1,5 +1,6 @@
 //! The two answers that a machine gives its autoscaling group: whether it has arrived (is ready to be put in
-//! service), and whether it may go (be terminated). A notice is the cloud's announcement of a termination.
+//! service), and whether it may go (be terminated). A notice is the cloud's announcement of a termination. This file
+//! also keeps a machine out of the cluster while it is in the group's warm pool of prepared, stopped machines.
 
 use std::time::Duration;
 
@@ -43,7 +44,6 @@ pub enum ArrivalBlocker {
     UsableSettings,
 }
 
-/// A machine's answers at one moment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Answers {
     pub has_arrived: bool,
@@ -85,6 +85,7 @@ pub fn may_go(seen: &Observed) -> bool {
 /// (the group's wait for an answer) expires.
 pub(super) fn find_objection(seen: &Observed) -> Option<Why> {
     let group = &seen.discovery.group;
+    // A group can keep a machine only if it has lifecycle states (AWS), and the notice sets no fixed deadline.
     let may_be_kept =
         seen.heal.requests.notice.is_some() && group.has_lifecycle && group.notice_period.is_none();
     if !may_be_kept || seen.heal.since.departure.is_powering_off {
@@ -101,7 +102,8 @@ pub fn is_server_in_outage(seen: &Observed) -> bool {
 }
 
 fn find_arrival_blocker(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<ArrivalBlocker> {
-    // The group stops a machine once it has arrived in the warm pool, so the slow work is done first.
+    // In the warm pool, the group stops a machine as soon as it has arrived. So it arrives only once the host is
+    // prepared and k3s is downloaded, which is the slow part of joining.
     if waits_in_warm_pool(seen) {
         return lacks_host(seen).or_else(|| lacks_binary(seen)).map(|_| ArrivalBlocker::Membership);
     }
@@ -109,7 +111,7 @@ fn find_arrival_blocker(seen: &Observed, settings: &Settings, plan: &Plan) -> Op
         return Some(ArrivalBlocker::Membership);
     }
 
-    // A balancer has no role, and runs no k3s.
+    // A dedicated load balancer runs no k3s and has no role, so it has arrived by now.
     let role = seen.record.role()?;
     if !seen.heal.restart.health.runs_pods() {
         return Some(ArrivalBlocker::Pods);
@@ -123,6 +125,7 @@ fn find_arrival_blocker(seen: &Observed, settings: &Settings, plan: &Plan) -> Op
     match new_settings::judge(seen, settings) {
         Verdict::Usable if settings.role == WantedRole::Agent => return None,
         Verdict::Usable => {}
+        // A worker's verdict waits for its group's name, which shows whether the group also runs servers.
         Verdict::Pending if settings.role == WantedRole::Agent => return Some(ArrivalBlocker::GroupName),
         Verdict::Pending => return Some(ArrivalBlocker::SettingsCheck),
         Verdict::Unusable(_) => return Some(ArrivalBlocker::UsableSettings),
@@ -130,9 +133,10 @@ fn find_arrival_blocker(seen: &Observed, settings: &Settings, plan: &Plan) -> Op
     if let Some(why) = give_up::find_server_obstacle(seen) {
         return Some(ArrivalBlocker::Fitness(why.detail.into_owned()));
     }
-    let stays = |claim: &&Claim| claim.votes() && !claim.is_departing();
-    let is_vacant = seen.other_servers().filter(stays).count() < count_wanted_servers(seen, settings);
-    (is_vacant && settings.healing.mode != HealingMode::Off).then_some(ArrivalBlocker::Vote)
+    let is_staying_voter = |claim: &&Claim| claim.votes() && !claim.is_departing();
+    let lacks_server =
+        seen.other_servers().filter(is_staying_voter).count() < count_wanted_servers(seen, settings);
+    (lacks_server && settings.healing.mode != HealingMode::Off).then_some(ArrivalBlocker::Vote)
 }
 
 pub(super) fn waits_in_warm_pool(seen: &Observed) -> bool {
@@ -142,7 +146,8 @@ pub(super) fn waits_in_warm_pool(seen: &Observed) -> bool {
 /// Keeps a new machine out of the cluster while it is in a warm pool, or may be.
 pub(super) fn hold_newcomer(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let requests = &seen.heal.requests;
-    // A warm pool also shows up as a notice, and so as a request to leave. Only other requests count here.
+    // A machine that is asked to leave is not held here. But the cloud reports the warm pool as a notice, too, and a
+    // notice becomes a request to leave, so that request does not count.
     let has_other_request =
         requests.leave.as_ref().is_some_and(|leave| Some(&leave.reason) != requests.notice.as_ref());
     if seen.record.data != Data::None || has_other_request {
@@ -199,8 +204,9 @@ pub(super) fn warn_of_failure(seen: &Observed) -> Option<Why> {
 /// Whether etcd has removed this terminating server, and no server is left to confirm that. The machine may go,
 /// and keeps its data.
 pub(super) fn is_removed_without_witness(seen: &Observed) -> bool {
-    let is_ending = seen.heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended);
-    is_ending && seen.has_tombstone() && !seen.other_servers().any(|claim| claim.serves())
+    let goes_down_anyway = seen.heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended);
+    // etcd leaves a tombstone file on a member that was removed.
+    goes_down_anyway && seen.has_tombstone() && !seen.other_servers().any(|claim| claim.serves())
 }
 
 #[cfg(test)]

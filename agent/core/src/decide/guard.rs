@@ -1,7 +1,7 @@
 //! The guard: the final check before every step, which confirms with fresh facts and the ledger that the step is
-//! still allowed. It is pure, so the agent and the simulator share it.
+//! still allowed. `list_questions` says which facts the caller must fetch, and `confirm_step` judges them.
 //!
-//! `list_questions` and `confirm_step` match every step, so a new step does not compile until it has a guard.
+//! Both match every step, so a new step does not compile until it has a guard.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -36,13 +36,13 @@ pub struct GuardFacts {
     pub nodeless_for: Duration,
     /// Whether k3s is being rolled back to its earlier release or settings, and has no etcd vote to lose.
     pub is_rolling_back: bool,
-    /// The answer to [`Question::Quorum`].
+    /// The answer to [`Question::Quorum`]: etcd's members, and which of them are alive.
     pub quorum: Known<Quorum>,
-    /// The answer to [`Question::Reach`].
+    /// The answer to [`Question::Reach`]: how a server answers a probe.
     pub reach: Known<Reach>,
     /// The answer to [`Question::Node`].
     pub node: Known<NodeSeen>,
-    /// The answer to [`Question::ServerDown`].
+    /// The answer to [`Question::ServerDown`]: whether this machine's k3s is stopped.
     pub server_down: Known<bool>,
     /// Whether the external database answered, and either lacks this machine's cluster or holds an earlier
     /// state of it.
@@ -136,7 +136,7 @@ pub fn confirm_step(act: &Act, record: &Record, facts: &GuardFacts) -> Result<()
     if needs_later_start && let Some(file) = &facts.unreadable {
         return Err(Refusal::Unknown(file.clone()));
     }
-    // While Muster adopts an existing k3s, each stage of the adoption allows only its own steps.
+    // While Muster adopts an existing k3s, each stage allows only its own steps. `check_ledger(false)` refuses.
     if let Some(step) = record.pending_adoption_step() {
         return match (act, step) {
             (Act::StopInTurn { role: Role::Server }, Switching(Switch::Service)) => may_restart(facts),
@@ -149,15 +149,16 @@ pub fn confirm_step(act: &Act, record: &Record, facts: &GuardFacts) -> Result<()
         };
     }
     match act {
+        // These steps belong to an adoption, and none is in progress.
         Act::Adopt { .. } | Act::StopInTurn { .. } => check_ledger(false),
         // These steps lose nothing.
         Act::PrepareHost | Act::FetchK3s | Act::Check { .. } | Act::AskMembers { .. } | Act::Seal { .. } => {
             Ok(())
         }
-        Act::Feature(step) => holds_for_feature(&step.declare().guard, record, facts),
+        Act::Feature(step) => check_feature_guard(&step.declare().guard, record, facts),
         // k3s's own gate checks the ledger at every start.
         Act::Enable { .. } => Ok(()),
-        // Write `cluster-init` only if the ledger allows it.
+        // This configuration has `cluster-init`, so k3s would create a new cluster with it.
         Act::Configure { wanted: K3sWanted::Provisional } => {
             check_ledger(matches!(data, Data::Provisional { .. }) && record.certificate.is_none())
         }
@@ -192,7 +193,7 @@ pub fn confirm_step(act: &Act, record: &Record, facts: &GuardFacts) -> Result<()
             check_ledger(record.is_member_server())?;
             if *costs_quorum { Ok(()) } else { may_go_down(facts) }
         }
-        // Mark only a Node that this k3s registered.
+        // This writes the machine's ID on its Node, so this k3s must have registered that Node.
         Act::Mark => check_ledger(record.is_member_server()),
         Act::RecordInstance { .. } => check_ledger(record.is_member()),
         // etcd itself refuses a learner that lags, and a promotion that would leave no majority.
@@ -209,7 +210,6 @@ pub fn confirm_step(act: &Act, record: &Record, facts: &GuardFacts) -> Result<()
             &facts.reach,
             &facts.node,
         ),
-        // Only if the ledger allows it, and never while k3s runs.
         Act::ResetEtcd { number, attempt } => {
             check_ledger(matches!(
                 data,
@@ -246,8 +246,8 @@ pub fn confirm_step(act: &Act, record: &Record, facts: &GuardFacts) -> Result<()
             if !is_agent {
                 keep_requesters_node(name, *address, by, facts)?;
             }
-            // A demoted server keeps its Node, so it need not wait until that is not Ready and its pods have left
-            // their Services.
+            // `by` is the machine that needs the name. If it was a server and rejoins as an agent, its Node only loses
+            // its password and is not deleted, so the step need not wait for that Node's kubelet to fall silent.
             let is_demoted = *is_agent && facts.node.yes().is_some_and(|node| node.belongs_to(by));
             may_remove_node(name, *address, by, *seen_dead || is_demoted, facts)
         }
@@ -259,7 +259,7 @@ fn check_ledger(allows: bool) -> Result<(), Refusal> {
     if allows { Ok(()) } else { Err(Refusal::no("this machine's ledger does not say so")) }
 }
 
-fn holds_for_feature(guard: &Guard, record: &Record, facts: &GuardFacts) -> Result<(), Refusal> {
+fn check_feature_guard(guard: &Guard, record: &Record, facts: &GuardFacts) -> Result<(), Refusal> {
     match guard {
         Guard::None | Guard::Managed => Ok(()),
         Guard::Member => check_ledger(record.is_member()),
@@ -305,14 +305,15 @@ fn may_restart(facts: &GuardFacts) -> Result<(), Refusal> {
     }
     let quorum = require_known(&facts.quorum, "the members of etcd")?;
     let voter_count = voters(&quorum.members).count();
+    // A restart must at least pass the check for removing this server.
     if voter_count > 1 {
         quorum.allows(&MemberChange::RemoveLiving(&facts.name))?;
     }
-    // Unlike a removed server, a restarting one still counts as a voter. With one or two voters, no restart can
-    // keep the quorum, so that is not required.
-    let left = voters(&quorum.members)
+    // But a restarting server still counts as a voter, so the others must be a majority of all. With one or two
+    // voters that is impossible, so it is not required.
+    let other_live_voters = voters(&quorum.members)
         .filter(|voter| voter.node != facts.name && quorum.alive.contains(&voter.node));
-    if voter_count <= 2 { Ok(()) } else { require_majority(quorum, left.count(), voter_count) }
+    if voter_count <= 2 { Ok(()) } else { require_majority(quorum, other_live_voters.count(), voter_count) }
 }
 
 /// The stricter check for a drill or a reboot, which can wait: every other voter must be live, and they must be a
@@ -346,8 +347,9 @@ fn may_remove_old_node_of_own_name(facts: &GuardFacts) -> Result<(), Refusal> {
     }
 }
 
-/// Refuses to delete the Node of a server that rejoins or is promoted, because only its old etcd member keeps it
-/// out. The plan may have missed that Node: without k3s's label, it is listed only while a member has its name.
+/// Refuses to delete the Node of the very machine that asks for the name: a server that rejoins, or a promoted agent.
+/// Only its old etcd member blocks that join. The plan may not have known whose Node it is, because Muster lists a
+/// Node without k3s's server label only while an etcd member has its name.
 fn keep_requesters_node(name: &str, address: IpAddr, by: &NodeId, facts: &GuardFacts) -> Result<(), Refusal> {
     let has_etcd = facts.quorum.yes().is_some_and(|quorum| Datastore::of(&quorum.members) == Datastore::Etcd);
     let is_own = |node: &NodeSeen| node.belongs_to(by) || node.is_agent_node_at(address);
@@ -385,8 +387,8 @@ fn may_remove_node(
     if node.deleting {
         return Err(Refusal::no(format!("the Node {name} is being deleted already")));
     }
-    // "Not Ready" is not enough: the newcomer's own Node is not Ready at first, while its claim may still be
-    // the old one.
+    // Require a silent kubelet, because "not Ready" is not enough: the new machine may have registered this Node
+    // already, while its outdated claim still asks for the name.
     let is_kubelet_silent = node.is_kubelet_silent();
     let has_same_address = node.addresses.contains(&address);
     if has_same_address && (is_kubelet_silent || seen_dead) {
@@ -395,8 +397,8 @@ fn may_remove_node(
     if !is_kubelet_silent {
         return Err(Refusal::no(format!("the kubelet of node {name} answers")));
     }
-    // An agent's machine may come back at another address: its Node holds no member, and a live agent
-    // registers it again. The same is true of a server that etcd does not list any more, as after a recovery.
+    // The Node has another address, so its machine may only be cut off. Deleting a server's Node would remove its etcd
+    // member. An agent has no member, nor has a server that etcd no longer lists, so its Node can be registered again.
     let holds_member = node.server && quorum.members.iter().any(|member| member.node == name);
     if holds_member {
         return Err(Refusal::no(format!("the Node {name} belongs to a server at another address")));

@@ -1,4 +1,6 @@
-//! The rules for a member after `muster leave` or a termination notice. Each returns `None` if it does not apply.
+//! The rules for a member after `muster leave` or a termination notice. Each returns a plan, a note (a reason that
+//! leaves the tick to a member's usual rules), or `None` if it does not apply. Leaving ends with `discard`. A leave is
+//! "unattended" if the machine goes down anyway, by termination or power-off.
 //! `seen.k3s.members` is this server's own list of etcd's members, and `seen.members` is another server's list.
 
 use std::time::Duration;
@@ -18,29 +20,29 @@ const SERVER_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The rules for a leaving agent. The first match decides.
 const AGENT: &[Step] = &[
-    is_not_admitted,
+    waits_for_admission,
     waits_for_a_server,
-    moves_its_pods,
-    |case| is_held_by_feature(case, Checkpoint::StopAgent),
+    drains_agent,
+    |case| waits_for_features(case, Checkpoint::StopAgent),
     finishes_leaving,
 ];
 
-/// The rules for a leaving server. The first match decides: a server that may already be out skips the quorum
-/// check.
+/// The rules for a leaving server. The first match decides, so a server that etcd may have removed already never
+/// reaches the quorum check in `waits_for_admission`.
 const SERVER: &[Step] = &[
-    has_left,
-    |case| is_held_by_feature(case, Checkpoint::StartToLeave),
+    finishes_if_removed,
+    |case| waits_for_features(case, Checkpoint::StartToLeave),
     // Its own API gives no answer.
-    has_another_address,
+    finishes_if_address_changed,
     starts_k3s_first,
-    waits_for_an_answer,
+    waits_for_member_list,
     asks_whether_it_was_removed,
     // Its own API answers.
-    is_not_listed,
+    confirms_absence_from_own_list,
     hand_over::waits_for_successor,
-    keeps_cluster_running,
-    |case| is_held_by_feature(case, Checkpoint::GiveUpVote),
-    is_not_admitted,
+    stays_if_all_servers_leave,
+    |case| waits_for_features(case, Checkpoint::GiveUpVote),
+    waits_for_admission,
     resigns_its_vote,
     drains_and_leaves,
 ];
@@ -48,6 +50,7 @@ const SERVER: &[Step] = &[
 pub(super) fn decide(case: &Case<'_>) -> Option<RuleResult> {
     let requests = &case.seen.heal.requests;
     if requests.leave.is_none() {
+        // Nothing to carry out, but report a notice that is ignored, or a request that is unreadable.
         return requests
             .notice_ignored_because
             .clone()
@@ -67,7 +70,7 @@ pub(super) fn confirms_removal_in_shutdown(case: &Case<'_>) -> Option<RuleResult
     }
 
     let server = seen.find_join_server(certificate)?;
-    has_left(case).or_else(|| {
+    finishes_if_removed(case).or_else(|| {
         let detail = format!("this server leaves ({}), and its k3s has stopped", reason(case));
         let why =
             Why::new(Rule::LeavingWaits, detail, "another server must confirm that its member is removed");
@@ -79,6 +82,7 @@ fn reason<'a>(case: &Case<'a>) -> &'a str {
     case.seen.heal.requests.leave.as_ref().map_or("", |request| &request.reason)
 }
 
+/// Stops k3s, and moves its data aside.
 fn discard(case: &Case<'_>, reason: String) -> Option<RuleResult> {
     RuleResult::plan(discards(&case.seen.record, Rule::Leaving, reason, MOVED_ASIDE))
 }
@@ -87,8 +91,8 @@ fn is_drained(case: &Case<'_>) -> bool {
     case.seen.heal.drained.as_ref() == Some(&case.seen.node.name)
 }
 
-/// The step for a remedy, unless this machine is still being drained, because a second drain would be refused.
-fn step_unless_draining(case: &Case<'_>, remedy: Remedy, why: &Why) -> Option<Act> {
+/// The act for a remedy, unless this machine is still being drained, because a second drain would be refused.
+fn act_unless_draining(case: &Case<'_>, remedy: Remedy, why: &Why) -> Option<Act> {
     let is_idle = case.seen.heal.draining.as_ref() != Some(&case.seen.node.name);
     is_idle.then(|| Act::Heal { remedy, why: why.clone() })
 }
@@ -101,14 +105,15 @@ fn waits_for_a_server(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
     let unanswered_for = seen.age(seen.heal.since.own_node_unreadable);
-    let left = SERVER_ANSWER_TIMEOUT.checked_sub(unanswered_for).filter(|left| !left.is_zero())?;
+    let time_left =
+        SERVER_ANSWER_TIMEOUT.checked_sub(unanswered_for).filter(|time_left| !time_left.is_zero())?;
     let detail = format!("this agent leaves ({}), and no server answers for its Node", reason(case));
     let next =
-        format!("it retries for {} s more; then it leaves without moving its pods", left.as_secs() + 1);
+        format!("it retries for {} s more; then it leaves without moving its pods", time_left.as_secs() + 1);
     RuleResult::plan(waits(Phase::Degraded, Why::new(Rule::Leaving, detail, next), FAST_TICK))
 }
 
-fn moves_its_pods(case: &Case<'_>) -> Option<RuleResult> {
+fn drains_agent(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     if is_drained(case) || seen.k3s.ready.yes().is_none() {
         return None;
@@ -116,11 +121,11 @@ fn moves_its_pods(case: &Case<'_>) -> Option<RuleResult> {
     let detail = format!("this agent leaves: {}", reason(case));
     let why = Why::new(Rule::Leaving, detail, "its pods move away, then k3s is stopped here");
     let remedy = Remedy::DrainSelf { name: seen.node.name.clone() };
-    let steps = step_unless_draining(case, remedy, &why);
+    let steps = act_unless_draining(case, remedy, &why);
     RuleResult::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }
 
-fn is_held_by_feature(case: &Case<'_>, checkpoint: Checkpoint) -> Option<RuleResult> {
+fn waits_for_features(case: &Case<'_>, checkpoint: Checkpoint) -> Option<RuleResult> {
     features::hold(case.seen, checkpoint).map(RuleResult::Plan)
 }
 
@@ -133,7 +138,7 @@ fn is_own_list_enough(case: &Case<'_>) -> bool {
     case.seen.datastore() == Datastore::Database
 }
 
-fn has_left(case: &Case<'_>) -> Option<RuleResult> {
+fn finishes_if_removed(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     let members = if is_own_list_enough(case) {
         seen.k3s.members.yes()?
@@ -161,15 +166,15 @@ fn listed_elsewhere<'a>(case: &Case<'a>) -> Option<&'a MemberSeen> {
 
 /// Leaves at once after a change of address, because the member cannot come back. The cluster removes the member
 /// when this machine reports that it has no data.
-fn has_another_address(case: &Case<'_>) -> Option<RuleResult> {
+fn finishes_if_address_changed(case: &Case<'_>) -> Option<RuleResult> {
     if listed_elsewhere(case)?.address? == case.seen.node.address {
         return None;
     }
     discard(case, format!("this server leaves, and its address changed: {}", reason(case)))
 }
 
-/// A server leaves through its own API, so k3s must start first. This returns only a note, so that the usual
-/// rules of a member start k3s, and other servers may leave meanwhile.
+/// A server leaves through its own API, so k3s must start first. With only a note, the usual rules start k3s, and
+/// other servers may leave meanwhile.
 fn starts_k3s_first(case: &Case<'_>) -> Option<RuleResult> {
     listed_elsewhere(case)?;
     waits_to_leave(case, "k3s is started here first; its member is removed when it serves".to_owned())
@@ -181,7 +186,7 @@ fn waits_to_leave(case: &Case<'_>, next: String) -> Option<RuleResult> {
 }
 
 /// Waits while no member list can be read. k3s keeps running, because the quorum may need this member.
-fn waits_for_an_answer(case: &Case<'_>) -> Option<RuleResult> {
+fn waits_for_member_list(case: &Case<'_>) -> Option<RuleResult> {
     let next = if case.seen.k3s.members.yes().is_some() {
         return None;
     } else if is_own_list_enough(case) {
@@ -205,7 +210,7 @@ fn asks_whether_it_was_removed(case: &Case<'_>) -> Option<RuleResult> {
 }
 
 /// Asks another server to confirm that this one is no member. Its own list is not enough, because it may be stale.
-fn is_not_listed(case: &Case<'_>) -> Option<RuleResult> {
+fn confirms_absence_from_own_list(case: &Case<'_>) -> Option<RuleResult> {
     if quorum::has_member(case.seen.k3s.members.yes()?, &case.seen.node.name) {
         return None;
     }
@@ -216,8 +221,8 @@ fn is_not_listed(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(acts(Phase::Degraded, why, ask, FAST_TICK))
 }
 
-/// Keeps this server a member if all servers are being terminated, and it objects to its own termination.
-fn keeps_cluster_running(case: &Case<'_>) -> Option<RuleResult> {
+/// Keeps this server a member if all servers are being terminated, and its autoscaling group may still keep it.
+fn stays_if_all_servers_leave(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     let is_deleting = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
     let has_staying_server = hand_over::list_staying_servers(seen).next().is_some();
@@ -227,14 +232,14 @@ fn keeps_cluster_running(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::note(super::group::find_objection(seen)?)
 }
 
-/// Waits, or alerts the operator, while the admission table has a hazard that forbids leaving.
-fn is_not_admitted(case: &Case<'_>) -> Option<RuleResult> {
+/// Waits while admission forbids leaving. Alerts the operator if the hazard is certain, and will not pass by itself.
+fn waits_for_admission(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     let Refusal { hazard: cause, why } = admit_now(seen, leave_operation(seen)).err()?;
-    let needs_a_person = [Hazard::Needed, Hazard::KeysDiffer, Hazard::Budget].contains(&cause)
+    let needs_operator = [Hazard::Needed, Hazard::KeysDiffer, Hazard::Budget].contains(&cause)
         && why.rule != Rule::LeavingWaits
         && !hazard(seen, cause).is_unknown();
-    if !needs_a_person {
+    if !needs_operator {
         return waits_to_leave(case, why.next.into_owned());
     }
     let detail = format!("asked to leave ({}), but {}", reason(case), why.detail);
@@ -283,7 +288,7 @@ fn drains_and_leaves(case: &Case<'_>) -> Option<RuleResult> {
     let stuck = own_node.is_some_and(|node| seen.heal.deleting_for(node, seen.now) >= heal::REMOVAL_TIMEOUT);
     let remedy = Remedy::Leave { name: seen.node.name.clone(), stuck };
     let ask = seen.find_join_server(certificate).map(|server| ask_members(server, certificate));
-    let steps = step_unless_draining(case, remedy, &why).into_iter().chain(ask);
+    let steps = act_unless_draining(case, remedy, &why).into_iter().chain(ask);
     // The phase is not `Serving`, so that the others see why this Node is cordoned.
     RuleResult::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }

@@ -23,23 +23,23 @@ use crate::types::{Datastore, Hazard, Instant, Phase, Rule, Why};
 const MEMBER: &[Step] = &[
     leaves::confirms_removal_in_shutdown,
     by_hand::stays_stopped,
-    // k3s itself may be one of the files.
+    // Damaged files are replaced before the wait for k3s, whose binary may be one of them.
     damage::replaces_files,
     damage::reports_unread,
     waits_for_host_and_k3s,
     // The later rules need a machine with data.
-    has_lost_a_servers_data,
-    has_lost_an_agents_data,
+    handle_lost_server_data,
+    handle_lost_agent_data,
     server::is_cut_off,
     // An operator's request takes precedence over the cluster's actions on this machine.
-    follows_order_to_leave,
+    follow_order_to_leave,
     removed::was_removed,
     database::was_replaced,
     heal::was_promoted,
     drill::is_off,
     change::judge_release_trial,
     change::report_settings_trial,
-    // A release or a setting that fails is no damage, so these come last.
+    // Repairs come after the trials, because a k3s that fails on a new release or setting is not damaged.
     damage::rejoins,
     damage::restarts_hung,
     damage::reports_failure_to_serve,
@@ -52,7 +52,7 @@ pub(super) fn decide(case: &Case<'_>) -> Plan {
         if case.seen.is_ready(case.role) {
             plan_while_ready(case, notes)
         } else if is_shutting_down && !notes.is_empty() {
-            hands_over(case, notes)
+            plan_during_shutdown(case, notes)
         } else {
             plan_while_not_ready(case, notes)
         }
@@ -68,7 +68,7 @@ pub(super) fn decide(case: &Case<'_>) -> Plan {
 
 /// Announces a leave to the others only once it proceeds, so that a waiting machine blocks no other server's
 /// leave.
-fn follows_order_to_leave(case: &Case<'_>) -> Option<RuleResult> {
+fn follow_order_to_leave(case: &Case<'_>) -> Option<RuleResult> {
     match leaves::decide(case)? {
         RuleResult::Plan(plan) => RuleResult::plan(Plan { asks: Some(Ask::Leaving), ..plan }),
         note => Some(note),
@@ -80,13 +80,13 @@ fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<RuleResult> {
     if case.runs() { None } else { waits_to_run(case.seen).map(RuleResult::Plan) }
 }
 
-fn has_lost_a_servers_data(case: &Case<'_>) -> Option<RuleResult> {
+fn handle_lost_server_data(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     if !case.is_server() || !seen.lacks_server_data() || seen.k3s.votes() {
         return None;
     }
-    // Without a working server it could not rejoin, and a disk that mounts late would be given up for
-    // nothing. An external database holds the whole cluster.
+    // Rejoining needs a working server, or an external database that holds the cluster. Without either, wait,
+    // because the data may be on a disk that mounts late.
     let is_in_database = seen.database.yes().is_some_and(database::is_saved);
     if !is_in_database && seen.find_join_server(certificate).is_none() {
         let detail = "this server's k3s data is not on its disk, and no other server serves";
@@ -99,7 +99,7 @@ fn has_lost_a_servers_data(case: &Case<'_>) -> Option<RuleResult> {
 }
 
 /// Without data, k3s knows only one server and waits for it forever. So the agent rejoins through a live one.
-fn has_lost_an_agents_data(case: &Case<'_>) -> Option<RuleResult> {
+fn handle_lost_agent_data(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     if role != Role::Agent || !seen.k3s.agent_data.is_absent() || seen.is_ready(role) {
         return None;
@@ -111,6 +111,7 @@ fn has_lost_an_agents_data(case: &Case<'_>) -> Option<RuleResult> {
 
 fn plan_while_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let Case { seen, settings, certificate, role } = *case;
+    // When the machine is Ready for the first time, record that, with the release that it runs.
     if !seen.record.served {
         let ran = seen.heal.restart.release.running.clone();
         let next = Record { served: true, ran, ..Record::clone(&seen.record) };
@@ -143,8 +144,8 @@ fn plan_while_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         plan.acts.push(act);
         plan.wake = plan.wake.min(WAITING_TICK);
     }
-    // This follows the release of volumes, because the old Node cannot be deleted before they are freed.
-    plan.acts.extend(frees_a_name(case));
+    // This follows the clean-up above, which frees a gone machine's volumes. Its Node cannot be deleted before that.
+    plan.acts.extend(free_reimaged_name(case));
     features::plan_while_serving(seen, role, &mut plan);
     plan.acts.extend(heal::record_instance(seen));
     plan.why.extend(notes);
@@ -165,9 +166,9 @@ fn plan_while_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     plan
 }
 
-/// Plans for a departing server whose Node is not Ready, because its kubelet shuts down. It may hold the
-/// Lease, so it must still order spares to replace the departing servers.
-fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
+/// Plans for a departing server whose Node is not Ready, because its kubelet shuts down. It may hold the Lease
+/// for healing, so it must still order spares to replace the departing servers. `notes` must not be empty.
+fn plan_during_shutdown(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
     let mut plan = waits(Phase::Degraded, notes.remove(0), WAITING_TICK);
     plan.why.extend(notes);
 
@@ -180,9 +181,10 @@ fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
 /// Saves the release that has passed its trial.
 fn save_proven_release(case: &Case<'_>) -> Option<Box<Record>> {
     let seen = case.seen;
-    let runs = seen.heal.restart.release.running.as_ref()?;
-    let has_passed = seen.record.ran.as_ref() != Some(runs) && seen.heal.restart.health.unhealthy.is_none();
-    has_passed.then(|| Box::new(Record { ran: Some(runs.clone()), ..Record::clone(&seen.record) }))
+    let running = seen.heal.restart.release.running.as_ref()?;
+    let is_new_and_healthy =
+        seen.record.ran.as_ref() != Some(running) && seen.heal.restart.health.unhealthy.is_none();
+    is_new_and_healthy.then(|| Box::new(Record { ran: Some(running.clone()), ..Record::clone(&seen.record) }))
 }
 
 /// The problems that k3s reports when too few voters are live.
@@ -193,7 +195,7 @@ fn plan_while_not_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let first_phase = if certificate.founder == seen.node.id { Phase::Founding } else { Phase::Joining };
     let phase = if seen.record.served { Phase::Degraded } else { first_phase };
     let mut steps = keep_k3s_running(case);
-    steps.extend(frees_a_name(case));
+    steps.extend(free_reimaged_name(case));
     if case.is_server() {
         steps.extend(database::remove_old_own_node(seen));
     }
@@ -223,7 +225,6 @@ fn plan_while_not_ready(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     plan
 }
 
-/// Keeps k3s configured, enabled and started.
 fn keep_k3s_running(case: &Case<'_>) -> Vec<Act> {
     let Case { seen, certificate, role, .. } = *case;
     let server =
@@ -249,7 +250,7 @@ fn find_split(case: &Case<'_>) -> Option<Why> {
 }
 
 /// Removes the Node of a machine that was reimaged and asks for its name.
-fn frees_a_name(case: &Case<'_>) -> Option<Act> {
+fn free_reimaged_name(case: &Case<'_>) -> Option<Act> {
     let Case { seen, certificate, .. } = *case;
     let (members, nodes) = (seen.k3s.members.yes()?, seen.heal.nodes.yes()?);
     if !case.is_server() {
@@ -258,12 +259,12 @@ fn frees_a_name(case: &Case<'_>) -> Option<Act> {
     let (newcomer, seen_dead) = roles::find_reimaged_machine(seen)?;
     let has_etcd = seen.datastore() == Datastore::Etcd;
     let is_agent = newcomer.role == Role::Agent && !quorum::has_member(members, &newcomer.name);
-    // If the Node is kept for this machine, the server that heals the cluster removes only its old member. This step
-    // is then needed only for an agent, to delete its old node password.
+    // A newcomer may still use the Node, which then stays: healing removes only the old etcd member. In that case
+    // this step is needed only for an agent, to delete its old node password.
     if has_etcd && !is_agent && nodes.iter().any(|node| node.is_kept_for(newcomer)) {
         return None;
     }
-    // One change at a time: a leaving member counts as live until it is gone.
+    // Wait while another etcd member is being removed, because the quorum check below would count it as live.
     let is_other_leaving = |node: &NodeSeen| node.deleting && node.name != newcomer.name;
     if nodes.iter().any(|node| is_other_leaving(node) && quorum::deletion_removes_member(members, &node.name))
     {

@@ -96,7 +96,7 @@ use crate::gossip::{Peer, Role, WantedRole};
 use crate::ledger::{Data, Record, RememberedPeer};
 use crate::types::{NodeId, Phase};
 
-/// A rule for every machine. Its last argument is the annulment to obey, if any.
+/// A rule for every machine. Its last argument is the annulment (the order to abandon a cluster) to obey, if any.
 type FirstRule = fn(&Observed, &Settings, Option<&Annulment>) -> Option<RuleResult>;
 
 /// The rules that run before all others. The first plan counts.
@@ -106,7 +106,7 @@ const FIRST: &[FirstRule] = &[
     // Before parking, because a parked machine must not keep serving an abandoned cluster.
     |seen, settings, _| recover::decide(seen, settings),
     |seen, settings, _| parked::decide(seen, settings),
-    // Data of an ended cluster is moved aside before any other cluster is considered.
+    // Data of an abandoned cluster is moved aside before any other cluster is considered.
     |seen, _, _| settled::moves_data_aside(seen),
     |seen, _, _| annul::move_orphaned_agent(seen).map(RuleResult::Plan),
     |seen, settings, annulment| RuleResult::plan(annul::follow(seen, settings, annulment?)),
@@ -128,6 +128,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     plan
 }
 
+/// Completes the plan while another installer's k3s runs here, which Muster has not adopted yet.
 fn plan_for_other_tools_k3s(seen: &Observed, settings: &Settings, mut plan: Plan) -> Plan {
     plan.role = role_of(&seen.record);
     let steps = features::plan_unmanaged(seen, settings, &plan);
@@ -150,6 +151,7 @@ fn plan_for_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
         let at = if refused.is_requested_here { 0 } else { plan.why.len() };
         plan.why.insert(at, refused.why);
     }
+    // Whichever rule made the plan, refuse to discard a server's data if that could lose the cluster.
     if let Some(next) = &plan.commit
         && let Err(why) = annul::check_discard(seen, settings, next)
     {
@@ -192,42 +194,41 @@ fn keep_node_name(seen: &Observed, plan: &mut Plan) {
     }
 }
 
-/// Maximum number of peers kept for a cold start.
 const MAX_REMEMBERED_PEERS: usize = 64;
 
-/// Saves live peers and voters in the ledger, along with any other write and once this node
-/// serves. A cold start then works without seeds, and a recovery can be checked against the voters.
+/// Saves live peers and voters in the ledger, if this node serves or the plan writes the ledger anyway. A cold start
+/// then works without seeds, and a recovery can be checked against the voters.
 fn remember_peers(seen: &Observed, plan: &mut Plan) {
     if plan.commit.is_none() && plan.phase != Phase::Serving {
         return;
     }
     let saved_peers = &seen.record.peers;
-    let votes = |id: &NodeId| {
+    let is_voter = |id: &NodeId| {
         seen.is_voter(id).unwrap_or_else(|| saved_peers.get(id).is_some_and(|saved| saved.voter))
     };
-    let live = || seen.peers.peers.values().filter(|peer| peer.live && !peer.is_polling);
+    let live_peers = || seen.peers.peers.values().filter(|peer| peer.live && !peer.is_polling);
     let is_saved = |peer: &Peer| {
         let saved = saved_peers.get(&peer.claim.owner);
         saved.is_some_and(|saved| saved.name == peer.claim.name && saved.address == peer.gossip_address)
     };
-    let has_same_vote = |(id, saved): (&NodeId, &RememberedPeer)| saved.voter == votes(id);
-    if live().take(MAX_REMEMBERED_PEERS).all(is_saved) && saved_peers.iter().all(has_same_vote) {
+    let has_same_vote = |(id, saved): (&NodeId, &RememberedPeer)| saved.voter == is_voter(id);
+    if live_peers().take(MAX_REMEMBERED_PEERS).all(is_saved) && saved_peers.iter().all(has_same_vote) {
         return;
     }
     let to_entry = |peer: &Peer| {
         let claim = &peer.claim;
-        let voter = votes(&claim.owner);
+        let voter = is_voter(&claim.owner);
         (
             claim.owner.clone(),
             RememberedPeer { name: claim.name.clone(), address: peer.gossip_address, voter },
         )
     };
     let mut peers: BTreeMap<NodeId, RememberedPeer> =
-        live().take(MAX_REMEMBERED_PEERS).map(to_entry).collect();
+        live_peers().take(MAX_REMEMBERED_PEERS).map(to_entry).collect();
     for (id, peer) in saved_peers {
-        // A peer that came back under another identity has the same address: only the newer one is kept.
+        // Always keep a saved voter. Keep another saved peer if there is room, and no newer identity has its address.
         let superseded = peers.values().any(|newer| newer.address == peer.address);
-        let voter = votes(id);
+        let voter = is_voter(id);
         if voter || (!superseded && peers.len() < MAX_REMEMBERED_PEERS) {
             peers.entry(id.clone()).or_insert_with(|| RememberedPeer { voter, ..peer.clone() });
         }

@@ -19,9 +19,9 @@ use crate::gossip::{Claim, Role, Unusable, WantedRole};
 use crate::k3s::step::Release;
 use crate::types::{ClusterId, Datastore, Known, Rule, Why, brief};
 
-/// How long a rehearsal without a result is repeated.
 const REHEARSAL_RETRY_PERIOD: Duration = Duration::from_secs(300);
-/// How long a worker waits for a failing API to name its group. Workers need no role in the cloud.
+/// How long a worker retries to learn its group from the cloud's API. The wait is limited, because a worker need
+/// not have the permission to ask.
 const GROUP_NAME_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub struct DueChecks {
     pub database: bool,
 }
 
-/// A server whose settings have arrived.
+/// A server whose settings this machine has received through gossip.
 struct Server<'a> {
     claim: &'a Claim,
     settings: SettingsSummary<'a>,
@@ -74,6 +74,7 @@ pub fn judge(seen: &Observed, settings: &Settings) -> Verdict {
         return unusable(&detail, &advice);
     }
 
+    // `settings_check` is the result of the `DueChecks`. Failed flags count even if no check is due any more.
     match &seen.discovery.group.settings_check {
         CheckResult::FlagsFail(cause) => unusable(
             &format!("a server does not start with the flags in {SERVER_CONFIG}: {cause}"),
@@ -97,8 +98,8 @@ pub fn judge(seen: &Observed, settings: &Settings) -> Verdict {
     }
 }
 
-/// Judges a machine with `role = "agent"`. A refresh with that role would leave a group of servers without
-/// successors, unless other groups have enough agents to promote.
+/// Judges a machine with `role = "agent"`. If its group has servers, a refresh would replace them with machines
+/// that can never be promoted. That is accepted only if other groups have enough spares.
 fn judge_worker(seen: &Observed) -> Verdict {
     let group = &seen.discovery.group;
     if !group.is_new {
@@ -106,14 +107,14 @@ fn judge_worker(seen: &Observed) -> Verdict {
     }
     let servers = || seen.other_servers().filter(|claim| !claim.is_departing());
 
-    let Some(own) = &group.id else {
+    let Some(own_group) = &group.id else {
         let may_learn_group = matches!(group.failure, Some(GroupFailure::Request(_)))
             && seen.age(seen.watch.started) < GROUP_NAME_TIMEOUT;
         let has_server_in_a_group = servers().any(|claim| claim.group.is_some());
         return if may_learn_group && has_server_in_a_group { Verdict::Pending } else { Verdict::Usable };
     };
 
-    let is_in_own_group = |claim: &&Claim| claim.group.as_ref() == Some(own);
+    let is_in_own_group = |claim: &&Claim| claim.group.as_ref() == Some(own_group);
     let spares_elsewhere =
         seen.live_members().filter(|claim| claim.is_spare() && !is_in_own_group(claim)).count();
     if servers().filter(is_in_own_group).count() <= spares_elsewhere {
@@ -137,7 +138,6 @@ pub fn find_database_fault(database: &Known<DatabaseSeen>, cluster: &ClusterId) 
     }
 }
 
-/// The checks that this machine must run. `None` if there are none.
 pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks> {
     if !needs_judging(seen, settings) {
         return None;
@@ -147,9 +147,8 @@ pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks
     if find_conflict(seen, settings, &servers).is_some() {
         return None;
     }
-    let is_worker = false;
-
     let has_other_flags = |server: &Server<'_>| {
+        let is_worker = false;
         list_differing_parts(
             own_compared_settings(seen, settings).digests,
             server.settings.digests,
@@ -160,7 +159,7 @@ pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks
     let has_own_password = settings.k3s.token.is_some() && seen.datastore() == Datastore::Etcd;
     let due = DueChecks {
         flags: servers.iter().all(has_other_flags),
-        release: find_older_release(settings, &servers).is_some(),
+        release: find_servers_release_if_older(settings, &servers).is_some(),
         password: has_own_password.then_some(first.claim.address),
         database: settings.k3s.datastore.is_some(),
     };
@@ -168,7 +167,8 @@ pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks
 }
 
 /// Whether a machine reports itself ready although its rehearsals have had no result. Otherwise one that is too
-/// small or too busy for the sandbox would never be ready. Its promotion then tries the flags.
+/// small or too busy for the sandbox would never be ready. The flags are then first tried when it is
+/// promoted.
 pub fn gives_up_rehearsal(tries: u32, since_first: Duration) -> bool {
     tries > 1 && since_first >= REHEARSAL_RETRY_PERIOD
 }
@@ -250,8 +250,8 @@ fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
     comparable.collect()
 }
 
-/// A conflict with every server, or with their release. One server that agrees is enough, because the servers then
-/// differ among themselves, which they report.
+/// A conflict of this machine's settings with every server's, or of its `k3s.version` with their release. If only
+/// some servers conflict, the servers differ among themselves, and they report that on their own.
 fn find_conflict(seen: &Observed, settings: &Settings, servers: &[Server<'_>]) -> Option<Conflict> {
     let conflict_with = |server: &Server<'_>| {
         list_conflicts(own_compared_settings(seen, settings), server.settings, &settings.k3s.allow_change)
@@ -261,12 +261,12 @@ fn find_conflict(seen: &Observed, settings: &Settings, servers: &[Server<'_>]) -
     let conflict_per_server: Option<Vec<Conflict>> = servers.iter().map(conflict_with).collect();
 
     let release_conflict =
-        || find_release_conflict(&settings.k3s.version, find_older_release(settings, servers)?);
+        || find_release_conflict(&settings.k3s.version, find_servers_release_if_older(settings, servers)?);
     conflict_per_server.and_then(|conflicts| conflicts.into_iter().next()).or_else(release_conflict)
 }
 
 /// The servers' newest release, if `k3s.version` is newer still.
-fn find_older_release<'a>(settings: &Settings, servers: &[Server<'a>]) -> Option<&'a str> {
+fn find_servers_release_if_older<'a>(settings: &Settings, servers: &[Server<'a>]) -> Option<&'a str> {
     let releases = servers.iter().filter_map(|server| server.claim.next_release());
     let newest = releases.max_by_key(|release| Release::parse(release))?;
 

@@ -1,5 +1,5 @@
 //! Everything observed at one moment. A decision has no other input except the settings.
-//! Warnings are no part of it, so no decision can read one.
+//! The warnings in the status are deliberately left out, so that no decision depends on one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -33,7 +33,7 @@ pub struct Observed {
     pub peers: Arc<PeerView>,
     /// This node's values of the parameters that every node must share.
     pub shared: Arc<HashedParameters>,
-    /// The timers that the agent keeps in memory.
+    /// The timers that Muster keeps in memory.
     pub watch: Watch,
     /// Recent results of fetching `/cacerts`, by address.
     pub ca_checks: BTreeMap<IpAddr, Known<CaHash>>,
@@ -41,7 +41,7 @@ pub struct Observed {
     pub members: Known<Vec<MemberSeen>>,
     /// Whether that list came after the previous observation.
     pub members_are_fresh: bool,
-    /// Configured API addresses, and whether a cluster answers there.
+    /// For each configured API address, the CA of the cluster that answers there.
     pub api: BTreeMap<String, Known<CaHash>>,
     /// k3s on this machine.
     pub k3s: K3sSeen,

@@ -1,7 +1,8 @@
-//! The reasons for which a machine parks: it does nothing until the cause is gone. //!
-//! Three rules detect a cloned or rolled-back disk. Claims are numbered by a generation and a counter. The `echo` is
-//! the highest claim that peers have under this machine's identity, and that this process has not published. If such
-//! a claim even has this process's generation, there is a `twin`.
+//! The rules that park a machine.
+//!
+//! Three of them detect a cloned or rolled-back disk. Claims are numbered by a generation and a counter. The `echo`
+//! is the highest claim that peers have under this machine's identity, but that this process has not published. If
+//! such a claim has this process's generation, it seems to come from a `twin`: a running copy of this machine.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ use crate::types::{Phase, Rule, Why};
 /// How long a machine that polls instead of gossiping may still count as live after it has stopped.
 const POLLING_LIVENESS: Duration = Duration::from_secs(150);
 
-/// A second apparent rollback of the disk within this time means that a copy runs at the same address. A real
-/// rollback would also have erased the record of the first one, so if that record is there, this is a clone.
+/// The ledger records each rollback of the disk, and a second real rollback would erase that record. So if the disk
+/// looks rolled back again within this time of a recorded rollback, a clone runs at the same address.
 const ROLLBACK_INTERVAL_SECONDS: u64 = 600;
 
 /// The first matching rule decides. `continues_after_rollback` lets a member go on, so it must precede the two rules
@@ -37,7 +38,7 @@ const PARKED: &[Check] = &[
     address_is_shared,
     // k3s could not run here.
     host_is_unfit,
-    has_unclaimed_data,
+    has_unrecorded_server_data,
 ];
 
 pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
@@ -67,7 +68,9 @@ fn continues_after_rollback(seen: &Observed, _: &Settings) -> Option<RuleResult>
     let is_behind = (echo.generation, echo.counter) > (seen.node.generation, seen.node.counter);
     // A rolled-back disk may reuse a generation, and then its own earlier claims look like a twin's.
     let looks_rolled_back = is_behind || seen.peers.has_twin;
-    if !looks_rolled_back || !seen.record.is_member() || echo.address != seen.node.address {
+    // Only a member whose echo has its own address may continue. The next two rules park any other machine.
+    let must_park = !seen.record.is_member() || echo.address != seen.node.address;
+    if !looks_rolled_back || must_park {
         return None;
     }
     let now = seen.heal.now_unix;
@@ -120,7 +123,9 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     }
     let other = seen.live().find(|c| c.name == seen.node.name && c.address != seen.node.address)?;
     let polls = seen.peers.peers.get(&other.owner).is_some_and(|peer| peer.is_polling);
-    if polls && other.role == Role::Agent && seen.age(seen.watch.started) < POLLING_LIVENESS {
+    let may_have_stopped =
+        polls && other.role == Role::Agent && seen.age(seen.watch.started) < POLLING_LIVENESS;
+    if may_have_stopped {
         let detail = format!(
             "{} has recently answered at {}, and may be this machine before a reboot",
             other.name, other.address
@@ -149,7 +154,7 @@ fn host_is_unfit(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     RuleResult::plan(Plan { why: seen.host.blocks_all.clone(), ..plan })
 }
 
-fn has_unclaimed_data(seen: &Observed, _: &Settings) -> Option<RuleResult> {
+fn has_unrecorded_server_data(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let has_unknown_data = seen.k3s.server_data.yes().is_some() && seen.record.is_new();
     if !has_unknown_data || !seen.host.prepared {
         return None;

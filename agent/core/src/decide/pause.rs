@@ -3,9 +3,9 @@
 //! Every machine keeps the newest order to pause or resume in its ledger, and servers gossip it. So it needs
 //! no quorum, survives restarts, and reaches a machine that was off.
 //!
-//! **One wrong clock neither ends a pause early nor keeps it for ever.** A machine's time is over when its clock
-//! says so, or when it has run for the length of the pause. That is final. The pause ends when the time is over
-//! on this machine and on every live server.
+//! **One wrong clock neither ends a pause early nor keeps it for ever.** A machine marks its copy of the order as
+//! expired (`over`) when its clock passes the end, or when it has known the order for the length of the pause. That is
+//! final. The pause ends when the copies of this machine and of every live server have expired.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -42,27 +42,28 @@ impl PauseTimer {
             if claim.role == Role::Server { claim.restart.pause.as_deref() } else { None }
         }
         // A server may be switched off right after the command, so silent ones count.
-        let others = seen.heard().filter_map(gossiped_order);
-        let own = self.0.iter().map(|(order, _)| order).chain(&seen.record.pause).chain(request);
-        let all = own.map(|order| (order, true)).chain(others.map(|order| (order, false)));
-        // Among copies of the same order, prefer this machine's own: an expired one first, because expiry is
-        // final. Among other machines' copies, prefer one that has not expired.
+        let gossiped_copies = seen.heard().filter_map(gossiped_order);
+        let own_copies = self.0.iter().map(|(order, _)| order).chain(&seen.record.pause).chain(request);
+        let copies = own_copies.map(|order| (order, true)).chain(gossiped_copies.map(|order| (order, false)));
+        // The newest order has the highest rank. Among its copies, prefer this machine's own, and an expired one first,
+        // because expiry is final. Among gossiped copies, prefer an unexpired one, because a peer's clock may be wrong.
         let is_preferred_copy = |order: &Pause, is_own: bool| if is_own { order.over } else { !order.over };
-        let mut order = all
+        let mut order = copies
             .filter(|(order, _)| order.cluster == certificate.cluster_id)
             .max_by_key(|&(order, is_own)| (order.rank(), is_own, is_preferred_copy(order, is_own)))?
             .0
             .clone();
-        let known = self.0.take().filter(|(known, _)| known.rank() == order.rank());
-        let since = known.map_or(seen.now, |(_, since)| since);
+        let same_order_before = self.0.take().filter(|(previous, _)| previous.rank() == order.rank());
+        let first_seen_at = same_order_before.map_or(seen.now, |(_, at)| at);
         let left_by_clock = u64::try_from(order.until_unix.saturating_sub(now_unix)).unwrap_or(0);
-        let left = left_by_clock.min(order.seconds.saturating_sub(seen.age(since).as_secs()));
+        let left_by_timer = order.seconds.saturating_sub(seen.age(first_seen_at).as_secs());
+        let left = left_by_clock.min(left_by_timer);
         order.over |= left == 0;
         let keeps_pause_in_force = |claim: &&Claim| {
             gossiped_order(claim).is_some_and(|theirs| theirs.rank() == order.rank() && !theirs.over)
         };
         let kept_by = seen.live().filter(keeps_pause_in_force).map(|claim| claim.name.clone()).collect();
-        self.0 = Some((order.clone(), since));
+        self.0 = Some((order.clone(), first_seen_at));
         Some(PauseSeen { left: Duration::from_secs(if order.over { 0 } else { left }), order, kept_by })
     }
 }

@@ -1,4 +1,4 @@
-//! The result of a decision, as plain values, so that a plan can be printed, compared and tested.
+//! The result of a decision, as plain values that can be printed and compared, and the functions that build plans.
 //!
 //! A nominee is the founder whose attempt to create the cluster is under way.
 
@@ -92,7 +92,7 @@ pub enum Act {
     },
     /// Write k3s's files for the current step of an adoption (the takeover of another installer's k3s).
     Adopt { wanted: K3sWanted },
-    /// Stop a k3s that serves, once its clients have moved away.
+    /// Stop a k3s that serves, during this machine's turn, once its clients have moved away.
     StopInTurn { role: Role },
     /// Stop k3s on this server for a drill (a failure test); it starts again when the drill is over.
     StopForDrill {
@@ -123,11 +123,11 @@ pub enum Act {
     /// Fetch a backup and let k3s create a provisional cluster from it.
     Restore {
         backup: String,
-        /// The number of the attempt, in the vote on who creates the cluster, that this restore belongs to.
+        /// The number of the attempt to create the cluster.
         ballot: u64,
         terms: Box<crate::backup::RestoreTerms>,
     },
-    /// Make sure that no other machine restores the same cluster, before others vote for this one.
+    /// Make this machine's lock in the store final before the vote, so that no other machine restores the cluster.
     Seal { backup: String, folder: Option<String> },
     /// Stop k3s and move its data aside.
     Discard {
@@ -139,7 +139,7 @@ pub enum Act {
         /// The identity of a silent founder whose place an operator allows this machine to take.
         instead: Option<String>,
     },
-    /// Leave the founding in the database to another machine.
+    /// Release that right, so that another machine can create the cluster.
     FreeDatabase,
     /// Stop k3s on this server, because the external database lacks its cluster or holds an earlier state.
     Halt,
@@ -156,8 +156,8 @@ pub enum Act {
         /// Whether the old identity was seen dead in gossip. If it is not known, Kubernetes must show that
         /// the Node is not Ready and has the newcomer's address.
         seen_dead: bool,
-        /// Whether the machine joins as an agent, and has no member. If the Node is the one that it had as a server,
-        /// that Node stays, and only loses its password and a server's marks.
+        /// Whether the machine joins as an agent, and has no etcd member. If it had this Node as a server, the Node
+        /// is not deleted, and only loses its node password and what marks it as a server.
         is_agent: bool,
     },
 }

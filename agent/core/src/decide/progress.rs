@@ -13,11 +13,11 @@ const FAILURES_BEFORE_BACKOFF: u32 = 3;
 /// The first backoff. It doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(15);
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
-/// Twice the time after which etcd removes a learner that is stuck, which is the slowest remedy.
+/// The slowest automatic remedy is the removal of a stuck etcd learner. This is twice as long as that takes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
-/// Backs off before the next attempt to join, if the last attempts all ended with the data moved aside.
+/// Backs off before the next attempt to join, after several failed. Each failure moves k3s's data aside (discards it).
 pub(super) fn backs_off(seen: &Observed) -> Option<Plan> {
     let failed = seen.watch.failed_joins;
     let doublings = failed.checked_sub(FAILURES_BEFORE_BACKOFF)?;
@@ -37,8 +37,9 @@ pub(super) fn report_stall(seen: &Observed, plan: &Plan) -> Option<Why> {
     if waited < STALL_TIMEOUT || matches!(plan.phase, Phase::Serving | Phase::Parked) {
         return None;
     }
-    let first = plan.why.first().filter(|why| find_limit(why).is_some())?;
-    Some(escalate_to_operator(first, waited))
+    // Only a reason that should pass by itself has a limit.
+    let main_reason = plan.why.first().filter(|why| find_limit(why).is_some())?;
+    Some(escalate_to_operator(main_reason, waited))
 }
 
 /// When each wait with a time limit began, by the rule of its reason and the machine that the reason is about.
@@ -46,7 +47,7 @@ pub(super) fn report_stall(seen: &Observed, plan: &Plan) -> Option<Why> {
 pub struct Waits(BTreeMap<(Rule, Option<Box<str>>), Instant>);
 
 impl Waits {
-    /// Records the reasons of a tick. Much work waits while the cluster is paused, so a pause resets every timer.
+    /// Records the reasons of a tick. An operator's pause of the cluster holds up work, so it resets every timer.
     pub fn record<'a>(&mut self, seen: &Observed, reasons: impl IntoIterator<Item = &'a Why>) {
         let earlier = std::mem::take(&mut self.0);
         if seen.is_paused() {
@@ -91,7 +92,7 @@ impl Waits {
 }
 
 fn find_limit(why: &Why) -> Option<(Rule, Limit)> {
-    // The most common reason has no limit, so skip the search by name.
+    // A shortcut: the most common reason has no limit, and `Rule::named` searches all rules.
     if why.rule == Rule::Serving {
         return None;
     }

@@ -1,4 +1,4 @@
-//! Builds [`Observed`] from plain readings. The agent and the simulator only read; [`Memory::observe`] derives
+//! Builds [`Observed`] from plain readings. Muster and its simulator only read; [`Memory::observe`] derives
 //! everything else.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ use crate::types::{
     AdoptionStep, CaHash, ClusterId, Hazard, Instance, InstancesSeen, Instant, Known, LogEnd, MemberSeen,
 };
 
-/// The readings of one tick. [`Observed`] describes the fields of the same name.
+/// The readings of one tick. [`Memory::observe`] copies most of them to [`Observed`], which describes them.
 #[derive(Debug)]
 pub struct Readings {
     pub now: Instant,
@@ -88,7 +88,7 @@ pub struct SurveyReading {
     pub reach: BTreeMap<IpAddr, Reach>,
 }
 
-/// The drains that this agent has started.
+/// The drains that this process has started, by node name: the current one, the last finished one, and blocked ones.
 #[derive(Debug, Clone, Default)]
 pub struct Drains {
     pub draining: Option<String>,
@@ -116,7 +116,7 @@ pub struct TrialReading {
     pub settings_version: u64,
 }
 
-/// Everything that observing remembers between ticks. A restart of the agent loses it.
+/// Everything that observing remembers between ticks, mostly since when a fact holds. A restart of Muster loses it.
 #[derive(Debug)]
 pub struct Memory {
     watcher: Watcher,
@@ -185,6 +185,7 @@ impl Memory {
     /// Adds ages and verdicts to the readings.
     pub fn observe(&mut self, readings: Readings, settings: &Settings) -> Observed {
         let Readings { now, record, mut peers, k3s, discovery, mut heal, .. } = readings;
+        // Correct gossip's view for the machines that are known to be terminated or gone.
         self.terminated.mark_as_silent(&heal.instances, &mut peers);
         self.departures.drop_claims(&record, &mut peers);
         let mut seen = Observed {
@@ -213,8 +214,8 @@ impl Memory {
         if settings.k3s.datastore.is_some() {
             database::complete_observation(&mut seen);
         }
-        self.store_read_since =
-            seen.permission.store.yes().is_some().then(|| self.store_read_since.unwrap_or(now));
+        let is_store_readable = seen.permission.store.yes().is_some();
+        self.store_read_since = is_store_readable.then(|| self.store_read_since.unwrap_or(now));
         seen.watch.store_read_since = self.store_read_since;
         if self.adoption_step != seen.record.pending_adoption_step() {
             self.adoption_step = seen.record.pending_adoption_step();
@@ -251,6 +252,7 @@ impl Memory {
         self.since.update(&seen, &mut heal, servers, settings.healing.grace);
         heal.departed = self.departures.announce(&seen, &heal);
         *Arc::make_mut(&mut seen.heal) = heal;
+        // Forget this machine's own drain once pods may return, because it is then no longer empty.
         if !seen.needs_own_drain() {
             Arc::make_mut(&mut seen.heal).drained.take_if(|name| *name == seen.node.name);
         }
@@ -273,21 +275,21 @@ impl Readings {
 impl HealReadings {
     fn interpret(self, seen: &Observed) -> HealSeen {
         let mut survey = self.survey;
+        // Only a serving server refreshes the survey. Otherwise keep only `turn`, the Lease for restarts.
         if !super::tasks::surveys(seen) {
             survey = SurveyReading { turn: survey.turn, ..Default::default() };
         }
         let is_member = seen.record.is_member_server();
         let (log_end, is_voter_in_log) = self.log_end_and_vote;
         let marked = match self.node.as_ref() {
-            // Without a Node there is nothing to mark yet.
+            // `Absent` would mean that the Node lacks Muster's identity, so a missing Node is `Unknown`.
             Known::Absent => Known::unknown("this node's Node", "there is none"),
-            // Text that is not an identity is not this machine's mark.
             node => node.and_then(|node| {
                 node.identity.as_ref().and_then(|text| text.parse().ok()).map_or(Known::Absent, Known::Yes)
             }),
         };
-        // Older servers write no admission policy. A spare must accept their promotion, or an instance refresh would
-        // never produce the first server that writes it.
+        // A spare ignores an order to become a server unless an admission policy keeps agents from forging it. But
+        // servers before 0.8 install no policy, and replacing them would then never produce a server that does.
         let order = if self.has_unprotected_promotion && seen.view().servers_predate(Version::V0_8) {
             Some(Order::Server)
         } else {

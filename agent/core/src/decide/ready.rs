@@ -9,13 +9,11 @@ use super::plan::{FAST_TICK, Plan, WAITING_TICK, waits};
 use crate::gossip::{Claim, Role};
 use crate::types::{Datastore, Known, Phase, ResolvedBy, Rule, Why};
 
-/// Why the host is not prepared for k3s yet, if it is not.
 pub(super) fn lacks_host(seen: &Observed) -> Option<Why> {
     let detail = "setting up swap, kernel modules and sysctls";
     (!seen.host.prepared).then(|| Why::new(Rule::PreparingHost, detail, "continues by itself"))
 }
 
-/// Why the binary is missing, if it is.
 pub(super) fn lacks_binary(seen: &Observed) -> Option<Why> {
     Some(match &seen.k3s.binary {
         Binary::Ready => return None,
@@ -27,13 +25,13 @@ pub(super) fn lacks_binary(seen: &Observed) -> Option<Why> {
             } else {
                 "set k3s.version in muster.toml to the release that is there, or that the servers run; or correct"
             };
-            let next = format!("{advice} k3s.sources. Every source is tried again by itself");
-            Why::new(Rule::K3sUnavailable, cause.clone(), next)
+            let next_step = format!("{advice} k3s.sources. Every source is tried again by itself");
+            Why::new(Rule::K3sUnavailable, cause.clone(), next_step)
         }
     })
 }
 
-/// The plan that waits for the prerequisites of k3s.
+/// The plan that waits until the host is prepared and the k3s binary is installed. `None` once both are.
 pub(super) fn waits_to_run(seen: &Observed) -> Option<Plan> {
     match lacks_host(seen) {
         Some(why) => Some(waits(Phase::Preparing, why, FAST_TICK)),
@@ -45,13 +43,13 @@ pub(super) fn waits_to_run(seen: &Observed) -> Option<Plan> {
 pub(super) fn explain_k3s_start(seen: &Observed, role: Role) -> Why {
     let k3s = &seen.k3s;
     let needs_operator = k3s.faults.iter().any(|fault| fault.rule().resolved_by() == ResolvedBy::Person);
-    let next = if needs_operator {
+    let next_step = if needs_operator {
         "k3s tries again every few seconds"
     } else {
         "continues by itself; k3s tries again every few seconds"
     };
     if !seen.runs(role) {
-        return Why::new(Rule::K3sStarting, "k3s is not running yet", next);
+        return Why::new(Rule::K3sStarting, "k3s is not running yet", next_step);
     }
     let missing = match (role, seen.datastore()) {
         (Role::Server, Datastore::Etcd) if k3s.voter.is_unknown() => "its etcd does not answer yet",
@@ -65,11 +63,14 @@ pub(super) fn explain_k3s_start(seen: &Observed, role: Role) -> Why {
         (Role::Server, _) if k3s.api != Known::Yes(true) => "its API is not ready yet",
         _ => "its Kubernetes node is not Ready yet",
     };
-    let nobody_votes = seen.record.served && seen.is_voteless() && !seen.other_servers().any(Claim::votes);
-    let advice = "no server is known to vote. If it lasts: docs/recovery.md#enough-servers-and-no-quorum";
+    // This server has served before, but has not voted for longer than a start takes. If no other does, quorum is lost.
+    let has_stopped_voting = seen.record.served && seen.is_voteless();
+    let nobody_votes = has_stopped_voting && !seen.other_servers().any(Claim::votes);
+    let quorum_advice =
+        "no server is known to vote. If it lasts: docs/recovery.md#enough-servers-and-no-quorum";
     let detail = match k3s.not_ready.as_deref().filter(|reason| !reason.is_empty()) {
         Some(reason) => Cow::Owned(format!("{missing} (the kubelet reports: {reason})")),
         None => Cow::Borrowed(missing),
     };
-    Why::new(Rule::K3sStarting, detail, if nobody_votes { advice } else { next })
+    Why::new(Rule::K3sStarting, detail, if nobody_votes { quorum_advice } else { next_step })
 }

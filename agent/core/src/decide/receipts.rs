@@ -21,7 +21,7 @@ pub fn issue_receipts(
     report: &Report,
     warnings: &[Why],
 ) -> Vec<Receipt> {
-    let mut receipts = Vec::from_iter(answer_remedy(report));
+    let mut receipts = Vec::from_iter(report_refused_remedy(report));
 
     if let Some(request) = &seen.heal.requests.leave {
         receipts.push(Receipt::new(request.id(), leave_state(seen, settings, report, request)));
@@ -33,14 +33,16 @@ pub fn issue_receipts(
 
 fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &LeaveRequest) -> State {
     let plan = &report.plan;
-    match plan.commit.as_deref().unwrap_or(&seen.record).data {
+    let record_after_tick = plan.commit.as_deref().unwrap_or(&seen.record);
+    match record_after_tick.data {
         Data::None => return State::Done,
-        // In a shutdown, k3s stops only after this receipt, and the data can be moved aside only after k3s has
-        // stopped. Waiting for the move would deadlock.
+        // Only moving k3s's data aside remains, which needs k3s stopped. But a machine that is shutting down
+        // (`unattended`) stops k3s only after this receipt, so waiting for the move would deadlock.
         Data::Discarding { .. } if request.unattended => return State::Done,
         _ => {}
     }
 
+    // etcd has removed this terminating server, and no server is left that could confirm it.
     if super::group::is_removed_without_witness(seen) {
         return State::Done;
     }
@@ -66,6 +68,7 @@ fn find_leave_blocker(seen: &Observed, settings: &Settings) -> Option<Blocker> {
     let case = Case { seen, settings, certificate: seen.record.certificate.as_ref()?, role };
     let RuleResult::Note(why) = leaves::decide(&case)? else { return None };
 
+    // Blame a hazard of the admission table only if it is known to be present, and not if it could not be read.
     let blocker = match admit_now(seen, leave_operation(seen)) {
         Err(refusal) if !hazard(seen, refusal.hazard).is_unknown() => {
             Blocker::from_hazard(refusal.hazard, &why)
@@ -75,6 +78,7 @@ fn find_leave_blocker(seen: &Observed, settings: &Settings) -> Option<Blocker> {
     Some(Blocker { needs_person: why.rule == Rule::LeaveRefused, ..blocker })
 }
 
+/// The blocker of last resort: whatever the machine is doing instead of leaving.
 fn describe_other_work(plan: &Plan) -> Blocker {
     let cause = if plan.phase == Phase::Parked { Cause::Parked } else { Cause::Machine };
     match plan.why.first() {
@@ -84,11 +88,13 @@ fn describe_other_work(plan: &Plan) -> Blocker {
 }
 
 /// The receipt for a healing step (a remedy) that was refused in this tick.
-fn answer_remedy(report: &Report) -> Option<Receipt> {
-    report.outcomes.iter().find_map(|done| {
-        let (Act::Heal { remedy, .. }, Outcome::Refused(cause)) = done else { return None };
+fn report_refused_remedy(report: &Report) -> Option<Receipt> {
+    report.outcomes.iter().find_map(|(act, outcome)| {
+        let Act::Heal { remedy, .. } = act else { return None };
+        let Outcome::Refused(cause) = outcome else { return None };
+        let (machine, _) = remedy.subject();
         let why = Why::new(Rule::RemedyFailed, cause.clone(), "Muster keeps trying");
         let blocker = Blocker::from_reason(Cause::Failed, &why).needing_person();
-        Some(Receipt::new(OrderId::new(OrderKind::Heal, remedy.subject().0), State::Waiting(blocker)))
+        Some(Receipt::new(OrderId::new(OrderKind::Heal, machine), State::Waiting(blocker)))
     })
 }

@@ -27,9 +27,8 @@ pub enum DataRole {
 
 #[derive(Debug, Clone)]
 pub struct ReleaseFacts<'a> {
-    /// `k3s.version`.
+    /// The setting `k3s.version`. Unless `is_version_configured`, it is Muster's default.
     pub version: &'a str,
-    /// Whether the configuration names it. Otherwise it is this program's default.
     pub is_version_configured: bool,
     /// The version of the installed binary, if there is one and it reports a version.
     pub installed: Option<&'a str>,
@@ -49,7 +48,6 @@ pub struct ReleaseFacts<'a> {
 pub struct Halted<'a> {
     /// Empty if it is not known.
     pub cause: &'a str,
-    /// The machine on which it failed.
     pub failed_on: &'a str,
     pub release: &'a str,
     /// The release that this machine runs, or ran before; `None` if etcd does not allow a rollback.
@@ -70,20 +68,16 @@ pub enum BinaryGoal {
 
 #[derive(Debug)]
 pub struct OwnRelease<'a> {
-    /// This machine's node name.
     pub node: &'a str,
-    /// `k3s.version`.
+    /// The setting `k3s.version`. Unless `is_version_configured`, it is Muster's default.
     pub version: &'a str,
-    /// Whether the configuration names it.
     pub is_version_configured: bool,
-    /// The release of the installed binary.
     pub installed: Option<&'a str>,
     pub runs: Option<&'a str>,
     /// The servers that k3s on an agent knows.
     pub known_servers: &'a [IpAddr],
     /// The release that a backup needs, if this machine is restoring one.
     pub backup_release: Option<&'a str>,
-    /// How many servers the cluster should have.
     pub wanted_servers: usize,
 }
 
@@ -97,74 +91,76 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
     let knows_cluster = record.certificate.is_some();
     // A joining server may still have its image's release. Ignore it if an established server is live, or two
     // joining servers would keep each other on that release.
-    let is_new = |claim: &Claim| claim.phase == Phase::Joining && !claim.votes();
-    let ignores_new_servers =
-        !record.is_member() && peers.live().any(|claim| claim.role == Role::Server && !is_new(claim));
-    let servers: Vec<String> = peers
-        .live()
-        .filter(|claim| {
-            knows_cluster && claim.role == Role::Server && !(ignores_new_servers && is_new(claim))
-        })
+    let is_established = |claim: &Claim| claim.phase != Phase::Joining || claim.votes();
+    let live_servers = || peers.live().filter(|claim| claim.role == Role::Server);
+    let counts_joining_servers = record.is_member() || !live_servers().any(is_established);
+    let server_releases: Vec<String> = live_servers()
+        .filter(|claim| knows_cluster && (counts_joining_servers || is_established(claim)))
         .filter_map(|claim| claim.k3s_version.clone())
         .collect();
-    let place = match &record.data {
+    let data_role = match &record.data {
         Data::None | Data::Discarding { .. } if knows_cluster => DataRole::Joins,
         Data::None | Data::Discarding { .. } => DataRole::New,
         Data::Joining { .. } | Data::Member { role: Role::Agent, .. } => DataRole::Follows,
         Data::Provisional { .. } | Data::Recovering { .. } | Data::Member { .. } => DataRole::Server,
     };
     if matches!(record.data, Data::Joining { role: Role::Agent, .. })
-        && let Some(release) = find_older_release(here, &servers, peers)
+        && let Some(release) = find_older_release(here, &server_releases, peers)
     {
         return BinaryGoal::Have(release.to_owned());
     }
+    // The operator's requests are numbered. A failure under an earlier request halts nothing.
     let request_number = record.wanted_upgrade_number();
+    let follows_servers = data_role == DataRole::Follows;
     let own_failure = halted(record, peers).map(|halted| {
-        let others = || servers.iter().cloned();
-        let etcd = peers.live().filter_map(|claim| claim.restart.etcd).max();
-        let back = record.ran.as_deref().filter(|ran| match place {
+        let etcd_minor = peers.live().filter_map(|claim| claim.restart.etcd).max();
+        // `record.ran` is the last release that worked here.
+        let rollback_release = record.ran.as_deref().filter(|ran| match data_role {
             DataRole::Follows => Release::parse(ran) <= Release::parse(&halted.release),
-            _ => may_roll_back(ran, &halted.release, others(), etcd),
+            _ => may_roll_back(ran, &halted.release, server_releases.iter().cloned(), etcd_minor),
         });
-        Halted {
-            failed_on: here.node,
-            release: &halted.release,
-            rollback_release: back,
-            cause: &halted.cause,
-        }
+        Halted { failed_on: here.node, release: &halted.release, rollback_release, cause: &halted.cause }
     });
-    let reported_failure = || {
-        let mut servers = peers.live().filter(|claim| claim.role == Role::Server);
-        let back = here.runs.or(here.installed);
-        servers.find_map(|claim| {
-            if place == DataRole::Follows {
+    let find_peers_failure = || {
+        let own_release = here.runs.or(here.installed);
+        live_servers().find_map(|claim| {
+            if follows_servers {
+                // A server's claim names the agent on which the server's release has failed.
                 let agent = claim.restart.agents_wait.as_ref().filter(|agent| agent.halted)?;
-                let release = claim.k3s_version.as_deref().filter(|release| Some(*release) != back)?;
-                return Some(Halted { failed_on: &agent.name, release, rollback_release: back, cause: "" });
+                let release = claim.k3s_version.as_deref().filter(|release| Some(*release) != own_release)?;
+                return Some(Halted {
+                    failed_on: &agent.name,
+                    release,
+                    rollback_release: own_release,
+                    cause: "",
+                });
             }
             let halted = claim.restart.halted.as_ref().filter(|halted| halted.number >= request_number)?;
             Some(Halted {
                 failed_on: &claim.name,
                 release: &halted.release,
-                rollback_release: back,
+                rollback_release: own_release,
                 cause: &halted.cause,
             })
         })
     };
-    // A joining server cannot wait: its etcd must not be older than the cluster's.
-    let waits_for_reports = place == DataRole::Follows && !record.is_joining_server();
+    // An agent upgrades only once every server has reported its release. A joining server cannot wait for that,
+    // because its etcd must not be older than the cluster's.
+    let waits_for_reports = follows_servers && !record.is_joining_server();
     choose_goal(&ReleaseFacts {
         version: here.version,
         is_version_configured: here.is_version_configured,
         installed: here.installed,
-        data_role: place,
-        server_releases: &servers,
+        data_role,
+        server_releases: &server_releases,
         unreported: if waits_for_reports { unreported(here.known_servers, peers) } else { None },
         wanted: record.wanted_upgrade().map(|wanted| &*wanted.release),
-        // An old failure of another release must not hide a new one.
+        // An agent ignores its own failure once no server has that release, or it would hide a newer failure.
         halted: own_failure
-            .filter(|own| place != DataRole::Follows || servers.iter().any(|runs| runs == own.release))
-            .or_else(reported_failure),
+            .filter(|failure| {
+                !follows_servers || server_releases.iter().any(|release| release == failure.release)
+            })
+            .or_else(find_peers_failure),
     })
 }
 
@@ -180,7 +176,9 @@ pub fn choose_goal(facts: &ReleaseFacts<'_>) -> BinaryGoal {
                 .iter()
                 .map(String::as_str)
                 .min_by_key(|version| Release::parse(version));
-            BinaryGoal::Have(lowest.or_else(|| newest(facts)).unwrap_or(facts.version).to_owned())
+            BinaryGoal::Have(
+                lowest.or_else(|| find_newest_requested(facts)).unwrap_or(facts.version).to_owned(),
+            )
         }
         (DataRole::Follows, Some(installed)) => choose_for_agent(facts, installed),
         (DataRole::Server, Some(installed)) => choose_for_server(facts, installed),
@@ -205,7 +203,7 @@ pub fn halted<'a>(record: &'a Record, peers: &PeerView) -> Option<&'a Upgrade> {
     record.halted.as_ref().filter(is_current)
 }
 
-fn did_not_work(name: &str, release: &str, cause: &str) -> String {
+fn describe_failure(name: &str, release: &str, cause: &str) -> String {
     let colon = if cause.is_empty() { "" } else { ": " };
     format!("k3s {release} did not work on {name}{colon}{}", crate::types::brief(cause))
 }
@@ -214,7 +212,7 @@ pub(super) fn halted_on_agent(name: &str, release: &str, cause: &str) -> Why {
     let next = format!(
         "no other agent starts the upgrade. Find the cause there with muster log -v; then, on a server: muster upgrade k3s {release}"
     );
-    Why::new(Rule::K3sUpgradeHalted, did_not_work(name, release, cause), next)
+    Why::new(Rule::K3sUpgradeHalted, describe_failure(name, release, cause), next)
 }
 
 /// The newer release whose images this machine needs. An agent needs them before the first server starts it.
@@ -233,8 +231,7 @@ pub fn find_upcoming_release<'a>(
     own.staged.as_deref().or_else(of_servers).filter(|release| Release::parse(release) > runs)
 }
 
-/// The newest release that an operator names.
-fn newest<'a>(facts: &ReleaseFacts<'a>) -> Option<&'a str> {
+fn find_newest_requested<'a>(facts: &ReleaseFacts<'a>) -> Option<&'a str> {
     let named = facts.is_version_configured.then_some(facts.version);
     named.into_iter().chain(facts.wanted).max_by_key(|version| Release::parse(version))
 }
@@ -254,17 +251,20 @@ fn choose_for_agent(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
             None => BinaryGoal::Keep(Some(halted_on_agent(halted.failed_on, lowest, halted.cause))),
         };
     }
-    let own = Release::parse(installed);
+    let own_release = Release::parse(installed);
     let servers_agree = Release::parse(lowest) == Release::parse(highest);
     let servers_rolled_back = || {
-        servers_agree && Release::parse(lowest) < own && check_data_compatibility(installed, lowest).is_ok()
+        servers_agree
+            && Release::parse(lowest) < own_release
+            && check_data_compatibility(installed, lowest).is_ok()
     };
-    if facts.unreported.is_none() && (Release::parse(lowest) > own || servers_rolled_back()) {
+    if facts.unreported.is_none() && (Release::parse(lowest) > own_release || servers_rolled_back()) {
         return BinaryGoal::Have(lowest.to_owned());
     }
+    // The agent keeps its release. If a newer one is configured or runs on a server, explain the wait.
     let named = facts.is_version_configured.then_some(facts.version);
     let newest = named.into_iter().chain([highest]).max_by_key(parse_release).unwrap_or(highest);
-    if Release::parse(newest) <= own {
+    if Release::parse(newest) <= own_release {
         return BinaryGoal::Keep(None);
     }
     let unreported = facts
@@ -278,12 +278,12 @@ fn choose_for_agent(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
 
 /// A server takes the newest release that is configured or requested, so an old file causes no downgrade.
 fn choose_for_server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
-    let Some(wanted) = newest(facts) else { return BinaryGoal::Keep(None) };
+    let Some(wanted) = find_newest_requested(facts) else { return BinaryGoal::Keep(None) };
     if let Some(halted) = facts.halted.filter(|halted| halted.release == wanted) {
         if let Some(back) = halted.rollback_release.filter(|back| *back != installed) {
             return BinaryGoal::Have(back.to_owned());
         }
-        let detail = did_not_work(halted.failed_on, wanted, halted.cause);
+        let detail = describe_failure(halted.failed_on, wanted, halted.cause);
         let next = match halted.rollback_release {
             Some(_) => format!("no other server starts the upgrade. Find the cause there with muster log -v; then muster upgrade k3s {wanted}, or another release"),
             None => "etcd cannot go back to the previous release: every server runs the new one. Find the cause there, or install a later \
@@ -302,6 +302,7 @@ fn choose_for_server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
                 "k3s stays as it is; name that release in k3s.version, or run muster upgrade k3s with it";
             BinaryGoal::Keep(Some(Why::new(Rule::K3sUpgradeRefused, reason.to_string(), next)))
         }
+        // The release was requested with `muster upgrade k3s`.
         None if facts.wanted == Some(wanted) => BinaryGoal::Prepare(wanted.to_owned()),
         // This release installs the Gateway API, so the upgrade may be held to protect the user's own CRDs. Only
         // stage it, or any restart of k3s would start it.
@@ -314,28 +315,34 @@ fn choose_for_server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
 /// Names a server that has not reported which k3s it *runs*. Until it has read its Node, a server reports the
 /// binary on disk, which may be newer. `known_servers` are the servers that the local k3s load balancer knows; if it is
 /// empty, only the servers in gossip are checked.
-pub fn unreported(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
+pub fn unreported(known_servers: &[IpAddr], peers: &PeerView) -> Option<String> {
     let servers = || peers.live().filter(|claim| claim.role == Role::Server);
-    if let Some(address) = listed.iter().find(|address| servers().all(|claim| claim.address != **address)) {
+    if let Some(address) =
+        known_servers.iter().find(|address| servers().all(|claim| claim.address != **address))
+    {
         return Some(format!("the server at {address}"));
     }
     if servers().next().is_none() {
         return Some("every server".to_owned());
     }
-    let silent = servers().find(|claim| {
+    let unproven_server = servers().find(|claim| {
         claim.ready != Some(true) || claim.k3s_version.is_none() || claim.restart.unhealthy.is_some()
     });
-    silent.map(|claim| claim.name.clone())
+    unproven_server.map(|claim| claim.name.clone())
 }
 
 /// The release to which a joining agent goes back, because its kubelet must not be newer than any server.
-fn find_older_release<'a>(here: &OwnRelease<'_>, live: &'a [String], peers: &'a PeerView) -> Option<&'a str> {
-    let lowest = live.iter().min_by_key(|release| Release::parse(release))?;
+fn find_older_release<'a>(
+    here: &OwnRelease<'_>,
+    server_releases: &'a [String],
+    peers: &'a PeerView,
+) -> Option<&'a str> {
+    let lowest = server_releases.iter().min_by_key(|release| Release::parse(release))?;
     let is_ahead = here.installed.is_some_and(|own| Release::parse(own) > Release::parse(lowest));
 
-    let silent =
-        if live.len() < here.wanted_servers { find_silent_servers_release(lowest, peers) } else { None };
-    silent.or(is_ahead.then_some(lowest))
+    let is_server_missing = server_releases.len() < here.wanted_servers;
+    let silent_release = if is_server_missing { find_silent_servers_release(lowest, peers) } else { None };
+    silent_release.or(is_ahead.then_some(lowest))
 }
 
 /// The release of an unreachable server, if it is one upgrade behind `lowest`. That server's API may still serve.

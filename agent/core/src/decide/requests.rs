@@ -22,8 +22,8 @@ pub struct ReadAt {
 }
 
 impl ReadAt {
-    /// Whether `unix` is within the lifetime in either direction, so that a clock set back extends no request
-    /// much.
+    /// Whether `unix` is at most the lifetime ago. A time in the future has the same limit, because otherwise a request
+    /// would stay valid for long after the clock was set back.
     fn is_recent(&self, unix: i64) -> bool {
         self.unix.abs_diff(unix) <= REQUEST_LIFETIME
     }
@@ -51,12 +51,14 @@ impl Expires for OpenRequest {
 
 impl Expires for RecoverRequest {
     fn is_still_valid(&self, record: &Record, at: ReadAt) -> bool {
-        self.after == recovery_number(record.recovery.as_ref()) && at.is_recent(self.asked_unix)
+        let is_based_on_latest_recovery = self.after == recovery_number(record.recovery.as_ref());
+        is_based_on_latest_recovery && at.is_recent(self.asked_unix)
     }
 }
 
+/// The request to give up this machine's cluster, and to join the cluster of the server `into`.
 impl Expires for FoldRequest {
-    /// Valid until the ledger names the same server, so the operator may name another if the first does not serve.
+    /// Valid until the ledger names that server. A request for another server stays valid, in case the first is down.
     fn is_still_valid(&self, record: &Record, at: ReadAt) -> bool {
         record.fold.as_ref().is_none_or(|fold| !fold.is_named(&self.into)) && at.is_recent(self.asked_unix)
     }
@@ -73,15 +75,16 @@ impl Expires for Pause {
     /// Valid until this order, or a later one, is in the ledger.
     fn is_still_valid(&self, record: &Record, _: ReadAt) -> bool {
         let saved = record.pause.as_ref().filter(|saved| saved.cluster == self.cluster);
-        let is_ours = record.certificate.as_ref().is_some_and(|ours| ours.cluster_id == self.cluster);
-        is_ours && saved.is_none_or(|saved| self.rank() > saved.rank())
+        let is_for_this_cluster =
+            record.certificate.as_ref().is_some_and(|certificate| certificate.cluster_id == self.cluster);
+        is_for_this_cluster && saved.is_none_or(|saved| self.rank() > saved.rank())
     }
 }
 
 /// The request to upgrade Muster itself.
 impl Expires for MusterProgress {
     fn is_still_valid(&self, record: &Record, _: ReadAt) -> bool {
-        record.certificate.as_ref().is_none_or(|ours| ours.cluster_id == self.release.cluster)
+        record.certificate.as_ref().is_none_or(|certificate| certificate.cluster_id == self.release.cluster)
     }
 }
 

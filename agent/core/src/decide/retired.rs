@@ -12,14 +12,15 @@ use crate::gossip::{Claim, Role};
 use crate::ledger::Record;
 use crate::types::{Phase, Rule, Why};
 
-const NEXT: &str = "write the new token into this machine's token file, then: systemctl restart muster. \
+const ADVICE: &str = "write the new token into this machine's token file, then: systemctl restart muster. \
                     On a server or a spare, muster token show prints it, or muster token worker for a \
                     worker. Change the image or template that this machine comes from, too";
 
 /// The reason, with advice that leads to a machine that has the new token.
 fn explain(seen: &Observed, consequence: &str) -> Why {
     let detail = format!("the cluster's token was changed, and this machine has the old one. {consequence}");
-    let Some(orphan) = seen.peers.orphan else { return Why::new(Rule::TokenRetired, detail, NEXT) };
+    // `orphan` is a member that has the new token, but knows no live server to which the operator could turn.
+    let Some(orphan) = seen.peers.orphan else { return Why::new(Rule::TokenRetired, detail, ADVICE) };
     let next = format!(
         "get the new token from the agent at {orphan}: muster token show. Write it into this machine's token \
          file, then: systemctl restart muster"
@@ -27,35 +28,40 @@ fn explain(seen: &Observed, consequence: &str) -> Why {
     Why::new(Rule::TokenRetired, detail, next)
 }
 
-/// Parks (idles) a machine that has a retired token and knows no cluster, so that it creates no second one. The
+/// Parks a machine that has a retired token and knows no cluster, so that it creates no second one. The
 /// finding is saved in the ledger first, because the cluster may be unreachable after the next boot.
 ///
 /// An operator may still restore a backup here, unless a member reports a live server. That gives the old token no
 /// power over the surviving machines, because they accept no message under it.
 pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let record = &seen.record;
-    let is_server_live = seen.peers.is_token_retired && seen.peers.orphan.is_none();
-    if record.certificate.is_some() || alone::is_restorer(seen) && !is_server_live {
+    if record.certificate.is_some() {
         return None;
     }
-    // Servers also relay the claims (gossiped state) of machines with other tokens, so compare the token's ID.
+    let member_reports_live_server = seen.peers.is_token_retired && seen.peers.orphan.is_none();
+    if alone::is_restorer(seen) && !member_reports_live_server {
+        return None;
+    }
+    // A peer's claim may say that its token is retired. Servers also relay the claims of machines with other tokens,
+    // so that counts only if the peer has this machine's token.
     let shares_token = |claim: &Claim| claim.token.uses.as_ref().is_none_or(|id| *id == settings.token_id());
     let is_reported =
         seen.peers.is_token_retired || seen.live().any(|claim| claim.token.retired && shares_token(claim));
     if !is_reported && record.retired_token.is_none() {
         return None;
     }
-    let own = settings.token_id();
-    let is_saved = record.retired_token.as_ref() == Some(&own);
+    let token_id = settings.token_id();
+    let is_saved = record.retired_token.as_ref() == Some(&token_id);
     let why = explain(seen, "It creates no cluster");
-    match (is_saved, is_reported) {
-        (true, _) => Some(waits(Phase::Parked, why, STEADY_TICK)),
-        (false, true) => {
-            let next = Record { retired_token: Some(own), ..Record::clone(record) };
-            Some(commits(Phase::Parked, why, next))
-        }
-        (false, false) => None,
+    if is_saved {
+        return Some(waits(Phase::Parked, why, STEADY_TICK));
     }
+    if !is_reported {
+        // The ledger's finding is about an earlier token.
+        return None;
+    }
+    let next = Record { retired_token: Some(token_id), ..Record::clone(record) };
+    Some(commits(Phase::Parked, why, next))
 }
 
 /// Whether this machine has no cluster, and knows that its token is retired.
@@ -65,26 +71,31 @@ pub(crate) fn is_token_retired(seen: &Observed, settings: &Settings) -> bool {
 
 /// The warning about a retired token on a machine that knows its cluster, where it blocks nothing.
 pub(super) fn warn_of_retired_token(seen: &Observed) -> Option<Why> {
-    let knows = seen.peers.is_token_retired && seen.record.certificate.is_some();
-    knows.then(|| explain(seen, "The machines with the new token ignore its messages; k3s keeps running"))
+    let should_warn = seen.peers.is_token_retired && seen.record.certificate.is_some();
+    should_warn
+        .then(|| explain(seen, "The machines with the new token ignore its messages; k3s keeps running"))
 }
 
 /// Whether this server serves and a majority of servers use its token. The majority keeps a single machine that
 /// got another token by mistake from retiring the right one.
 pub fn is_used_by_most(seen: View<'_>, settings: &Settings) -> bool {
+    // A server that gossips with this one has the same token.
     let live = seen
         .peers
         .peers
         .values()
         .filter(|peer| peer.live && !peer.is_polling && peer.claim.role == Role::Server);
-    let speaking: BTreeSet<&str> = live.map(|peer| &*peer.claim.name).chain([&*seen.node.name]).collect();
+    let gossiping_servers: BTreeSet<&str> =
+        live.map(|peer| &*peer.claim.name).chain([&*seen.node.name]).collect();
     let voters = &seen.record.voters;
     // An external database has no list of voters.
-    let most = match voters.len() {
-        0 => speaking.len() * 2 > settings.servers,
-        all => voters.keys().filter(|name| speaking.contains(name.as_str())).count() * 2 > all,
+    let is_majority = match voters.len() {
+        0 => gossiping_servers.len() * 2 > settings.servers,
+        voter_count => {
+            voters.keys().filter(|name| gossiping_servers.contains(name.as_str())).count() * 2 > voter_count
+        }
     };
-    seen.core.serves() && most
+    seen.core.serves() && is_majority
 }
 
 #[cfg(test)]

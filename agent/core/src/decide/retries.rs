@@ -6,8 +6,8 @@ use super::report::Outcome;
 use crate::feature::{FeatureStep, Retry};
 use crate::types::Instant;
 
-const FIRST_PAUSE: Duration = Duration::from_secs(2);
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const FIRST_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// A step that is not retried for this long after its backoff is no longer needed.
 const FORGET_AFTER: Duration = Duration::from_secs(120);
 
@@ -59,8 +59,8 @@ impl Retries {
     }
 
     pub fn forget(&mut self, step: &FeatureStep) -> Option<Attempt> {
-        let place = self.attempts.iter().position(|attempt| attempt.step.is_same_work(step))?;
-        Some(self.attempts.remove(place))
+        let index = self.attempts.iter().position(|attempt| attempt.step.is_same_work(step))?;
+        Some(self.attempts.remove(index))
     }
 
     pub(crate) fn forget_old(&mut self, now: Instant) {
@@ -97,10 +97,12 @@ impl Retries {
         let last_pause = earlier.map_or(Duration::ZERO, |earlier| earlier.pause);
 
         let pause = match step.declare().retry {
+            // Only this kind pauses after a success, too.
             Retry::AtMostEvery(pause) => pause,
             _ if failure.is_none() => return,
+            // A failed job backs off even with `NextTick`, because its end causes a tick at once.
             Retry::NextTick if !was_job => return,
-            Retry::NextTick | Retry::BackOff => (2 * last_pause).clamp(FIRST_PAUSE, LONGEST_PAUSE),
+            Retry::NextTick | Retry::BackOff => (2 * last_pause).clamp(FIRST_BACKOFF, MAX_BACKOFF),
             Retry::After(pause) => pause,
         };
         self.attempts.push(Attempt { step: step.clone(), failure, state: State::Ended { at: now }, pause });

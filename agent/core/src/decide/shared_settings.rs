@@ -1,4 +1,5 @@
 //! Compares the revisions that machines report. A machine that is behind neither joins nor is promoted to server.
+//! Also orders the restarts that roll a revision out. A greater `Stamp` is newer, and `None` is older than any.
 
 use std::borrow::Cow;
 
@@ -30,7 +31,9 @@ pub fn members(seen: View<'_>) -> impl Iterator<Item = &Claim> {
 /// Why this machine does not use the cluster's settings yet. A new machine does not join until it does.
 pub fn explain_missing_settings(seen: View<'_>) -> Option<Why> {
     let own = own_revision(seen)?;
-    if let Some(refused) = own.refuses.as_ref().filter(|refused| Some(*refused) > own.stamp.as_ref()) {
+    if let Some(refused) = &own.refuses
+        && Some(refused) > own.stamp.as_ref()
+    {
         let detail = format!("this machine cannot use revision {}: {}", refused.number, own.cause);
         let next = "correct that here, or set the key for this machine in /etc/muster/override.toml";
         return Some(Why::new(Rule::SettingsRefused, detail, next));
@@ -45,41 +48,43 @@ pub fn explain_missing_settings(seen: View<'_>) -> Option<Why> {
     Some(Why::new(Rule::SettingsChanging, detail, next))
 }
 
-/// Whether a spare has the settings that it needs as a server.
+/// Whether a spare has the settings that it needs as a server: it has fully received the last revision whose rollout
+/// has begun.
 pub fn is_current(seen: View<'_>, spare: &Claim) -> bool {
-    // The last revision whose rollout has begun. A revision that is only proposed does not count.
     let last_begun_number = |stamp: Option<&Stamp>| match stamp {
         Some(stamp) if stamp.stage == Stage::Proposed => stamp.number.saturating_sub(1),
         Some(stamp) => stamp.number,
         None => 0,
     };
-    own_revision(seen)
-        .is_none_or(|own| last_begun_number(stamp(spare)) >= last_begun_number(own.stamp.as_ref()))
-        && revision_of(spare).is_none_or(|revision_claim| revision_claim.progress != Progress::Receiving)
+    let is_behind = last_begun_number(stamp(spare)) < last_begun_number(own_stamp(seen));
+    !is_behind && !is_receiving(revision_of(spare))
+}
+
+fn own_stamp(seen: View<'_>) -> Option<&Stamp> {
+    own_revision(seen)?.stamp.as_ref()
+}
+
+fn is_receiving(revision: Option<&RevisionClaim>) -> bool {
+    revision.is_some_and(|revision| revision.progress == Progress::Receiving)
 }
 
 /// Whether both machines run with the same revision, or with none.
 pub(super) fn is_shared_with(seen: View<'_>, other: &Claim) -> bool {
-    let has_received = |revision_claim: Option<&RevisionClaim>| {
-        revision_claim.is_none_or(|revision_claim| revision_claim.progress != Progress::Receiving)
-    };
-
-    own_revision(seen).and_then(|own| own.stamp.as_ref()) == stamp(other)
-        && has_received(own_revision(seen))
-        && has_received(revision_of(other))
+    let is_either_receiving = is_receiving(own_revision(seen)) || is_receiving(revision_of(other));
+    own_stamp(seen) == stamp(other) && !is_either_receiving
 }
 
-/// Names the server that this machine's restart waits for. A server waits until the previous one has passed its
-/// health check, because k3s is briefly ready even if its kubelet then rejects an argument. Agents go last.
+/// Names the server that this machine's restart waits for. A server waits until the previous server has passed its
+/// trial, because k3s is briefly ready even if its kubelet then rejects an argument. Agents go last.
 pub fn waits_for_servers(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
-    let rolling = own_revision(seen)?.stamp.as_ref().filter(|stamp| stamp.stage == Stage::Rolling)?;
+    let rolling_stamp = own_stamp(seen).filter(|stamp| stamp.stage == Stage::Rolling)?;
     let is_behind = |revision_claim: &RevisionClaim| match revision_claim.progress {
-        _ if revision_claim.stamp.as_ref() != Some(rolling) => true,
+        _ if revision_claim.stamp.as_ref() != Some(rolling_stamp) => true,
         Progress::Applied => false,
         // A server that waits for its turn holds back only agents, or all servers would wait for each other.
         Progress::Waiting => role != Role::Server,
         _ => true,
     };
     let server = seen.other_servers().find(|claim| revision_of(claim).is_some_and(is_behind))?;
-    Some(format!("waits until {} is healthy with revision {}", server.name, rolling.number).into())
+    Some(format!("waits until {} is healthy with revision {}", server.name, rolling_stamp.number).into())
 }

@@ -24,14 +24,15 @@ pub fn latency(p99_micros: u64, writes: u32, limits: &Limits) -> WithinLimit {
     limit_missed("host.disk.latency", detail, "move k3s's data to a faster disk")
 }
 
-pub fn free_space(free_mib: u64, largest: &[String], limits: &Limits) -> WithinLimit {
+pub fn free_space(free_mib: u64, largest_directories: &[String], limits: &Limits) -> WithinLimit {
     let wanted = limits.min_disk_free_mib;
     if free_mib >= wanted {
         return Ok(format!("{free_mib} MiB free"));
     }
-    let largest_directories =
-        if largest.is_empty() { String::new() } else { format!("; most is in {}", largest.join(", ")) };
-    let detail = format!("{free_mib} MiB free where k3s's data lie, wanted {wanted}{largest_directories}");
+    let directories = largest_directories.join(", ");
+    let hint =
+        if largest_directories.is_empty() { String::new() } else { format!("; most is in {directories}") };
+    let detail = format!("{free_mib} MiB free where k3s's data lie, wanted {wanted}{hint}");
     limit_missed("host.disk.free", detail, "free some space, or use a larger disk")
 }
 

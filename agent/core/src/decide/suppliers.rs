@@ -10,9 +10,9 @@ use crate::types::{NodeId, Sha256};
 
 /// How long a new machine looks for a cluster before it downloads.
 const DISCOVERY_TIME: Duration = Duration::from_secs(5);
-/// How long it looks once a peer has reported a cluster.
+/// The same, once a peer has reported a cluster whose servers this machine has yet to confirm.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(20);
-/// In this time all servers hear of an upgrade, and one that has the files on its disk offers them.
+/// How long a server waits before it downloads. By then all servers know of an upgrade, and offer the files they have.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(10);
 /// The longest wait for servers that download or are busy.
 const SUPPLIER_TIMEOUT: Duration = Duration::from_secs(600);
@@ -21,8 +21,10 @@ const SUPPLIER_TIMEOUT: Duration = Duration::from_secs(600);
 pub struct Supplier {
     pub name: String,
     pub address: SocketAddr,
+    /// The files that the server offers, and the release that it is downloading (`fetches`).
     pub shares: SharedFiles,
-    /// Whether this machine waits for that server's download. No two servers wait for each other.
+    /// Whether this machine waits for that server's download. A server waits only for servers with a lower ID, so
+    /// that no two wait for each other.
     pub downloads_first: bool,
 }
 
@@ -30,7 +32,7 @@ pub struct Supplier {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Suppliers {
     pub servers: Vec<Supplier>,
-    /// How long to wait for offers, from the start of an attempt.
+    /// How long to wait for offers before this machine uses its own sources.
     pub listening_time: Duration,
 }
 
@@ -62,17 +64,16 @@ pub enum Supply {
 }
 
 impl Suppliers {
-    /// Lists the servers that may supply files. `has_discovery` says whether this machine can find a cluster at
-    /// all.
-    pub fn find(own: &NodeId, record: &Record, peers: &PeerView, has_discovery: bool) -> Self {
+    /// `has_discovery` says whether this machine has any means of finding a cluster.
+    pub fn find(own_id: &NodeId, record: &Record, peers: &PeerView, has_discovery: bool) -> Self {
         let is_server = record.is_member_server();
-        // Exclude peers that poll instead of gossiping, because they may have only a worker token.
+        // A peer that polls instead of gossiping may have only a worker token, so its claim to be a server is ignored.
         let is_our_server = |peer: &&Peer| {
             let is_ours =
                 record.certificate.as_ref().is_some_and(|ours| peer.claim.is_in_cluster(&ours.cluster_id));
             peer.live && !peer.is_polling && peer.claim.role == Role::Server && is_ours
         };
-        let all = || peers.peers.values().filter(is_our_server);
+        let live_servers = || peers.peers.values().filter(is_our_server);
 
         let to_supplier = |peer: &Peer| {
             let claim = &peer.claim;
@@ -86,15 +87,16 @@ impl Suppliers {
                 shares: claim.shares.as_deref()?.clone(),
                 name: claim.name.clone(),
                 address: peer.gossip_address,
-                downloads_first: !is_server || claim.owner < *own,
+                downloads_first: !is_server || claim.owner < *own_id,
             })
         };
-        let servers: Vec<Supplier> = all().filter_map(to_supplier).collect();
+        let servers: Vec<Supplier> = live_servers().filter_map(to_supplier).collect();
 
-        let is_seeking = has_discovery && record.data == Data::None && all().next().is_none();
+        let is_seeking_cluster =
+            has_discovery && record.data == Data::None && live_servers().next().is_none();
         let listening_time = if is_server && !servers.is_empty() {
             ANNOUNCEMENT_TIME
-        } else if is_seeking {
+        } else if is_seeking_cluster {
             let has_heard_of_cluster = peers.live().any(|claim| claim.certificate.is_some());
             if has_heard_of_cluster { CONFIRMATION_TIME } else { DISCOVERY_TIME }
         } else {
@@ -130,8 +132,9 @@ impl Suppliers {
 
         for Supplier { shares, address, .. } in &self.servers {
             let Some(sum) = shares.find_checksum(need.release, name) else { continue };
-            if need.binary_sum.is_some() && shares.find_checksum(need.release, need.binary) != need.binary_sum
-            {
+            let has_other_binary = need.binary_sum.is_some()
+                && shares.find_checksum(need.release, need.binary) != need.binary_sum;
+            if has_other_binary {
                 continue;
             }
             if *common_checksum.get_or_insert(sum) != sum {
@@ -188,9 +191,9 @@ mod tests {
         Record { data: Data::member(Role::Server, &certificate(1)), peers, ..newcomer() }
     }
 
-    fn find(own: u8, record: &Record, peers: &[Peer]) -> Suppliers {
+    fn find(own_id: u8, record: &Record, peers: &[Peer]) -> Suppliers {
         let peers = peers.iter().map(|peer| (peer.claim.owner.clone(), peer.clone())).collect();
-        Suppliers::find(&id(own), record, &PeerView { peers, ..PeerView::default() }, true)
+        Suppliers::find(&id(own_id), record, &PeerView { peers, ..PeerView::default() }, true)
     }
 
     fn choose(suppliers: &Suppliers, binary_sum: Option<&str>, waited: Duration) -> Supply {
@@ -234,9 +237,9 @@ mod tests {
 
     #[test]
     fn one_of_two_servers_downloads_and_the_other_waits_for_a_limited_time() {
-        let downloads = |own, other, waited| {
+        let downloads = |own_id, other, waited| {
             let other = server(other, None);
-            choose(&find(own, &server_next_to(&other, true), &[other]), None, waited) == Supply::OwnSources
+            choose(&find(own_id, &server_next_to(&other, true), &[other]), None, waited) == Supply::OwnSources
         };
 
         assert!(!downloads(1, 2, Duration::ZERO) && !downloads(2, 1, Duration::ZERO));

@@ -1,6 +1,7 @@
 //! Queries on what a tick has observed, each implemented in one place. Rules call them; they never call a rule.
 //!
-//! A recovery is a numbered decision that one server continues the cluster alone. To vote is to vote in etcd.
+//! A recovery is a numbered decision that one server continues the cluster alone, after the loss of its quorum.
+//! "Vote" refers to etcd, and not to the founders' election.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -39,7 +40,7 @@ impl Observed {
         self.view().claims()
     }
 
-    /// Every peer's latest claim.
+    /// Every peer's latest claim, whether the peer is live or not.
     pub(super) fn heard(&self) -> impl Iterator<Item = &Claim> {
         self.view().heard()
     }
@@ -75,15 +76,16 @@ impl Observed {
     /// this machine has no server data to lose; otherwise the recovery rules must first decide which cluster
     /// is right.
     pub(super) fn is_current(&self, claim: &Claim) -> bool {
-        let (own, theirs) = (self.record.recovery.as_ref(), claim.recovery.as_ref());
+        let own = self.record.recovery.as_ref();
+        let theirs = claim.recovery.as_ref();
         if recovery_number(own) == recovery_number(theirs) {
             return own.zip(theirs).is_none_or(|(own, theirs)| own.is_same_decision(theirs));
         }
         recovery_number(theirs) > recovery_number(own) && !self.holds_data()
     }
 
-    /// Whether this machine may join through this peer. After `muster fold --into SERVER` it joins only through
-    /// that server, unless that server has become an agent or is itself joining.
+    /// Whether this machine may join through this peer. `muster fold --into SERVER` moves it to that server's
+    /// cluster, so it then joins only through that server, unless that server is now an agent or is itself joining.
     pub(super) fn may_join_through(&self, claim: &Claim) -> bool {
         let Some(fold) = &self.record.fold else { return true };
         let no_longer_serves = |peer: &Claim| peer.role == Role::Agent || peer.phase == Phase::Joining;
@@ -122,13 +124,12 @@ impl Observed {
         others >= quorum::servers_needed(members, voters(members).count())
     }
 
-    /// Whether a machine is a live server that could vote if the others returned. A machine of the same name
-    /// without server data does not count.
+    /// Whether a live peer of this name is a server with its data, which would vote if etcd had a quorum.
     pub(super) fn could_vote(&self, name: &str) -> bool {
         self.view().could_vote(name)
     }
 
-    /// Why this server would not vote even if the others returned.
+    /// Why this server would not vote even if etcd had a quorum.
     pub(crate) fn find_vote_obstacle(&self, record: &Record) -> Option<NoVote> {
         if self.k3s.votes() || self.datastore() == Datastore::Database {
             return None;
@@ -158,7 +159,6 @@ impl Observed {
         self.view().other_servers()
     }
 
-    /// The departure that the live machine of this name claims.
     pub(super) fn find_departure(&self, name: &str) -> Option<Departure> {
         self.live_members().find(|claim| claim.name == name)?.departure
     }
@@ -170,18 +170,17 @@ impl Observed {
 
     /// Whether a live machine has this Node's name or identity.
     pub(super) fn has_live_machine(&self, node: &super::heal::NodeSeen) -> bool {
-        // A machine that asks for the name does not own that Node.
+        // `Ask::Name` says that an old Node of the same name blocks the machine's join, so the Node is not its own.
         let has_its_name = |claim: &Claim| claim.name == node.name && claim.asks() != Some(Ask::Name);
 
         self.live().any(|claim| has_its_name(claim) || node.belongs_to(&claim.owner))
     }
 
-    /// Since when a peer has been silent.
     pub(super) fn silent_since(&self, claim: &Claim) -> Option<Instant> {
         self.heal.since.silent.get(&claim.owner).copied()
     }
 
-    /// Whether the cluster lists this machine as a voter; `None` if that is unknown.
+    /// Whether the cluster lists the machine `id` as a voter; `None` if that is unknown.
     pub(super) fn is_voter(&self, id: &NodeId) -> Option<bool> {
         if !self.k3s.votes() {
             return None;
@@ -206,7 +205,7 @@ impl Observed {
         self.live().find(|claim| claim.allows_founding(self.record.era)).map(|claim| &*claim.name)
     }
 
-    /// Whether an operator is restoring this era's cluster, here or on a live peer.
+    /// Whether an operator is replacing the cluster of `era` with a backup: here, or on a live peer in a later era.
     pub(super) fn is_restored(&self, era: u64) -> bool {
         let restores = |claim: &Claim| {
             let kind = claim.annulment.as_ref().and_then(|annulment| annulment.restore);
@@ -235,7 +234,6 @@ impl Observed {
         self.heal.requests.leave.is_some() || self.condition.needs_drain
     }
 
-    /// Whether k3s is known not to run in a role.
     pub(super) fn is_stopped(&self, role: Role) -> bool {
         matches!(self.unit_of(role), Known::Yes(UnitSeen::Inactive | UnitSeen::Failed))
     }
@@ -244,12 +242,10 @@ impl Observed {
         if role == Role::Server { &self.k3s.server_unit } else { &self.k3s.agent_unit }
     }
 
-    /// Whether k3s runs in a role, or is starting.
     pub(super) fn runs(&self, role: Role) -> bool {
         matches!(self.unit_of(role), Known::Yes(UnitSeen::Active | UnitSeen::Starting))
     }
 
-    /// Whether k3s runs in a role, or its unit could not be read.
     pub(super) fn may_run(&self, role: Role) -> bool {
         self.runs(role) || self.unit_of(role).is_unknown()
     }
@@ -276,8 +272,7 @@ impl Observed {
         self.k3s.server_data.is_absent() || self.heal.own.wal.is_absent()
     }
 
-    /// Whether this machine has no cluster data. A machine that only began to join before the servers were
-    /// lost has none.
+    /// A joining machine counts as having none until k3s has written a server's data.
     pub(super) fn has_no_cluster_data(&self) -> bool {
         match self.record.data {
             Data::None => true,
@@ -306,18 +301,16 @@ impl Observed {
 }
 
 impl K3sSeen {
-    /// Whether the local etcd member is known to vote.
     pub fn votes(&self) -> bool {
         self.voter == Known::Yes(true)
     }
 
-    /// Whether the disk is known to have neither a server's nor an agent's data.
     pub(super) fn has_no_data(&self) -> bool {
         self.server_data.is_absent() && self.agent_data.is_absent()
     }
 
-    /// k3s's message that the cluster has removed this member, or never admitted it. If k3s does not run and
-    /// there is no data, the message is about data that was moved aside.
+    /// k3s's message that the cluster has removed this member, or never admitted it. If k3s is stopped and there is no
+    /// data, the message is ignored, because it is about earlier data that was moved aside.
     pub(super) fn removal_notice(&self) -> Option<Why> {
         let stopped = matches!(self.server_unit, Known::Yes(UnitSeen::Inactive | UnitSeen::Failed));
         let outdated = stopped && self.server_data.is_absent();
@@ -329,7 +322,6 @@ impl K3sSeen {
         self.faults.iter().any(|fault| fault.rule() == rule)
     }
 
-    /// k3s's faults, as reasons for a plan.
     pub(super) fn reasons(&self) -> impl Iterator<Item = Why> {
         self.faults.iter().map(K3sFault::why)
     }

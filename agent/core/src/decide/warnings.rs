@@ -5,16 +5,18 @@ use crate::k3s::StartHazard;
 use crate::types::version::{explain_too_old, is_supported};
 use crate::types::{Rule, Why, listed};
 
-/// The warnings about this machine.
+/// The warnings that this machine reports, about itself and about what it sees of the cluster.
 pub fn of_machine(seen: &Observed) -> impl Iterator<Item = Why> {
     let ports = seen.host.closed_ports.iter().map(ClosedPort::why);
-    let hazards = seen.heal.restart.hazards.iter().map(StartHazard::why);
+    let start_hazards = seen.heal.restart.hazards.iter().map(StartHazard::why);
+    // The census is the last list of all Nodes. Each Node needs a range of the pod network.
+    let few_pod_ranges = seen.heal.census.as_ref().and_then(|census| census.warn_of_few_ranges());
     ports
         .chain(address_shared(seen))
         .chain(unsupported_peers(seen))
-        .chain(seen.heal.census.as_ref().and_then(|census| census.warn_of_few_ranges()))
+        .chain(few_pod_ranges)
         .chain(super::group::warn_of_failure(seen))
-        .chain(hazards)
+        .chain(start_hazards)
         .chain(workloads_down(seen))
         .chain(super::damage::failing_disk(seen))
 }

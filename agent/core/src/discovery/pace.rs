@@ -30,20 +30,20 @@ impl Pace {
 /// Longest pause that a source can ask for.
 const MAX_PAUSE: Duration = Duration::from_secs(600);
 
-/// The pause after a request. It doubles with each of the `times` requests since enough peers were last live, and
-/// is `pace.settled` while they are. `dice` adds 20% of jitter, so that machines that start together do not ask
-/// together. It is never shorter than the source's `retry_after`, up to ten minutes.
-pub fn pause(pace: &Pace, times: u32, settled: bool, retry_after: Option<Duration>, dice: u64) -> Duration {
-    let doubled = pace.first.saturating_mul(1 << times.min(16)).min(pace.longest);
+/// The pause after a request. Until enough peers are live (`settled`), it doubles with each of the `tries`. The
+/// random `seed` adds 20% of jitter, so that machines that start together do not ask together. The pause is never
+/// shorter than the source's `retry_after`, up to ten minutes.
+pub fn pause(pace: &Pace, tries: u32, settled: bool, retry_after: Option<Duration>, seed: u64) -> Duration {
+    let doubled = pace.first.saturating_mul(1 << tries.min(16)).min(pace.longest);
     let base = if settled { pace.settled } else { doubled };
-    let jittered = base.saturating_mul(80 + u32::try_from(dice % 41).unwrap_or(20)) / 100;
+    let jittered = base.saturating_mul(80 + u32::try_from(seed % 41).unwrap_or(20)) / 100;
     jittered.max(retry_after.unwrap_or_default().min(MAX_PAUSE))
 }
 
 /// The pause between greetings while too few peers are known: half a second, doubled each time, up to ten
 /// seconds.
-pub fn greeting_pause(times: u32) -> Duration {
-    Duration::from_millis(500_u64.saturating_mul(1 << times.min(5))).min(Duration::from_secs(10))
+pub fn greeting_pause(tries: u32) -> Duration {
+    Duration::from_millis(500_u64.saturating_mul(1 << tries.min(5))).min(Duration::from_secs(10))
 }
 
 /// The pause between greetings once enough peers are live.
@@ -86,10 +86,10 @@ mod tests {
     fn the_pause_doubles_up_to_its_bound_and_is_long_once_settled() {
         let even = 20;
         let pauses: Vec<u128> =
-            (0..7).map(|times| pause(&PACE, times, false, None, even).as_millis()).collect();
+            (0..7).map(|tries| pause(&PACE, tries, false, None, even).as_millis()).collect();
         assert_eq!(pauses, [500, 1000, 2000, 4000, 8000, 10000, 10000]);
         assert_eq!(pause(&PACE, 3, true, None, even), Duration::from_secs(60));
-        let greetings: Vec<u128> = (0..7).map(|times| greeting_pause(times).as_millis()).collect();
+        let greetings: Vec<u128> = (0..7).map(|tries| greeting_pause(tries).as_millis()).collect();
         assert_eq!(greetings, [500, 1000, 2000, 4000, 8000, 10000, 10000]);
     }
 
@@ -115,19 +115,19 @@ mod tests {
             let half = PeerCounts { live: here - 1, lost: 0, founders, servers };
             assert!(!is_seeking(half), "{half:?}");
         }
-        for times in [0, 1, 1_000, u32::MAX] {
-            assert!(pause(&PACE, times, true, None, 40) <= PACE.settled * 12 / 10);
+        for tries in [0, 1, 1_000, u32::MAX] {
+            assert!(pause(&PACE, tries, true, None, 40) <= PACE.settled * 12 / 10);
         }
     }
 
     proptest! {
         #[test]
         fn a_pause_stays_near_its_base_and_honours_a_wish(
-            times in 0_u32..40, settled: bool, retry_after in proptest::option::of(0_u64..10_000), dice: u64,
+            tries in 0_u32..40, settled: bool, retry_after in proptest::option::of(0_u64..10_000), seed: u64,
         ) {
             let retry_after = retry_after.map(Duration::from_secs);
-            let paused = pause(&PACE, times, settled, retry_after, dice);
-            let even = pause(&PACE, times, settled, None, 20);
+            let paused = pause(&PACE, tries, settled, retry_after, seed);
+            let even = pause(&PACE, tries, settled, None, 20);
             prop_assert!(paused >= even * 8 / 10 && paused <= (even * 12 / 10).max(MAX_PAUSE));
             prop_assert!(paused >= retry_after.unwrap_or_default().min(MAX_PAUSE));
         }

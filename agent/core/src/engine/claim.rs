@@ -13,7 +13,7 @@ use crate::ledger::{Data, Record};
 use crate::order::Receipt;
 use crate::types::{Known, Phase};
 
-/// The facts for the claim that no rule reads.
+/// The facts that only the claim needs. They are not in `Observed`, because no decision reads them.
 #[derive(Debug, Default)]
 pub struct OwnFacts {
     pub identity_hashes: IdentityHashes,
@@ -27,15 +27,15 @@ pub struct OwnFacts {
     pub past_tokens: Vec<String>,
 }
 
-/// Builds the whole claim; its publisher only numbers it. `record` must be the ledger as it is on disk.
+/// Builds the claim, whose fields [`Claim`] explains. `record` must be the ledger as it is on disk.
 pub fn build_claim(
     seen: &Observed,
     settings: &Settings,
     plan: &Plan,
     record: &Record,
-    own: OwnFacts,
+    extra: OwnFacts,
 ) -> Claim {
-    let fact = |known: &Known<bool>| known.yes().copied();
+    let value = |known: &Known<bool>| known.yes().copied();
     let role = claimed_role(record);
     let in_cluster = record.role().is_some();
     let is_server = in_cluster && role == Role::Server;
@@ -44,8 +44,9 @@ pub fn build_claim(
     let has_begun_joining =
         matches!(record.data, Data::Joining { .. }) && seen.k3s.configured_server.yes().is_some();
     let has_certificate = record.certificate.is_some();
+    // This machine's request to the other machines.
     let asks = plan.asks;
-    let verdict = new_settings::judge(seen, settings);
+    let settings_verdict = new_settings::judge(seen, settings);
     let mut claim = Claim {
         v: 1,
         owner: seen.node.id.clone(),
@@ -78,30 +79,31 @@ pub fn build_claim(
         permission: permission_claim(seen, settings, record),
         phase: plan.phase,
         role,
-        voter: if is_server { fact(&seen.k3s.voter) } else { None },
-        api: if is_server { fact(&seen.k3s.api) } else { None },
-        ready: if in_cluster { fact(&seen.k3s.ready).or(has_begun_joining.then_some(false)) } else { None },
-        identity_hashes: own.identity_hashes,
-        k3s_version: own.k3s_version,
-        shares: own.shares,
+        voter: if is_server { value(&seen.k3s.voter) } else { None },
+        api: if is_server { value(&seen.k3s.api) } else { None },
+        ready: if in_cluster { value(&seen.k3s.ready).or(has_begun_joining.then_some(false)) } else { None },
+        identity_hashes: extra.identity_hashes,
+        k3s_version: extra.k3s_version,
+        shares: extra.shares,
         muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
-        receipts: own.receipts.iter().map(Receipt::for_claim).collect(),
+        receipts: extra.receipts.iter().map(Receipt::for_claim).collect(),
         is_join_healthy: (is_server && plan.phase == Phase::Joining).then_some(plan.is_join_healthy),
         restart: restart_claim(seen, record, in_cluster.then_some(role)),
         token: TokenClaim {
             retired: !has_certificate && is_token_retired(seen, settings),
-            past: own.past_tokens,
+            past: extra.past_tokens,
             ..TokenClaim::default()
         },
-        pods_by_route: own.pods_by_route,
-        reserves_memory: own.reserves_memory,
+        pods_by_route: extra.pods_by_route,
+        reserves_memory: extra.reserves_memory,
         balances: settings.is_balancer && record.data == Data::None,
+        // Without `answers` and `hands_over`, Muster 0.7.0 would neither poll this machine nor hand over to it.
         answers: true,
         ending: seen.heal.requests.notice.is_some(),
         departure: crate::decide::hand_over::claim_departure(seen, settings),
         hands_over: true,
-        checks_settings: verdict == Verdict::Pending,
-        unusable: verdict.into_unusable().map(Box::new),
+        checks_settings: settings_verdict == Verdict::Pending,
+        unusable: settings_verdict.into_unusable().map(Box::new),
         group: if settings.role == WantedRole::Agent { None } else { seen.discovery.group.id.clone() },
         only_reports: settings.healing.mode == HealingMode::Off,
         has_given_up: !is_server && record.gave_up.is_some(),
@@ -127,16 +129,16 @@ pub fn build_claim(
 }
 
 pub(super) fn claimed_role(record: &Record) -> Role {
-    // Do not announce a provisional cluster: others could mistake it for a real one. The same goes
-    // for a server that is being reset to a cluster of one, which nobody may join yet.
+    // `role()` is `None` in a provisional cluster, which others could mistake for a real one, and on a server
+    // that is being reset to a cluster of one, which nobody may join yet.
     record.role().unwrap_or(Role::Undecided)
 }
 
-/// The core's part of the claim about planned restarts.
+/// The core's part of the claim about planned restarts. `role` is `None` outside a cluster.
 fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> RestartClaim {
     let Some(role) = role else { return RestartClaim::default() };
     let is_server = role == Role::Server;
-    // Not from the ledger: a server with a full disk must not keep a pause whose time is over.
+    // Take the operator's pause from memory, because with a full disk the ledger would keep an expired pause.
     let pause = if is_server { seen.heal.pause.as_ref() } else { None };
     RestartClaim {
         due: change::is_due(seen),

@@ -21,10 +21,11 @@ pub use claim::{OwnFacts, build_claim};
 pub use remedy::{ClusterOps, DrainFor, EtcdMember, NodeChange, carry_out};
 pub use world::World;
 
-/// One turn of the loop, without the wait at its end.
+/// One pass of the loop, without the wait at its end.
 pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
     let seen = world.observe().await;
     let mut plan = decide(&seen, settings);
+    // Escalate the reasons for which this machine has waited too long.
     world.waits().enforce_limits(&seen, settings, &mut plan);
     world.do_housekeeping(&seen);
     // A failed write may still have reached the disk, so rewrite the known record.
@@ -50,12 +51,12 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
     let record = plan.commit.as_deref().unwrap_or(&seen.record);
     let own = world.own_facts(claim::claimed_role(record));
     world.publish(build_claim(&seen, settings, &plan, record, own)).await;
-    let done = runner::run_steps(world, &seen, &mut plan).await;
-    // Again, because a failed step has added its reason.
+    let outcomes = runner::run_steps(world, &seen, &mut plan).await;
+    // Check the waits again, because a failed step adds its reason to the plan.
     world.waits().enforce_limits(&seen, settings, &mut plan);
     world.waits().record(&seen, &plan.why);
 
-    let report = Report { plan, outcomes: done };
+    let report = Report { plan, outcomes };
     world.report(&seen, &report).await;
     world.set_gossip(should_gossip(&seen, settings));
     report
@@ -72,7 +73,7 @@ pub async fn run<W: World>(world: &mut W, settings: &Settings) {
         if let Some(new) = world.take_new_settings() {
             settings = new;
         }
-        let wake = report.plan.wake;
-        world.wait(wake).await;
+        let delay = report.plan.wake;
+        world.wait(delay).await;
     }
 }

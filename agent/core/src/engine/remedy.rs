@@ -19,19 +19,18 @@ pub struct EtcdMember {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeChange<'a> {
-    /// Orders this machine to become a server, and notes that the Node is its own. If the promotion fails, the
-    /// machine asks for its name like a former server.
+    /// Orders the machine with this ID to become a server, and records that ID on the Node. If the promotion fails,
+    /// the record lets the machine reclaim the Node's name, as a former server does.
     OrderServer(&'a NodeId),
     OrderReboot,
     /// Removes Muster's order and cordon.
     ClearOrderAndCordon,
     /// Sets its Ready condition to Unknown. A kubelet that runs sets it back.
     MarkReadyUnknown,
-    /// Marks its machine as permanently gone for Kubernetes, or removes that mark.
+    /// Sets or removes Kubernetes's out-of-service taint, which says that the machine is permanently gone.
     SetGone(bool),
 }
 
-/// Why a machine is drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrainFor {
     /// It leaves the cluster.
@@ -54,25 +53,25 @@ pub trait ClusterOps {
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome;
     /// Begins to drain a Node, in the background.
     async fn drain(&mut self, node: &NodeSeen, purpose: DrainFor) -> Outcome;
-    /// Whether this agent has finished draining the Node.
+    /// Whether this machine has finished draining the Node.
     fn is_drained(&self, name: &str) -> bool;
 }
 
-/// Does one remedy, or its next step.
+/// Performs a remedy, or its next step.
 pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
-    let name = remedy.subject().0;
+    let (name, _) = remedy.subject();
     let node = match ops.node(name).await {
         Known::Yes(node) => Some(node),
         Known::Absent => None,
         Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
     };
     if let Remedy::RemoveMember { address, uid, loss, .. } = remedy {
-        let is_lost =
+        let is_still_the_lost_node =
             |node: &NodeSeen| uid.as_ref() == Some(&node.uid) && (*loss != Loss::Silent || !node.is_ready());
         // Refuse if another Node has the name now, or if a silent server is Ready again. A Node that is stuck in
         // deletion does not count, because it no longer represents a machine.
         return match &node {
-            Some(node) if !node.deleting && !is_lost(node) => {
+            Some(node) if !node.deleting && !is_still_the_lost_node(node) => {
                 Outcome::Refused(format!("node {name} is Ready, or new"))
             }
             _ => remove_member(ops, name, Some(*address), node.as_ref()).await,
@@ -87,6 +86,7 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
             _ => Outcome::AlreadySo,
         };
     };
+    // `uid` identifies the Node about which the decision was made. It is empty if there was no Node then.
     if let Remedy::Remove { uid, .. }
     | Remedy::Demote { uid, .. }
     | Remedy::MarkSilent { uid, .. }
@@ -97,8 +97,9 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     {
         return Outcome::Refused(format!("another Node has the name {name} now"));
     }
-    let drained = ops.is_drained(name);
+    let is_drained = ops.is_drained(name);
     match remedy {
+        // The Node is stuck in deletion, so k3s will not remove the member.
         Remedy::Leave { stuck: true, .. } if node.deleting => {
             remove_member(ops, name, None, Some(&node)).await
         }
@@ -110,11 +111,11 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         }
         Remedy::Remove { .. } | Remedy::Forget { .. } => ops.delete_node(&node).await,
         Remedy::Demote { .. } => remove_member(ops, name, None, Some(&node)).await,
-        Remedy::Leave { .. } if drained => ops.delete_node(&node).await,
+        Remedy::Leave { .. } if is_drained => ops.delete_node(&node).await,
         Remedy::Promote { machine, .. } => ops.change_node(&node, NodeChange::OrderServer(machine)).await,
         Remedy::Resign { .. } => remove_member(ops, name, None, Some(&node)).await,
-        // Without its cordon, the machine may have new pods.
-        Remedy::Reboot { .. } if drained && node.cordoned => {
+        // If the cordon was removed after the drain, the machine may have new pods, so it is drained again.
+        Remedy::Reboot { .. } if is_drained && node.cordoned => {
             ops.change_node(&node, NodeChange::OrderReboot).await
         }
         Remedy::Reboot { forced, .. } => ops.drain(&node, DrainFor::Reboot { forced: *forced }).await,
@@ -122,6 +123,7 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Remedy::Withdraw { .. } | Remedy::Settle { .. } => {
             ops.change_node(&node, NodeChange::ClearOrderAndCordon).await
         }
+        // The cloud has terminated `instance`, which Kubernetes has not noticed yet.
         Remedy::MarkSilent { .. } if node.is_kubelet_silent() => Outcome::AlreadySo,
         Remedy::MarkSilent { instance, .. } if node.instance.as_ref() != Some(instance) => {
             Outcome::Refused(format!("node {name} is another instance now"))
@@ -130,6 +132,7 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Remedy::Free { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
         Remedy::Free { .. } => ops.change_node(&node, NodeChange::SetGone(true)).await,
         Remedy::Readmit { .. } => ops.change_node(&node, NodeChange::SetGone(false)).await,
+        // Not reached: handled above.
         Remedy::RemoveMember { .. } => Outcome::Refused(format!("there is a Node named {name}")),
     }
 }
@@ -172,7 +175,7 @@ mod tests {
     struct Written {
         node: Known<NodeSeen>,
         members: Known<Vec<EtcdMember>>,
-        drained: bool,
+        is_drained: bool,
         done: Vec<String>,
     }
 
@@ -204,7 +207,7 @@ mod tests {
             self.does("drain".to_owned())
         }
         fn is_drained(&self, _name: &str) -> bool {
-            self.drained
+            self.is_drained
         }
     }
 
@@ -339,16 +342,16 @@ mod tests {
             (mark("u1"), on("aws i-2"), false, &[]),
             (Remedy::Readmit { name: name() }, node(true, false), false, &["Gone(false)"]),
         ];
-        for (remedy, node, drained, wanted) in cases {
+        for (remedy, node, is_drained, wanted) in cases {
             let members = vec![member(11, "a", 1), member(22, "b", 2), member(33, "c", 3)];
             let mut world = Written {
                 node: node.clone(),
                 members: Known::Yes(members),
-                drained: *drained,
+                is_drained: *is_drained,
                 done: Vec::new(),
             };
             carried_out(&mut world, remedy);
-            assert_eq!(world.done, *wanted, "{remedy:?} {node:?} {drained}");
+            assert_eq!(world.done, *wanted, "{remedy:?} {node:?} {is_drained}");
         }
     }
 
@@ -364,7 +367,7 @@ mod tests {
                 Outcome::Failed("cannot read the members: no answer".into()),
             ),
         ] {
-            let mut world = Written { node: Known::Absent, members, drained: true, done: Vec::new() };
+            let mut world = Written { node: Known::Absent, members, is_drained: true, done: Vec::new() };
             assert_eq!(carried_out(&mut world, &demote), wanted);
             assert!(world.done.is_empty());
         }

@@ -24,8 +24,8 @@ pub(super) async fn run_steps<W: World>(
             continue;
         }
 
-        // Do not run a step whose job still runs, or that waits for its backoff. Neither blocks later steps.
-        if let Some(attempt) = find_attempt(world, &act)
+        // Skip a feature's step while its background job runs, or its backoff lasts. Neither blocks later steps.
+        if let Some(attempt) = find_last_attempt(world, &act)
             && !attempt.may_retry(seen.now)
         {
             if let Some(cause) = &attempt.failure {
@@ -39,11 +39,12 @@ pub(super) async fn run_steps<W: World>(
             continue;
         }
 
-        let outcome = run_step(world, seen, plan.commit.as_deref().unwrap_or(&seen.record), &act).await;
+        let newest_record = plan.commit.as_deref().unwrap_or(&seen.record);
+        let outcome = run_step(world, seen, newest_record, &act).await;
         if let Some(cause) = outcome.failure() {
             report_failure(plan, &act, cause);
             failed_steps.push(act.clone());
-        } else if let Some(Attempt { failure: Some(cause), .. }) = find_attempt(world, &act) {
+        } else if let Some(Attempt { failure: Some(cause), .. }) = find_last_attempt(world, &act) {
             // A new job has begun. Report the earlier failure until it succeeds.
             report_failure(plan, &act, cause);
         }
@@ -67,7 +68,7 @@ fn report_failure(plan: &mut Plan, act: &Act, cause: &str) {
     if matches!(act, Act::Feature(_)) && plan.why.iter().any(|why| why.detail.contains(cause)) {
         return;
     }
-    // The first reason says what blocks this machine.
+    // A critical failure goes first, because the first reason is shown as what blocks this machine.
     let place = if act.is_on_critical_path() { 0 } else { plan.why.len() };
     plan.why.insert(place, Why::new(rule_of(act), cause.to_owned(), "tried again"));
 }
@@ -82,7 +83,7 @@ fn depends_on(act: &Act, earlier: &Act) -> bool {
     }
 }
 
-fn find_attempt<'a, W: World>(world: &'a mut W, act: &Act) -> Option<&'a Attempt> {
+fn find_last_attempt<'a, W: World>(world: &'a mut W, act: &Act) -> Option<&'a Attempt> {
     let Act::Feature(step) = act else { return None };
     world.retries().find(step)
 }

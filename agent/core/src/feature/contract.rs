@@ -18,11 +18,11 @@ use crate::types::{Hazard, Known, QueueEntry, Why};
 
 /// A feature's facts at one tick, with its decisions. The default value means that nothing was read.
 ///
-/// Every function is pure. A feature implements only those that it needs.
+/// Every function is pure. A feature implements only those that it needs. "It" is the feature throughout.
 pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
     /// The name of its folder.
     const NAME: &'static str;
-    /// Its rows in `docs/footprint.md`. Its steps point at them.
+    /// The writes that its steps may make, from which its rows in `docs/footprint.md` are generated.
     const WRITES: &'static [Write] = &[];
     type Step: Step;
 
@@ -36,7 +36,7 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
         Work::default()
     }
 
-    /// The work on a member that is Ready. These steps come after the core's remedies.
+    /// The work on a member that is Ready. These steps come after the core's repairs.
     fn plan_while_serving(_seen: View<'_, Self>, _role: Role) -> Work<Self::Step> {
         Work::default()
     }
@@ -61,18 +61,17 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
     /// Reports what it knows about this machine's condition.
     fn report_condition(&self, _condition: &mut Condition) {}
 
-    /// Asks for the turn in which one machine at a time restarts.
+    /// The restart that it needs on this machine, if any. The core then requests the turn.
     fn find_due(_seen: View<'_, Self>, _role: Role) -> Option<Due<Self::Step>> {
         None
     }
 
-    /// The state of its planned operation in the whole cluster. Only servers call this. It must not query
-    /// `admission`.
+    /// The cluster-wide state of its planned operation. Only servers call this. It must not query `admission`.
     fn find_planned(_seen: View<'_, Self>) -> Known<QueueEntry> {
         Known::Absent
     }
 
-    /// Whether it causes this hazard of the table in `admission`.
+    /// Whether it causes this hazard: a state of the cluster in which admission holds back some operations.
     fn find_hazard(_seen: View<'_, Self>, _hazard: Hazard) -> Known<Why> {
         Known::Absent
     }
@@ -93,8 +92,7 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
         false
     }
 
-    /// Asks the healer (the server that repairs the cluster) for an action, which is checked like the healer's
-    /// own.
+    /// Proposes an action to the healer (the server that repairs the cluster), which checks it like its own actions.
     fn advise_healer(_seen: View<'_, Self>, _phase: HealerPhase<'_>) -> Option<Advice> {
         None
     }

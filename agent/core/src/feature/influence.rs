@@ -17,7 +17,7 @@ pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(900);
 pub struct Condition {
     pub pods: PodResult,
     pub is_etcd_full: bool,
-    /// Whether its pods must stay away after a drain.
+    /// Whether the machine must stay drained, so that no pods return to it.
     pub needs_drain: bool,
     /// Whether machines would ignore an order written on their Node, so that no agent can be promoted to server.
     pub are_orders_ignored: bool,
@@ -73,7 +73,8 @@ pub enum Checkpoint {
     StartToLeave,
 }
 
-/// A wait at a [`Checkpoint`], with the step that leads out of it.
+/// A feature's demand to wait at a [`Checkpoint`]. `step` works towards ending the wait, `note` is a further reason
+/// to report, and `wake` is the time until the next tick.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hold<S> {
     pub phase: Phase,
@@ -103,10 +104,10 @@ impl Objection {
     }
 }
 
-/// When the healer asks for advice.
+/// The point in the healer's tick at which it asks the features whether they have work for it.
 #[derive(Debug, Clone, Copy)]
 pub enum HealerPhase<'a> {
-    /// It finishes what was begun.
+    /// Features may only finish work that they have begun.
     Finish,
     /// The cluster has all its servers, so something new may begin.
     Begin(HealerSeen<'a>),
@@ -118,5 +119,6 @@ pub struct HealerSeen<'a> {
     pub unhealthy_server: Option<&'a str>,
     /// The unhealthy machines by name, with this machine first.
     pub unhealthy: &'a [(&'a str, &'a Unhealthy)],
+    /// The last machine that the healer has drained.
     pub drained: Option<&'a str>,
 }

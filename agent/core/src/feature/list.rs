@@ -50,8 +50,8 @@ impl Features {
 
     /// Carries the memory of each feature over from the previous tick.
     pub fn recall(&mut self, earlier: &Self, seen: View<'_>) {
-        for (place, feature) in self.0.iter_mut().enumerate() {
-            feature.recall(earlier.0.get(place).map(|earlier| &**earlier as &dyn Any), seen);
+        for (index, feature) in self.0.iter_mut().enumerate() {
+            feature.recall(earlier.0.get(index).map(|earlier| &**earlier as &dyn Any), seen);
         }
     }
 
@@ -72,7 +72,7 @@ impl Clone for Features {
     }
 }
 
-/// [`Feature`] without the types of its facts and steps.
+/// [`Feature`] without the types of its facts and steps. Each method forwards to that trait, which documents it.
 pub(crate) trait AnyFeature: Any + Debug + Send + Sync {
     fn boxed(&self) -> Box<dyn AnyFeature>;
     fn name(&self) -> &'static str;

@@ -26,7 +26,8 @@ pub trait Step: Debug + Clone + PartialEq + Send + Sync + 'static {
 /// How the runner treats a step. It has no default, so a step does not compile until every field is decided.
 #[derive(Debug, Clone)]
 pub struct Declaration {
-    /// Its row in the table of `admission`. `None` if it interrupts nothing, or continues a change that is on disk.
+    /// The operation as which it must be admitted. `None` if it interrupts nothing, or continues a change that is
+    /// already recorded on disk.
     pub admission: Option<Operation>,
     pub guard: Guard,
     /// Its line in the decision log. `None` if the step is routine, and can be undone.
@@ -61,7 +62,7 @@ pub enum Guard {
 /// When a step is tried again after a failure, if it is still planned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
-    /// On the next tick. A background job backs off instead, because its end causes a tick at once.
+    /// On the next tick. A background job backs off instead: its end causes a tick, so it would retry without a pause.
     NextTick,
     /// After a pause that doubles with each failure, up to a minute.
     BackOff,
@@ -96,6 +97,7 @@ impl LogEntry {
     }
 }
 
+/// The dyn-compatible form of [`Step`].
 trait AnyStep: Any + Debug + Send + Sync {
     fn declare(&self) -> Declaration;
     fn equals(&self, other: &dyn Any) -> bool;
@@ -120,8 +122,8 @@ impl<S: Step> AnyStep for S {
 #[derive(Clone)]
 pub struct FeatureStep {
     pub feature: &'static str,
-    /// Whether it stands in for a step of the core, during a rolling restart or while joining or leaving. The
-    /// core's earlier steps must then succeed: a machine does not reboot without k3s's configuration.
+    /// Whether it runs only if the core's earlier acts in the plan have succeeded, as in a rolling restart, a join or
+    /// a leave. For example, a machine must not reboot if k3s's configuration could not be written.
     pub needs_core: bool,
     step: Arc<dyn AnyStep>,
 }

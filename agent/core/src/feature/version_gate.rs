@@ -8,7 +8,7 @@ use crate::status::Status;
 use crate::types::Rule;
 use crate::types::version::Version;
 
-/// After this time, an unreachable machine no longer keeps the gate shut.
+/// After this time, a feature no longer waits for an unreachable machine.
 const SILENCE_LIMIT: Duration = Duration::from_secs(3_600);
 /// Machines that do not gossip poll one server a minute, so a restarted server needs this long to know them all.
 const POLL_ROUND: Duration = Duration::from_secs(180);
@@ -16,7 +16,7 @@ const POLL_ROUND: Duration = Duration::from_secs(180);
 /// The machines that must support a feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GateScope {
-    /// A worker can report any version, so a protection must wait only for the servers.
+    /// For security features, which an untrusted worker could otherwise block by claiming an old version.
     Servers,
     /// Also agents and balancers. Only a server knows them all.
     Machines,
@@ -44,6 +44,7 @@ impl<F> View<'_, F> {
             }
         }
 
+        // The ledger may list etcd voters that have not gossiped since this Muster started.
         let running_for = self.core.running_for();
         for name in self.record.voters.keys() {
             let is_known = *name == self.node.name || self.heard().any(|claim| claim.name == *name);
@@ -74,8 +75,8 @@ impl Status {
     }
 }
 
-/// Whether there is a server, and all report an older version. This is not the opposite of [`View::all_run`]: an
-/// unknown version makes both false, because a protection may be waived only where no server can provide it.
+/// Whether there is a server, and all report an older version. Callers then skip a safety check that no server
+/// supports. That needs certainty, so an unknown version makes this false, as it does [`View::all_run`].
 fn are_all_older<'a>(version: Version, reported: impl Iterator<Item = Option<&'a str>>) -> bool {
     let mut has_server = false;
     for text in reported {

@@ -1,4 +1,5 @@
-//! The read-only view that a feature decides on. The healer is the one server that repairs the cluster.
+//! The read-only view that a feature decides on. The healer is the one server that repairs the cluster. A hazard is
+//! a condition that blocks an operation. A recovery rebuilds etcd from one server after a lost quorum.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -14,7 +15,6 @@ use crate::gossip::{Claim, PeerView, Role};
 use crate::ledger::Record;
 use crate::types::{Datastore, Hazard, InstancesSeen, Instant, Known, MemberSeen, NodeId, Why};
 
-/// This machine, the cluster, and the facts of one feature.
 #[derive(Clone)]
 pub struct View<'a, F = ()> {
     /// The feature's own facts.
@@ -27,6 +27,7 @@ pub struct View<'a, F = ()> {
     pub k3s: &'a K3sSeen,
     /// The release and the settings that k3s runs with, and how well.
     pub restart: &'a RestartSeen,
+    /// What the features report about this machine, such as whether pods run.
     pub condition: &'a Condition,
     /// The Nodes of servers, and those that Muster has cordoned or marked as destroyed.
     pub nodes: &'a Known<Vec<NodeSeen>>,
@@ -49,18 +50,17 @@ pub trait Core {
     /// How long this Muster has run.
     fn running_for(&self) -> Duration;
     fn zone<'a>(&'a self, settings: &'a Settings) -> &'a str;
-    /// The healer's order on its Node. Unknown without a Node.
+    /// The order that the healer has written on this machine's Node. Unknown without a Node.
     fn order(&self) -> Known<Order>;
-    /// Its firewall, if that is not known to let k3s through.
+    /// Describes this machine's firewall, unless it is known to let k3s through.
     fn describe_firewall(&self) -> Option<Why>;
-    /// The parameters that all machines must share.
     fn parameters(&self) -> &HashedParameters;
 
     // The cluster.
     fn datastore(&self) -> Datastore;
     fn members(&self) -> &[MemberSeen];
     fn is_voter(&self, id: &NodeId) -> Option<bool>;
-    /// Whether a peer knows the same recovery as this machine.
+    /// Whether a peer and this machine agree on the latest recovery.
     fn is_current(&self, claim: &Claim) -> bool;
     fn silent_for(&self, claim: &Claim) -> Duration;
     /// A server that can admit a newcomer.
@@ -78,12 +78,12 @@ pub trait Core {
 
     // This machine's departure.
     fn departing_for(&self) -> Duration;
-    /// Whether it is going down without an operator's order, after a cloud's notice or at a power-off.
+    /// Whether this machine is going down without an operator's order, after a cloud's notice or at a power-off.
     fn is_unattended(&self) -> bool;
     fn is_short_of_time(&self) -> bool;
     fn can_wait_for_pods(&self) -> bool;
     fn has_staying_server(&self) -> bool;
-    /// Whether it refuses to be terminated, so that its autoscaling group may keep it.
+    /// Whether this machine refuses to be terminated, so that its autoscaling group may keep it.
     fn objects_to_end(&self) -> bool;
 }
 
@@ -109,7 +109,7 @@ impl<'a, F> View<'a, F> {
         }
     }
 
-    /// The view for a rule that the core shares with features.
+    /// The same view without the feature's facts, for a rule that the core shares with features.
     pub fn shared(self) -> View<'a> {
         self.with(&())
     }
@@ -129,6 +129,7 @@ impl<'a, F> View<'a, F> {
         self.peers.peers.values().map(|peer| (&*peer.claim, peer.live))
     }
 
+    /// Every peer's latest claim, even if the peer is no longer live.
     pub fn heard(&self) -> impl Iterator<Item = &'a Claim> + use<'a, F> {
         self.claims().map(|(claim, _)| claim)
     }
@@ -161,7 +162,7 @@ impl<'a, F> View<'a, F> {
         self.live().any(|claim| claim.name == name && claim.could_vote())
     }
 
-    /// Whether this machine has a cloud that knows the fate of its instances.
+    /// Whether Muster can ask a cloud which instances are terminated.
     pub fn has_cloud(&self, settings: &Settings) -> bool {
         self.instances.own.is_some()
             || settings.discovery.clouds.iter().any(CloudSettings::looks_up_instances)

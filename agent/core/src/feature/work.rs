@@ -4,16 +4,16 @@ use crate::gossip::Role;
 use crate::ledger::Record;
 use crate::types::{Phase, Rule, Upgrade, Why};
 
-/// The core's own decision in this tick.
+/// What the core has decided in this tick, before the features add their work.
 #[derive(Debug, Clone, Copy)]
 pub struct Situation<'a> {
     pub phase: Phase,
     pub role: Role,
     /// Whether this machine is a server of the cluster once the ledger is written.
     pub remains_server: bool,
-    /// Whether this server looks after other machines now. One that shuts down still does.
+    /// Whether this server looks after other machines now. A server that is shutting down still does.
     pub manages_cluster: bool,
-    /// The rule that gives up this machine's data now.
+    /// If this tick discards this machine's k3s data, the rule that decided so.
     pub discarded_by: Option<Rule>,
     pub reasons: &'a [Why],
 }

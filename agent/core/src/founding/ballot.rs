@@ -20,7 +20,7 @@ pub struct Ballot {
 }
 
 /// The record that a cluster exists. It is chosen once per era, and every node keeps it forever. Never add a
-/// field: agents of the first release refuse a claim whose certificate or annulment has an extra one.
+/// field: Muster's first release refuses a claim whose certificate or annulment has an extra field.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Certificate {
     /// The cluster's ID, drawn at random by the proposer.
@@ -52,7 +52,6 @@ pub struct Accepted {
 pub struct Register {
     /// No ballot below this one will be accepted here.
     pub promised: Option<Ballot>,
-    /// The latest vote.
     pub accepted: Option<Accepted>,
 }
 
@@ -91,7 +90,7 @@ impl Parameters {
         ParametersHash::from_digest(context.finish().as_ref())
     }
 
-    /// The first key whose value differs, with both values (`none` for a missing one).
+    /// The first key whose value differs, our value and theirs (`none` for a missing value).
     pub fn first_difference(&self, theirs: &Parameters) -> Option<(String, String, String)> {
         let text = |value: Option<&String>| value.map_or_else(|| "none".to_owned(), Clone::clone);
         // `founders` and other values derive from `servers` unless they are set, so report `servers` first.
@@ -107,7 +106,6 @@ impl Parameters {
 /// One node's parameters with their hash. Computed once, because the settings do not change during a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HashedParameters {
-    /// By configuration key.
     pub values: Parameters,
     pub hash: ParametersHash,
 }
@@ -118,8 +116,7 @@ impl From<Parameters> for HashedParameters {
     }
 }
 
-/// An operator's declaration, or authoritative evidence, that the certificate of an era will never serve: it
-/// opens the next era.
+/// Abandons the cluster of an era, on an operator's order or on authoritative evidence, and opens the next era.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Annulment {
     /// The era that ends.

@@ -54,8 +54,8 @@ impl LineagePosition {
         }
     }
 
-    /// Within one cluster, the later recovery prevails. Between two clusters the later era does, unless it only
-    /// presumes the loss of the earlier one. A tie goes to the lower ID of the survivor or cluster.
+    /// With the same cluster ID, the later recovery prevails. Otherwise the later era does, unless it only presumes
+    /// the loss of the earlier cluster. A tie goes to the lower ID of the survivor or cluster.
     pub fn compare(&self, other: &Self) -> Precedence {
         if self.ca != other.ca {
             return Precedence::Unrelated;

@@ -2,10 +2,10 @@
 //!
 //! New machines cannot tell whether no cluster exists or its machines are only off, so an autoscaling group could
 //! create a second cluster. A cluster is normally created within days of its token, so an older token needs an
-//! operator's request (`muster founding open`). So does a token whose backup bucket shows an earlier cluster.
+//! operator's request (`muster founding open`). So does any token if the bucket shows an earlier cluster.
 //!
-//! Machines that joined the election of the founder in time may finish it. Only additional voters could form a
-//! second majority, and the expiry keeps those out.
+//! Machines that joined the election of the founder before the expiry may finish it. That is safe, because a second
+//! cluster would need a majority of new voters, and the expiry keeps those out.
 
 use std::sync::Arc;
 
@@ -69,7 +69,7 @@ pub struct PermissionClaim {
     /// An operator gave permission on this node. It extends to every node that receives this claim.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opened: bool,
-    /// An operator chose the backup that this node restores. Muster 0.4.0 sets only `open_request` in that case.
+    /// An operator chose the backup that this node restores. Muster 0.4.0 sets only `opened` in that case.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deliberate: bool,
     /// The operator's request on this node is for a copy.

@@ -1,5 +1,6 @@
 //! The arithmetic of the single-decree Paxos that chooses a cluster's birth certificate. Acceptors send no
-//! replies: each publishes its state, a register, which the others read.
+//! replies: each publishes its state, a register, which the others read. A register holds the highest ballot that
+//! its owner has promised, and its latest vote: the certificate that it accepted, with the ballot.
 //!
 //! Agreement rests on three facts, and for each a test shows that agreement breaks without it: a register is
 //! synced before it is published; a ballot is never used twice; two sets of `quorum` voters out of fewer than
@@ -62,9 +63,9 @@ pub enum ProposalOptions<'a> {
     },
 }
 
-/// Reads the promises for a ballot. A register that promised a higher ballot does not count for it. Any
-/// quorum of the promises will do, so every quorum is considered: a value is allowed when, in some quorum, no
-/// vote has a higher ballot than its own.
+/// Finds what may be proposed under `ballot`, from the registers that have promised exactly that ballot. Paxos lets
+/// the proposer pick any quorum of these promises, and makes it adopt that quorum's vote with the highest ballot.
+/// So a certificate is allowed if its vote is the highest in some quorum.
 pub fn find_proposal_options<'a>(
     registers: &Registers<'a>,
     ballot: &Ballot,
@@ -78,11 +79,11 @@ pub fn find_proposal_options<'a>(
     }
     let mut votes: Vec<&'a Accepted> =
         promised.iter().filter_map(|register| register.accepted.as_ref()).collect();
-    votes.sort();
+    votes.sort(); // By ballot, the lowest first.
     let without_vote = promised.len() - votes.len();
     let mut adopt: Vec<&'a Arc<Certificate>> = Vec::new();
     for (earlier_votes, vote) in votes.iter().enumerate() {
-        // Votes under the same ballot carry the same certificate: count them all before judging.
+        // This vote is the highest in a quorum if enough promises have no vote, an earlier one, or the same one.
         let same_ballot = votes[earlier_votes..].iter().filter(|other| other.ballot == vote.ballot).count();
         let is_allowed = without_vote + earlier_votes + same_ballot >= quorum;
         if is_allowed && !adopt.contains(&&vote.certificate) {
@@ -93,7 +94,6 @@ pub fn find_proposal_options<'a>(
     ProposalOptions::Enough { own: without_vote >= quorum, adopt }
 }
 
-/// The highest ballot promised in any visible register.
 pub fn highest_promise<'a>(registers: &Registers<'a>) -> Option<&'a Ballot> {
     registers.values().filter_map(|register| register.promised.as_ref()).max()
 }

@@ -36,11 +36,11 @@ pub enum Departure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Ask {
-    /// Free its name, which another Node or member still holds.
+    /// Release this node's name, which another Node or etcd member still holds.
     Name,
-    /// No other server may leave while this one does, and its cordon must stay.
+    /// This server is leaving, so no other server may leave, and nobody may uncordon it.
     Leaving,
-    /// The members must not change, because this node sees two clusters under one certificate.
+    /// Do not change etcd's members, because this node sees two etcd clusters with one birth certificate.
     Split,
     /// A value from a newer version, which is ignored.
     #[serde(other)]
@@ -66,11 +66,11 @@ impl Ask {
     }
 }
 
-/// Why a server cannot help to make a quorum, although others may list a voter of its name.
+/// Why a server cannot help to make a quorum, although other servers may still list it as a voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NoVote {
-    /// etcd has removed its member. It keeps the data until a server serves.
+    /// etcd has removed its member. It keeps its old data until another server is serving.
     Removed,
     /// k3s's data is not on its disk.
     DataMissing,
@@ -88,7 +88,7 @@ pub enum NoVote {
 /// How well suited a machine is as the founder. Higher is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
 pub struct Fitness {
-    /// Rank of its class by measurements, 0 (unfit) to 3. It is coarse so that noise does not decide.
+    /// A grade from measurements of the host, 0 (unfit) to 3. The scale is coarse so that noise does not decide.
     pub class: u8,
 }
 
@@ -103,7 +103,7 @@ pub struct BackupClaim {
     /// Whether it uploaded that backup to the store.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stored: bool,
-    /// When its last restore drill succeeded, in seconds since 1970.
+    /// When its last drill (a test restore) succeeded, in seconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drilled: Option<i64>,
     /// When it last verified a backup because it could not run a drill.
@@ -174,7 +174,7 @@ pub struct RestartClaim {
     pub pod_test: Option<Box<PodTestClaim>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_network: Option<Box<PodNetworkClaim>>,
-    /// The agent that the other agents wait for. Published by servers.
+    /// Published by servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agents_wait: Option<AgentsWait>,
     /// The newest release whose images it has, if it takes them from an archive.
@@ -187,7 +187,8 @@ pub struct RestartClaim {
     pub revision: Option<Box<RevisionClaim>>,
 }
 
-/// A member's place in the queue for defragmentation. Gossip orders it, because a full etcd grants no Lease.
+/// An etcd member's state in the queue for defragmentation. The queue is in gossip, because a full etcd cannot
+/// store a Lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Defragmentation {
@@ -227,14 +228,14 @@ pub struct PodNetworkClaim {
     pub is_isolated: bool,
 }
 
-/// The agent that the others wait for: its restart left it unhealthy, or it is the canary for a release.
+/// The agent that delays the other agents' restarts: its own left it unhealthy, or it is a release's canary.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AgentsWait {
     pub name: String,
     /// Whether the release that this server runs has failed on that agent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub halted: bool,
-    /// Whether its turn has yet to begin, and no agent runs that release so far.
+    /// Whether that agent's turn has yet to begin, and no agent runs that release so far.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub first: bool,
 }
@@ -374,10 +375,9 @@ pub struct Claim {
     /// is loading. Published by servers that do not serve.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_excused: Option<bool>,
-    /// The latest annulment it knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub annulment: Option<Annulment>,
-    /// The latest recovery decision it knows.
+    /// The latest decision that it knows to recover from a lost quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
     /// Whether no server from before that decision runs or can start here.
@@ -566,13 +566,12 @@ impl Claim {
         self.role == Role::Server && self.no_vote.is_none()
     }
 
-    /// Whether it is the survivor of a recovery that is not finished. It then claims no role, and has a
-    /// server's data.
+    /// Whether it is the server that rebuilds etcd in an unfinished recovery (the "survivor"). It then claims no
+    /// role, although it has a server's data.
     pub fn is_recovering(&self) -> bool {
         !self.fenced && self.recovery.as_ref().is_some_and(|recovery| recovery.survivor == self.owner)
     }
 
-    /// Whether it belongs to this cluster.
     pub fn is_in_cluster(&self, cluster: &ClusterId) -> bool {
         self.certificate.as_ref().is_some_and(|certificate| certificate.cluster_id == *cluster)
     }

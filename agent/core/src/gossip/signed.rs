@@ -26,7 +26,6 @@ pub enum SignatureError {
     Wrong,
 }
 
-/// The node's signing key.
 pub struct Signer {
     key: Ed25519KeyPair,
     node: NodeId,

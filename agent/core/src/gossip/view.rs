@@ -1,4 +1,6 @@
 //! The gossip view: every other node's latest validly signed claim, and whether the node is reachable (live).
+//!
+//! To keep gossip cheap, only the servers and a few other machines are its *members*. The rest *poll* a member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,8 +30,8 @@ impl Peer {
     }
 }
 
-/// A claim of *this* node's identity that others hold and this process has not published. It usually comes
-/// from an earlier run. If it is ahead of this disk, the disk is a clone or was rolled back.
+/// A claim of *this* node's identity that peers hold and this process has not published, usually from an earlier run.
+/// If its version (`generation`, then `counter`) is ahead of the ledger's, this disk is a clone or was rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OwnClaimEcho {
     pub generation: u64,
@@ -78,7 +80,6 @@ pub struct GossipCounters {
     pub probed: u64,
 }
 
-/// The whole view at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerView {
     /// Every other node seen since Muster started, by identity. Nodes stay here even after gossip has
@@ -98,7 +99,7 @@ pub struct PeerView {
     pub are_polls_unanswered: bool,
     /// Whether a member of the cluster reports that this machine's token is retired.
     pub is_token_retired: bool,
-    /// One of the members that report it, if all of them are orphans: they know of no live server.
+    /// The address of a member that reports the token as retired. Set only if no such member knows a live server.
     pub orphan: Option<std::net::IpAddr>,
     /// The identities that `muster remove` has revoked, as far as this machine knows. See [`Self::revoke`].
     pub removed: BTreeSet<NodeId>,
@@ -113,13 +114,12 @@ impl PeerView {
         self.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim)
     }
 
-    /// The highest era of any cluster that a peer knows, live or not. A restore needs a higher
-    /// one, or its machine would join that cluster, which may be a copy from a restore drill.
+    /// The highest era of any cluster that a peer, live or not, knows. A restore must use a higher era. Otherwise the
+    /// restoring machine would join that cluster, which may be only a copy from a restore drill.
     pub fn find_last_era(&self) -> Option<u64> {
         self.peers.values().filter_map(|peer| Some(peer.claim.certificate.as_ref()?.era)).max()
     }
 
-    /// The claims of a cluster's live machines.
     pub fn live_in<'a>(&'a self, cluster: &'a ClusterId) -> impl Iterator<Item = &'a Claim> {
         self.live().filter(move |claim| claim.is_in_cluster(cluster))
     }

@@ -17,7 +17,7 @@ pub fn admin_group(token_id: &str) -> String {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccessFile {
-    /// The CA of the servers. A client requests it from a server that it has not verified.
+    /// The CA of the servers. A client cannot verify a server before it has this CA, so it relies on the seal.
     ServerCa,
     /// The CA for clients, with its key. The file's name is secret, so a client sends it only to a verified server.
     ClientCa,

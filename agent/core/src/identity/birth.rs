@@ -22,12 +22,11 @@ pub const MOST_DAYS: u16 = 3_650;
 pub struct TokenDate {
     /// The day on which it was made, in UTC.
     pub day: Date,
-    /// For how many more days it creates clusters.
+    /// For how many days after `day` the token may create clusters.
     pub founding_days: u16,
 }
 
 impl TokenDate {
-    /// The date of a token, if it has one.
     pub fn of(token: &Secret) -> Option<Self> {
         let rest = token.expose().strip_prefix(PREFIX)?;
         let (day, rest) = rest.split_at_checked(10)?;
@@ -35,8 +34,8 @@ impl TokenDate {
         if digits.len() != DIGITS || !digits.bytes().all(super::token::is_lower_hex) {
             return None;
         }
-        let founds_for = parse_number(days).filter(|days| (1..=MOST_DAYS).contains(days))?;
-        Some(Self { day: parse_day(day)?, founding_days: founds_for })
+        let founding_days = parse_number(days).filter(|days| (1..=MOST_DAYS).contains(days))?;
+        Some(Self { day: parse_day(day)?, founding_days })
     }
 
     /// A new token with this date. The bytes are wiped.
@@ -52,7 +51,6 @@ impl TokenDate {
         Secret::new(text)
     }
 
-    /// The last day on which it creates clusters.
     pub fn last_founding_day(self) -> Date {
         self.day.saturating_add(time::Duration::days(self.founding_days.into()))
     }

@@ -65,7 +65,7 @@ impl KeyRing {
     /// The keys for gossip between server-eligible nodes. The current token's key encrypts (seals). The previous
     /// token's key also decrypts, if it is given and differs.
     ///
-    /// A machine with a worker token takes no part in that gossip. It polls members instead, so its ring seals
+    /// A machine with a worker token takes no part in that gossip. It polls members instead, and encrypts
     /// with the workers' key.
     pub fn gossip(cluster: &str, current: &GroupToken, previous: Option<&Secret>) -> Self {
         let key = |token: &Secret| SealingKey::for_gossip(cluster, token);

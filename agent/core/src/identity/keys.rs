@@ -1,6 +1,7 @@
 //! Keys from the cluster token: HKDF-SHA256 (RFC 5869), one label for each use. To seal is to encrypt and
 //! authenticate, and to open is the reverse. Each rotation of the token begins a new "age", and a backup names the
 //! age that sealed it. Workers do not gossip, but poll members, which sign their replies with the "directory" key.
+//! A "member" here is any machine with the cluster token, and so may become a server.
 //!
 //! | input | label | output |
 //! |---|---|---|
@@ -11,7 +12,7 @@
 //! | cluster token | `marks of machines` | key of the hashes that detect copied machines |
 //! | worker secret | `k3s agent password` | 64 hexadecimal characters |
 //! | worker secret | `worker gossip sealing key` | 32 bytes that seal datagrams between workers and servers |
-//! | worker secret | `address proof_key` | key that authenticates balancers' requests for the API's address |
+//! | worker secret | `address exchange` | key that authenticates balancers' requests for the API's address |
 //! | a sealing key | `public key id` | 4 bytes that are in clear on every datagram |
 //! | cluster token | `access key` | the input of the names and keys in [`super::access`] |
 //! | cluster token | `status key` | the input of the keys in [`super::StatusKey`] |
@@ -20,7 +21,7 @@
 //! | backup key | `backup file` | 32 bytes that seal one backup |
 //! | backup key | `backup store` | 4 bytes in the name of this cluster's folder in a store |
 //! | backup key | `backup age` | 4 bytes by which a backup names the token that opens it |
-//! | backup key | `backup proof_key` | key of the proofs by which machines give each other backups |
+//! | backup key | `backup exchange` | key of the proofs by which machines give each other backups |
 //!
 //! A token that [followed another one](super::successor) gives new keys for gossip, backups and access, and may
 //! give a new server password and worker token. Everything else is derived from the cluster's first token, and
@@ -29,10 +30,12 @@
 //! The salt is `muster/v1`; the info is the label, a zero byte and the cluster's name, so that one token used
 //! for two clusters gives two sets of keys. For `backup file`, the SHA-256 of the backup's first two lines
 //! replaces the name. Every label is part of the format: changing one locks every node out of its own
-//! cluster. The worker token also names the public half of the directory signing key: all workers know its
-//! secret, but only members can sign. A leaked sealing key gives no password, and a worker token neither the
-//! cluster token nor the servers' password: HKDF is one-way. `ring` keeps its intermediate key in memory that
-//! it does not wipe; the keys returned here are wiped.
+//! cluster.
+//!
+//! A worker token consists of the worker secret and the ID of the directory signing key's public half. So a worker
+//! can verify a member's reply, but cannot forge one. HKDF is one-way, so a leaked sealing key reveals no password,
+//! and a worker token reveals neither the cluster token nor the servers' password. The keys returned here are wiped,
+//! but `ring` does not wipe its intermediate key.
 
 use std::fmt;
 
@@ -59,8 +62,7 @@ pub(super) fn derive<const N: usize>(input: &[u8], label: &str, cluster: &str) -
     let mut out = Zeroizing::new([0_u8; N]);
     let info = [label.as_bytes(), b"\0", cluster.as_bytes()];
     let key = Salt::new(HKDF_SHA256, SALT).extract(input);
-    // Both calls fail only for more than 255 blocks or for two lengths that differ: N is 32 or 4 here, and
-    // given once.
+    // `expand` fails only beyond 255 blocks, but N is 32 or 4. `fill` fails only if `out` is not N bytes long.
     key.expand(&info, Length(N))
         .and_then(|okm| okm.fill(&mut out[..]))
         .expect("HKDF gives up to 8,160 bytes");
@@ -134,6 +136,7 @@ impl ClusterKeys {
     pub fn derive(cluster: &str, token: &Secret) -> Self {
         let first = successor::first_token(token);
         let directory = DirectorySeed(derive(first.expose().as_bytes(), "directory signing key", cluster));
+        // The passwords come from the latest token whose rotation changed them, or else from the first token.
         let sources = successor::password_sources(token);
         let password_source = sources.first().unwrap_or(&first).expose().as_bytes();
         let secret = derive_hex(password_source, "worker token", cluster, WORKER_PREFIX);
@@ -151,8 +154,7 @@ impl ClusterKeys {
     }
 }
 
-/// Seed of the key with which members sign their messages to machines that do not gossip. A worker token
-/// names its public half only.
+/// The seed of the directory signing key.
 #[derive(Clone)]
 pub struct DirectorySeed(Zeroizing<[u8; 32]>);
 
@@ -243,14 +245,14 @@ impl BackupKey {
         (self.ages.len() > 1).then(|| age_of(&self.ages[0]))
     }
 
-    /// The key of one backup, bound to its header `lines`; `None` if this token does not know the backup's `age`. A
+    /// The key of one backup, bound to its `header`; `None` if this token does not know the backup's `age`. A
     /// backup without an age was sealed with the cluster's first token.
-    pub fn derive_file_key(&self, age: Option<&str>, lines: &str) -> Option<Zeroizing<[u8; 32]>> {
+    pub fn derive_file_key(&self, age: Option<&str>, header: &str) -> Option<Zeroizing<[u8; 32]>> {
         let key = match age {
             None => self.ages.last(),
             Some(age) => self.ages.iter().find(|key| age_of(key) == age),
         };
-        let sum = ring::digest::digest(&ring::digest::SHA256, lines.as_bytes());
+        let sum = ring::digest::digest(&ring::digest::SHA256, header.as_bytes());
         Some(derive(&key?[..], "backup file", &hex::encode(sum)))
     }
 

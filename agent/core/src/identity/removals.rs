@@ -7,16 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::NodeId;
 
-/// The record forgets the oldest entries beyond this number.
 pub const MAX_ENTRIES: usize = 1_000;
 
 /// An administrator's last decision about one identity. In a merge, the greater entry (the later one) wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Entry {
-    /// When it was given, in seconds since 1970, but always later than the entry that it replaced.
+    /// When the decision was made, in seconds since 1970, but always later than the entry that it replaced.
     pub unix: i64,
-    /// `false` if the removal was cancelled. The entry stays, so that an older copy of the record cannot revive
-    /// it.
+    /// `false` if the removal was cancelled. The entry stays, so that merging an older copy cannot revive the removal.
     pub removed: bool,
     pub name: String,
 }

@@ -1,17 +1,17 @@
-//! The format of a rotated cluster token. Each rotation adds a generation, called an age. The token also carries
-//! the earlier ages and the cluster's first token, so that a machine needs nothing but the new token.
+//! The format of a rotated cluster token. Each rotation adds a generation, called an "age": 64 random hexadecimal
+//! digits, about which the old tokens reveal nothing. The token also carries the earlier ages and the cluster's first
+//! token, so that a machine needs nothing but the new token.
 //!
 //! ```text
-//! muster-next-<digits>-<digits of the one before>-<...>.<the first token>
-//!             \ new keys: gossip, backups             \ unchanged: backup folder name, directory key
+//! muster-next-<newest age>-<the age before it>-<...>.<the cluster's first token>
+//!             \ new keys: gossip, backups            \ unchanged: backup folder name, directory key
 //! ```
 //!
 //! k3s's passwords and the worker token come from the newest age whose digits begin with eight zeros, or else
 //! from the first token.
 //!
-//! Each age has 64 random hexadecimal digits, so the old tokens reveal nothing about the new one. The keys of
-//! an age are derived from its own digits and the first token. So they stay the same when the oldest digits
-//! are left out, which keeps the text short.
+//! The keys of an age are derived from that age and the first token alone. So they stay the same when the oldest
+//! ages are dropped to keep the token short.
 
 use zeroize::Zeroize;
 
@@ -23,24 +23,24 @@ const DIGITS: usize = 64;
 /// Marks an age that has its own passwords for k3s. Older versions read it as ordinary digits.
 const NEW_PASSWORDS_MARK: &str = "00000000";
 
-/// The digits of each age, the newest first, and the first token. A token that was never rotated has no digits.
+/// The ages, the newest first, and the first token. A token that was never rotated has no ages.
 fn parts(token: &Secret) -> (Vec<&str>, &str) {
     let whole = token.expose();
     let split = || {
-        let (digits, first) = whole.strip_prefix(PREFIX)?.split_once('.')?;
-        let digits: Vec<&str> = digits.split('-').collect();
+        let (ages, first) = whole.strip_prefix(PREFIX)?.split_once('.')?;
+        let ages: Vec<&str> = ages.split('-').collect();
         let is_age = |age: &&str| age.len() == DIGITS && age.bytes().all(is_lower_hex);
         let is_first_token = token::parse(first).is_ok() && !first.starts_with(PREFIX);
-        (digits.iter().all(is_age) && is_first_token).then_some((digits, first))
+        (ages.iter().all(is_age) && is_first_token).then_some((ages, first))
     };
     split().unwrap_or((Vec::new(), whole))
 }
 
 /// Builds a token from its parts. It allocates the full size, because a growing string leaves copies in memory.
-fn join(digits: &[&str], first: &str) -> Secret {
-    let mut text = String::with_capacity(PREFIX.len() + digits.len() * (DIGITS + 1) + first.len());
+fn join(ages: &[&str], first: &str) -> Secret {
+    let mut text = String::with_capacity(PREFIX.len() + ages.len() * (DIGITS + 1) + first.len());
     text.push_str(PREFIX);
-    for (at, age) in digits.iter().enumerate() {
+    for (at, age) in ages.iter().enumerate() {
         text.push_str(if at == 0 { "" } else { "-" });
         text.push_str(age);
     }
@@ -51,15 +51,15 @@ fn join(digits: &[&str], first: &str) -> Secret {
 
 /// This token and its predecessors, newest first.
 pub fn token_history(token: &Secret) -> Vec<Secret> {
-    let (digits, first) = parts(token);
-    let rotated = (0..digits.len()).map(|at| join(&digits[at..], first));
+    let (ages, first) = parts(token);
+    let rotated = (0..ages.len()).map(|at| join(&ages[at..], first));
     rotated.chain([Secret::new(first.to_owned())]).collect()
 }
 
 /// The source of the keys that change with the token.
 pub fn key_source(token: &Secret) -> Secret {
-    let (digits, first) = parts(token);
-    if digits.is_empty() { token.clone() } else { join(&digits[..1], first) }
+    let (ages, first) = parts(token);
+    if ages.is_empty() { token.clone() } else { join(&ages[..1], first) }
 }
 
 /// The cluster's first token, the source of the keys that never change.
@@ -72,7 +72,7 @@ pub fn is_older(token: &Secret, than: &Secret) -> bool {
     token_history(than).iter().skip(1).any(|earlier| key_source(earlier) == key_source(token))
 }
 
-/// Whether a token has a predecessor. Its cluster then exists, so it never creates one.
+/// Whether a token has a predecessor. Its cluster then exists, so a machine with this token never creates one.
 pub fn has_predecessor(token: &Secret) -> bool {
     !parts(token).0.is_empty()
 }
@@ -80,9 +80,8 @@ pub fn has_predecessor(token: &Secret) -> bool {
 /// The sources of every set of k3s's passwords that this token knows, the newest first. The last is the first
 /// token.
 pub fn password_sources(token: &Secret) -> Vec<Secret> {
-    let (digits, first) = parts(token);
-    let marked =
-        digits.iter().filter(|age| age.starts_with(NEW_PASSWORDS_MARK)).map(|age| join(&[age], first));
+    let (ages, first) = parts(token);
+    let marked = ages.iter().filter(|age| age.starts_with(NEW_PASSWORDS_MARK)).map(|age| join(&[age], first));
     marked.chain([Secret::new(first.to_owned())]).collect()
 }
 
@@ -111,15 +110,15 @@ fn add_age(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
     let max_ages = LONGEST.checked_sub(PREFIX.len() + first.len())? / (DIGITS + 1);
     let mut new_age = hex::encode(random);
     random.zeroize();
-    let mut digits: Vec<&str> = std::iter::once(new_age.as_str()).chain(older.iter().copied()).collect();
+    let mut ages: Vec<&str> = std::iter::once(new_age.as_str()).chain(older.iter().copied()).collect();
     // Drop the oldest ages first, but never the new age (index 0) or the age whose passwords k3s uses now.
     let password_age = older.iter().find(|age| age.starts_with(NEW_PASSWORDS_MARK));
-    while digits.len() > max_ages
-        && let Some(at) = digits.iter().skip(1).rposition(|age| Some(age) != password_age)
+    while ages.len() > max_ages
+        && let Some(index_in_older) = ages.iter().skip(1).rposition(|age| Some(age) != password_age)
     {
-        digits.remove(at + 1);
+        ages.remove(index_in_older + 1);
     }
-    let next = (digits.len() <= max_ages).then(|| join(&digits, first));
+    let next = (ages.len() <= max_ages).then(|| join(&ages, first));
     new_age.zeroize();
     next
 }

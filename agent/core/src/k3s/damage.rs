@@ -22,7 +22,7 @@ pub struct DamageSeen {
     pub files: Vec<DamagedFile>,
     /// The first file that could not be read. It counts neither as intact nor as damaged.
     pub unread: Option<Unread>,
-    /// Whether etcd's log may be truncated. Such a log looks whole, until it is compared with etcd's database.
+    /// Whether etcd's log is unverified. A truncated log looks intact until it is compared with etcd's database.
     pub is_log_in_doubt: bool,
     /// The repairs of the last hour in this boot.
     pub recent_repairs: usize,
@@ -32,7 +32,7 @@ pub struct DamageSeen {
     pub times_repaired: usize,
     /// Whether the file system of k3s's data is read-only.
     pub is_read_only: bool,
-    /// Whether a repair waits for the pods to end, or cleans up after them.
+    /// Whether a repair waits for the pods to stop, or cleans up after them.
     pub is_ending_pods: bool,
     /// Why the last repair that stops the pods has failed.
     pub repair_failure: Option<String>,
@@ -40,7 +40,6 @@ pub struct DamageSeen {
     pub etcd_bytes: u64,
     /// The size of the copies of etcd's database that a starting k3s has written so far.
     pub copied_bytes: u64,
-    /// Whether healing is off.
     pub is_healing_off: bool,
 }
 
@@ -57,10 +56,10 @@ impl DamageSeen {
         self.files.iter().find(|file| file.is_etcd)
     }
 
-    /// Whether a repair must leave the other damaged files in place. It must while etcd is or may be damaged,
-    /// because k3s could restore its certificate authorities only from etcd.
+    /// Whether a repair must not move damaged files aside, because etcd is or may be damaged as well. k3s could
+    /// restore files such as its certificate authorities only from etcd.
     pub fn must_keep_files(&self) -> bool {
-        let may_be_damaged = self.is_log_in_doubt && self.unread.is_some();
-        self.find_damaged_etcd_file().is_some() || may_be_damaged
+        let etcd_may_be_unreadable = self.is_log_in_doubt && self.unread.is_some();
+        self.find_damaged_etcd_file().is_some() || etcd_may_be_unreadable
     }
 }

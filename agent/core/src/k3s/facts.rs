@@ -18,7 +18,7 @@ pub enum ForeignKind {
     UnitDropIn,
 }
 
-/// A file that is not Muster's and affects which cluster k3s is in.
+/// A file that Muster did not write, and that affects which cluster k3s is in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Foreign {
     pub kind: ForeignKind,
@@ -59,7 +59,8 @@ pub struct MissingMount {
 }
 
 impl MissingMount {
-    /// Whether the machine's data is, or may be, on the missing mount. Data visible meanwhile may be an old copy.
+    /// Whether the machine's data is, or may be, on the missing mount. If a file records that it was there, `has_data`
+    /// is ignored, because the data below the bare mount point may be an old copy.
     pub fn hides_data(&self, is_member: bool, has_data: bool) -> bool {
         let lacks_expected_data = is_member && !has_data;
         self.recorded_in.is_some() || lacks_expected_data
@@ -88,7 +89,6 @@ impl MissingMount {
 pub struct ConfigFile {
     /// SHA-256 of the text.
     pub digest: String,
-    /// Muster wrote it.
     pub by_muster: bool,
     /// `cluster-init` is set to something other than false.
     pub cluster_init: bool,
@@ -98,7 +98,6 @@ pub struct ConfigFile {
     pub token_file: Option<PathBuf>,
     /// A token is in the file itself. Muster never writes that.
     pub inline_token: bool,
-    /// A `cluster-reset` key is set.
     pub cluster_reset: bool,
     /// An argument for etcd or the API that decides which cluster the node is in, with its key.
     pub argument: Option<String>,

@@ -13,7 +13,7 @@ pub enum K3sFault {
     Gated(Why),
     /// A file that k3s cannot parse.
     Unreadable(Unread),
-    /// A file with keys that Muster sets.
+    /// An operator's file that sets keys which only Muster may set.
     Foreign(Foreign),
     /// The kubelet waits for a network plug-in, and k3s brings none.
     NoNetworkPlugin,

@@ -10,7 +10,7 @@ use crate::types::{Adoption, CaHash, Known};
 pub struct GateLedger {
     /// The CA hash from the cluster's birth certificate, if this node knows one.
     pub certificate: Option<CaHash>,
-    /// The node may run a provisional cluster: from before its first start until it is approved or discarded.
+    /// True from before the first start of a provisional cluster until that cluster is approved or discarded.
     pub may_run_provisional: bool,
     /// The node has been seen as a member of the certificate's cluster.
     pub member: bool,
@@ -19,6 +19,7 @@ pub struct GateLedger {
     pub role: Option<K3sRole>,
     /// Why a recovery of the cluster keeps k3s from starting as a server here.
     pub recovery_obstacle: Option<String>,
+    /// The state of Muster's take-over of a k3s that another tool installed.
     pub adoption: Option<Adoption>,
 }
 
@@ -45,8 +46,8 @@ impl GateLedger {
             certificate: record.certificate.as_ref().map(|certificate| certificate.ca_hash.clone()),
             may_run_provisional: matches!(record.data, Data::Provisional { .. }),
             member: record.is_member(),
-            // A provisional cluster may start after an annulment, because it belongs to the next era. It cannot
-            // have the old data, which was marked for discarding when that era began.
+            // An annulment does not block a provisional cluster, which belongs to the next era. That cluster cannot
+            // have the annulled cluster's data, which was marked for discarding when the new era began.
             annulled: record.certificate.is_none()
                 && record.annulment.is_some()
                 && !matches!(record.data, Data::Provisional { .. }),
@@ -63,7 +64,6 @@ pub struct GateFacts {
     pub config: Known<ConfigFile>,
     /// The token file that config.yaml names.
     pub token: Known<TokenFile>,
-    /// The data directory.
     pub disk: DiskFacts,
     /// Other files that k3s or its unit would read.
     pub foreign: Known<Vec<Foreign>>,

@@ -5,8 +5,8 @@
 //! changed its Lease for a whole duration, by the observer's own monotonic clock, has lost it; a holder stops
 //! acting well before that. Every write carries the version it read, so that of two writers one is refused.
 //!
-//! Servers of different versions share the Lease, each with its own times: `DURATION` never gets shorter and
-//! `AUTHORITY_PERIOD` never longer than in version 0.1.0, or two of them would act at one time.
+//! Servers with different versions of Muster share the Lease. So never make `DURATION` shorter or `AUTHORITY_PERIOD`
+//! longer than in version 0.1.0, or two servers could act at the same time.
 
 use std::time::Duration;
 
@@ -53,11 +53,9 @@ pub struct LeaseTracker {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseAction {
-    /// The Lease does not exist: create it.
     Create,
     /// Its holder is silent: take it.
     Take(LeaseSeen),
-    /// It is this node's: renew it.
     Renew(LeaseSeen),
     Wait,
 }
@@ -101,7 +99,6 @@ impl LeaseTracker {
         self.own_renewal_at.map(|at| at + AUTHORITY_PERIOD)
     }
 
-    /// The holder that was seen last.
     pub fn holder(&self) -> Option<&str> {
         self.last.as_ref().and_then(|(seen, _)| seen.holder.as_deref())
     }

@@ -2,8 +2,8 @@
 //!
 //! An upgrade goes one minor release at a time, and into etcd 3.6 only from etcd 3.5.26 or later: older
 //! releases bring back members that were removed long ago, as voters (etcd's CHANGELOG-3.5, k3s's notes on
-//! upgrades). A newer minor release may have been built before an older one, and then lacks fixes that the
-//! cluster already has.
+//! upgrades). An early patch of the next minor release may have been built before the running patch, and then lacks
+//! fixes that the cluster already has.
 //!
 //! A patch release can be rolled back. etcd refuses an older minor release of its own
 //! (`server/etcdserver/version/downgrade.go`), and Kubernetes may have stored objects that an older minor
@@ -67,9 +67,8 @@ impl Release {
     }
 
     /// The first patch release of the next minor version that was built no earlier than this one. Kubernetes
-    /// builds the patches of all minor versions together, and the first patch of a new version with the fifth
-    /// of the previous one (v1.33.5 with v1.34.1, v1.36.5 with v1.37.1). The exception is v1.35.1, which came
-    /// with v1.34.4.
+    /// patches all minor versions on the same day, and the next minor version is four patches behind (v1.33.5 came
+    /// with v1.34.1, v1.36.5 with v1.37.1). Only v1.35 is three behind: v1.34.4 came with v1.35.1.
     fn min_patch_of_next_minor(self) -> u32 {
         let patch_offset = if self.minor == 34 { 3 } else { 4 };
         self.patch.saturating_sub(patch_offset)
@@ -84,35 +83,38 @@ impl Release {
 /// Why one release must not follow another. The text names the upgrade path.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct StepError(String);
+pub struct UnsafeUpgrade(String);
 
 /// Checks that release `to` can run on the data of `from`. Unofficial releases are the operator's responsibility.
-pub fn check_data_compatibility(from: &str, to: &str) -> Result<(), StepError> {
+pub fn check_data_compatibility(from: &str, to: &str) -> Result<(), UnsafeUpgrade> {
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Ok(()) };
     if new.minor < old.minor {
-        return Err(StepError(format!(
+        return Err(UnsafeUpgrade(format!(
             "{to} is older than {from}, and k3s cannot open the data of a newer minor release; choose {from} or later"
         )));
     }
     if old.has_etcd_36() && !new.has_etcd_36() {
-        return Err(StepError(format!(
+        return Err(UnsafeUpgrade(format!(
             "{to} has etcd 3.5, which cannot open the data of {from} with etcd 3.6; choose {FIRST_WITH_ETCD_36} or later"
         )));
     }
     let skips_minor = new.minor > old.minor + 1;
-    let stops = || upgrade_path(from, to).join(", ");
-    let all_steps = if skips_minor { format!(". The whole way: {}", stops()) } else { String::new() };
+    let all_steps = if skips_minor {
+        format!(". The whole way: {}", upgrade_path(from, to).join(", "))
+    } else {
+        String::new()
+    };
     let needs_last_etcd_35 = new.has_etcd_36() && !old.may_precede_etcd_36();
-    // Before v1.32, the first stop is the next minor release, which the check after this one reports.
+    // From a release before v1.32, going to `LAST_WITH_ETCD_35` would skip a minor release. The next check says so.
     if needs_last_etcd_35 && old.minor >= 32 {
-        return Err(StepError(format!(
+        return Err(UnsafeUpgrade(format!(
             "{to} has etcd 3.6, which must not follow the etcd of {from}: members that were removed would come back; upgrade \
              to {LAST_WITH_ETCD_35} first, and continue when all servers run it{all_steps}"
         )));
     }
     if skips_minor {
         let next = old.minor + 1;
-        return Err(StepError(format!(
+        return Err(UnsafeUpgrade(format!(
             "{to} skips a minor release after {from}; upgrade to a release of v1.{next} first, and continue when all servers run it{all_steps}"
         )));
     }
@@ -138,11 +140,11 @@ pub fn adds_gateway_api(from: &str, to: &str) -> bool {
 
 /// Whether servers may be upgraded from one release to another: by the rules for their data, and without
 /// losing fixes.
-pub fn check_upgrade(from: &str, to: &str) -> Result<(), StepError> {
+pub fn check_upgrade(from: &str, to: &str) -> Result<(), UnsafeUpgrade> {
     check_data_compatibility(from, to)?;
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Ok(()) };
     if new.minor > 36 && Some(old) < Release::parse(FIRST_BEFORE_ETCD_37) {
-        return Err(StepError(format!(
+        return Err(UnsafeUpgrade(format!(
             "{to} has etcd 3.7, which must not follow the etcd of {from}; upgrade to {FIRST_BEFORE_ETCD_37} or a later v1.36 first, and \
              continue when all servers run it"
         )));
@@ -150,7 +152,7 @@ pub fn check_upgrade(from: &str, to: &str) -> Result<(), StepError> {
     if new.minor > old.minor && new.patch < old.min_patch_of_next_minor() {
         let minor = new.minor;
         let patch = old.min_patch_of_next_minor();
-        return Err(StepError(format!(
+        return Err(UnsafeUpgrade(format!(
             "{to} was built before {from} and lacks fixes that run now; choose v1.{minor}.{patch}+k3s1 or later"
         )));
     }
@@ -159,18 +161,18 @@ pub fn check_upgrade(from: &str, to: &str) -> Result<(), StepError> {
 
 /// Whether a server may start k3s `from` again after it has tried `to`. etcd refuses an older minor release
 /// of its own once the cluster's version has risen, which it does when every member has run the newer one
-/// (`server/etcdserver/version/monitor.go`). `others` are the releases of the other servers, and `cluster_etcd` is
-/// the highest minor version of etcd's cluster that they report.
+/// (`server/etcdserver/version/monitor.go`). `cluster_etcd_minor` is the highest such version that a peer reports.
 pub fn may_roll_back(
     from: &str,
     to: &str,
-    mut others: impl Iterator<Item = String>,
-    cluster_etcd: Option<u32>,
+    mut other_servers_releases: impl Iterator<Item = String>,
+    cluster_etcd_minor: Option<u32>,
 ) -> bool {
-    let etcd = |version: &str| Release::parse(version).and_then(Release::etcd_minor);
-    let etcd_accepts = etcd(from).is_some_and(|old| etcd(to) == Some(old) || cluster_etcd == Some(old));
+    let etcd_minor_of = |version: &str| Release::parse(version).and_then(Release::etcd_minor);
+    let etcd_accepts = etcd_minor_of(from)
+        .is_some_and(|old| etcd_minor_of(to) == Some(old) || cluster_etcd_minor == Some(old));
     // While another server still runs the old release, the cluster's version cannot have risen.
-    etcd_accepts || others.any(|other| Release::parse(&other) <= Release::parse(from))
+    etcd_accepts || other_servers_releases.any(|other| Release::parse(&other) <= Release::parse(from))
 }
 
 #[cfg(test)]

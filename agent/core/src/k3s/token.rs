@@ -82,7 +82,7 @@ impl TokenFile {
     /// Reads the content of a token file as k3s does: white space around it is dropped.
     pub fn parse(content: &str) -> Self {
         let text = content.trim();
-        let (form, password) = read(text);
+        let (form, password) = split_form_and_password(text);
         let mut password_hash12 = hex::encode(digest(&SHA256, password.as_bytes()));
         password_hash12.truncate(12);
         Self { form, password_hash12 }
@@ -90,19 +90,19 @@ impl TokenFile {
 
     /// The password in such a file.
     pub fn password(content: &str) -> Secret {
-        Secret::new(read(content.trim()).1.to_owned())
+        Secret::new(split_form_and_password(content.trim()).1.to_owned())
     }
 
-    /// Replaces the pinned CA hash with the result of `of`. Only the full form has one.
-    pub fn with_ca(mut self, of: impl FnOnce(CaHash) -> CaHash) -> Self {
+    /// Maps the pinned CA hash, which only the full form has.
+    pub fn with_ca(mut self, map: impl FnOnce(CaHash) -> CaHash) -> Self {
         if let TokenForm::Full { ca, user } = self.form {
-            self.form = TokenForm::Full { ca: of(ca), user };
+            self.form = TokenForm::Full { ca: map(ca), user };
         }
         self
     }
 }
 
-fn read(text: &str) -> (TokenForm, &str) {
+fn split_form_and_password(text: &str) -> (TokenForm, &str) {
     if text.is_empty() {
         return (TokenForm::Empty, text);
     }

@@ -23,7 +23,7 @@ pub enum Data {
     /// Muster has created no data, so the data directory must be empty.
     #[default]
     None,
-    /// A new cluster that no other machine may join. Its data is worthless until the vote chooses its certificate.
+    /// A new cluster that no other machine may join. Its data may be dropped until the vote chooses its certificate.
     Provisional {
         /// The ballot under which it was started.
         ballot: Ballot,
@@ -31,10 +31,15 @@ pub enum Data {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         restores: Option<String>,
     },
-    /// Joining the cluster.
-    Joining { role: Role, cluster: ClusterId },
+    Joining {
+        role: Role,
+        cluster: ClusterId,
+    },
     /// A member of the cluster: it has been ready in it at least once, or it created it.
-    Member { role: Role, cluster: ClusterId },
+    Member {
+        role: Role,
+        cluster: ClusterId,
+    },
     /// This server survives a lost quorum. Its etcd becomes a cluster of one, in steps that resume after a
     /// crash.
     Recovering {
@@ -45,8 +50,8 @@ pub enum Data {
         attempt: u32,
         step: RecoveryStep,
     },
-    /// The data must be moved aside: stop k3s, move its data, then `None`. The state is kept until then, so
-    /// that the work resumes after a crash.
+    /// k3s must be stopped, and its data discarded, which means moved aside to a numbered directory. Only then does
+    /// the state become `None`, so that the work resumes after a crash.
     Discarding {
         /// The reason, for the log.
         reason: String,
@@ -102,7 +107,7 @@ pub struct RememberedPeer {
     pub voter: bool,
 }
 
-/// One cluster's history between two recoveries. Within it, no acknowledged write is lost.
+/// One cluster's history between two recoveries. A recovery may lose acknowledged writes, but nothing else does.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Branch {
     pub cluster: ClusterId,
@@ -119,23 +124,23 @@ pub struct RedundantData {
     pub branch: Branch,
 }
 
-/// The servers that this machine gave up as the survivor of a recovery.
+/// The other servers, which this machine dropped from etcd as the survivor of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GivenUpServers {
     pub cluster: ClusterId,
-    /// The number of the recovery.
     pub recovery: u64,
     /// The servers that a person declared destroyed. Their Nodes are deleted.
     pub destroyed: BTreeSet<NodeId>,
-    /// The servers that were live at an automatic recovery, with their names. The reset waits for each of them.
+    /// The servers that were live at an automatic recovery, by cloud instance, with their names. etcd's reset waits
+    /// for each of them.
     pub awaited: BTreeMap<Instance, String>,
 }
 
 /// The ledger's content, except for the key.
 ///
 /// A new field has `#[serde(default, skip_serializing_if = …)]`, so that it is not in the file while it is
-/// empty and an older program can read the file as its own. The field must name the era or cluster that it
-/// refers to, because an older program changes the rest and writes the field back unchanged. No field is ever
+/// empty and an older Muster can still read the file. The field must name the era or cluster that it refers to,
+/// because an older Muster may move on to another era and write the unknown field back unchanged. No field is ever
 /// removed, renamed or given another meaning.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Record {
@@ -147,19 +152,18 @@ pub struct Record {
     pub era: u64,
     /// Highest ballot counter ever used here.
     pub ballot_counter: u64,
-    /// The acceptor's register of this era.
+    /// What this machine has promised and accepted in this era's vote, as a Paxos acceptor.
     pub register: Register,
-    /// The proposal of this era.
+    /// This machine's own proposal in this era's vote.
     pub proposal: Option<Proposal>,
     /// The certificate that this node has proposed for the cluster that it has restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<Arc<Certificate>>,
-    /// All server-eligible identities seen in this era before a certificate.
+    /// Every machine that may become a server and was seen in gossip in this era, before there was a certificate.
     pub heard: BTreeSet<NodeId>,
-    /// The parameters under which `heard` was collected, if they list the founders. A new list starts it afresh.
+    /// The parameters under which `heard` was collected, if they list the founders. A new list empties `heard`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub heard_under: Option<ParametersHash>,
-    /// The certificate of this era.
     pub certificate: Option<Arc<Certificate>>,
     /// The annulment that opened this era.
     pub annulment: Option<Annulment>,
@@ -189,15 +193,14 @@ pub struct Record {
     pub lone_restore: Option<Box<OpenRequest>>,
     /// Whether this node has ever held a certificate, in any era.
     pub ever_certified: bool,
-    /// k3s's data here.
     pub data: Data,
     /// Whether this node has served in the cluster of its certificate. After that, anything missing counts as
     /// degraded.
     pub served: bool,
     /// How many data directories were moved aside so far. Each has its number in its name.
     pub discarded: u64,
-    /// The number of the data that was moved aside because this machine could not become a server. It does
-    /// not try again for a while.
+    /// Set if this machine gave up becoming a server, and then holds the number of the directory to which it moved
+    /// that attempt's data. The machine does not try again for a while.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gave_up: Option<u64>,
     /// When this machine last found that its disk was rolled back, in seconds since 1970.
@@ -311,7 +314,7 @@ impl Record {
         matches!(self.data, Data::Member { role: Role::Server, .. })
     }
 
-    /// Whether it restores a backup, and no machine can have voted for the result.
+    /// Whether this machine restores a backup, and no machine can have voted for the result.
     pub fn has_unproposed_restore(&self) -> bool {
         let is_restoring = matches!(self.data, Data::Provisional { restores: Some(_), .. });
         let has_proposed =
@@ -341,7 +344,8 @@ impl Record {
         Some(Branch { cluster, recovery: crate::types::recovery::recovery_number(self.recovery.as_ref()) })
     }
 
-    /// The place of this machine's cluster among those that restores and recoveries have made of one original.
+    /// Restores and recoveries make copies of a cluster, which share its CA. When two copies meet, their positions
+    /// decide which copy prevails.
     pub fn lineage_position(&self) -> Option<LineagePosition> {
         let certificate = self.certificate.as_ref()?;
         Some(LineagePosition::new(certificate, self.annulment.as_ref(), self.recovery.as_ref()))

@@ -5,7 +5,6 @@ use crate::gossip::Role;
 use crate::status::{Status, StatusPeer};
 use crate::types::{Hazard, Phase, Rule};
 
-/// The blocker of any order on a parked machine.
 pub fn find_parked_blocker(status: &Status) -> Option<Blocker> {
     if status.phase != Phase::Parked {
         return None;
@@ -50,7 +49,7 @@ pub(super) fn find_own_blocker(status: &Status, cause: Cause, rules: &[Rule]) ->
     Some(Blocker::from_reason(cause, why).on_machine(&status.node.name))
 }
 
-/// The blocker that a live machine reports for a wanted order. Prefers a blocker that needs an operator.
+/// The blocker that a live machine reports for an order that `is_wanted` selects. Prefers one that needs an operator.
 pub(super) fn find_reported_blocker(
     status: &Status,
     is_wanted: impl Fn(&OrderId) -> bool,

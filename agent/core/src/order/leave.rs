@@ -1,4 +1,5 @@
-//! Builds the receipts (progress reports) of `muster leave` and `muster remove` from a machine's status.
+//! Builds the receipts of `muster leave` and `muster remove` from a machine's status. A `Blocker` says why an order
+//! makes no progress.
 
 use super::blockers::{attribute_to_machine, describe_silence, find_parked_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step};
@@ -21,12 +22,12 @@ impl LeaveOrder {
 
     /// The receipt on the machine that leaves.
     pub fn read_here(&mut self, status: &Status) -> Receipt {
-        let own = status.own_as_peer();
-        let state = match (self.observe_state(&own), find_parked_blocker(status)) {
+        let this_machine = status.own_as_peer();
+        let state = match (self.observe_state(&this_machine), find_parked_blocker(status)) {
             (Some(state), _) if state.is_final() => state,
             (_, Some(parked)) => State::Waiting(parked),
             (Some(state), None) => state,
-            (None, None) => State::Waiting(self.describe_missing_answer(&own.name)),
+            (None, None) => State::Waiting(self.describe_missing_answer(&this_machine.name)),
         };
         let note = match status.why.first() {
             Some(why) if state == State::Running => &*why.next,
@@ -39,9 +40,9 @@ impl LeaveOrder {
 
     /// The receipt in any server's status. `target` is the machine as it was when the order was given.
     pub fn read_remotely(&mut self, status: &Status, target: &StatusPeer) -> Receipt {
-        let own = status.own_as_peer();
+        let this_machine = status.own_as_peer();
         let name = &target.name;
-        let state = match status.peers.iter().chain([&own]).find(|machine| machine.id == target.id) {
+        let state = match status.peers.iter().chain([&this_machine]).find(|machine| machine.id == target.id) {
             Some(machine) if machine.has_left() || self.observe_state(machine) == Some(State::Done) => {
                 State::Done
             }
@@ -52,14 +53,14 @@ impl LeaveOrder {
             }
         };
 
-        // The index of the current step below; 2 means that both are done.
-        let current = match state {
+        // An index into the two steps below; 2 means that both are done.
+        let current_step = match state {
             State::Done => 2,
             State::Running => 1,
             State::Waiting(_) | State::Refused(_) => usize::from(self.was_received),
         };
         let first_step = format!("Tell {name} to leave");
-        let steps = Step::sequence(&[&first_step, "Move its pods away and stop k3s"], current, "");
+        let steps = Step::sequence(&[&first_step, "Move its pods away and stop k3s"], current_step, "");
         Receipt { id: self.id.clone(), state, steps }
     }
 
@@ -72,8 +73,9 @@ impl LeaveOrder {
         }
     }
 
-    /// The state in the machine's one receipt for leaving. An earlier order's receipt counts only if it is `Done`.
-    /// Once this order was received, the receipt of a later order counts, too, because both lead to the same end.
+    /// Updates `was_received`, and returns the state of the machine's receipt for leaving. A machine has only one such
+    /// receipt, which may belong to another order. An earlier order's receipt counts only if it is `Done`. A later
+    /// order's counts, and so does the one for a shutdown, because the machine leaves either way.
     fn observe_state(&mut self, machine: &StatusPeer) -> Option<State> {
         let receipt = machine.receipts.iter().find(|receipt| receipt.id.kind == OrderKind::Leave)?;
         let leaves_for_shutdown = receipt.id.key == LeaveRequest::UNATTENDED_KEY;
@@ -91,7 +93,7 @@ impl LeaveOrder {
     }
 }
 
-/// Why a machine cannot leave without a person.
+/// Why a machine cannot leave without an operator's help.
 pub fn find_lasting_blocker(machine: &StatusPeer) -> Option<Blocker> {
     let leave = machine.receipts.iter().find(|receipt| receipt.id.kind == OrderKind::Leave)?;
     leave.state.blocker().filter(|blocker| blocker.needs_person).cloned()

@@ -1,5 +1,4 @@
-//! The progress report (receipt) of `muster reboot`. A machine forgets the order when it boots, so the progress is
-//! read from its Node.
+//! The receipt of `muster reboot`. A machine forgets the order when it boots, so the progress is read from its Node.
 
 use super::blockers::{describe_idle_machine, find_cluster_blocker, find_reported_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, Stage, State, Step};
@@ -13,7 +12,7 @@ pub struct RebootNode {
     /// Whether it still has the operator's order.
     pub is_ordered: bool,
     pub is_cordoned: bool,
-    /// Whether the server that coordinates reboots has told it to reboot now, and has not withdrawn that yet.
+    /// Whether the server that coordinates reboots has given it the turn to reboot, and has not ended that turn yet.
     pub has_turn: bool,
     /// Whether it has booted since the order.
     pub has_booted: bool,
@@ -41,6 +40,7 @@ impl RebootNode {
 
 pub fn read_receipt(status: &Status, nodes: &[RebootNode]) -> Receipt {
     let machines = status.machines();
+    // Names are reused, so prefer the live machine of a name.
     let find_machine =
         |name: &str| machines.iter().filter(|peer| peer.name == name).max_by_key(|peer| peer.live);
     let steps = Vec::from_iter(nodes.iter().map(|node| node.describe_step(find_machine(&node.name))));
@@ -55,10 +55,13 @@ pub fn read_receipt(status: &Status, nodes: &[RebootNode]) -> Receipt {
         return Receipt { id, state: State::Refused(blocker), steps };
     }
 
+    // Each machine reports on its own reboot, with its name as the order's key.
     let is_unfinished_order =
         |id: &OrderId| id.kind == OrderKind::Reboot && unfinished.iter().any(|step| step.name == id.key);
     let running = unfinished.iter().find(|step| step.stage == Stage::Running);
     let reported = find_reported_blocker(status, is_unfinished_order);
+    // A blocker that needs an operator comes first. Otherwise explain the machine whose reboot is under way, or else
+    // why the next reboot does not begin.
     let blocker = if reported.as_ref().is_some_and(|blocker| blocker.needs_person) {
         reported
     } else if let Some(step) = running {

@@ -27,7 +27,7 @@ fn describe_work(status: &Status) -> &str {
 }
 
 /// Why this machine does not serve yet.
-fn describe_start(status: &Status) -> Blocker {
+fn explain_not_serving(status: &Status) -> Blocker {
     let blocker = match status.why.iter().find(|why| why.rule != Rule::Recovering) {
         Some(why) => Blocker::from_reason(Cause::Machine, why),
         None => Blocker::new(Cause::Machine, "k3s is not ready yet")
@@ -36,15 +36,17 @@ fn describe_start(status: &Status) -> Blocker {
     blocker.on_machine(&status.node.name)
 }
 
-/// The receipt of the first recovery with a number above `after`. `record` is the surviving server's ledger, if
-/// it can be read. `is_requested` says whether the request still exists; it expires after some minutes.
+/// The receipt of `muster recover`. Recoveries are numbered, and `after` is the last number before this order.
+/// `record` is the surviving server's ledger, if it can be read.
+/// `is_requested` says whether the request still exists; it expires after some minutes.
 pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_requested: bool) -> Receipt {
     const STEPS: [&str; 3] =
         ["Inform the other machines", "Start the cluster on this server", "Let the others join"];
     let id = OrderId::new(OrderKind::Recover, after.saturating_add(1));
     let refusal = find_refusal(status, &[Rule::RecoveryRefused, Rule::RecoveryResetFailed]);
 
-    let Some(record) = record.filter(|record| recovery_number(record.recovery.as_ref()) > after) else {
+    let has_begun = |record: &&Record| recovery_number(record.recovery.as_ref()) > after;
+    let Some(record) = record.filter(has_begun) else {
         if record.is_some() && !is_requested {
             let blocker =
                 Blocker::new(Cause::Cancelled, "the request has expired, and no recovery has begun");
@@ -62,11 +64,12 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
     if !record.is_member_server() || status.phase != Phase::Serving {
         // The first step lasts until the other servers have stopped k3s (are "fenced").
         let fence_wait = find_own_blocker(status, Cause::Machine, &[Rule::RecoveryWaitsForFence]);
-        let current = if fence_wait.is_some() { 0 } else { 1 };
-        let steps = Step::sequence(&STEPS, current, describe_work(status));
+        let current_step = if fence_wait.is_some() { 0 } else { 1 };
+        let steps = Step::sequence(&STEPS, current_step, describe_work(status));
+        // Until the step `Starting`, k3s is not meant to be ready, so that is no blocker.
         let is_resetting =
             matches!(record.data, Data::Recovering { ref step, .. } if *step != RecoveryStep::Starting);
-        let start_wait = if is_resetting { None } else { Some(describe_start(status)) };
+        let start_wait = if is_resetting { None } else { Some(explain_not_serving(status)) };
         return Receipt::from_steps(id, steps, refusal.or(fence_wait).or(start_wait));
     }
 
@@ -79,7 +82,8 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
     Receipt::from_steps(id, steps, refusal.or(rejoining.first().map(describe_idle_machine)))
 }
 
-/// The receipt of `muster recover --destroyed` with a quorum. `is_free` tells whether a Node's volumes are freed.
+/// The receipt of `muster recover --destroyed` in a cluster that still has a quorum, and so only needs to free the
+/// pods and volumes of the destroyed machines. `is_free` tells whether that is done for a Node.
 pub fn read_destroyed(status: &Status, names: &[String], is_free: impl Fn(&str) -> bool) -> Receipt {
     let step = |name: &String| Step::new(is_free(name), &format!("Free the pods and volumes of {name}"), "");
     let refusal = find_reported_blocker(status, |id| id.kind == OrderKind::Heal && names.contains(&id.key));
@@ -99,18 +103,18 @@ pub fn read_destroyed(status: &Status, names: &[String], is_free: impl Fn(&str) 
 
 /// The receipt of `muster fold`. `has_moved` is whether this machine has given up its side since the order.
 pub fn read_fold(status: &Status, into: &str, has_moved: bool) -> Receipt {
-    let current = match status.phase {
+    let current_step = match status.phase {
         _ if !has_moved => 0,
         Phase::Serving => 2,
         _ => 1,
     };
     let steps = Step::sequence(
         &["Move this machine's data aside", &format!("Join through {into}")],
-        current,
+        current_step,
         describe_work(status),
     );
     let wait = if has_moved {
-        describe_start(status)
+        explain_not_serving(status)
     } else {
         find_own_blocker(status, Cause::Machine, &[Rule::FoldAsks]).unwrap_or_else(describe_undelivered)
     };

@@ -13,7 +13,6 @@ use crate::types::{
 /// An agent that has been silent for this many seconds is not waited for. It follows when it is back.
 const AGENT_TIMEOUT_SECONDS: u64 = 120;
 
-/// The machines that a command waits for.
 pub fn awaited_machines(status: &Status) -> Vec<StatusPeer> {
     let is_awaited = |machine: &StatusPeer| {
         machine.live
@@ -23,8 +22,8 @@ pub fn awaited_machines(status: &Status) -> Vec<StatusPeer> {
     status.machines().into_iter().filter(|machine| machine.runs_k3s() && is_awaited(machine)).collect()
 }
 
-/// Why no machine makes progress; `None` if all are done. `steps` has one step for each of `machines`. `rules` are
-/// those under which this server would report that it waits.
+/// Why no machine makes progress; `None` if all are done. `steps` has one step for each of `machines`. A wait that
+/// this server reports under one of `rules` counts as the reason.
 fn explain_standstill(
     status: &Status,
     machines: &[StatusPeer],
@@ -42,10 +41,10 @@ fn delay_done_after_start(status: &Status, receipt: Receipt) -> Receipt {
     if receipt.state != State::Done || !status.has_just_started() {
         return receipt;
     }
-    Receipt { state: State::Waiting(describe_listening(status)), ..receipt }
+    Receipt { state: State::Waiting(wait_after_own_start(status)), ..receipt }
 }
 
-fn describe_listening(status: &Status) -> Blocker {
+fn wait_after_own_start(status: &Status) -> Blocker {
     let name = &status.node.name;
     let detail = format!("Muster has just started on {name}, and listens for the other machines");
     Blocker::new(Cause::Machine, detail).on_machine(name).with_advice("this takes up to half a minute")
@@ -82,6 +81,7 @@ pub fn read_k3s_upgrade(status: &Status, order: &Upgrade) -> Receipt {
 
     let is_at_work = |machine: &StatusPeer| {
         let has_release = machine.k3s_version.as_ref() == Some(&order.release);
+        // A machine counts as unhealthy until it has passed the trial of its new release.
         let is_on_trial = has_release && machine.unhealthy;
         let is_staged = machine.k3s_next.as_ref() == Some(&order.release);
         let is_downloading = machine.role == Role::Server && !has_release && !is_staged;
@@ -165,6 +165,7 @@ pub fn read_muster_upgrade(status: &Status, order: &MusterRelease) -> Receipt {
     delay_done_after_start(status, Receipt::from_steps(id, steps, blocker))
 }
 
+/// A machine's k3s is `watched` until Muster takes it over, and `switching` while it restarts with Muster's files.
 fn describe_take_over_step(machine: &StatusPeer) -> Step {
     match machine.adoption.as_deref() {
         _ if !machine.live => Step::new(false, &machine.name, "does not answer"),
@@ -231,8 +232,8 @@ pub fn read_rotation(status: &Status, rotation: Rotation, is_over: bool) -> Rece
     Receipt::from_steps(OrderId::new(kind, &status.node.name), vec![Step::new(is_over, step, "")], blocker)
 }
 
-/// The receipt of a rotation of the key for Secrets. The request is also over if its server has left, so success
-/// needs proof: the server's keys `now` must show a finished rotation since the state `from`.
+/// The receipt of a rotation of the encryption key for Secrets. `is_over` is also true if it was cancelled or its
+/// server has left. So success needs proof: the server's keys `now` must show a finished rotation since `from`.
 pub fn read_key_rotation(status: &Status, is_over: bool, from: &KeyState, now: Option<&KeyState>) -> Receipt {
     let mut receipt = read_rotation(status, Rotation::Key, is_over);
     if receipt.state == State::Done && !now.is_some_and(|now| now.is_finished_since(from)) {
@@ -267,7 +268,7 @@ pub fn read_pause(status: &Status, order: &Pause) -> Receipt {
                 let detail = format!("{} has not received it yet", format_name_list(&newest.unaware));
                 State::Waiting(Blocker::new(Cause::Undelivered, detail).on_machine(first))
             }
-            None if status.awaits_servers() => State::Waiting(describe_listening(status)),
+            None if status.awaits_servers() => State::Waiting(wait_after_own_start(status)),
             None => State::Done,
         },
     };

@@ -59,7 +59,7 @@ pub enum Level {
     Needed,
 }
 
-/// The component that needs a row.
+/// The source of a row's requirement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RequiredBy {
@@ -90,12 +90,10 @@ impl Applies {
     }
 }
 
-/// The roles that an unmet row rules out. An unknown row counts as unmet, so no cluster is created on a
-/// guess.
+/// The roles that an unmet row rules out. An unknown result counts as unmet, so no cluster is created on a guess.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Blocks {
-    /// The node may take any role.
     Nothing,
     /// The node may not be a server.
     Server,
@@ -112,7 +110,6 @@ pub enum ModuleEvidence {
     FileSystem(&'static str),
 }
 
-/// The value a sysctl should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SysctlValue {
     Exactly(&'static str),
@@ -229,23 +226,17 @@ pub enum Check {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowKind {
-    /// All of swap.
     Swap,
     /// A module that is loaded now.
     Module(&'static str, ModuleEvidence),
-    /// The modules file.
     PersistModules,
     /// A sysctl that is set now.
     Sysctl(&'static str, SysctlValue),
-    /// The sysctl file.
     PersistSysctls,
-    /// The NetworkManager file.
     NetworkManager,
-    /// The logind file.
     Logind,
     /// A package, detected by its files.
     Package(Package),
-    /// The firewall of the host.
     Firewall,
     /// The routing rules that keep pods away from a cloud's metadata service.
     Metadata,
@@ -253,7 +244,6 @@ pub enum RowKind {
     Check(Check),
 }
 
-/// One row of the wanted host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Row {
     /// Its name, by which `host.skip` switches it off.
@@ -297,7 +287,7 @@ impl Row {
                     .into()
             }
             RowKind::Metadata => "the routing rules 80 to 82 in `ip rule`".into(),
-            RowKind::Check(check) => check.probed(),
+            RowKind::Check(check) => check.describe_probe(),
         }
     }
 
@@ -337,7 +327,7 @@ impl Row {
 }
 
 impl Check {
-    fn probed(self) -> String {
+    fn describe_probe(self) -> String {
         match self {
             Check::OtherK3s => "`/proc/*/comm`, while the ledger knows of no data of k3s".into(),
             Check::NodeAddress => "doctor: [how it is chosen](host.md#the-nodes-address)".into(),

@@ -1,5 +1,5 @@
 //! The table of what k3s and Muster require of a host. Each row is one check or setting, such as a kernel module,
-//! a sysctl or a free port. Its `Need` says who asks for it, and its `Blocks` what must wait while it is unmet.
+//! a sysctl or a free port. Its `RequiredBy` says who asks for it, and its `Blocks` what must wait while it is unmet.
 
 use super::{
     Applies, Blocks, Check, FORWARDING, IPV6_FORWARDING, Level, METADATA_ROW, ModuleEvidence, Package,

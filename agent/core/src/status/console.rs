@@ -11,11 +11,11 @@ use super::findings::list_operator_tasks;
 use crate::types::{Instant, Phase, Why, brief};
 
 /// How long a reason must last before it is shown. Shorter waits are part of normal operation.
-const LASTING: Duration = Duration::from_secs(10);
+const MIN_REASON_AGE: Duration = Duration::from_secs(10);
 /// A reason is forgotten after it has been absent for this long, and can then be shown again.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
 /// How long a new cause of an already shown reason must last before it is shown, too.
-const LASTING_CHANGE: Duration = Duration::from_secs(60);
+const MIN_NEW_CAUSE_AGE: Duration = Duration::from_secs(60);
 /// The most causes to show for one reason, because a detail may quote a log whose lines keep changing.
 const MAX_CAUSES: usize = 5;
 
@@ -24,7 +24,7 @@ const MAX_CAUSES: usize = 5;
 pub struct ConsoleHistory {
     /// The recent reasons, keyed by rule and machine.
     reasons: BTreeMap<String, Reason>,
-    /// Whether the "serves" line still stands. Showing a problem while the machine does not serve clears this.
+    /// Whether the line "... serves as ..." was shown, and no problem has since been shown while not serving.
     shows_serving: bool,
 }
 
@@ -50,9 +50,9 @@ impl Reason {
         }
 
         let has_lasted = if self.shown_causes.is_empty() {
-            now - self.since >= LASTING
+            now - self.since >= MIN_REASON_AGE
         } else {
-            now - self.cause_since >= LASTING_CHANGE
+            now - self.cause_since >= MIN_NEW_CAUSE_AGE
         };
         let may_show = has_lasted && self.shown_causes.len() < MAX_CAUSES;
         may_show && self.shown_causes.insert(self.cause.clone())

@@ -18,8 +18,8 @@ use crate::types::{Phase, ResolvedBy, Rule, Severity, Why, brief, format_duratio
 /// A backup is reported as late after this many intervals. After one missed interval, another server makes it.
 const LATE_BACKUP_INTERVALS: u32 = 3;
 /// The rule for an unreachable external database, which is enough to stop k3s on all servers.
-const DATABASE_AWAY: Rule = Rule::DatastoreSilent;
-/// How long a machine may be in its phase before a missing backup of the external database is reported.
+const DATABASE_DOWN: Rule = Rule::DatastoreSilent;
+/// An external database without any backup is reported once this machine has been in its current phase this long.
 const FIRST_BACKUP_DEADLINE: Duration = Duration::from_secs(3_600);
 /// After this time a silent agent counts as removed.
 const SILENT_AGENT_LIFETIME: Duration = Duration::from_secs(86_400);
@@ -63,7 +63,6 @@ pub struct Finding {
     pub fixed_by: FixedBy,
 }
 
-/// The inputs in addition to the status.
 #[derive(Debug, Default)]
 pub struct FindingContext {
     /// Wall clock, seconds since 1970.
@@ -81,7 +80,7 @@ pub fn findings(status: &Status, context: &FindingContext) -> Vec<Finding> {
         vitals::findings(status, context.now_unix, &mut found);
         let is_database_down = is_database_away(status);
         // If the status already reports the database outage, the other machines' problems are only its symptoms.
-        let reports_outage = is_database_down && status.why.iter().any(|why| why.rule == DATABASE_AWAY);
+        let reports_outage = is_database_down && status.why.iter().any(|why| why.rule == DATABASE_DOWN);
         if !reports_outage {
             add_machine_findings(status, context, &mut found);
         }
@@ -112,12 +111,14 @@ fn who_fixes(why: &Why) -> FixedBy {
 }
 
 /// Adds the findings about this machine. The first reason in `status.why` is the one that blocks the machine.
+/// `status.notes` and `status.host` hold warnings.
 fn add_own_findings(status: &Status, found: &mut Vec<Finding>) {
     let has_no_server =
         |why: &Why| why.has_any_rule(&[Rule::NoServerLive]) && status.phase == Phase::Degraded;
     let is_stuck = matches!(status.phase, Phase::Joining | Phase::Degraded)
         && status.since_seconds >= ADVICE_DEADLINE.as_secs_f64();
-    let is_overdue = |why: &Why| is_stuck && ResolvedBy::of(&why.rule) == ResolvedBy::Either;
+    let might_resolve_itself = |why: &Why| ResolvedBy::of(&why.rule) == ResolvedBy::Either;
+    let is_overdue = |why: &Why| is_stuck && might_resolve_itself(why);
     let needs_operator = |why: &Why| {
         has_no_server(why)
             || is_overdue(why)
@@ -131,7 +132,7 @@ fn add_own_findings(status: &Status, found: &mut Vec<Finding>) {
             if status.phase == Phase::Parked || needs_operator(why) { FixedBy::You } else { FixedBy::Muster };
         found.push(finding(fixed_by, Some(status.since_seconds.max(0.0) as u64), why.clone()));
     }
-    // A parked machine's first reason was just added for the operator.
+    // Skip a parked machine's first reason, because it was just added as the operator's task.
     let others = status.why.iter().skip(usize::from(status.phase == Phase::Parked));
     let severe = others.filter(|why| match Severity::of(&why.rule) {
         Severity::Urgent => true,
@@ -184,7 +185,8 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
             found.push(finding(FixedBy::You, *seconds, why));
             continue;
         }
-        let (fixed_by, next) = match wanted.grace_seconds.checked_sub(seconds.unwrap_or(0)) {
+        let grace_left = wanted.grace_seconds.checked_sub(seconds.unwrap_or(0));
+        let (fixed_by, next) = match grace_left {
             _ if no_quorum => {
                 (FixedBy::You, "start it: no server can be replaced without a quorum".to_owned())
             }
@@ -195,6 +197,7 @@ fn add_machine_findings(status: &Status, context: &FindingContext, found: &mut V
                 FixedBy::You,
                 "it is not replaced during the pause. Start it before the pause ends".to_owned(),
             ),
+            // `spares` counts the live spares, and is no setting.
             _ if wanted.spares == 0 => {
                 let next = "no machine can take its place: start it, or add one with muster invite";
                 (FixedBy::You, format!("{next}. {}", advise_if_destroyed(name)))
@@ -338,8 +341,7 @@ fn describe_unheard_agent(name: &str) -> Finding {
 /// Adds the findings about the number of servers and their spread over zones.
 fn add_topology_findings(status: &Status, found: &mut Vec<Finding>) {
     let wanted = status.wanted.servers;
-    // A server that does not vote at the moment is not missing: it is joining, or its etcd does not answer.
-    // Its own status reports that.
+    // Count all live servers, not only voters. A non-voter is joining or has an etcd fault, and reports that itself.
     let own_server =
         (status.node.role == Role::Server).then_some((status.node.name.as_str(), status.node.zone.as_str()));
     let peers = status.peers.iter().filter(|peer| peer.live);
@@ -407,9 +409,9 @@ fn add_topology_findings(status: &Status, found: &mut Vec<Finding>) {
 /// server's network may be the cause.
 fn is_database_away(status: &Status) -> bool {
     let live = || status.peers.iter().filter(|peer| peer.live);
-    let reported_here = status.why.iter().any(|why| why.rule == DATABASE_AWAY);
+    let reported_here = status.why.iter().any(|why| why.rule == DATABASE_DOWN);
     let any_server_serves = live().any(|peer| peer.role == Role::Server && peer.phase == Phase::Serving);
-    (reported_here || live().any(|peer| peer.why == DATABASE_AWAY)) && !any_server_serves
+    (reported_here || live().any(|peer| peer.why == DATABASE_DOWN)) && !any_server_serves
 }
 
 /// Adds a finding if no recent backup of the external database was reported. Muster cannot back it up itself.

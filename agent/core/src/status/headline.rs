@@ -1,5 +1,5 @@
 //! Builds the first line of `muster status`, which sums up the cluster. A machine is "live" if gossip reaches it,
-//! and "silent" if not. A server "votes" if it is a voting etcd member.
+//! and "silent" if not.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ fn describe_state(status: &Status) -> String {
     let (rule, detail) = status.why.first().map_or(("", ""), |why| (&*why.rule, &*why.detail));
     let name = &status.node.name;
     if *rule == Rule::QuorumLost {
-        // The other servers may have a quorum behind a broken network.
+        // Name only this machine, because the other servers may have a quorum behind a broken network.
         return format!("{name} has no quorum: {detail}");
     }
     if *rule == Rule::NoServerLive && status.phase == Phase::Degraded {
@@ -67,7 +67,7 @@ const START_GRACE_SECONDS: f64 = 300.0;
 /// Names the listed founders that are missing, if they are probably just not started.
 pub fn awaited_founders(status: &Status) -> Option<String> {
     let waits = status.why.first()?.has_any_rule(&[Rule::NoPeerAnswers, Rule::WaitingForFounders]);
-    // Messages that cannot be decrypted come from a machine with another token.
+    // `dropped_unopened` counts messages that cannot be decrypted. They come from a machine with another token.
     let looks_like_fault = status.since_seconds >= START_GRACE_SECONDS || status.gossip.dropped_unopened > 0;
     if !waits || looks_like_fault {
         return None;
@@ -92,11 +92,9 @@ pub fn live_names(status: &Status) -> BTreeSet<&str> {
 
 /// Whether a silent machine's name has been used since, as after `muster reset`.
 pub fn is_superseded(status: &Status, silent: &StatusPeer) -> bool {
+    let is_heard_more_recently = |other: &StatusPeer| other.recency_key() < silent.recency_key();
     silent.name == status.node.name
-        || status
-            .peers
-            .iter()
-            .any(|other| other.name == silent.name && other.recency_key() < silent.recency_key())
+        || status.peers.iter().any(|other| other.name == silent.name && is_heard_more_recently(other))
 }
 
 /// The cluster's machines, counted and grouped by state.
@@ -104,8 +102,8 @@ pub struct ClusterSummary<'a> {
     status: &'a Status,
     /// The number of live servers that are voting etcd members.
     pub voting_servers: usize,
-    /// Live servers without a known vote, because their etcd does not answer at the moment.
-    voteless: Vec<&'a str>,
+    /// Live servers that are not known to be voters, because their etcd does not answer at the moment.
+    unconfirmed_servers: Vec<&'a str>,
     agents: usize,
     /// The number of live machines that are only load balancers.
     balancers: usize,
@@ -118,15 +116,15 @@ pub struct ClusterSummary<'a> {
 impl<'a> ClusterSummary<'a> {
     pub fn of(status: &'a Status) -> Self {
         let is_server = status.node.role == Role::Server;
-        let own = status.node.name.as_str();
+        let own_name = status.node.name.as_str();
         let votes = status.k3s.voter == Some(true);
         let mut cluster = Self {
             status,
             voting_servers: usize::from(is_server && votes),
-            voteless: Vec::from_iter((is_server && !votes).then_some(own)),
+            unconfirmed_servers: Vec::from_iter((is_server && !votes).then_some(own_name)),
             agents: usize::from(status.node.role == Role::Agent),
             balancers: usize::from(status.node.balances),
-            not_ready: Vec::from_iter((status.k3s.ready == Some(false)).then_some(own)),
+            not_ready: Vec::from_iter((status.k3s.ready == Some(false)).then_some(own_name)),
             joining: Vec::new(),
             silent_servers: Vec::new(),
             silent_agents: Vec::new(),
@@ -142,7 +140,7 @@ impl<'a> ClusterSummary<'a> {
             if peer.live {
                 match peer.role {
                     Role::Server if peer.voter == Some(true) => cluster.voting_servers += 1,
-                    Role::Server => cluster.voteless.push(name),
+                    Role::Server => cluster.unconfirmed_servers.push(name),
                     Role::Agent => cluster.agents += 1,
                     Role::Undecided | Role::Unknown => {}
                 }
@@ -159,9 +157,10 @@ impl<'a> ClusterSummary<'a> {
                 cluster.silent_agents.push((name, peer.silent_seconds));
             }
         }
-        // Gossip still knows replaced machines for a while. A server filters them by its list of members. An
-        // agent, and a server with an external database, only know how many servers there should be.
-        if is_server && status.vitals.datastore.is_none() {
+        // Gossip still knows replaced servers for a while, and they must not count as silent. etcd's members tell
+        // which were replaced. Without that list, assume that all were once enough servers are up.
+        let knows_etcd_members = is_server && status.vitals.datastore.is_none();
+        if knows_etcd_members {
             cluster.silent_servers.retain(|(name, _)| status.k3s.voters.contains_key(*name));
         } else if cluster.voting_servers >= status.wanted.servers {
             cluster.silent_servers.clear();
@@ -181,36 +180,38 @@ impl<'a> ClusterSummary<'a> {
 
     /// The servers that do not answer, and what will happen to them.
     fn describe_silent_servers(&self) -> Option<String> {
-        let who = describe_silence(&self.silent_servers)?;
+        let silence = describe_silence(&self.silent_servers)?;
         let wanted = &self.status.wanted;
-        let longest = self.silent_servers.iter().filter_map(|(_, seconds)| *seconds).max().unwrap_or(0);
+        let longest_silence =
+            self.silent_servers.iter().filter_map(|(_, seconds)| *seconds).max().unwrap_or(0);
         let (it, is) = if self.silent_servers.len() == 1 { ("it", "is") } else { ("they", "are") };
-        Some(match wanted.grace_seconds.checked_sub(longest) {
+        let grace_left = wanted.grace_seconds.checked_sub(longest_silence);
+        Some(match grace_left {
             _ if matches!(*self.silent_servers, [one] if self.is_rebooting(one)) => {
-                format!("{who}; it had asked for a reboot")
+                format!("{silence}; it had asked for a reboot")
             }
             _ if self.silent_servers.iter().all(|(name, _)| self.runs_without_muster(name)) => {
-                format!("Muster on {who}; k3s still runs there")
+                format!("Muster on {silence}; k3s still runs there")
             }
             _ if !wanted.heals => {
-                format!("{who}. Healing is off: start {}", if it == "it" { "it" } else { "them" })
+                format!("{silence}. Healing is off: start {}", if it == "it" { "it" } else { "them" })
             }
-            _ if self.status.paused().is_some() => who,
-            _ if wanted.spares == 0 => format!("{who}, and no machine can take over: start one"),
-            _ if self.status.node.role != Role::Server => who,
+            _ if self.status.paused().is_some() => silence,
+            _ if wanted.spares == 0 => format!("{silence}, and no machine can take over: start one"),
+            _ if self.status.node.role != Role::Server => silence,
             Some(left) if left > 0 => {
-                format!("{who}; {it} will be replaced in {} at the earliest", format_duration(left))
+                format!("{silence}; {it} will be replaced in {} at the earliest", format_duration(left))
             }
-            _ => format!("{who}; {it} {is} replaced once Kubernetes reports the same"),
+            _ => format!("{silence}; {it} {is} replaced once Kubernetes reports the same"),
         })
     }
 
     /// The normal headline: the numbers of servers and agents, followed by the machines that are not healthy.
     fn describe_counts(&self) -> String {
-        let seen = self.voting_servers + self.voteless.len();
+        let live_servers = self.voting_servers + self.unconfirmed_servers.len();
         let voters = self.status.k3s.voters.len();
-        if self.status.only_watches() && seen < voters {
-            return format!("Muster watches {seen} of {voters} servers; invite the others");
+        if self.status.only_watches() && live_servers < voters {
+            return format!("Muster watches {live_servers} of {voters} servers; invite the others");
         }
         let wanted = self.status.wanted.servers.max(self.voting_servers);
         let mut text = format!("Control plane: {} of {wanted} up", self.voting_servers);
@@ -221,11 +222,11 @@ impl<'a> ClusterSummary<'a> {
         }
         let mut members = self.status.machines();
         // Use Kubernetes's list of unready Nodes only for non-members, because a member's own report is newer.
-        let listed_nodes = self.status.vitals.not_ready.iter().map(String::as_str);
-        let without_muster = listed_nodes.filter(|name| members.iter().all(|member| member.name != *name));
-        // The list may still have the Node of a machine that was just removed.
+        let unready_nodes = self.status.vitals.not_ready.iter().map(String::as_str);
+        let non_members = unready_nodes.filter(|name| members.iter().all(|member| member.name != *name));
+        // A non-member that gossip still knows was just removed, and is not reported. The others run no Muster.
         let (removed, without_muster): (Vec<&str>, Vec<&str>) =
-            without_muster.partition(|name| self.status.peers.iter().any(|peer| peer.name == *name));
+            non_members.partition(|name| self.status.peers.iter().any(|peer| peer.name == *name));
         let not_ready: Vec<&str> = self.not_ready.iter().copied().chain(without_muster).collect();
         members.retain(StatusPeer::runs_k3s);
         let all_ready = self.joining.is_empty()
@@ -237,7 +238,8 @@ impl<'a> ClusterSummary<'a> {
             [one] => text.push_str(&format!("; {one} is not Ready")),
             ref several => text.push_str(&format!("; not Ready: {}", listed(several))),
         }
-        let is_already_named = |name: &str| self.not_ready.contains(&name) || self.voteless.contains(&name);
+        let is_already_named =
+            |name: &str| self.not_ready.contains(&name) || self.unconfirmed_servers.contains(&name);
         let degraded =
             members.iter().filter(|member| member.state() == "degraded" && !is_already_named(&member.name));
         match degraded.map(|member| &*member.name).collect::<Vec<_>>()[..] {
@@ -245,15 +247,16 @@ impl<'a> ClusterSummary<'a> {
             [one] => text.push_str(&format!("; {one} is degraded")),
             ref several => text.push_str(&format!("; degraded: {}", listed(several))),
         }
-        if let Some(who) = describe_silence(&self.silent_agents) {
-            text.push_str(&format!("; {who}"));
+        if let Some(silence) = describe_silence(&self.silent_agents) {
+            text.push_str(&format!("; {silence}"));
         }
-        if self.voting_servers < wanted && !self.voteless.is_empty() {
-            let (who, is) = (self.voteless.join(", "), if self.voteless.len() == 1 { "is" } else { "are" });
-            text.push_str(&format!("; {who} {is} not confirmed to be up"));
+        if self.voting_servers < wanted && !self.unconfirmed_servers.is_empty() {
+            let names = self.unconfirmed_servers.join(", ");
+            let is = if self.unconfirmed_servers.len() == 1 { "is" } else { "are" };
+            text.push_str(&format!("; {names} {is} not confirmed to be up"));
         }
         match &*self.joining {
-            [] if self.voting_servers + self.voteless.len() >= wanted => {}
+            [] if self.voting_servers + self.unconfirmed_servers.len() >= wanted => {}
             [] if self.status.has_just_started() => {
                 text.push_str("; Muster has just started here and has not heard from every machine yet");
             }
@@ -275,7 +278,7 @@ pub fn serves_how(status: &Status, servers: usize) -> &'static str {
     }
 }
 
-/// Such as `node1 has not answered for 55 s, node2 for 40 s`. Of many nodes, only the longest silent is named.
+/// Such as `node1 has not answered for 55 s, node2 for 40 s`. Of many nodes, it names only the one silent for longest.
 fn describe_silence(silent: &[SilentMachine<'_>]) -> Option<String> {
     let [(first, seconds), rest @ ..] = silent else { return None };
     let since = |seconds: &Option<u64>| match seconds {
@@ -283,8 +286,7 @@ fn describe_silence(silent: &[SilentMachine<'_>]) -> Option<String> {
         None => "since Muster started here".to_owned(),
     };
     if silent.len() > MAX_NAMED_NODES {
-        let longest = silent.iter().max_by_key(|(_, seconds)| seconds.unwrap_or(u64::MAX));
-        let (name, seconds) = longest?;
+        let (name, seconds) = silent.iter().max_by_key(|(_, seconds)| seconds.unwrap_or(u64::MAX))?;
         return Some(format!("{} machines have not answered, {name} {}", silent.len(), since(seconds)));
     }
     let mut text = format!("{first} has not answered {}", since(seconds));

@@ -11,7 +11,9 @@ impl Status {
     pub fn machines(&self) -> Vec<StatusPeer> {
         let cluster = ClusterSummary::of(self);
         let is_expected_back = |peer: &StatusPeer| match peer.phase {
-            _ if peer.has_left() || peer.why == Rule::Leaving || is_superseded(self, peer) => false,
+            _ if peer.has_left() || peer.why == Rule::Leaving => false,
+            // Another machine has used its name since, as after `muster reset`.
+            _ if is_superseded(self, peer) => false,
             // A machine in an autoscaling group's warm pool is stopped on purpose.
             _ if peer.why == Rule::WarmPool => false,
             // Gossip still knows a server for a while after its replacement. `silent_servers` leaves those out.
@@ -66,7 +68,7 @@ impl StatusPeer {
         self.why == Rule::LeftCluster
     }
 
-    /// A sort key for machines that share a name, as after a reset: the most recently heard one sorts first.
+    /// A sort key for machines that share a name, as after a reset: the most recently heard machine sorts first.
     pub fn recency_key(&self) -> (bool, u64, bool, &str) {
         (!self.live, self.silent_seconds.unwrap_or(u64::MAX), !self.has_left(), &self.id)
     }
@@ -92,7 +94,6 @@ impl StatusPeer {
         matches!(self.role, Role::Server | Role::Agent)
     }
 
-    /// The machine's role, for display.
     pub fn role_word(&self) -> &'static str {
         match self.role {
             _ if self.balances => "balancer",
@@ -102,7 +103,6 @@ impl StatusPeer {
         }
     }
 
-    /// The machine's state, for display.
     pub fn state(&self) -> &'static str {
         match (self.phase, self.ready) {
             _ if !self.live => "silent",

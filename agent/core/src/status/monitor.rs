@@ -14,7 +14,7 @@ use crate::types::{Instant, Rule, Why, brief};
 const ALERT_DELAY: Duration = Duration::from_secs(180);
 /// A finding that returns within this time has not ended.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
-/// The most findings in one message. It must be short, because Uptime Kuma receives it in a URL.
+/// A message must be short, because Uptime Kuma receives it in a URL.
 const MAX_FINDINGS: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,8 +23,7 @@ pub struct MonitorReport {
     pub message: String,
 }
 
-/// A rule, and the machine that it is about.
-type Subject = (String, Option<Box<str>>);
+type RuleAndMachine = (String, Option<Box<str>>);
 
 #[derive(Debug)]
 struct Sighting {
@@ -38,12 +37,12 @@ struct Sighting {
 #[derive(Debug, Default)]
 pub struct FindingAges {
     tracking_since: Option<Instant>,
-    sightings: BTreeMap<Subject, Sighting>,
+    sightings: BTreeMap<RuleAndMachine, Sighting>,
 }
 
 impl FindingAges {
-    /// Records the findings of a status, and returns what to report. Returns `None` while a finding may date from
-    /// before this process started, because a restart of Muster must not clear an alert.
+    /// Records the findings of a status, and returns what to report. A restart of Muster resets the ages, and a
+    /// report of "healthy" would then clear an alert. So this returns `None` while a finding may predate the restart.
     pub fn update(&mut self, now: Instant, status: &Status) -> Option<MonitorReport> {
         let tracking_since = *self.tracking_since.get_or_insert(now);
         self.note_findings(now, status);
@@ -55,6 +54,7 @@ impl FindingAges {
             return Some(MonitorReport { needs_person: true, message: describe(status, &lasting) });
         }
 
+        // `ALL_HEARD` is the time that a Muster needs after its start to hear from all peers.
         let may_predate_start = |sighting: &Sighting| {
             sighting.last_seen_at == now && sighting.first_seen_at < tracking_since + Status::ALL_HEARD
         };

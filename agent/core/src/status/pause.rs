@@ -28,6 +28,7 @@ impl StatusPause {
     /// The remaining duration, as text that follows the word "paused". From two minutes on, it is rounded up.
     pub fn describe_remaining(&self) -> String {
         match self.left_seconds {
+            // The pause has expired here, but it stays in force until it has on the other servers.
             0 => format!("until its time is over on {}, too", format_name_list(&self.kept_by)),
             left @ 1..120 => format!("for another {}", format_duration(left)),
             left => format!("for another {}", format_duration(left.div_ceil(60) * 60)),

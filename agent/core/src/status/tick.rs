@@ -1,5 +1,4 @@
-//! Builds the status from one tick of the control loop: what was observed (`Observed`), what was decided (`Plan`),
-//! and the ledger (`Record`).
+//! Builds the status from one tick's observations, its plan and the ledger.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,8 +25,8 @@ use crate::types::{Known, Pause, Phase, Why, brief};
 /// silent for this long, because it could otherwise date from before the peer lost power.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(12);
 
-/// Whether a peer runs in a rival cluster that a restore or a recovery has left. A peer of the same era that is no
-/// etcd voter does not count: it may be an agent that has not heard of the recovery yet.
+/// Whether a restore or a recovery has split the cluster, and this peer runs in the other half. A non-voter of our
+/// era does not count, because it may be an agent that has not heard of the recovery yet.
 fn is_in_other_cluster(record: &Record, peer: &Claim) -> bool {
     (peer.votes() || peer.era != record.era) && precedence::compare(record, peer).is_rival()
 }
@@ -66,6 +65,7 @@ pub fn status(
         },
         phase: plan.phase,
         since_seconds: seconds(timeline.time_in_phase(seen.now)),
+        // `host` holds the warnings about this machine.
         host: pause_warning
             .chain(crate::decide::warnings::of_machine(seen))
             .chain(crate::decide::warn_of_dead_seeds(seen, settings))
@@ -136,6 +136,7 @@ pub fn status(
             hold_volumes: crate::decide::heal::list_servers_holding_volumes(seen),
             voters: if is_server { seen.voters().into_owned() } else { BTreeMap::new() },
         },
+        // The objections that Muster would raise against each dangerous command, if it were given now.
         against: Some(StatusObjections {
             annulment: annul::list_objectors(seen),
             recovery: preview_recovery(seen),
@@ -144,7 +145,7 @@ pub fn status(
         discovery: seen.discovery.sources.clone(),
         timeline: timeline.list_phases(seen.now),
         gossip: seen.peers.counters,
-        // The remaining fields start empty, and so does the time of writing.
+        // `parked_status` only supplies empty values for the remaining fields. 0 stands in for the time of writing.
         ..parked_status(&settings.cluster, &seen.node.name, plan.why.clone(), 0)
     };
     for feature in seen.features.iter() {

@@ -44,7 +44,6 @@ impl Timeline {
         true
     }
 
-    /// Time in the present phase.
     pub fn time_in_phase(&self, now: Instant) -> Duration {
         self.entered.last().map_or(Duration::ZERO, |(_, at)| now - *at)
     }

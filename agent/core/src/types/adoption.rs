@@ -24,7 +24,7 @@ pub enum Switch {
 pub enum AdoptionStep {
     /// Muster changes nothing about k3s, except that it adds the gate to k3s's unit.
     Watching,
-    /// The files are changed, and k3s is stopped.
+    /// Muster is changing k3s's files and stopping k3s.
     Switching(Switch),
     /// k3s starts with the changed files.
     Trying(Switch),

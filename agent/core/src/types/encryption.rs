@@ -56,7 +56,7 @@ impl KeyState {
         }
     }
 
-    /// Whether the other state is one step further.
+    /// Whether the other state is exactly one step further. The steps form a cycle, because rotations repeat.
     pub fn is_behind(&self, other: &Self) -> bool {
         use KeyStep::{Prepare, Reencrypt, Rotate};
         let steps = self.next_step().zip(other.next_step());

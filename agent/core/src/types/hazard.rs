@@ -32,8 +32,8 @@ macro_rules! described {
 pub(crate) use described;
 
 described! {
-    /// A state of the cluster, or a running procedure, that makes some operations unsafe. Of several, the first
-    /// is reported.
+    /// A state of the cluster, or a running procedure, that makes some operations unsafe. If several apply, the first
+    /// in this list is reported. Muster "only watches" a k3s that another tool still manages.
     #[derive(PartialOrd, Ord, Hash, Serialize, Deserialize)]
     #[serde(rename_all = "kebab-case")]
     Hazard {

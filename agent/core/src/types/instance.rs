@@ -10,16 +10,15 @@ use super::Instant;
 
 /// How long an instance must stay unlisted to count as terminated, because AWS may not list a new one at first.
 const UNLISTED_PERIOD: Duration = Duration::from_secs(300);
-/// That period is measured over a series of "unlisted" answers. A series at least this long survives a pause in
-/// the lookups.
+/// That period is measured over a series of "unlisted" answers. A series this long survives a pause in the lookups.
 const MIN_SERIES_TO_KEEP: Duration = Duration::from_secs(15);
 /// The longest pause that such a series survives.
 const LONGEST_PAUSE: Duration = Duration::from_secs(180);
-/// Placeholder scopes, for a machine whose instance is unknown and for a machine outside any cloud.
+/// Placeholders for [`Instance::scope`]: for a machine whose instance is unknown, and for one outside any cloud.
 const UNIDENTIFIED: &str = "unidentified";
 const WITHOUT_CLOUD: &str = "machine";
 
-/// A cloud's ID of a machine, written as `SCOPE ID`. Unlike a name or an address, it is never used again.
+/// A cloud's ID of a machine, written as `SCOPE ID`. Unlike a name or an address, it is never reused.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Instance(Box<str>);
@@ -29,7 +28,6 @@ impl Instance {
         Self(format!("{scope} {id}").into())
     }
 
-    /// A placeholder for a machine whose instance is unknown.
     pub fn unidentified(name: &str) -> Self {
         Self::new(UNIDENTIFIED, name)
     }

@@ -63,7 +63,6 @@ pub fn is_system_taint(taint: &str) -> bool {
         .any(|domain| taint.trim().starts_with(domain))
 }
 
-/// Why Kubernetes would refuse a label.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct LabelError(&'static str);

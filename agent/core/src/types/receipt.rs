@@ -38,8 +38,8 @@ pub enum OrderKind {
     Unknown,
 }
 
-/// Identifies an order. Orders carry no ID, because older versions of Muster read the same files and annotations,
-/// so the key is derived from the order's content.
+/// Identifies an order by a key that is derived from its content. The files and annotations that hold orders have no
+/// field for an ID, because older versions of Muster read them, too.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OrderId {
     pub kind: OrderKind,

@@ -11,8 +11,8 @@ pub const MAX_REASON_CHARS: usize = 120;
 /// A recovery decision. The survivor saves it before it acts, and then gossips it. Every node that accepts the
 /// decision stores it, and servers whose data predates the decision discard that data.
 ///
-/// [`Recovery::is_same_decision`] defines when two values are the same decision. Fields that an older agent drops when it
-/// passes a decision on, or that a newer one adds, do not make it a second decision.
+/// Compare decisions with [`Recovery::is_same_decision`], not `==`: an older Muster drops the fields that it does not
+/// know when it passes a decision on.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Recovery {
     /// Grows by one with every decision about the cluster. The decision with the highest number wins.

@@ -47,7 +47,7 @@ pub struct MusterRelease {
     pub sums: BTreeMap<String, String>,
 }
 
-/// The version that stands for a cancellation. It is older than every release, so all machines count it as done.
+/// The version that stands for a cancellation. It is older than every release, so no machine has to install it.
 const CANCELLED_VERSION: &str = "0.0.0";
 
 impl MusterRelease {

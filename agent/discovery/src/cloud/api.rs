@@ -24,24 +24,21 @@ const MAX_RESPONSE_BYTES: usize = 8 << 20;
 pub(super) const MAX_PAGES: usize = 20;
 /// A token that expires within this time is not used.
 const TOKEN_EXPIRY_MARGIN: Duration = Duration::from_secs(20);
-/// The pause after "too many requests" if the server names none.
+/// The pause after "too many requests" if the response has no `Retry-After`.
 const THROTTLE_PAUSE: Duration = Duration::from_secs(30);
 pub(super) const METADATA_URL: &str = "http://169.254.169.254";
 
-/// The client for cloud APIs.
 #[derive(Clone)]
 pub(super) struct Api {
     pub(super) web: Arc<Web>,
 }
 
-/// A request to the API of a cloud.
 pub(super) struct CloudRequest<'a> {
     /// The name of the request in errors, such as `DescribeInstances`.
     pub(super) what: &'a str,
     pub(super) method: Method,
     pub(super) url: String,
     pub(super) headers: Vec<(&'a str, &'a str)>,
-    /// The headers whose values are secret.
     pub(super) secret_headers: Vec<(&'a str, &'a Secret)>,
     pub(super) body: Option<Vec<u8>>,
 }
@@ -116,9 +113,9 @@ pub(super) fn require_success(what: &str, reply: HttpResponse) -> Result<HttpRes
         || google_error_reason(&reply.body).as_deref() == Some("rateLimitExceeded");
     // Back off after a 503 as after throttling.
     if throttled || reply.status == 503 {
-        let again = Some(reply.retry_after().unwrap_or(THROTTLE_PAUSE));
+        let retry_after = Some(reply.retry_after().unwrap_or(THROTTLE_PAUSE));
         let cause = if throttled { "asked too often" } else { "out of order, status 503" };
-        return Err(Failure { retry_after: again, ..Failure::new(format!("{what}: {cause}{explanation}")) });
+        return Err(Failure { retry_after, ..Failure::new(format!("{what}: {cause}{explanation}")) });
     }
     Err(Failure::new(match reply.status {
         401 | 403 => format!("{what}: not permitted, status {}{explanation}", reply.status),
@@ -149,7 +146,6 @@ fn google_error_reason(body: &[u8]) -> Option<String> {
     json.pointer("/error/errors/0/reason")?.as_str().map(str::to_owned)
 }
 
-/// A token, and when it expires.
 #[derive(Default)]
 pub(super) struct CachedToken(Option<(Secret, Instant)>);
 

@@ -25,7 +25,6 @@ use super::{
     too_many_pages,
 };
 
-/// The requested lifetime of a token for the metadata service.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(300);
 
 pub(super) struct Aws {
@@ -134,7 +133,6 @@ impl Aws {
         Ok(identity)
     }
 
-    /// The temporary credentials of this instance's IAM role.
     pub(super) async fn read_role_credentials(&mut self, api: &Api) -> Result<AccessKey, Failure> {
         let AwsInstance { region, domain, .. } = self.identity(api).await?;
         let roles_path = "meta-data/iam/security-credentials/";

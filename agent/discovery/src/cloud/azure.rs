@@ -61,7 +61,7 @@ fn find_own_termination(name: &str, events: &Value) -> Option<Consent> {
     Some(Consent::ApproveEvent { id: text_at(event, "/EventId")?.to_owned() })
 }
 
-/// The time until an event ends its machines; `None` if they survive it.
+/// The time until an event terminates its machines; `None` for an event that they survive, such as a reboot.
 pub(super) fn count_time_left(event: &Value, now_unix: i64) -> Option<Duration> {
     let notice_period = match event["EventType"].as_str()? {
         "Preempt" => PREEMPTION_NOTICE,
@@ -89,7 +89,7 @@ impl Azure {
         api.fetch_json(&request).await
     }
 
-    async fn identity(&self, api: &Api) -> Result<AzureInstance, Failure> {
+    async fn own_metadata(&self, api: &Api) -> Result<AzureInstance, Failure> {
         let json = self.metadata(api, "instance?api-version=2021-02-01").await?;
         let field =
             |pointer: &str| text_at(&json, pointer).filter(|text| !text.is_empty()).map(str::to_owned);
@@ -117,7 +117,7 @@ impl Azure {
         if let Some(token) = self.token.get_valid() {
             return Ok(token);
         }
-        // Sovereign clouds have their own URL, and tokens for it.
+        // A token is valid for one API URL, and sovereign clouds have their own.
         let (token, lifetime) = self.fetch_token(api, base_url(&self.settings.endpoint, API)).await?;
         Ok(self.token.store(bearer(&token), lifetime))
     }
@@ -287,7 +287,7 @@ impl Azure {
 #[async_trait]
 impl Provider for Azure {
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
-        let AzureInstance { resource_group, scale_set, resource_id, .. } = self.identity(api).await?;
+        let AzureInstance { resource_group, scale_set, resource_id, .. } = self.own_metadata(api).await?;
         self.group_id =
             scale_set.map(|name| identify_group(&format!("{resource_group}/{name}").to_lowercase()));
 
@@ -304,11 +304,12 @@ impl Provider for Azure {
 
     async fn watch_group(&mut self, api: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
         let mut seen = GroupSeen { id: self.group_id.clone(), ..GroupSeen::default() };
+        // `answers` is this machine's own state: whether it has a termination notice, and whether it may go now.
         if !answers.is_ending {
             return Ok(seen);
         }
 
-        let name = self.identity(api).await?.name;
+        let name = self.own_metadata(api).await?.name;
         let events = self.metadata(api, EVENTS).await?;
         let own_events = items_at(&events, "/Events")
             .filter(|event| items_at(event, "/Resources").any(|machine| *machine == name));
@@ -328,20 +329,20 @@ impl Provider for Azure {
     }
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
-        let identity = self.identity(api).await?;
+        let own_metadata = self.own_metadata(api).await?;
         Ok(OwnInstance {
-            termination_notice: self.read_termination_notice(api, &identity.name).await,
-            zone: identity.zone,
+            termination_notice: self.read_termination_notice(api, &own_metadata.name).await,
+            zone: own_metadata.zone,
         })
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
-        let identity = self.identity(api).await?;
+        let own_metadata = self.own_metadata(api).await?;
         let base = base_url(&self.settings.endpoint, API).to_owned();
         let resource_group_url = format!(
             "{base}/subscriptions/{}/resourceGroups/{}",
-            url_encoded(&identity.subscription),
-            url_encoded(&identity.resource_group)
+            url_encoded(&own_metadata.subscription),
+            url_encoded(&own_metadata.resource_group)
         );
         let mut listing = Listing::new();
         match self.settings.find.clone() {
@@ -352,9 +353,11 @@ impl Provider for Azure {
             }
             InstanceFilter::Group => {
                 let name =
-                    identity.scale_set.ok_or_else(|| Failure::new("this machine is in no scale set"))?;
-                let is_flexible =
-                    identity.resource_id.is_some_and(|id| id.contains("Microsoft.Compute/virtualMachines/"));
+                    own_metadata.scale_set.ok_or_else(|| Failure::new("this machine is in no scale set"))?;
+                // In Flexible mode, a machine's ID is that of a standalone virtual machine.
+                let is_flexible = own_metadata
+                    .resource_id
+                    .is_some_and(|id| id.contains("Microsoft.Compute/virtualMachines/"));
                 listing.group_max = self.group_max(api, &resource_group_url, &name).await;
                 listing.machines =
                     self.list_scale_set(api, &resource_group_url, &ScaleSet { name, is_flexible }).await?;

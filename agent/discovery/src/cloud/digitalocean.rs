@@ -1,5 +1,5 @@
-//! DigitalOcean: reads the region from the metadata service, and lists the droplets with a tag. The list
-//! needs a token that may read them.
+//! DigitalOcean: reads this droplet's ID and region from the metadata service. With an API token that may read
+//! droplets, it also lists those with a tag, and checks whether a droplet was deleted.
 
 use async_trait::async_trait;
 use muster_core::config::discovery::{CloudSettings, InstanceFilter};

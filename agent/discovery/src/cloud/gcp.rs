@@ -22,7 +22,6 @@ const API: &str = "https://compute.googleapis.com";
 const PREEMPTION_NOTICE: Duration = Duration::from_secs(30);
 /// What is left of the 90 seconds that Google allows for a shutdown, after the kubelet has stopped its pods.
 const SHUTDOWN_PERIOD: Duration = Duration::from_secs(90).saturating_sub(GCP_KUBELET_GRACE);
-/// The fields that are requested from a list.
 pub(super) const LIST_FIELDS: &str = "nextPageToken,items/*/instances(id,name,status,zone,metadata/items,\
     networkInterfaces(networkIP,ipv6Address,ipv6AccessConfigs/externalIpv6))";
 
@@ -78,6 +77,7 @@ impl Gcp {
         if reply.status != 401 {
             return Ok(reply);
         }
+        // The cached token was rejected, so try once more with a new token.
         self.token.forget();
         api.get_with_secret(("authorization", &self.token(api).await?), what, url).await
     }
@@ -89,7 +89,7 @@ impl Gcp {
         }
     }
 
-    /// The largest size of a managed group, where an autoscaler drives it.
+    /// The largest size of the managed instance group at the path `manager`, if it has an autoscaler.
     async fn group_max(&mut self, api: &Api, project: &str, manager: &str) -> Result<Option<u32>, Failure> {
         let segments: Vec<&str> = manager.split('/').collect();
         let [.., kind @ ("zones" | "regions"), location, "instanceGroupManagers", name] = segments[..] else {
@@ -142,18 +142,18 @@ impl Provider for Gcp {
         let preempted = text_at(&json, "/preempted") == Some("TRUE");
         // After maintenance Google restarts the machine, unless that is disabled.
         let restarts = text_at(&json, "/scheduling/automaticRestart") != Some("FALSE");
-        let ending = match text_at(&json, "/maintenanceEvent") {
+        let notice = match text_at(&json, "/maintenanceEvent") {
             _ if preempted => Some("gcp: this instance is preempted".to_owned()),
             Some(event) if !restarts && event.starts_with("TERMINATE") => Some(format!("gcp: {event}")),
             _ => None,
         };
-        Ok(OwnInstance { zone, termination_notice: Ok(ending) })
+        Ok(OwnInstance { zone, termination_notice: Ok(notice) })
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
         let project = self.project(api).await?;
         let mut listing = Listing::new();
-        let (filter, group) = match self.settings.find.clone() {
+        let (filter, wanted_group) = match self.settings.find.clone() {
             InstanceFilter::Metadata => return Ok(listing),
             InstanceFilter::Tag(key, value) => (format!("labels.{key}={}", value.unwrap_or_default()), None),
             InstanceFilter::Group => {
@@ -187,8 +187,8 @@ impl Provider for Gcp {
             for instance in zones.flat_map(|(_, zone)| items_at(zone, "/instances")) {
                 let created_by = items_at(instance, "/metadata/items")
                     .find(|item| text_at(item, "/key") == Some("created-by"));
-                if group.is_some() && created_by.and_then(|item| text_at(item, "/value")) != group.as_deref()
-                {
+                let instance_group = created_by.and_then(|item| text_at(item, "/value"));
+                if wanted_group.is_some() && instance_group != wanted_group.as_deref() {
                     continue;
                 }
                 listing.machines.extend(parse_machine(instance));

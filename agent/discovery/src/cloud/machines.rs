@@ -7,7 +7,7 @@ use super::{CloudMachine, InstanceState};
 
 /// How many missing machines are looked up by id in one round.
 const MAX_LOOKUPS_PER_ROUND: usize = 8;
-/// The most machines that are remembered, and the most dead ones.
+/// The limit for the remembered machines, and separately for the dead addresses.
 const MAX_MACHINES: usize = 1_024;
 
 #[derive(Default)]
@@ -15,7 +15,7 @@ pub(super) struct Machines {
     /// The cloud's name, as it is shown with a dead machine.
     cloud_name: &'static str,
     /// The addresses of every machine that was listed, now or earlier, by its ID.
-    known: BTreeMap<String, Vec<IpAddr>>,
+    ips_by_id: BTreeMap<String, Vec<IpAddr>>,
     /// Addresses of listed machines that still exist.
     pub(super) addresses_in_use: Vec<IpAddr>,
     /// Addresses of machines that no longer exist, each with the evidence to show to the operator.
@@ -34,7 +34,7 @@ impl Machines {
         self.addresses_in_use.clear();
         for machine in listed {
             if machine.state == InstanceState::Gone {
-                let ips = self.known.remove(&machine.id).unwrap_or_default();
+                let ips = self.ips_by_id.remove(&machine.id).unwrap_or_default();
                 let evidence = format!("{}: {} is terminated", self.cloud_name, machine.id);
                 self.mark_dead(ips.into_iter().chain(machine.ips.iter().copied()), &evidence);
                 continue;
@@ -44,9 +44,9 @@ impl Machines {
                 running.extend(&machine.ips);
             }
             // A terminating machine may be listed without addresses. Keep its earlier ones, to mark them dead later.
-            let has_room = self.known.len() < MAX_MACHINES || self.known.contains_key(&machine.id);
+            let has_room = self.ips_by_id.len() < MAX_MACHINES || self.ips_by_id.contains_key(&machine.id);
             if has_room && !machine.ips.is_empty() {
-                self.known.insert(machine.id.clone(), machine.ips.clone());
+                self.ips_by_id.insert(machine.id.clone(), machine.ips.clone());
             }
         }
         self.drop_reused();
@@ -56,7 +56,7 @@ impl Machines {
     /// The next few known machines that are no longer listed. Successive calls go through them round-robin.
     pub(super) fn next_missing_ids(&mut self, listed: &[CloudMachine]) -> Vec<String> {
         let listed: BTreeSet<&str> = listed.iter().map(|machine| machine.id.as_str()).collect();
-        let missing = || self.known.keys().filter(|id| !listed.contains(id.as_str()));
+        let missing = || self.ips_by_id.keys().filter(|id| !listed.contains(id.as_str()));
         let after = missing().filter(|id| **id > self.last_looked_up_id);
         let before = missing().filter(|id| **id <= self.last_looked_up_id);
         let batch: Vec<String> = after.chain(before).take(MAX_LOOKUPS_PER_ROUND).cloned().collect();
@@ -68,7 +68,7 @@ impl Machines {
 
     /// Forgets a machine that is no longer listed. If the cloud says that it is `gone`, its addresses count as dead.
     pub(super) fn forget_missing(&mut self, id: &str, gone: bool) {
-        let ips = self.known.remove(id).unwrap_or_default();
+        let ips = self.ips_by_id.remove(id).unwrap_or_default();
         if gone {
             let evidence = format!("{}: {id} no longer exists", self.cloud_name);
             self.mark_dead(ips, &evidence);
@@ -158,7 +158,7 @@ mod tests {
         let many: Vec<CloudMachine> =
             (0..2_000).map(|n| machine(&format!("m{n:04}"), n, InstanceState::Running)).collect();
         machines.update(&many);
-        assert_eq!(machines.known.len(), MAX_MACHINES);
+        assert_eq!(machines.ips_by_id.len(), MAX_MACHINES);
         machines.update(&[machine("m0000", 5_000, InstanceState::Running)]);
         machines.update(&[bare("m0000", InstanceState::Gone)]);
         assert_eq!(machines.dead_addresses.keys().copied().collect::<Vec<_>>(), [ip(5_000)]);

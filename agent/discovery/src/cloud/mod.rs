@@ -40,12 +40,12 @@ use self::api::{
 use self::machines::Machines;
 use super::{Facts, Failure, Found, LookupContext, MAX_PER_SOURCE, Origin, Source, SourceKind};
 
-/// The time limit of a whole lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(25);
 const METADATA_TIMEOUT: Duration = Duration::from_secs(8);
-/// The part of `LOOKUP_TIMEOUT` that the list may not use. The lookups of machines that it lacks may use half of this.
+/// The end of `LOOKUP_TIMEOUT` that the list request must leave free. Half of it is for looking up machines that are
+/// no longer listed, and half is a margin.
 const TIME_AFTER_LIST: Duration = Duration::from_secs(2);
-/// The time limit for looking up machines that are no longer listed, because the list is returned only afterwards.
+/// The time limit for looking up machines that are no longer listed. It is short, because it delays the list.
 const MISSING_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two list requests once enough peers are live. Before that, the pause starts at `FIRST_PAUSE`
 /// and doubles up to `LONGEST_PAUSE`.
@@ -98,7 +98,7 @@ impl OwnInstance {
 #[derive(Debug, Clone)]
 struct Listing {
     machines: Vec<CloudMachine>,
-    /// The largest size of the group, if it has one. After a failure it is unknown.
+    /// The maximum size of the autoscaling group, if there is one. After a failure it is unknown.
     group_max: Result<Option<u32>, Failure>,
 }
 
@@ -199,17 +199,16 @@ impl Cloud {
         };
         let api = web.map(|web| Api { web });
         let machines = Machines::of(settings.kind.config_name());
-        let (ending, group_max, list_state) = (CachedFact(None), CachedFact(None), ListState::default());
         Self {
             settings,
             port,
             api,
             provider,
             zone: None,
-            termination_notice: ending,
-            group_max,
+            termination_notice: CachedFact(None),
+            group_max: CachedFact(None),
             machines,
-            list_state,
+            list_state: ListState::default(),
         }
     }
 
@@ -254,9 +253,10 @@ impl Cloud {
 #[async_trait]
 impl Source for Cloud {
     fn kind(&self) -> SourceKind {
-        // Pauses grow from 2 s to only 10 s, even when settled, because a termination notice may come only 30 s
-        // ahead. `ListState` limits the calls to the API separately. `LOOKUP_TIMEOUT` replaces the 0.
-        let pace = Pace { timeout: LOOKUP_TIMEOUT, ..Pace::of(0, 2_000, 10, 10) };
+        // The pause between lookups stays short, because a termination notice may come only 30 s ahead. `ListState`
+        // limits the calls to the API separately.
+        let longest = Duration::from_secs(10);
+        let pace = Pace { timeout: LOOKUP_TIMEOUT, first: Duration::from_secs(2), longest, settled: longest };
         SourceKind { name: self.settings.kind.config_name(), origin: Origin::Cloud, pace }
     }
 
@@ -319,8 +319,8 @@ impl Source for Cloud {
         let notes: Vec<String> = notes.into_iter().flatten().collect();
         let note = (!notes.is_empty()).then(|| notes.join("; "));
         // If no list was due, the answer is partial, so that the caller keeps the addresses of the last list.
-        let part = addresses.is_none();
+        let is_partial = addresses.is_none();
         let addresses = addresses.unwrap_or_default();
-        Ok(Found { addresses, facts: self.facts(), note, is_partial: part, ..Found::default() })
+        Ok(Found { addresses, facts: self.facts(), note, is_partial, ..Found::default() })
     }
 }

@@ -57,12 +57,12 @@ impl OpenStack {
         let compute =
             items_at(&json, "/token/catalog").find(|service| text_at(service, "/type") == Some("compute"));
         let wanted_region = self.settings.region.as_deref();
-        let public =
+        let public_endpoint =
             compute.into_iter().flat_map(|service| items_at(service, "/endpoints")).find(|endpoint| {
                 text_at(endpoint, "/interface") == Some("public")
                     && wanted_region.is_none_or(|region| text_at(endpoint, "/region") == Some(region))
             });
-        let url = public.and_then(|endpoint| text_at(endpoint, "/url"));
+        let url = public_endpoint.and_then(|endpoint| text_at(endpoint, "/url"));
         let url =
             url.ok_or_else(|| Failure::new("keystone's catalogue has no public compute service here"))?;
         self.nova_url = url.trim_end_matches('/').to_owned();
@@ -133,6 +133,7 @@ impl Provider for OpenStack {
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
         let reply =
             self.get(api, "server", |nova_url| format!("{nova_url}/servers/{}", url_encoded(id))).await?;
+        // Only Nova's own `itemNotFound` proves a deletion. A 404 without it may come from a proxy or a wrong URL.
         if reply.status == 404 {
             return read_json("server", &reply).map(|json| json.pointer("/itemNotFound").is_some());
         }

@@ -34,7 +34,7 @@ impl Feature for AddOns {
     const WRITES: &[Write] = step::WRITES;
     type Step = AddOnStep;
 
-    /// Runs whatever else the healer plans, because a budget that could block a drain must always be removed.
+    /// Ignores the `Situation`, because a budget that could block a drain must be removed whatever else is going on.
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<AddOnStep> {
         let Some(cluster) = &seen.own.cluster else { return Work::default() };
         let Some(preconditions) = find_preconditions(seen, settings) else { return Work::default() };
@@ -79,7 +79,7 @@ pub struct ClusterSeen {
     pub is_marked_for_failover: bool,
     /// The add-ons that k3s itself has deployed.
     pub add_ons: Vec<AddOnSeen>,
-    /// The other add-ons that still have a budget of Muster's.
+    /// The add-ons that are not in `add_ons`, but still have a budget of Muster's.
     pub stray_budgets: Vec<AddOn>,
     /// Whether Muster's Helm values for Traefik exist although no entry of `add_ons` accounts for them.
     pub has_stray_values: bool,
@@ -161,7 +161,7 @@ impl AddOnSeen {
     }
 
     /// The next step towards k3s's defaults, when two pods are no longer wanted. Removing the stop delay replaces
-    /// the pods, so the second pod stays until that rollout has ended, unless it lacks the machines to end.
+    /// the pods, so the second pod stays until that rollout has ended. With one Node it may never end: do not wait.
     fn choose_undoing_step(&self) -> Option<AddOnStep> {
         if !self.is_configured_by_muster() {
             None
@@ -176,7 +176,7 @@ impl AddOnSeen {
 
     /// The step that shortens or restores the pings, if one is due. It replaces the pods, so shortening needs two
     /// machines: on a single one, the new pod might not start next to the old one.
-    fn choose_pings(&self, preconditions: &Preconditions, are_short: bool) -> Option<AddOnStep> {
+    fn choose_ping_step(&self, preconditions: &Preconditions, are_short: bool) -> Option<AddOnStep> {
         let is_due = match self.pings {
             Pings::Default => are_short && self.has_room_for(2),
             Pings::Short => !are_short,
@@ -212,13 +212,13 @@ impl Spreader {
         let wants_short_pings = preconditions.fast_failover.unwrap_or(cluster.is_marked_for_failover);
         let choose = |seen: &AddOnSeen| {
             let step = self.choose_step(preconditions, wants_two_pods, seen);
-            // The pings wait until Helm has applied Muster's values, because without those a pod drops requests
-            // when it is replaced.
+            // Changing the pings replaces the pods. So wait until Helm has applied Muster's values, without which a
+            // pod drops requests when it is replaced.
             let awaits_helm = cluster.is_young && seen.is_configured_by_muster() && seen.replicas < REPLICAS;
             if awaits_helm {
                 return step;
             }
-            step.or_else(|| seen.choose_pings(preconditions, wants_short_pings))
+            step.or_else(|| seen.choose_ping_step(preconditions, wants_short_pings))
         };
         let mut steps = Vec::from_iter(cluster.stray_budgets.iter().copied().map(AddOnStep::RemoveBudget));
         steps.extend(cluster.add_ons.iter().filter_map(choose));
@@ -278,8 +278,9 @@ impl Spreader {
 
         let has_other_machine =
             seen.has_unread_nodes || seen.eligible_nodes.iter().any(|name| Some(name) != first.node.as_ref());
-        let has_tried = self.machines_at_last_eviction.get(&seen.add_on) == Some(&seen.eligible_nodes);
-        (has_other_machine && !has_tried)
+        let was_already_tried =
+            self.machines_at_last_eviction.get(&seen.add_on) == Some(&seen.eligible_nodes);
+        (has_other_machine && !was_already_tried)
             .then(|| AddOnStep::Move { add_on: seen.add_on, pod: second.name.clone() })
     }
 

@@ -1,5 +1,5 @@
-//! The steps that give k3s's add-ons CoreDNS and Traefik a second pod, or undo that. Each `Write` lists the API
-//! requests that a step may make, and explains them for the documentation of Muster's footprint.
+//! The steps that give k3s's add-ons CoreDNS and Traefik a second pod, a disruption budget and quicker pings to
+//! the API server, or undo that. Each `Write` lists the API requests that a step may make, for `docs/footprint.md`.
 
 use muster_core::decide::admission::Operation;
 use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
@@ -79,7 +79,7 @@ impl AddOn {
 pub enum AddOnStep {
     /// Annotates `kube-system`, so that the cluster gets two pods by default.
     MarkAsNew,
-    /// Gives the add-on a second pod.
+    /// Gives the add-on a second pod, and a delay before a pod stops.
     Double(AddOn),
     /// Moves an older Muster's Helm values for Traefik from the user's HelmChartConfig to a Secret. No pod restarts.
     MoveValues,

@@ -52,12 +52,12 @@ const STRANGER_DEFERRAL: Duration = Duration::from_secs(600);
 /// The facts that a machine has from outside the election.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Conditions {
-    /// `None` while this machine only watches.
+    /// How well this machine could serve at the address. `None` while it only watches, and is no candidate.
     pub fitness: Option<Fitness>,
     pub lacks_carrier: bool,
-    /// Whether it knows another machine, live or not, that may hold the address.
+    /// Whether this machine knows another, live or not, that may hold the address.
     pub has_peers: bool,
-    /// Whether a server's Muster is silent. That server may come back with the address.
+    /// Whether Muster on some server is unreachable. That server may still have the address, or return with it.
     pub has_silent_server: bool,
     /// Whether the MAC address that has the address may belong to a machine of this cluster.
     pub holder_may_be_member: bool,
@@ -111,9 +111,10 @@ enum State {
     HandingOver {
         to: IpAddr,
     },
-    /// This machine has given way to a rival. `partners` is the lowest number of partners that it has had since then.
+    /// This machine has given way to a rival.
     Deferring {
         since: Instant,
+        /// The lowest number of partners that it has had since then.
         partners: usize,
     },
 }
@@ -129,6 +130,7 @@ pub struct Election {
     /// Whether the address was on the interface at the end of the last round.
     is_held: bool,
     released_at: Instant,
+    /// Whether the floating address is unreachable, as [`Self::is_unreachable`] reports.
     is_unreachable: bool,
     /// When a frame or an advert last showed that this machine's link works.
     received_at: Option<Instant>,
@@ -187,8 +189,8 @@ impl Election {
         }
         let has_api = conditions.fitness.is_some_and(|fitness| fitness.has_api);
         self.neighbours.follow_partners(now, self.peers.partners().count(), has_api);
-        // Announce again if another holder, which may have drawn the clients away, is gone now. Also if that
-        // holder has become deaf: it receives no adverts, and so will not give way.
+        // A second holder may have drawn the clients away. Win them back with a new announcement once it is gone, or
+        // once it is "deaf": it receives no adverts, and so will never give way.
         let has_gone_deaf = self.peers.has_deaf_holder() && !had_deaf_holder;
         let has_other_holder_left = self.peers.count_holders() < holders_before;
         if self.is_held && (has_gone_deaf || has_other_holder_left) {
@@ -340,12 +342,12 @@ impl Election {
     }
 
     fn judge_unreachable(&self) -> bool {
-        let rank = self.peers.holder().and_then(|peer| peer.advert.rank);
+        let holder_rank = self.peers.holder().and_then(|peer| peer.advert.rank);
         match self.is_reached() {
             Some(true) => false,
-            // A demoted holder has already found the address unreachable, and no better machine has taken over.
-            Some(false) if self.is_held || rank.is_some_and(Rank::is_demoted) => true,
-            // Without a verdict, keep the last result while the next machine tries, provided a verdict can come.
+            // A holder lowers ("demotes") its rank when checks fail. If it still holds, no machine has taken over.
+            Some(false) if self.is_held || holder_rank.is_some_and(Rank::is_demoted) => true,
+            // Keep the last result until a new holder is judged, but only if this machine is a judge with partners.
             _ => self.is_unreachable && self.peers.is_judge() && !self.peers.was_alone(self.now),
         }
     }
@@ -393,7 +395,9 @@ impl Election {
             Heard::Router(_) => true,
             // If no peer hears this machine, only the router's answer shows that it can send.
             Heard::Advert(_) | Heard::InUse(_) | Heard::Noise => {
-                !(self.peers.none_hears_this_machine() && self.neighbours.knows_router())
+                let needs_router_answer =
+                    self.peers.none_hears_this_machine() && self.neighbours.knows_router();
+                !needs_router_answer
             }
         }
     }

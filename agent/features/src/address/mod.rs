@@ -1,6 +1,7 @@
 //! Decides which machines take part in the [election] for the floating address, and how fit each is to hold it.
 //! Servers take part, and so do balancers: machines that run no k3s and only forward connections. It also decides
-//! which duties the init system takes over when Muster stops (fallbacks), and which programs a balancer gives up.
+//! which duties the init system takes over when Muster stops (fallbacks), and when a balancer stops the HAProxy and
+//! Keepalived that Muster runs for it.
 
 pub mod election;
 mod facts;
@@ -37,7 +38,7 @@ impl Feature for Address {
         let mut steps = Vec::from_iter(unwanted.map(|program| AddressStep::GiveBack(*program)));
 
         match choose_election_step(seen, settings) {
-            // Leave the election first, because its task would start Keepalived and HAProxy again.
+            // `Hold { may: false }` leaves the election. Do that first, or its task would restart the programs.
             Some(leave @ AddressStep::Hold { may: false }) => steps.insert(0, leave),
             // Join the election last, because an unwanted program would still have the API's port or the address.
             join => steps.extend(join),
@@ -49,6 +50,7 @@ impl Feature for Address {
         Some(ClaimPart::Address(traffic::claim_traffic(seen)))
     }
 
+    /// Delays the stop of a leaving agent until its external load balancer has dropped it.
     fn hold(seen: View<'_, Self>, checkpoint: Checkpoint) -> Option<Hold<AddressStep>> {
         if checkpoint != Checkpoint::StopAgent || !traffic::waits_for_balancer(seen) {
             return None;
@@ -60,7 +62,6 @@ impl Feature for Address {
     }
 }
 
-/// Starts or ends this machine's part in the election when needed.
 fn choose_election_step(seen: View<'_, Address>, settings: &Settings) -> Option<AddressStep> {
     let address = seen.own.floating?;
     let should_take_part = takes_part(seen, address, settings);
@@ -89,8 +90,7 @@ fn needs_fallback(seen: View<'_, Address>, settings: &Settings, duty: Duty) -> b
     }
 }
 
-/// Whether this machine should run `program`. A balancer that does not know its cluster yet leaves its programs
-/// running, because clients may use them.
+/// Unlike the election, a program does not wait until the balancer knows its cluster, because clients may use it.
 fn needs_program(seen: View<'_, Address>, settings: &Settings, program: Program) -> bool {
     let is_chosen = match program {
         Program::Keepalived => settings.balancer_engine == Engine::HaproxyKeepalived,
@@ -119,9 +119,9 @@ fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings
     }
 
     // A server is no member during a restore or a recovery, but its pods keep serving, so it stays in the election.
-    let may_serve_site =
+    let may_serve_ingress =
         seen.own.traffic.is_web_open != Some(false) && seen.record.role() != Some(Role::Agent);
-    let keeps_taking_part = address.takes_part && may_serve_site && seen.requests.leave.is_none();
+    let keeps_taking_part = address.takes_part && may_serve_ingress && seen.requests.leave.is_none();
     seen.record.is_member_server() || keeps_taking_part
 }
 
@@ -138,8 +138,8 @@ pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditi
     }
 }
 
-/// Whether `mac` may belong to a cluster member. That is true of every MAC address while the one of an unreachable
-/// server is unknown, as it is after a restart of Muster.
+/// Whether `mac` may belong to a cluster member. While an unreachable server's MAC address is unknown, as after a
+/// restart of Muster, any address may be that server's.
 fn may_be_member(seen: View<'_, Address>, mac: MacAddress) -> bool {
     let has_known_mac =
         |node: IpAddr| seen.heard().any(|claim| claim.address == node && claim.traffic.mac.is_some());
@@ -164,6 +164,7 @@ fn list_other_voters(seen: View<'_, Address>) -> impl Iterator<Item = IpAddr> {
     seen.record.voters.values().copied().filter(move |node| *node != own_address)
 }
 
+/// Whether a peer may hold the address: a server, a balancer, or any machine that still takes part in the election.
 fn may_hold(claim: &Claim) -> bool {
     claim.role == Role::Server || claim.balances || claim.traffic.mac.is_some()
 }

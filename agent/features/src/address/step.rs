@@ -26,6 +26,7 @@ pub enum Program {
     Haproxy,
 }
 
+/// A job of Muster's that must go on while Muster is not running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Duty {
     KeepAddress,
@@ -39,6 +40,7 @@ impl Duty {
 
 impl Step for AddressStep {
     fn declare(&self) -> Declaration {
+        // Taking the address requires that Muster manages this machine's k3s. The other steps may always run.
         let guard = if *self == (Self::Hold { may: true }) { Guard::Managed } else { Guard::None };
         let (failure, retry) = match self {
             Self::GiveBack(_) => (Rule::BalancerProgramFailed, Retry::After(Duration::from_secs(10))),

@@ -1,7 +1,7 @@
 //! Decides whether this machine accepts web traffic, so that traffic moves away before the machine stops.
 //!
 //! **A machine refuses traffic only while another server can take it.** Pods keep serving without k3s, without a
-//! quorum and on the last machine, so the traffic stays in these cases.
+//! quorum and on the last machine, so the traffic stays in these cases. `seen.own` holds this feature's facts.
 
 use muster_core::decide::UnitSeen;
 use muster_core::feature::View;
@@ -22,24 +22,24 @@ pub fn judge_web_traffic(seen: View<'_, Address>) -> WebTraffic {
     let can_take_over =
         |server: &Claim| server.takes_requests() && !server.is_departing() && keeps_site_up(seen, server);
     if !seen.other_servers().any(can_take_over) {
+        // No other server can take the traffic, so it must stay here.
         return WebTraffic::Needed;
     }
 
     // Refuse while k3s is down, because without kube-proxy this machine forwards to pods that no longer exist.
     let Some(role) = role else { return WebTraffic::Refused };
     let unit = if role == Role::Server { &seen.k3s.server_unit } else { &seen.k3s.agent_unit };
-    let lacks_proxy = !matches!(unit, Known::Yes(UnitSeen::Active) | Known::Unknown(_));
-    if lacks_proxy || !stays(seen) { WebTraffic::Refused } else { WebTraffic::Accepted }
+    let k3s_may_run = matches!(unit, Known::Yes(UnitSeen::Active) | Known::Unknown(_));
+    if k3s_may_run && stays(seen) { WebTraffic::Accepted } else { WebTraffic::Refused }
 }
 
-/// Whether a leaving agent still gives its load balancer the time to drop it.
+/// Whether a leaving agent still waits for its load balancer to notice, unless its termination is imminent.
 pub(super) fn waits_for_balancer(seen: View<'_, Address>) -> bool {
     let is_draining = seen.core.departing_for() < BALANCER_DRAIN_TIME;
 
     seen.own.traffic.is_balanced && is_draining && !seen.core.is_short_of_time()
 }
 
-/// Whether this machine is neither about to stop nor on its way out.
 pub(super) fn stays(seen: View<'_, Address>) -> bool {
     !seen.own.traffic.is_stopping && !is_on_way_out(seen)
 }
@@ -62,7 +62,7 @@ fn is_on_way_out(seen: View<'_, Address>) -> bool {
     requests.leave.is_some() || requests.notice.is_some() || seen.k3s.ready == Known::Yes(false)
 }
 
-/// Whether websites lose nothing when their traffic moves to `server`: it serves them, or this machine does not.
+/// Whether websites stay up if their traffic moves to `server`: its web ports are open, or none are served here.
 fn keeps_site_up(seen: View<'_, Address>, server: &Claim) -> bool {
     let serves_sites_here = seen.own.traffic.is_web_open == Some(true) || seen.own.traffic.is_balanced;
     server.traffic.is_web_open || !serves_sites_here

@@ -60,6 +60,7 @@ impl Step for BindingStep {
         }
     }
 
+    /// Both steps write the same binding.
     fn is_same_work(&self, _: &Self) -> bool {
         true
     }
@@ -87,13 +88,15 @@ fn find_step(seen: View<'_, AdminBinding>, settings: &Settings) -> Option<Bindin
 
     // Replace the binding only if a majority of the servers, and all live ones, use this token. Otherwise a server
     // that was off during a rotation would bring the old group back.
-    let is_agreed = is_used_by_most(seen.shared(), settings)
+    let is_token_agreed = is_used_by_most(seen.shared(), settings)
         && seen.other_servers().all(|claim| claim.token.uses == seen.own.token_id);
     match &seen.own.bound {
         BoundSubject::Unknown => None,
         BoundSubject::Nobody => Some(BindingStep::Create { group }),
         BoundSubject::Group(bound) if *bound == group => None,
-        BoundSubject::Group(_) | BoundSubject::Other => is_agreed.then_some(BindingStep::Replace { group }),
+        BoundSubject::Group(_) | BoundSubject::Other => {
+            is_token_agreed.then_some(BindingStep::Replace { group })
+        }
     }
 }
 

@@ -75,13 +75,13 @@ pub struct BackupCauses {
 }
 
 impl BackupsSeen {
-    /// The backoff after repeated failures. Another server takes over before it ends.
+    /// The backoff after repeated failures. Before it ends, the next server makes the overdue backup instead.
     pub const RETRY_DELAY: Duration = Duration::from_secs(300);
 
-    /// Records the end of a test. A failure on an overloaded machine (`was_starved`) is not reported, unless the
-    /// previous test failed too, because a bad backup looks the same.
+    /// Records the end of a test. A failure on an overloaded machine (`was_starved`) may be due to the load, so it is
+    /// not reported. But a bad backup looks the same, so a second failure in a row is reported.
     pub fn record_test(&mut self, now_unix: i64, failure: Option<String>, was_starved: bool) {
-        // Tests are weekly, so after a longer gap another machine has passed one, and this test is no retry.
+        // A passed test makes the next one due a week later. So after a week's gap, another machine has passed one.
         let is_retry = self.tested_unix.is_some_and(|at| now_unix.saturating_sub(at) < 7 * DAY);
         let follows_failure = self.has_test_failed && is_retry;
 

@@ -20,8 +20,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How far a server's termination has come. A later stage needs a backup of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
+    /// The termination has begun, and there is still time to leave the cluster.
     Ending,
-    /// Its time is almost over, and it has not become the last server.
+    /// The termination is imminent, and other servers are still members.
     Stuck,
     /// It has become the last server, and its k3s runs.
     Last,
@@ -44,7 +45,7 @@ impl Stage {
         })
     }
 
-    /// Whether the `earlier` stage's backup is enough. One from `Stuck` does for `Last`, as no time is left.
+    /// Whether the `earlier` stage's backup is enough. `Last` reuses a backup from `Stuck`, because no time is left.
     pub fn can_reuse_backup_of(self, earlier: Self) -> bool {
         self == earlier || (earlier, self) == (Self::Stuck, Self::Last)
     }
@@ -70,15 +71,15 @@ fn progress_if_ending(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
     let progress = seen.own.local.as_ref()?.final_backup.as_ref()?;
     let is_ending = seen.core.is_unattended() && seen.record.is_member_server();
 
-    // A peer's cluster of a later era has replaced this one, so this old data must not become the newest backup.
+    // If a peer's cluster of a later era has replaced this one, this old data must not become the newest backup.
     // Peers without a cluster do not count, because they may be waiting to restore this very backup.
     let mut clusters = seen.live().filter_map(|claim| claim.certificate.as_ref());
     let is_outdated = clusters.any(|other| other.era > seen.record.era);
     (is_ending && !is_outdated && seen.core.datastore() == Datastore::Etcd).then_some(progress)
 }
 
-/// The backup's progress, if this is the last server and it ends. `None` if the server objects to its termination,
-/// because it would then stay alive with k3s stopped, and no machine could take its place.
+/// The backup's progress, if this is the last server and it ends. `None` if the server asks its scaling group to keep
+/// it. A final backup would then leave it alive with k3s stopped, and no machine could take its place.
 fn progress_if_last_server(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
     let is_last = seen.record.voters.keys().eq([&seen.node.name]);
     let progress = progress_if_ending(seen)?;
@@ -97,7 +98,7 @@ fn may_begin(seen: View<'_, Backups>, progress: &FinalBackupSeen) -> bool {
     !progress.is_busy && progress.failure.as_ref().is_none_or(|failure| seen.age(failure.at) >= RETRY_DELAY)
 }
 
-/// Holds the last server back while k3s serves, and stops k3s once the store has a snapshot.
+/// Keeps the last server in the cluster while k3s serves, and stops k3s once the store has a snapshot.
 pub(super) fn hold_until_snapshot(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
     let progress = progress_if_last_server(seen)?;
     if !is_only_voter(seen.k3s.members.yes()?, &seen.node.name) {

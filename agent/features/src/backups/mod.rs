@@ -47,6 +47,7 @@ impl Feature for Backups {
 
     fn hold(seen: View<'_, Self>, checkpoint: Checkpoint) -> Option<Hold<BackupStep>> {
         match checkpoint {
+            // The last server uploads a snapshot while k3s still serves, and its database once k3s is down.
             Checkpoint::GiveUpVote => final_backup::hold_until_snapshot(seen),
             Checkpoint::StartToLeave => final_backup::hold_until_database(seen),
             _ => None,
@@ -61,6 +62,7 @@ impl Feature for Backups {
 /// Whether this machine writes the heartbeat that tells readers of the store that the cluster is alive. A server
 /// that is still joining does so, too.
 pub fn writes_heartbeat(seen: View<'_, Backups>) -> bool {
-    // The heartbeat continues after k3s has stopped, so that nobody restores an older backup than the final one.
+    // The last server keeps writing it after k3s has stopped. Otherwise a new machine would consider the cluster
+    // dead, and restore an older backup before the final one is uploaded.
     (seen.record.role() == Some(Role::Server) && seen.k3s.serves()) || final_backup::has_stopped(seen)
 }

@@ -15,6 +15,7 @@ use muster_core::types::recovery::recovery_number;
 /// unidentified, so that no cloud can ever prove it gone.
 pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
     let certificate = seen.record.certificate.as_ref()?;
+    // Each server's instance, if it is known, and its name. Duplicates vanish when this becomes a map.
     let mut servers = vec![(seen.instances.own.as_ref(), seen.node.name.as_str())];
 
     // A machine gossips its role before k3s starts, so it is listed before it can become an etcd voter.
@@ -23,7 +24,8 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
 
     let members: Vec<&str> = match seen.k3s.members.yes() {
         Some(members) => members.iter().map(|member| &*member.node).collect(),
-        // The members are unknown, so a placeholder keeps the roster from looking complete.
+        // Neither etcd nor the ledger names the members. Add an unidentified server, so that nobody can conclude
+        // from this roster that all servers are gone.
         None if seen.record.voters.is_empty() => vec!["an unlisted member"],
         None => seen.record.voters.keys().map(String::as_str).collect(),
     };
@@ -41,7 +43,7 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
         (instance.cloned().unwrap_or_else(|| Instance::unidentified(name)), name.to_owned())
     };
     let recovery = recovery_number(seen.record.recovery.as_ref());
-    // After a restore, the roster also says to which backup the cluster has gone back, and since which recovery.
+    // After a restore, `rewind` names the restored backup, and the first data version of the restored cluster.
     let since = DataVersion { era: certificate.era, recovery, revision: 0 };
     let restored_backup = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.clone());
     Some(Roster {

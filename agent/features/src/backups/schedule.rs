@@ -49,7 +49,7 @@ struct Inputs<'a> {
     holders: Vec<Holder<'a>>,
 }
 
-/// The kinds of step, by priority. The first one that is due is taken.
+/// The first step that is due is taken.
 const STEPS: &[fn(&Inputs<'_>) -> Option<RoutineStep>] = &[prune, make_or_copy, test, upload];
 
 pub(super) fn next_step(
@@ -60,8 +60,10 @@ pub(super) fn next_step(
     if super::final_backup::is_due(seen) {
         return None;
     }
-    let here = seen.own.local.as_ref().filter(|here| !here.is_busy)?;
-    seen.record.certificate.as_ref()?;
+    let here = seen.own.local.as_ref()?;
+    if here.is_busy || seen.record.certificate.is_none() {
+        return None;
+    }
     let others = seen.live_members().filter_map(|claim| {
         Some(Holder {
             backups: claim.backup.as_ref()?,
@@ -72,7 +74,7 @@ pub(super) fn next_step(
             serves: claim.serves() && claim.phase == Phase::Serving,
         })
     });
-    let own = Holder {
+    let this_machine = Holder {
         backups: &here.local_backups,
         id: &seen.node.id,
         address: seen.node.address,
@@ -80,7 +82,7 @@ pub(super) fn next_step(
         is_server: situation.role == Role::Server,
         serves: seen.core.serves() && situation.phase == Phase::Serving,
     };
-    let inputs = Inputs { seen, settings, here, holders: others.chain([own]).collect() };
+    let inputs = Inputs { seen, settings, here, holders: others.chain([this_machine]).collect() };
     STEPS.iter().find_map(|step| step(&inputs))
 }
 
@@ -107,7 +109,7 @@ fn make_or_copy(inputs: &Inputs<'_>) -> Option<RoutineStep> {
         return None;
     }
     let id = find_backup_to_copy(&seen.node.id, holders, settings.backups.copies, here.now_unix)?;
-    Some(RoutineStep::Copy { id: id.to_owned(), from: others_with(inputs, id) })
+    Some(RoutineStep::Copy { id: id.to_owned(), from: find_sources(inputs, id) })
 }
 
 fn test(inputs: &Inputs<'_>) -> Option<RoutineStep> {
@@ -122,7 +124,7 @@ fn test(inputs: &Inputs<'_>) -> Option<RoutineStep> {
         return None;
     }
     let id = newest(holders, here.now_unix)?;
-    Some(RoutineStep::Test { id: id.to_owned(), from: others_with(inputs, id) })
+    Some(RoutineStep::Test { id: id.to_owned(), from: find_sources(inputs, id) })
 }
 
 /// Whether `muster remove` has revoked this machine. The others then give it no backup.
@@ -133,21 +135,22 @@ fn is_removed(inputs: &Inputs<'_>) -> bool {
 fn upload(inputs: &Inputs<'_>) -> Option<RoutineStep> {
     let id = inputs.here.pending_upload.as_ref()?;
     // The backoff applies only to the backup that failed, and ends once a later check finds the store writable.
-    let failed = inputs.here.last_failed_upload.as_ref().filter(|(_, failed)| failed == id);
-    let worked_at =
+    let failure = inputs.here.last_failed_upload.as_ref().filter(|(_, failed_id)| failed_id == id);
+    let writable_at =
         inputs.here.store_check.as_ref().filter(|(_, check)| check.can_write()).map(|(at, _)| *at);
     let is_backing_off =
-        failed.is_some_and(|(at, _)| inputs.seen.age(*at) < RETRY_DELAY && worked_at < Some(*at));
+        failure.is_some_and(|(at, _)| inputs.seen.age(*at) < RETRY_DELAY && writable_at < Some(*at));
     (!is_backing_off).then(|| RoutineStep::Upload { id: id.clone(), keep: find_last_tested(&inputs.holders) })
 }
 
 /// The addresses of the other machines whose newest backup is `id`.
-fn others_with(inputs: &Inputs<'_>, id: &str) -> Vec<IpAddr> {
+fn find_sources(inputs: &Inputs<'_>, id: &str) -> Vec<IpAddr> {
     let others = inputs.holders.iter().filter(|holder| *holder.id != inputs.seen.node.id);
     others.filter(|holder| holder.backups.newest == id).map(|holder| holder.address).collect()
 }
 
-/// The last backup that passed a test (a drill) on any machine. It is kept until another one passes.
+/// The last backup that passed a test on any machine, which is kept until another passes. In a claim, `drilled` is
+/// the time of the machine's last passed test, and `proven` is the ID of that backup.
 fn find_last_tested(holders: &[Holder<'_>]) -> Option<String> {
     let passed =
         holders.iter().filter_map(|holder| holder.backups.drilled.zip(holder.backups.proven.as_ref()));
@@ -167,7 +170,7 @@ fn newest<'a>(holders: &[Holder<'a>], now_unix: i64) -> Option<&'a str> {
 /// For how long a backup has been due: by the schedule, after a change of settings, or after a restore.
 fn find_overdue(inputs: &Inputs<'_>) -> Option<Duration> {
     let Inputs { seen, settings, here, holders } = inputs;
-    // The first backup is made at once to prove that the store works, or because a restored cluster has data.
+    // The first backup is urgent with a store, to prove that it works, and in a restored cluster, which has data.
     let is_urgent = settings.backups.store.is_some() || seen.record.lone_restore.is_some();
     let first_delay = if is_urgent { Duration::ZERO } else { FIRST_BACKUP_DELAY };
     let since_first_due = seen.age(seen.own.serving_since).checked_sub(first_delay);
@@ -180,14 +183,15 @@ fn find_overdue(inputs: &Inputs<'_>) -> Option<Duration> {
         }
     };
 
-    let saved_revision = holders.iter().filter_map(|holder| holder.backups.settings).max();
-    let unsaved = here.last_change.filter(|(revision, _)| Some(*revision) > saved_revision);
+    let backed_up_revision = holders.iter().filter_map(|holder| holder.backups.settings).max();
+    let unsaved = here.last_change.filter(|(revision, _)| Some(*revision) > backed_up_revision);
     let after_change = unsaved.and_then(|(_, since)| seen.age(since).checked_sub(CHANGE_BACKUP_DELAY));
     let after_restore = if lacks_backup_since_restore(inputs) { since_first_due } else { None };
     scheduled.max(after_change).max(after_restore)
 }
 
-/// Whether the cluster was restored from a backup, and has made none since.
+/// Whether the cluster was restored from a backup, and has made none since. Recoveries, which include restores, are
+/// numbered, and each backup records the number of the last recovery before it.
 fn lacks_backup_since_restore(inputs: &Inputs<'_>) -> bool {
     let restore = inputs.seen.record.recovery.as_ref().filter(|recovery| recovery.restores.is_some());
     let saved_recovery =

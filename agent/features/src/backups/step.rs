@@ -8,14 +8,14 @@ use muster_core::types::Rule;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackupStep {
     Routine(RoutineStep),
-    /// A step of a server that is being terminated.
+    /// A step of the final backup, which the last server makes when it is being terminated.
     Final(FinalStep),
 }
 
 /// One piece of routine work. It runs in the background, and its failure stops no other step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RoutineStep {
-    /// Delete the expired backups on this disk, except `keep`.
+    /// Delete the expired backups on this disk, except `keep`, which is the last tested backup.
     Prune {
         keep: Option<String>,
     },
@@ -73,6 +73,7 @@ impl Step for BackupStep {
         }
     }
 
+    /// All routine steps count as one job, so that only one of them runs at a time.
     fn is_same_work(&self, other: &Self) -> bool {
         self == other || matches!((self, other), (Self::Routine(_), Self::Routine(_)))
     }

@@ -19,21 +19,23 @@ use muster_core::types::{Datastore, Instant, Rule, mebibytes};
 
 pub use step::SpaceStep;
 
-// These shares are in percent of the quota.
-const NEARLY_FULL: u64 = 80;
+// Percentages of the quota.
+const NEARLY_FULL_PERCENT: u64 = 80;
 /// An alarm is not cleared above this size, because the next writes would raise it again.
-const FULL: u64 = 95;
+const FULL_PERCENT: u64 = 95;
 /// The growth after which a step is repeated.
-const GROWTH: u64 = 5;
+const GROWTH_PERCENT: u64 = 5;
 /// The free space that justifies a defragmentation.
-const WORTH_FREEING: u64 = 10;
+const WORTH_FREEING_PERCENT: u64 = 10;
 
-/// How long a server gossips its wish to defragment first. All see the alarm at once, and only one may begin.
+/// How long a server gossips that it will defragment, before it begins. All servers see the alarm at once, so they
+/// need this time to learn which of them goes first: the one with the lowest node ID.
 const ANNOUNCE_TIME: Duration = Duration::from_secs(3);
 /// The least time between routine defragmentations. A day is enough, because etcd reuses free pages.
 const TURN_INTERVAL: Duration = Duration::from_secs(86_400);
 /// How soon defragmentation is repeated under the alarm, to free objects that were deleted meanwhile.
 const ALARM_INTERVAL: Duration = Duration::from_secs(120);
+/// How often a nearly full database is searched for the kinds of object that take the most space.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// etcd's use of space, and Muster's recent steps on this server.
@@ -88,11 +90,11 @@ impl Usage {
     }
 
     pub fn is_nearly_full(self) -> bool {
-        self.file > self.percent_of_quota(NEARLY_FULL)
+        self.file > self.percent_of_quota(NEARLY_FULL_PERCENT)
     }
 
     pub fn has_much_data(self) -> bool {
-        self.in_use > self.percent_of_quota(NEARLY_FULL)
+        self.in_use > self.percent_of_quota(NEARLY_FULL_PERCENT)
     }
 
     fn free(self) -> u64 {
@@ -100,7 +102,7 @@ impl Usage {
     }
 
     fn is_fragmented(self) -> bool {
-        self.is_nearly_full() && self.free() >= self.percent_of_quota(WORTH_FREEING)
+        self.is_nearly_full() && self.free() >= self.percent_of_quota(WORTH_FREEING_PERCENT)
     }
 }
 
@@ -132,8 +134,9 @@ impl EtcdSpace {
                 self.least_use_since_compaction.map(|least| least.min(usage.in_use));
         }
 
-        let waits = self.is_idle() && usage.is_some_and(|usage| self.is_urgent(now, usage));
-        self.waiting_since = waits.then_some(self.waiting_since.unwrap_or(now));
+        let is_waiting =
+            self.is_idle() && usage.is_some_and(|usage| self.needs_urgent_defragmentation(now, usage));
+        self.waiting_since = if is_waiting { self.waiting_since.or(Some(now)) } else { None };
     }
 
     fn is_idle(&self) -> bool {
@@ -141,18 +144,18 @@ impl EtcdSpace {
     }
 
     /// Whether the alarm is raised, and a defragmentation here may help.
-    fn is_urgent(&self, now: Instant, usage: Usage) -> bool {
+    fn needs_urgent_defragmentation(&self, now: Instant, usage: Usage) -> bool {
         if !self.has_alarm() || !usage.is_nearly_full() {
             return false;
         }
         let Some(last) = self.defragmented else { return true };
 
-        let has_grown = usage.file >= last.usage_after.file + usage.percent_of_quota(GROWTH);
-        let has_changed = usage.revision != last.usage_after.revision && now >= last.at + ALARM_INTERVAL;
-        has_grown || has_changed || usage.is_fragmented()
+        let has_grown = usage.file >= last.usage_after.file + usage.percent_of_quota(GROWTH_PERCENT);
+        let has_new_writes = usage.revision != last.usage_after.revision && now >= last.at + ALARM_INTERVAL;
+        has_grown || has_new_writes || usage.is_fragmented()
     }
 
-    /// Ends the running step, with the usage that it has left.
+    /// Ends the running step. `usage` was read after the step.
     pub fn record_success(&mut self, now: Instant, usage: Usage) {
         match self.running.take() {
             Some(SpaceStep::Compact) => {
@@ -198,7 +201,7 @@ fn next_step(seen: View<'_, EtcdSpace>) -> Option<SpaceStep> {
             Some(Defragmentation::Runs | Defragmentation::Unknown) => true,
             None => false,
         };
-        // The only server has nobody to announce it to, and begins at once.
+        // Without other servers, `all` is true, so a single server begins at once.
         let may_begin = seen.other_servers().all(|other| is_announced && !goes_first(other));
         return may_begin.then_some(SpaceStep::Defragment);
     }
@@ -210,7 +213,7 @@ fn next_step(seen: View<'_, EtcdSpace>) -> Option<SpaceStep> {
     }
 
     // Compact again only after growth, because each compaction forces lagging clients to list again.
-    let growth = usage.percent_of_quota(GROWTH);
+    let growth = usage.percent_of_quota(GROWTH_PERCENT);
     if space.least_use_since_compaction.is_none_or(|least| usage.in_use >= least + growth) {
         return Some(SpaceStep::Compact);
     }
@@ -221,7 +224,7 @@ fn next_step(seen: View<'_, EtcdSpace>) -> Option<SpaceStep> {
 /// safe, because a member that is still full raises its alarm again.
 fn find_alarm_to_clear(seen: View<'_, EtcdSpace>, usage: Usage) -> Option<&Alarm> {
     let do_others_defragment = seen.other_servers().any(|other| other.restart.defragmentation.is_some());
-    if do_others_defragment || usage.file > usage.percent_of_quota(FULL) {
+    if do_others_defragment || usage.file > usage.percent_of_quota(FULL_PERCENT) {
         return None;
     }
 

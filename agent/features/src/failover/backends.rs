@@ -43,7 +43,7 @@ pub struct SliceSeen {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServiceKind {
     Ordinary,
-    /// Each machine uses only its own pods, so no other pod can take their requests.
+    /// `internalTrafficPolicy: Local`. Each machine uses only its own pods, so no other pod can take their requests.
     Local,
     /// The Service `kubernetes`, whose endpoints are the servers.
     Api,
@@ -75,7 +75,7 @@ pub struct Marks {
 impl Backends {
     pub fn choose_marks(&self, machine: &MachineSeen) -> Marks {
         let covered_services = self.list_covered_services();
-        let mut spared = BTreeSet::new();
+        let mut spared_pod_uids = BTreeSet::new();
         let mut candidates = Vec::new();
         for slice in &self.slices {
             for endpoint in slice.endpoints.iter().filter(|endpoint| endpoint.is_on(machine)) {
@@ -83,7 +83,7 @@ impl Backends {
                     candidates.push((slice, endpoint));
                 } else {
                     // This Service has no endpoint elsewhere. Spare the pod, as readiness applies to all its Services.
-                    spared.extend(&endpoint.pod_uid);
+                    spared_pod_uids.extend(&endpoint.pod_uid);
                 }
             }
         }
@@ -94,7 +94,7 @@ impl Backends {
                 let pod = self.pods.iter().find(|pod| Some(&pod.uid) == endpoint.pod_uid.as_ref());
                 let Some(pod) = pod else { continue };
                 // Skip pods with a PVC: a database operator may react with a failover that cannot be undone.
-                if pod.has_volume_claim || spared.contains(&pod.uid) {
+                if pod.has_volume_claim || spared_pod_uids.contains(&pod.uid) {
                     continue;
                 }
                 if pod.is_ready {

@@ -35,9 +35,10 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Whether the cluster was created with fast failover, which the annotation on `kube-system` records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// It has just been created, and has no annotation yet.
+    /// It has just been created, so its creator may still add the annotation.
     Young,
     Annotated,
+    /// It has no annotation, and is too old to get one.
     Older,
 }
 
@@ -45,7 +46,7 @@ pub enum Origin {
 pub struct Failover {
     /// `healing.fast-failover`.
     pub setting: Option<bool>,
-    /// `None` until a server has read it.
+    /// `None` until this server has read `kube-system`.
     pub origin: Option<Origin>,
     /// Whether this machine has noted that it created a cluster. An older Muster notes nothing. `None` if unknown.
     pub is_creator: Option<bool>,
@@ -63,7 +64,9 @@ pub struct Failover {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Renewal {
+    /// The Lease's `resourceVersion`, which changes with every renewal.
     version: Option<String>,
+    /// When this machine last saw `version` change.
     changed_at: Option<Instant>,
 }
 
@@ -86,7 +89,7 @@ impl Feature for Failover {
 
     /// Plans in every phase, because no machine is Ready while etcd elects a leader.
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<FailoverStep> {
-        if seen.own.is_creator == Some(false) && is_creating(seen) {
+        if seen.own.is_creator == Some(false) && is_creating_cluster(seen) {
             return Work::of([FailoverStep::NoteCreation]);
         }
         if seen.core.is_paused() || !seen.record.is_member() {
@@ -117,7 +120,7 @@ impl Feature for Failover {
     }
 }
 
-fn is_creating(seen: View<'_, Failover>) -> bool {
+fn is_creating_cluster(seen: View<'_, Failover>) -> bool {
     let Some(certificate) = &seen.record.certificate else { return false };
     certificate.first_servers.contains(&seen.node.id) && !seen.record.served && seen.record.adoption.is_none()
 }
@@ -131,7 +134,8 @@ pub fn is_on(seen: View<'_, Failover>) -> Option<bool> {
         return seen.own.setting;
     }
     if !seen.record.is_member_server() {
-        // An agent follows its servers. It never concludes "off", because a server's claim is silent after a start.
+        // An agent follows its servers, whose claims have `failover` while it is on. It never concludes "off", because
+        // the claim of a server that has just started lacks that field, too.
         return seen.other_servers().any(|server| server.failover.is_some()).then_some(true);
     }
     match seen.own.origin? {
@@ -141,16 +145,16 @@ pub fn is_on(seen: View<'_, Failover>) -> Option<bool> {
     }
 }
 
-/// The machines that this one probes.
+/// The machines that this machine probes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Targets {
-    /// Each is probed once while it is alive, because behind a firewall its later silence would mean nothing.
+    /// Each is probed once while it is alive. If a firewall drops that probe, later silence proves nothing.
     pub all: BTreeSet<IpAddr>,
     /// The addresses that a server probes continuously, each with the name of its Node.
     pub suspects: BTreeMap<IpAddr, String>,
     /// Whether some targets do not gossip, so that only their kubelets' Leases can raise a suspicion.
     pub has_workers: bool,
-    /// Whether the targets are the servers of this agent, so that its own connections raise a suspicion.
+    /// Whether this machine is an agent. Its targets are its servers, and a stalled connection raises a suspicion.
     pub are_own_servers: bool,
 }
 
@@ -179,6 +183,7 @@ fn is_suspect(seen: View<'_, Failover>, peer: &Peer) -> bool {
     !peer.live || (peer.is_polling && seen.own.overdue_nodes.contains(&peer.claim.name))
 }
 
+/// Marks the pods of one unreachable machine as not ready, if a second server cannot reach it either.
 fn plan_marks(seen: View<'_, Failover>) -> Option<FailoverStep> {
     let backends = seen.own.backends.as_ref()?;
     let unreachable = &seen.own.unreachable;

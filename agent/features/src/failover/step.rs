@@ -37,7 +37,7 @@ const MAX_NAMED_PODS: usize = 6;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverStep {
-    /// Records on this disk that the cluster is new, until its API is up for `MarkAsNew`.
+    /// Notes on this disk that the cluster is new, so that `MarkAsNew` can follow once the API is up.
     NoteCreation,
     /// Annotates `kube-system`, so that the cluster has fast failover by default.
     MarkAsNew,

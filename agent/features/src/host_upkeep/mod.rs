@@ -21,18 +21,22 @@ impl Feature for HostUpkeep {
     type Step = CorrectHost;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<CorrectHost> {
+        if !is_watched(seen) {
+            return Work::default();
+        }
         let mut steps = Vec::new();
         if !seen.own.failing_checks.is_empty() {
             steps.push(CorrectHost::Settings);
         }
-        if seen.own.lacks_host_ports && seen.record.pending_adoption_step().is_none() {
+        let is_k3s_run_by_muster = seen.record.pending_adoption_step().is_none();
+        if seen.own.lacks_host_ports && is_k3s_run_by_muster {
             steps.push(CorrectHost::HostPorts);
         }
-        if is_watched(seen) { Work::of(steps) } else { Work::default() }
+        Work::of(steps)
     }
 }
 
-/// Whether to look for drift. A machine without k3s data needs no watch, as its host is prepared when k3s starts.
+/// A machine without k3s data needs no check for drift, because its host is prepared when k3s starts.
 pub fn is_watched(seen: View<'_, HostUpkeep>) -> bool {
     seen.record.data != Data::None
 }

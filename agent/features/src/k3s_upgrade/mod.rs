@@ -31,14 +31,14 @@ const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct K3sUpgrade {
-    /// The minor version of etcd's cluster. It rises when every member has run a newer etcd.
+    /// The minor number of etcd's cluster version, which rises when every member has run a newer etcd.
     pub etcd_minor_version: Option<u32>,
     /// Why this host must not start the staged release.
     pub unfit_reason: Option<String>,
     /// The newest release whose container images are here. `None` on a machine that pulls its images instead of
     /// using an archive.
     pub images_release: Option<String>,
-    /// Whether the first attempt to fetch a missing archive has not ended yet.
+    /// Whether the first attempt to fetch a missing image archive has not ended yet.
     pub fetches_images: bool,
     /// The step for a missing archive, once an attempt to fetch it may begin.
     pub due_image_fetch: Option<FetchImages>,
@@ -56,6 +56,7 @@ impl Feature for K3sUpgrade {
         Work::of(seen.own.due_image_fetch.clone())
     }
 
+    /// A server saves the newest upgrade request in its ledger.
     fn plan_while_serving(seen: View<'_, Self>, role: Role) -> Work<FetchImages> {
         match &seen.record.certificate {
             Some(certificate) if role == Role::Server => {
@@ -83,37 +84,33 @@ impl Feature for K3sUpgrade {
         find_due_restart(seen, role)
     }
 
-    /// A release that has failed or was withdrawn is no longer staged, so it leaves the queue.
+    /// The upgrade is in the queue of planned operations while any machine has a release staged. A release that has
+    /// failed or was withdrawn is no longer staged.
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
-        let own = &seen.restart.release;
-        let mut staged = Vec::from_iter(own.staged.as_ref());
+        let own_release = &seen.restart.release;
+        let mut staged = Vec::from_iter(own_release.staged.as_ref());
         staged.extend(seen.trusted_members().filter_map(|claim| claim.restart.next.as_ref()));
         if staged.is_empty() {
             return Known::Absent;
         }
 
         let mut running =
-            seen.other_servers().filter_map(|claim| claim.k3s_version.as_ref()).chain(&own.running);
+            seen.other_servers().filter_map(|claim| claim.k3s_version.as_ref()).chain(&own_release.running);
         let has_begun = running.any(|release| staged.contains(&release));
         let state = if has_begun { QueueState::Running } else { QueueState::Waiting };
         Known::Yes(QueueEntry { state, operation: PlannedOperation::UpgradeK3s, machines_left: staged.len() })
     }
 
+    /// Delays the start of k3s, for a limited time, until the image archive is here.
     fn hold(seen: View<'_, Self>, checkpoint: Checkpoint) -> Option<Hold<FetchImages>> {
-        if checkpoint != Checkpoint::StartK3s
-            || !seen.own.fetches_images
-            || seen.core.running_for() >= CATCH_UP_TIMEOUT
-        {
+        let start_lacks_images = checkpoint == Checkpoint::StartK3s && seen.own.fetches_images;
+        if !start_lacks_images || seen.core.running_for() >= CATCH_UP_TIMEOUT {
             return None;
         }
 
         let detail = "this machine fetches the archive with the images of the cluster's k3s";
-        Some(Hold::new(
-            Phase::Preparing,
-            Why::new(Rule::FetchingK3s, detail, "continues by itself"),
-            None,
-            WAITING_TICK,
-        ))
+        let why = Why::new(Rule::FetchingK3s, detail, "continues by itself");
+        Some(Hold::new(Phase::Preparing, why, None, WAITING_TICK))
     }
 }
 
@@ -121,10 +118,10 @@ impl Feature for K3sUpgrade {
 /// claim to be a server, so only etcd voters are believed.
 fn find_newer_request(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgrade> {
     let cluster = &certificate.cluster_id;
-    let voting = seen.other_servers().filter(|claim| seen.core.is_voter(&claim.owner) == Some(true));
-    let all = voting.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.own.request);
+    let voting_servers = seen.other_servers().filter(|claim| seen.core.is_voter(&claim.owner) == Some(true));
+    let requests = voting_servers.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.own.request);
     let restored = recall_lost_request(seen, certificate);
-    let newest = all.chain(&restored).filter(|wanted| wanted.cluster == *cluster).max()?;
+    let newest = requests.chain(&restored).filter(|wanted| wanted.cluster == *cluster).max()?;
     (Some(newest) > seen.record.wanted_upgrade()).then(|| newest.clone())
 }
 
@@ -136,7 +133,7 @@ fn recall_lost_request(seen: View<'_, K3sUpgrade>, certificate: &Certificate) ->
     is_running.then(|| Upgrade::new(0, release, certificate.cluster_id.clone()))
 }
 
-/// The version of etcd's cluster. It is gossiped while another server is not Ready, which may need it to roll back.
+/// etcd's cluster version. It is gossiped only while another server is not Ready, which may need it for a rollback.
 pub fn etcd_claim(seen: View<'_, K3sUpgrade>) -> Option<u32> {
     let is_not_ready = |claim: &Claim| claim.ready != Some(true);
     if seen.other_servers().any(is_not_ready) { seen.own.etcd_minor_version } else { None }
@@ -145,14 +142,14 @@ pub fn etcd_claim(seen: View<'_, K3sUpgrade>) -> Option<u32> {
 /// Asks for a restart if a release is staged. `hold` says why the restart must still wait.
 fn find_due_restart(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchImages>> {
     let release = &seen.restart.release;
-    let (runs, next) = release.running.as_ref().zip(release.staged.as_ref())?;
+    let (running, next) = release.running.as_ref().zip(release.staged.as_ref())?;
     // Without a request, an operator may be upgrading by hand, and restart a server at the same time as Muster.
     let is_requested = seen.record.wanted_upgrade().is_some_and(|wanted| wanted.release == *next);
     let wait_for_operator = || if is_requested { None } else { wait_for_operator(seen.shared()) };
     Some(Due {
         operation: Operation::UpgradeK3s,
         rule: Rule::K3sUpgrade,
-        detail: format!("k3s {next} is downloaded, and {runs} is still running"),
+        detail: format!("k3s {next} is downloaded, and {running} is still running"),
         fix: "k3s is restarted with it; pods keep running",
         hold: predict_failure(seen, role, next).or_else(|| match role {
             Role::Server => find_missing_agreement(seen, next)
@@ -166,7 +163,7 @@ fn find_due_restart(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchI
 }
 
 /// Why this agent must wait. One agent tries a release alone, so that a failure reaches the others before they
-/// restart. The others then follow in their time slots.
+/// restart. The servers name that first agent in their claims. The others then follow in their time slots.
 fn find_wait_for_agents(seen: View<'_, K3sUpgrade>) -> Option<Cow<'static, str>> {
     let named_by_servers = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
     let has_waited = seen.restart.files_changed_at.is_none_or(|since| seen.age(since) >= FIRST_AGENT_TIMEOUT);
@@ -183,11 +180,14 @@ fn predict_failure(seen: View<'_, K3sUpgrade>, role: Role, next: &str) -> Option
         return Some(unfit.clone().into());
     }
     // A server needs the images on every machine, because it applies the release's manifests, whose pods go anywhere.
-    let others = seen.live_members().filter(|_| role == Role::Server);
-    let others = others.map(|claim| (&claim.name, &claim.restart.images));
+    let mut images_by_machine = vec![(&seen.node.name, &seen.own.images_release)];
+    if role == Role::Server {
+        images_by_machine.extend(seen.live_members().map(|claim| (&claim.name, &claim.restart.images)));
+    }
     let are_too_old = |images: &String| Release::parse(images) < Release::parse(next);
-    let mut all = [(&seen.node.name, &seen.own.images_release)].into_iter().chain(others);
-    if let Some((name, _)) = all.find(|(_, images)| images.as_ref().is_some_and(are_too_old)) {
+    if let Some((name, _)) =
+        images_by_machine.iter().find(|(_, images)| images.as_ref().is_some_and(are_too_old))
+    {
         return Some(format!("waits until {name} has the images of {next}: see muster why there").into());
     }
     let stopped_workload = seen.restart.health.stopped_workload.as_ref()?;
@@ -207,14 +207,14 @@ fn find_missing_agreement(seen: View<'_, K3sUpgrade>, next: &str) -> Option<Cow<
         return Some(text.into());
     }
     let other = seen.other_servers().find(|claim| claim.next_release() != Some(next))?;
-    let has = match other.next_release() {
-        Some(has) => format!("waits until every server has it: {} has {has}", other.name),
+    let text = match other.next_release() {
+        Some(release) => format!("waits until every server has it: {} has {release}", other.name),
         None => format!(
             "waits until every server has it: {} does not report its release; upgrade Muster there",
             other.name
         ),
     };
-    Some(has.into())
+    Some(text.into())
 }
 
 #[cfg(test)]

@@ -53,7 +53,8 @@ impl Step for Leftover {
         }
     }
 
-    /// Leftovers of one kind are removed one at a time, because a round of reboots leaves an order on every Node.
+    /// Leftovers of one kind count as one job, so that they are removed one at a time. There can be many, because a
+    /// rolling reboot leaves an order on every Node.
     fn is_same_work(&self, other: &Self) -> bool {
         self.kind == other.kind
     }

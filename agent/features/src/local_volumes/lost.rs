@@ -14,8 +14,9 @@ const MAX_REPORTS: usize = 30;
 
 pub(super) fn report_lost_claims(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Vec<Why> {
     let mut reports = Vec::from_iter(list.interrupted.iter().map(report_interruption));
+    // A stranded claim's machine is gone. If that is proven and the claim is expendable, it needs no warning.
     for claim in list_stranded(seen, list).filter(|claim| prove_loss(seen, claim).is_none()) {
-        reports.push(if claim.has_node { report_other_machine(claim) } else { report_deleted_node(claim) });
+        reports.push(if claim.has_node { report_reused_name(claim) } else { report_deleted_node(claim) });
     }
     for claim in list.claims.iter().filter(|claim| claim.is_in_cluster()) {
         if claim.lacks_directory {
@@ -56,7 +57,7 @@ fn report_deleted_node(claim: &LocalClaim) -> Why {
     Why::new(Rule::VolumeStranded, detail, next)
 }
 
-fn report_other_machine(claim: &LocalClaim) -> Why {
+fn report_reused_name(claim: &LocalClaim) -> Why {
     let LocalClaim { name, node, .. } = claim;
     let former_in_cloud = claim.find_former_instance().filter(|former| !former.is_without_cloud());
     let former = former_in_cloud.map_or_else(|| "an earlier machine".to_owned(), |former| brief(former.id()));

@@ -3,7 +3,7 @@
 //! is being terminated.
 //!
 //! ```text
-//!  servers list the claims  -->  and name them on each Node  -->  that machine saves them in its ledger
+//!  servers list the claims  -->  and write them on each Node  -->  that machine saves them in its ledger
 //! ```
 //!
 //! **A machine whose ledger lists a claim never tells its autoscaling group that it may go.** Claims that are
@@ -153,8 +153,8 @@ impl ClaimList {
         by_node
     }
 
-    /// Gives each Node without a cloud instance a substitute, made from its machine's identity, provided that exactly
-    /// one live machine has the Node's name. `live` includes this machine.
+    /// Outside a cloud, a Node has no instance by which to recognise a reused name. This makes one up from the
+    /// machine's identity, if exactly one live machine has the Node's name. `live` includes this machine.
     #[must_use]
     pub fn with_machines(mut self, live: &[&Claim]) -> Self {
         for claim in self.claims.iter_mut().filter(|claim| claim.instance_of_node.is_none()) {
@@ -172,7 +172,7 @@ impl ClaimList {
     }
 }
 
-/// The claims that would be lost with this machine. None in a warm pool, because the disk is kept there.
+/// The claims that would be lost with this machine. None in an autoscaling group's warm pool, which keeps the disk.
 pub fn list_own_claims(seen: View<'_, LocalVolumes>) -> &[String] {
     if seen.discovery.group.in_warm_pool {
         return &[];
@@ -198,18 +198,19 @@ fn are_claims_unknown(seen: View<'_, LocalVolumes>) -> bool {
     } else {
         seen.record.are_claims_unknown
     };
-    // Running out of time confirms nothing, so claims that were unknown stay unknown.
+    // A missing list matters only while the machine can wait for it: not if an operator has ordered it to go, or if the
+    // whole cluster ends. But running out of time confirms nothing, so claims that were unknown then stay unknown.
     let has_waited_in_vain = seen.record.are_claims_unknown && seen.core.is_short_of_time();
-    // The machine does not wait if an operator has ordered it to go, or if the whole cluster ends.
-    is_unconfirmed && seen.instances.own.is_some() && (seen.core.can_wait_for_pods() || has_waited_in_vain)
+    let is_in_cloud = seen.instances.own.is_some();
+    is_unconfirmed && is_in_cloud && (seen.core.can_wait_for_pods() || has_waited_in_vain)
 }
 
 /// Saves the claims, because the machine cannot read its Node after it has left.
 fn plan_ledger_update(seen: View<'_, LocalVolumes>, situation: Situation<'_>) -> Option<Saved> {
     // An operator who takes this machine out was shown its volumes by the command, and has accepted the loss.
-    let is_accepted = situation.discarded_by == Some(Rule::Leaving) && !seen.core.is_unattended();
+    let is_loss_accepted = situation.discarded_by == Some(Rule::Leaving) && !seen.core.is_unattended();
     let claims = match seen.own.claims_on_own_node.yes() {
-        _ if is_accepted => &[][..],
+        _ if is_loss_accepted => &[][..],
         Some(claims) if seen.record.is_member() => claims,
         _ => return None,
     };
@@ -219,14 +220,15 @@ fn plan_ledger_update(seen: View<'_, LocalVolumes>, situation: Situation<'_>) ->
     has_changed.then(|| Saved::LocalClaims { claims: claims.to_vec(), are_unknown })
 }
 
-/// Whether the servers must notice a changed claim within seconds.
+/// Whether a machine is going down unasked, so that the servers must notice a changed claim within seconds.
 pub fn is_urgent(seen: View<'_, LocalVolumes>) -> bool {
-    let is_ending = |departure: Option<Departure>| departure.is_some_and(|kind| kind != Departure::Requested);
+    let is_involuntary = |departure: Departure| departure != Departure::Requested;
 
-    seen.requests.notice.is_some() || seen.live_members().any(|peer| is_ending(peer.departure))
+    seen.requests.notice.is_some()
+        || seen.live_members().any(|peer| peer.departure.is_some_and(is_involuntary))
 }
 
-/// A server's next step. Every server lists claims on Nodes, because the healer's Muster may be too old for that.
+/// A server's next step. Every server writes claims on Nodes, because the healer may run a Muster that does not.
 fn next_step(seen: View<'_, LocalVolumes>, is_healing_on: bool) -> Option<VolumeStep> {
     let list = seen.own.list.as_ref()?;
 
@@ -242,8 +244,8 @@ fn replace_lost_claim(
 ) -> Option<VolumeStep> {
     let (claim, by) = list_stranded(seen, list).find_map(|claim| Some((claim, prove_loss(seen, claim)?)))?;
 
-    let may_free = is_healing_on && seen.core.is_healer() && seen.core.waits(Operation::Heal).is_none();
-    may_free.then(|| VolumeStep::Free { claim: claim.name.clone(), volume: claim.volume.clone(), by })
+    let may_replace = is_healing_on && seen.core.is_healer() && seen.core.waits(Operation::Heal).is_none();
+    may_replace.then(|| VolumeStep::Free { claim: claim.name.clone(), volume: claim.volume.clone(), by })
 }
 
 /// Proof that an expendable claim's machine is gone, which allows replacing the claim.
@@ -271,6 +273,7 @@ fn record_volume_holder(list: &ClaimList) -> Option<VolumeStep> {
 /// Corrects the first Node whose list of claims is not the wanted one. A Node without claims should have no list
 /// (`None`), unless its machine ends: an empty list then confirms that the machine may go.
 fn correct_node_list(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Option<VolumeStep> {
+    // Start with no claims for every Node. Only a recent list may give a new confirmation.
     let mut wanted: BTreeMap<&str, Option<Vec<String>>> =
         list.listed_on_nodes.keys().map(|node| (&**node, is_ending(seen, node).then(Vec::new))).collect();
     if list.is_recent {
@@ -298,7 +301,7 @@ fn is_ending(seen: View<'_, LocalVolumes>, node: &str) -> bool {
     seen.heard().any(|peer| peer.name == node && peer.ending)
 }
 
-/// The members that have a termination notice, and still have their Node.
+/// The members that wait for a list: they have a termination notice, and still have their Node.
 fn list_waiting_machines(seen: View<'_, LocalVolumes>) -> impl Iterator<Item = &str> {
     let waits = |peer: &&Claim| {
         peer.ending && peer.instance.is_some() && peer.ready.is_some() && peer.asks() != Some(Ask::Leaving)
@@ -308,7 +311,7 @@ fn list_waiting_machines(seen: View<'_, LocalVolumes>) -> impl Iterator<Item = &
     seen.live_members().filter(waits).map(|peer| &*peer.name).chain(own)
 }
 
-/// The claims whose machine is gone. A live member is not gone if its Node was deleted, as it registers again.
+/// The claims whose machine is gone. A live member whose Node was deleted is not gone, because it registers again.
 fn list_stranded<'a>(
     seen: View<'a, LocalVolumes>,
     list: &'a ClaimList,
@@ -317,10 +320,9 @@ fn list_stranded<'a>(
     let is_present = move |name: &str| {
         name == seen.node.name || seen.live().any(|peer| peer.name == name && !has_left(peer))
     };
+    let will_register_again = move |claim: &LocalClaim| !claim.has_node && is_present(&claim.node);
 
-    list.claims
-        .iter()
-        .filter(move |claim| !claim.is_in_cluster() && (claim.has_node || !is_present(&claim.node)))
+    list.claims.iter().filter(move |claim| !claim.is_in_cluster() && !will_register_again(claim))
 }
 
 fn describe_volumes<'a>(mut claims: impl Iterator<Item = &'a str>) -> Option<String> {

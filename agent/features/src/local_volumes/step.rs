@@ -1,5 +1,6 @@
 //! The steps that a server takes on local volumes and their PersistentVolumeClaims ("claims"). An "expendable"
-//! claim is one whose data may be lost. Each `Write` lists the API requests that a step may make.
+//! claim is one whose data may be lost. Each `Write` lists the API requests that a step may make, with the
+//! texts of its row in `docs/footprint.md`.
 
 use muster_core::decide::admission::Operation;
 use muster_core::decide::heal::GoneProof;
@@ -14,9 +15,9 @@ use muster_core::types::{Instance, Rule};
 /// a crash between the deletion of the old claim and the creation of the new one.
 pub const REPLACEMENT: &str = "muster.internal/replacement";
 
-pub(super) const WRITES: &[Write] = &[MARKS, EMPTY_CLAIM];
+pub(super) const WRITES: &[Write] = &[VOLUME_MARKS, CLAIM_REPLACEMENT];
 
-const MARKS: Write = Write {
+const VOLUME_MARKS: Write = Write {
     requests: &[
         patch("nodes", "*", &[Label(LOCAL_CLAIMS), Annotation(LOCAL_CLAIMS)]),
         patch("persistentvolumes", "*", &[Annotation(INSTANCE)]),
@@ -28,7 +29,7 @@ const MARKS: Write = Write {
     },
 };
 
-const EMPTY_CLAIM: Write = Write {
+const CLAIM_REPLACEMENT: Write = Write {
     requests: &[
         patch("persistentvolumes", "*", &[Annotation(REPLACEMENT), Spec("persistentVolumeReclaimPolicy")]),
         whole(&[Delete], "persistentvolumes", "*"),
@@ -46,9 +47,10 @@ const EMPTY_CLAIM: Write = Write {
 pub enum VolumeStep {
     /// Write on a Node which claims would be lost with its machine. `None` removes the list.
     Name { node: String, claims: Option<Vec<String>> },
-    /// Replace an expendable claim by an empty one, so that its pod starts on another machine.
+    /// Replace an expendable claim by an empty one, so that its pod starts on another machine. `by` proves that the
+    /// volume's machine is gone.
     Free { claim: String, volume: String, by: GoneProof },
-    /// Write on a volume which instance holds it.
+    /// Write on a volume which cloud instance holds it.
     Tie { volume: String, instance: Instance },
 }
 
@@ -61,7 +63,7 @@ impl Step for VolumeStep {
                 log: None,
                 failure: Rule::RemedyFailed,
                 retry: Retry::NextTick,
-                writes: &[MARKS],
+                writes: &[VOLUME_MARKS],
             },
             // The code that performs this step reads the claim and the Nodes again first.
             Self::Free { claim, volume, by } => {
@@ -72,7 +74,7 @@ impl Step for VolumeStep {
                     log: Some(LogEntry::new(claim, "free-claim", detail)),
                     failure: Rule::RemedyFailed,
                     retry: Retry::NextTick,
-                    writes: &[EMPTY_CLAIM],
+                    writes: &[CLAIM_REPLACEMENT],
                 }
             }
         }

@@ -1,6 +1,8 @@
 //! Upgrades Muster on every machine. All servers fetch the release, then they try it one at a time, and the agents
 //! follow. The first failure stops the others. Machines learn each other's progress from their claims. A new
 //! machine upgrades before it joins. The trial and the rollback are in `cli/upgrade/trial.rs`.
+//!
+//! A machine's stage goes from `Fetching` through `Ready` and `Trial` to `Done` or `Failed`, unless it is `Skipped`.
 
 mod step;
 pub mod trial;
@@ -77,6 +79,7 @@ impl Feature for MusterUpgrade {
         }
         // A machine that cannot use the cluster's settings yet may need the newer Muster to understand them.
         let must_upgrade = shared_settings::explain_missing_settings(seen.shared()).is_some();
+        // Any other machine is held back only for a while. It then joins, and upgrades as a member.
         if !must_upgrade && seen.core.running_for() >= CATCH_UP_TIMEOUT {
             return None;
         }
@@ -97,11 +100,12 @@ fn has_finished(claim: &Claim, release: &MusterRelease) -> bool {
     matches!(stage_of(claim, release), Some(MusterStage::Done | MusterStage::Skipped))
 }
 
-/// The upgrade's entry in the queue, while a machine has not finished it.
+/// The upgrade's entry in the cluster's queue of operations, while a machine has not finished the newest release.
+/// During a trial it is `Critical`, which no other operation may overlap.
 fn summarise_stages(seen: View<'_, MusterUpgrade>) -> Option<QueueEntry> {
     let own = seen.own.progress.as_ref();
-    let of_servers = seen.other_servers().filter_map(|claim| claim.restart.muster.as_deref());
-    let release = &of_servers.chain(own).max()?.release;
+    let servers_progress = seen.other_servers().filter_map(|claim| claim.restart.muster.as_deref());
+    let release = &servers_progress.chain(own).max()?.release;
 
     let mut stages = Vec::from_iter(own.filter(|own| own.release == *release).map(|own| own.stage));
     stages.extend(seen.trusted_members().filter_map(|claim| stage_of(claim, release)));
@@ -142,11 +146,11 @@ fn find_offered_release(seen: View<'_, MusterUpgrade>, role: Role) -> Option<&Mu
 fn plan_fetch(seen: View<'_, MusterUpgrade>, role: Role) -> Work<MusterStep> {
     let mut work = Work::default();
     let own = seen.own.progress.as_ref();
-    let release_at = |stage| own.filter(|own| own.stage == stage).map(|own| &own.release);
+    let own_release_in_stage = |stage| own.filter(|own| own.stage == stage).map(|own| &own.release);
     let newer =
         find_offered_release(seen, role).filter(|release| Some(*release) > own.map(|own| &own.release));
-    let wanted = newer.or(release_at(MusterStage::Fetching));
-    let is_on_trial = release_at(MusterStage::Trial).is_some();
+    let wanted = newer.or(own_release_in_stage(MusterStage::Fetching));
+    let is_on_trial = own_release_in_stage(MusterStage::Trial).is_some();
     if !is_on_trial && let Some(release) = wanted {
         let has_fetched =
             |claim: &&Claim| stage_of(claim, release).is_some_and(|stage| stage != MusterStage::Fetching);
@@ -160,14 +164,14 @@ fn plan_fetch(seen: View<'_, MusterUpgrade>, role: Role) -> Work<MusterStep> {
     work
 }
 
-/// Holds back a machine that has not joined yet, until it has the Muster that all servers run. Its own may be
-/// years older, and not know the cluster's settings. A failed fetch is repeated only with `must_upgrade`.
+/// Holds back a machine that has not joined yet, until it has the Muster that all servers run. Its binary may be
+/// years older, and not know the cluster's settings. `None` lets it join without the upgrade.
 fn upgrade_newcomer(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option<Hold<MusterStep>> {
     let release = find_offered_release(seen, Role::Agent)
         .filter(|release| release.compare_to_running_version().is_ge())?;
-    if seen.core.waits(Operation::UpgradeMuster).is_some()
-        || find_wait_for_others(seen, Role::Agent, release).is_some()
-    {
+    let is_upgrade_blocked = seen.core.waits(Operation::UpgradeMuster).is_some()
+        || find_wait_for_others(seen, Role::Agent, release).is_some();
+    if is_upgrade_blocked {
         return None;
     }
 
@@ -179,7 +183,9 @@ fn upgrade_newcomer(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option
     let step = match own {
         None => fetch,
         Some(own) if own.stage == MusterStage::Trial || own.release > *release => return None,
-        Some(own) if own.release < *release || (own.stage == MusterStage::Fetching && must_upgrade) => fetch,
+        Some(own) if own.release < *release => fetch,
+        // The last fetch has failed. Repeat it only if the machine cannot join without it.
+        Some(own) if own.stage == MusterStage::Fetching && must_upgrade => fetch,
         Some(own) if own.stage == MusterStage::Ready => MusterStep::Try,
         Some(_) => return None,
     };
@@ -212,6 +218,7 @@ fn explain_wait_for_silent_server(seen: View<'_, MusterUpgrade>) -> Option<Why> 
 pub enum Installed {
     /// The release has no binary for this architecture.
     OtherArchitecture,
+    /// The release is installed already.
     Already,
     ByPackage,
     ReadOnly,
@@ -275,8 +282,8 @@ fn find_wait_for_others(
     release: &MusterRelease,
 ) -> Option<Cow<'static, str>> {
     // Servers ignore failures on agents, because a worker must not be able to hold the servers up.
-    let mut others = seen.live().filter(|claim| claim.role == Role::Server || claim.role == role);
-    if let Some(claim) = others.find(|claim| stage_of(claim, release) == Some(MusterStage::Failed)) {
+    let mut relevant_peers = seen.live().filter(|claim| claim.role == Role::Server || claim.role == role);
+    if let Some(claim) = relevant_peers.find(|claim| stage_of(claim, release) == Some(MusterStage::Failed)) {
         return Some(format!("stopped, because it failed on {}. See muster why there", claim.name).into());
     }
     let text = seen.other_servers().find_map(|claim| match stage_of(claim, release) {

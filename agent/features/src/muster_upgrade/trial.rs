@@ -18,7 +18,7 @@ pub struct TrialStatus<'a> {
     pub hears_peers: bool,
     /// When it was written, in seconds since 1970.
     pub written_unix: Option<i64>,
-    /// The rule of its first reason.
+    /// The name of the first problem or wait that the status reports.
     pub rule: Option<&'a str>,
 }
 
@@ -46,8 +46,12 @@ impl MusterTrial {
     /// The verdict, with the cause of a failure; `None` while the trial lasts.
     pub fn observe(&mut self, now: Instant, status: TrialStatus<'_>) -> Option<Result<(), String>> {
         let works = status.serves || (status.is_joining && self.was_joining);
-        let serves = works && (status.hears_peers || !self.had_peers);
-        self.serves_since = serves.then(|| self.serves_since.unwrap_or((now, status.written_unix)));
+        let has_lost_peers = self.had_peers && !status.hears_peers;
+        if works && !has_lost_peers {
+            self.serves_since.get_or_insert((now, status.written_unix));
+        } else {
+            self.serves_since = None;
+        }
         // The timestamp must have changed, because a binary that hangs leaves its last status behind.
         let has_soaked = |(since, first_written_unix)| {
             now - since >= SOAK_PERIOD && first_written_unix != status.written_unix

@@ -35,6 +35,7 @@ const WRITES: &[Write] = &[Write {
     },
 }];
 
+/// This feature's facts, which the code below reads as `seen.own`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodePools {
     /// The Nodes that need a change. Only the healer looks for them.
@@ -82,6 +83,7 @@ impl Feature for NodePools {
             && !seen.own.outdated_nodes.is_empty()
             && shared_settings::explain_missing_settings(seen.shared()).is_none();
         let work = Work::of(is_due.then(|| UpdateNodes(seen.own.outdated_nodes.clone())));
+        // Report no differences until Muster has taken over a k3s that another installer has set up.
         if seen.record.pending_adoption_step().is_some() {
             return work;
         }
@@ -93,8 +95,9 @@ impl Feature for NodePools {
 /// settings' digests), because this server's configuration may otherwise be the wrong one.
 pub fn may_remove(seen: View<'_, NodePools>) -> bool {
     let Some(own) = shared_settings::own_revision(seen.shared()) else { return true };
+    let is_worker = false;
     let mut others = seen.other_servers().filter_map(shared_settings::revision_of);
-    others.all(|other| !list_differing_parts(&own.digests, &other.digests, false).contains(&"labels"))
+    others.all(|other| !list_differing_parts(&own.digests, &other.digests, is_worker).contains(&"labels"))
 }
 
 fn report_difference(seen: View<'_, NodePools>, settings: &Settings) -> Option<Why> {

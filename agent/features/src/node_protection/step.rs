@@ -1,5 +1,5 @@
 //! The step that installs the admission policy which lets only administrators give Muster orders through a Node's
-//! labels and annotations. `WRITES` lists the API requests that the step may make.
+//! labels and annotations. `WRITES` lists the API requests that the step may make, with texts for docs/footprint.md.
 
 use muster_core::feature::{Declaration, Guard, Retry, Step};
 use muster_core::footprint::Field::{Annotation, Label};

@@ -57,13 +57,13 @@ impl Feature for Passwords {
     }
 
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
-        let Some(own) = &seen.own.ids else { return Known::Absent };
-        let Some(stored) = &own.in_etcd else { return Known::unknown("k3s's entries in etcd", "no answer") };
-        let has_old_entry = own.in_token.iter().skip(1).any(|old| stored.contains(old));
+        let Some(ids) = &seen.own.ids else { return Known::Absent };
+        let Some(stored) = &ids.in_etcd else { return Known::unknown("k3s's entries in etcd", "no answer") };
+        let has_old_entry = ids.in_token.iter().skip(1).any(|old| stored.contains(old));
         let has_several_entries = stored.len() > 1;
 
-        // Two entries make the rotation critical, because k3s cannot save a key for Secrets while they exist.
         let state = match (has_several_entries, has_old_entry) {
+            // k3s cannot save a new encryption key for Secrets while two entries exist.
             (true, true) => QueueState::Critical,
             // Another server has a newer token than this one.
             (true, false) => QueueState::Running,
@@ -90,7 +90,7 @@ pub struct PasswordsSeen {
 }
 
 impl PasswordsSeen {
-    /// The password that a server accepts. A server that gossips none has only ever had the oldest one.
+    /// The password that a server accepts. A server that gossips no ID has never rotated, so it has the oldest.
     pub fn of_server<'a>(&'a self, claim: &'a Claim) -> Option<&'a String> {
         claim.token.password.as_ref().or(self.in_token.last())
     }
@@ -98,23 +98,24 @@ impl PasswordsSeen {
 
 /// The password to write into k3s's files here: the newest that is safe. `None` if the token has only one.
 pub fn choose_password_for_files(seen: View<'_, Passwords>) -> Option<&str> {
-    let own = seen.own.ids.as_ref()?;
-    let wanted = own.in_token.first()?;
-    let of_join_target = seen.core.find_join_server().and_then(|server| own.of_server(server));
-    let configured = own.configured.as_ref();
-    let running = own.running.as_ref();
+    let ids = seen.own.ids.as_ref()?;
+    let newest = ids.in_token.first()?;
+    let of_join_target = seen.core.find_join_server().and_then(|server| ids.of_server(server));
+    let configured = ids.configured.as_ref();
+    let running = ids.running.as_ref();
     let allowed = match seen.record.data {
+        // A server may switch to the newest password only once its own etcd has that entry.
         Data::Member { role: Role::Server, .. } => [
             configured,
             running,
-            Some(wanted).filter(|id| own.in_etcd.as_ref().is_some_and(|all| all.contains(*id))),
+            Some(newest).filter(|id| ids.in_etcd.as_ref().is_some_and(|all| all.contains(*id))),
         ],
-        // The backup that this machine restores was prepared for one of these two.
+        // A machine that restores a backup keeps its password, because the backup was prepared for it.
         Data::Recovering { .. } | Data::Provisional { .. } => [configured, running, None],
         // Any other machine needs the password of the server that it joins, and never goes back to an older one.
         _ => [of_join_target.or(configured), running, None],
     };
-    Some(own.in_token.iter().find(|id| allowed.contains(&Some(id))).unwrap_or(wanted))
+    Some(ids.in_token.iter().find(|id| allowed.contains(&Some(id))).unwrap_or(newest))
 }
 
 /// Asks for a restart if this server's files have another password than the one that k3s runs with.
@@ -122,8 +123,8 @@ fn find_due_restart(seen: View<'_, Passwords>, role: Role) -> Option<Due<Passwor
     if role != Role::Server {
         return None;
     }
-    let own = seen.own.ids.as_ref()?;
-    (own.configured.as_ref()? != own.running.as_ref()?).then(|| Due {
+    let ids = seen.own.ids.as_ref()?;
+    (ids.configured.as_ref()? != ids.running.as_ref()?).then(|| Due {
         operation: Operation::Restart,
         rule: Rule::K3sPasswordsChanging,
         detail: "k3s on this server still accepts the old passwords".to_owned(),
@@ -136,14 +137,14 @@ fn find_due_restart(seen: View<'_, Passwords>, role: Role) -> Option<Due<Passwor
 
 /// The next step for etcd on a server that serves, or the reason for a wait.
 fn plan_etcd_step(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
-    let own = seen.own.ids.as_ref()?;
-    let (wanted, old) = own.in_token.split_first()?;
-    let stored = own.in_etcd.as_ref()?;
+    let ids = seen.own.ids.as_ref()?;
+    let (newest, old) = ids.in_token.split_first()?;
+    let stored = ids.in_etcd.as_ref()?;
     if !seen.record.is_member_server() || !old.iter().any(|old| stored.contains(old)) {
         return None;
     }
     let report = |detail: String, next| Why::new(Rule::K3sPasswordsChanging, detail, next);
-    let (why, step) = if !stored.contains(wanted) {
+    let (why, step) = if !stored.contains(newest) {
         let detail = "k3s's new passwords are not in use yet".to_owned();
         if let Some(next) =
             seen.core.waits(Operation::AddPasswords).or_else(|| find_wait_for_key_rotation(seen))
@@ -153,7 +154,7 @@ fn plan_etcd_step(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
             (report(detail, "they are being stored"), Some(PasswordStep::AddPassword))
         }
     } else {
-        let behind = list_servers_behind(seen, own, wanted)?;
+        let behind = list_servers_behind(seen, ids, newest)?;
         if behind.is_empty() {
             let detail = "every server runs with the new passwords".to_owned();
             (report(detail, "the old ones are being deleted"), Some(PasswordStep::RemoveOldPasswords))
@@ -167,25 +168,25 @@ fn plan_etcd_step(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
     Some(Work { is_urgent: true, ..Work::of(step) }.explained([why]))
 }
 
-/// The etcd members and joining servers that may not run with the wanted password. `None` without a member list.
+/// The etcd members and joining servers that may not run with the newest password. `None` without a member list.
 fn list_servers_behind<'a>(
     seen: View<'a, Passwords>,
-    own: &PasswordsSeen,
-    wanted: &String,
+    ids: &PasswordsSeen,
+    newest: &String,
 ) -> Option<BTreeSet<&'a str>> {
     let servers = || seen.live_members().filter(|claim| claim.role == Role::Server);
-    let runs_wanted = |name: &str| match name == seen.node.name {
-        true => own.running.as_ref() == Some(wanted),
-        false => servers().any(|claim| claim.name == name && claim.token.password.as_ref() == Some(wanted)),
+    let runs_newest = |name: &str| match name == seen.node.name {
+        true => ids.running.as_ref() == Some(newest),
+        false => servers().any(|claim| claim.name == name && claim.token.password.as_ref() == Some(newest)),
     };
     let members = seen.k3s.members.yes()?.iter().map(|member| member.node.as_str());
     Some(
-        members.chain(servers().map(|claim| claim.name.as_str())).filter(|name| !runs_wanted(name)).collect(),
+        members.chain(servers().map(|claim| claim.name.as_str())).filter(|name| !runs_newest(name)).collect(),
     )
 }
 
-/// Waits for the server that rotates the key for Secrets, if there is one. That rotation rewrites the entry that
-/// the new password copies, and only that server knows when none of its steps is under way.
+/// Leaves the "add" step to the server that rotates the encryption key for Secrets, if there is one. That rotation
+/// rewrites the etcd entry that "add" copies, and only that server knows when no rewrite is under way.
 fn find_wait_for_key_rotation(seen: View<'_, Passwords>) -> Option<Cow<'static, str>> {
     let rotating_server = seen.other_servers().find(|claim| claim.restart.keys.is_some())?;
     Some(

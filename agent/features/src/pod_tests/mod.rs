@@ -2,8 +2,7 @@
 //! runs it, and what the status reports.
 //!
 //! A Ready Node proves little, so every start of k3s opens a test. An agent may not create pods, so it asks in its
-//! claim, and a server answers. The result never changes the machine's phase, so no
-//! repair of a quorum waits for it.
+//! claim, and a server answers. The result never changes the machine's phase, so it cannot delay healing.
 
 pub mod network;
 mod step;
@@ -89,7 +88,7 @@ pub enum Part {
     Start,
 }
 
-/// A server's answer to the request with this [`PodTestClaim::since`].
+/// A server's answer to a request for a test. `since`, the time at which the test was opened, identifies the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodAnswer {
     pub since: i64,
@@ -149,7 +148,7 @@ struct PodTest {
     result: PodResult,
     open_since_unix: Option<i64>,
     opened_at: Instant,
-    suspect: Option<String>,
+    last_suspicion: Option<String>,
     part: Part,
     network: NetworkTest,
 }
@@ -168,9 +167,10 @@ impl PodTest {
         }
 
         if seen.core.is_ready(*role) {
-            let has_new_suspect = reading.suspicion.is_some() && reading.suspicion != self.suspect;
-            self.suspect = reading.suspicion;
-            if self.open_since_unix.is_none() && (self.result == PodResult::Pending || has_new_suspect) {
+            let has_new_suspicion = reading.suspicion.is_some() && reading.suspicion != self.last_suspicion;
+            self.last_suspicion = reading.suspicion;
+            let needs_test = self.result == PodResult::Pending || has_new_suspicion;
+            if needs_test && self.open_since_unix.is_none() {
                 self.open_since_unix = Some(reading.now_unix);
                 self.opened_at = seen.now;
             }
@@ -189,7 +189,7 @@ impl PodTest {
         };
 
         PodsSeen {
-            result: add_network(&self.result, &network),
+            result: combine_with_network(&self.result, &network),
             failed_part: failure.is_some().then_some(self.part),
             request: self.open_since_unix.map(|since| PodTestClaim {
                 since,
@@ -218,7 +218,7 @@ impl PodTest {
 }
 
 /// Combines the test's result with the network probes, because a pod must also reach the rest of the cluster.
-fn add_network(result: &PodResult, network: &NetworkSeen) -> PodResult {
+fn combine_with_network(result: &PodResult, network: &NetworkSeen) -> PodResult {
     match (result, network.reach, &network.fault) {
         (PodResult::Passed, Reach::Unproven, _) => PodResult::Pending,
         (PodResult::Passed, Reach::CutOff, Some(fault)) => PodResult::Failed(fault.claim.failure.clone()),
@@ -253,8 +253,9 @@ pub fn list_assignments(seen: View<'_, PodTests>) -> Vec<Assignment> {
     let own = seen.own.test.request.as_ref();
     let mut assignments = Vec::from_iter(own.map(|request| assign(&seen.node.name, request)));
 
-    let comes_first = |server: &Claim| server.name < seen.node.name && server.serves() && can_test(server);
-    if !seen.other_servers().any(comes_first) {
+    let is_earlier_tester =
+        |server: &Claim| server.name < seen.node.name && server.serves() && can_test(server);
+    if !seen.other_servers().any(is_earlier_tester) {
         for agent in seen.live_members().filter(|claim| claim.role == Role::Agent) {
             assignments.extend(agent.restart.pod_test.as_ref().map(|request| assign(&agent.name, request)));
         }
@@ -295,6 +296,7 @@ fn report_own_test(seen: View<'_, PodTests>) -> Option<Why> {
     let name = &seen.node.name;
 
     match (&pods.result, &pods.network.fault) {
+        // The server's test has passed, so the failure comes from the network probes.
         (PodResult::Failed(cause), Some(fault)) if pods.failed_part.is_none() => {
             Some(Why::new(Rule::PodsDoNotStart, describe_failure(name, cause), fault.advice.clone()))
         }

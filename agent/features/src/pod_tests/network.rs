@@ -1,5 +1,5 @@
 //! Judges the probes that show whether a pod reaches Services, DNS and the pods of other machines, and whether a
-//! visitor reaches the ingress.
+//! visitor (a client from outside) reaches the ingress.
 //!
 //! Each machine probes a few others in rounds, so the cost grows only linearly with the cluster. Every lasting
 //! failure is reported, also in the machine's claim. But the pod test, which decides
@@ -53,7 +53,7 @@ pub struct ProbeResult {
     pub error: Option<String>,
 }
 
-/// The directions that network policies restrict in `kube-system`, where the source and the targets are.
+/// The directions that network policies restrict in `kube-system`, where the probing pod and the probed pods run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Policies {
     pub ingress: bool,
@@ -102,15 +102,16 @@ impl Round {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkFault {
     pub claim: PodNetworkClaim,
-    /// What the operator should check.
     pub advice: String,
 }
 
 /// The effect on this machine's pod test.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Reach {
+    /// The network does not hold the pod test back.
     #[default]
     Enough,
+    /// The pod test waits for more rounds.
     Unproven,
     CutOff,
 }
@@ -134,34 +135,36 @@ struct Streak {
 /// The state of the network test since k3s last started.
 #[derive(Debug, Clone, Default)]
 pub(super) struct NetworkTest {
-    began: Option<Instant>,
+    began_at: Option<Instant>,
     last_round_began_at: Option<Instant>,
     streaks: BTreeMap<Target, Streak>,
     answered_targets: BTreeSet<Target>,
+    /// Whether the pod test no longer waits for the probes: a round has shown enough reach, or a timeout has passed.
     is_wait_over: bool,
 }
 
 impl NetworkTest {
     /// Judges the latest round of probes. `backend` is flannel's backend, which the advice depends on.
     pub(super) fn observe(&mut self, seen: View<'_>, backend: &str, round: Option<&Round>) -> NetworkSeen {
-        let began = *self.began.get_or_insert(seen.now);
-        let Some(round) = round.filter(|round| round.began_at >= began) else {
-            self.is_wait_over |= seen.age(began) >= ROUND_TIMEOUT;
+        let began_at = *self.began_at.get_or_insert(seen.now);
+        let Some(round) = round.filter(|round| round.began_at >= began_at) else {
+            self.is_wait_over |= seen.age(began_at) >= ROUND_TIMEOUT;
             let reach = if self.is_wait_over { Reach::Enough } else { Reach::Unproven };
             return NetworkSeen { is_probed: true, reach, ..NetworkSeen::default() };
         };
         self.count_failures(round);
 
         let failures: Vec<&ProbeResult> = round.list_failures().collect();
-        self.is_wait_over |= !is_cut_off(seen, round, &failures) || seen.age(began) >= VERDICT_TIMEOUT;
+        self.is_wait_over |= !is_cut_off(seen, round, &failures) || seen.age(began_at) >= VERDICT_TIMEOUT;
 
-        let mut lasting: Vec<&ProbeResult> =
+        let mut lasting_failures: Vec<&ProbeResult> =
             failures.into_iter().filter(|failure| self.has_lasted(&failure.target, round)).collect();
-        let closed = lasting.iter().find(|failure| self.may_be_closed_on_purpose(seen, &failure.target));
+        let closed =
+            lasting_failures.iter().find(|failure| self.may_be_closed_on_purpose(seen, &failure.target));
         let closed_ingress = closed.map(|failure| failure.address);
-        lasting.retain(|failure| !self.may_be_closed_on_purpose(seen, &failure.target));
+        lasting_failures.retain(|failure| !self.may_be_closed_on_purpose(seen, &failure.target));
 
-        let reach = if is_cut_off(seen, round, &lasting) {
+        let reach = if is_cut_off(seen, round, &lasting_failures) {
             Reach::CutOff
         } else if self.is_wait_over {
             Reach::Enough
@@ -171,7 +174,7 @@ impl NetworkTest {
         NetworkSeen {
             is_probed: true,
             reach,
-            fault: describe_fault(seen, backend, round, &lasting),
+            fault: describe_fault(seen, backend, round, &lasting_failures),
             closed_ingress,
         }
     }
@@ -193,7 +196,8 @@ impl NetworkTest {
     }
 
     fn count_failures(&mut self, round: &Round) {
-        if self.last_round_began_at.replace(round.began_at) == Some(round.began_at) {
+        let is_already_counted = self.last_round_began_at.replace(round.began_at) == Some(round.began_at);
+        if is_already_counted {
             return;
         }
 
@@ -208,7 +212,8 @@ impl NetworkTest {
     }
 
     fn has_lasted(&self, target: &Target, round: &Round) -> bool {
-        // While cluster DNS answers, a dead machine cannot be why outside names fail, so no delay is needed.
+        // `FAILURE_DELAY` waits out a dead machine's pods. While cluster DNS answers, those cannot be why outside
+        // names fail.
         let is_unambiguous = *target == Target::OutsideNames && !self.streaks.contains_key(&Target::Dns);
         let delay = if is_unambiguous { Duration::ZERO } else { FAILURE_DELAY };
 

@@ -1,4 +1,4 @@
-//! Rolling reboots, one machine at a time. The healer is the server that holds the Lease for repairs.
+//! Rolling reboots, one machine at a time. The healer, the server that holds the Lease for repairs, grants the turns.
 //!
 //! ```text
 //! machine: asks in its claim
@@ -33,7 +33,7 @@ use muster_core::types::{
 pub use step::Reboot;
 
 /// How long a drained machine may take to go down. Then it gets its pods back.
-const DEADLINE: Duration = Duration::from_secs(600);
+const REBOOT_DEADLINE: Duration = Duration::from_secs(600);
 /// How long the machine waits after a missed deadline before it asks again.
 const BACK_OFF: Duration = Duration::from_secs(3_600);
 
@@ -55,7 +55,6 @@ pub struct Reboots {
     pub inhibitor: Option<String>,
     /// Muster's earlier reboots of this machine. Read only while the system needs a reboot.
     pub past_reboots: Option<PastReboots>,
-    /// What is remembered about the reboot order on this machine's Node.
     pub order: RebootOrder,
 }
 
@@ -75,7 +74,7 @@ impl Feature for Reboots {
     }
 
     fn issue_receipts(seen: View<'_, Self>, _: &[&Why]) -> Vec<Receipt> {
-        answer_reboots(seen)
+        list_waiting_receipts(seen)
     }
 
     fn report_condition(&self, condition: &mut Condition) {
@@ -123,7 +122,7 @@ impl RebootOrder {
     fn next(self, order: &Known<Order>, now: Instant) -> Self {
         let is_ordered = *order == Known::Yes(Order::Reboot);
         match (self, is_ordered) {
-            (Self::Since(at), _) if now - at >= DEADLINE => Self::Expired(now),
+            (Self::Since(at), _) if now - at >= REBOOT_DEADLINE => Self::Expired(now),
             (Self::Expired(at), _) if now - at < BACK_OFF => self,
             _ if order.is_unknown() => self,
             (_, false) => Self::Absent,
@@ -133,7 +132,7 @@ impl RebootOrder {
     }
 }
 
-/// Whether this machine asks the healer for a reboot.
+/// Whether this machine asks the healer for a reboot. Its claim publishes that as `restart.reboot`.
 pub fn asks_for_reboot(seen: View<'_, Reboots>) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
     // During `muster pause` the machine stops asking, and so gets its pods back.
@@ -148,8 +147,8 @@ pub fn asks_for_reboot(seen: View<'_, Reboots>) -> bool {
 
 /// Whether a peer needs a reboot. One that cannot ask for its turn yet publishes a receipt instead.
 fn wants_reboot(claim: &Claim) -> bool {
-    let own_order = OrderId::new(OrderKind::Reboot, &claim.name);
-    claim.restart.reboot || claim.receipts.iter().any(|receipt| receipt.id == own_order)
+    let receipt_id = OrderId::new(OrderKind::Reboot, &claim.name);
+    claim.restart.reboot || claim.receipts.iter().any(|receipt| receipt.id == receipt_id)
 }
 
 /// Whether this is etcd's leader and another server asks. It goes last, so that etcd elects only once.
@@ -206,6 +205,7 @@ fn find_due_reboot(seen: View<'_, Reboots>, role: Role) -> Option<Due<Reboot>> {
     })
 }
 
+/// The Nodes with an order to reboot, except those of machines that are being removed or are gone.
 fn list_ordered_nodes(seen: View<'_, Reboots>) -> impl Iterator<Item = &NodeSeen> {
     let nodes = seen.listed_nodes();
     nodes.filter(|node| node.order == Some(Order::Reboot) && !node.deleting && !node.held.freed)
@@ -214,11 +214,11 @@ fn list_ordered_nodes(seen: View<'_, Reboots>) -> impl Iterator<Item = &NodeSeen
 /// Uncordons a machine that serves and no longer asks for a reboot.
 fn finish_turn(seen: View<'_, Reboots>) -> Option<Advice> {
     let is_back = |name: &str| {
-        let done = |claim: &Claim| claim.phase == Phase::Serving && !claim.restart.reboot;
+        let has_finished = |claim: &Claim| claim.phase == Phase::Serving && !claim.restart.reboot;
         if name == seen.node.name {
             !asks_for_reboot(seen)
         } else {
-            seen.live_members().any(|claim| claim.name == name && done(claim))
+            seen.live_members().any(|claim| claim.name == name && has_finished(claim))
         }
     };
     let name = &list_ordered_nodes(seen).find(|node| node.is_ready() && is_back(&node.name))?.name;
@@ -263,14 +263,15 @@ fn explain_blocked_drain(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
     if is_forced(seen, name) {
         return None;
     }
-    let held = seen.core.find_held_drain(name)?;
+    let blocked_drain = seen.core.find_held_drain(name)?;
     let next = format!(
         "Muster retries within {} minutes. Give the pod a ready replica on another machine. To reboot anyway, \
          which can take down the last replica of a database or volume, set host.reboots = \"forced\" on {name}, \
          and restart Muster there",
-        held.time_until_retry(seen.now)?.as_secs().div_ceil(300) * 5
+        // In minutes, rounded up to a multiple of five.
+        blocked_drain.time_until_retry(seen.now)?.as_secs().div_ceil(300) * 5
     );
-    Some(Why::new(Rule::RebootHeld, format!("{name} needs a reboot, but {}", held.cause), next))
+    Some(Why::new(Rule::RebootHeld, format!("{name} needs a reboot, but {}", blocked_drain.cause), next))
 }
 
 /// Whether a machine's own configuration lets it reboot even if its pods cannot move.
@@ -283,8 +284,8 @@ fn is_forced(seen: View<'_, Reboots>, name: &str) -> bool {
 
 fn give_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Advice {
     let detail = format!("{name} needs a reboot");
-    if let Some(holder) = Hazard::Busy.reason_unless_absent(seen.core.hazard(Hazard::Busy)) {
-        return Advice::wait(Why::new(Rule::RebootDue, detail, holder.next));
+    if let Some(other_operation) = Hazard::Busy.reason_unless_absent(seen.core.hazard(Hazard::Busy)) {
+        return Advice::wait(Why::new(Rule::RebootDue, detail, other_operation.next));
     }
     if let Some((other, unhealthy)) = healer.unhealthy.iter().find(|(other, _)| *other != name) {
         let next = format!("waits until {other} is healthy: {}", brief(&unhealthy.cause));
@@ -303,7 +304,7 @@ fn give_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Adv
 
 /// The receipts for reboots that cannot begin: this machine's own, and those that it skips as the healer. A machine
 /// that only waits for its turn needs none, because its claim asks for the turn.
-fn answer_reboots(seen: View<'_, Reboots>) -> Vec<Receipt> {
+fn list_waiting_receipts(seen: View<'_, Reboots>) -> Vec<Receipt> {
     let waiting =
         |name: &str, blocker| Receipt::new(OrderId::new(OrderKind::Reboot, name), State::Waiting(blocker));
     let mut receipts =
@@ -314,11 +315,11 @@ fn answer_reboots(seen: View<'_, Reboots>) -> Vec<Receipt> {
 
     let others = seen.live().filter(|claim| claim.restart.reboot).map(|claim| &claim.name);
     let asking = others.chain(asks_for_reboot(seen).then_some(&seen.node.name));
-    let held = asking.filter_map(|name| {
+    let blocked = asking.filter_map(|name| {
         let why = explain_blocked_drain(seen, name)?;
         Some(waiting(name, Blocker::from_hazard(Hazard::Budget, &why).needing_person()))
     });
-    receipts.extend(held.take(MAX_BLOCKED_RECEIPTS));
+    receipts.extend(blocked.take(MAX_BLOCKED_RECEIPTS));
     receipts
 }
 

@@ -1,11 +1,11 @@
-//! Keeps the record of the machine identities that `muster remove` has revoked. Servers' claims announce them.
+//! Keeps the list of the machine identities that `muster remove` has revoked. Servers' claims announce them.
 //!
 //! ```text
 //! muster remove --> ConfigMap <--merged--> each server's disk --> its claim --> the other machines
 //! ```
 //!
-//! A restore rewinds the ConfigMap, and the servers then add the missing entries from their disks. See
-//! [`muster_core::gossip::PeerView::removed`] for what a revoked identity loses.
+//! A restore rewinds the ConfigMap, and the servers then add the missing entries from their disks. Servers give a
+//! revoked machine no token, backup or setting, and a machine that sees its own identity announced leaves.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use muster_core::identity::removals::Removals;
 use muster_core::status::Status;
 use muster_core::types::{NodeId, Rule, Why};
 
-/// The most identities to announce, because a claim must stay small. Servers also refuse unannounced ones.
+/// The most identities to announce, because a claim must stay small. The others are revoked all the same.
 const MAX_ANNOUNCED: usize = 32;
 /// This many of the latest removals are always announced, because the command waits for the announcement.
 const ALWAYS_ANNOUNCED: usize = 8;
@@ -34,11 +34,11 @@ const WRITES: &[Write] = &[Write {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RemovedMachines {
-    /// The record on this server's disk.
+    /// The list on this server's disk.
     pub saved: Removals,
     /// Whether that file is there and cannot be read. `saved` is empty then.
     pub is_file_unreadable: bool,
-    /// The record in the ConfigMap, if that was read lately.
+    /// The list in the ConfigMap, if that was read lately.
     pub in_config_map: Option<Removals>,
     /// The identities whose entry in the ConfigMap cannot be parsed.
     pub unreadable_entries: BTreeSet<NodeId>,
@@ -46,8 +46,9 @@ pub struct RemovedMachines {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RemovalStep {
+    /// Writes the merged list to this server's disk.
     Save,
-    /// Bring the ConfigMap in line with the record.
+    /// Writes the merged list to the ConfigMap.
     Publish,
 }
 
@@ -74,16 +75,16 @@ impl Feature for RemovedMachines {
     type Step = RemovalStep;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RemovalStep> {
-        let Some(listed) = &seen.own.in_config_map else { return Work::default() };
-        let record = merge_record(seen);
-        if record != seen.own.saved || seen.own.is_file_unreadable {
+        let Some(in_config_map) = &seen.own.in_config_map else { return Work::default() };
+        let merged = merge_record(seen);
+        if merged != seen.own.saved || seen.own.is_file_unreadable {
             return Work::of([RemovalStep::Save]);
         }
         // Publish nothing while an entry is unreadable, because it may be newer than the saved one.
         if let Some(id) = seen.own.unreadable_entries.first() {
             return Work::default().explained([report_unreadable_entry(id)]);
         }
-        Work::of((record != *listed && seen.manages_objects()).then_some(RemovalStep::Publish))
+        Work::of((merged != *in_config_map && seen.manages_objects()).then_some(RemovalStep::Publish))
     }
 
     fn claim(seen: View<'_, Self>, role: Role) -> Option<ClaimPart> {
@@ -91,6 +92,7 @@ impl Feature for RemovedMachines {
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {
+        // Show a removal only once the other servers announce it, too.
         status.removed = list_announced(seen);
         status.removed.retain(|id| seen.other_servers().all(|server| server.removed.contains(id)));
 
@@ -104,15 +106,15 @@ impl Feature for RemovedMachines {
     }
 }
 
-/// The saved record merged with the ConfigMap's, and trimmed.
+/// The saved list merged with the ConfigMap's, and trimmed to its size limit.
 pub fn merge_record(seen: View<'_, RemovedMachines>) -> Removals {
-    let mut record = seen.own.saved.clone();
-    if let Some(listed) = &seen.own.in_config_map {
-        record.merge(listed);
+    let mut merged = seen.own.saved.clone();
+    if let Some(in_config_map) = &seen.own.in_config_map {
+        merged.merge(in_config_map);
     }
     // Trimming prefers to keep the entries of machines that are still known.
-    record.trim(|id| is_live(seen, id) || seen.record.peers.contains_key(id));
-    record
+    merged.trim(|id| is_live(seen, id) || seen.record.peers.contains_key(id));
+    merged
 }
 
 /// The machines that this server refuses to serve. `None` if that is unknown, in which case all are refused.
@@ -148,10 +150,11 @@ fn list_announced(seen: View<'_, RemovedMachines>) -> Vec<NodeId> {
         return Vec::new();
     }
 
-    let record = merge_record(seen);
-    let mut ranked = Vec::from_iter(record.list_removed().into_iter().enumerate());
-    ranked.sort_by_key(|(rank, id)| *rank >= ALWAYS_ANNOUNCED && !is_live(seen, id));
-    ranked.into_iter().take(MAX_ANNOUNCED).map(|(_, id)| id.clone()).collect()
+    let merged = merge_record(seen);
+    let mut latest_first = Vec::from_iter(merged.list_removed().into_iter().enumerate());
+    // Move the older removals of unreachable machines to the end.
+    latest_first.sort_by_key(|(position, id)| *position >= ALWAYS_ANNOUNCED && !is_live(seen, id));
+    latest_first.into_iter().take(MAX_ANNOUNCED).map(|(_, id)| id.clone()).collect()
 }
 
 #[cfg(test)]

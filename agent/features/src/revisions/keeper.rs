@@ -23,24 +23,24 @@ use super::urgent_restart::{self, UrgentRestart};
 
 /// How often a refusal is checked again, and the files are compared with the revision.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Seven servers and their agents restart within this time.
+/// A change that takes longer is reported as stalled. Even seven servers and their agents restart within this time.
 const STALLED_AFTER: Duration = Duration::from_secs(1_800);
 
 /// This machine's progress with the last change, which is saved across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Applied {
-    /// The stamp with which that change began.
+    /// The stamp with which that change began. `Revisions::since` has the same meaning.
     since: Option<Stamp>,
     /// Whether this machine was healthy before the change, so that a fault may be blamed on the change.
     worked_before: bool,
-    /// Whether k3s had gone back to earlier flags before the change.
+    /// Whether k3s had already failed with other settings before the change, so that this failure is not blamed on it.
     failed_before: bool,
-    /// Whether k3s had to restart for the change. Its longer trial must outlast a restart of Muster.
+    /// Whether k3s had to restart for the change. The trial is then longer, also after a restart of Muster.
     restarts: bool,
     done: bool,
-    /// The proposal during whose check this machine was healthy. It is saved because the machine may be booting
-    /// when that change begins.
+    /// The last proposal that this machine saw while it was healthy. When that change begins, this sets `worked_before`
+    /// even if the machine is just booting.
     worked_at: Option<Stamp>,
 }
 
@@ -68,7 +68,7 @@ pub trait RevisionStore {
 pub struct RevisionKeeper {
     /// The values with which this Muster process runs.
     pub running: BTreeMap<String, Value>,
-    /// The values imported from the servers' files, which `running` overrides.
+    /// The values that this process has imported from the servers' configuration files. `running` overrides them.
     pub running_import: Option<Imported>,
     pub claim: RevisionClaim,
     /// Whether k3s is unhealthy, and so restarts without waiting for its turn, for settings that may cure it.
@@ -82,7 +82,7 @@ pub struct RevisionKeeper {
     stored: Option<Revisions>,
     pub(super) applied: Applied,
     trial: RevisionTrial,
-    /// Whether the machine has the same files and the same Muster process as when it last had no change to apply.
+    /// Whether the current change has neither altered a file nor restarted Muster here. If so, it needs no trial.
     is_untouched: bool,
     refused_at: Option<Instant>,
     files_placed_at: Option<Instant>,
@@ -128,12 +128,14 @@ impl RevisionKeeper {
         self.stored.as_ref()?.history.last().map(StatusRevision::of)
     }
 
-    /// This machine's state for the other decisions. The claim names a requested copy even before it is saved, so that
-    /// machines that join just after a restore wait for the backup's settings. A copy that begins a change is excepted.
+    /// This machine's state for the other decisions. `requested` is the stamp of a copy that `take_request` has yet to
+    /// save. It is gossiped early, so that machines that join just after a restore wait for the backup's settings. A
+    /// rolling stamp is not, because its change may still be refused.
     pub fn seen(&self, requested: Option<&Stamp>) -> RevisionSeen {
         let mut claim = self.claim.clone();
         let requested = requested.filter(|stamp| stamp.stage != Stage::Rolling);
-        if requested > claim.stamp.as_ref().max(claim.refuses.as_ref()) {
+        let newest_known = claim.stamp.as_ref().max(claim.refuses.as_ref());
+        if requested > newest_known {
             (claim.stamp, claim.progress) = (requested.cloned(), Progress::Receiving);
         }
         RevisionSeen {
@@ -161,7 +163,7 @@ impl RevisionKeeper {
     /// The newest copy that this machine has, or has just refused.
     fn newest_checked_stamp(&self, seen: View<'_>) -> Option<&Stamp> {
         let is_refused = self.refused_at.is_some_and(|at| seen.now < at + RECHECK_INTERVAL);
-        if is_refused { &self.claim.refuses } else { &self.claim.stamp }.as_ref()
+        if is_refused { self.claim.refuses.as_ref() } else { self.claim.stamp.as_ref() }
     }
 
     /// Takes the copy from a command or a restored backup. A new change begins here, and only if it is safe now
@@ -207,16 +209,16 @@ impl RevisionKeeper {
             return Ok(());
         }
         // Settings that this machine has had before are not checked, so that going back is always possible.
-        let is_known = |stored: &Revisions| {
+        let has_had_these_settings = |stored: &Revisions| {
             let mut known = [stored.in_force(), &stored.before].into_iter().chain(stored.previous());
             known.any(|known| known.differences(copy.in_force()).is_empty())
         };
-        let has_import = self.stored.as_ref().is_some_and(|stored| stored.imported == copy.imported);
+        let has_same_import = self.stored.as_ref().is_some_and(|stored| stored.imported == copy.imported);
         let objection = match &copy.imported {
-            Some(imported) if !has_import && !copy.is_undo => {
+            Some(imported) if !has_same_import && !copy.is_undo => {
                 store.object_to_import(copy.in_force(), imported)
             }
-            _ if self.stored.as_ref().is_some_and(is_known) => None,
+            _ if self.stored.as_ref().is_some_and(has_had_these_settings) => None,
             _ => store.objection(copy.in_force(), /* is_proposal */ false),
         };
         if let Some(cause) = objection {
@@ -226,8 +228,8 @@ impl RevisionKeeper {
             return Ok(());
         }
         store.save(Some(&copy))?;
-        let files = self.stored.as_ref().map(|stored| &stored.in_force().files);
-        self.is_untouched &= files.into_iter().flatten().eq(&copy.in_force().files);
+        let old_files = self.stored.as_ref().map(|stored| &stored.in_force().files);
+        self.is_untouched &= old_files.into_iter().flatten().eq(&copy.in_force().files);
         self.set_current(Some(copy));
         Ok(())
     }
@@ -247,9 +249,9 @@ impl RevisionKeeper {
         // A new change has begun, so record the state before it, and start a new trial.
         if since != self.applied.since {
             let rolling = since.as_ref().filter(|since| since.stage == Stage::Rolling);
-            let was_checked =
+            let was_healthy_at_proposal =
                 rolling.is_some_and(|since| Some(since.at(Stage::Proposed)) == self.applied.worked_at);
-            let worked_before = was_checked || Self::is_healthy(seen);
+            let worked_before = was_healthy_at_proposal || Self::is_healthy(seen);
             let failed_before = seen.restart.settings.failure_cause.is_some();
             let applied = Applied { since, worked_before, failed_before, ..Applied::default() };
             store.save_applied(&applied)?;
@@ -265,12 +267,12 @@ impl RevisionKeeper {
         }
         let empty_revision = Revision::default();
         let in_force = self.stored.as_ref().map_or(&empty_revision, Revisions::in_force);
-        let is_due = self.files_placed_at.is_none_or(|at| seen.now >= at + RECHECK_INTERVAL);
-        if is_due && self.stored.is_some() && !store.is_saved() {
+        let is_recheck_due = self.files_placed_at.is_none_or(|at| seen.now >= at + RECHECK_INTERVAL);
+        if is_recheck_due && self.stored.is_some() && !store.is_saved() {
             store.save(self.stored.as_ref())?;
         }
         // Also place the files on every tick while joining, because the machine may have just moved them aside.
-        if is_due || (seen.record.data == Data::None && !in_force.files.is_empty()) {
+        if is_recheck_due || (seen.record.data == Data::None && !in_force.files.is_empty()) {
             store.place_files(in_force)?;
             self.files_placed_at = Some(seen.now);
         }
@@ -281,6 +283,7 @@ impl RevisionKeeper {
                 self.running.clone_from(&in_force.values);
                 self.running_import = imported.cloned();
             } else {
+                // Servers restart Muster one after another. Skip the delay once the earlier ones have finished.
                 self.reloads_at.get_or_insert_with(|| seen.now + progress::reload_delay(seen));
                 if progress::have_earlier_servers_reloaded(seen, self.claim.stamp.as_ref()) {
                     self.reloads_at = Some(seen.now);
@@ -290,7 +293,7 @@ impl RevisionKeeper {
         }
         self.reloads_at = None;
         let proposal = self.stored.as_ref().filter(|stored| stored.stamp.stage == Stage::Proposed);
-        if is_due
+        if is_recheck_due
             && self.refused_at.is_none()
             && let Some(proposal) = proposal
         {
@@ -325,9 +328,11 @@ impl RevisionKeeper {
     /// Advances the trial, saves its milestones, and puts the progress into the claim.
     fn advance_trial<S: RevisionStore>(&mut self, seen: View<'_>, store: &mut S) -> Result<(), S::Error> {
         let (progress, cause) = if self.is_applying_change() {
-            let has_failed = seen.restart.settings.failure_cause.is_some() && !self.applied.failed_before;
+            let has_newly_failed =
+                seen.restart.settings.failure_cause.is_some() && !self.applied.failed_before;
+            let may_blame_change = self.applied.worked_before || has_newly_failed;
             self.trial.restarts_k3s |= self.applied.restarts;
-            self.trial.observe(seen, self.applied.worked_before || has_failed)
+            self.trial.observe(seen, may_blame_change)
         } else {
             Default::default()
         };

@@ -31,19 +31,22 @@ impl Feature for ClusterSettings {
     type Step = RevisionStep;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RevisionStep> {
-        let Some(own) = &seen.own.revision.claim else { return Work::default() };
+        let Some(local_copy) = &seen.own.revision.claim else { return Work::default() };
         if seen.record.certificate.is_some() {
+            // `Follow` saves the newest copy, and updates this machine's files from it.
             let fetch = seen.own.missing_copy.clone().map(RevisionStep::Fetch);
             return Work::of([RevisionStep::Follow].into_iter().chain(fetch));
         }
-        Work::of((seen.record.is_new() && own.stamp.is_none()).then_some(RevisionStep::RemoveFiles))
+        // After `muster reset`, the files that the old cluster distributed must not reach a new cluster.
+        let is_blank = seen.record.is_new() && local_copy.stamp.is_none();
+        Work::of(is_blank.then_some(RevisionStep::RemoveFiles))
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
         Some(ClaimPart::Revisions(Box::new(seen.own.revision.claim.clone()?)))
     }
 
-    /// The queue entry of a revision that is rolling out. Until it begins, only its command knows of it.
+    /// Reports a running rollout to the queue of operations. A waiting one is known only to the operator's command.
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
         let mut claims = Vec::from_iter(&seen.own.revision.claim);
         claims.extend(seen.trusted_members().filter_map(|claim| claim.restart.revision.as_deref()));
@@ -52,6 +55,7 @@ impl Feature for ClusterSettings {
             return Known::Absent;
         }
 
+        // Keep the machines that have not applied the newest copy yet.
         claims.retain(|claim| claim.stamp.as_ref() != newest || claim.progress != Progress::Applied);
         Known::Yes(QueueEntry {
             state: QueueState::Running,

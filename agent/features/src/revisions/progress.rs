@@ -17,7 +17,7 @@ use muster_core::types::{Instant, Rule, Why, brief};
 
 use super::ignored;
 
-/// The shortest trial if k3s does not restart, because changed files take some seconds to show as a due restart.
+/// The shortest trial without a restart of k3s. Muster takes some seconds to notice that changed files need a restart.
 const SHORTEST_TRIAL: Duration = Duration::from_secs(12);
 /// The time between the restarts of Muster on two servers, so that one of them keeps the floating address.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -43,17 +43,18 @@ pub fn reload_delay(seen: View<'_>) -> Duration {
     seen.other_servers().filter(|claim| claim.name < seen.node.name).map(|_| RELOAD_INTERVAL).sum()
 }
 
-/// Whether the servers that restart Muster before this one are back with a copy, and can hold the floating address.
-pub fn have_earlier_servers_reloaded(seen: View<'_>, copy: Option<&Stamp>) -> bool {
-    // Silent servers count too, because a server is silent for a moment while its Muster restarts.
+/// Whether the servers that restart Muster before this one run with `new_stamp`, and can hold the floating address.
+pub fn have_earlier_servers_reloaded(seen: View<'_>, new_stamp: Option<&Stamp>) -> bool {
+    // Unreachable servers count too, because a server is unreachable for a moment while its Muster restarts.
     let servers = Vec::from_iter(seen.heard().filter(|claim| claim.role == Role::Server));
-    let elects_holder = servers.iter().any(|claim| claim.traffic.mac.is_some());
+    // A machine gossips its MAC address while it takes part in the election for the floating address.
+    let has_election = servers.iter().any(|claim| claim.traffic.mac.is_some());
 
     servers.iter().filter(|claim| claim.name < seen.node.name).all(|claim| {
         let has_reloaded = revision_of(claim).is_some_and(|revision| {
-            revision.stamp.as_ref() == copy && revision.progress != Progress::Receiving
+            revision.stamp.as_ref() == new_stamp && revision.progress != Progress::Receiving
         });
-        let is_back_in_election = claim.traffic.mac.is_some() || !elects_holder;
+        let is_back_in_election = claim.traffic.mac.is_some() || !has_election;
         has_reloaded && claim.takes_requests() && is_back_in_election
     })
 }
@@ -80,7 +81,7 @@ impl RevisionTrial {
         Self { is_needless: true, ..Self::default() }
     }
 
-    /// The progress, and the cause of a failure. Only a machine that `worked_before` before the change can fail.
+    /// Returns the progress, and the cause if that is `Failed`. Only a machine that worked before the change can fail.
     pub fn observe(&mut self, seen: View<'_>, worked_before: bool) -> (Progress, String) {
         let restart = seen.restart;
         let Data::Member { role, .. } = seen.record.data else { return Default::default() };
@@ -89,7 +90,7 @@ impl RevisionTrial {
         }
         let cannot_be_judged = seen.k3s.stopped_by_hand || !has_enough_servers_for_trial(seen, role);
         let must_restart = !restart.changed_settings.is_empty() || may_have_changed(seen);
-        // The trial starts over once k3s has restarted, and enough servers are up for it to become healthy.
+        // Reset the trial: it begins only once k3s has restarted, and enough servers are up for k3s to be healthy.
         if must_restart || cannot_be_judged {
             *self = Self { restarts_k3s: self.restarts_k3s || must_restart, ..Self::default() };
             let waits = must_restart || seen.k3s.stopped_by_hand;
@@ -111,6 +112,7 @@ impl RevisionTrial {
         } else {
             self.is_needless || trial_age >= SHORTEST_TRIAL
         };
+        // A restart of k3s with new settings has a trial of its own, which must have ended, too.
         let is_over = is_proven && restart.settings.trial_started_at.is_none();
         (if is_over { Progress::Applied } else { Progress::Trying }, String::new())
     }
@@ -129,7 +131,8 @@ pub fn differences(seen: View<'_>, claim: &Claim) -> Vec<String> {
     keys.filter(|key| *key != "founders" && ours.get(*key) != theirs.get(*key)).cloned().collect()
 }
 
-/// Whether a change should be making progress. One that this machine has refused is not expected to.
+/// Whether a change of the settings should be making progress. It should not if this machine has refused it, that
+/// is, if the stamp that it `refuses` is newer than the stamp that it has.
 pub fn is_change_pending(seen: View<'_>) -> bool {
     let Some(own) = own_revision(seen).filter(|own| own.refuses <= own.stamp) else { return false };
     let is_rolling = own.stamp.as_ref().is_some_and(|stamp| stamp.stage == Stage::Rolling);
@@ -141,7 +144,6 @@ pub fn describe_stall(warning: &Why) -> Why {
     Why::new(Rule::SettingsStalled, format!("{}, and that has taken over 30 minutes", warning.detail), next)
 }
 
-/// What the status says about the cluster's settings.
 pub fn warning(seen: View<'_>) -> Option<Why> {
     let stamp = own_revision(seen)?.stamp.as_ref();
     if let Some(why) = explain_missing_settings(seen) {

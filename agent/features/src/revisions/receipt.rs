@@ -1,6 +1,7 @@
 //! Derives the receipt of `muster config`: whether the change is waiting, running, done or refused. The inputs are
 //! this server's saved copy of the cluster's settings (`Revisions`), and the progress that each machine gossips
-//! (`RevisionClaim`). A `Stamp` identifies a copy by its number and its stage.
+//! (`RevisionClaim`). A `Stamp` identifies a copy by the change's number and its stage. Stamps are ordered, and
+//! the stages are `Proposed`, `Rolling`, and then `Done` or `Undone` (rolled back).
 
 use muster_core::config::revisions::{Failure, Progress, RevisionClaim, Revisions, Stage, Stamp};
 use muster_core::decide::admission::Operation;
@@ -56,13 +57,15 @@ pub struct Snapshot<'a> {
 /// Why a machine has not applied `copy` yet, as text that follows its name. `None` once it has.
 pub fn describe_progress(machine: &Machine, copy: &Stamp) -> Option<String> {
     let Some(claim) = &machine.revision else { return Some("has not reported its settings".to_owned()) };
+    // A machine that still has the change as `Rolling` has the same settings as a copy that is `Done`.
     let is_same_change_rolling =
         |stamp: &Stamp| stamp.stage == Stage::Rolling && stamp.at(Stage::Done) == *copy;
     let has_copy = claim.stamp.as_ref().is_some_and(|stamp| stamp >= copy || is_same_change_rolling(stamp));
     let subject = if copy.stage == Stage::Undone { "the rollback" } else { "the change" };
 
+    let rejects_newer_copy = claim.refuses > claim.stamp;
     Some(match claim.progress {
-        _ if claim.refuses > claim.stamp => format!("rejects {subject}: {}", claim.cause),
+        _ if rejects_newer_copy => format!("rejects {subject}: {}", claim.cause),
         _ if !has_copy => format!("has not fetched {subject}"),
         Progress::Applied => return None,
         Progress::Receiving | Progress::Unknown => format!("is applying {subject}"),
@@ -73,7 +76,8 @@ pub fn describe_progress(machine: &Machine, copy: &Stamp) -> Option<String> {
 }
 
 impl Snapshot<'_> {
-    /// Whether the change was turned down only for now. Muster keeps no request, so the command must repeat it.
+    /// Whether admission refused the change only until a hazard is over. Muster does not keep a refused request, so
+    /// the command must submit it again.
     pub fn is_postponed(&self) -> bool {
         let hazard = self.find_refusal().and_then(|blocker| blocker.hazard);
         hazard.is_some_and(|hazard| Operation::ChangeSettings.under(hazard) == Verdict::Wait)
@@ -100,15 +104,15 @@ impl Snapshot<'_> {
     /// The saved copy if it is the submitted one, at any later stage. Otherwise the order's state as the error.
     fn find_saved(&self) -> Result<&Revisions, Box<State>> {
         let Revisions { stamp, after, .. } = self.submitted;
-        let own = self.overview.machines.first().and_then(|own| own.revision.as_ref());
+        let own_claim = self.overview.machines.first().and_then(|this_server| this_server.revision.as_ref());
 
         let state = if let Some(saved) = self.saved.as_ref().filter(|saved| saved.stamp >= *stamp) {
-            let is_same = saved.stamp.at(stamp.stage) == *stamp;
-            // The stamp may also have moved on, because an import can follow the end of a change at once.
+            let differs_only_in_stage = saved.stamp.at(stamp.stage) == *stamp;
+            // Once a change has ended, an import of settings can alter its stamp at once. Then only the number matches.
             let has_ended = saved.stamp.number == stamp.number && saved.stamp.stage > Stage::Rolling;
-            let is_stamp_ours = is_same || (has_ended && stamp.stage == Stage::Rolling);
-            // The contents are compared too, because two commands on one server may have the same stamp.
-            if is_stamp_ours && saved.after == *after {
+            let is_submitted_change = differs_only_in_stage || (has_ended && stamp.stage == Stage::Rolling);
+            // Compare the new settings (`after`) too, because two commands on one server may have the same stamp.
+            if is_submitted_change && saved.after == *after {
                 return Ok(saved);
             }
             let detail = format!("another change was made on {}, and that one counts", saved.stamp.by);
@@ -119,8 +123,8 @@ impl Snapshot<'_> {
             } else {
                 State::Refused(blocker)
             }
-        } else if let Some(own) = own.filter(|own| own.refuses.as_ref() == Some(stamp)) {
-            State::Refused(describe_objection(&self.status.node.name, own))
+        } else if let Some(claim) = own_claim.filter(|claim| claim.refuses.as_ref() == Some(stamp)) {
+            State::Refused(describe_objection(&self.status.node.name, claim))
         } else {
             let undelivered = Blocker::new(Cause::Undelivered, "Muster has not read the request");
             State::Waiting(find_parked_blocker(self.status).unwrap_or(undelivered))
@@ -165,16 +169,15 @@ impl Snapshot<'_> {
             !steps.is_empty() && steps.iter().all(|step| step.stage == muster_core::order::Stage::Done);
 
         let number = saved.stamp.number;
+        let is_rollback_requested = self.submitted.stamp.stage == Stage::Undone;
         let state = match (saved.stamp.stage, saved.failure()) {
             (Stage::Done, _) => {
-                // All steps are shown as done, because another server may have heard all machines before this one.
+                // Another server may have ended the change before this server heard every machine finish.
                 steps.iter_mut().for_each(|step| *step = Step::new(true, &step.name, "done"));
                 steps.retain(|step| !self.overview.awaited.contains(&step.name));
                 State::Done
             }
-            (Stage::Undone, Some(Failure { machine, cause }))
-                if self.submitted.stamp.stage != Stage::Undone =>
-            {
+            (Stage::Undone, Some(Failure { machine, cause })) if !is_rollback_requested => {
                 let blocker = |verb| {
                     Blocker::new(Cause::Failed, format!("Revision {number} {verb} back. {machine}: {cause}"))
                         .on_machine(machine)
@@ -200,16 +203,14 @@ impl Snapshot<'_> {
             let mut machines = self.overview.machines.iter();
             machines.find(|machine| machine.revision.as_ref().is_some_and(|claim| claim.progress == progress))
         };
-        if find_machine_at(Progress::Receiving).or(find_machine_at(Progress::Trying)).is_some() {
+        let busy_machine = find_machine_at(Progress::Receiving).or(find_machine_at(Progress::Trying));
+        if busy_machine.is_some() {
             return None;
         }
 
         let Some(waiting) = find_machine_at(Progress::Waiting) else {
-            return Some(blame_machine(
-                Cause::Silent,
-                self.overview.awaited.first()?,
-                "has not reported yet",
-            ));
+            let silent_machine = self.overview.awaited.first()?;
+            return Some(blame_machine(Cause::Silent, silent_machine, "has not reported yet"));
         };
         let own_wait = self.status.why.iter().find(|why| why.rule == Rule::K3sSettingsChanged);
         let blocker =

@@ -1,5 +1,6 @@
 //! Decides when a change of the cluster's settings may begin, and when its rollout has succeeded or failed. No
-//! progress is stored: every server derives the result from the machines' claims.
+//! progress is stored: every server derives the result from the machines' claims. A `copy` is this machine's copy of
+//! the revisions. Its stamp has the change's number and stage: `Proposed`, `Rolling`, and then `Done` or `Undone`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,10 +46,10 @@ pub fn describe_objection(name: &str, claim: &RevisionClaim) -> Blocker {
 /// The names and revision claims of the live machines, this one included. An older Muster has no such claim.
 fn list_claims<'a>(
     seen: View<'a>,
-    own: &'a RevisionClaim,
+    own_claim: &'a RevisionClaim,
 ) -> impl Iterator<Item = (&'a str, &'a RevisionClaim)> {
     let others = members(seen).filter_map(|claim| Some((&*claim.name, revision_of(claim)?)));
-    others.chain([(&*seen.node.name, own)])
+    others.chain([(&*seen.node.name, own_claim)])
 }
 
 pub fn admit_change(seen: View<'_>, overrides_pause: bool) -> Result<Admitted<to::ChangeSettings>, Blocker> {
@@ -60,20 +61,21 @@ pub fn admit_change(seen: View<'_>, overrides_pause: bool) -> Result<Admitted<to
     Ok(admitted)
 }
 
-/// Returns the machines that have accepted the proposed change, or the first objection.
+/// Returns the machines that have accepted the proposed change, or the first objection. The unused argument proves
+/// that the change was admitted.
 pub fn collect_votes(
     _: Admitted<to::ChangeSettings>,
     seen: View<'_>,
-    own: &RevisionClaim,
+    own_claim: &RevisionClaim,
     change: &Stamp,
 ) -> Result<BTreeSet<String>, Blocker> {
     let proposal = change.at(Stage::Proposed);
-    if own.stamp.as_ref() != Some(&proposal) {
+    if own_claim.stamp.as_ref() != Some(&proposal) {
         return Err(Blocker::new(Cause::Cancelled, "another change was made at the same time"));
     }
 
     let mut accepted = BTreeSet::new();
-    for (name, claim) in list_claims(seen, own) {
+    for (name, claim) in list_claims(seen, own_claim) {
         match Vote::of(claim, &proposal) {
             Vote::Objects => return Err(describe_objection(name, claim)),
             Vote::Accepts => _ = accepted.insert(name.to_owned()),
@@ -84,7 +86,7 @@ pub fn collect_votes(
     Ok(accepted)
 }
 
-/// The unreachable machines that the change waits for. `copy` is this machine's copy of the revisions.
+/// The machines that accepted the change (`checked_by`), and that it waits for because they are unreachable now.
 pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str> {
     let mut awaited: BTreeSet<&str> = copy.checked_by.iter().map(String::as_str).collect();
     let has_copy = |claim: &Claim| stamp(claim) == Some(&copy.stamp);
@@ -96,17 +98,20 @@ pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str
             seen.heard().filter(|claim| has_copy(claim) && seen.record.voters.contains_key(&claim.name));
         awaited.extend(voters.map(|claim| &*claim.name));
     } else if seen.core.running_for() >= ALL_HEARD_WITHIN {
+        // A change that is not rolling waits only just after Muster's start, for live machines not yet heard.
         return BTreeSet::new();
     }
 
     for (claim, is_live) in seen.claims() {
         let has_applied =
             has_copy(claim) && revision_of(claim).is_some_and(|theirs| theirs.progress == Progress::Applied);
-        let is_out = claim.asks() == Some(Ask::Leaving) || claim.role == Role::Undecided;
-        // Only a recent stamp counts, because an older one may be from an earlier machine of the same name.
-        let has_left = is_out && stamp(claim).is_some_and(|theirs| theirs.number + 1 >= copy.stamp.number);
-        // Once the change has ended, only machines that were never heard are still awaited.
-        if is_live || !is_rolling || has_applied || has_left {
+        let is_leaving_or_out = claim.asks() == Some(Ask::Leaving) || claim.role == Role::Undecided;
+        // A claim from before the previous change may be from an earlier machine of the same name, so it is ignored.
+        let has_left =
+            is_leaving_or_out && stamp(claim).is_some_and(|theirs| theirs.number + 1 >= copy.stamp.number);
+        let is_silent_mid_change = is_rolling && !is_live;
+        let has_finished = has_applied || has_left;
+        if !is_silent_mid_change || has_finished {
             awaited.remove(&*claim.name);
         }
     }
@@ -114,7 +119,7 @@ pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str
     awaited
 }
 
-/// Watches the machines during one change.
+/// Tracks since when each awaited machine has been unreachable, during one change.
 #[derive(Debug, Default)]
 pub struct Rollout {
     silent_since: BTreeMap<String, Instant>,
@@ -125,7 +130,7 @@ impl Rollout {
     pub fn find_result(
         &mut self,
         seen: View<'_>,
-        own: &RevisionClaim,
+        own_claim: &RevisionClaim,
         copy: &Revisions,
     ) -> Option<Result<(), Failure>> {
         if copy.stamp.stage != Stage::Rolling || !seen.record.is_member_server() {
@@ -133,7 +138,7 @@ impl Rollout {
         }
 
         let mut is_done = true;
-        for (name, claim) in list_claims(seen, own) {
+        for (name, claim) in list_claims(seen, own_claim) {
             let has_copy = claim.stamp.as_ref() == Some(&copy.stamp);
             let has_failed = has_copy && claim.progress == Progress::Failed;
             if has_failed || claim.refuses.as_ref() == Some(&copy.stamp) {
@@ -142,7 +147,7 @@ impl Rollout {
             is_done &= has_copy && claim.progress == Progress::Applied;
         }
 
-        // A server that is cut off must not blame the others, so it keeps restarting their timers.
+        // If this server is the one that is cut off, it must not blame the others, so it keeps resetting their timers.
         let is_cut_off = !has_enough_servers_for_trial(seen, Role::Server) && !seen.core.serves();
         let awaited = list_awaited(seen, copy);
         self.silent_since.retain(|name, _| awaited.contains(&**name) && !is_cut_off);

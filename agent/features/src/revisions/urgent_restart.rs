@@ -1,8 +1,7 @@
 //! Lets a broken machine restart k3s at once, to undo a change of the settings or to apply one that may fix it.
 //!
-//! Normally machines restart one at a time, each while it holds a Lease (its "turn"). A broken machine cannot wait
-//! for that: the Lease needs a writable API, and broken servers would wait for each other. The last check before
-//! the restart still protects the quorum, and healthy machines wait as usual.
+//! A broken machine cannot wait for its turn: the turn is a Lease, which needs a writable API, and broken servers
+//! would wait for each other. The restart's guard still protects the quorum, and healthy machines wait as usual.
 
 use std::time::Duration;
 
@@ -19,9 +18,8 @@ const BROKEN_AFTER: Duration = Duration::from_secs(10);
 pub fn is_broken(seen: View<'_>) -> bool {
     let is_unhealthy =
         seen.restart.health.unhealthy.as_ref().is_some_and(|unhealthy| unhealthy.is_persistent);
-    seen.condition.is_etcd_full
-        || is_unhealthy
-        || !seen.record.role().is_some_and(|role| seen.core.is_ready(role))
+    let is_ready = seen.record.role().is_some_and(|role| seen.core.is_ready(role));
+    seen.condition.is_etcd_full || is_unhealthy || !is_ready
 }
 
 #[derive(Debug, Default)]
@@ -52,15 +50,16 @@ fn waits_for_earlier_server(seen: View<'_>) -> bool {
         return false;
     }
 
-    let is_broken = |claim: &Claim| {
+    let is_peer_broken = |claim: &Claim| {
         seen.condition.is_etcd_full
             || !claim.serves()
             || claim.ready != Some(true)
             || claim.restart.unhealthy.is_some()
     };
-    let must_restart = |claim: &Claim| {
+    let has_revision_to_apply = |claim: &Claim| {
         revision_of(claim)
             .is_some_and(|revision| matches!(revision.progress, Progress::Receiving | Progress::Waiting))
     };
-    seen.other_servers().any(|claim| claim.name < seen.node.name && is_broken(claim) && must_restart(claim))
+    seen.other_servers()
+        .any(|claim| claim.name < seen.node.name && is_peer_broken(claim) && has_revision_to_apply(claim))
 }

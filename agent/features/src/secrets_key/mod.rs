@@ -1,7 +1,7 @@
 //! Rotates the encryption key for Secrets in k3s's three steps (prepare, rotate, reencrypt), and reports servers
-//! whose keys differ. One server, called the driver here, takes a step and restarts, and then the others restart.
-//! The driver is the server where `muster secrets rotate` ran. For a cluster's first key it is the healer (the server
-//! that holds the Lease for repairs). Each server's Node shows the state of its keys.
+//! whose keys differ. One server, the coordinator, takes a step and restarts, and then the others restart. It is the
+//! server where `muster secrets rotate` ran. For a cluster's first key it is the healer (the server that holds the
+//! Lease for repairs). Each server's Node shows its `KeyState`: k3s's stage, and a hash of the keys.
 //!
 //! **No step is taken before every server runs with the keys of the step before.** Otherwise one server would
 //! write Secrets that another one cannot read, or write with a key that is about to be deleted. k3s keeps the
@@ -38,7 +38,7 @@ const ANNOTATION_DELAY: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SecretsKey {
     pub keys: KeysSeen,
-    /// Set while this server drives a change.
+    /// Set while this server is the coordinator. `KeysStep::Drive` saves it, and `from` is the state it began with.
     pub request: Option<KeysRequest>,
     pub since: KeysSince,
 }
@@ -62,7 +62,7 @@ impl Feature for SecretsKey {
         let seen = seen.with(&*self);
         let mut since = earlier.since.clone();
         track_since(&mut since.keys_behind, seen.now, keys_are_behind(seen));
-        track_since(&mut since.keys_differ, seen.now, find_server_with_other_keys(seen).is_some());
+        track_since(&mut since.keys_differ, seen.now, find_server_with_unrelated_keys(seen).is_some());
         track_since(&mut since.rewriting, seen.now, rewrites_secrets(seen));
         self.since = since;
     }
@@ -85,7 +85,7 @@ impl Feature for SecretsKey {
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
         let own = keys_claim(seen);
         let others = seen.other_servers().filter_map(|claim| claim.restart.keys.as_ref());
-        let Some(state) = others.chain(&own).map(state_of_driver).min() else { return Known::Absent };
+        let Some(state) = others.chain(&own).map(queue_state_of).min() else { return Known::Absent };
         Known::Yes(QueueEntry { state, operation: PlannedOperation::RotateKey, machines_left: 0 })
     }
 
@@ -129,39 +129,40 @@ impl KeysSeen {
     }
 }
 
-/// The keys on the driver's disk, if its k3s is certain to use them: it started with them, or no step was taken.
+/// The keys on the coordinator's disk, if its k3s is certain to use them: it started with them, or no step was taken.
 fn find_loaded_keys<'a>(seen: View<'a, SecretsKey>, request: &KeysRequest) -> Option<&'a KeyState> {
     let keys = &seen.own.keys;
     let state = keys.on_disk.as_ref()?;
-    let untouched = *state == request.from && state.next_step() == Some(KeyStep::Prepare);
-    (untouched || keys.at_start == keys.on_disk).then_some(state)
+    let is_untouched = *state == request.from && state.next_step() == Some(KeyStep::Prepare);
+    (is_untouched || keys.at_start == keys.on_disk).then_some(state)
 }
 
-/// What this server gossips about its keys while it is the driver.
+/// What this server gossips about its keys while it is the coordinator.
 pub fn keys_claim(seen: View<'_, SecretsKey>) -> Option<KeysClaim> {
     let request = seen.own.request.as_ref()?;
     Some(KeysClaim { loaded: find_loaded_keys(seen, request).cloned() })
 }
 
 /// The rotation's state in the queue of operations. k3s saves the keys some time after a step, so the step is
-/// critical until the driver runs with the new keys.
-fn state_of_driver(driver: &KeysClaim) -> QueueState {
-    match &driver.loaded {
+/// critical until the coordinator runs with the new keys.
+fn queue_state_of(claim: &KeysClaim) -> QueueState {
+    match &claim.loaded {
         Some(keys) if !keys.is_rewriting() => QueueState::Running,
         _ => QueueState::Critical,
     }
 }
 
-/// Whether a driver runs with newer keys than this server. A driver that takes over also follows the Nodes of
-/// the other servers.
+/// Whether a coordinator runs with newer keys than this server. If this server is the coordinator, it may have taken
+/// over from another, so it also compares the keys that the other servers' Nodes show.
 fn keys_are_behind(seen: View<'_, SecretsKey>) -> bool {
     let Some(own) = &seen.own.keys.on_disk else { return false };
-    let keys_of_drivers =
+    let keys_of_coordinators =
         seen.other_servers().filter_map(|claim| claim.restart.keys.as_ref()?.loaded.as_ref());
-    let nodes = seen.own.request.as_ref().and(seen.nodes.yes()).into_iter().flatten();
-    let keys_on_nodes =
-        nodes.filter(|node| node.name != seen.node.name).filter_map(|node| node.keys.as_ref());
-    keys_of_drivers.chain(keys_on_nodes).any(|theirs| own.is_behind(theirs))
+    let is_coordinator = seen.own.request.is_some();
+    let nodes = if is_coordinator { seen.nodes.yes() } else { None };
+    let other_nodes = nodes.into_iter().flatten().filter(|node| node.name != seen.node.name);
+    let keys_on_nodes = other_nodes.filter_map(|node| node.keys.as_ref());
+    keys_of_coordinators.chain(keys_on_nodes).any(|theirs| own.is_behind(theirs))
 }
 
 /// Whether every server has the new key, and no other one.
@@ -172,36 +173,35 @@ pub fn keys_are_rotated(seen: View<'_, SecretsKey>) -> bool {
     })
 }
 
-/// Whether this server or another one drives a change.
-fn is_driven(seen: View<'_, SecretsKey>) -> bool {
+fn has_coordinator(seen: View<'_, SecretsKey>) -> bool {
     seen.own.request.is_some() || seen.other_servers().any(|claim| claim.restart.keys.is_some())
 }
 
-/// This server's keys, if the change to the cluster's first key is wanted or half done, and has no driver.
-fn keys_awaiting_driver(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
+/// This server's keys, if the change to the cluster's first key is wanted or half done, and has no coordinator.
+fn keys_awaiting_coordinator(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
     let keys = &seen.own.keys;
     let state = keys.on_disk.as_ref()?;
     // A single key identifies the first change, because every later change has two keys until it ends.
     let is_half_done = keys.count == Known::Yes(1) && state.next_step() != Some(KeyStep::Prepare);
     let is_wanted = keys.is_encryption_wanted && keys.count == Known::Yes(0);
-    (seen.record.is_member_server() && !is_driven(seen) && (is_half_done || is_wanted)).then_some(state)
+    (seen.record.is_member_server() && !has_coordinator(seen) && (is_half_done || is_wanted)).then_some(state)
 }
 
-/// Why no server starts as the driver for the first key.
+/// Why no server becomes the coordinator for the first key yet.
 fn find_first_key_wait(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Cow<'static, str>> {
     if let Some(obstacle) = seen.own.keys.obstacle {
         return Some(obstacle.into());
     }
     let too_few_servers = "with fewer than three servers, the API is down during each restart. To begin: muster secrets rotate --yes";
-    // Only a fresh start waits for the other servers. A driver that takes over restarts those that are behind.
+    // Only a fresh start waits for the other servers. A coordinator that takes over restarts those that are behind.
     let wait_for_server = if state.is_start() { describe_straggler(seen, state) } else { None };
     wait_for_server
         .or_else(|| restart_stops_api(voters(seen.core.members()).count()).then(|| too_few_servers.into()))
 }
 
-/// The request that makes the healer the driver for a cluster's first key, to begin that change or to resume it.
+/// The request that makes the healer the coordinator for a cluster's first key, to begin that change or to resume it.
 pub fn first_key_request(seen: View<'_, SecretsKey>) -> Option<KeysRequest> {
-    let state = keys_awaiting_driver(seen)?;
+    let state = keys_awaiting_coordinator(seen)?;
     (seen.core.is_healer() && find_first_key_wait(seen, state).is_none())
         .then(|| KeysRequest { from: state.clone() })
 }
@@ -221,29 +221,29 @@ fn own_keys(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
 }
 
 /// Another server whose keys differ from this one's by more than a step, with the keys that its Node shows.
-fn find_server_with_other_keys(seen: View<'_, SecretsKey>) -> Option<(&str, Option<&KeyState>)> {
+fn find_server_with_unrelated_keys(seen: View<'_, SecretsKey>) -> Option<(&str, Option<&KeyState>)> {
     let own = own_keys(seen)?;
     let is_voter = |name: &str| name != seen.node.name && has_vote(seen.core.members(), name);
     let others = seen.nodes.yes()?.iter().filter(|node| is_voter(&node.name));
     others.map(|node| (node.name.as_str(), node.keys.as_ref())).find(|(name, theirs)| {
-        // A server that is off does not count, because it takes the datastore's keys when it starts. The exception
+        // A server that does not serve is ignored, because it takes the datastore's keys when it starts. The exception
         // is keys that each server made itself and never rotated, because the datastore does not have those.
         let serves = seen.other_servers().any(|claim| claim.name == *name && claim.serves());
-        theirs.map_or(serves, |theirs| {
-            let in_step = theirs == own
-                || theirs.is_behind(own)
-                || own.is_behind(theirs)
-                || theirs.next_step().is_none();
-            let are_self_made = own.is_start() && theirs.is_start();
-            !in_step && (serves || are_self_made)
-        })
+        let Some(theirs) = *theirs else { return serves };
+        // Keys without a next step, as during a rewrite, cannot be compared.
+        let are_related =
+            theirs == own || theirs.is_behind(own) || own.is_behind(theirs) || theirs.next_step().is_none();
+        let are_self_made = own.is_start() && theirs.is_start();
+        !are_related && (serves || are_self_made)
     })
 }
 
 /// Reports servers that cannot read each other's Secrets. A restart or a replacement could make that worse.
 fn keys_differ(seen: View<'_, SecretsKey>) -> Option<Why> {
-    seen.own.since.keys_differ.filter(|since| seen.age(*since) >= ANNOTATION_DELAY)?;
-    let (name, theirs) = find_server_with_other_keys(seen)?;
+    if seen.age(seen.own.since.keys_differ?) < ANNOTATION_DELAY {
+        return None;
+    }
+    let (name, theirs) = find_server_with_unrelated_keys(seen)?;
     let own = own_keys(seen)?;
     let next = match theirs {
         Some(theirs) if !own.is_start() || !theirs.is_start() => {
@@ -271,7 +271,7 @@ fn find_key_hazard(seen: View<'_, SecretsKey>) -> Known<Why> {
     match (keys_differ(seen), seen.nodes) {
         (Some(why), _) => Known::Yes(why),
         (None, Known::Unknown(unread)) if seen.own.keys.may_have_keys() => Known::Unknown(unread.clone()),
-        _ if find_server_with_other_keys(seen).is_some() => {
+        _ if find_server_with_unrelated_keys(seen).is_some() => {
             Known::unknown("the keys of the other servers", "their Nodes may be out of date")
         }
         _ => Known::Absent,
@@ -299,20 +299,21 @@ fn describe_straggler(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Co
                 .into(),
         );
     }
-    // A driver's Node shows a step before its k3s has restarted. A server that joins has keys before it has a
-    // Node.
-    let unsure = seen.other_servers().filter(|claim| {
-        let drives_ahead =
+    // Two servers cannot be judged by their Nodes: a coordinator's Node shows a step before its k3s has restarted,
+    // and a joining server has keys before it has a Node.
+    let uncertain_servers = seen.other_servers().filter(|claim| {
+        let coordinates_other_keys =
             claim.restart.keys.as_ref().is_some_and(|keys| keys.loaded.as_ref() != Some(state));
-        drives_ahead || claim.phase == Phase::Joining
+        coordinates_other_keys || claim.phase == Phase::Joining
     });
-    let differ = members.iter().map(|member| &member.node).filter(|name| keys_of(name) != Some(state));
-    if let Some(name) = differ.chain(unsure.map(|claim| &claim.name)).next() {
+    let differing_servers =
+        members.iter().map(|member| &member.node).filter(|name| keys_of(name) != Some(state));
+    if let Some(name) = differing_servers.chain(uncertain_servers.map(|claim| &claim.name)).next() {
         return Some(
             format!("waits until k3s on {name} has restarted. If this lasts, see muster why there").into(),
         );
     }
-    // k3s compares the Nodes of former servers, too.
+    // Before a step, k3s also compares the keys on the Nodes of former servers.
     let former = nodes.iter().filter(|node| node.server && !has_member(members, &node.name));
     let name = &former.into_iter().find(|node| node.keys.as_ref().is_some_and(|keys| keys != state))?.name;
     Some(
@@ -352,7 +353,7 @@ fn find_due_action(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysSte
         };
         return Some(due("another server has newer keys for Secrets", hold.map(Cow::Borrowed), None));
     }
-    if keys_awaiting_driver(seen).is_some() {
+    if keys_awaiting_coordinator(seen).is_some() {
         let hold = find_first_key_wait(seen, state).unwrap_or("a server begins it in a moment".into());
         return Some(due("secrets-encryption is set, and Secrets are not encrypted yet", Some(hold), None));
     }
@@ -374,6 +375,7 @@ fn find_due_action(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysSte
         let hold = if restart.files_changed_at.is_some_and(|at| seen.age(at) < SAVE_DELAY) {
             Some("k3s saves the keys".into())
         } else if restart.restarted_at > restart.files_changed_at {
+            // k3s has restarted with these keys, but the facts may still be those from before.
             wait_after_restart(seen.shared())
         } else {
             None

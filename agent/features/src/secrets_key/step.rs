@@ -26,7 +26,7 @@ impl Expires for KeysRequest {
 pub enum KeysStep {
     /// Have k3s take its next step.
     Change(KeyStep),
-    /// Save the request with which this server drives the change to a cluster's first key.
+    /// Save a request without an operator's command, so that this server drives the change to the cluster's first key.
     Drive(KeysRequest),
     /// Delete the request, because every server has the new key.
     Finish,
@@ -43,7 +43,7 @@ impl Step for KeysStep {
                 retry: Retry::NextTick,
                 writes: &[],
             },
-            // k3s cannot save the keys without a quorum. It compares the servers' keys itself.
+            // k3s needs a quorum to save the keys. The guard need not compare the servers' keys, because k3s does.
             Self::Change(step) => {
                 let entry = LogEntry::new(
                     "k3s server",

@@ -15,7 +15,7 @@ pub use step::RestartPods;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StrandedPods {
     pub addresses: Vec<IpAddr>,
-    /// How many restarts have begun since there were no such pods.
+    /// How many restarts have begun since `addresses` was last empty.
     pub restarts: u32,
     /// Why the last restart has failed.
     pub failure: Option<String>,

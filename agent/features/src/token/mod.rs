@@ -9,7 +9,10 @@
 //! A machine advances a stage once every live member reports the previous one in its claim, so no machine sends
 //! with a token that another cannot read. A stale view only makes it wait. Each step is saved before it is taken.
 //!
-//! Workers take no part in these stages. Afterwards the servers answer a worker's polls by saying that its token is
+//! The change lists the `members` and `workers` that may get the new token. If the old token has leaked, a thief can
+//! pose as a machine, so these lists are stricter. When the change is done, each machine restarts Muster.
+//!
+//! Workers take no part in the stages. Afterwards the servers answer a worker's polls by saying that its token is
 //! retired, and the worker asks them for the new one.
 
 mod step;
@@ -68,7 +71,6 @@ pub struct TokenSeen {
     pub next: Option<TokenChange>,
     /// A token that a server has just sent, and whether it is a successor of the token on the disk.
     pub received: Option<(TokenChange, bool)>,
-    /// Whether a restart is scheduled.
     pub is_restart_scheduled: bool,
 }
 
@@ -79,6 +81,7 @@ pub struct TokenChange {
     pub stage: Stage,
     pub members: BTreeSet<NodeId>,
     pub workers: BTreeSet<NodeId>,
+    /// The machines that were off during an earlier change after a leak, and so got no token.
     pub left_out: BTreeSet<NodeId>,
     pub leaked: bool,
 }
@@ -135,7 +138,7 @@ fn accept_received(_: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<
         Some(saved) if saved.id == offered.id => {
             (offered.stage, offered.leaked) > (saved.stage, saved.leaked)
         }
-        // Of two tokens that were created concurrently, the higher one wins everywhere.
+        // Of two tokens that were created concurrently, and are not in use yet, the higher ID wins everywhere.
         Some(saved) => *is_successor || (saved.stage == Stage::Known && offered.id > saved.id),
     };
     is_better.then_some(TokenStep::Accept)
@@ -154,12 +157,12 @@ fn unlist_removed(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Optio
     (!next.workers.is_disjoint(removed)).then(|| TokenStep::ListWorkers(&next.workers - removed))
 }
 
-/// Makes the first list of the machines that get the new token. After a leak, only live machines are listed.
+/// Makes the first list of the machines that get the new token. It includes machines that are off, which ask for
+/// the token when they return. But after a leak, only live machines are listed.
 fn list_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.members.is_empty())?;
-    // Include machines that are off: they ask when they return.
     let cluster = &seen.record.certificate.as_ref()?.cluster_id;
-    let heard = seen
+    let in_gossip = seen
         .heard()
         .filter(|claim| claim.is_in_cluster(cluster) && !claim.token.worker)
         .map(|claim| &claim.owner);
@@ -167,9 +170,11 @@ fn list_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<
     let must_be_live = |id: &&NodeId| next.leaked || next.left_out.contains(*id);
     // The ledger still remembers a machine after it was given a worker token, so workers are filtered out.
     let is_worker = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.claim.token.worker);
-    let known = heard.chain(seen.record.peers.keys().filter(|id| !is_worker(id)));
-    let known = known.filter(|id| (!must_be_live(id) || is_live(id)) && !seen.peers.removed.contains(*id));
-    Some(TokenStep::List(known.chain([&seen.node.id]).cloned().collect()))
+    let recipients = in_gossip
+        .chain(seen.record.peers.keys().filter(|id| !is_worker(id)))
+        .filter(|id| is_live(id) || !must_be_live(id))
+        .filter(|id| !seen.peers.removed.contains(*id));
+    Some(TokenStep::List(recipients.chain([&seen.node.id]).cloned().collect()))
 }
 
 /// Adds machines that boot during the change, because they may join with the old token and then be shut out.
@@ -193,10 +198,8 @@ fn list_workers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<
     let mut workers = next.workers.clone();
     for (claim, is_live) in seen.claims() {
         let is_joining = is_live && claim.certificate.is_none();
-        if claim.token.worker
-            && (claim.is_in_cluster(cluster) || is_joining)
-            && !seen.peers.removed.contains(&claim.owner)
-        {
+        let is_our_worker = claim.token.worker && (claim.is_in_cluster(cluster) || is_joining);
+        if is_our_worker && !seen.peers.removed.contains(&claim.owner) {
             workers.insert(claim.owner.clone());
         }
     }
@@ -205,6 +208,7 @@ fn list_workers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<
 
 fn advance_stage(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref()?;
+    // A machine that is cut off sees no member behind, and must not advance on its own.
     let sees_enough_servers = match is_server(seen.record) {
         true => is_used_by_most(seen.shared(), settings),
         false => seen.live().any(|claim| claim.role == Role::Server),
@@ -222,8 +226,8 @@ fn schedule_restart(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Opt
     if matches!(seen.record.data, Data::None | Data::Joining { .. }) {
         return Some(TokenStep::RestartAfter(Duration::ZERO));
     }
-    let place = list_awaited(seen, next).iter().filter(|claim| claim.owner < seen.node.id).count();
-    let wait = RESTART_SPACING * (1 + u32::try_from(place.min(9)).unwrap_or_default());
+    let machines_ahead = list_awaited(seen, next).iter().filter(|claim| claim.owner < seen.node.id).count();
+    let wait = RESTART_SPACING * (1 + u32::try_from(machines_ahead.min(9)).unwrap_or_default());
     (!own.is_restart_scheduled).then_some(TokenStep::RestartAfter(wait))
 }
 
@@ -297,6 +301,7 @@ fn next_stage(stage: Stage, id: &str, group: &RotationView<'_>) -> Stage {
 
 /// Names of the members that have not yet taken the step required for the next stage.
 fn list_members_behind(stage: Stage, id: &str, group: &RotationView<'_>) -> Vec<String> {
+    // A member is behind if it alone would keep the change at its stage.
     let late = group.members.iter().filter(|claim| {
         next_stage(stage, id, &RotationView { sees_enough_servers: true, members: vec![claim] }) == stage
     });
@@ -307,17 +312,17 @@ fn list_members_behind(stage: Stage, id: &str, group: &RotationView<'_>) -> Vec<
 /// voters, so it trusts every peer in its ledger.
 pub fn list_trusted_senders(record: &Record) -> BTreeSet<NodeId> {
     let is_agent = matches!(record.data, Data::Member { role: Role::Agent, .. });
-    let known = record.peers.iter().filter(|(_, peer)| is_agent || peer.voter).map(|(id, _)| id);
-    let first = record.certificate.iter().flat_map(|certificate| &certificate.first_servers);
-    known.chain(first).cloned().collect()
+    let trusted_peers = record.peers.iter().filter(|(_, peer)| is_agent || peer.voter).map(|(id, _)| id);
+    let first_servers = record.certificate.iter().flat_map(|certificate| &certificate.first_servers);
+    trusted_peers.chain(first_servers).cloned().collect()
 }
 
 /// Whether the change waits for this peer. After a leak it waits only for trusted servers, so that a thief's
 /// machine cannot hold it up. Agents that fall behind learn that their token is retired, and ask for the new one.
 fn is_awaited(claim: &Claim, next: &TokenChange, record: &Record) -> bool {
-    next.members.contains(&claim.owner)
-        && (!next.leaked
-            || (claim.role == Role::Server && list_trusted_senders(record).contains(&claim.owner)))
+    let is_trusted_server =
+        || claim.role == Role::Server && list_trusted_senders(record).contains(&claim.owner);
+    next.members.contains(&claim.owner) && (!next.leaked || is_trusted_server())
 }
 
 #[cfg(test)]

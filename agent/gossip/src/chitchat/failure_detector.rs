@@ -11,24 +11,23 @@ use std::time::Duration;
 use chitchat::ChitchatId;
 use tokio::time::Instant;
 
-/// How often a heartbeat must advance before its node counts as live. The first advance may be an old copy
-/// from a dead node.
+/// How many times a heartbeat (a counter that spreads by gossip) must advance before its member counts as live.
+/// The first advance may be an old value of a dead member that has only now arrived.
 const REQUIRED_HEARTBEATS: u8 = 2;
 /// How often a newly seen member is greeted to see its heartbeat advance.
 const MAX_GREETINGS: u8 = 3;
-/// Intervals without a sign of life after which a node is pinged directly. In a group of forty, a heartbeat
+/// Intervals without a sign of life after which a member is pinged directly. In a group of forty, a heartbeat
 /// takes two rounds to spread, and at 10% loss one of them is often lost.
 const SUSPECT_INTERVALS: f64 = 1.5;
-/// The same, for a node that this member leaves to other watchers. It matters only if both of those fail.
+/// The same, for a member that two others watch. It matters only if both watchers fail.
 const UNWATCHED_SUSPECT_INTERVALS: u32 = 60;
-/// Intervals in which a suspect must answer. This is a fixed time, not chitchat's estimate: after a burst of
-/// rounds that estimate expects heartbeats every few milliseconds, and would treat the following silence as
-/// death.
+/// Intervals in which a suspect must answer. The chitchat crate's adaptive timeout is not used: after a burst of
+/// rounds it expects heartbeats every few milliseconds, and would treat the following silence as death.
 const ANSWER_INTERVALS: f64 = 1.5;
 /// Pings to a suspect per interval, twelve in all. At 10% loss, all twelve fail twice in a billion times.
 const PINGS_PER_INTERVAL: u32 = 8;
 
-/// Pings to a node that may be back, each time its heartbeat advances.
+/// Pings to a dead member that may be back, each time its heartbeat advances.
 const RETURN_PINGS: u8 = 6;
 
 struct MemberState {
@@ -64,16 +63,16 @@ impl MemberState {
 pub(super) struct FailureDetector {
     interval: Duration,
     answer_timeout: Duration,
-    beats: HashMap<ChitchatId, MemberState>,
+    members: HashMap<ChitchatId, MemberState>,
 }
 
 impl FailureDetector {
     pub(super) fn new(interval: Duration) -> Self {
-        Self { interval, answer_timeout: interval.mul_f64(ANSWER_INTERVALS), beats: HashMap::new() }
+        Self { interval, answer_timeout: interval.mul_f64(ANSWER_INTERVALS), members: HashMap::new() }
     }
 
     /// Records a heartbeat. With `may_be_old`, as in an idle group, an advance is no sign of life, because it may
-    /// be many intervals old. The node must then answer a ping.
+    /// be many intervals old. The member must then answer a ping.
     pub(super) fn record_heartbeat(
         &mut self,
         now: Instant,
@@ -82,22 +81,22 @@ impl FailureDetector {
         may_be_old: bool,
     ) {
         let answer_timeout = self.answer_timeout;
-        match self.beats.get_mut(id) {
-            Some(beat) if heartbeat > beat.heartbeat => {
-                // A new node has no stale heartbeats.
-                let may_be_old = may_be_old && beat.advances >= REQUIRED_HEARTBEATS;
-                beat.heartbeat = heartbeat;
-                beat.advances = beat.advances.saturating_add(1);
+        match self.members.get_mut(id) {
+            Some(member) if heartbeat > member.heartbeat => {
+                // A newly seen member is exempt, because `REQUIRED_HEARTBEATS` already guards against an old value.
+                let may_be_old = may_be_old && member.advances >= REQUIRED_HEARTBEATS;
+                member.heartbeat = heartbeat;
+                member.advances = member.advances.saturating_add(1);
                 if !may_be_old {
-                    beat.record_sign_of_life(now);
-                } else if !beat.is_live(now, answer_timeout) {
-                    (beat.seems_back, beat.unanswered_pings) = (true, 0);
+                    member.record_sign_of_life(now);
+                } else if !member.is_live(now, answer_timeout) {
+                    (member.seems_back, member.unanswered_pings) = (true, 0);
                 }
             }
             Some(_) => {}
             None => {
                 let timeout = self.interval.mul_f64(SUSPECT_INTERVALS);
-                let beat = MemberState {
+                let member = MemberState {
                     heartbeat,
                     advances: 0,
                     greetings: 0,
@@ -107,107 +106,109 @@ impl FailureDetector {
                     suspect_at: now + timeout,
                     next_ping_at: now,
                 };
-                self.beats.insert(id.clone(), beat);
+                self.members.insert(id.clone(), member);
             }
         }
     }
 
     pub(super) fn is_beating(&self, now: Instant, id: &ChitchatId) -> bool {
-        self.beats.get(id).is_some_and(|beat| beat.is_live(now, self.answer_timeout))
+        self.members.get(id).is_some_and(|member| member.is_live(now, self.answer_timeout))
     }
 
     /// Live members that will soon count as dead unless they answer a ping, and dead members that may be back.
     pub(super) fn suspects(&self, now: Instant) -> Vec<ChitchatId> {
-        let is_in_doubt = |beat: &MemberState| match beat.is_live(now, self.answer_timeout) {
-            true => beat.suspect_at <= now,
-            false => beat.needs_return_ping(),
+        let is_in_doubt = |member: &MemberState| match member.is_live(now, self.answer_timeout) {
+            true => member.suspect_at <= now,
+            false => member.needs_return_ping(),
         };
-        let needs_ping = |beat: &MemberState| beat.next_ping_at <= now && is_in_doubt(beat);
-        self.beats.iter().filter(|(_, beat)| needs_ping(beat)).map(|(id, _)| id.clone()).collect()
+        let needs_ping = |member: &MemberState| member.next_ping_at <= now && is_in_doubt(member);
+        self.members.iter().filter(|(_, member)| needs_ping(member)).map(|(id, _)| id.clone()).collect()
     }
 
     /// Gives the long timeout to the members that others watch, and the short one to the rest.
     pub(super) fn set_watched(&mut self, now: Instant, is_watched_by_others: impl Fn(&ChitchatId) -> bool) {
         let short = self.interval.mul_f64(SUSPECT_INTERVALS);
         let long = self.interval * UNWATCHED_SUSPECT_INTERVALS;
-        for (id, beat) in &mut self.beats {
-            // A longer timeout starts only with the next sign of life, so that it keeps no dead node alive.
-            beat.timeout = if is_watched_by_others(id) { long } else { short };
-            beat.suspect_at = beat.suspect_at.min(now + beat.timeout);
+        for (id, member) in &mut self.members {
+            // A longer timeout starts only with the next sign of life, so that it keeps no dead member alive.
+            member.timeout = if is_watched_by_others(id) { long } else { short };
+            member.suspect_at = member.suspect_at.min(now + member.timeout);
         }
     }
 
     /// Makes every member a suspect, so that it is pinged. Called when another member has raised the alarm.
     pub(super) fn suspect_all(&mut self, now: Instant) {
-        for beat in self.beats.values_mut() {
-            beat.suspect_at = beat.suspect_at.min(now);
+        for member in self.members.values_mut() {
+            member.suspect_at = member.suspect_at.min(now);
         }
     }
 
     /// This process was suspended since `last`. Members that were live then get fresh time to answer.
     pub(super) fn resume(&mut self, last: Instant, now: Instant) {
         let answer_timeout = self.answer_timeout;
-        for beat in self.beats.values_mut().filter(|beat| beat.is_live(last, answer_timeout)) {
-            beat.suspect_at = beat.suspect_at.max(now);
+        for member in self.members.values_mut().filter(|member| member.is_live(last, answer_timeout)) {
+            member.suspect_at = member.suspect_at.max(now);
         }
     }
 
     /// Counts a ping, and returns the number since the last sign of life.
     pub(super) fn count_ping(&mut self, now: Instant, id: &ChitchatId) -> u8 {
         let next_ping_at = now + self.interval / PINGS_PER_INTERVAL;
-        self.beats.get_mut(id).map_or(u8::MAX, |beat| {
-            beat.next_ping_at = next_ping_at;
-            beat.unanswered_pings = beat.unanswered_pings.saturating_add(1);
-            beat.unanswered_pings
+        self.members.get_mut(id).map_or(u8::MAX, |member| {
+            member.next_ping_at = next_ping_at;
+            member.unanswered_pings = member.unanswered_pings.saturating_add(1);
+            member.unanswered_pings
         })
     }
 
     /// An answer to a ping keeps a live member live. It revives a dead one only if its heartbeat has also advanced.
     pub(super) fn record_answers(&mut self, now: Instant, has_answered: impl Fn(&ChitchatId) -> bool) {
         let answer_timeout = self.answer_timeout;
-        let counts = |beat: &MemberState| beat.is_live(now, answer_timeout) || beat.seems_back;
-        for (_, beat) in self.beats.iter_mut().filter(|(id, beat)| counts(beat) && has_answered(id)) {
-            beat.record_sign_of_life(now);
+        let is_answer_valid = |member: &MemberState| member.is_live(now, answer_timeout) || member.seems_back;
+        for (_, member) in
+            self.members.iter_mut().filter(|(id, member)| is_answer_valid(member) && has_answered(id))
+        {
+            member.record_sign_of_life(now);
         }
     }
 
     /// The next deadline: a member becomes a suspect, needs another ping, or counts as dead.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
-        let deadline_of = |beat: &MemberState| {
-            if !beat.is_live(now, self.answer_timeout) {
-                return beat.needs_return_ping().then_some(beat.next_ping_at.max(now));
+        let deadline_of = |member: &MemberState| {
+            if !member.is_live(now, self.answer_timeout) {
+                return member.needs_return_ping().then_some(member.next_ping_at.max(now));
             }
-            let dead_at = beat.suspect_at + self.answer_timeout + Duration::from_millis(1);
-            Some(beat.suspect_at.max(beat.next_ping_at).min(dead_at))
+            let dead_at = member.suspect_at + self.answer_timeout + Duration::from_millis(1);
+            Some(member.suspect_at.max(member.next_ping_at).min(dead_at))
         };
-        self.beats.values().filter_map(deadline_of).min()
+        self.members.values().filter_map(deadline_of).min()
     }
 
     /// Newly seen members, whose heartbeat has not advanced enough to count as live. After `MAX_GREETINGS` they
     /// are left to chitchat's own rounds.
     pub(super) fn strangers(&self) -> Vec<ChitchatId> {
-        let strangers = self.beats.iter().filter(|(_, beat)| is_stranger(beat));
+        let strangers = self.members.iter().filter(|(_, member)| is_stranger(member));
         strangers.map(|(id, _)| id.clone()).collect()
     }
 
     pub(super) fn has_strangers(&self) -> bool {
-        self.beats.values().any(is_stranger)
+        self.members.values().any(is_stranger)
     }
 
     pub(super) fn record_greeting(&mut self, id: &ChitchatId) {
-        if let Some(beat) = self.beats.get_mut(id) {
-            beat.greetings = beat.greetings.saturating_add(1);
+        if let Some(member) = self.members.get_mut(id) {
+            member.greetings = member.greetings.saturating_add(1);
         }
     }
 
     /// Forgets members that chitchat has forgotten.
     pub(super) fn retain(&mut self, known: &HashSet<ChitchatId>) {
-        self.beats.retain(|id, _| known.contains(id));
+        self.members.retain(|id, _| known.contains(id));
     }
 }
 
-fn is_stranger(beat: &MemberState) -> bool {
-    beat.advances < REQUIRED_HEARTBEATS && beat.greetings < MAX_GREETINGS
+fn is_stranger(member: &MemberState) -> bool {
+    member.advances < REQUIRED_HEARTBEATS && member.greetings < MAX_GREETINGS
 }
 
 #[cfg(test)]

@@ -60,8 +60,8 @@ impl Idle {
     }
 }
 
-/// The members that this one watches: its successors in the ring of live members. So each has a watcher,
-/// whichever others fail.
+/// The members that this member watches: its successors among the live members, sorted by `IncarnationMark` (their
+/// identifier) into a ring. So each member has a watcher, whichever others fail.
 pub(super) fn choose_watched(
     own: IncarnationMark,
     live: &BTreeSet<IncarnationMark>,

@@ -3,6 +3,8 @@
 //! The driver publishes this node's claim, reads the peers' claims, tracks who is live, renews the encryption session,
 //! and starts extra rounds so that news spreads quickly. To "greet" a node is to start a gossip exchange with it.
 //! "Clients" are machines that poll a member instead of gossiping. A group without news is "idle", and gossips less.
+//! A "stranger" is a newly seen member that is not live yet. A "suspect" is a member whose heartbeat is overdue, and
+//! gets pings. If it ignores them, an "alarm" makes all members check their peers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -40,11 +42,10 @@ const PHI: f64 = 8.0;
 /// In an idle group a heartbeat spreads slowly.
 const MAX_HEARTBEAT_GAP: u32 = 300;
 const USUAL_HEARTBEAT_GAP: u32 = 5;
-/// Samples of the detector for each peer, instead of 1,000: 8 KB less each.
-const SAMPLES: usize = 30;
+/// How many heartbeat gaps chitchat remembers for each peer. Its default of 1,000 would take 8 KB more per peer.
+const HEARTBEAT_SAMPLES: usize = 30;
 /// Maximum time to collect news from others before forwarding it, in milliseconds.
 const FORWARD_MS: u64 = 8;
-/// Time between two greetings of newly seen members.
 const GREETING_INTERVAL: Duration = Duration::from_millis(20);
 /// Ticks between two greetings of a member that chitchat has forgotten: a partition may outlast its memory.
 const REMIND_TICKS: u64 = 10;
@@ -63,15 +64,14 @@ struct ChitchatSnapshot {
     heartbeats: Vec<(ChitchatId, u64)>,
     /// Each as node ID, key and value.
     values: Vec<(Arc<str>, &'static str, String)>,
-    /// Whether this node's own state has a version above `MAX_VERSION`, which ends the run.
-    poisoned: bool,
+    has_exhausted_versions: bool,
 }
 
 struct Driver {
     run: Run,
     chitchat: Arc<Mutex<Chitchat>>,
     handle: ChitchatHandle,
-    own: ChitchatId,
+    own_id: ChitchatId,
     rounds: ExtraRounds,
     detector: FailureDetector,
     idle: Idle,
@@ -83,7 +83,7 @@ struct Driver {
     dice: Dice,
     /// For each member, the versions of its claim and its parameters that were last read.
     read_versions: HashMap<ChitchatId, [u64; 2]>,
-    known: HashSet<ChitchatId>,
+    known_ids: HashSet<ChitchatId>,
     live: HashSet<SocketAddr>,
     ticks: u64,
     reminder_count: u64,
@@ -99,18 +99,19 @@ pub(crate) async fn run(
 ) -> Ended {
     let mut commands = commands.lock().await;
     let shared = Arc::clone(&run.shared);
-    let mut post = shared.poll_queue.lock().await;
-    let mut gossips = shared.gossips.subscribe();
+    let mut poll_messages = shared.poll_queue.lock().await;
+    // Becomes false when this node switches to polling.
+    let mut should_gossip = shared.gossips.subscribe();
     let transport = SealedTransport { link: Arc::clone(&shared.transport), wire };
     let config = config(&run);
-    let own = config.chitchat_id.clone();
+    let own_id = config.chitchat_id.clone();
     let values = shared.published().map(|published| published.values.map(|(k, v)| (k.to_owned(), v)));
     let handle = match spawn_chitchat(config, values.into_iter().flatten().collect(), &transport).await {
         Ok(handle) => handle,
         Err(error) => return Ended::NotStarted(error),
     };
     drop(transport);
-    shared.transport.sealer().set_mark(incarnation_of(&own));
+    shared.transport.sealer().set_mark(incarnation_of(&own_id));
     let now = Instant::now();
     let mut driver = Driver {
         chitchat: handle.chitchat(),
@@ -123,9 +124,9 @@ pub(crate) async fn run(
         dice: Dice(run.seed),
         run,
         handle,
-        own,
+        own_id,
         read_versions: HashMap::new(),
-        known: HashSet::new(),
+        known_ids: HashSet::new(),
         live: HashSet::new(),
         ticks: 0,
         reminder_count: 0,
@@ -139,24 +140,25 @@ pub(crate) async fn run(
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     driver.greet_remembered(FANOUT);
     loop {
-        if !*gossips.borrow_and_update() {
+        if !*should_gossip.borrow_and_update() {
             let _ = driver.handle.shutdown().await;
             return Ended::ModeSwitched;
         }
-        let due = driver.rounds.due();
+        let round_due_at = driver.rounds.due();
         let detector_due_at = driver.detector_due_at;
         let outcome = tokio::select! {
             result = &mut ended => return result.map_or_else(Ended::Chitchat, |()| Ended::WithoutError),
             () = shared.republished.notified() => driver.publish().await,
             () = shared.transport.processed.notified() => driver.refresh().await,
-            () = sleep_until(due) => {
+            () = sleep_until(round_due_at) => {
                 driver.round();
                 Ok(())
             }
             () = sleep_until(detector_due_at) => driver.ping_suspects().await,
-            _ = gossips.changed() => Ok(()),
-            Some(poll_message) = post.recv() => {
-                if let Some(answer) = shared.handle_poll_message(&poll_message, true).await {
+            _ = should_gossip.changed() => Ok(()),
+            Some(poll_message) = poll_messages.recv() => {
+                let is_gossiping = true;
+                if let Some(answer) = shared.handle_poll_message(&poll_message, is_gossiping).await {
                     driver.handle_poll_reply(&poll_message, &answer);
                 }
                 Ok(())
@@ -196,7 +198,7 @@ fn config(run: &Run) -> ChitchatConfig {
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig::new(
             PHI,
-            SAMPLES,
+            HEARTBEAT_SAMPLES,
             interval * MAX_HEARTBEAT_GAP,
             interval * USUAL_HEARTBEAT_GAP,
             DEAD_GRACE,
@@ -239,7 +241,7 @@ impl Driver {
             self.detector.resume(last, now);
         }
         let snapshot = self.take_snapshot().await;
-        if snapshot.poisoned {
+        if snapshot.has_exhausted_versions {
             return Err(Ended::VersionsExhausted);
         }
         let shared = Arc::clone(&self.run.shared);
@@ -270,7 +272,7 @@ impl Driver {
         }
         self.detector_due_at = self.detector.next_deadline(now).map(|due| due.max(self.next_pings_at));
         let (live, addresses) = self.judge_liveness(now, &snapshot, &knowledge);
-        let changed = knowledge.set_live(&live, &addresses);
+        let liveness_changed = knowledge.set_live(&live, &addresses);
         drop(knowledge);
         if news {
             self.rounds.schedule(now, Duration::from_millis(1 + self.dice.roll() % FORWARD_MS));
@@ -278,8 +280,12 @@ impl Driver {
         if self.detector.has_strangers() {
             self.rounds.schedule(now, GREETING_INTERVAL);
         }
-        let shown = Arc::clone(&shared.view.borrow());
-        if news || changed || shared.transport.read_refusals() != (shown.is_token_retired, shown.orphan) {
+        // The view also shows whether members refuse this node's token as retired, so a change of that is news, too.
+        let view = Arc::clone(&shared.view.borrow());
+        if news
+            || liveness_changed
+            || shared.transport.read_refusals() != (view.is_token_retired, view.orphan)
+        {
             self.idle.disturb(now);
             shared.refresh_view();
         }
@@ -294,14 +300,14 @@ impl Driver {
     /// Decides whether the group is idle. If so, this member watches only a few others, and gossips less.
     fn update_idle_state(&mut self) {
         let now = Instant::now();
-        let live = self.known.iter().filter(|id| self.detector.is_beating(now, id));
+        let live = self.known_ids.iter().filter(|id| self.detector.is_beating(now, id));
         let live: BTreeSet<IncarnationMark> = live.map(incarnation_of).collect();
         let may_group_idle = !live.is_empty()
             && self.is_small()
             && !self.detector.has_strangers()
             && self.run.shared.knowledge().has_all_claims();
         let is_idle = self.idle.update(now, may_group_idle);
-        let watched = choose_watched(incarnation_of(&self.own), &live);
+        let watched = choose_watched(incarnation_of(&self.own_id), &live);
         self.detector.set_watched(now, |id| is_idle && !watched.contains(&incarnation_of(id)));
         self.run.shared.transport.set_idle(is_idle);
     }
@@ -311,14 +317,14 @@ impl Driver {
         let chitchat = self.chitchat.lock().await;
         let mut snapshot = ChitchatSnapshot::default();
         let states = chitchat.node_states();
-        if self.known.len() != states.len() || !states.keys().all(|id| self.known.contains(id)) {
-            self.known = states.keys().cloned().collect();
-            self.detector.retain(&self.known);
-            self.read_versions.retain(|id, _| self.known.contains(id));
+        if self.known_ids.len() != states.len() || !states.keys().all(|id| self.known_ids.contains(id)) {
+            self.known_ids = states.keys().cloned().collect();
+            self.detector.retain(&self.known_ids);
+            self.read_versions.retain(|id, _| self.known_ids.contains(id));
         }
         for (id, state) in states {
-            if *id == self.own {
-                snapshot.poisoned = state.max_version() > MAX_VERSION;
+            if *id == self.own_id {
+                snapshot.has_exhausted_versions = state.max_version() > MAX_VERSION;
             } else {
                 snapshot.heartbeats.push((id.clone(), state.heartbeat().into()));
             }
@@ -347,17 +353,18 @@ impl Driver {
         let mut live_addresses = HashSet::new();
         for (id, _) in &snapshot.heartbeats {
             let is_beating = self.detector.is_beating(now, id);
-            let is_own = *id.node_id == *self.own.node_id;
-            if is_beating && id.gossip_advertise_addr != self.own.gossip_advertise_addr {
+            let is_this_node = *id.node_id == *self.own_id.node_id;
+            if is_beating && id.gossip_advertise_addr != self.own_id.gossip_advertise_addr {
                 live_addresses.insert(id.gossip_advertise_addr);
             }
 
-            // A silent node is live again only after a new claim, because its old one may say that it votes.
+            // A node that was silent is live again only once this incarnation's claim has been read, because its
+            // earlier claim may wrongly say that it is still an etcd voter.
             let has_claim = self.read_versions.get(id).is_some_and(|[claim, _]| *claim != 0);
             let is_live = is_beating && (has_claim || knowledge.is_live(&id.node_id));
             let candidate = (is_live, id.generation_id, id.gossip_advertise_addr);
             let best_of_node = best.entry(&id.node_id).or_insert(candidate);
-            if !is_own && candidate > *best_of_node {
+            if !is_this_node && candidate > *best_of_node {
                 *best_of_node = candidate;
             }
         }
@@ -376,9 +383,8 @@ impl Driver {
         (live, addresses)
     }
 
-    /// Greets some members now. Newly seen members come first, because they are not live until their
-    /// heartbeat has advanced. Live members follow, and get the news. The next live member is always
-    /// included: random choice alone misses a member once in a hundred times.
+    /// Greets strangers, so that they become live soon, and then live members, so that they get the news. This node's
+    /// successor is always included, because random choice alone misses a member once in a hundred times.
     fn round(&mut self) {
         if !self.rounds.try_start(Instant::now()) {
             return;
@@ -388,7 +394,7 @@ impl Driver {
         for stranger in &strangers {
             self.detector.record_greeting(stranger);
         }
-        targets.extend(successor(self.own.gossip_advertise_addr, &self.live));
+        targets.extend(successor(self.own_id.gossip_advertise_addr, &self.live));
         let others = self.live.difference(&targets).copied().collect();
         targets.extend(self.dice.choose(others, FANOUT.saturating_sub(targets.len())));
         for target in targets {
@@ -399,7 +405,7 @@ impl Driver {
         }
     }
 
-    /// Pings or greets up to [`MAX_CONCURRENT_PINGS`] suspects, and alerts the other members if one keeps failing to answer.
+    /// Pings or greets up to [`MAX_CONCURRENT_PINGS`] suspects, and raises the alarm if a suspect keeps silent.
     async fn ping_suspects(&mut self) -> Result<(), Ended> {
         let now = Instant::now();
         let is_idle_group = self.is_small() && self.idle.was_idle_recently(now);
@@ -414,6 +420,7 @@ impl Driver {
             let ping_count = self.detector.count_ping(now, &suspect);
             alarm |=
                 self.detector.is_beating(now, &suspect) && self.idle.record_unanswered_pings(now, ping_count);
+            // After the first pings a suspect gets greetings. In an idle group they alternate with pings.
             let ping_suffices =
                 ping_count <= PINGS_BEFORE_GREETING || (is_idle_group && ping_count.is_multiple_of(2));
             // In a busy group the first suspect gets a full greeting, which also brings news of the others.
@@ -426,12 +433,10 @@ impl Driver {
                 self.greet(address);
             }
         }
-        // Raise the alarm even if this member is not idle, because others may be. The size limit is doubled,
-        // because they may see a smaller group.
-        if alarm
-            && self.live.len() <= 2 * MAX_CONCURRENT_PINGS
-            && self.run.shared.knowledge().has_all_claims()
-        {
+        // The alarm is for idle members, and only a small group idles. Others may see fewer members than this node
+        // does, so the limit of `is_small` is doubled.
+        let may_others_be_idle = self.live.len() <= 2 * MAX_CONCURRENT_PINGS;
+        if alarm && may_others_be_idle && self.run.shared.knowledge().has_all_claims() {
             for address in &self.live {
                 // A lost alarm is tolerable, because it is sent twice, and by a second watcher, too.
                 let _ = self.run.shared.transport.alarm(*address).await;
@@ -440,7 +445,8 @@ impl Driver {
         self.refresh().await
     }
 
-    /// Handles a reply to a poll: records a client's claim, and greets the listed members that are not live here.
+    /// Handles a reply to a poll. If a client sent it, records the client's claim. Then greets the members that it
+    /// lists and that are not live here. `quiet` marks a client.
     fn handle_poll_reply(&self, poll_message: &PollMessage, answer: &PollReply) {
         let shared = &self.run.shared;
         if answer.quiet
@@ -455,7 +461,7 @@ impl Driver {
     }
 
     fn greet(&self, address: SocketAddr) {
-        if address == self.own.gossip_advertise_addr {
+        if address == self.own_id.gossip_advertise_addr {
             return;
         }
         self.run.shared.transport.allow_greeting(address);
@@ -463,10 +469,11 @@ impl Driver {
         let _ = self.handle.gossip(address);
     }
 
-    /// Greets some remembered nodes: chitchat may have forgotten them, or be new.
+    /// Greets up to `wanted` nodes that Muster remembers and chitchat does not: it has forgotten them, or just started.
     fn greet_remembered(&mut self, wanted: usize) {
         let mut forgotten = self.run.shared.knowledge().addresses();
-        forgotten.retain(|(_, address)| !self.known.iter().any(|id| id.gossip_advertise_addr == *address));
+        forgotten
+            .retain(|(_, address)| !self.known_ids.iter().any(|id| id.gossip_advertise_addr == *address));
         self.reminder_count += 1;
         for address in self.dice.choose(candidates_to_greet(forgotten, self.reminder_count), wanted) {
             self.greet(address);
@@ -497,7 +504,7 @@ impl Driver {
         if self.run.shared.clients().expire_overdue(Instant::now()) {
             self.run.shared.refresh_view();
         }
-        // Publish again, because a member may have overwritten this node's state, and only the disk counts.
+        // Publish again, because another member may have overwritten this node's values in chitchat's state.
         self.publish().await?;
         self.refresh().await?;
         self.update_idle_state();

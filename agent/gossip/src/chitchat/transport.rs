@@ -3,7 +3,8 @@
 //!
 //! The socket also carries pings, discovery probes, direct messages (mail), and the polls of machines that do not
 //! gossip. To "greet" a member is to start a gossip exchange with it (chitchat's SYN), and a throttle limits those.
-//! An "incarnation" is one run of a member.
+//! An "incarnation" is one run of a member. A "refusal" is a member's report that this node's token is retired.
+//! An "orphan" is a member that is no server and knows no live server.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
@@ -33,14 +34,13 @@ use crate::system;
 pub(crate) const MAIL_PREFIX: &[u8] = b"muster@1";
 /// Maximum number of unread mail messages. The oldest are dropped.
 const MAX_MAIL: usize = 64;
-/// Maximum number of replies waiting to be sent. More are dropped, as on a network.
+/// Maximum number of unsent replies, and of stored pongs, refusals and probe answers. The excess is dropped.
 const MAX_OUTBOX: usize = 512;
-/// How long a member's last datagram proves its address. Kubernetes takes longer to notice a silent machine.
+/// How long a datagram proves that a member is at its address. Kubernetes takes longer to notice a silent machine.
 const ADDRESS_PROOF_LIFETIME: Duration = Duration::from_secs(30);
 /// Consecutive receive errors after which the socket counts as broken.
 const MAX_ERRORS: u32 = 64;
-/// Intervals between two of chitchat's own rounds in an idle group. These rounds repair losses of the latest
-/// news.
+/// Gossip intervals between two rounds of greetings in an idle group. Such rounds deliver updates that were lost.
 const IDLE_ROUND_INTERVALS: u32 = 10;
 /// Maximum number of compressed blocks in one message. Each may unpack to 64 KiB; chitchat fills a block with
 /// 16 KiB, and its largest message holds some 25 of them. Without a bound one message unpacks to gigabytes.
@@ -96,7 +96,7 @@ impl Throttle {
             return true;
         }
         let intervals = if self.is_idle { IDLE_ROUND_INTERVALS } else { 1 };
-        let max_greetings = if self.is_idle { 1 } else { greetings(self.live.len()) };
+        let max_greetings = if self.is_idle { 1 } else { greetings_per_interval(self.live.len()) };
         // A round is half an interval short, so that the next one may come slightly early.
         let round = self.interval * (2 * intervals - 1) / 2;
         if self.round_began_at.is_none_or(|round_began_at| now.duration_since(round_began_at) >= round) {
@@ -108,9 +108,8 @@ impl Throttle {
     }
 }
 
-/// Live members greeted per interval in a group with this many live peers. It is enough for the failure
-/// detector to get each member's heartbeat several times within its timeout.
-fn greetings(live: usize) -> usize {
+/// Enough greetings for the failure detector to get each member's heartbeat several times within its timeout.
+fn greetings_per_interval(live: usize) -> usize {
     if live < 12 { 2 } else { 3 }
 }
 
@@ -135,18 +134,18 @@ pub(crate) struct TransportState {
     /// Seals messages for machines that have only a worker token.
     worker_sealer: Option<Mutex<Sealer>>,
     /// Incoming polls and replies.
-    post: mpsc::Sender<PollMessage>,
+    poll_sender: mpsc::Sender<PollMessage>,
     pub(crate) mail: broadcast::Sender<Vec<u8>>,
     /// The wire of the current run, for probes. The reference is weak because its address must be free for
     /// the next run.
     wire: Mutex<Option<Weak<dyn Wire>>>,
     /// Announces the addresses that have answered a probe.
-    subscribe_to_probe_answers: broadcast::Sender<SocketAddr>,
-    /// Incarnations that answered a ping since the last refresh.
+    probe_answers: broadcast::Sender<SocketAddr>,
+    /// Incarnations that answered a ping since the last `take_pongs`.
     pongs: Mutex<HashSet<IncarnationMark>>,
-    /// Whether a member raised the alarm since the last refresh.
+    /// Whether a member has reported an unresponsive peer since the last `take_alarm`.
     alarmed: AtomicBool,
-    /// The members that have reported this node's token as retired, and whether each was an orphan the last time.
+    /// The senders of refusals, and whether each was an orphan at its last refusal.
     refusals: Mutex<BTreeMap<IpAddr, bool>>,
     throttle: Mutex<Throttle>,
     started_at: Instant,
@@ -156,7 +155,7 @@ impl TransportState {
     pub(crate) fn new(
         sealer: Sealer,
         worker_sealer: Option<Sealer>,
-        post: mpsc::Sender<PollMessage>,
+        poll_sender: mpsc::Sender<PollMessage>,
         interval: Duration,
     ) -> Self {
         Self {
@@ -164,10 +163,10 @@ impl TransportState {
             processed: Notify::new(),
             sealer: Mutex::new(sealer),
             worker_sealer: worker_sealer.map(Mutex::new),
-            post,
+            poll_sender,
             mail: broadcast::Sender::new(MAX_MAIL),
             wire: Mutex::new(None),
-            subscribe_to_probe_answers: broadcast::Sender::new(MAX_OUTBOX),
+            probe_answers: broadcast::Sender::new(MAX_OUTBOX),
             pongs: Mutex::default(),
             alarmed: AtomicBool::new(false),
             refusals: Mutex::default(),
@@ -214,7 +213,7 @@ impl TransportState {
     fn deliver(&self, from: SocketAddr, bytes: Vec<u8>, scope: KeyScope) {
         match bytes.strip_prefix(MAIL_PREFIX) {
             Some(message) => drop(self.mail.send(message.to_vec())),
-            None => drop(self.post.try_send((from, bytes, scope))),
+            None => drop(self.poll_sender.try_send((from, bytes, scope))),
         }
     }
 
@@ -288,7 +287,7 @@ impl TransportState {
         self.alarmed.swap(false, Ordering::Relaxed)
     }
 
-    /// The values of `retired` and `orphan` for the view of the peers.
+    /// Whether any refusal has arrived, and the address of one sender if all senders are orphans.
     pub(crate) fn read_refusals(&self) -> (bool, Option<IpAddr>) {
         let refusals = lock(&self.refusals);
         let are_all_orphans = refusals.values().all(|is_orphan| *is_orphan);
@@ -341,7 +340,7 @@ impl TransportState {
     }
 
     pub(crate) fn subscribe_to_probe_answers(&self) -> broadcast::Receiver<SocketAddr> {
-        self.subscribe_to_probe_answers.subscribe()
+        self.probe_answers.subscribe()
     }
 
     /// Forgets the greetings requested from a chitchat that has ended.
@@ -424,7 +423,7 @@ impl SealedSocket {
             }
             Opened::Message(bytes) => match decode(&bytes) {
                 Some(message) => return Some(message),
-                None if is_crowded(&bytes) => self.link.counters().dropped_crowded += 1,
+                None if has_too_many_members(&bytes) => self.link.counters().dropped_crowded += 1,
                 None => self.link.counters().dropped_undecoded += 1,
             },
             Opened::Challenged => self.link.counters().challenged += 1,
@@ -432,7 +431,7 @@ impl SealedSocket {
             Opened::Dropped => self.link.counters().dropped_replayed += 1,
             Opened::Probed => self.link.counters().probed += 1,
             // The error is ignored, because there is no receiver while no network scan runs.
-            Opened::PeerFound(address) => drop(self.link.subscribe_to_probe_answers.send(address)),
+            Opened::PeerFound(address) => drop(self.link.probe_answers.send(address)),
             Opened::FragmentsRequested => self.link.counters().said_again += 1,
             Opened::Pong(mark) => self.link.record_pong(mark),
             Opened::Alarm => {
@@ -526,7 +525,7 @@ fn is_fatal(error: &io::Error) -> bool {
 
 /// Returns `None` for a message that chitchat cannot parse safely.
 pub(crate) fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
-    if is_crowded(bytes) || compressed_blocks(bytes)? > MAX_BLOCKS {
+    if has_too_many_members(bytes) || compressed_blocks(bytes)? > MAX_BLOCKS {
         return None;
     }
     // Only members get this far, but a decoder that panics would end the gossip anyway.
@@ -537,8 +536,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
     read.ok().flatten()
 }
 
-/// Whether a message lists more members than a digest may have.
-fn is_crowded(bytes: &[u8]) -> bool {
+fn has_too_many_members(bytes: &[u8]) -> bool {
     // Magic number, protocol version, type; SYN and SYN-ACK continue with the number of members in the
     // digest.
     matches!(bytes, [_, _, _, 0 | 1, low, high, ..] if u16::from_le_bytes([*low, *high]) > MAX_GOSSIP_MEMBERS)
@@ -637,9 +635,9 @@ mod tests {
         let mut digest = good;
         digest[3] = 0;
         digest.extend_from_slice(&600_u16.to_le_bytes());
-        assert!(!is_crowded(&digest));
+        assert!(!has_too_many_members(&digest));
         digest[4..6].copy_from_slice(&601_u16.to_le_bytes());
-        assert!(is_crowded(&digest));
+        assert!(has_too_many_members(&digest));
         assert_eq!(decode(&digest), None);
     }
 

@@ -97,7 +97,7 @@ fn the_own_echo_is_the_highest_and_a_twin_is_noticed() {
     knowledge.record_own_claim(&mine, &serde_json::to_string(&mine).unwrap());
     let mut hear = |claim: &Claim| {
         knowledge.offer(id.as_str(), CLAIM, &signed_claim(1, claim));
-        (knowledge.echo.map(|echo| (echo.generation, echo.counter)), knowledge.twin)
+        (knowledge.echo.map(|echo| (echo.generation, echo.counter)), knowledge.has_twin)
     };
     assert_eq!(hear(&claim(&id, 3, 90)), (Some((3, 90)), false), "the run before");
     assert_eq!(hear(&mine), (Some((3, 90)), false), "what this process has said is no echo");

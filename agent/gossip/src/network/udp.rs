@@ -37,11 +37,11 @@ impl Network for UdpNetwork {
     }
 }
 
-/// The host's UDP, which also joins a multicast group on one interface to receive probes.
+/// Like [`UdpNetwork`], but also joins a multicast group on one interface, to receive the probes of peers' sweeps.
 #[derive(Debug, Clone, Copy)]
 pub struct GroupNetwork {
     pub group: Ipv6Addr,
-    /// Index of the interface.
+    /// The interface's index.
     pub interface: u32,
 }
 
@@ -162,7 +162,7 @@ impl Wire for UdpWire {
 
 fn socket_address(address: &SockaddrStorage) -> Option<SocketAddr> {
     match address.as_sockaddr_in() {
-        Some(four) => Some(SocketAddr::V4((*four).into())),
+        Some(v4) => Some(SocketAddr::V4((*v4).into())),
         None => Some(normalise_address(SocketAddr::V6((*address.as_sockaddr_in6()?).into()))),
     }
 }
@@ -172,9 +172,9 @@ fn socket_address(address: &SockaddrStorage) -> Option<SocketAddr> {
 fn normalise_address(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V4(_) => address,
-        SocketAddr::V6(six) => match six.ip().to_ipv4_mapped() {
-            Some(four) => SocketAddr::new(four.into(), six.port()),
-            None => SocketAddrV6::new(*six.ip(), six.port(), 0, scope(six.ip(), six.scope_id())).into(),
+        SocketAddr::V6(v6) => match v6.ip().to_ipv4_mapped() {
+            Some(v4) => SocketAddr::new(v4.into(), v6.port()),
+            None => SocketAddrV6::new(*v6.ip(), v6.port(), 0, scope(v6.ip(), v6.scope_id())).into(),
         },
     }
 }
@@ -235,12 +235,12 @@ mod tests {
     #[ignore = "needs IPv6"]
     async fn a_dual_stack_socket_speaks_to_plain_ipv4() {
         let dual = UdpNetwork.bind("[::]:0".parse().unwrap()).await.unwrap();
-        let four = UdpNetwork.bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        dual.send_to(b"hello", four.local_addr().unwrap()).await.unwrap();
+        let v4 = UdpNetwork.bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        dual.send_to(b"hello", v4.local_addr().unwrap()).await.unwrap();
         let mut buffer = [0; 32];
-        let (_, from) = four.recv_from(&mut buffer).await.unwrap();
-        four.send_to(b"back", from).await.unwrap();
+        let (_, from) = v4.recv_from(&mut buffer).await.unwrap();
+        v4.send_to(b"back", from).await.unwrap();
         let (length, from) = dual.recv_from(&mut buffer).await.unwrap();
-        assert_eq!((&buffer[..length], from), (&b"back"[..], four.local_addr().unwrap()));
+        assert_eq!((&buffer[..length], from), (&b"back"[..], v4.local_addr().unwrap()));
     }
 }

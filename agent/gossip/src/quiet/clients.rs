@@ -20,7 +20,7 @@ const MAX_CLIENTS: usize = 10_000;
 const MAX_SILENT_CLIENTS: usize = 500;
 /// How long a poll may be overdue before the machine counts as silent.
 const GRACE: Duration = Duration::from_secs(15);
-/// When a member has news, it prompts its clients to poll at once. Each gets at most this many prompts.
+/// When a member has news, it prompts its clients to poll at once. Each client gets at most this many prompts.
 const MAX_PROMPTS: u8 = 3;
 /// How many machines are prompted at a time, so that their polls fit into the queue.
 const PROMPT_BATCH: usize = 128;
@@ -28,8 +28,7 @@ const PROMPT_BATCH: usize = 128;
 struct Client {
     /// If the machine has only the workers' key, the fields reserved for members are removed.
     claim: Arc<Claim>,
-    /// The signed text of the claim.
-    value: Arc<str>,
+    signed_claim: Arc<str>,
     digest: u64,
     at: SocketAddr,
     /// When the machine counts as silent, unless it polls again.
@@ -72,8 +71,8 @@ impl Clients {
         if let Some(client) = self.list.get_mut(owner) {
             client.prompts_left = 0;
         }
-        // A message under the workers' key cannot update a machine that has the group's key. If its digest is new, ask
-        // for the claim, which may show that the machine has changed its token.
+        // A poll under the workers' key may be a replay, so it must not update a live, trusted client. But the machine
+        // may have switched to a worker token. Only its claim can show that, so ask for it if the digest is new.
         if key_scope == KeyScope::Workers
             && let Some(known) = self.list.get(owner).filter(|known| known.trusted && known.live)
             && !has_changed_its_token(cluster, owner, poll, known)
@@ -81,7 +80,8 @@ impl Clients {
             let lacks_claim = poll.claim.is_none() && poll.digest != known.digest;
             return if lacks_claim { Recognition::Unknown } else { Recognition::Known };
         }
-        let silent_after = now + Duration::from_secs(poll.again.into()) + GRACE;
+        let next_poll_in = Duration::from_secs(poll.again.into());
+        let silent_after = now + next_poll_in + GRACE;
         if let Some(value) = &poll.claim
             && let Some(mut claim) = parse_claim(cluster, owner, value)
         {
@@ -89,15 +89,14 @@ impl Clients {
                 // The claim cannot be stored, so do not ask for it again.
                 return Recognition::Known;
             }
-            match self.list.get(owner) {
-                Some(known)
-                    if claim_version(&known.claim) >= claim_version(&claim)
-                        && &*known.value != value.as_str() =>
-                {
-                    return Recognition::Conflicting(Arc::clone(&known.value));
+            if let Some(known) = self.list.get(owner) {
+                let differs = &*known.signed_claim != value.as_str();
+                if differs && claim_version(&known.claim) >= claim_version(&claim) {
+                    return Recognition::Conflicting(Arc::clone(&known.signed_claim));
                 }
-                Some(known) => self.changed |= !known.live || &*known.value != value.as_str(),
-                None => self.changed = true,
+                self.changed |= differs || !known.live;
+            } else {
+                self.changed = true;
             }
             let digest = digest_of_value(value);
             let trusted = key_scope == KeyScope::Group;
@@ -111,10 +110,9 @@ impl Clients {
             } else if claim.certificate.is_some() && may_set_shared_copy {
                 self.certificate.clone_from(&claim.certificate);
             }
-            let value = value.as_str().into();
             let client = Client {
                 claim: Arc::new(claim),
-                value,
+                signed_claim: value.as_str().into(),
                 digest,
                 at: from,
                 silent_after,
@@ -137,8 +135,8 @@ impl Clients {
         }
     }
 
-    /// Records the claim in another machine's reply, and returns whether the list changed. A member polls under
-    /// the group's key, so a reply under the workers' key is a replay and is ignored.
+    /// Records the claim in a reply to this member's own poll, and returns whether the list changed. A member polls
+    /// under the group's key, so a reply under the workers' key is a replay and is ignored.
     pub(crate) fn record_reply(
         &mut self,
         cluster: &str,
@@ -213,14 +211,14 @@ impl Clients {
     pub(crate) fn find_possible_clones(&self, owner: &NodeId) -> Vec<(Arc<str>, SocketAddr)> {
         let Some(original) = self.list.get(owner).map(|client| &client.claim) else { return Vec::new() };
         let alike = |claim: &Claim| {
-            let label = "";
+            let unused_name = "";
             claim.name == original.name
                 || claim.address == original.address
-                || !claim.identity_hashes.find_shared([(label, &original.identity_hashes)]).is_empty()
+                || !claim.identity_hashes.find_shared([(unused_name, &original.identity_hashes)]).is_empty()
         };
         let others =
             self.list.iter().filter(|(id, client)| *id != owner && client.live && alike(&client.claim));
-        others.take(4).map(|(_, client)| (Arc::clone(&client.value), client.at)).collect()
+        others.take(4).map(|(_, client)| (Arc::clone(&client.signed_claim), client.at)).collect()
     }
 
     /// The addresses of the live machines whose token allows gossip.
@@ -284,7 +282,7 @@ fn restrict_to_worker(claim: &mut Claim) {
     (claim.register, claim.proposal, claim.annulment, claim.log, claim.restores) =
         (None, None, None, None, None);
     (claim.voter, claim.api, claim.permission, claim.backup) = (None, None, PermissionClaim::default(), None);
-    // A worker reserves no server's place, and counts as no copy of a backup.
+    // A worker must not count as a future server, or as a machine that keeps a copy of a backup.
     (claim.eligible, claim.wants) = (false, WantedRole::Agent);
     // Otherwise a worker could get a new cluster token by denying that it is a worker.
     claim.token.worker = true;

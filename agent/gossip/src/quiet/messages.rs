@@ -6,9 +6,9 @@
 //! reply: "muster!1" | JSON, signed by the directory key with the label `a`
 //! ```
 //!
-//! Both are encrypted with the group's key, or with the workers' key if one side has only a worker token. Every
-//! worker knows the workers' key. So a reply is accepted only if it repeats the poll's random number, and is signed
-//! with the "directory key", which is derived from the cluster token and which no worker has.
+//! Both are encrypted with the gossip key, or with the workers' key if one side has only a worker token. Any worker
+//! could forge a reply with that key. So a reply is accepted only if it repeats the poll's random number, and is
+//! signed with the "directory key", which is derived from the cluster token and which no worker has.
 
 use std::net::SocketAddr;
 
@@ -36,7 +36,7 @@ pub(crate) struct PollRequest {
     /// The digest of the sender's claim.
     #[serde(rename = "said")]
     pub(crate) digest: u64,
-    /// The claim, if the member may not know it.
+    /// The sender's claim, if the polled member may not have it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) claim: Option<String>,
     /// The sorted digests of the members' claims that the sender has.
@@ -48,13 +48,13 @@ pub(crate) struct PollRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Listed {
-    /// The digest of its claim.
+    /// The digest of the listed machine's claim.
     #[serde(rename = "s")]
     pub(crate) digest: u64,
     /// The address at which it is polled.
     #[serde(rename = "a")]
     pub(crate) at: SocketAddr,
-    /// Whether the listed machine does not gossip, such as a possible copy of the polling machine.
+    /// Whether the listed machine does not gossip, such as a suspected clone of the polling machine.
     #[serde(rename = "q", default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) quiet: bool,
 }
@@ -66,7 +66,7 @@ pub(crate) struct PollReply {
     /// The polling machine is up to date, so no list follows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) same: bool,
-    /// The live members, and possible copies of the polling machine.
+    /// The live members, and suspected clones of the polling machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) list: Vec<Listed>,
     /// The signed claims and parameters that the polling machine lacks, as (gossip key, value).

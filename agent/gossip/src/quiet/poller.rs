@@ -25,8 +25,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// How long a machine that has just started polls without a reply before it gossips.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same timeout after a member has replied at least once. It is added to `IDLE_INTERVAL`, and jittered, so that
-/// the first machines to gossip answer the others.
+/// The same timeout after a member has replied at least once, on top of `IDLE_INTERVAL`. It is jittered, so that only
+/// a few machines start to gossip. Those are then members, which the others can poll.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_DISCOVERED: usize = 64;
 /// The number of servers that get a new claim at once.
@@ -49,14 +49,14 @@ struct MemberPoller {
     /// Addresses from discovery and from other quiet machines, newest first.
     discovered: VecDeque<SocketAddr>,
     /// Polls that await their reply, by their random number: where and when each was sent.
-    open: BTreeMap<u64, (SocketAddr, Instant)>,
+    open_polls: BTreeMap<u64, (SocketAddr, Instant)>,
     /// The servers whose last poll got no reply, and how often it has been repeated.
     repeats: BTreeMap<SocketAddr, u8>,
     next_poll_at: Instant,
     round_robin: usize,
     failures_in_a_row: u32,
-    /// The interval between polls while the machine is ready. News resets it, and it doubles with each reply
-    /// without news. It starts short as more changes may follow, and a restarted server knows no machine to prompt.
+    /// The interval between polls while the machine is ready. It doubles with each reply without news. News makes it
+    /// short again, as more changes may follow, and a server that has restarted no longer knows whom to notify.
     interval: Duration,
     /// When this machine starts to gossip, unless a member answers first.
     gossip_fallback_at: Instant,
@@ -71,7 +71,7 @@ pub(crate) async fn run(
     let mut commands = commands.lock().await;
     let shared = Arc::clone(&run.shared);
     let mut poll_queue = shared.poll_queue.lock().await;
-    let mut gossips = shared.gossips.subscribe();
+    let mut should_gossip = shared.gossips.subscribe();
     // Stop answering the members' pings, because this machine is no longer a gossip member.
     shared.transport.sealer().forget_mark();
     let transport = SealedTransport { link: Arc::clone(&shared.transport), wire };
@@ -85,7 +85,7 @@ pub(crate) async fn run(
         shared: Arc::clone(&shared),
         dice: Dice(run.seed),
         discovered: VecDeque::new(),
-        open: BTreeMap::new(),
+        open_polls: BTreeMap::new(),
         repeats: BTreeMap::new(),
         next_poll_at: Instant::now(),
         round_robin: 0,
@@ -97,13 +97,13 @@ pub(crate) async fn run(
     // Report to the servers now. Otherwise those that knew this machine from gossip would miss it until polled.
     poller.announce_claim().await;
     loop {
-        if *gossips.borrow_and_update() {
+        if *should_gossip.borrow_and_update() {
             return Ended::ModeSwitched;
         }
         if renewal.is_due(system::now(), system::wall_milliseconds()) {
             shared.transport.renew();
         }
-        let due = poller.due();
+        let next_deadline = poller.next_deadline();
         tokio::select! {
             received = socket.recv() => match received {
                 Ok((from, _)) => poller.redirect(from).await,
@@ -118,20 +118,21 @@ pub(crate) async fn run(
             }
             () = shared.republished.notified() => poller.announce_claim().await,
             () = shared.transport.processed.notified() => shared.refresh_view(),
-            _ = gossips.changed() => {}
+            _ = should_gossip.changed() => {}
             command = commands.recv() => match command {
                 Some(GossipCommand::Meet(address)) => poller.meet(address).await,
                 Some(GossipCommand::Shutdown) | None => return Ended::ShutdownRequested,
             },
-            () = sleep_until(Some(due)) => poller.poll_due().await,
+            () = sleep_until(Some(next_deadline)) => poller.poll_due().await,
         }
     }
 }
 
 impl MemberPoller {
     /// When the next poll is due or the first open one times out.
-    fn due(&self) -> Instant {
-        self.open.values().map(|(_, sent_at)| *sent_at + REPLY_TIMEOUT).fold(self.next_poll_at, Instant::min)
+    fn next_deadline(&self) -> Instant {
+        let timeouts = self.open_polls.values().map(|(_, sent_at)| *sent_at + REPLY_TIMEOUT);
+        timeouts.fold(self.next_poll_at, Instant::min)
     }
 
     fn servers(&self) -> Vec<SocketAddr> {
@@ -146,7 +147,7 @@ impl MemberPoller {
     }
 
     fn awaits_reply(&self, from: SocketAddr) -> bool {
-        self.open.values().any(|(asked, _)| *asked == from)
+        self.open_polls.values().any(|(asked, _)| *asked == from)
     }
 
     /// The addresses to poll: live servers, or else live members, or else any known machine.
@@ -163,9 +164,9 @@ impl MemberPoller {
         }
         let mut known: Vec<SocketAddr> =
             knowledge.addresses().into_iter().map(|(_, address)| address).collect();
-        known.extend(
-            self.discovered.iter().copied().filter(|address| !known.contains(address)).collect::<Vec<_>>(),
-        );
+        let only_discovered: Vec<_> =
+            self.discovered.iter().copied().filter(|address| !known.contains(address)).collect();
+        known.extend(only_discovered);
         known.retain(|address| *address != self.shared.address);
         known
     }
@@ -185,17 +186,17 @@ impl MemberPoller {
     /// Sends the polls that are due. An unanswered poll is retried elsewhere.
     async fn poll_due(&mut self) {
         let now = Instant::now();
-        let timed_out: Vec<u64> =
-            self.open.iter().filter(|(_, (_, at))| *at + REPLY_TIMEOUT <= now).map(|(n, _)| *n).collect();
+        let overdue = self.open_polls.iter().filter(|(_, (_, sent_at))| *sent_at + REPLY_TIMEOUT <= now);
+        let timed_out: Vec<u64> = overdue.map(|(number, _)| *number).collect();
         let silent: Vec<SocketAddr> =
-            timed_out.iter().filter_map(|number| Some(self.open.remove(number)?.0)).collect();
+            timed_out.iter().filter_map(|number| Some(self.open_polls.remove(number)?.0)).collect();
         self.note_unanswered(&silent);
         if self.gossip_fallback_at <= now && self.shared.set_unanswered(true) {
             tracing::info!("no member has answered this machine for a while");
             self.shared.refresh_view();
         }
         let targets = self.targets();
-        if !timed_out.is_empty() && self.open.is_empty() {
+        if !timed_out.is_empty() && self.open_polls.is_empty() {
             self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
             let target_count = u32::try_from(targets.len()).unwrap_or(u32::MAX);
             // Once every target has failed, no member counts as live.
@@ -262,7 +263,7 @@ impl MemberPoller {
         let Some(published) = self.shared.published() else { return };
         let [(_, claim), _parameters] = &published.values;
         let servers = u32::try_from(self.targets().len()).unwrap_or(1).clamp(1, MAX_SERVERS as u32);
-        // Announce when this member is polled again at the latest: after a whole round at the slowest pace, plus half.
+        // Tell the member when it is polled `again` at the latest: after 1.5 rounds of all targets at the slowest pace.
         // Otherwise the member would count slow polls as silence.
         let longest = if published.is_idle() { IDLE_INTERVAL } else { BUSY_INTERVAL };
         let again = longest * servers * 3 / 2;
@@ -273,7 +274,7 @@ impl MemberPoller {
             have: self.shared.knowledge().claim_digests(),
             again: u32::try_from(again.as_secs()).unwrap_or(u32::MAX).max(10),
         };
-        self.open.insert(poll.n, (at, Instant::now()));
+        self.open_polls.insert(poll.n, (at, Instant::now()));
         if let Some(bytes) = poll.signed(&self.shared.cluster, &self.shared.signer) {
             // A poll that cannot be sent times out and is retried elsewhere.
             let _ = self.shared.transport.write(at, &bytes, KeyScope::Group).await;
@@ -293,7 +294,7 @@ impl MemberPoller {
         if reply.prompts && !self.awaits_reply(from) && self.targets().contains(&from) {
             return self.send_poll(from, OwnClaim::Digest).await;
         }
-        let Some((asked, _)) = self.open.remove(&reply.n) else { return };
+        let Some((asked, _)) = self.open_polls.remove(&reply.n) else { return };
         self.repeats.remove(&asked);
         if reply.quiet {
             // The responder is not a member, but knows where members were.
@@ -301,27 +302,29 @@ impl MemberPoller {
             self.forget_member(asked);
             return;
         }
-        let known = self.server_generations();
+        let servers_before = self.server_generations();
         let (mut changed, lacks_claim) = self.apply_reply(reply);
         let servers = self.server_generations();
-        if servers.iter().any(|server| server.0 != from && !known.contains(server)) {
+        if servers.iter().any(|server| server.0 != from && !servers_before.contains(server)) {
             // Poll a new or restarted server at once, or it would count this machine as silent until the round
             // robin reaches it. Poll the others too, because more servers make each round longer.
             for server in servers.into_iter().take(MAX_SERVERS) {
-                let own_claim = if known.contains(&server) { OwnClaim::Digest } else { OwnClaim::Whole };
+                let own_claim =
+                    if servers_before.contains(&server) { OwnClaim::Digest } else { OwnClaim::Whole };
                 self.send_poll(server.0, own_claim).await;
             }
         }
+        let wants_whole_claim = reply.tell;
         self.failures_in_a_row = 0;
         self.interval =
-            if changed || reply.tell { BUSY_INTERVAL } else { IDLE_INTERVAL.min(self.interval * 2) };
+            if changed || wants_whole_claim { BUSY_INTERVAL } else { IDLE_INTERVAL.min(self.interval * 2) };
         self.gossip_fallback_at = Instant::now() + IDLE_INTERVAL + self.jittered(ANSWER_TIMEOUT);
         changed |= self.shared.set_invited(reply.come) | self.shared.set_unanswered(false);
         if changed {
             self.shared.refresh_view();
         }
         let has_more_to_fetch = reply.more || (lacks_claim && !reply.values.is_empty());
-        if reply.tell {
+        if wants_whole_claim {
             self.send_poll(from, OwnClaim::Whole).await;
         } else if has_more_to_fetch {
             self.send_poll(from, OwnClaim::Digest).await;
@@ -360,8 +363,8 @@ impl MemberPoller {
             return (changed, false);
         }
         changed |= knowledge.set_live_members(&reply.list);
-        let names = knowledge.claim_digests();
-        (changed, reply.list.iter().any(|member| !names.contains(&member.digest)))
+        let known_digests = knowledge.claim_digests();
+        (changed, reply.list.iter().any(|member| !known_digests.contains(&member.digest)))
     }
 
     /// Answers an unknown machine that tries to gossip with this one, with the known members and cluster.

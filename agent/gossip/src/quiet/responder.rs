@@ -1,5 +1,6 @@
-//! Answers the polls of "quiet" machines, which do not gossip. A reply has the members' claims that the polling
-//! machine (the client) lacks, and may invite it to gossip as a spare. A member with news prompts its clients to poll.
+//! Answers the polls of "quiet" machines, which do not gossip. The machines that do gossip are the "members". A
+//! reply has the members' claims that the polling machine (the client) lacks, and may invite it to gossip as a spare.
+//! A member with news prompts its clients to poll. Replies are signed with the cluster-wide `directory` key.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,7 +15,6 @@ use crate::chitchat::transport::{KeyScope, PollMessage};
 use crate::knowledge::{CLAIM, PARAMETERS};
 use crate::state::GossipState;
 
-/// Maximum number of members listed, servers first.
 const MAX_LISTED_MEMBERS: usize = 12;
 const MAX_ANSWER_BYTES: usize = 40_000;
 
@@ -90,6 +90,7 @@ impl GossipState {
         let mut clients = self.clients();
         match clients.record_poll(&self.cluster, now, client, poll) {
             Recognition::Known => {}
+            // `tell` asks the client for its claim.
             Recognition::Unknown => reply.tell = true,
             Recognition::Conflicting(value) => values.push((CLAIM, value.to_string())),
         }
@@ -107,6 +108,7 @@ impl GossipState {
         }
         let possible_clones = clients.find_possible_clones(owner);
         drop(clients);
+        // Add this machine's own claim. `poll.have` has the digests of the claims that the client already has.
         if let Some(published) = self.published() {
             let [(_, claim), (_, parameters)] = published.values;
             list.push(Listed { digest: digest_of_value(&claim), at: self.address, quiet: !gossips });
@@ -122,18 +124,19 @@ impl GossipState {
             let other_spares = known_members.iter().filter(|member| !member.polls && is_spare(&member.claim));
             let spare_zones: BTreeSet<&str> =
                 other_spares.clone().map(|spare| spare.claim.zone.as_str()).collect();
-            let mut spares = other_spares.count() + usize::from(is_spare(&own_claim));
-            // Even at the limit of `MAX_GOSSIPING_SPARES`, leave one place for a client from a zone without a spare, unless the
-            // spares already cover that many zones.
+            let mut spare_count = other_spares.count() + usize::from(is_spare(&own_claim));
+            // A client is invited only while fewer than `MAX_GOSSIPING_SPARES` spares gossip. If its zone has no spare
+            // yet, count at most one less than that, so that it fits, unless the spares already cover that many zones.
             let adds_zone =
                 |claim: &Claim| !claim.zone.is_empty() && !spare_zones.contains(claim.zone.as_str());
             if spare_zones.len() < MAX_GOSSIPING_SPARES && client_claim.as_deref().is_some_and(adds_zone) {
-                spares = spares.min(MAX_GOSSIPING_SPARES - 1);
+                spare_count = spare_count.min(MAX_GOSSIPING_SPARES - 1);
             }
+            // `come` is the invitation to gossip.
             reply.come = gossips
                 && own_claim.certificate.is_some()
                 && client_claim.is_some_and(|claim| may_be_server(&claim))
-                && self.invited().try_invite(now, owner, spares);
+                && self.invited().try_invite(now, owner, spare_count);
         }
         let mut members: Vec<_> = known_members
             .into_iter()
@@ -141,6 +144,7 @@ impl GossipState {
             .collect();
         members.sort_by_key(|member| (member.claim.role != Role::Server, member.claim.certificate.is_none()));
         members.truncate(MAX_LISTED_MEMBERS);
+        // List the members, and then the clients that may be copies of this client. Clients are always quiet.
         let members = members.into_iter().map(|member| (member.value, member.address, member.polls));
         let possible_clones = possible_clones.into_iter().map(|(value, at)| (value, at, true));
         for (value, at, quiet) in members.chain(possible_clones) {
@@ -156,6 +160,7 @@ impl GossipState {
             values.push((CLAIM, value.to_string()));
         }
         let listed: BTreeSet<u64> = list.iter().map(|member| member.digest).collect();
+        // `same` tells the client that it is up to date, so the list can be left out.
         reply.same = values.is_empty() && listed == poll.have.iter().copied().collect();
         if !reply.same {
             reply.list = list;

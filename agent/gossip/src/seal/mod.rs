@@ -11,13 +11,12 @@
 //! A session is a random ID that a sender picks at each start. Each session has its own key, and the counter is
 //! the nonce. The counter only grows, and its low bits are a hash of the plaintext: see `Sealer::advance_counter`.
 //!
-//! A receiver knows a session together with its address and a window of counters. A datagram from an unknown
-//! session, or from a known one at another address, is answered with a challenge smaller than three times the
-//! request, and is not delivered. The sender then resends its last message for that address with the
-//! challenge's cookie. The cookie is a MAC over session, address and a coarse tick, so the receiver remembers
-//! nothing meanwhile. A challenge counts only if it names a datagram that was recently sent to the
-//! challenge's own source address. It then also proves its own session fresh, so first contact costs one
-//! extra round trip for both sides together.
+//! Against replays, a receiver remembers each session's address and a window of its counters. A datagram from an
+//! unknown session or a new address is not delivered, but answered with a challenge (under three times its size).
+//! The challenge has a cookie: a MAC over session, address and coarse time, so the receiver stores nothing yet.
+//! The sender resends its message with that cookie, but only if the challenge names a datagram that it recently sent
+//! to the challenger's address. Such a challenge cannot be an old replay, so the sender admits the challenger's
+//! session, too. First contact thus costs one extra round trip in total.
 //!
 //! The receiver requests lost fragments: see `repair`. A member that has been silent for long is pinged: see
 //! `ping`. Discovery scans for peers: see `probe`. The key of a replaced token gets a refusal: see `retired`.
@@ -56,9 +55,9 @@ use super::window::{ReplayWindow, SessionId};
 /// Largest message that is sealed or reassembled, in bytes.
 pub const MAX_MESSAGE: usize = 65_536;
 /// Maximum number of sessions to remember, at a quarter of a kilobyte each, because thousands of workers
-/// poll. The least recently used one is evicted.
+/// may poll this node. The least recently used one is evicted.
 const MAX_SESSIONS: usize = 8_192;
-/// A cookie is valid for between one and two of these ticks.
+/// The unit of the coarse time in a cookie. A cookie is valid for between one and two of these ticks.
 const COOKIE_TICK: Duration = Duration::from_secs(10);
 
 /// A message that cannot be sealed. Nothing was sent and no counter was wasted.
@@ -105,7 +104,7 @@ pub enum Opened {
     Alarm,
     /// A message or probe under the key of a replaced token. It got only a refusal.
     Refused,
-    /// A member of the cluster reports that this node's own token is retired.
+    /// A peer reports that this node's own token is retired. An orphan is an agent that knows of no live server.
     Retired { by_orphan: bool },
     /// Malformed, or no key decrypts it: dropped, no reply.
     Unreadable,
@@ -320,8 +319,8 @@ impl Sealer {
         if received.kind == KIND_FRAGMENT && received.body.get(4) != Some(&0) {
             return Opened::Dropped;
         }
-        let expected = self.pending.has_written_to(now, &from);
-        if !self.challenges.allow(now, from.ip(), expected) {
+        let is_expected = self.pending.has_written_to(now, &from);
+        if !self.challenges.allow(now, from.ip(), is_expected) {
             return Opened::Dropped;
         }
         let mut plain = vec![KIND_CHALLENGE | WITH_COOKIE];

@@ -3,12 +3,12 @@
 //! ping, too. Both work only between peers that have already completed the handshake.
 //!
 //! ```text
-//! ping: kind | mark of the incarnation, 16 | when it was asked, 8 | padding, 16
-//! pong: kind | the same mark               | the same time        | session of who asked, 16
+//! ping: kind | mark, 16 bytes | sender's timestamp, 8 | padding, 16
+//! pong: kind | the same mark  | the same timestamp    | session ID of the ping's sender, 16
 //! alarm: kind
 //! ```
 //!
-//! Each side's replay window drops duplicates. The sender's timestamp comes back encrypted, so a delayed answer
+//! Each side's replay window drops duplicates. The pong echoes the timestamp, so a delayed pong is dropped and
 //! cannot keep a dead member alive. A machine that took over an address is another incarnation and does not answer.
 //! An alarm names no member: its receiver pings all of them and trusts only their answers.
 
@@ -29,14 +29,14 @@ const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
 /// Hashes a node's ID, generation and address into its mark. The address is included because copies of one disk
 /// may share the other two.
 pub fn mark(node: &str, generation: u64, address: SocketAddr) -> IncarnationMark {
-    let mut text = digest::Context::new(&digest::SHA256);
-    text.update(b"muster incarnation\0");
-    text.update(&generation.to_be_bytes());
-    text.update(address.to_string().as_bytes());
-    text.update(b"\0");
-    text.update(node.as_bytes());
+    let mut hasher = digest::Context::new(&digest::SHA256);
+    hasher.update(b"muster incarnation\0");
+    hasher.update(&generation.to_be_bytes());
+    hasher.update(address.to_string().as_bytes());
+    hasher.update(b"\0");
+    hasher.update(node.as_bytes());
     let mut mark = [0; 16];
-    mark.copy_from_slice(&text.finish().as_ref()[..16]);
+    mark.copy_from_slice(&hasher.finish().as_ref()[..16]);
     mark
 }
 
@@ -96,9 +96,9 @@ impl Sealer {
     /// Accepts a pong only if it answers a recent ping of this session.
     pub(super) fn read_pong(&self, now: Instant, received: &Unsealed<'_>) -> Opened {
         let Some((mark, rest)) = received.body.split_first_chunk::<16>() else { return Opened::Unreadable };
-        let Some((asked, session)) = rest.split_first_chunk::<8>() else { return Opened::Unreadable };
-        let asked = u64::from_be_bytes(*asked);
-        let age = millis(now).checked_sub(asked);
+        let Some((pinged_at, session)) = rest.split_first_chunk::<8>() else { return Opened::Unreadable };
+        let pinged_at = u64::from_be_bytes(*pinged_at);
+        let age = millis(now).checked_sub(pinged_at);
         let is_late = age.is_none_or(|age| u128::from(age) > ANSWER_LIFETIME.as_millis());
         if *session != self.session || is_late {
             return Opened::Dropped;

@@ -2,13 +2,14 @@
 //! encrypted answer that is no larger. Neither changes any session, replay window or pending message.
 //!
 //! ```text
+//! (lengths in bytes)
 //! probe:  kind | cookie of the probed address | address it is sent from, 16 | padding, 18
 //! answer: kind | the same cookie              | session of the probe, 16    | gossip address, 16 + port, 2
 //! ```
 //!
-//! Without the key, a probe looks like noise and nothing gets an answer. A probe names its source address, so
-//! a replay is answered only there, and only once. The sender keeps no state: the cookie is a MAC over the
-//! address, valid for a few seconds.
+//! A session is the random ID of one run of a sender. Without the key, a probe looks like noise and nothing gets an
+//! answer. A probe names its source address, so a replay is answered only there, and only once. The sender keeps no
+//! state: the cookie is a keyed hash of the probed address, valid for a few seconds.
 
 use std::collections::{HashSet, VecDeque};
 use std::net::Ipv6Addr;
@@ -128,8 +129,8 @@ impl Sealer {
         let Ok(port) = <[u8; 2]>::try_from(port) else { return Opened::Unreadable };
         let advertised =
             SocketAddr::new(IpAddr::V6(Ipv6Addr::from(*ip)).to_canonical(), u16::from_be_bytes(port));
-        // A multicast probe is answered from a link-local address, so use the advertised one. An advertised
-        // address of another family may not be reachable from here.
+        // An IPv6 answer may come from a link-local address, as after a multicast probe, so prefer the advertised
+        // address. But not if that is IPv4, which may not be reachable from here.
         let uses_advertised = from.ip().is_ipv6() && advertised.ip().is_ipv6();
         Opened::PeerFound(if uses_advertised { advertised } else { from })
     }

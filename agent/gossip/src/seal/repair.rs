@@ -8,7 +8,7 @@
 //!
 //! Requests go only to an established session (one that has answered a challenge), at its address. Only an
 //! established session gets fragments resent, and only of a message that was recently sent to its address.
-//! [`MAX_CONCURRENT_PINGS`](crate::reassembly::QUESTIONS) limits both the requests and the resends for each message.
+//! [`MAX_RESEND_REQUESTS`] limits both the requests and the resends for each message.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,7 +25,7 @@ const MAX_BYTES: usize = 2 * 1024 * 1024;
 struct Message {
     to: SocketAddr,
     number: u32,
-    at: Instant,
+    sent_at: Instant,
     resend_count: u8,
     bytes: Vec<u8>,
 }
@@ -41,9 +41,15 @@ impl SentMessages {
     /// Keeps a message, evicting the oldest if necessary.
     pub(super) fn keep(&mut self, now: Instant, to: SocketAddr, number: u32, message: &[u8]) {
         self.bytes += message.len();
-        self.messages.push_back(Message { to, number, at: now, resend_count: 0, bytes: message.to_vec() });
+        self.messages.push_back(Message {
+            to,
+            number,
+            sent_at: now,
+            resend_count: 0,
+            bytes: message.to_vec(),
+        });
         while let Some(oldest) = self.messages.front() {
-            if self.bytes <= MAX_BYTES && now - oldest.at <= KEPT_FOR {
+            if self.bytes <= MAX_BYTES && now - oldest.sent_at <= KEPT_FOR {
                 break;
             }
             self.bytes -= oldest.bytes.len();
@@ -55,7 +61,7 @@ impl SentMessages {
     fn take_resend(&mut self, now: Instant, to: SocketAddr, number: u32) -> Option<&[u8]> {
         let message =
             self.messages.iter_mut().rfind(|message| message.number == number && message.to == to)?;
-        if message.resend_count >= MAX_RESEND_REQUESTS || now - message.at > KEPT_FOR {
+        if message.resend_count >= MAX_RESEND_REQUESTS || now - message.sent_at > KEPT_FOR {
             return None;
         }
         message.resend_count += 1;
@@ -64,12 +70,11 @@ impl SentMessages {
 }
 
 impl Sealer {
-    /// When [`request_missing`](Self::ask) has something to do; none while nothing is missing.
+    /// When [`Self::request_missing`] is next due. `None` while no fragment is missing.
     pub fn next_request_at(&self) -> Option<Instant> {
         self.reassembly.due()
     }
 
-    /// Adds requests for the missing fragments of partial messages.
     pub fn request_missing(&mut self, now: Instant, out: &mut Vec<Datagram>) {
         for (sender, missing) in self.reassembly.take_due_requests(now) {
             let Some(to) = self.sessions.get(&sender).map(|session| session.address) else { continue };
@@ -94,7 +99,8 @@ impl Sealer {
         let Some(message) = self.sent.take_resend(now, from, number).map(<[u8]>::to_vec) else {
             return Opened::Dropped;
         };
-        match self.seal_fragments(from, None, number, &message, u64::from_be_bytes(fragments), out) {
+        let cookie = None; // An established session needs no answer to a challenge.
+        match self.seal_fragments(from, cookie, number, &message, u64::from_be_bytes(fragments), out) {
             Ok(()) => Opened::FragmentsRequested,
             Err(_) => Opened::Dropped,
         }

@@ -1,10 +1,10 @@
-//! Tells a machine that its cluster token is retired, which means that a rotation has replaced it. The answer (a
-//! "refusal") states only one more fact, by its kind: whether the sender is an orphan, which knows no live server. A
-//! restore needs that, because a machine with a retired token cannot read which servers are live.
+//! Answers a machine whose cluster token is retired (replaced by a rotation) with a "refusal". The refusal's kind
+//! byte also says whether its sender is an "orphan": an agent that knows no live server. The refused machine needs
+//! that to decide on a restore, because it cannot read from gossip which servers are live.
 //!
 //! ```text
 //! greeting: any message or probe, sealed under the retired key
-//! refusal:  kind | session of the greeting, 16      sealed under the same key
+//! refusal:  kind | the greeting's session ID (16 bytes), sealed under the same key
 //! ```
 //!
 //! The key of a retired token only decrypts greetings and encrypts refusals. The greeting is never delivered, so a
@@ -19,7 +19,7 @@ use super::{
 };
 
 impl Sealer {
-    /// Answers a greeting under a retired key.
+    /// Answers a greeting under a retired key. Each session (one run of a sender) derives its own key from that key.
     pub(super) fn refuse(
         &mut self,
         now: Instant,
@@ -43,7 +43,7 @@ impl Sealer {
         if !is_greeting {
             return Opened::Unreadable;
         }
-        let Some(key) = retired.session(&self.cluster, &self.session) else { return Opened::Unreadable };
+        let Some(own_key) = retired.session(&self.cluster, &self.session) else { return Opened::Unreadable };
         // Refusals have their own rate limit, so that replayed greetings cannot block the handshakes of real peers.
         let is_sender_expected = false;
         if !self.refusals.allow(now, from.ip(), is_sender_expected) {
@@ -53,7 +53,7 @@ impl Sealer {
         plain.extend_from_slice(&peer_session);
         let sealed = self
             .advance_counter(&plain)
-            .and_then(|counter| seal_under((&key_id, &key), &self.session, counter, &mut plain));
+            .and_then(|counter| seal_under((&key_id, &own_key), &self.session, counter, &mut plain));
         out.extend(sealed.ok().map(|bytes| Datagram { to: from, bytes }));
         Opened::Refused
     }

@@ -30,7 +30,6 @@ pub struct SlowCheckResults {
     pub certificates: Known<Vec<CertificateValidity>>,
 }
 
-/// The path to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PeerPathMtu {
     /// The peer as it was given.
@@ -70,7 +69,6 @@ impl PeerAnswer {
     }
 }
 
-/// The validity of a certificate of k3s.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CertificateValidity {
     pub path: String,
@@ -100,20 +98,20 @@ pub fn parse_validity(pem: &[u8]) -> anyhow::Result<(i64, i64)> {
 
 /// The limits for disk latency, free space and clock offset that the machine violates. Unknown values violate
 /// none.
-pub fn shortcomings(examined: &SlowCheckResults, limits: &Limits) -> Vec<Why> {
+pub fn shortcomings(results: &SlowCheckResults, limits: &Limits) -> Vec<Why> {
     let limit_checks = [
-        examined.measured.yes().map(|disk| latency(disk.fdatasync_p99_micros, disk.writes, limits)),
-        examined.disk_free_mib.yes().map(|free| free_space(*free, &examined.largest, limits)),
-        examined.clock.yes().map(|clock| offset(clock.synchronised, clock.offset_micros, limits)),
+        results.measured.yes().map(|disk| latency(disk.fdatasync_p99_micros, disk.writes, limits)),
+        results.disk_free_mib.yes().map(|free| free_space(*free, &results.largest, limits)),
+        results.clock.yes().map(|clock| offset(clock.synchronised, clock.offset_micros, limits)),
     ];
     limit_checks.into_iter().flatten().filter_map(Result::err).collect()
 }
 
 /// The machine's fitness as a server, from 0 to 3 (best), which it gossips. A machine that violates a limit gets
 /// 0, so that others are preferred. `None` before the first measurement.
-pub fn fitness(examined: &SlowCheckResults, limits: &Limits) -> Option<u8> {
-    let class = super::super::class(examined.measured.yes()?);
-    Some(if shortcomings(examined, limits).is_empty() { class } else { 0 })
+pub fn fitness(results: &SlowCheckResults, limits: &Limits) -> Option<u8> {
+    let class = super::super::class(results.measured.yes()?);
+    Some(if shortcomings(results, limits).is_empty() { class } else { 0 })
 }
 
 #[cfg(test)]
@@ -122,7 +120,7 @@ mod tests {
 
     const GOOD: MachineMeasurements = MachineMeasurements::GOOD;
 
-    fn examined() -> SlowCheckResults {
+    fn results() -> SlowCheckResults {
         SlowCheckResults {
             measured: Known::Yes(GOOD),
             disk_free_mib: Known::Yes(20_000),
@@ -137,28 +135,28 @@ mod tests {
     #[test]
     fn a_limit_that_is_crossed_makes_the_lowest_class_and_says_so() {
         let limits = Limits::default();
-        assert_eq!((fitness(&examined(), &limits), shortcomings(&examined(), &limits)), (Some(3), vec![]));
+        assert_eq!((fitness(&results(), &limits), shortcomings(&results(), &limits)), (Some(3), vec![]));
         let slow = MachineMeasurements { fdatasync_p99_micros: 40_000, ..GOOD };
         let unsynchronised = ClockSync { synchronised: false, offset_micros: 9_000_000 };
         let off = ClockSync { synchronised: true, offset_micros: 9_000_000 };
         for (seen, rule) in [
-            (SlowCheckResults { measured: Known::Yes(slow), ..examined() }, Some("host.disk.latency")),
-            (SlowCheckResults { disk_free_mib: Known::Yes(100), ..examined() }, Some("host.disk.free")),
-            (SlowCheckResults { clock: Known::Yes(off), ..examined() }, Some("host.time.offset")),
-            (SlowCheckResults { clock: Known::Yes(unsynchronised), ..examined() }, None),
-            (SlowCheckResults { disk_free_mib: Known::unknown("it", "blinded"), ..examined() }, None),
+            (SlowCheckResults { measured: Known::Yes(slow), ..results() }, Some("host.disk.latency")),
+            (SlowCheckResults { disk_free_mib: Known::Yes(100), ..results() }, Some("host.disk.free")),
+            (SlowCheckResults { clock: Known::Yes(off), ..results() }, Some("host.time.offset")),
+            (SlowCheckResults { clock: Known::Yes(unsynchronised), ..results() }, None),
+            (SlowCheckResults { disk_free_mib: Known::unknown("it", "blinded"), ..results() }, None),
         ] {
             let messages = shortcomings(&seen, &limits);
             assert_eq!(messages.first().map(|why| &*why.rule), rule);
             assert_eq!(fitness(&seen, &limits), Some(if rule.is_some() { 0 } else { 3 }), "{seen:?}");
         }
         // The operator sets the limit. With another limit, the same disk has a middle class.
-        let slow = SlowCheckResults { measured: Known::Yes(slow), ..examined() };
+        let slow = SlowCheckResults { measured: Known::Yes(slow), ..results() };
         assert_eq!(fitness(&slow, &Limits { max_fsync_ms: 50, ..limits }), Some(1));
         let text = &shortcomings(&slow, &limits)[0].detail;
         assert_eq!(text, "P99 of fdatasync 40.0 ms over 30 writes, limit 30 ms");
         assert_eq!(
-            fitness(&SlowCheckResults { measured: Known::unknown("it", "blinded"), ..examined() }, &limits),
+            fitness(&SlowCheckResults { measured: Known::unknown("it", "blinded"), ..results() }, &limits),
             None
         );
     }

@@ -58,14 +58,14 @@ pub fn parse_own_ufw(text: &str) -> BTreeSet<String> {
 pub fn ufw_chains(rules: &str, defaults: &str, ipv6: bool) -> Vec<ClosedChain> {
     let rules: Vec<&str> = rules.lines().collect();
     let prefix = if ipv6 { "ufw6-user" } else { "ufw-user" };
-    let drops = setting(defaults, "DEFAULT_INPUT_POLICY") != Some("ACCEPT");
+    let drops_input = setting(defaults, "DEFAULT_INPUT_POLICY") != Some("ACCEPT");
     // For FORWARD only REJECT matters: ufw makes it a rule that precedes flannel's rules. DROP is only the chain's
     // policy, which applies after flannel has accepted its packets.
-    let rejects = setting(defaults, "DEFAULT_FORWARD_POLICY") == Some("REJECT");
-    let input = closed_chain(&rules, "INPUT", &format!("{prefix}-input"), ipv6, drops);
+    let rejects_forward = setting(defaults, "DEFAULT_FORWARD_POLICY") == Some("REJECT");
+    let input = closed_chain(&rules, "INPUT", &format!("{prefix}-input"), ipv6, drops_input);
     input
         .into_iter()
-        .chain(closed_chain(&rules, "FORWARD", &format!("{prefix}-forward"), ipv6, rejects))
+        .chain(closed_chain(&rules, "FORWARD", &format!("{prefix}-forward"), ipv6, rejects_forward))
         .collect()
 }
 

@@ -21,7 +21,7 @@ pub struct ClosedChain {
     pub ipv6: bool,
     /// The chain's final verdict: `REJECT`, `DROP` or `policy DROP`.
     pub final_verdict: String,
-    /// The rules that accept new connections before that end.
+    /// The rules that accept new connections before that verdict.
     accepts: Vec<Match>,
 }
 
@@ -103,8 +103,8 @@ impl Match {
 pub fn closed_chains(text: &str, ipv6: bool) -> Vec<ClosedChain> {
     let table = text.lines().map(str::trim).skip_while(|line| *line != "*filter");
     let rules: Vec<&str> = table.take_while(|line| *line != "COMMIT").collect();
-    // Ignore the policy of FORWARD, because the rules that flannel appends precede it. A final REJECT or DROP
-    // counts.
+    // Ignore the policy of FORWARD, because flannel appends ACCEPT rules, which apply before the policy. A final REJECT
+    // or DROP rule still counts, because it comes before flannel's rules.
     let forward_drops = false;
     let input_drops = rules.iter().any(|line| words(line).starts_with(&[":INPUT", "DROP"]));
     let input = closed_chain(&rules, "INPUT", "INPUT", ipv6, input_drops);
@@ -112,26 +112,26 @@ pub fn closed_chains(text: &str, ipv6: bool) -> Vec<ClosedChain> {
 }
 
 /// Evaluates the chain `native_name`, which acts as the built-in chain `name`. `None` unless it refuses the packets
-/// that no rule accepts. `drops` says whether its policy is DROP.
+/// that no rule accepts.
 pub(super) fn closed_chain(
     rules: &[impl AsRef<str>],
     name: &'static str,
-    own_name: &str,
+    native_name: &str,
     ipv6: bool,
-    drops: bool,
+    has_drop_policy: bool,
 ) -> Option<ClosedChain> {
     let lines: Vec<Vec<&str>> = rules.iter().map(|line| words(line.as_ref())).collect();
     let mut walk = ChainWalker { lines: &lines, accepts: Vec::new(), rules_left: RULE_LIMIT };
     // In rules translated from nftables, the spaces in a chain's name are slashes.
-    let end = match walk.follow(&own_name.replace(' ', "/"), &Match::default(), 0) {
+    let end = match walk.follow(&native_name.replace(' ', "/"), &Match::default(), 0) {
         Some("ACCEPT") => return None,
         Some(target) => target,
-        None if drops => "policy DROP",
+        None if has_drop_policy => "policy DROP",
         None => return None,
     };
     Some(ClosedChain {
         name,
-        native_name: own_name.to_owned(),
+        native_name: native_name.to_owned(),
         ipv6,
         final_verdict: end.to_owned(),
         accepts: walk.accepts,
@@ -187,34 +187,34 @@ impl<'a> ChainWalker<'a> {
 
 /// The conditions of a rule, added to those of the jump that leads to its chain.
 fn parse_match(words: &[&str], outer: &Match) -> Match {
-    let mut found = outer.clone();
+    let mut conditions = outer.clone();
     let mut words = words.iter().copied().peekable();
     while let Some(option) = words.next() {
         let value = words.next_if(|word| !word.starts_with('-') && *word != "!").unwrap_or_default();
         match option {
             "-m" | "--comment" => {}
-            "-p" => found.protocol = Some(value.to_lowercase()).filter(|name| name != "all"),
-            "--dport" | "--dports" => found.ports = value.split(',').map(port_range).collect(),
+            "-p" => conditions.protocol = Some(value.to_lowercase()).filter(|name| name != "all"),
+            "--dport" | "--dports" => conditions.ports = value.split(',').map(port_range).collect(),
             "-s" => {
-                found.source = parse_network(value);
-                found.has_unparsed_condition |= found.source.is_none();
+                conditions.source = parse_network(value);
+                conditions.has_unparsed_condition |= conditions.source.is_none();
             }
             "-d" => {
-                found.destination = parse_network(value);
-                found.has_unparsed_condition |= found.destination.is_none();
+                conditions.destination = parse_network(value);
+                conditions.has_unparsed_condition |= conditions.destination.is_none();
             }
-            "-i" if value == "lo" => found.ignores_new_traffic = true,
-            "-i" => found.interface = Some(value.to_owned()),
-            "--state" | "--ctstate" => found.ignores_new_traffic |= !value.contains("NEW"),
+            "-i" if value == "lo" => conditions.ignores_new_traffic = true,
+            "-i" => conditions.interface = Some(value.to_owned()),
+            "--state" | "--ctstate" => conditions.ignores_new_traffic |= !value.contains("NEW"),
             // A negated condition matches nearly everything, so ignore its option and value, and count it as unparsed.
             "!" => {
                 words.nth(1);
-                found.has_unparsed_condition = true;
+                conditions.has_unparsed_condition = true;
             }
-            _ => found.has_unparsed_condition = true,
+            _ => conditions.has_unparsed_condition = true,
         }
     }
-    found
+    conditions
 }
 
 /// `6443` or `2379:2380`. A service name such as `ssh` becomes port 0, which nothing asks for.

@@ -6,11 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use anyhow::anyhow;
 use muster_core::profile::Protocol;
 
-/// A listening socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listener {
     pub protocol: Protocol,
-    /// Address it is bound to.
     pub address: IpAddr,
     pub port: u16,
     /// Inode of the socket, by which its process can be found.
@@ -62,7 +60,6 @@ fn parse_address(hex: &str) -> Option<IpAddr> {
     }
 }
 
-/// Name servers of a resolv.conf.
 pub fn parse_name_servers(text: &str) -> Vec<String> {
     text.lines()
         .filter_map(|line| {

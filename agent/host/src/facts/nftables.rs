@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use super::iptables::{ClosedChain, closed_chain, parse_network};
 
-/// The base chains on input and forward that refuse whatever they have not accepted, once for each of their families.
+/// The input and forward base chains that refuse whatever they have not accepted. An `inet` chain is listed twice, for
+/// IPv4 and for IPv6.
 pub fn closed_chains(text: &str) -> Vec<ClosedChain> {
     let statements = split_statements(text);
     // The table and the chain that are being read, with their full names, such as `inet filter input`.

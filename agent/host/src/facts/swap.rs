@@ -50,8 +50,7 @@ pub fn fstab_lines(content: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, str>)
     content.split_inclusive(|byte| *byte == b'\n').map(|line| (line, String::from_utf8_lossy(line)))
 }
 
-/// Judges one line of fstab by fstab(5): fields separated by blanks, the third is the type; a comment starts
-/// with `#`.
+/// Classifies one line by fstab(5), in which the third field is the type.
 pub fn fstab_line(line: &str) -> FstabLine<'_> {
     let mut fields = line.split([' ', '\t', '\r', '\n']).filter(|field| !field.is_empty());
     match (fields.next(), fields.next(), fields.next()) {
@@ -107,7 +106,7 @@ pub fn swap_unit(path: &str) -> String {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ZramConfig {
     pub path: String,
-    /// The path in `/etc` that overrides it (its own, when it is there already).
+    /// The path in `/etc` at which a file would override this one. It equals `path` if that is in `/etc`.
     pub override_path: String,
     /// The state of the override file.
     pub in_etc: Known<FileState>,

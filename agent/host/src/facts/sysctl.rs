@@ -16,7 +16,8 @@ pub struct SysctlFile {
 pub const DIRECTORIES: [&str; 5] =
     ["/etc/sysctl.d", "/run/sysctl.d", "/usr/local/lib/sysctl.d", "/usr/lib/sysctl.d", "/lib/sysctl.d"];
 
-/// The path below `/proc/sys` of a key: when its first separator is a dot, dots and slashes change places.
+/// The path of a key below `/proc/sys`. If its first separator is a dot, dots and slashes are swapped, so
+/// `net.ipv4.conf.eth0/1.forwarding` becomes `net/ipv4/conf/eth0.1/forwarding`.
 pub fn key_path(key: &str) -> String {
     let dotted = key.find(['.', '/']).is_some_and(|at| key.as_bytes()[at] == b'.');
     let swapped = |c: char| match c {
@@ -31,7 +32,7 @@ pub fn key_path(key: &str) -> String {
 /// tolerates failure. Lines without `=` are left out. A key with wildcards is not expanded, because it
 /// never overrides an explicit line. Returns (key as a path, value, line number).
 pub fn parse_file(text: &str) -> Vec<(String, String, usize)> {
-    let mut sets = Vec::new();
+    let mut assignments = Vec::new();
     for (number, line) in text.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with(['#', ';']) {
@@ -39,9 +40,10 @@ pub fn parse_file(text: &str) -> Vec<(String, String, usize)> {
         }
         let Some((key, value)) = line.split_once('=') else { continue };
         let key = key.trim();
-        sets.push((key_path(key.strip_prefix('-').unwrap_or(key)), collapse_whitespace(value), number + 1));
+        let path = key_path(key.strip_prefix('-').unwrap_or(key));
+        assignments.push((path, collapse_whitespace(value), number + 1));
     }
-    sets
+    assignments
 }
 
 /// Collapses whitespace in a value, because the kernel and the files may write the same value with tabs or spaces.

@@ -29,45 +29,46 @@ pub fn list_processes(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<Runn
         };
         // Skip a process that has exited since the listing.
         let Ok(Some(name)) = fs::read_text(&entry.path().join("comm")) else { continue };
-        let within =
+        let runs_from_image =
             std::fs::metadata(entry.path().join("root/.")).is_ok_and(|at| (at.dev(), at.ino()) == root);
-        all.push(RunningProcess { pid, name: name.trim_end().to_owned(), runs_from_image: within });
+        all.push(RunningProcess { pid, name: name.trim_end().to_owned(), runs_from_image });
     }
-    all.sort_by_key(|runner| runner.pid);
+    all.sort_by_key(|process| process.pid);
     Ok(all)
 }
 
-/// Why the image must not be sealed now, if anything. `this_machine` says that `--this-machine` was given.
+/// Why the image must not be sealed now. `is_running_root`: the image is the root of this running machine, so only
+/// k3s and Muster count as obstacles, but `--this-machine` must confirm it.
 pub fn refusal(
     is_running_root: bool,
     this_machine: bool,
     own_pid: u32,
-    runners: &[RunningProcess],
+    processes: &[RunningProcess],
 ) -> Option<String> {
     let in_image: Vec<&RunningProcess> =
-        runners.iter().filter(|runner| runner.runs_from_image && runner.pid != own_pid).collect();
+        processes.iter().filter(|process| process.runs_from_image && process.pid != own_pid).collect();
     if !is_running_root {
-        let runner = in_image.first()?;
+        let process = in_image.first()?;
         return Some(format!(
             "`{}` (process {}) runs from this tree; stop what runs in it and try again, nothing was changed",
-            runner.name, runner.pid
+            process.name, process.pid
         ));
     }
     // k3s's process names have these prefixes. A shim outlives k3s and keeps pods running.
     let is_k3s = |name: &str| name.starts_with("k3s") || name.starts_with("containerd-shim");
-    if let Some(runner) = in_image.iter().find(|runner| is_k3s(&runner.name)) {
+    if let Some(process) = in_image.iter().find(|process| is_k3s(&process.name)) {
         return Some(format!(
             "this machine serves: `{}` (process {}) runs; a node is never sealed, nothing was changed. Make the image of a \
              machine that has not joined a cluster, or first take this one out of its cluster (muster leave --yes) and \
              reboot it, which ends its containers",
-            runner.name, runner.pid
+            process.name, process.pid
         ));
     }
-    if let Some(runner) = in_image.iter().find(|runner| runner.name == "muster") {
+    if let Some(process) = in_image.iter().find(|process| process.name == "muster") {
         return Some(format!(
             "Muster runs (process {}) and would write its ledger again; `systemctl stop muster.service` first, nothing was \
              changed",
-            runner.pid
+            process.pid
         ));
     }
     (!this_machine).then(|| {
@@ -83,25 +84,26 @@ mod tests {
 
     #[test]
     fn a_node_is_never_sealed_and_this_machine_only_when_it_is_named() {
-        let runner =
-            |pid, name: &str, within| RunningProcess { pid, name: name.into(), runs_from_image: within };
-        let quiet = [runner(1, "systemd", true), runner(9, "muster", true), runner(50, "k3s-server", false)];
-        for (what, live, this_machine, runners, words) in [
-            ("an image nobody runs from", false, false, vec![runner(1, "systemd", false)], None),
+        let process =
+            |pid, name: &str, runs_from_image| RunningProcess { pid, name: name.into(), runs_from_image };
+        let quiet =
+            [process(1, "systemd", true), process(9, "muster", true), process(50, "k3s-server", false)];
+        for (what, live, this_machine, processes, words) in [
+            ("an image nobody runs from", false, false, vec![process(1, "systemd", false)], None),
             (
                 "a daemon in a chroot",
                 false,
                 true,
-                vec![runner(40, "cron", true)],
+                vec![process(40, "cron", true)],
                 Some("`cron` (process 40)"),
             ),
             ("this machine, unnamed", true, false, quiet.to_vec(), Some("--this-machine")),
             ("this machine, named; k3s is another root's", true, true, quiet.to_vec(), None),
-            ("k3s", true, true, vec![runner(7, "k3s-server", true)], Some("never sealed")),
-            ("pods", true, true, vec![runner(7, "containerd-shim", true)], Some("never sealed")),
-            ("another agent", true, true, vec![runner(8, "muster", true)], Some("systemctl stop muster")),
+            ("k3s", true, true, vec![process(7, "k3s-server", true)], Some("never sealed")),
+            ("pods", true, true, vec![process(7, "containerd-shim", true)], Some("never sealed")),
+            ("another agent", true, true, vec![process(8, "muster", true)], Some("systemctl stop muster")),
         ] {
-            let message = refusal(live, this_machine, 9, &runners);
+            let message = refusal(live, this_machine, 9, &processes);
             match words {
                 None => assert_eq!(message, None, "{what}"),
                 Some(words) => {
@@ -118,7 +120,7 @@ mod tests {
     fn this_process_runs_from_this_root() {
         let at = std::fs::metadata("/").unwrap();
         let all = list_processes(Path::new("/proc"), (at.dev(), at.ino())).unwrap();
-        assert!(all.iter().any(|runner| runner.pid == std::process::id() && runner.runs_from_image));
+        assert!(all.iter().any(|process| process.pid == std::process::id() && process.runs_from_image));
         assert!(list_processes(Path::new("/no/such/proc"), (0, 0)).is_err());
     }
 }

@@ -72,7 +72,7 @@ pub enum ImageError {
 pub struct ImageOptions {
     /// The image's root.
     pub root: PathBuf,
-    /// Rows that are left out, by name.
+    /// The names of the rows whose files may stay in the image.
     pub keep: Vec<String>,
     /// A file with a secret that must not be in the image.
     pub secret_file: Option<PathBuf>,
@@ -141,9 +141,10 @@ impl OpenImage {
             tree.device_and_inode()? == ImageTree::open(Path::new("/"))?.device_and_inode()?;
         let root = if is_running_root { Path::new("/") } else { tree.root() };
         let mountinfo = "/proc/self/mountinfo";
-        let text = fs::read(Path::new(mountinfo)).map_err(|error| std::io::Error::from(error.io().kind()));
-        let text = text.and_then(|text| text.ok_or_else(|| std::io::ErrorKind::NotFound.into()));
-        let text = text.map_err(|source| ImageError::Machine { what: mountinfo, source })?;
+        let unreadable =
+            |kind: std::io::ErrorKind| ImageError::Machine { what: mountinfo, source: kind.into() };
+        let text = fs::read(Path::new(mountinfo)).map_err(|error| unreadable(error.io().kind()))?;
+        let text = text.ok_or_else(|| unreadable(std::io::ErrorKind::NotFound))?;
         let mounts = ImageMounts::beneath(&text, root);
         Ok(Self { tree, mounts, keep, secret, is_running_root })
     }
@@ -157,6 +158,7 @@ impl OpenImage {
         scan_image(&self.tree, &self.mounts, &wanted)
     }
 
+    /// Scans the image again. `failed` has each path that sealing could not change, with the cause.
     fn verified(&self, failed: &[(PathBuf, String)]) -> Verified {
         Verified {
             root: self.tree.root().to_owned(),
@@ -239,8 +241,7 @@ fn perform(tree: &ImageTree, violation: &Violation) -> Result<Option<SealedPath>
     Ok(Some(SealedPath { row: violation.row.name, path: violation.path.clone(), what }))
 }
 
-/// The findings for a scan's violations and unreadable paths. `failed` has the paths that sealing could not
-/// change.
+/// The findings for a scan's violations and unreadable paths, and for a failed sync.
 fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
     let mut all: Vec<ImageFinding> = Vec::new();
     for violation in &survey.violations {

@@ -24,13 +24,12 @@ const VOLATILE: [&str; 13] = [
     "efivarfs",
 ];
 
-/// The mounts in the tree that sealing must not touch.
+/// The mounts in the tree that sealing must not touch, by their paths within the tree.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ImageMounts {
-    /// Mounts that are not part of the image, and are neither scanned nor touched. Paths within the tree.
+    /// Mounts that are not part of the image, and are neither scanned nor touched.
     pub volatile: Vec<PathBuf>,
-    /// Mounts whose device is also mounted outside the tree, so they belong to the build machine. Paths within the
-    /// tree.
+    /// Mounts whose device is also mounted outside the tree, so they belong to the build machine.
     pub shared: Vec<PathBuf>,
 }
 
@@ -45,10 +44,11 @@ impl ImageMounts {
             let path_in_image = Path::new("/").join(path_in_image);
             let is_also_mounted_outside =
                 all.iter().any(|other| is_outside(other) && other.device == mount.device);
-            // If the image is the running machine (root `/`), there is no separate build machine to protect.
+            // If the image is the running machine, there is no separate build machine to protect.
+            let has_build_machine = root != Path::new("/");
             if VOLATILE.contains(&mount.kind.as_str()) {
                 found.volatile.push(path_in_image);
-            } else if root != Path::new("/") && is_also_mounted_outside {
+            } else if has_build_machine && is_also_mounted_outside {
                 found.shared.push(path_in_image);
             }
         }

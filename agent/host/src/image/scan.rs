@@ -74,21 +74,21 @@ pub struct ScanOptions<'a> {
     pub is_running_root: bool,
 }
 
-pub fn scan_image(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanOptions) -> Scan {
+pub fn scan_image(tree: &ImageTree, mounts: &ImageMounts, options: &ScanOptions) -> Scan {
     let mut scanner = Scanner {
         tree,
         mounts,
-        wanted,
+        options,
         row: &ROWS[0],
         found: Scan::default(),
         configured: ConfiguredPaths::default(),
-        kept: resolve_kept_paths(tree),
+        allowed_paths: resolve_allowed_paths(tree),
     };
     scanner.read_configuration();
-    for row in ROWS.iter().filter(|row| !wanted.keep.iter().any(|kept| kept.name == row.name)) {
+    for row in ROWS.iter().filter(|row| !options.keep.iter().any(|skipped| skipped.name == row.name)) {
         scanner.row = row;
-        for place in row.patterns {
-            scanner.check_pattern(place);
+        for pattern in row.patterns {
+            scanner.check_pattern(pattern);
         }
     }
     scanner.found
@@ -96,16 +96,16 @@ pub fn scan_image(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanOptions) 
 
 /// The resolved paths that some row allows to stay. No other row may remove them when it gets there through a
 /// link.
-fn resolve_kept_paths(tree: &ImageTree) -> Vec<PathBuf> {
-    let mut kept = Vec::new();
-    for place in ROWS.iter().flat_map(|row| row.patterns) {
-        if let PathPattern::EmptyExcept(directory, stays) = place {
-            kept.extend(
+fn resolve_allowed_paths(tree: &ImageTree) -> Vec<PathBuf> {
+    let mut allowed_paths = Vec::new();
+    for pattern in ROWS.iter().flat_map(|row| row.patterns) {
+        if let PathPattern::EmptyExcept(directory, stays) = pattern {
+            allowed_paths.extend(
                 stays.iter().filter_map(|stay| resolve_parent(tree, &Path::new(directory).join(stay))),
             );
         }
     }
-    kept
+    allowed_paths
 }
 
 /// Follows all links of a path, except its last component.
@@ -116,11 +116,11 @@ fn resolve_parent(tree: &ImageTree, path: &Path) -> Option<PathBuf> {
 struct Scanner<'a> {
     tree: &'a ImageTree,
     mounts: &'a ImageMounts,
-    wanted: &'a ScanOptions<'a>,
+    options: &'a ScanOptions<'a>,
     row: &'static ImageRow,
     found: Scan,
     configured: ConfiguredPaths,
-    kept: Vec<PathBuf>,
+    allowed_paths: Vec<PathBuf>,
 }
 
 impl Scanner<'_> {
@@ -136,7 +136,7 @@ impl Scanner<'_> {
         self.found.uninspected.push(UninspectedPath { row: self.row, path: path.to_owned(), cause });
     }
 
-    /// Returns the value, or records that it could not be read.
+    /// Returns the value, or records the path as uninspected.
     fn note_failure<T>(&mut self, path: &Path, outcome: Result<Option<T>, TreeError>) -> Option<T> {
         match outcome {
             Ok(value) => value,
@@ -151,7 +151,7 @@ impl Scanner<'_> {
         self.note_failure(path, self.tree.kind(path))
     }
 
-    fn names(&mut self, path: &Path) -> Vec<TreeEntry> {
+    fn list_entries(&mut self, path: &Path) -> Vec<TreeEntry> {
         self.note_failure(path, self.tree.list_entries(path)).unwrap_or_default()
     }
 
@@ -161,7 +161,7 @@ impl Scanner<'_> {
         if !self.mounts.hides(path) {
             return false;
         }
-        if !self.wanted.is_running_root {
+        if !self.options.is_running_root {
             let cause = "a temporary file system is mounted over it; unmount it and verify again".to_owned();
             self.add_uninspected(path, cause);
         }
@@ -172,8 +172,8 @@ impl Scanner<'_> {
     fn read_configuration(&mut self) {
         let mut files = vec![PathBuf::from(CONFIG_FILE)];
         for directory in CONFIG_DIRS.map(Path::new) {
-            let names = self.names(directory);
-            files.extend(names.into_iter().map(|entry| directory.join(entry.name)));
+            let entries = self.list_entries(directory);
+            files.extend(entries.into_iter().map(|entry| directory.join(entry.name)));
         }
         for file in files.iter().filter(|file| file.extension().is_some_and(|end| end == "toml")) {
             let Some(bytes) = self.note_failure(file, self.tree.read(file, TOKEN_SEARCH_BYTES)) else {
@@ -189,10 +189,10 @@ impl Scanner<'_> {
         }
     }
 
-    fn check_pattern(&mut self, place: &PathPattern) {
-        match *place {
-            PathPattern::Absent(pattern) => {
-                for path in self.expand_pattern(pattern) {
+    fn check_pattern(&mut self, pattern: &PathPattern) {
+        match *pattern {
+            PathPattern::Absent(glob) => {
+                for path in self.expand_pattern(glob) {
                     self.require_absent(path);
                 }
             }
@@ -201,7 +201,7 @@ impl Scanner<'_> {
             PathPattern::Blank(path) => self.require_blank(Path::new(path)),
             PathPattern::LinkTo(path, target) => self.check_link(Path::new(path), Path::new(target)),
             PathPattern::Regenerated(path, text, unit_file) => {
-                self.check_renewed(Path::new(path), text, Path::new(unit_file))
+                self.check_regenerated(Path::new(path), text, Path::new(unit_file))
             }
             PathPattern::K3sSettings(path) => self.check_k3s_settings(Path::new(path)),
             PathPattern::NoLogin(path) => {
@@ -226,7 +226,7 @@ impl Scanner<'_> {
             };
             let mut next = Vec::new();
             for directory in paths {
-                for entry in self.names(&directory) {
+                for entry in self.list_entries(&directory) {
                     let name = entry.name.as_encoded_bytes();
                     let fits = name.len() >= before.len() + after.len()
                         && name.starts_with(before.as_bytes())
@@ -273,13 +273,13 @@ impl Scanner<'_> {
         }
     }
 
-    fn is_kept(&self, path: &Path) -> bool {
-        resolve_parent(self.tree, path).is_some_and(|real| self.kept.contains(&real))
+    fn is_allowed(&self, path: &Path) -> bool {
+        resolve_parent(self.tree, path).is_some_and(|real| self.allowed_paths.contains(&real))
     }
 
-    fn contains_kept_path(&self, directory: &Path) -> bool {
+    fn contains_allowed(&self, directory: &Path) -> bool {
         resolve_parent(self.tree, directory)
-            .is_some_and(|real| self.kept.iter().any(|kept| kept.starts_with(&real)))
+            .is_some_and(|real| self.allowed_paths.iter().any(|allowed| allowed.starts_with(&real)))
     }
 
     /// Checks a directory that may contain only `stays`. `within` is its own path, relative to the same base as
@@ -288,17 +288,17 @@ impl Scanner<'_> {
         if self.check_hidden(path) {
             return;
         }
-        for entry in self.names(path) {
+        for entry in self.list_entries(path) {
             let name = entry.name.to_string_lossy();
             let relative = if within.is_empty() { name.into_owned() } else { format!("{within}/{name}") };
             let child = path.join(&entry.name);
-            if stays.contains(&relative.as_str()) || self.is_kept(&child) {
+            if stays.contains(&relative.as_str()) || self.is_allowed(&child) {
                 continue;
             }
-            let is_parent_of_kept = stays
+            let leads_to_allowed = stays
                 .iter()
                 .any(|stay| stay.strip_prefix(relative.as_str()).is_some_and(|rest| rest.starts_with('/')));
-            if entry.kind == EntryKind::Directory && (is_parent_of_kept || self.contains_kept_path(&child)) {
+            if entry.kind == EntryKind::Directory && (leads_to_allowed || self.contains_allowed(&child)) {
                 self.require_only(&child, &relative, stays);
             } else {
                 self.require_absent(child);
@@ -314,15 +314,14 @@ impl Scanner<'_> {
             Some(EntryKind::Directory) => {}
             Some(_) => return self.require_absent(path.to_owned()),
         }
-        for entry in self.names(path) {
+        for entry in self.list_entries(path) {
             let child = path.join(&entry.name);
             if entry.name == "registries.yaml" && entry.kind != EntryKind::Directory {
                 continue;
             }
             // Each file comes with whether it may stay if it holds no secret.
             let files = if entry.name == "config.yaml.d" && entry.kind == EntryKind::Directory {
-                let names = self.names(&child);
-                names
+                self.list_entries(&child)
                     .into_iter()
                     .map(|drop_in| (child.join(drop_in.name), drop_in.kind == EntryKind::File))
                     .collect()
@@ -358,10 +357,10 @@ impl Scanner<'_> {
             );
             return;
         }
-        for entry in self.names(path) {
+        for entry in self.list_entries(path) {
             let child = path.join(&entry.name);
             match entry.kind {
-                _ if self.is_kept(&child) => {}
+                _ if self.is_allowed(&child) => {}
                 EntryKind::Directory => self.require_no_files(&child, depth + 1),
                 EntryKind::Link => {}
                 EntryKind::File | EntryKind::Other => self.add_violation(child, SealAction::Remove),
@@ -378,7 +377,7 @@ impl Scanner<'_> {
         }
         // If the link leads to a file into which another row writes a text, the two rows would overwrite each other
         // forever. So replace the link itself with an empty file.
-        if self.is_renewed(&real) {
+        if self.is_regenerated(&real) {
             return self.add_violation(path.to_owned(), SealAction::ReplaceWith(""));
         }
         match self.kind(&real) {
@@ -398,10 +397,10 @@ impl Scanner<'_> {
 
     /// Whether some row writes its own text to this file. A row whose path cannot be resolved reports that
     /// itself.
-    fn is_renewed(&self, real: &Path) -> bool {
-        ROWS.iter().flat_map(|row| row.patterns).any(|place| match place {
+    fn is_regenerated(&self, real: &Path) -> bool {
+        ROWS.iter().flat_map(|row| row.patterns).any(|pattern| match pattern {
             PathPattern::Regenerated(path, ..) => {
-                self.tree.canonicalize(Path::new(path)).is_ok_and(|renewed| renewed.as_deref() == Some(real))
+                self.tree.canonicalize(Path::new(path)).is_ok_and(|file| file.as_deref() == Some(real))
             }
             _ => false,
         })
@@ -413,25 +412,25 @@ impl Scanner<'_> {
         if kind == EntryKind::Link {
             let real = self.tree.canonicalize(path);
             let real = self.note_failure(path, real);
-            let wanted = self.tree.canonicalize(target).ok().flatten();
+            let real_target = self.tree.canonicalize(target).ok().flatten();
             let link_target = self.tree.target(path).ok().flatten();
-            if (real.is_some() && real == wanted) || link_target.as_deref() == Some(target) {
+            if (real.is_some() && real == real_target) || link_target.as_deref() == Some(target) {
                 return;
             }
         }
         self.require_absent(path.to_owned());
     }
 
-    /// Checks a file that must have exactly `text`, or be absent if the path `unit_file` exists.
-    fn check_renewed(&mut self, path: &Path, text: &'static str, unit_file: &Path) {
+    /// Checks a file that must be absent if the image has `unit_file` to regenerate it, and else have exactly `text`.
+    fn check_regenerated(&mut self, path: &Path, text: &'static str, unit_file: &Path) {
         let Some(kind) = self.kind(path) else { return };
         if self.kind(unit_file).is_some() {
             return self.require_absent(path.to_owned());
         }
         let read = self.tree.read(path, SMALL_FILE_BYTES);
-        let same =
+        let has_text =
             kind == EntryKind::File && self.note_failure(path, read).as_deref() == Some(text.as_bytes());
-        if !same {
+        if !has_text {
             if kind == EntryKind::Link && self.check_link_target(path) {
                 return;
             }
@@ -457,7 +456,7 @@ impl Scanner<'_> {
             // Remove only known names, so that an image whose configuration names `/etc` does not have its
             // `/etc` emptied.
             let state = path_in_image(&path);
-            for entry in self.names(&state) {
+            for entry in self.list_entries(&state) {
                 let name = entry.name.to_string_lossy();
                 if name.starts_with("ledger.json")
                     || name.starts_with("revision")
@@ -491,13 +490,13 @@ impl Scanner<'_> {
                 );
                 continue;
             }
-            for entry in self.names(&directory) {
+            for entry in self.list_entries(&directory) {
                 let child = directory.join(&entry.name);
                 let skipped =
                     directory == Path::new("/") && NOT_SEARCHED.iter().any(|name| entry.name == *name);
                 match entry.kind {
                     // With a known secret the whole image is searched.
-                    EntryKind::Directory if !skipped || self.wanted.secret.is_some() => {
+                    EntryKind::Directory if !skipped || self.options.secret.is_some() => {
                         todo.insert(child, depth + 1);
                     }
                     EntryKind::File if entry.size > 0 => self.search_file(&child, entry.size),
@@ -509,11 +508,11 @@ impl Scanner<'_> {
 
     fn search_file(&mut self, path: &Path, size: u64) {
         // Skip large files, such as k3s's binaries and images, unless a known secret is searched for.
-        if self.wanted.secret.is_none() && size > TOKEN_SEARCH_BYTES {
+        if self.options.secret.is_none() && size > TOKEN_SEARCH_BYTES {
             return;
         }
         let in_usr = path.starts_with("/usr") && !SEARCHED_IN_USR.iter().any(|dir| path.starts_with(dir));
-        if let Some(secret) = self.wanted.secret {
+        if let Some(secret) = self.options.secret {
             let file_matches = self.tree.file(path).and_then(|file| {
                 let Some(file) = file else { return Ok(None) };
                 secrets::stream_holds(file, secret).map(Some).map_err(|source| TreeError::read(path, source))

@@ -206,7 +206,7 @@ impl ImageTree {
         };
         let temporary = [b".muster-seal-".as_slice(), name.as_bytes()].concat();
         let temporary = OsStr::from_bytes(&temporary);
-        // An interrupted seal may have left this file.
+        // An interrupted `muster image seal` may have left this file.
         remove_in(&parent, temporary, 0).map_err(fail)?;
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let file = openat(&parent, temporary, flags, Mode::from_bits_truncate(0o600)).map_err(fail)?;

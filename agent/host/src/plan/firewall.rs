@@ -11,32 +11,33 @@ use crate::facts::firewall::Firewall;
 use crate::ports::opens_node_port;
 use crate::{FIREWALLD_FILES, HostFacts, OpenPorts, render};
 
-/// Judges the host's firewall. `None` if no firewall is enabled, unless the settings ask to open one.
+/// The firewall's row in the host checks. `None` if no firewall is enabled, unless the settings ask to open one.
 pub(super) fn judge(facts: &HostFacts, wanted: &HostRequirements) -> Option<RowResult> {
     let files = &facts.files;
     let has_firewalld =
         try_fact!(files.enabled_units).is_some_and(|enabled| enabled.contains("firewalld.service"));
     let has_ufw = try_fact!(files.ufw).is_some();
-    // The nodes' addresses are unknown in an OS image, so the ports that only nodes may reach are opened at boot.
+    // Some ports are opened only to the nodes. An OS image has no `live` facts, so those ports are opened at boot.
     let live = if wanted.ports_to_open.is_some() { facts.live.as_ref() } else { None };
     let nodes = match live.map(|live| node_networks::list(live, wanted)).transpose() {
         Ok(nodes) => nodes.unwrap_or_default(),
         Err(unread) => return Some(RowResult::unknown(&unread)),
     };
-    let opening = wanted.ports_to_open.clone().map(|opening| OpenPorts { nodes, ..opening });
-    let opening = opening.as_ref();
+    let ports = wanted.ports_to_open.clone().map(|ports| OpenPorts { nodes, ..ports });
+    let ports = ports.as_ref();
     let mut parts = Vec::new();
     if wanted.open_firewall
-        && let Some(opening) = opening
+        && let Some(ports) = ports
     {
         if has_firewalld {
             let policies = FIREWALLD_FILES.iter().zip(&files.firewalld_policies);
-            for ((path, before), text) in policies.zip(render::firewalld_policies(opening)) {
-                parts.push(managed_file(path, before, Some(text), facts.owner, None));
+            for ((path, before), text) in policies.zip(render::firewalld_policies(ports)) {
+                let unreadable_input = None;
+                parts.push(managed_file(path, before, Some(text), facts.owner, unreadable_input));
             }
         }
         if has_ufw {
-            parts.push(plan_ufw_rules(facts, &opening.ufw_rules()));
+            parts.push(plan_ufw_rules(facts, &ports.ufw_rules()));
         }
     }
     match &files.firewalls {
@@ -44,9 +45,9 @@ pub(super) fn judge(facts: &HostFacts, wanted: &HostRequirements) -> Option<RowR
         saved => {
             for rules in saved.yes().into_iter().flatten() {
                 let can_open = matches!(rules.firewall, Firewall::Ufw | Firewall::Firewalld);
-                let is_opened_by_muster = can_open && wanted.open_firewall && opening.is_some();
+                let is_opened_by_muster = can_open && wanted.open_firewall && ports.is_some();
                 if !is_opened_by_muster {
-                    parts.extend(advice::judge(rules, opening, live, wanted));
+                    parts.extend(advice::judge(rules, ports, live, wanted));
                 }
             }
         }
@@ -61,19 +62,19 @@ pub(super) fn judge(facts: &HostFacts, wanted: &HostRequirements) -> Option<RowR
 
 /// Merges the results of all firewalls into one. `Unknown` wins over `Missing`, and `Missing` over `Ok`.
 fn merge_results(parts: impl Iterator<Item = RowResult>) -> RowResult {
-    let (mut judged, mut details) = (RowResult::ok(""), Vec::new());
+    let (mut merged, mut details) = (RowResult::ok(""), Vec::new());
     for part in parts {
         if part.verdict != HostVerdict::Ok {
             details.push(part.detail);
-            if judged.verdict != HostVerdict::Unknown {
-                judged.verdict = part.verdict;
+            if merged.verdict != HostVerdict::Unknown {
+                merged.verdict = part.verdict;
             }
         }
-        judged.steps.extend(part.steps);
-        judged.findings.extend(part.findings);
+        merged.steps.extend(part.steps);
+        merged.findings.extend(part.findings);
     }
-    judged.detail = if details.is_empty() { "open for k3s".to_owned() } else { details.join("; ") };
-    judged
+    merged.detail = if details.is_empty() { "open for k3s".to_owned() } else { details.join("; ") };
+    merged
 }
 
 /// Plans the ufw rules that are missing. Only when all are there does it plan to delete outdated rules.
@@ -120,9 +121,9 @@ mod tests {
     use crate::{FileState, Scope, Tree, plan, probe_as};
 
     fn wanted(open_firewall: bool) -> HostRequirements {
-        let opening = OpenPorts::new(WantedRole::Auto, "vxlan", 7846, &["10.42.0.0/16", "10.43.0.0/16"]);
+        let ports = OpenPorts::new(WantedRole::Auto, "vxlan", 7846, &["10.42.0.0/16", "10.43.0.0/16"]);
         HostRequirements {
-            ports_to_open: Some(opening),
+            ports_to_open: Some(ports),
             open_firewall,
             peers: Known::Yes([[10, 0, 0, 2].into()].into()),
             ..HostRequirements::default()

@@ -28,7 +28,7 @@ pub(super) fn list_disabled_switches(key: &str, live: &LiveFacts, wanted: &HostR
     live.forwarding.yes().map(|all| list_disabled_among(key, all, node_interface)).unwrap_or_default()
 }
 
-/// Like `list_disabled_switches`, for switches given by their paths.
+/// `switches` has the value of each switch by its path under `/proc/sys`.
 pub(crate) fn list_disabled_among(
     key: &str,
     switches: &BTreeMap<String, String>,
@@ -44,8 +44,8 @@ pub(crate) fn list_disabled_among(
     switches.iter().filter(is_off).map(|(path, _)| dotted(path)).collect()
 }
 
-/// Replays the sysctl files in boot order, with Muster's own at its place. Returns the file, line and key that
-/// leave forwarding off in the end, if any do.
+/// Replays the `others` (all sysctl files but Muster's) in boot order, with Muster's file inserted. Returns
+/// the file, line and key that leave forwarding off in the end, if any do.
 pub(super) fn find_disabling_line<'a>(
     key: &str,
     others: &'a [SysctlFile],
@@ -54,7 +54,7 @@ pub(super) fn find_disabling_line<'a>(
     let is_pattern = |name: &str| name.contains(['*', '?', '[']);
     let musters_position = others.iter().position(is_read_after_musters).unwrap_or(others.len());
     let mut is_on_for_all = false;
-    // The lines that have turned off the switch for all, and the switch of each interface. `None` where none has.
+    // The line that turned off the switch for all, and the same for each interface. `None` if no line did.
     let mut all_off_by = None;
     let mut interface_off_by: BTreeMap<&str, Option<(&SysctlFile, usize, &str)>> = BTreeMap::new();
     for position in 0..=others.len() {

@@ -1,6 +1,7 @@
 //! Plans the kernel modules and sysctls that k3s needs, the files that restore them at boot, and a drop-in for
-//! NetworkManager. Each is a "row" in `ROWS`, the table of host requirements. A module's "effect" is a sign that
-//! its feature is available, whether it is loaded or built in. `facts.live` is `None` for an OS image.
+//! NetworkManager. Each is a "row" in `ROWS`, the table of host requirements. `module_features` says whether a
+//! module's feature works, be it loaded or built in. `facts.live` is `None` for an OS image. `try_fact!` turns a
+//! `Known` into an `Option`, or returns an unknown result at once.
 
 use std::path::Path;
 
@@ -71,21 +72,20 @@ pub(super) fn plan_modules_file(facts: &HostFacts, wanted: &HostRequirements) ->
 }
 
 fn built_in(name: &str, facts: &HostFacts) -> Known<()> {
-    let listed = facts.files.builtin.as_ref().and_then(|builtin| match builtin.contains(name) {
+    let in_builtin_list = facts.files.builtin.as_ref().and_then(|builtin| match builtin.contains(name) {
         true => Known::Yes(()),
         false => Known::Absent,
     });
-    // The kernel's list settles it if it names the module. An OS image has nothing else to go by, and loading a
-    // built-in module at boot does no harm.
-    if listed.yes().is_some() {
-        return listed;
+    if in_builtin_list.yes().is_some() {
+        return in_builtin_list;
     }
-    let Some(live) = &facts.live else { return listed };
+    // An OS image has only the kernel's list. If that is incomplete, loading a built-in module at boot does no harm.
+    let Some(live) = &facts.live else { return in_builtin_list };
     match (live.module_features.get(name), &live.loaded_modules) {
         (Some(Known::Yes(())), Known::Yes(loaded)) if loaded.contains(name) => Known::Absent,
         // The feature works although no such module is loaded, so it is built in.
         (Some(Known::Yes(())), Known::Yes(_) | Known::Absent) => Known::Yes(()),
-        (Some(Known::Absent), _) => listed,
+        (Some(Known::Absent), _) => in_builtin_list,
         (Some(Known::Unknown(unread)), _) | (Some(Known::Yes(())), Known::Unknown(unread)) => {
             Known::Unknown(unread.clone())
         }

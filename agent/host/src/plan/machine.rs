@@ -1,5 +1,6 @@
 //! Judges host requirements about the machine itself: its identifiers, network interface, limits, shutdown and
 //! packages. A function returns `None` if its requirement does not apply. `facts.live` is `None` for an OS image.
+//! `try_fact!` gives a fact as an `Option`, and returns the result "unknown" early if the fact could not be read.
 
 use std::time::Duration;
 

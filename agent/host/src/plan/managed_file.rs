@@ -14,7 +14,8 @@ pub(super) fn managed_file(
     (uid, gid): (u32, u32),
     unreadable_input: Option<&Unread>,
 ) -> RowResult {
-    let judged = match (try_fact!(*before), &text) {
+    // `try_fact!` returns early if the file cannot be read. `None` means that the file does not exist.
+    let result = match (try_fact!(*before), &text) {
         (None, None) => RowResult::ok("nothing to keep"),
         (Some(FileState::File { content, .. }), Some(text)) if content.text() == Some(text.as_str()) => {
             RowResult::ok(format!("{path} is as wanted"))
@@ -24,7 +25,7 @@ pub(super) fn managed_file(
             "remove the link, or leave the row out: host.skip in /etc/muster/muster.toml",
         ),
         (old, new) => {
-            let does = match (old, new) {
+            let description = match (old, new) {
                 (None, _) => format!("write {path}"),
                 (Some(_), Some(_)) => format!("write {path} again"),
                 (Some(_), None) => format!("remove {path}"),
@@ -47,19 +48,19 @@ pub(super) fn managed_file(
                 path: path.into(),
                 before: old.cloned(),
                 after,
-                does: does.clone(),
+                does: description.clone(),
                 lines,
             };
-            RowResult::with_steps(does, vec![act])
+            RowResult::with_steps(description, vec![act])
         }
     };
     match unreadable_input {
-        Some(unread) => judged.add_finding(
+        Some(unread) => result.add_finding(
             HostVerdict::Unknown,
             unread.to_string(),
             "fix the cause; until then the line stays as it is",
         ),
-        None => judged,
+        None => result,
     }
 }
 

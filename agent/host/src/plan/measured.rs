@@ -1,5 +1,5 @@
 //! Judges the host's measurements, its paths to peers, k3s's certificates, the configuration and the number of
-//! servers. A function returns `None` if there is nothing to judge. A `harmless` result is only a warning.
+//! servers. A function returns `None` if there is nothing to judge. `RowResult::missing` is a failed check.
 
 use muster_core::decide::shortcoming::{WithinLimit, free_space, latency, offset, path_mtu, synchronisation};
 use muster_core::profile::Check;
@@ -21,7 +21,7 @@ pub(super) fn judge_configuration(wanted: &HostRequirements) -> Option<RowResult
         problem.clone(),
         "correct what is named; muster config show prints every value and where it is set",
     );
-    // The doctor may run before the machine has its token.
+    // `muster doctor` may run before the machine has its token.
     Some(if *lacks_only_token { judged.only_warn() } else { judged })
 }
 
@@ -66,9 +66,9 @@ pub(super) fn judge(
             check_limit(&seen.clock, |clock| offset(clock.synchronised, clock.offset_micros, limits))
         }
         Check::TimeSync => check_limit(&seen.clock, |clock| synchronisation(clock.synchronised)),
-        Check::Certificates => return certificates(&seen.certificates, &live.clock),
-        Check::PathMtu => return paths(&seen.paths),
-        Check::Peers(port) => return peers(port, &seen.peers),
+        Check::Certificates => return judge_certificates(&seen.certificates, &live.clock),
+        Check::PathMtu => return judge_paths(&seen.paths),
+        Check::Peers(port) => return judge_peers(port, &seen.peers),
         _ => return None,
     })
 }
@@ -84,7 +84,7 @@ fn check_limit<T>(seen: &Known<T>, judge: impl FnOnce(&T) -> WithinLimit) -> Row
     }
 }
 
-fn certificates(seen: &Known<Vec<CertificateValidity>>, clock: &Known<i64>) -> Option<RowResult> {
+fn judge_certificates(seen: &Known<Vec<CertificateValidity>>, clock: &Known<i64>) -> Option<RowResult> {
     let seen = try_fact!(*seen)?;
     let now = *try_fact!(*clock)?;
     let expires_soon = |certificate: &CertificateValidity| {
@@ -112,7 +112,7 @@ fn certificates(seen: &Known<Vec<CertificateValidity>>, clock: &Known<i64>) -> O
 
 /// Judges whether the peers are reachable on one port, or for `None` on the ports outside `PEER_PORTS`. If some
 /// answer, the others may be switched off, which is only a warning. If none does, the fault is here or in the network.
-fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
+fn judge_peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
     let asked: Vec<&PeerAnswer> = answers
         .iter()
         .filter(|answer| port.map_or(!PEER_PORTS.contains(&answer.port), |port| answer.port == port))
@@ -148,8 +148,9 @@ fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
 
 /// Judges the path MTU to each peer. A path narrower than the interface breaks pod traffic, because flannel
 /// derives the pods' MTU from the interface.
-fn paths(seen: &[PeerPathMtu]) -> Option<RowResult> {
+fn judge_paths(seen: &[PeerPathMtu]) -> Option<RowResult> {
     let mut passed = Vec::new();
+    // The verdict, the detail and the advice for each path that has not passed.
     let mut judged: Vec<(HostVerdict, String, String)> = Vec::new();
     for path in seen {
         match check_path_mtu(path) {
@@ -175,7 +176,8 @@ fn paths(seen: &[PeerPathMtu]) -> Option<RowResult> {
 }
 
 fn check_path_mtu(PeerPathMtu { peer, mtu }: &PeerPathMtu) -> Known<WithinLimit> {
-    mtu.bytes.clone().map(|bytes| path_mtu(peer, bytes, mtu.own.unwrap_or(bytes), mtu.silent))
+    let (interface_mtu, drops_silently) = (mtu.own, mtu.silent);
+    mtu.bytes.clone().map(|bytes| path_mtu(peer, bytes, interface_mtu.unwrap_or(bytes), drops_silently))
 }
 
 /// The warning for a path whose MTU is too small. `None` if it is large enough or unknown.
@@ -207,11 +209,11 @@ mod tests {
             answer("a", 10250, PortAnswer::Refused),
             answer("a", 7000, PortAnswer::Open),
         ];
-        assert_eq!(verdict(peers(Some(6443), &all)), (HostVerdict::Ok, false, 1));
-        assert_eq!(verdict(peers(Some(2380), &all)), (HostVerdict::Missing, true, 1));
-        assert_eq!(verdict(peers(Some(10250), &all)), (HostVerdict::Ok, true, 0));
-        assert_eq!(verdict(peers(None, &all)), (HostVerdict::Ok, true, 0));
-        assert!(peers(Some(2379), &all).is_none());
+        assert_eq!(verdict(judge_peers(Some(6443), &all)), (HostVerdict::Ok, false, 1));
+        assert_eq!(verdict(judge_peers(Some(2380), &all)), (HostVerdict::Missing, true, 1));
+        assert_eq!(verdict(judge_peers(Some(10250), &all)), (HostVerdict::Ok, true, 0));
+        assert_eq!(verdict(judge_peers(None, &all)), (HostVerdict::Ok, true, 0));
+        assert!(judge_peers(Some(2379), &all).is_none());
     }
 
     #[test]
@@ -251,11 +253,11 @@ mod tests {
             ),
             ("unknown", vec![good, seen("b", None, 1_500, false)], HostVerdict::Unknown, 1, "b: "),
         ] {
-            let judged = paths(&all).unwrap();
+            let judged = judge_paths(&all).unwrap();
             assert_eq!((judged.verdict, judged.findings.len()), (verdict, findings), "{name}");
             assert!(judged.detail.starts_with(words), "{name}: {}", judged.detail);
         }
-        assert!(paths(&[]).is_none());
+        assert!(judge_paths(&[]).is_none());
     }
 
     #[test]
@@ -267,7 +269,7 @@ mod tests {
             ends: now + ends * SECONDS_PER_DAY,
         };
         let judged = |all: &[CertificateValidity]| {
-            let judged = certificates(&Known::Yes(all.to_vec()), &Known::Yes(now)).unwrap();
+            let judged = judge_certificates(&Known::Yes(all.to_vec()), &Known::Yes(now)).unwrap();
             (judged.verdict, judged.detail)
         };
         let ca = seen("/ca.crt", -100, 3_550);
@@ -280,8 +282,8 @@ mod tests {
             let message = judged(&[ca.clone(), leaf]);
             assert!(message.0 == verdict && message.1.starts_with(words), "{message:?}");
         }
-        assert!(certificates(&Known::Absent, &Known::Yes(now)).is_none());
-        let unread = certificates(&Known::unknown("a.crt", "nonsense"), &Known::Yes(now)).unwrap();
+        assert!(judge_certificates(&Known::Absent, &Known::Yes(now)).is_none());
+        let unread = judge_certificates(&Known::unknown("a.crt", "nonsense"), &Known::Yes(now)).unwrap();
         assert_eq!(unread.verdict, HostVerdict::Unknown);
     }
 

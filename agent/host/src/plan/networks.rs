@@ -39,7 +39,7 @@ impl ClusterNetworks {
         }
         let services: Vec<IpNet> = list(&settings.k3s.service_cidr);
         // k3s's default is the network's address plus ten.
-        let tenth = |network: &IpNet| network.hosts().filter(|ip| *ip != network.network()).nth(9);
+        let default_dns = |network: &IpNet| network.hosts().filter(|ip| *ip != network.network()).nth(9);
         let dns = settings.k3s.cluster_dns.as_deref();
         let seeds = settings.seeds.iter().filter_map(|seed| match seed {
             Seed::Address(address) => Some(("the seed", address.ip())),
@@ -48,7 +48,7 @@ impl ClusterNetworks {
         let database = settings.k3s.datastore.as_ref().and_then(|store| store.host.parse().ok());
         Self {
             pods: list(&settings.k3s.cluster_cidr),
-            dns: dns.map_or_else(|| services.iter().filter_map(tenth).collect(), list),
+            dns: dns.map_or_else(|| services.iter().filter_map(default_dns).collect(), list),
             services,
             configured: (settings.node_ips.iter().map(|ip| ("this machine's address", *ip)))
                 .chain(seeds)
@@ -74,12 +74,12 @@ pub(super) fn judge_overlap(live: &LiveFacts, wanted: &HostRequirements) -> Opti
         return None;
     }
     let used = list_essential_addresses(live, wanted);
-    let found = find_conflicts(&used, live, wanted);
+    let conflicts = find_conflicts(&used, live, wanted);
     Some(match (&live.addresses, &live.routes) {
-        _ if !found.is_empty() && wanted.knows_cluster => {
-            report(&found, wanted, "network.overlap").only_warn()
+        _ if !conflicts.is_empty() && wanted.knows_cluster => {
+            report(&conflicts, wanted, "network.overlap").only_warn()
         }
-        _ if !found.is_empty() => report(&found, wanted, "network.overlap"),
+        _ if !conflicts.is_empty() => report(&conflicts, wanted, "network.overlap"),
         (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => RowResult::unknown(unread),
         _ => RowResult::ok("the pod and service networks are not in use here"),
     })
@@ -92,19 +92,20 @@ pub(super) fn judge_routes(live: &LiveFacts, wanted: &HostRequirements) -> Optio
         return None;
     }
     let is_reportable = |route: &&Route| {
-        let is_flannels = route.gateway.is_some() && wanted.flannel_backend == "host-gw";
+        let is_flannel_route = route.gateway.is_some() && wanted.flannel_backend == "host-gw";
         // A route for the whole service network is the usual substitute for a default route.
         let is_for_services = wanted.networks.services.contains(&route.destination);
-        let is_checked_as_overlap = route.gateway.is_none() && is_of_machine(&route.interface, live, wanted);
-        !(is_flannels || is_for_services || is_checked_as_overlap || is_of_cluster(&route.interface))
+        let is_checked_as_overlap =
+            route.gateway.is_none() && is_machine_interface(&route.interface, live, wanted);
+        !(is_flannel_route || is_for_services || is_checked_as_overlap || is_of_cluster(&route.interface))
     };
     let used = |route: &Route| UsedNetwork {
         label: format!("the route to {} on {}", route.destination, route.interface),
         network: route.destination,
     };
     let used: Vec<UsedNetwork> = live.routes.yes()?.iter().filter(is_reportable).map(used).collect();
-    let found = find_conflicts(&used, live, wanted);
-    (!found.is_empty()).then(|| report(&found, wanted, "network.routes"))
+    let conflicts = find_conflicts(&used, live, wanted);
+    (!conflicts.is_empty()).then(|| report(&conflicts, wanted, "network.routes"))
 }
 
 /// Checks that the interface named in k3s's `flannel-iface` flag has an address.
@@ -116,6 +117,7 @@ pub(super) fn judge_flannel_interface(live: &LiveFacts, wanted: &HostRequirement
     // The label of an additional address, such as `eth0:1`, begins with its interface.
     let present: BTreeSet<&str> =
         live.addresses.yes()?.iter().filter_map(|address| address.interface.split(':').next()).collect();
+    // One entry for each role that this machine may take: the configured interface, if it is missing.
     let missing_by_role: Vec<Option<&str>> = wanted
         .options
         .values("flannel-iface")
@@ -123,7 +125,7 @@ pub(super) fn judge_flannel_interface(live: &LiveFacts, wanted: &HostRequirement
         .collect();
     let name = missing_by_role.iter().flatten().next()?;
     let others: Vec<&str> = present.iter().copied().filter(|name| !is_of_cluster(name)).collect();
-    let judged = RowResult::missing(
+    let result = RowResult::missing(
         format!(
             "flannel-iface is {name:?}, and no interface of that name has an address here (found: {})",
             abbreviate_list(&others)
@@ -132,7 +134,7 @@ pub(super) fn judge_flannel_interface(live: &LiveFacts, wanted: &HostRequirement
          muster up. Without flannel-iface, flannel uses the interface of the node's address",
     );
     // Only warn if the flag is right, or unset, for one of the roles that this machine may take.
-    Some(if missing_by_role.iter().all(Option::is_some) { judged } else { judged.only_warn() })
+    Some(if missing_by_role.iter().all(Option::is_some) { result } else { result.only_warn() })
 }
 
 pub(super) fn has_flannel(wanted: &HostRequirements) -> bool {
@@ -148,7 +150,7 @@ pub(super) fn is_of_cluster(interface: &str) -> bool {
 
 /// Whether an interface certainly belongs to the machine, and not to a cluster. Other plugins than flannel create
 /// interfaces of any name, so with them only the node's interface is certain.
-fn is_of_machine(interface: &str, live: &LiveFacts, wanted: &HostRequirements) -> bool {
+fn is_machine_interface(interface: &str, live: &LiveFacts, wanted: &HostRequirements) -> bool {
     let has_machine_name = kind_of(interface) == LinkKind::Machine && !is_of_cluster(interface);
     interface_name(live, wanted) == Some(interface) || (has_flannel(wanted) && has_machine_name)
 }
@@ -159,11 +161,11 @@ fn list_essential_addresses(live: &LiveFacts, wanted: &HostRequirements) -> Vec<
         |label: &str, ip: IpAddr| UsedNetwork { label: format!("{label} {ip}"), network: ip.into() };
     let mut used = Vec::new();
     let addresses = live.addresses.yes().into_iter().flatten();
-    for local in addresses.filter(|local| is_of_machine(&local.interface, live, wanted)) {
+    for local in addresses.filter(|local| is_machine_interface(&local.interface, live, wanted)) {
         used.push(address("this machine's address", local.ip));
     }
     let routes = live.routes.yes().into_iter().flatten();
-    for route in routes.filter(|route| is_of_machine(&route.interface, live, wanted)) {
+    for route in routes.filter(|route| is_machine_interface(&route.interface, live, wanted)) {
         match route.gateway {
             Some(gateway) if route.is_default() => used.push(address("the gateway", gateway)),
             None if !wanted.networks.services.contains(&route.destination) => used.push(UsedNetwork {
@@ -193,7 +195,7 @@ struct Conflict {
 fn find_conflicts(used: &[UsedNetwork], live: &LiveFacts, wanted: &HostRequirements) -> Vec<Conflict> {
     // Without flannel, pods may take their addresses from the machines' network by design.
     let pods = if has_flannel(wanted) { wanted.networks.pods.as_slice() } else { &[] };
-    let mut found = Vec::new();
+    let mut conflicts = Vec::new();
     for (name, key, networks, choices) in [
         ("pod", "cluster-cidr", pods, SUGGESTED_POD_NETWORKS),
         ("service", "service-cidr", wanted.networks.services.as_slice(), SUGGESTED_SERVICE_NETWORKS),
@@ -211,12 +213,12 @@ fn find_conflicts(used: &[UsedNetwork], live: &LiveFacts, wanted: &HostRequireme
             true => find_free(*old, &choices, live, wanted).unwrap_or("A FREE NETWORK").to_owned(),
             false => old.to_string(),
         };
-        found.push(Conflict {
+        conflicts.push(Conflict {
             detail: format!("the {name} network {network} (k3s.{key}) contains {}", abbreviate_list(&inside)),
             remedy: format!("{key} = \"{}\"", networks.iter().map(replace).collect::<Vec<_>>().join(",")),
         });
     }
-    found
+    conflicts
 }
 
 /// A network of the same family as `old` that overlaps nothing known on this machine.
@@ -238,9 +240,9 @@ fn find_free(
     choices.iter().copied().find(|candidate| candidate.parse().is_ok_and(is_free))
 }
 
-fn report(found: &[Conflict], wanted: &HostRequirements, row: &str) -> RowResult {
-    let details: Vec<&str> = found.iter().map(|item| item.detail.as_str()).collect();
-    let remedies: Vec<&str> = found.iter().map(|item| item.remedy.as_str()).collect();
+fn report(conflicts: &[Conflict], wanted: &HostRequirements, row: &str) -> RowResult {
+    let details: Vec<&str> = conflicts.iter().map(|item| item.detail.as_str()).collect();
+    let remedies: Vec<&str> = conflicts.iter().map(|item| item.remedy.as_str()).collect();
     let existing = format!(
         "keeps its networks for life, so do not change them: move these addresses, or accept the overlap \
          with host.skip = [\"{row}\"]"

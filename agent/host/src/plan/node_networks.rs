@@ -31,10 +31,10 @@ pub(super) fn list_peers(settings: &Settings, record: Option<&Record>) -> BTreeS
     peers
 }
 
-/// The subnets and single addresses that cover all known nodes, and this machine's private addresses.
+/// The subnets and single addresses that cover the peers, and this machine's private addresses on its main interface.
 pub(super) fn list(live: &LiveFacts, wanted: &HostRequirements) -> Result<BTreeSet<String>, Unread> {
-    // If the peers cannot be read, mere advice can do without them. Changing the firewall cannot, because it would
-    // delete the rules that admit them.
+    // Unreadable peers are an error only if Muster changes the firewall, because it would then delete the rules that
+    // admit them. If it only prints advice, an incomplete list does no harm.
     let peers = match wanted.peers.clone().into_result() {
         Err(unread) if wanted.open_firewall => return Err(unread),
         peers => peers.ok().flatten().unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! Checks the host's requirements for k3s's container runtime and for the pods' volumes.
+//! Checks what k3s's container runtime and the pods' volumes need of the host. Each check yields one row of the report.
 
 use muster_core::profile::Package;
 use muster_core::types::Known;
@@ -63,7 +63,7 @@ pub(super) fn snapshotter(live: &LiveFacts, wanted: &HostRequirements) -> Option
         return None;
     }
     let mount = live.images_mount.yes().filter(|mount| matches!(&*mount.kind, "nfs" | "nfs4" | "overlay"))?;
-    let judged = RowResult::missing(
+    let failure = RowResult::missing(
         format!(
             "k3s keeps container images on {} ({}), where containerd's overlayfs snapshotter does not work",
             mount.point.display(),
@@ -73,7 +73,7 @@ pub(super) fn snapshotter(live: &LiveFacts, wanted: &HostRequirements) -> Option
          under [k3s.server-config] and [k3s.agent-config] in muster.toml, which needs more space",
     );
     // In a container this is only a warning: its root is usually an overlay, and k3s may never be meant to run there.
-    Some(if mount.kind == "overlay" && !live.container.is_absent() { judged.only_warn() } else { judged })
+    Some(if mount.kind == "overlay" && !live.container.is_absent() { failure.only_warn() } else { failure })
 }
 
 /// Checks that multipathd will not claim iSCSI volumes. `None` unless iSCSI is wanted and multipathd is enabled.

@@ -1,5 +1,7 @@
 //! Plans how to turn swap off, now and at every later boot. The order is: swapoff, edit fstab, reload systemd,
 //! mask the swap units, reload systemd. An OS image, for which `facts.live` is `None`, gets only the file changes.
+//!
+//! Each helper adds its steps and findings to `result`, and describes the swap that it has found in `details`.
 
 use std::collections::BTreeSet;
 
@@ -11,48 +13,48 @@ use crate::{Content, FSTAB, FileFacts, FileState, HostFacts, LiveFacts, render};
 
 pub(super) fn judge(facts: &HostFacts) -> RowResult {
     let mut details: Vec<String> = Vec::new();
-    let mut judged = RowResult::ok("");
+    let mut result = RowResult::ok("");
     if let Some(live) = &facts.live {
-        plan_swapoff(live, &mut judged, &mut details);
+        plan_swapoff(live, &mut result, &mut details);
     }
-    let edits_fstab = plan_fstab_edit(facts, &mut judged, &mut details);
-    let has_systemd = value_or_report(&facts.files.systemd, &mut judged).is_some();
+    let edits_fstab = plan_fstab_edit(facts, &mut result, &mut details);
+    let has_systemd = value_or_report(&facts.files.systemd, &mut result).is_some();
     let systemd_runs = has_systemd && facts.live.is_some();
     if edits_fstab && systemd_runs {
-        judged.steps.push(HostAct::ReloadUnits);
+        result.steps.push(HostAct::ReloadUnits);
     }
-    let adds_masks = has_systemd && plan_masks(facts, &mut judged, &mut details);
+    let adds_masks = has_systemd && plan_masks(facts, &mut result, &mut details);
     if adds_masks && systemd_runs {
-        judged.steps.push(HostAct::ReloadUnits);
+        result.steps.push(HostAct::ReloadUnits);
     }
     if !details.is_empty() {
-        judged.detail = details.join("; ");
-        judged.verdict = HostVerdict::Missing;
-    } else if judged.findings.iter().any(|(verdict, ..)| *verdict == HostVerdict::Unknown) {
-        judged.verdict = HostVerdict::Unknown;
-        judged.detail =
-            judged.findings.iter().map(|(_, detail, _)| detail.as_str()).collect::<Vec<_>>().join("; ");
+        result.detail = details.join("; ");
+        result.verdict = HostVerdict::Missing;
+    } else if result.findings.iter().any(|(verdict, ..)| *verdict == HostVerdict::Unknown) {
+        result.verdict = HostVerdict::Unknown;
+        result.detail =
+            result.findings.iter().map(|(_, detail, _)| detail.as_str()).collect::<Vec<_>>().join("; ");
     } else {
-        judged.detail = "no swap, and none after a boot".into();
+        result.detail = "no swap, and none after a boot".into();
     }
-    judged
+    result
 }
 
-/// A fact that could not be read is reported in `judged`, and does not stop the other steps.
-fn value_or_report<'a, T>(fact: &'a Known<T>, judged: &mut RowResult) -> Option<&'a T> {
+/// A fact that could not be read is reported in `result`, and does not stop the other steps.
+fn value_or_report<'a, T>(fact: &'a Known<T>, result: &mut RowResult) -> Option<&'a T> {
     if let Known::Unknown(unread) = fact {
-        judged.findings.extend(RowResult::unknown(unread).findings);
+        result.findings.extend(RowResult::unknown(unread).findings);
     }
     fact.yes()
 }
 
 /// Plans to turn off the active swap. In a container it belongs to the host, so it is only reported.
-fn plan_swapoff(live: &LiveFacts, judged: &mut RowResult, details: &mut Vec<String>) {
-    let Some(swaps) = value_or_report(&live.swaps, judged).filter(|swaps| !swaps.is_empty()) else { return };
+fn plan_swapoff(live: &LiveFacts, result: &mut RowResult, details: &mut Vec<String>) {
+    let Some(swaps) = value_or_report(&live.swaps, result).filter(|swaps| !swaps.is_empty()) else { return };
     let paths: Vec<&str> = swaps.iter().map(|swap| swap.path.as_str()).collect();
-    if let Some(manager) = value_or_report(&live.container, judged) {
+    if let Some(manager) = value_or_report(&live.container, result) {
         details.push(format!("active on {}, outside this {manager} container", abbreviate_list(&paths)));
-        judged.findings.push((
+        result.findings.push((
             HostVerdict::Missing,
             format!(
                 "swap on {} belongs to the machine outside this {manager} container",
@@ -63,16 +65,16 @@ fn plan_swapoff(live: &LiveFacts, judged: &mut RowResult, details: &mut Vec<Stri
     } else if live.container.is_absent() {
         details.push(format!("active on {}", abbreviate_list(&paths)));
         for swap in swaps {
-            judged.steps.push(HostAct::SwapOff { path: swap.path.clone(), priority: swap.priority });
+            result.steps.push(HostAct::SwapOff { path: swap.path.clone(), priority: swap.priority });
         }
     }
 }
 
 /// Plans to comment out lines of type swap. True if a step was planned.
-fn plan_fstab_edit(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<String>) -> bool {
-    let Some(fstab_state) = value_or_report(&facts.files.fstab, judged) else { return false };
+fn plan_fstab_edit(facts: &HostFacts, result: &mut RowResult, details: &mut Vec<String>) -> bool {
+    let Some(fstab_state) = value_or_report(&facts.files.fstab, result) else { return false };
     let FileState::File { content, mode, uid, gid } = fstab_state else {
-        judged.findings.push((
+        result.findings.push((
             HostVerdict::Unknown,
             format!("{FSTAB} is a symbolic link: another program writes it"),
             "remove the swap entries in that program's configuration".into(),
@@ -80,21 +82,21 @@ fn plan_fstab_edit(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<
         return false;
     };
     let mut swap_lines = Vec::new();
-    let mut lines = Vec::new();
+    let mut diff_lines = Vec::new();
     let mut malformed_lines = Vec::new();
     for (number, (_, text)) in fstab_lines(content.bytes()).enumerate() {
         match fstab_line(&text) {
             FstabLine::Swap(spec) => {
                 swap_lines.push(format!("line {} ({spec})", number + 1));
                 let line = text.trim_end();
-                lines.extend([format!("-{line}"), format!("+{}{line}", render::FSTAB_MARK)]);
+                diff_lines.extend([format!("-{line}"), format!("+{}{line}", render::FSTAB_MARK)]);
             }
             FstabLine::Malformed => malformed_lines.push(format!("line {}", number + 1)),
             FstabLine::Comment | FstabLine::Other => {}
         }
     }
     if !malformed_lines.is_empty() {
-        judged.findings.push((
+        result.findings.push((
             HostVerdict::Unknown,
             format!(
                 "{} of {FSTAB}: fewer than three fields; nothing was changed there",
@@ -108,7 +110,7 @@ fn plan_fstab_edit(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<
     }
     let swap_lines = abbreviate_list(&swap_lines);
     details.push(format!("{FSTAB} has {swap_lines}"));
-    judged.steps.push(HostAct::PutFile {
+    result.steps.push(HostAct::PutFile {
         path: FSTAB.into(),
         before: Some(fstab_state.clone()),
         after: Some(FileState::File {
@@ -118,31 +120,31 @@ fn plan_fstab_edit(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<
             gid: *gid,
         }),
         does: format!("comment out {swap_lines} of {FSTAB}"),
-        lines,
+        lines: diff_lines,
     });
     true
 }
 
-/// Plans to mask units and zram files that would bring swap back, with links to `/dev/null`. True if a step
-/// was planned.
-fn plan_masks(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<String>) -> bool {
+/// Plans to mask the units and zram-generator configuration files that would bring swap back, with links to
+/// `/dev/null`. True if a step was planned.
+fn plan_masks(facts: &HostFacts, result: &mut RowResult, details: &mut Vec<String>) -> bool {
     let mut unit_names: BTreeSet<String> = BTreeSet::new();
     let mut masks_zram_file = false;
-    for config in value_or_report(&facts.files.zram, judged).into_iter().flatten() {
+    for config in value_or_report(&facts.files.zram, result).into_iter().flatten() {
         let swaps = config.devices.iter().filter(|device| device.swap);
         unit_names.extend(swaps.map(|device| swap_unit(&format!("/dev/{}", device.name))));
         // Mask a whole zram file only if all its devices are swap. Otherwise only their units are masked, below.
         if !config.devices.is_empty() && config.devices.iter().all(|device| device.swap) {
-            masks_zram_file |= plan_mask(&config.override_path, &config.in_etc, judged);
+            masks_zram_file |= plan_mask(&config.override_path, &config.in_etc, result);
         }
     }
-    let Some(units) = value_or_report(&facts.files.units, judged) else { return masks_zram_file };
+    let Some(units) = value_or_report(&facts.files.units, result) else { return masks_zram_file };
     unit_names.extend(units.iter().filter(|(_, unit)| unit.wanted).map(|(name, _)| name.clone()));
     unit_names.extend(list_fstab_units(facts));
     let mut masked = Vec::new();
     for name in unit_names {
         let in_etc = units.get(&name).map_or(Known::Absent, |unit| unit.in_etc.clone());
-        if plan_mask(&format!("{}/{name}", FileFacts::UNITS), &in_etc, judged) {
+        if plan_mask(&format!("{}/{name}", FileFacts::UNITS), &in_etc, result) {
             masked.push(name);
         }
     }
@@ -155,13 +157,13 @@ fn plan_masks(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<Strin
 }
 
 /// The units that systemd generates from fstab's swap lines, including lines that Muster has commented out.
-/// So the plan is the same whether or not systemd has reread fstab, and a line that a script restores has no
-/// effect.
+/// So the plan is the same whether or not systemd has reread fstab, and if a script restores a line, its unit is
+/// masked already.
 fn list_fstab_units(facts: &HostFacts) -> Vec<String> {
     let Some(FileState::File { content, .. }) = facts.files.fstab.yes() else { return Vec::new() };
     let unit = |line: &str| match fstab_line(line.strip_prefix(render::FSTAB_MARK).unwrap_or(line)) {
-        // Skip a name that is not UTF-8, because the derived unit name would be wrong. The unit that systemd
-        // generated for it is masked anyway.
+        // Skip a name that is not UTF-8, because the derived unit name would be wrong. `plan_masks` also masks
+        // the units that exist, and so the unit that systemd has generated for that line.
         FstabLine::Swap(spec) if !spec.contains(char::REPLACEMENT_CHARACTER) => {
             Some(swap_unit(&device_of(spec)))
         }
@@ -170,20 +172,20 @@ fn list_fstab_units(facts: &HostFacts) -> Vec<String> {
     fstab_lines(content.bytes()).filter_map(|(_, text)| unit(&text)).collect()
 }
 
-/// `in_etc` is what is at `path` now. True if a step was planned.
-fn plan_mask(path: &str, in_etc: &Known<FileState>, judged: &mut RowResult) -> bool {
-    let before = value_or_report(in_etc, judged).cloned();
-    if in_etc.is_unknown() || before.as_ref().is_some_and(FileState::masks) {
+/// True if a step was planned.
+fn plan_mask(path: &str, current_file: &Known<FileState>, result: &mut RowResult) -> bool {
+    let before = value_or_report(current_file, result).cloned();
+    if current_file.is_unknown() || before.as_ref().is_some_and(FileState::masks) {
         return false;
     }
-    let lines =
+    let notes =
         if before.is_some() { vec!["the file that is there is kept in the journal".into()] } else { vec![] };
-    judged.steps.push(HostAct::PutFile {
+    result.steps.push(HostAct::PutFile {
         path: path.to_owned(),
         before,
         after: Some(FileState::null_link()),
         does: format!("mask {path}"),
-        lines,
+        lines: notes,
     });
     true
 }

@@ -26,6 +26,7 @@ use crate::facts::template::ContainerdTemplate;
 use crate::facts::{kernel, network, swap, sysctl};
 use crate::{Cgroups, FileState, Listener, LiveFacts, Tree};
 
+/// `known_listeners` are the listening sockets of an earlier reading, if they may be reused.
 pub(super) fn live(tree: &Tree, known_listeners: Option<Known<Vec<Listener>>>) -> LiveFacts {
     if let Some(listeners) = known_listeners {
         return LiveFacts { listeners, ..all_but_listeners(tree) };
@@ -66,7 +67,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         module_features: effects,
         sysctls,
         proc_mounts: proc_mounts(tree),
-        ra_interfaces: advertised(tree, &routes6),
+        ra_interfaces: list_ra_interfaces(tree, &routes6),
         uplink_accept_ra: route4
             .as_ref()
             .and_then(|name| tree.read_text(&format!("/proc/sys/net/ipv6/conf/{name}/accept_ra"))),
@@ -133,7 +134,7 @@ pub(crate) fn routes(tree: &Tree, table: RouteTable) -> Known<Vec<Route>> {
     parsed(tree, table.path(), |text| table.parse(text))
 }
 
-/// The interface of the default route.
+/// The name of the default route's interface.
 pub(crate) fn default_route(routes: &Known<Vec<Route>>) -> Known<String> {
     flatten(routes.as_ref().map(|routes| default_interface(routes).map(ToOwned::to_owned)))
 }
@@ -255,7 +256,7 @@ pub(super) fn images_mount(tree: &Tree, data_dir: &Path) -> Known<Mount> {
     mount_of(tree, &data_dir.join("agent/containerd"))
 }
 
-/// k3s uses the first of two files that exists.
+/// The operator's template for containerd's configuration. k3s uses the first of two files that exists.
 pub(super) fn containerd_template(tree: &Tree, data_dir: &Path) -> Known<ContainerdTemplate> {
     for name in ["config-v3.toml.tmpl", "config.toml.tmpl"] {
         let path = data_dir.join("agent/etc/containerd").join(name).display().to_string();
@@ -364,7 +365,7 @@ fn links(tree: &Tree) -> Known<BTreeMap<String, Link>> {
 }
 
 /// The interfaces that have learned a default route by router advertisement, each with its `accept_ra`.
-fn advertised(tree: &Tree, routes: &Known<Vec<Route>>) -> Known<Vec<(String, String)>> {
+fn list_ra_interfaces(tree: &Tree, routes: &Known<Vec<Route>>) -> Known<Vec<(String, String)>> {
     let routes = try_yes!(routes.as_ref());
     let mut learned = Vec::new();
     for route in routes.iter().filter(|route| route.is_default() && route.advertised) {

@@ -12,8 +12,7 @@ use crate::{FileFacts, Tree};
 /// The rule files of nftables on Debian and SUSE, on RHEL, and on Alpine.
 const NFTABLES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];
 
-/// Where Debian, RHEL, Arch and Alpine save iptables rules: the file, whether it is for IPv6, and its
-/// service.
+/// Where Debian, RHEL, Arch and Alpine save iptables rules: the file, whether it is for IPv6, and its service.
 const IPTABLES_FILES: [(&str, bool, &str); 8] = [
     ("/etc/iptables/rules.v4", false, "netfilter-persistent"),
     ("/etc/iptables/rules.v6", true, "netfilter-persistent"),
@@ -26,37 +25,37 @@ const IPTABLES_FILES: [(&str, bool, &str); 8] = [
 ];
 
 /// The rules of every firewall that starts at boot. Only "closed" chains are kept: those that end by dropping or
-/// rejecting packets. `read_enabled_units` holds the units that start at boot.
+/// rejecting packets. `enabled` holds the units that start at boot, and `ufw` is `Yes` if ufw is enabled.
 pub(super) fn read_firewalls(
     tree: &Tree,
     enabled: &Known<BTreeSet<String>>,
     ufw: &Known<()>,
 ) -> Known<Vec<SavedRules>> {
-    let mut all = try_known!(saved_iptables(tree, enabled)).unwrap_or_default();
+    let mut saved_rules = try_known!(saved_iptables(tree, enabled)).unwrap_or_default();
     let starts_at_boot = |unit: &str| enabled.yes().is_some_and(|enabled| enabled.contains(unit));
     if ufw.yes().is_some() {
-        all.extend(try_known!(saved_ufw(tree)));
+        saved_rules.extend(try_known!(saved_ufw(tree)));
     }
     if starts_at_boot("firewalld.service") {
-        all.extend(try_known!(saved_firewalld(tree)));
+        saved_rules.extend(try_known!(saved_firewalld(tree)));
     }
     if starts_at_boot("nftables.service") {
-        all.extend(try_known!(saved_nftables(tree)).unwrap_or_default());
+        saved_rules.extend(try_known!(saved_nftables(tree)).unwrap_or_default());
     }
-    Known::Yes(all)
+    Known::Yes(saved_rules)
 }
 
 fn saved_ufw(tree: &Tree) -> Known<SavedRules> {
     let defaults = try_known!(tree.read_text("/etc/default/ufw")).unwrap_or_default();
-    let mut closed = Vec::new();
+    let mut closed_chains = Vec::new();
     for (path, ipv6) in [("/etc/ufw/user.rules", false), ("/etc/ufw/user6.rules", true)] {
-        closed.extend(firewall::ufw_chains(
+        closed_chains.extend(firewall::ufw_chains(
             &try_known!(tree.read_text(path)).unwrap_or_default(),
             &defaults,
             ipv6,
         ));
     }
-    Known::Yes(SavedRules { firewall: Firewall::Ufw, place: "ufw".to_owned(), closed_chains: closed })
+    Known::Yes(SavedRules { firewall: Firewall::Ufw, place: "ufw".to_owned(), closed_chains })
 }
 
 fn saved_firewalld(tree: &Tree) -> Known<SavedRules> {
@@ -68,19 +67,15 @@ fn saved_firewalld(tree: &Tree) -> Known<SavedRules> {
     let zone = try_known!(read_zone(firewall::setting(&settings, "DefaultZone").unwrap_or("public")))
         .unwrap_or_default();
     let trusted = try_known!(read_zone("trusted")).unwrap_or_default();
-    let closed = [false, true]
+    let closed_chains = [false, true]
         .into_iter()
         .filter_map(|ipv6| firewall::firewalld_chain(&zone, &trusted, ipv6))
         .collect();
-    Known::Yes(SavedRules {
-        firewall: Firewall::Firewalld,
-        place: "firewalld".to_owned(),
-        closed_chains: closed,
-    })
+    Known::Yes(SavedRules { firewall: Firewall::Firewalld, place: "firewalld".to_owned(), closed_chains })
 }
 
 /// The saved iptables rules that are loaded at boot. A file is left out only if its service is installed and
-/// disabled, because without the service a script usually loads it.
+/// disabled. Where the service is not installed, a script of the operator usually loads the file.
 fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<SavedRules>> {
     let mut files = Vec::new();
     for (path, ipv6, service) in IPTABLES_FILES {
@@ -95,18 +90,14 @@ fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<S
             continue;
         }
         if let Some(text) = try_known!(tree.read_text(path)) {
-            let closed = iptables::closed_chains(&text, ipv6);
-            files.push(SavedRules {
-                firewall: Firewall::Iptables,
-                place: path.to_owned(),
-                closed_chains: closed,
-            });
+            let closed_chains = iptables::closed_chains(&text, ipv6);
+            files.push(SavedRules { firewall: Firewall::Iptables, place: path.to_owned(), closed_chains });
         }
     }
     Known::Yes(files)
 }
 
-/// Whether any file of multipathd keeps it from claiming every disk. `Absent` if it has no files.
+/// Whether any configuration file of multipathd excludes some disks from it. `Absent` without any configuration file.
 pub(super) fn multipath_spares_disks(tree: &Tree) -> Known<bool> {
     let mut found = Known::Absent;
     for path in matching_files(tree, "/etc/multipath/conf.d/*.conf")
@@ -141,8 +132,9 @@ fn saved_nftables(tree: &Tree) -> Known<Vec<SavedRules>> {
         let Some(text) = try_known!(tree.read_text(main)) else { continue };
         let included = firewall::nftables_includes(&text);
         for place in included.iter().flat_map(|path| matching_files(tree, path)).chain([main.to_owned()]) {
-            let closed = nftables::closed_chains(&try_known!(tree.read_text(&place)).unwrap_or_default());
-            files.push(SavedRules { firewall: Firewall::Nftables, place, closed_chains: closed });
+            let closed_chains =
+                nftables::closed_chains(&try_known!(tree.read_text(&place)).unwrap_or_default());
+            files.push(SavedRules { firewall: Firewall::Nftables, place, closed_chains });
         }
     }
     Known::Yes(files)
@@ -150,7 +142,7 @@ fn saved_nftables(tree: &Tree) -> Known<Vec<SavedRules>> {
 
 /// Services of OpenRC's runlevels, by the names that their units have under systemd. On a systemd host,
 /// runlevels start nothing.
-fn runlevels(tree: &Tree) -> Known<BTreeSet<String>> {
+fn read_openrc_services(tree: &Tree) -> Known<BTreeSet<String>> {
     const RUNLEVELS: &str = "/etc/runlevels";
     let levels = try_yes!(tree.list_names(RUNLEVELS));
     let mut enabled = BTreeSet::new();
@@ -169,7 +161,7 @@ pub(super) fn is_openrc(tree: &Tree) -> bool {
 
 pub(super) fn read_enabled_units(tree: &Tree) -> Known<BTreeSet<String>> {
     if is_openrc(tree) && !tree.exists("/etc/runlevels").is_absent() {
-        return runlevels(tree);
+        return read_openrc_services(tree);
     }
     let directories = try_yes!(tree.list_names(FileFacts::UNITS));
     let mut enabled = BTreeSet::new();

@@ -13,7 +13,8 @@ use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::os::unix::fs::FileExt;
 
-/// The largest page with its overflow, in bytes: etcd accepts requests of 1.5 MiB.
+/// The limit for a page's overflow (the following pages into which it extends). It is far above etcd's 1.5 MiB
+/// requests.
 const MAX_PAGE_BYTES: u64 = 64 << 20;
 /// More levels than any database has.
 const MAX_DEPTH: usize = 32;
@@ -37,7 +38,6 @@ const META_SIZE: usize = META_BODY_BYTES + 8;
 /// Why a database cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum BoltError {
-    /// The disk's own error.
     #[error(transparent)]
     Io(#[from] std::io::Error),
     /// The file is damaged, or is not a database.
@@ -45,7 +45,6 @@ pub enum BoltError {
     Damaged(&'static str),
 }
 
-/// A callback that receives each key and value in turn.
 pub type EntryVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), BoltError>;
 
 fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
@@ -87,8 +86,8 @@ impl Page {
             let slice = |offset: usize, length: usize| self.0.get(at + offset..)?.get(..length);
             match u16_at(&self.0, 8)? {
                 LEAF => {
-                    let part = |place| u32_at(&self.0, at + place).map(|number| number as usize);
-                    let (offset, key_length, value_length) = (part(4)?, part(8)?, part(12)?);
+                    let field_at = |place| u32_at(&self.0, at + place).map(|number| number as usize);
+                    let (offset, key_length, value_length) = (field_at(4)?, field_at(8)?, field_at(12)?);
                     let bucket = u32_at(&self.0, at)? & BUCKET != 0;
                     Some(Element::Leaf {
                         bucket,
@@ -133,7 +132,6 @@ impl Root {
     }
 }
 
-/// A database opened for reading.
 pub struct Bolt {
     file: File,
     length: u64,
@@ -145,7 +143,8 @@ pub struct Bolt {
 impl Bolt {
     /// Opens the database in the first `length` bytes of a file.
     pub fn open(file: File, length: u64) -> Result<Self, BoltError> {
-        let meta = |at: u64| {
+        // Returns the transaction, the page size and the root of an intact metadata page.
+        let read_meta = |at: u64| {
             let mut bytes = [0_u8; HEADER_BYTES + META_SIZE];
             if at + bytes.len() as u64 > length {
                 return None;
@@ -155,14 +154,13 @@ impl Bolt {
             let is_intact = u32_at(meta, 0)? == MAGIC
                 && u32_at(meta, 4)? == VERSION
                 && u64_at(meta, META_BODY_BYTES)? == checksum(&meta[..META_BODY_BYTES]);
-            // The transaction, the page size and the root.
             is_intact.then_some((u64_at(meta, 48)?, u64::from(u32_at(meta, 8)?), u64_at(meta, 16)?))
         };
         // The second metadata page starts one page in, and the first may be damaged, so try every page size. The
         // intact page with the newest transaction wins.
         let sizes = (9..=16).map(|power| 1_u64 << power);
-        let second_pages = sizes.filter_map(|at| meta(at).filter(|(_, page_size, _)| *page_size == at));
-        let newest = second_pages.chain(meta(0)).max();
+        let second_pages = sizes.filter_map(|at| read_meta(at).filter(|(_, page_size, _)| *page_size == at));
+        let newest = second_pages.chain(read_meta(0)).max();
         let (transaction, page_size, root) = newest.ok_or(BoltError::Damaged("its metadata is not whole"))?;
         if !page_size.is_power_of_two() || !(512..=65_536).contains(&page_size) {
             return Err(BoltError::Damaged("its pages have no size that pages have"));
@@ -239,8 +237,8 @@ impl Bolt {
     }
 
     /// Calls a function for every key of a bucket with its value, in order.
-    pub fn for_each_entry(&self, bucket: &BoltBucket, each: EntryVisitor<'_>) -> Result<(), BoltError> {
-        self.walk(self.root_page(&bucket.root)?, &mut |(_, key, value)| each(key, value))
+    pub fn for_each_entry(&self, bucket: &BoltBucket, visit: EntryVisitor<'_>) -> Result<(), BoltError> {
+        self.walk(self.root_page(&bucket.root)?, &mut |(_, key, value)| visit(key, value))
     }
 
     /// The greatest key of a bucket. This reads only one page of each level.
@@ -258,10 +256,10 @@ impl Bolt {
 
     /// Visits a tree's leaf elements in order, depth first. `path` holds each open page and its next element's
     /// index.
-    fn walk(&self, root: Page, each: &mut LeafVisitor<'_>) -> Result<(), BoltError> {
+    fn walk(&self, root: Page, visit: &mut LeafVisitor<'_>) -> Result<(), BoltError> {
         let mut path = vec![(root, 0)];
-        let mut pages = 0;
-        let mut last: Option<Vec<u8>> = None;
+        let mut visited_pages = 0;
+        let mut previous_key: Option<Vec<u8>> = None;
         while let Some((page, next)) = path.last_mut() {
             if *next >= page.count() {
                 path.pop();
@@ -270,18 +268,18 @@ impl Bolt {
             *next += 1;
             match page.element(*next - 1)? {
                 Element::Leaf { bucket, key, value } => {
-                    if last.as_deref().is_some_and(|last| last >= key) {
+                    if previous_key.as_deref().is_some_and(|previous| previous >= key) {
                         return Err(BoltError::Damaged("its keys are out of order"));
                     }
-                    let last = last.get_or_insert_default();
-                    last.clear();
-                    last.extend_from_slice(key);
-                    each((bucket, key, value))?;
+                    let previous = previous_key.get_or_insert_default();
+                    previous.clear();
+                    previous.extend_from_slice(key);
+                    visit((bucket, key, value))?;
                 }
                 Element::Branch(id) => {
-                    pages += 1;
+                    visited_pages += 1;
                     // A tree with a cycle would have more pages than the file.
-                    if path.len() >= MAX_DEPTH || pages > self.length / self.page_size {
+                    if path.len() >= MAX_DEPTH || visited_pages > self.length / self.page_size {
                         return Err(BoltError::Damaged("its pages lead in a circle"));
                     }
                     let below = self.page(id)?;
@@ -320,7 +318,7 @@ struct Leaf {
     elements: Vec<(u32, Vec<u8>, Vec<u8>)>,
     bytes: usize,
     /// First keys of the pages that are written, and their numbers.
-    written: Vec<(Vec<u8>, u64)>,
+    written_pages: Vec<(Vec<u8>, u64)>,
 }
 
 impl Writer {
@@ -390,7 +388,7 @@ impl TreeWriter<'_> {
 
     pub fn finish(self) -> Result<(), BoltError> {
         let Self { writer, name, sequence, leaf } = self;
-        let empty = leaf.elements.is_empty() && leaf.written.is_empty();
+        let empty = leaf.elements.is_empty() && leaf.written_pages.is_empty();
         let root = if empty { 0 } else { leaf.finish(writer)? };
         let mut value = [root.to_le_bytes(), sequence.to_le_bytes()].concat();
         // An empty bucket is stored inline, as the header of a leaf page without elements.
@@ -430,16 +428,16 @@ impl Leaf {
         body.extend(data);
         let id = writer.page(LEAF, elements.len(), &body)?;
         let first = elements.into_iter().next().map(|(_, key, _)| key).unwrap_or_default();
-        self.written.push((first, id));
+        self.written_pages.push((first, id));
         Ok(())
     }
 
     /// Writes the remaining pages and their parents. Returns the number of the root.
     fn finish(mut self, writer: &mut Writer) -> Result<u64, BoltError> {
-        if !self.elements.is_empty() || self.written.is_empty() {
+        if !self.elements.is_empty() || self.written_pages.is_empty() {
             self.flush(writer)?;
         }
-        let mut level = self.written;
+        let mut level = self.written_pages;
         while level.len() > 1 {
             let mut parent_level = Vec::new();
             let mut rest = level.as_slice();

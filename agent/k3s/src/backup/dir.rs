@@ -49,7 +49,6 @@ impl BackupDir {
         made.map_err(FsError::changing(&self.0, "create a directory in"))
     }
 
-    /// Moves a complete backup to its place.
     pub fn put(&self, id: &str, file: &Path) -> Result<(), FsError> {
         let path = self.path(id).unwrap_or_else(|| self.0.join("unnamed"));
         fs::rename(file, &path)?;
@@ -93,16 +92,17 @@ impl BackupDir {
                 let size = fs::known_metadata(&path)
                     .assume_absent("the backup is then neither offered nor pruned")?
                     .len();
-                Some((pack::about(&path).ok()?, size)).filter(|(about, _)| name.starts_with(&about.id))
+                let header = pack::about(&path).ok()?;
+                name.starts_with(&header.id).then_some((header, size))
             })
             .collect();
 
         // A backup's rank orders it only among those with the same CA: one cluster and its restores. So group the
         // backups by CA, and order the groups by the time of their last backup.
-        found.sort_by_key(|(about, _)| about.taken_unix);
-        rule::inherit_recoveries(found.iter_mut().map(|(about, _)| about));
+        found.sort_by_key(|(header, _)| header.taken_unix);
+        rule::inherit_recoveries(found.iter_mut().map(|(header, _)| header));
         let last_taken: BTreeMap<CaHash, i64> =
-            found.iter().map(|(about, _)| (about.ca.clone(), about.taken_unix)).collect();
+            found.iter().map(|(header, _)| (header.ca.clone(), header.taken_unix)).collect();
         found.sort_by(|(one, _), (other, _)| {
             (last_taken.get(&one.ca), one.rank()).cmp(&(last_taken.get(&other.ca), other.rank()))
         });
@@ -114,16 +114,16 @@ impl BackupDir {
     pub fn prune(&self, ca: &CaHash, now_unix: i64, except: Option<&str>) -> Vec<String> {
         let Known::Yes(found) = self.list() else { return Vec::new() };
         let with_this_ca: Vec<BackupHeader> =
-            found.into_iter().map(|(about, _)| about).filter(|about| about.ca == *ca).collect();
+            found.into_iter().map(|(header, _)| header).filter(|header| header.ca == *ca).collect();
         let kept = rule::select_retained(&with_this_ca, now_unix);
         let expired = with_this_ca
             .iter()
-            .filter(|about| !kept.contains(about.id.as_str()) && except != Some(&about.id));
+            .filter(|header| !kept.contains(header.id.as_str()) && except != Some(&header.id));
         let mut deleted = Vec::new();
-        for about in expired {
-            if self.path(&about.id).is_some_and(|path| fs::remove(&path).is_ok()) {
-                drop(fs::remove(&self.stored_marker(&about.id)));
-                deleted.push(about.id.clone());
+        for header in expired {
+            if self.path(&header.id).is_some_and(|path| fs::remove(&path).is_ok()) {
+                drop(fs::remove(&self.stored_marker(&header.id)));
+                deleted.push(header.id.clone());
             }
         }
         deleted
@@ -158,11 +158,11 @@ pub fn verify_backup(
     cluster: &ClusterId,
     key: &muster_core::identity::BackupKey,
 ) -> Result<BackupHeader, PackError> {
-    let (about, _) = pack::open(path, key, None)?;
-    if about.id == id && about.cluster_id == *cluster {
-        Ok(about)
+    let (header, _) = pack::open(path, key, None)?;
+    if header.id == id && header.cluster_id == *cluster {
+        Ok(header)
     } else {
-        Err(PackError::Damaged(format!("it is backup {} of cluster {}", about.id, about.cluster)))
+        Err(PackError::Damaged(format!("it is backup {} of cluster {}", header.id, header.cluster)))
     }
 }
 

@@ -44,12 +44,12 @@ const REHEARSAL_SERVICE: &str = "muster-rehearsal";
 const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The least time that a rehearsal gets.
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(90);
-/// The memory that a rehearsal without a backup needs. It has no data, but may start the controllers or the kubelet.
+/// The memory for a rehearsal without a backup, which may still start the controllers or the kubelet.
 const EMPTY_SANDBOX_MIB: u64 = 700;
 /// Room for the programs that a release unpacks, which are about 250 MB.
 const PROGRAMS_BYTES: u64 = 400 << 20;
-/// Objects that are counted, by the kind that etcd has and the path of the API.
-const KINDS: [(&str, &str); 6] = [
+/// The kinds of object that are counted: the name in etcd's keys, and the API path.
+const COUNTED_KINDS: [(&str, &str); 6] = [
     ("namespaces", "/api/v1/namespaces"),
     ("configmaps", "/api/v1/configmaps"),
     ("secrets", "/api/v1/secrets"),
@@ -58,7 +58,6 @@ const KINDS: [(&str, &str); 6] = [
     ("clusterroles", "/apis/rbac.authorization.k8s.io/v1/clusterroles"),
 ];
 
-/// The result of a drill.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrillResult {
     /// The name of the backup.
@@ -67,7 +66,6 @@ pub struct DrillResult {
     pub at_unix: i64,
     /// Objects that the API counted.
     pub objects: u64,
-    /// How long it took.
     pub seconds: u64,
     /// Why it failed, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -79,7 +77,6 @@ pub struct DrillResult {
 #[error("this machine was too busy for the sandbox: {0}")]
 pub struct MachineTooBusy(String);
 
-/// The result of the last drill on this machine.
 pub const LAST_DRILL: StateFile<DrillResult> =
     StateFile::json("drill.json", "the next test of a backup writes it again");
 
@@ -127,9 +124,9 @@ pub async fn run(
         },
         Err(SandboxFailure::Bad(cause)) => (0, Some(cause)),
     };
-    let drilled = DrillResult { id: id.to_owned(), at_unix, objects, seconds, failed };
-    LAST_DRILL.replace(&settings.state_dir, &drilled)?;
-    Ok(drilled)
+    let drill_result = DrillResult { id: id.to_owned(), at_unix, objects, seconds, failed };
+    LAST_DRILL.replace(&settings.state_dir, &drill_result)?;
+    Ok(drill_result)
 }
 
 /// Checks a backup's checksums and database without starting k3s. Returns the number of its objects.
@@ -141,9 +138,9 @@ async fn verify_copy(finder: &Finder, id: &str, peers: &[SocketAddr]) -> Result<
     let verify = move || {
         let (about, manifest) = match pack::open(&file, &key, Some(scratch.path())) {
             Err(PackError::Io(error)) => return Err(error.into()),
-            opened => opened.map_err(bad)?,
+            opened => opened.map_err(bad_backup)?,
         };
-        verify_database(scratch.path(), &about, &manifest).map_err(bad)?;
+        verify_database(scratch.path(), &about, &manifest).map_err(bad_backup)?;
         Ok(manifest.objects.values().sum())
     };
     tokio::task::spawn_blocking(verify).await?
@@ -163,7 +160,7 @@ pub async fn rehearse(
 ) -> anyhow::Result<Option<String>> {
     let _lock = lock_sandbox(&settings.state_dir, REHEARSAL_SERVICE).await?;
 
-    // Arguments that need the machine's files or addresses cannot work in the sandbox. So first check, without
+    // "Local" arguments need the machine's files or addresses, and cannot work in the sandbox. So first check, without
     // data, that k3s at least knows their names.
     let [changed, _] = rehearsals;
     if changed.has_local_arguments()
@@ -228,7 +225,7 @@ async fn rehearse_control_plane(
         return Ok(Some(cause));
     }
     if !flags.starts_k3s() {
-        // The other flags name files or addresses that the sandbox lacks, so no further try could show more.
+        // All flags are local, so the failure is expected, and no flag is left for a second run.
         tracing::info!("k3s refuses none of this machine's flags, and the sandbox cannot try them: {cause}");
         return Ok(None);
     }
@@ -302,7 +299,6 @@ async fn run_in_sandbox(
     // An interrupted command leaves its sandbox running. There may be no such unit.
     let _ = init.stop(service(rehearsal), Duration::from_secs(30)).await;
     let outcome = prepare_and_run(settings, backup, init, &sandbox, rehearsal).await;
-    // In any case the copy is deleted.
     let stopped = init.stop(service(rehearsal), Duration::from_secs(30)).await;
     // Stopping the unit while it still counts objects fails it, and systemd would then call the machine degraded.
     init.forget_failure(service(rehearsal)).await;
@@ -317,8 +313,11 @@ fn find_fatal_line(log: &str, start_line: &str) -> Option<String> {
             matches!(found.rule, Rule::K3sComponentArgument | Rule::K3sFilesNewer | Rule::K3sFatal)
         })
     };
-    let line = log.lines().rev().take_while(|line| !line.contains(start_line)).filter(is_fatal).last();
-    line.filter(|_| log.contains(start_line)).map(logtext::clean)
+    if !log.contains(start_line) {
+        return None;
+    }
+    let newest_first = log.lines().rev().take_while(|line| !line.contains(start_line));
+    newest_first.filter(is_fatal).last().map(logtext::clean)
 }
 
 /// The address of the sandbox's API, and the number of objects of each kind that it must have.
@@ -350,7 +349,7 @@ impl<E: Into<anyhow::Error>> From<E> for SandboxFailure {
     }
 }
 
-fn bad(cause: impl std::fmt::Display) -> SandboxFailure {
+fn bad_backup(cause: impl std::fmt::Display) -> SandboxFailure {
     SandboxFailure::Bad(format!("{cause:#}"))
 }
 
@@ -369,9 +368,10 @@ async fn prepare_and_run(
     fs::create_directory(sandbox, 0o700)?;
     // A drill prefers a remote copy of the backup, because a restore after a disaster depends on those.
     let found = match (backup, rehearsal) {
-        (Some(Backup { finder, id, peers }), None) => {
-            Some((finder.clone(), finder.find_preferring_remote(id, peers, sandbox).await.map_err(bad)?))
-        }
+        (Some(Backup { finder, id, peers }), None) => Some((
+            finder.clone(),
+            finder.find_preferring_remote(id, peers, sandbox).await.map_err(bad_backup)?,
+        )),
         (Some(Backup { finder, id, peers }), Some(_)) => {
             Some((finder.clone(), finder.find(id, peers, sandbox).await?))
         }
@@ -427,8 +427,7 @@ async fn start_and_count(
         let failure = state
             .yes()
             .filter(|state| state.active == "failed" && Some(state.since_monotonic_us) != old_failure);
-        // If k3s was killed, the unit already has its result, but stays "activating" while the count waits for
-        // k3s.
+        // If k3s was killed, systemd sets the unit's `result`, but leaves it "activating" while `count` waits for k3s.
         let this_run = failure.or(state.yes().filter(|state| state.active == "activating"));
         if sandbox_limits::ran_out_of_memory(Path::new("/"), service, this_run) {
             return Err(anyhow!("the sandbox ran out of memory, of which {free} MiB were free").into());
@@ -496,9 +495,9 @@ fn unpack(
 ) -> Result<SandboxData, SandboxFailure> {
     let open = sandbox.join("open");
     fs::create_directory(&open, 0o700)?;
-    let (_, manifest) = pack::open(file, &finder.key, Some(&open)).map_err(bad)?;
+    let (_, manifest) = pack::open(file, &finder.key, Some(&open)).map_err(bad_backup)?;
     let from = open.join(SNAPSHOT);
-    let length = snapshot::verify_checksum(&from).map_err(bad)?;
+    let length = snapshot::verify_checksum(&from).map_err(bad_backup)?;
     let needed = sandbox_limits::estimate_memory_mib(length);
     // A quarter of the free memory stays with the machine's own work.
     let free = require_memory(needed * 4 / 3)?;
@@ -517,9 +516,10 @@ fn unpack(
         &rekey,
         to,
     )
-    .map_err(bad)?;
-    let length = snapshot::verify_checksum(&target).map_err(bad)?;
-    let snapshot::Summary { objects, encryption, .. } = snapshot::summary(&target, length).map_err(bad)?;
+    .map_err(bad_backup)?;
+    let length = snapshot::verify_checksum(&target).map_err(bad_backup)?;
+    let snapshot::Summary { objects, encryption, .. } =
+        snapshot::summary(&target, length).map_err(bad_backup)?;
     let flags = SandboxFlags::read(&open, &manifest, encryption)?;
     Ok(SandboxData { snapshot_bytes: Some(length), objects, flags, needed_mib: needed, free_mib: free })
 }
@@ -728,15 +728,15 @@ async fn count_objects(sandbox: &Path) -> anyhow::Result<u64> {
         ensure!(clock::now() < deadline, "its API is not ready");
         tokio::time::sleep(Duration::from_millis(250)).await;
     };
-    let mut all = 0;
-    for (kind, path) in KINDS {
+    let mut total = 0;
+    for (kind, path) in COUNTED_KINDS {
         let expected = wanted.objects.get(kind).copied().unwrap_or_default();
         if expected == 0 {
             continue;
         }
         let found = api.count(&format!("{path}?limit=1")).await.into_result()?.unwrap_or(0) as u64;
         ensure!(found >= expected, "its API has {found} {kind}, and the backup {expected}");
-        all += found;
+        total += found;
     }
-    Ok(all)
+    Ok(total)
 }

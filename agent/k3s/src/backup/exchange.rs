@@ -69,7 +69,7 @@ fn answer_list(backup_dir: &BackupDir) -> Response<Body> {
     match backup_dir.list().into_result() {
         Ok(found) => {
             let ids: String =
-                found.iter().flatten().flat_map(|(about, _)| [about.id.as_str(), "\n"]).collect();
+                found.iter().flatten().flat_map(|(header, _)| [header.id.as_str(), "\n"]).collect();
             response(StatusCode::OK, ids)
         }
         Err(_) => response(StatusCode::SERVICE_UNAVAILABLE, "the backups cannot be listed\n"),

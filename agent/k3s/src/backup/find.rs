@@ -14,12 +14,9 @@ use super::{BackupDir, exchange};
 
 #[derive(Clone)]
 pub struct Finder {
-    /// This machine's backups.
     pub backup_dir: BackupDir,
-    /// The key that decrypts backups.
     pub key: BackupKey,
     pub store: Option<Arc<Store>>,
-    /// The client for fetching from other machines.
     pub http: Arc<Http>,
 }
 

@@ -50,7 +50,7 @@ pub struct BackupMaker {
     passwords: PasswordHistory,
     /// Secrets that no file in a backup may contain.
     secrets: Vec<Secret>,
-    /// The external database that has the cluster.
+    /// The external database, if the cluster uses one instead of etcd.
     datastore: Option<DatastoreSettings>,
     is_etcd_stopped: bool,
     store: Option<Arc<Store>>,
@@ -143,7 +143,7 @@ impl BackupMaker {
         let taken_unix = clock::wall_seconds();
         let recovery = muster_sys::ledger::peek(&self.paths.state_dir)?
             .map(|record| record.recovery.map_or(0, |last| last.number));
-        let file = match self.datastore {
+        let snapshot_file = match self.datastore {
             Some(_) => None,
             None if self.is_etcd_stopped => {
                 let file = scratch.path().join("snapshot");
@@ -171,6 +171,7 @@ impl BackupMaker {
             recovery,
             k3s: k3s.to_owned(),
             salt: hex::encode(&random[3..]),
+            // `token` says which token of a rotation decrypts the backup, and `key_mark` is the key's fingerprint.
             token: self.key.age(),
             sequence: Some(next_sequence(taken_unix, sequences)),
             key_mark: Some(self.key.folder_id()),
@@ -178,7 +179,8 @@ impl BackupMaker {
             reserves_memory: memory_reserve::is_on(&self.paths).yes() == Some(&true),
         };
         let maker = self.clone();
-        tokio::task::spawn_blocking(move || maker.pack(&scratch, file.as_deref(), about, manifest)).await?
+        tokio::task::spawn_blocking(move || maker.pack(&scratch, snapshot_file.as_deref(), about, manifest))
+            .await?
     }
 
     /// The node of each PVC with a local volume. `None` if the API does not answer, which must not prevent a
@@ -191,7 +193,6 @@ impl BackupMaker {
         api.assume_absent("the backup then records no local volumes")?.locate_local_claims().await.ok()
     }
 
-    /// Downloads a snapshot of etcd into `scratch`.
     async fn snapshot(&self, http: &Http, scratch: &Path, bytes: u64) -> anyhow::Result<PathBuf> {
         let etcd = EtcdReader::local(http, &self.paths)
             .required("this machine has no etcd: take the backup on a server")?;
@@ -203,11 +204,11 @@ impl BackupMaker {
     fn pack(
         &self,
         scratch: &tempfile::TempDir,
-        file: Option<&Path>,
+        snapshot_file: Option<&Path>,
         mut about: BackupHeader,
         mut manifest: Manifest,
     ) -> anyhow::Result<BackupHeader> {
-        if let Some(file) = file {
+        if let Some(file) = snapshot_file {
             let length = snapshot::verify_checksum(file)?;
             let summary = snapshot::summary(file, length)?;
             (manifest.objects, manifest.tokens, about.revision) =
@@ -223,7 +224,7 @@ impl BackupMaker {
         if let Some((path, cause)) = manifest.omitted.first_key_value() {
             tracing::warn!(path, cause, all = manifest.omitted.len(), "files are left out of the backup");
         }
-        pack::write(to, &about, &self.key, file, &files, manifest)?;
+        pack::write(to, &about, &self.key, snapshot_file, &files, manifest)?;
         // A backup that cannot be read again is worthless.
         verify_backup(&backup_file, &about.id, &about.cluster_id, &self.key)?;
         self.backup_dir.put(&about.id, &backup_file)?;
@@ -242,7 +243,7 @@ impl BackupMaker {
                 .as_ref()
                 .is_some_and(|database| content.trim_ascii() == database.password.expose().as_bytes())
         };
-        // Manifests come last, because only they can be many.
+        // Manifests come last, so that they cannot use up `MAX_FILES` before the other files are read.
         let roots = [
             self.paths.root.join("etc/muster"),
             self.paths.config_dir(),
@@ -258,7 +259,8 @@ impl BackupMaker {
                 let cause =
                     "the cluster was restored from a backup that was made during this change".to_owned();
                 revisions = revisions.end(Err(Failure { machine: self.name.clone(), cause }));
-                // Machines adopt the copy with the higher stamp. Lower this one, so that the real outcome wins.
+                // Machines adopt the revisions with the higher stamp. Lower this stamp, so that a machine that saw
+                // how the change really ended overrides the made-up failure.
                 revisions.stamp.stage = Stage::Proposed;
             }
             files.push((revision::FILE.name.to_owned(), serde_json::to_vec(&revisions)?));
@@ -267,7 +269,8 @@ impl BackupMaker {
     }
 }
 
-/// The files below these directories. Each one that is left out, unless for a secret, is added to `omitted`.
+/// The path and content of each file below `roots`. Files with a secret are skipped silently. Any other file that is
+/// left out goes into `omitted`, with the reason.
 fn collect(
     roots: &[PathBuf],
     is_secret: impl Fn(&[u8]) -> bool,

@@ -34,7 +34,6 @@ const MAGIC: &str = "muster-backup 1\n";
 const MAX_LINE_BYTES: u64 = 64 * 1024;
 const CHUNK_BYTES: usize = 64 * 1024;
 const TAG_BYTES: usize = 16;
-/// Name of the snapshot in the archive.
 pub const SNAPSHOT: &str = "etcd-snapshot.db";
 const MANIFEST: &str = "manifest.json";
 const MAX_MANIFEST_BYTES: u64 = 16 << 20;
@@ -103,10 +102,11 @@ impl BackupHeader {
         Rank { era: self.era, sequence: self.sequence.unwrap_or(self.taken_unix), id: &self.id }
     }
 
-    /// Explains why this key cannot decrypt the backup, after a [`PackError::Authenticated`].
+    /// Explains why this key cannot decrypt the backup, after a [`PackError::Undecryptable`].
     pub fn explain_decryption_failure(&self, key: &BackupKey) -> &'static str {
         match &self.key_mark {
             Some(mark) if *mark != key.folder_id() => "the token is not that of its cluster",
+            // This only tests whether `key` covers the backup's token, so the header lines can be empty.
             _ if key.derive_file_key(self.token.as_deref(), "").is_none() => {
                 "it needs another token, which muster token rotate has made"
             }
@@ -153,7 +153,7 @@ impl Manifest {
 
     /// Whether one of these passwords decrypts k3s's CAs in the backup.
     pub fn opens_with(&self, passwords: &PasswordHistory) -> bool {
-        self.tokens.is_empty() || passwords.all().any(|one| self.tokens.contains(&one.id()))
+        self.tokens.is_empty() || passwords.all().any(|set| self.tokens.contains(&set.id()))
     }
 }
 
@@ -162,10 +162,8 @@ impl Manifest {
 pub enum PackError {
     #[error("{0}")]
     Io(io::Error),
-    /// The file is not a backup.
     #[error("it is no backup of Muster")]
     NotABackup,
-    /// Its format is newer.
     #[error("a newer version of Muster wrote it: {0}")]
     Newer(String),
     /// No key fits, or the file was modified.
@@ -201,14 +199,13 @@ fn nonce(number: u64, is_last: bool) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-fn cipher(key: &BackupKey, about: &BackupHeader, lines: &str) -> io::Result<LessSafeKey> {
-    let bytes = key.derive_file_key(about.token.as_deref(), lines);
+fn cipher(key: &BackupKey, header: &BackupHeader, header_lines: &str) -> io::Result<LessSafeKey> {
+    let bytes = key.derive_file_key(header.token.as_deref(), header_lines);
     let bytes = bytes.ok_or_else(|| io::Error::other(PackError::Undecryptable))?;
     let key = UnboundKey::new(&CHACHA20_POLY1305, &bytes[..]);
     key.map(LessSafeKey::new).map_err(|_| io::Error::other("the key has another length"))
 }
 
-/// Encrypts everything that is written to it.
 struct EncryptingWriter<W> {
     to: W,
     key: LessSafeKey,
@@ -249,7 +246,6 @@ impl<W: Write> Write for EncryptingWriter<W> {
     }
 }
 
-/// Decrypts the output of an [`EncryptingWriter`].
 struct DecryptingReader<R> {
     from: R,
     key: LessSafeKey,
@@ -445,12 +441,12 @@ fn read_archive<R: Read>(archive: &mut tar::Archive<R>, into: Option<&Path>) -> 
             let read = serde_json::from_slice(&text);
             manifest = Some(read.map_err(|error| PackError::Damaged(format!("{MANIFEST}: {error}")))?);
             if let Some(into) = into {
-                target(into, MANIFEST)?.write_all(&text)?;
+                create_file_in(into, MANIFEST)?.write_all(&text)?;
             }
             continue;
         }
         let mut from = HashingReader::new(&mut entry);
-        match into.map(|into| target(into, &name)).transpose()? {
+        match into.map(|into| create_file_in(into, &name)).transpose()? {
             Some(mut target) => io::copy(&mut from, &mut target)?,
             None => io::copy(&mut from, &mut io::sink())?,
         };
@@ -466,7 +462,7 @@ fn read_archive<R: Read>(archive: &mut tar::Archive<R>, into: Option<&Path>) -> 
 }
 
 /// Makes a new file below a directory, readable only by its owner.
-fn target(into: &Path, name: &str) -> Result<File, PackError> {
+fn create_file_in(into: &Path, name: &str) -> Result<File, PackError> {
     let path = Path::new(name);
     if !path.components().all(|part| matches!(part, std::path::Component::Normal(_))) {
         return Err(PackError::Damaged(format!("{name:?} is no name of a file in it")));

@@ -15,15 +15,15 @@ use serde_json::Value;
 use super::sandbox_flags::PROVIDER;
 use crate::config::config_file::read_mapping;
 
-const API: &str = "kube-apiserver-arg";
+const API_SERVER: &str = "kube-apiserver-arg";
 /// The flags that can be rehearsed, because they need no kubelet, and none of the machine's files or networks.
 const REHEARSABLE_FLAGS: &str = "kube-apiserver-arg etcd-arg kube-controller-manager-arg kube-scheduler-arg enable-pprof \
     etcd-expose-metrics etcd-snapshot-retention secrets-encryption service-node-port-range supervisor-metrics";
-const GATES: &str = "feature-gates=";
+const FEATURE_GATES: &str = "feature-gates=";
 const KUBELET: &str = "kubelet-arg";
 const NODE_FLAGS: [&str; 2] = [KUBELET, "kube-proxy-arg"];
-/// A sentinel that no kubelet knows, so that none starts in the sandbox. k3s sorts the arguments, and the kubelet
-/// reports the first one that it refuses. If it reports the sentinel, it has accepted all others.
+/// An invalid argument that keeps the kubelet from starting in the sandbox. k3s sorts it last, and the kubelet
+/// reports the first argument that it refuses. So if it reports this sentinel, it has accepted all others.
 pub(super) const SENTINEL_ARGUMENT: &str = "zz-no-such-flag";
 
 #[derive(Clone, Default)]
@@ -36,7 +36,7 @@ pub struct Rehearsal {
     pub skipped: Vec<String>,
     /// The skipped arguments that a component in the sandbox would at least parse.
     local_arguments: BTreeMap<String, Vec<String>>,
-    /// The arguments of the kubelet and of kube-proxy that only servers get. Those of agents are already tested.
+    /// The arguments of the kubelet and of kube-proxy that only servers get. Those that agents get need no rehearsal.
     node_arguments: BTreeMap<String, Vec<String>>,
 }
 
@@ -45,29 +45,31 @@ impl Rehearsal {
     pub fn of(settings: &Settings, revision: &Revision) -> Self {
         let k3s = settings.k3s.clone();
         let of_servers = collect_arguments(k3s.server_config, revision);
-        let node_arguments = list_node_arguments(&of_servers, &collect_arguments(k3s.agent_config, revision));
+        let node_arguments =
+            list_server_only_node_arguments(&of_servers, &collect_arguments(k3s.agent_config, revision));
 
         Self { node_arguments, ..Self::of_arguments(of_servers) }
     }
 
+    /// Sorts a server's arguments, by flag, into those that can work in the sandbox and those that are skipped.
     fn of_arguments(mut all: BTreeMap<String, Vec<String>>) -> Self {
         let mut gates = Vec::new();
         // Give all feature gates to the API server. It knows the kubelet's too, because k3s's components share a
         // process.
-        for flag in ["kubelet-arg", "kube-proxy-arg", API] {
+        for flag in ["kubelet-arg", "kube-proxy-arg", API_SERVER] {
             let (of_gates, rest): (Vec<String>, _) =
-                all.remove(flag).unwrap_or_default().into_iter().partition(|arg| arg.contains(GATES));
-            gates.extend(of_gates.iter().filter_map(|arg| Some(arg.split_once(GATES)?.1.to_owned())));
+                all.remove(flag).unwrap_or_default().into_iter().partition(|arg| arg.contains(FEATURE_GATES));
+            gates.extend(of_gates.iter().filter_map(|arg| Some(arg.split_once(FEATURE_GATES)?.1.to_owned())));
             all.insert(flag.to_owned(), rest);
         }
         if !gates.is_empty() {
-            all.entry(API.to_owned()).or_default().push(format!("{GATES}{}", gates.join(",")));
+            all.entry(API_SERVER.to_owned()).or_default().push(format!("{FEATURE_GATES}{}", gates.join(",")));
         }
         let mut arguments = BTreeMap::new();
         let mut skipped = Vec::new();
         let mut local_arguments = BTreeMap::new();
         for (flag, values) in all {
-            // If an argument is local, skip its whole family (such as `oidc-*`): the others are refused without it.
+            // Skip a local argument's whole family (such as `oidc-*`), because k3s refuses the rest without it.
             let family = |arg: &str| name(arg).split('-').next().unwrap_or_default().to_owned();
             let local_families: Vec<String> =
                 values.iter().filter(|arg| is_local(arg)).map(|arg| family(arg)).collect();
@@ -102,7 +104,8 @@ impl Rehearsal {
         new
     }
 
-    /// The rehearsal of another release with the current arguments. The encryption provider comes from the backup.
+    /// The rehearsal of another release with the current arguments. The sandbox takes the encryption provider's file
+    /// from the backup that it runs on, so that argument does not count as skipped.
     pub fn of_release(settings: &Settings, revision: &Revision, binary: PathBuf) -> Self {
         let mut rehearsal = Self { binary: Some(binary), ..Self::of(settings, revision) };
         rehearsal.skipped.retain(|name| !name.ends_with(PROVIDER));
@@ -153,6 +156,7 @@ fn is_local(arg: &str) -> bool {
     is_path || name(arg).ends_with("-address") || name(arg).ends_with("-port")
 }
 
+/// `--a-b=c` has the name `a-b`.
 fn name(arg: &str) -> &str {
     arg.trim_start_matches('-').split('=').next().unwrap_or_default()
 }
@@ -171,7 +175,7 @@ fn collect_arguments(keys: BTreeMap<String, Value>, revision: &Revision) -> BTre
     all
 }
 
-fn list_node_arguments(
+fn list_server_only_node_arguments(
     of_servers: &BTreeMap<String, Vec<String>>,
     of_agents: &BTreeMap<String, Vec<String>>,
 ) -> BTreeMap<String, Vec<String>> {
@@ -180,8 +184,9 @@ fn list_node_arguments(
         // k3s itself reads these two, from paths that the sandbox may hide.
         let is_file = |arg: &String| matches!(name(arg), "config" | "config-dir");
 
-        let new = of_servers.get(flag)?.iter().filter(|arg| !is_on_agents(arg) && !is_file(arg));
-        Some((flag.to_owned(), new.cloned().collect::<Vec<_>>())).filter(|(_, new)| !new.is_empty())
+        let mut server_only = of_servers.get(flag)?.clone();
+        server_only.retain(|arg| !is_on_agents(arg) && !is_file(arg));
+        (!server_only.is_empty()).then(|| (flag.to_owned(), server_only))
     };
     NODE_FLAGS.into_iter().filter_map(list).collect()
 }
@@ -198,7 +203,7 @@ mod tests {
         let kubelet = list(&["max-pods=9", "feature-gates=B=true"]);
         let (ports, key) = (list(&["80-90"]), list(&["hunter2"]));
         let all = [
-            (API, api),
+            (API_SERVER, api),
             ("kubelet-arg", kubelet),
             ("service-node-port-range", ports),
             ("etcd-s3-secret-key", key),
@@ -220,9 +225,10 @@ mod tests {
             "oidc-client-id=k3s",
             "oidc-usrname-prefix=x",
         ];
-        let rehearsal = Rehearsal::of_arguments([(API.to_owned(), oidc.map(str::to_owned).into())].into());
+        let rehearsal =
+            Rehearsal::of_arguments([(API_SERVER.to_owned(), oidc.map(str::to_owned).into())].into());
 
-        assert_eq!(rehearsal.arguments[API], oidc);
+        assert_eq!(rehearsal.arguments[API_SERVER], oidc);
         assert!(rehearsal.skipped.is_empty() && !rehearsal.has_local_arguments());
     }
 
@@ -232,7 +238,7 @@ mod tests {
             BTreeMap::from([(flag.to_owned(), items.iter().map(ToString::to_string).collect::<Vec<_>>())])
         };
         let rehearse = |of_servers| {
-            let node_arguments = list_node_arguments(&of_servers, &of(KUBELET, &["max-pods=9"]));
+            let node_arguments = list_server_only_node_arguments(&of_servers, &of(KUBELET, &["max-pods=9"]));
             Rehearsal { node_arguments, ..Rehearsal::default() }
                 .kubelet_rehearsal()
                 .map(|node| node.arguments)

@@ -37,8 +37,8 @@ pub(super) fn select_by_age<'a>(
     let mut kept = BTreeSet::new();
     // The time and ID of each period's last backup, by the period's length and number.
     let mut last_of_period: BTreeMap<(i64, i64), (i64, &str)> = BTreeMap::new();
-    for about in all {
-        let (id, taken_unix, why) = (about.id.as_str(), about.taken_unix, about.why);
+    for header in all {
+        let (id, taken_unix, why) = (header.id.as_str(), header.taken_unix, header.why);
         let age = now_unix.saturating_sub(taken_unix);
         if age < DAY || is_recent_and_manual(why, taken_unix, now_unix) {
             kept.insert(id);
@@ -59,10 +59,10 @@ pub(super) fn select_by_age<'a>(
 /// previous backup of the same cluster. `all` must be sorted by time.
 pub(super) fn inherit_recoveries<'a>(all: impl IntoIterator<Item = &'a mut BackupHeader>) {
     let mut last = BTreeMap::new();
-    for about in all {
-        let previous_recovery = last.entry(about.cluster_id.clone()).or_insert(None);
-        about.recovery = about.recovery.or(*previous_recovery);
-        *previous_recovery = about.recovery;
+    for header in all {
+        let previous_recovery = last.entry(header.cluster_id.clone()).or_insert(None);
+        header.recovery = header.recovery.or(*previous_recovery);
+        *previous_recovery = header.recovery;
     }
 }
 

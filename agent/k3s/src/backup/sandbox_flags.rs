@@ -2,8 +2,8 @@
 //! from the backup, because the machine that tests it may be an agent, or have newer settings.
 //!
 //! Few flags matter. The CAs, the keys of service accounts and k3s's own keys for Secrets are in the snapshot.
-//! The networks never change, and Muster refuses `etcd-prefix` and `etcd-servers-overrides`. Other flags that must
-//! match concern tokens, Nodes and pods, which the sandbox does not use. That leaves encryption and NodePorts.
+//! The networks never change, and Muster refuses `etcd-prefix` and `etcd-servers-overrides`. The other flags that must
+//! match the data concern tokens, Nodes and pods, which the sandbox does not use. That leaves encryption and NodePorts.
 
 use std::path::{Path, PathBuf};
 
@@ -24,7 +24,7 @@ use crate::config::render::WantedFile;
 use crate::config::{held, own};
 use crate::secrets::{encryption, key_file};
 
-const API: &str = "kube-apiserver-arg";
+const API_ARG: &str = "kube-apiserver-arg";
 pub(super) const PROVIDER: &str = "encryption-provider-config";
 /// This flag matters because the API server checks the stored Services against the range when it starts.
 const NODE_PORTS: &str = "service-node-port-range";
@@ -38,18 +38,18 @@ pub(super) struct SandboxFlags {
 }
 
 impl SandboxFlags {
-    /// Reads the backup that is unpacked in `dir`. `stored` is the encryption of its objects.
+    /// Reads the backup that is unpacked in `dir`.
     ///
     /// # Errors
     /// If the sandbox lacks something that it needs to decrypt the objects. That does not mean that the backup is
     /// bad.
-    pub(super) fn read(dir: &Path, manifest: &Manifest, stored: Encryption) -> anyhow::Result<Self> {
+    pub(super) fn read(dir: &Path, manifest: &Manifest, stored_as: Encryption) -> anyhow::Result<Self> {
         // The backup's files mirror the root file system of the server that made it.
         let server = Paths { root: dir.join("files"), ..Paths::new(dir, dir) };
         let provider_path =
-            held::written(&server, K3sRole::Server).and_then(|mut all| all.remove(PROVIDER)?.pop());
+            held::written(&server, K3sRole::Server).and_then(|mut flags| flags.remove(PROVIDER)?.pop());
 
-        let provider = match (stored, provider_path) {
+        let provider = match (stored_as, provider_path) {
             (Encryption::None, _) | (Encryption::K3s, None) => None,
             (Encryption::Other, None) => bail!(
                 "its objects are encrypted with keys that k3s did not make, and no file in it sets {PROVIDER}. \
@@ -64,14 +64,14 @@ impl SandboxFlags {
         let from_drop_ins =
             own::drop_ins(&server).into_iter().rev().find_map(|mut file| file.keys.remove(NODE_PORTS));
         Ok(Self {
-            has_k3s_keys: stored == Encryption::K3s || encryption::as_configured(&server) == Some(true),
+            has_k3s_keys: stored_as == Encryption::K3s || encryption::as_configured(&server) == Some(true),
             node_ports: from_drop_ins.or_else(|| musters_keys(&server)?.remove(NODE_PORTS)),
             provider,
         })
     }
 
-    /// Adds the flags to k3s's configuration, `keys`. If `keys` already has a port range, which is then being
-    /// tested, that range stays. Encryption is turned on whatever `keys` says.
+    /// Adds the flags to k3s's configuration, `keys`. A port range that is already in `keys` is being
+    /// tested, so it stays. If the backup needs encryption, that is turned on whatever `keys` says.
     pub(super) fn add_to(&self, keys: &mut Value) {
         if self.has_k3s_keys {
             keys[key_file::FLAG] = Value::Bool(true);
@@ -82,9 +82,9 @@ impl SandboxFlags {
             keys[NODE_PORTS] = ports.clone();
         }
         if let Some(provider) = &self.provider {
-            let mut arguments = keys[API].as_array().cloned().unwrap_or_default();
+            let mut arguments = keys[API_ARG].as_array().cloned().unwrap_or_default();
             arguments.push(json!(format!("{PROVIDER}={}", provider.path.display())));
-            keys[API] = arguments.into();
+            keys[API_ARG] = arguments.into();
         }
     }
 }
@@ -153,7 +153,7 @@ mod tests {
         }
 
         fn naming(provider: &str) -> Self {
-            Self::with_config(&format!("{API}: [audit-log-path=/var/log/audit, {PROVIDER}={provider}]"))
+            Self::with_config(&format!("{API_ARG}: [audit-log-path=/var/log/audit, {PROVIDER}={provider}]"))
         }
 
         fn with(mut self, name: &str, text: &str) -> Self {
@@ -164,12 +164,12 @@ mod tests {
             self
         }
 
-        fn read(&self, stored: Encryption) -> anyhow::Result<SandboxFlags> {
-            SandboxFlags::read(self.open.path(), &self.manifest, stored)
+        fn read(&self, stored_as: Encryption) -> anyhow::Result<SandboxFlags> {
+            SandboxFlags::read(self.open.path(), &self.manifest, stored_as)
         }
 
-        fn configure(&self, stored: Encryption, mut keys: Value) -> Value {
-            self.read(stored).unwrap().add_to(&mut keys);
+        fn configure(&self, stored_as: Encryption, mut keys: Value) -> Value {
+            self.read(stored_as).unwrap().add_to(&mut keys);
             keys
         }
 
@@ -186,17 +186,17 @@ mod tests {
     fn the_sandbox_gets_its_own_copy_of_the_provider_next_to_the_rehearsed_arguments() {
         let backup = Unpacked::naming("/etc/rancher/k3s/keys.yaml").with("etc/rancher/k3s/keys.yaml", KEYS);
 
-        let keys = backup.configure(Encryption::Other, json!({ API: ["v=2"] }));
+        let keys = backup.configure(Encryption::Other, json!({ API_ARG: ["v=2"] }));
 
         let copy = backup.read(Encryption::Other).unwrap().provider.unwrap();
-        assert_eq!(keys, json!({ API: ["v=2", format!("{PROVIDER}={}", copy.path.display())] }));
+        assert_eq!(keys, json!({ API_ARG: ["v=2", format!("{PROVIDER}={}", copy.path.display())] }));
         assert!(copy.path.starts_with(backup.open.path()));
         assert_eq!((copy.content.expose(), copy.mode), (KEYS, 0o600));
     }
 
     #[test]
     fn a_drop_in_wins_over_musters_file() {
-        let drop_in = format!("{API}+: [--{PROVIDER}=/etc/muster//keys]\n{NODE_PORTS}: 80-90\n");
+        let drop_in = format!("{API_ARG}+: [--{PROVIDER}=/etc/muster//keys]\n{NODE_PORTS}: 80-90\n");
         let backup = Unpacked::naming("/etc/old").with(DROP_IN, &drop_in).with("etc/muster/keys", KEYS);
 
         assert_eq!(backup.provider(), KEYS);

@@ -1,4 +1,5 @@
-//! Keeps the limits of the test sandbox (etcd's quota, memory, no network) from failing a good backup or release.
+//! Muster tests a backup or a k3s release by starting a second k3s, the sandbox, from an etcd snapshot. This file
+//! keeps the sandbox's limits (etcd's quota, memory, no network) from failing such a test.
 
 use std::path::Path;
 
@@ -57,7 +58,8 @@ pub(super) fn ran_out_of_memory(root: &Path, service: &str, this_run: Option<&Un
         format!("sys/fs/cgroup/memory/system.slice/{service}.service/memory.oom_control"),
     ];
     counters.iter().any(|file| {
-        let text = fs::known_text(&root.join(file)).assume_absent("only the unit's state then shows a kill");
+        let text = fs::known_text(&root.join(file))
+            .assume_absent("the unit's state above also shows most OOM kills");
         text.unwrap_or_default().lines().any(|line| line.starts_with("oom_kill ") && line != "oom_kill 0")
     })
 }

@@ -1,7 +1,8 @@
 //! etcd's snapshot: checks it, counts its content, and rewrites it with a higher revision.
 //!
-//! A snapshot is the database and the SHA-256 of it. Its bucket `key` has every change in the order of
-//! revisions; `meta` has etcd's metadata. k3s keeps its CAs in "bootstrap" entries, one for each password.
+//! A snapshot is a bbolt database, followed by its SHA-256. The bbolt bucket `key` maps each etcd revision to a
+//! change, a protobuf `KeyValue`. `meta` has etcd's metadata. k3s keeps its CAs in "bootstrap" entries, one for
+//! each password.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
@@ -33,19 +34,15 @@ const BOOTSTRAP: &[u8] = bootstrap::PREFIX.as_bytes();
 /// Maps the backup's bootstrap entries to those that the restored cluster must have.
 pub type Rekey<'a> = &'a dyn Fn(Entries) -> anyhow::Result<Entries>;
 
-/// Why a snapshot is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The disk's own error.
     #[error(transparent)]
     Io(#[from] std::io::Error),
     /// An I/O error with the file's name.
     #[error(transparent)]
     Fs(#[from] FsError),
-    /// An error in the database inside the snapshot.
     #[error(transparent)]
     Bolt(#[from] BoltError),
-    /// Its end is not the checksum of the rest.
     #[error("the snapshot is cut short or damaged: its checksum does not fit")]
     Checksum,
     /// A part that etcd always writes is missing.
@@ -55,10 +52,9 @@ pub enum SnapshotError {
     Passwords(String),
 }
 
-/// A summary of a snapshot's contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// The last revision.
+    /// The last of etcd's revisions.
     pub revision: u64,
     /// Number of existing keys by kind: `pods`, `apps.example.com/things`.
     pub objects: BTreeMap<String, u64>,
@@ -178,8 +174,8 @@ fn varint(mut number: u64) -> Vec<u8> {
     bytes
 }
 
-/// The kind of an object by its key: `/registry/pods/default/web` is one of `pods`, and those of an extended
-/// API group are one level deeper.
+/// The kind of an object by its key: `pods` for `/registry/pods/default/web`. If the first part is an API group,
+/// which has a dot, the kind has two parts: `apps.example.com/things`.
 pub(super) fn kind(key: &[u8]) -> Option<String> {
     let text = std::str::from_utf8(key).ok()?.strip_prefix("/registry/")?;
     let mut parts = text.split('/');
@@ -191,7 +187,7 @@ pub(super) fn kind(key: &[u8]) -> Option<String> {
     Some(kind)
 }
 
-/// `length` is the length of its database, as `verify_checksum` returns it.
+/// Counts the objects in a snapshot. `length` is the length of its database, as `verify_checksum` returns it.
 pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
     let bolt = Bolt::open(File::open(path)?, length)?;
     let buckets = bolt.buckets()?;
@@ -268,7 +264,6 @@ pub fn list_members(path: &Path) -> Result<BTreeSet<String>, SnapshotError> {
     Ok(names)
 }
 
-/// The address of each Node in a snapshot.
 pub fn list_node_addresses(path: &Path) -> Result<BTreeSet<IpAddr>, SnapshotError> {
     let (bolt, changes) = open_bucket(path, b"key")?;
     let mut nodes = HashMap::new();
@@ -282,7 +277,6 @@ pub fn list_node_addresses(path: &Path) -> Result<BTreeSet<IpAddr>, SnapshotErro
     Ok(nodes.into_values().flatten().collect())
 }
 
-/// The name of the Node that is stored under this key.
 pub fn name_of_node(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key.strip_prefix(b"/registry/minions/")?).ok()
 }
@@ -340,11 +334,12 @@ pub fn prepare(
     .map(drop)
 }
 
-/// Rewrites a snapshot with a revision that is higher by `increment`, and marks everything before it as compacted. A
-/// client that watched the cluster from a later revision than the snapshot's must then list again. Without
-/// this it would miss writes without an error. `etcdutl snapshot restore --bump-revision --mark-compacted`
-/// does the same. Keys for which `should_delete` is true are deleted, and local-path's hostPath volumes stop
-/// creating missing directories.
+/// Rewrites a snapshot with a revision that is higher by `increment`, and marks everything before it as compacted, as
+/// `etcdutl snapshot restore --bump-revision --mark-compacted` does. A client that watched the cluster from a later
+/// revision than the snapshot's must then list again, and does not silently miss writes.
+///
+/// It also deletes the keys for which `should_delete` is true, and changes local-path's hostPath volumes to require
+/// their directory. A pod whose data was lost then waits, instead of starting on an empty directory.
 pub fn write_with_raised_revision(
     from: &Path,
     length: u64,
@@ -364,15 +359,17 @@ pub fn write_with_raised_revision(
         match bucket.name.as_slice() {
             b"key" => {
                 let mut to_delete: BTreeSet<Vec<u8>> = BTreeSet::new();
-                let mut entries = Entries::new();
+                let mut old_entries = Entries::new();
                 // Copy every change, and note which bootstrap entries and which `should_delete` keys exist at the end.
                 bolt.for_each_entry(bucket, &mut |change_key, change| {
                     last_revision = number_of(change_key);
                     if let Some(id) = key_of(change).and_then(|key| key.strip_prefix(BOOTSTRAP)) {
                         let id = String::from_utf8_lossy(id).into_owned();
                         match field_of(change, VALUE) {
-                            Some(value) if !is_tombstone(change_key) => entries.insert(id, value.to_vec()),
-                            _ => entries.remove(&id),
+                            Some(value) if !is_tombstone(change_key) => {
+                                old_entries.insert(id, value.to_vec())
+                            }
+                            _ => old_entries.remove(&id),
                         };
                     }
                     if let Some(object) = key_of(change).filter(|object| should_delete(object)) {
@@ -390,16 +387,16 @@ pub fn write_with_raised_revision(
                 }
                 // Append one transaction at the new revision, with the deletions and the new bootstrap entries.
                 let at = |index| revision_key(revision, index);
-                let wanted =
-                    rekey(entries.clone()).map_err(|error| SnapshotError::Passwords(error.to_string()))?;
+                let new_entries = rekey(old_entries.clone())
+                    .map_err(|error| SnapshotError::Passwords(error.to_string()))?;
                 let key = |id: &String| [BOOTSTRAP, id.as_bytes()].concat();
-                to_delete.extend(entries.keys().filter(|id| !wanted.contains_key(*id)).map(key));
+                to_delete.extend(old_entries.keys().filter(|id| !new_entries.contains_key(*id)).map(key));
                 let mut index = 0;
                 for object in to_delete {
                     tree.put(&[&at(index)[..], b"t"].concat(), &deletion(&object))?;
                     index += 1;
                 }
-                for (id, value) in wanted.iter().filter(|(id, _)| !entries.contains_key(*id)) {
+                for (id, value) in new_entries.iter().filter(|(id, _)| !old_entries.contains_key(*id)) {
                     tree.put(&at(index), &creation(&key(id), value, revision))?;
                     index += 1;
                 }

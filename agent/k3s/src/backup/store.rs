@@ -55,11 +55,11 @@ pub enum ClaimResult {
     Unknown,
 }
 
-/// The descriptions that were read before, by key and size; `None` for a damaged one. A backup never changes.
+/// The backup headers that were read before, by object key and size; `None` for a damaged one. A backup never changes.
 #[derive(Default)]
 pub struct DescriptionCache(BTreeMap<(String, u64), Option<BackupHeader>>);
 
-/// A listed backup. `about` is `None` if the backup is damaged, or if reading it has ended in a `failure`.
+/// A listed backup with its header, `about`, which is `None` if it is damaged or reading it has ended in a `failure`.
 struct DescribedBackup {
     stored: StoredBackup,
     about: Option<BackupHeader>,
@@ -135,7 +135,6 @@ impl Store {
         format!("{}/{}/{}{BACKUP_EXTENSION}", self.root, stored.cluster, stored.id)
     }
 
-    /// Puts a backup into the store.
     pub async fn upload(&self, about: &BackupHeader, file: &Path) -> Result<(), StoreError> {
         let key = format!("{}/{}/{}{BACKUP_EXTENSION}", self.root, folder(&about.cluster_id), about.id);
         self.bucket.upload(&key, File::open(file).map_err(failed)?).await
@@ -159,7 +158,7 @@ impl Store {
         Ok(found)
     }
 
-    /// Reads the description of a backup; `None` if it is damaged.
+    /// Reads the header of a backup; `None` if it is damaged.
     pub async fn about(&self, stored: &StoredBackup) -> Result<Option<BackupHeader>, StoreError> {
         if stored.bytes == 0 {
             return Ok(None);
@@ -173,8 +172,7 @@ impl Store {
         }
     }
 
-    /// Lists the backups with their descriptions. One may be unreadable on its own, as after the bucket has
-    /// archived it.
+    /// Lists the backups with their headers. An unreadable backup, such as an archived one, does not fail the list.
     async fn describe_all(&self, cache: &mut DescriptionCache) -> Result<Vec<DescribedBackup>, StoreError> {
         let mut all = Vec::new();
         for stored in self.list().await? {
@@ -193,8 +191,8 @@ impl Store {
         Ok(all)
     }
 
-    /// Reads everything that a restore depends on. `named` is the backup that the operator has chosen, if any. Once
-    /// listing works, no failure is returned as `Denied`, because there may be backups.
+    /// Reads everything that a restore depends on. `named` is the backup that the operator has chosen, if any. If the
+    /// store lists backups, no failure is returned as `Denied`, which a caller could take for "nothing to restore".
     pub async fn read_contents(
         &self,
         named: Option<&str>,
@@ -208,8 +206,8 @@ impl Store {
         };
         let mut all = self.describe_all(cache).await?;
 
-        // Muster 0.4.0 recorded no recovery number, so the cluster's last backup gets the heartbeat's if it has
-        // none.
+        // A backup from Muster 0.4.0 lacks the number of the cluster's latest quorum recovery. For the last backup,
+        // take that number from the heartbeat's content, the `roster`.
         if let Some(roster) = heartbeat.as_ref().and_then(|heartbeat| heartbeat.roster.as_ref()) {
             let mut described = all.iter_mut().rev().filter_map(|backup| backup.about.as_mut());
             if let Some(last) = described.find(|about| about.cluster_id == roster.cluster) {
@@ -282,8 +280,8 @@ impl Store {
     }
 
     /// Reads what decides whether this cluster may write here: the heartbeat and, unless it is this cluster's, the
-    /// backups and markers. With write-only credentials the folder counts as empty, so the cluster keeps writing.
-    /// Otherwise its heartbeat would stop, and it would be restored elsewhere.
+    /// backups and markers. With write-only credentials the folder counts as empty, so that the cluster keeps writing.
+    /// If its heartbeat stopped, other machines would take it for lost and restore it.
     pub async fn read_folder(
         &self,
         cluster: &ClusterId,
@@ -341,8 +339,7 @@ impl Store {
     }
 
     /// Tries to take the lock for restoring a cluster, by writing `me` into the marker with a conditional write.
-    /// Another machine's marker may be taken over if that machine is outranked and among those `heard` in gossip, or
-    /// if it is gone and `me` `replaces` it: see `Restorer::yields_to`.
+    /// It takes the marker from a holder that it outranks and has `heard` in gossip, or that is gone (`replaces`).
     ///
     /// # Errors
     /// If the store fails. It is then unknown whether this machine has the lock, and a second call finds out.
@@ -363,8 +360,9 @@ impl Store {
         {
             return Ok(ClaimResult::HeldBy(other.clone()));
         }
+        // Create the marker. If one exists, this write must fail, and so tests whether the store enforces conditions.
         let mut put = self.bucket.put(&key, &text, WriteIf::Absent).await?;
-        // Write it again as a test. Only a store that refuses this second write enforces conditions.
+        // If this machine has created it, repeat the write as that test.
         if put == PutResult::Done && found.is_none() {
             put = match self.bucket.put(&key, &text, WriteIf::Absent).await? {
                 PutResult::ConditionFailed => return Ok(ClaimResult::Granted),

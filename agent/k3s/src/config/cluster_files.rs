@@ -20,15 +20,15 @@ use super::render::WantedFile;
 use crate::Paths;
 
 const MAX_BYTES: usize = text::MAX_TEXT_BYTES;
-/// What [`PLACED`] has for a file that was pruned.
+/// Stands in [`PLACED`] instead of a digest, for a file that was pruned.
 const PRUNED: &str = "pruned";
 
 /// The original content of each file that Muster has placed or pruned; `None` if there was no such file.
+/// The second argument tells an operator what happens if they delete this state file.
 pub const REPLACED: StateFile<BTreeMap<String, Option<String>>> =
     StateFile::json("revision-files.json", "the cluster's files then stay here when a revision removes them");
 
-/// The digest of what Muster last wrote, for each file whose local edits are kept until the revision's text
-/// changes.
+/// The digest of what Muster last wrote, for each file whose local edits stay until the revision's text changes.
 pub const PLACED: StateFile<BTreeMap<String, String>> =
     StateFile::json("revision-placed.json", "the cluster's files then replace their edited copies here");
 

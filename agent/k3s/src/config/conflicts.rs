@@ -20,9 +20,10 @@ use crate::Paths;
 use crate::facts::critical_keys_of;
 
 /// Why no cluster may be created here; `None` if nothing conflicts, or if this machine already has or joins one. A
-/// conflict is an external datastore (permanent, and its password needs a file of its own), a flag in another
-/// installer's unit (which Muster will replace), or a server URL that may belong to another cluster. `is_our_host`
-/// says whether a host is one of Muster's machines.
+/// conflict is one of these:
+/// - an external datastore, because it cannot be changed later, and Muster needs its password in a separate file
+/// - a flag in another installer's unit, because Muster will replace that unit
+/// - a server URL that may belong to another cluster, because its host is not one of Muster's machines
 pub fn blocks_founding(
     record: Option<&Record>,
     settings: &K3sSettings,
@@ -50,7 +51,6 @@ struct Conflict {
     fix: Fix,
 }
 
-/// What the operator must do.
 enum Fix {
     /// The keys must go, because Muster has no such setting. The text gives the reason.
     RemoveUnsupported(&'static str),
@@ -67,7 +67,7 @@ fn find_conflicts(
     paths: &Paths,
     is_our_host: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<Conflict>, String> {
-    let check = |file: &Path, keys: &BTreeMap<String, Value>, is_relevant: fn(&str) -> bool| {
+    let conflicts_in_file = |file: &Path, keys: &BTreeMap<String, Value>, is_relevant: fn(&str) -> bool| {
         let mut conflicts = Vec::new();
         for found in
             list_conflicting_keys(keys, settings).into_iter().chain(find_foreign_server(keys, is_our_host))
@@ -88,13 +88,13 @@ fn find_conflicts(
         if settings.datastore.is_some() { names_server } else { names_datastore_or_server };
 
     let mut conflicts = Vec::new();
-    let mut users_keys = BTreeMap::new();
+    let mut config_yaml_keys = BTreeMap::new();
     if let Some((path, text)) =
         find_operators_file(paths).into_result().map_err(|unread| unread.to_string())?
     {
-        users_keys =
+        config_yaml_keys =
             read_mapping(&text).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        conflicts.extend(check(&path, &users_keys, is_conflict));
+        conflicts.extend(conflicts_in_file(&path, &config_yaml_keys, is_conflict));
     }
 
     // The gate reports unreadable files.
@@ -103,11 +103,11 @@ fn find_conflicts(
         match kind {
             ForeignKind::ConfigDropIn => {
                 let keys = read_mapping(&text).unwrap_or_default();
-                conflicts.extend(check(path, &keys, |key| key == "datastore-endpoint"));
+                conflicts.extend(conflicts_in_file(path, &keys, |key| key == "datastore-endpoint"));
                 conflicts.extend(list_refused_in_drop_in(path, &text));
             }
             ForeignKind::Environment => {
-                conflicts.extend(check(path, &parse_k3s_variables(&text), is_conflict))
+                conflicts.extend(conflicts_in_file(path, &parse_k3s_variables(&text), is_conflict))
             }
             ForeignKind::UnitDropIn => {}
         }
@@ -118,13 +118,13 @@ fn find_conflicts(
         && !is_musters_service(&text)
     {
         let flags = parse_unit_flags(&text);
-        conflicts.extend(check(&unit, &flags, |_| true));
+        conflicts.extend(conflicts_in_file(&unit, &flags, |_| true));
 
         let is_configured = |key: &&String| {
             let in_settings = settings.server_config.keys().any(|setting| plain_key(setting) == key.as_str());
-            users_keys.contains_key(*key) || in_settings
+            config_yaml_keys.contains_key(*key) || in_settings
         };
-        let only_in_unit = obeyed(&flags).filter(|key| !is_configured(key)).cloned().collect();
+        let only_in_unit = list_movable_flags(&flags).filter(|key| !is_configured(key)).cloned().collect();
         let fix = Fix::MoveToConfig("Muster rewrites that file");
         conflicts.push(Conflict { file: unit, keys: only_in_unit, fix });
     }
@@ -138,7 +138,7 @@ fn list_refused_in_drop_in(file: &Path, text: &str) -> [Conflict; 2] {
     let mut refused = critical_keys_of(text);
     // An entry in parentheses is no key: it stands for a file that cannot be parsed.
     refused.retain(|key| !key.starts_with('('));
-    let (movable, others) = refused.into_iter().partition(|key| WORK_IN_CONFIG.contains(&key.as_str()));
+    let (movable, others) = refused.into_iter().partition(|key| MOVABLE_DROP_IN_KEYS.contains(&key.as_str()));
 
     let move_to_config = Fix::MoveToConfig("k3s is not started with that there");
     [
@@ -194,13 +194,13 @@ fn describe(conflicts: Vec<Conflict>, paths: &Paths) -> Option<Why> {
 }
 
 /// Keys that the gate refuses in a drop-in, and that Muster obeys in `config.yaml`.
-const WORK_IN_CONFIG: [&str; 3] = ["data-dir", "node-ip", "node-name"];
+const MOVABLE_DROP_IN_KEYS: [&str; 3] = ["data-dir", "node-ip", "node-name"];
 
-/// Whether a key places the cluster in a database, or on another server.
 fn names_datastore_or_server(key: &str) -> bool {
     key == "datastore-endpoint" || names_server(key)
 }
 
+/// `s` is k3s's short form of `server`.
 fn names_server(key: &str) -> bool {
     ["server", "s", "K3S_URL"].contains(&key)
 }
@@ -239,7 +239,7 @@ pub fn parse_unit_flags(unit: &str) -> BTreeMap<String, Value> {
 }
 
 /// The flags that Muster would obey if the operator moved them into `config.yaml`.
-fn obeyed(flags: &BTreeMap<String, Value>) -> impl Iterator<Item = &String> {
+fn list_movable_flags(flags: &BTreeMap<String, Value>) -> impl Iterator<Item = &String> {
     let refused: BTreeSet<&str> = refused_k3s_keys(flags).into_iter().map(|(key, _)| key).collect();
     let always_obeyed = ["node-name", "node-ip", "tls-san"];
     flags.keys().filter(move |key| always_obeyed.contains(&key.as_str()) || !refused.contains(key.as_str()))

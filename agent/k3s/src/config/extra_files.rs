@@ -56,6 +56,7 @@ pub fn text_for_k3s(path: &Path) -> Known<String> {
 /// Decodes bytes as k3s's YAML library does: UTF-8, or UTF-16 with a BOM, with any line endings. Invalid bytes are
 /// replaced rather than rejected, so that every key is still found.
 fn as_k3s_reads(bytes: &[u8]) -> String {
+    // `decode` switches to UTF-16 if it finds that BOM.
     let (text, _, _) = encoding_rs::UTF_8.decode(bytes);
     text.replace("\r\n", "\n").replace('\r', "\n")
 }

@@ -19,6 +19,7 @@ use crate::Paths;
 
 /// The values of flags and arguments, by name. An empty list is k3s's default.
 pub type FlagValues = BTreeMap<String, Vec<String>>;
+/// The content of a configuration file of k3s, by flag.
 type Keys = BTreeMap<String, Value>;
 
 /// The only flag with a procedure that is a field of `K3sSettings`, and not a key of `server_config`.
@@ -52,7 +53,6 @@ fn value_in(keys: &Keys, procedure: &Procedure) -> Vec<String> {
     if values == [procedure.default] || values == [""] { Vec::new() } else { values }
 }
 
-/// Whether going from one set of keys to the other needs more than a restart.
 pub(super) fn needs_manual_procedure(before: &Keys, after: &Keys) -> bool {
     procedures().any(|procedure| value_in(before, &procedure) != value_in(after, &procedure))
 }
@@ -182,8 +182,8 @@ pub fn hold_changes(
         };
         set(keys, &procedure, current);
         let drop_in_overrides = effective_value(keys, &drop_ins, &procedure) != *current;
-        let drop_in =
-            drop_ins.iter().rfind(|file| drop_in_overrides && file.keys.contains_key(procedure.flag));
+        let last_drop_in = drop_ins.iter().rfind(|file| file.keys.contains_key(procedure.flag));
+        let drop_in = if drop_in_overrides { last_drop_in } else { None };
         let why = describe_held(&procedure, current, &wanted, drop_in.map(|file| &*file.path));
         held_changes.push(HeldChange { name: procedure.name(), wanted, why });
     }

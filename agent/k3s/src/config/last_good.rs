@@ -59,8 +59,8 @@ impl last_good::Flags for Flags {
     }
 }
 
-/// `wanted`, with its settings replaced by those now in `config.yaml`. Its keys for joining and for the datastore
-/// stay. `None` unless Muster has written that file for the same role.
+/// Leaves k3s's settings as they are: returns the keys now in `config.yaml`, with only the keys for joining and for
+/// the datastore taken from `wanted`. `None` unless Muster has written that file for the same role.
 fn with_written_settings(wanted: &K3sSpec, paths: &Paths) -> Option<K3sSpec> {
     // Servers and agents have different token files, so that key shows the role.
     let written =
@@ -104,25 +104,25 @@ impl LastGood {
             None if self.find_damaged_state().is_some() => {
                 Ok(with_written_settings(wanted, &self.paths).unwrap_or_else(|| wanted.clone()))
             }
-            None => Ok(self.instead_of(wanted)),
+            None => Ok(self.roll_back_if_failed(wanted)),
         }
     }
 
     /// Returns `wanted`, but with the last good flags if exactly the wanted flags have failed on this machine.
-    fn instead_of(&mut self, wanted: &K3sSpec) -> K3sSpec {
+    fn roll_back_if_failed(&mut self, wanted: &K3sSpec) -> K3sSpec {
         let flags = Flags::of(wanted);
         let mut spec = wanted.clone();
         let failed = FAILED_FLAGS_FILE
             .read(&self.paths.state_dir)
             .assume_absent("`choose` has checked that it is readable");
-        let has_failed = failed.is_some();
+        let has_saved_failure = failed.is_some();
         let good = self.good();
         if let Some(good) =
             self.written.choose_fallback(&flags, good, failed.map(|failure| (failure.flags, failure.cause)))
         {
             spec.keys.retain(|key, _| !can_roll_back(key));
             spec.keys.extend(good.keys);
-        } else if has_failed {
+        } else if has_saved_failure {
             // The recorded failure causes no rollback any more, so it is out of date.
             self.forget_failure();
         }
@@ -144,7 +144,6 @@ impl LastGood {
             .assume_absent("k3s keeps its settings while the file is damaged")
     }
 
-    /// Records that this configuration is in k3s's files.
     pub fn note_written(&mut self, spec: &K3sSpec) {
         self.written.note_written(Flags::of(spec));
     }
@@ -158,8 +157,9 @@ impl LastGood {
         self.written.find_untested(self.good().as_ref(), || self.runs_written_flags())
     }
 
-    /// The state of the settings, without their trial, which `muster_core` times.
+    /// Reads the facts about k3s's settings. The fields about their trial stay empty, because the core keeps those.
     pub fn read(&mut self) -> SettingsSeen {
+        // `written` is moved out for the call, because the closures borrow `self`.
         let mut written = std::mem::take(&mut self.written);
         let seen = written.read(|| self.good(), || self.runs_written_flags());
         self.written = written;
@@ -226,7 +226,7 @@ mod tests {
         let mut kept = LastGood::load(&paths);
         let expected =
             json!({ "server": "new", "secrets-encryption": true, "kubelet-arg": ["max-pods=200"] });
-        assert_eq!(json!(kept.instead_of(&bad).keys), expected);
+        assert_eq!(json!(kept.roll_back_if_failed(&bad).keys), expected);
         assert_eq!(kept.read().failure_cause.as_deref(), Some("no DNS"));
     }
 
@@ -236,20 +236,20 @@ mod tests {
             (spec(json!({ "kubelet-arg": "typo=1" })), spec(json!({ "kubelet-arg": "v=1" })));
         let (_root, paths) = after(&spec(json!({})), &bad);
         let mut kept = LastGood::load(&paths);
-        assert_ne!(kept.instead_of(&bad), bad);
-        assert_eq!(kept.instead_of(&corrected), corrected);
+        assert_ne!(kept.roll_back_if_failed(&bad), bad);
+        assert_eq!(kept.roll_back_if_failed(&corrected), corrected);
         assert_eq!(kept.read().failure_cause, None);
-        assert_eq!(kept.instead_of(&bad), bad, "it may be tried again");
+        assert_eq!(kept.roll_back_if_failed(&bad), bad, "it may be tried again");
     }
 
     #[test]
     fn neither_a_held_flag_nor_the_flags_of_another_role_go_back() {
         let bad = spec(json!({ "kube-apiserver-arg": ["encryption-provider-config=/etc/kms.yaml"] }));
         let (_root, paths) = after(&spec(json!({})), &bad);
-        assert_eq!(LastGood::load(&paths).instead_of(&bad), bad);
+        assert_eq!(LastGood::load(&paths).roll_back_if_failed(&bad), bad);
         let bad = spec(json!({ "debug": true }));
         let (_root, paths) = after(&K3sSpec { role: K3sRole::Agent, ..spec(json!({})) }, &bad);
-        assert_eq!(LastGood::load(&paths).instead_of(&bad), bad);
+        assert_eq!(LastGood::load(&paths).roll_back_if_failed(&bad), bad);
     }
 
     #[test]

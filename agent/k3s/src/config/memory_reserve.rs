@@ -52,6 +52,7 @@ pub fn is_on(paths: &Paths) -> Known<bool> {
 /// Whether this machine has the reserve once the setting is removed.
 pub fn is_on_without_setting(paths: &Paths) -> Result<bool, fs::FsError> {
     let Some(text) = fs::read_text(&path(paths))? else { return Ok(false) };
+    // If no earlier choice is recorded, the setting's last value stays.
     let mentions_off = text.contains(WAS_OFF) || text.contains(SET_OFF);
     Ok(text.contains(WAS_ON) || !mentions_off)
 }
@@ -60,8 +61,8 @@ fn is_chosen_by_setting(text: &str) -> bool {
     text.contains(SET_ON) || text.contains(SET_OFF)
 }
 
-/// The drop-in's text, if the setting made the choice. Only then is the file among the settings recorded at k3s's
-/// start. An older Muster does not know the file, so after a downgrade it would take that entry for a change.
+/// The drop-in's text for Muster's record of the files with which k3s started, but only if the setting made the
+/// choice. An older Muster does not know the drop-in, so after a downgrade it would take the entry for a change.
 pub(super) fn read_if_set(paths: &Paths) -> Result<Option<String>, fs::FsError> {
     Ok(fs::read_text(&path(paths))?.filter(|text| is_chosen_by_setting(text)))
 }
@@ -88,6 +89,7 @@ pub fn write_drop_in(paths: &Paths, role: K3sRole, choice: Choice) -> anyhow::Re
 fn note_earlier_choice(paths: &Paths) -> anyhow::Result<&'static str> {
     let has_run = fs::known_there(&paths.data_dir.join("agent/client-kubelet.crt")).into_result()?.is_some();
 
+    // Without the setting, a drop-in exists only if the reserve is on.
     Ok(match fs::read_text(&path(paths))? {
         Some(text) if text.contains(WAS_ON) || !is_chosen_by_setting(&text) => WAS_ON,
         Some(text) if text.contains(WAS_OFF) => WAS_OFF,

@@ -20,7 +20,7 @@ use super::render::yaml;
 use crate::Paths;
 
 /// The operator's original, next to `config.yaml`. k3s does not read it.
-const KEPT_FILE: &str = "config.user.yaml";
+const USER_FILE: &str = "config.user.yaml";
 /// The name of the copy of Muster's own file that somebody edited.
 const EDITED_FILE: &str = "config.edited.yaml";
 const REMOVE_KEY_ADVICE: &str =
@@ -52,15 +52,18 @@ fn list_overrides(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
         |key: &str| written_keys.as_ref().and_then(|keys| keys.get(key)).map(texts).unwrap_or_default();
     // k3s puts the node's own name and addresses on the certificate anyway.
     let node_identity = [written("node-ip"), written("node-name")].concat();
-    let sans = [written("tls-san"), settings.tls_san.clone(), settings.local_tls_san.clone()].concat();
-    let sans: BTreeSet<String> = sans.into_iter().filter(|name| !node_identity.contains(name)).collect();
+    let certificate_names =
+        [written("tls-san"), settings.tls_san.clone(), settings.local_tls_san.clone()].concat();
+    let certificate_names: BTreeSet<String> =
+        certificate_names.into_iter().filter(|name| !node_identity.contains(name)).collect();
     let files = drop_ins(paths);
     let mut warnings = Vec::new();
-    for (key, wanted) in [("tls-san", sans), ("disable", settings.disable.iter().cloned().collect())] {
-        let Some(last) = files.iter().rposition(|file| file.keys.contains_key(key) && !file.appends(key))
-        else {
-            continue;
-        };
+    for (key, wanted) in
+        [("tls-san", certificate_names), ("disable", settings.disable.iter().cloned().collect())]
+    {
+        // In a drop-in, `key` replaces the list of all earlier files, whereas `key+` appends to it.
+        let replaces_list = |file: &OperatorsFile| file.keys.contains_key(key) && !file.appends(key);
+        let Some(last) = files.iter().rposition(replaces_list) else { continue };
         let effective_items: Vec<String> =
             files[last..].iter().filter_map(|file| file.keys.get(key)).flat_map(texts).collect();
         let lost_items: Vec<String> =
@@ -74,7 +77,8 @@ fn list_overrides(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
             ));
         }
     }
-    // Once Muster has written `config.yaml`, flags are compared with the running values elsewhere.
+    // Warn of cluster-wide flags only until Muster has set k3s up, which gives `config.yaml` the node's identity.
+    // From then on, other checks compare the drop-ins with the values that k3s runs with.
     let is_set_up = !node_identity.is_empty();
     for (flag, wanted) in settings.shared_flags() {
         let Some(file) = files.iter().rfind(|file| file.keys.contains_key(flag)) else { continue };
@@ -122,6 +126,7 @@ fn list_ignored_keys(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
     let Some(OperatorsFile { path, mut keys, text, .. }) = read_operators_file(paths) else {
         return Vec::new();
     };
+    // The operator's `tls-san` takes effect, so it needs no warning.
     keys.remove("tls-san");
     let mut warnings = Vec::new();
     // `node-name` and `node-ip` apply only to a new node. An existing node keeps those that Muster wrote.
@@ -167,7 +172,7 @@ fn list_ignored_keys(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
 }
 
 pub fn kept_file(paths: &Paths) -> PathBuf {
-    paths.config_dir().join(KEPT_FILE)
+    paths.config_dir().join(USER_FILE)
 }
 
 /// Writes `config.user.yaml` for an adopted machine, whose k3s another installer set up.
@@ -199,7 +204,7 @@ pub fn find_operators_file(paths: &Paths) -> Known<(PathBuf, String)> {
         Known::Unknown(unread) => return Known::Unknown(unread),
         Known::Yes(_) | Known::Absent => {}
     }
-    let path = path.with_file_name(KEPT_FILE);
+    let path = path.with_file_name(USER_FILE);
     text_for_k3s(&path).map(|text| (path, text))
 }
 
@@ -246,7 +251,7 @@ pub fn sets_flannel_interface(paths: &Paths) -> Option<bool> {
 pub fn preserve_operators_config(config: &Path) -> Result<(), FsError> {
     match fs::read(config)?.filter(|text| !is_wiped(text)) {
         Some(text) if !text.starts_with(MARK.as_bytes()) => {
-            let kept = config.with_file_name(KEPT_FILE);
+            let kept = config.with_file_name(USER_FILE);
             fs::rename(config, &kept)?;
             tracing::warn!(from = %config.display(), to = %kept.display(), "a configuration of k3s that muster did not write is kept");
             Ok(())
@@ -326,7 +331,7 @@ pub(crate) mod tests {
         let wanted = WantedFile { path: paths.config(), content: Secret::new(ours.clone()), mode: 0o600 };
         let first = read_operators_file(&paths).unwrap().keys;
         place::put(std::slice::from_ref(&wanted)).unwrap();
-        let kept = paths.config_dir().join(KEPT_FILE);
+        let kept = paths.config_dir().join(USER_FILE);
         assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
         assert_eq!(fs::read_text(&paths.config()).unwrap(), Some(ours));
         assert_eq!(read_operators_file(&paths).unwrap().keys, first);
@@ -399,7 +404,7 @@ pub(crate) mod tests {
         let (_root, paths) = host("tls-san: [\n");
         assert_eq!(unreadable::list_warnings(&paths)[0].rule, "k3s-file-unreadable");
         remove_config(&paths).unwrap();
-        assert!(fs::known_there(&paths.config_dir().join(KEPT_FILE)).yes().is_some());
+        assert!(fs::known_there(&paths.config_dir().join(USER_FILE)).yes().is_some());
     }
 
     #[test]

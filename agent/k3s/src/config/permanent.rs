@@ -25,12 +25,11 @@ use crate::{CaBundle, Paths};
 
 pub const FILE: StateFile<Permanent> = StateFile::json("k3s-cluster.json", LEARNED_AGAIN);
 
-/// The permanent values of one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permanent {
     /// The cluster's first CA, as its birth certificate names it.
     certificate: CaHash,
-    /// The permanent keys, with the values they had when k3s was first healthy here. `None` before that.
+    /// k3s's permanent config keys, with their values when k3s was first healthy here. `None` before that.
     #[serde(default)]
     keys: Option<PermanentFlags>,
     /// The CAs from later rotations, each signed by the first CA or by another in this list. The newest is last.
@@ -89,9 +88,8 @@ impl Permanent {
         is_new
     }
 
-    /// Records the permanent keys from a working server's files, once, and returns whether it did. `pod_cidrs` are its
-    /// Node's pod CIDRs. If one lies outside `cluster-cidr`, the files were edited under the running cluster and
-    /// are ignored.
+    /// Records the permanent keys from a working server's files, once, and returns whether it did. If one of its Node's
+    /// `pod_cidrs` lies outside `cluster-cidr`, the files were edited under the running cluster and are ignored.
     pub fn record_keys(&mut self, paths: &Paths, pod_cidrs: &[String]) -> bool {
         if self.keys.is_some() {
             return false;
@@ -117,16 +115,16 @@ impl Permanent {
     /// Records the flags of a k3s that serves, unless its files have changed since it started. Returns
     /// whether anything is new.
     pub fn record_flags(&mut self, paths: &Paths, role: K3sRole) -> bool {
-        let Some(written) = held::written(paths, role) else { return false };
-        if written == self.flags {
+        let Some(flags_in_files) = held::written(paths, role) else { return false };
+        if flags_in_files == self.flags {
             return false;
         }
-        // If k3s's start was not recorded, trust the files only while no flags are known yet.
-        let runs_with_written = Started::is_current(paths).unwrap_or(self.flags.is_empty());
-        if runs_with_written {
-            self.flags = written;
+        // `Started` records the files with which k3s started. Without it, trust them only while no flags are known.
+        let runs_with_these_files = Started::is_current(paths).unwrap_or(self.flags.is_empty());
+        if runs_with_these_files {
+            self.flags = flags_in_files;
         }
-        runs_with_written
+        runs_with_these_files
     }
 
     /// Takes the flags of the server that this one joins.

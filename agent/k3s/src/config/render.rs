@@ -26,13 +26,13 @@ pub struct WantedFile {
     pub mode: u32,
 }
 
-/// The files of a specification in the order in which they must be written: secrets first, config.yaml last,
+/// k3s's configuration files in the order in which they must be written: secrets first, config.yaml last,
 /// so that a configuration never names a token that is not there.
 pub fn files(spec: &K3sSpec, paths: &Paths) -> Vec<WantedFile> {
     with_secrets(spec, paths, paths.config(), with_checksum(&config_text(spec)))
 }
 
-/// The secret files of a specification, followed by a configuration.
+/// The secret files of `spec`, followed by the file `config` with this `text`.
 pub fn with_secrets(spec: &K3sSpec, paths: &Paths, config: PathBuf, text: String) -> Vec<WantedFile> {
     let secrets = spec
         .secrets

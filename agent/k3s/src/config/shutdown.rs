@@ -22,11 +22,11 @@ pub fn path(paths: &Paths) -> PathBuf {
 }
 
 /// Writes or removes Muster's kubelet drop-in. Returns the [`total_period`].
-pub fn put(paths: &Paths, default: Duration) -> anyhow::Result<Duration> {
+pub fn put(paths: &Paths, default_period: Duration) -> anyhow::Result<Duration> {
     let config = KubeletConfig::read(paths, Layers::Owners)?;
     let logind_file = fs::known_there(&paths.root.join(LOGIND_FILE.trim_start_matches('/'))).into_result()?;
 
-    let fields = render(&config, default);
+    let fields = render(&config, default_period);
     // The kubelet raises logind's delay limit to fit its grace period. Without Muster's logind drop-in that limit is
     // the operator's to choose, so Muster then sets no grace period.
     if fields.is_empty() || logind_file.is_none() {
@@ -34,11 +34,12 @@ pub fn put(paths: &Paths, default: Duration) -> anyhow::Result<Duration> {
     } else {
         kubelet::put(paths, SHUTDOWN_FILE, &fields)?;
     }
-    Ok(total_period(&config, default))
+    Ok(total_period(&config, default_period))
 }
 
-/// How long the kubelet delays a shutdown, given the operator's `config`. If logind allows less, it delays none.
-pub fn total_period(config: &KubeletConfig, default: Duration) -> Duration {
+/// How long the kubelet delays a shutdown, given the operator's `config`. If logind's limit is lower than this, the
+/// kubelet does not delay the shutdown at all.
+pub fn total_period(config: &KubeletConfig, default_period: Duration) -> Duration {
     let steps = config.list(BY_PRIORITY_FIELD);
     if !steps.is_empty() {
         let seconds = steps.iter().filter_map(|step| step["shutdownGracePeriodSeconds"].as_u64());
@@ -49,13 +50,13 @@ pub fn total_period(config: &KubeletConfig, default: Duration) -> Duration {
     match (read(TOTAL_FIELD), read(CRITICAL_FIELD)) {
         (Some(total), _) => total,
         // The total includes the critical pods' period, so it must be longer to leave time for other pods.
-        (None, Some(critical)) if critical >= default => critical.saturating_add(default),
-        (None, _) => default,
+        (None, Some(critical)) if critical >= default_period => critical.saturating_add(default_period),
+        (None, _) => default_period,
     }
 }
 
 /// The YAML for the shutdown fields that the operator has not set.
-fn render(config: &KubeletConfig, default: Duration) -> String {
+fn render(config: &KubeletConfig, default_period: Duration) -> String {
     let mut fields = String::new();
     if !config.list(BY_PRIORITY_FIELD).is_empty()
         || config.feature_gate("GracefulNodeShutdown") == Some(false)
@@ -63,7 +64,7 @@ fn render(config: &KubeletConfig, default: Duration) -> String {
         return fields;
     }
 
-    let total = total_period(config, default);
+    let total = total_period(config, default_period);
     for (field, period) in [(TOTAL_FIELD, total), (CRITICAL_FIELD, MAX_CRITICAL_PERIOD.min(total / 3))] {
         if config.fields[field].is_null() {
             fields += &format!("{field}: {}s\n", period.as_secs());

@@ -20,7 +20,6 @@ use super::config_file::is_false;
 use crate::Paths;
 use crate::secrets::key_file;
 
-/// The node's name and addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeNames {
     pub name: String,
@@ -170,7 +169,6 @@ impl NodeNames {
     }
 }
 
-/// The keys that both servers and agents get.
 fn common_keys(node: &NodeNames, settings: &K3sSettings, paths: &Paths) -> BTreeMap<String, Value> {
     let mut keys = BTreeMap::from([
         ("data-dir".to_owned(), json!(paths.data_dir.display().to_string())),

@@ -1,6 +1,6 @@
-//! Records the settings that k3s was started with. The gate writes the record, and the Muster daemon compares
-//! it with the current files. So every changed setting shows until k3s restarts, no matter who changed it or who
-//! restarts k3s. A second file remembers which release the running binary is.
+//! Records k3s's settings at its start, in a file apart from the ledger. The gate writes this record, and Muster
+//! compares it with the current files. So every changed setting shows until k3s restarts, no matter who changed it or
+//! who restarts k3s. A second file remembers which release the running binary is.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -23,7 +23,8 @@ use super::own::drop_ins;
 use crate::Paths;
 use crate::secrets::key_file;
 
-/// Keys of `config.yaml` that only serve joining or identify the machine. Other rules handle a new address.
+/// Keys of `config.yaml` that are not recorded, because they only serve joining or identify the machine. A changed
+/// address is detected elsewhere.
 pub(super) const NOT_SETTINGS: [&str; 7] =
     ["advertise-address", "agent-token-file", "cluster-init", "node-ip", "node-name", "server", "token-file"];
 /// The record's entry that identifies the k3s binary, by inode, size and modification time.
@@ -67,6 +68,7 @@ impl Started {
         let extra = extra_config_files(paths).into_result().ok()?.unwrap_or_default();
         let drop_ins = extra.into_iter().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
         let registries = paths.config_dir().join("registries.yaml");
+        // Collects all configuration text, to find out below which distributed files it refers to.
         let mut settings_text = serde_json::to_string(&config).ok()?;
         for path in drop_ins.map(|(_, path)| path).chain([registries]) {
             if let Some(text) = fs::read_text(&path).ok()? {
@@ -80,8 +82,9 @@ impl Started {
         let distributed_files =
             REPLACED.read(&paths.state_dir).assume_absent("a damaged state file is reported elsewhere");
         for name in distributed_files.unwrap_or_default().into_keys() {
-            let is_hashed = matches!(FileKind::of(&name), Some(FileKind::Registries | FileKind::DropIn));
-            if !is_hashed && is_read_at_start(paths, &name, &settings_text) {
+            let is_already_hashed =
+                matches!(FileKind::of(&name), Some(FileKind::Registries | FileKind::DropIn));
+            if !is_already_hashed && is_read_at_start(paths, &name, &settings_text) {
                 let content = fs::read(&path_of(paths, &name).ok()?).ok()?;
                 // A deleted file counts as empty, so that its removal is a change.
                 entries.insert(name, short_hash(&content.unwrap_or_default()));
@@ -89,7 +92,7 @@ impl Started {
         }
         let reserve = super::memory_reserve::read_if_set(paths).ok()?;
         entries.extend(reserve.map(|text| ("host.memory-reserve".to_owned(), short_hash(text.as_bytes()))));
-        let binary = fs::known_metadata(&paths.binary).assume_absent("the whole answer is then unknown")?;
+        let binary = fs::known_metadata(&paths.binary).assume_absent("this function then returns None")?;
         let binary_identity = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());
         entries.insert(BINARY_ENTRY.to_owned(), binary_identity);
         entries.extend(key_file::state(paths).yes().map(|state| (KEYS_ENTRY.to_owned(), state.0.clone())));
@@ -144,8 +147,8 @@ impl Started {
         fs::overwrite_volatile(&FILE.path(&paths.state_dir), &content).unwrap_or(false)
     }
 
-    /// Saves the installed binary's version, because after the binary is replaced only a responding k3s could
-    /// report which version still runs.
+    /// Saves the installed binary's version. Once an upgrade has replaced that file, the version of the k3s that
+    /// still runs could otherwise be learned only by asking it, and it may not respond.
     pub fn remember_release(&self, paths: &Paths, release: &str) {
         let Some(binary) = self.0.get(BINARY_ENTRY) else { return };
         let mut releases = read_releases(paths);

@@ -21,8 +21,8 @@ pub fn list_k3s_faults(paths: &Paths) -> Vec<Unread> {
         None
     });
     let drop_ins = extra_files.into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
-    // The operator's file counts only while it is `config.yaml`, because k3s does not read Muster's kept copy.
-    // Muster rewrites `config.yaml`, so it must only parse, and its encoding is not checked.
+    // When Muster first writes `config.yaml`, it keeps the operator's version as a copy, which k3s does not read. So
+    // that file counts only while it is still `config.yaml`. Its encoding does not matter, as Muster rewrites it.
     faults.extend(
         find_operators_file_fault(paths).filter(|fault| fault.what == paths.config().display().to_string()),
     );
@@ -60,7 +60,7 @@ fn unknown(path: &Path, cause: impl ToString) -> Known<()> {
 pub fn check(path: &Path) -> Known<()> {
     let text = try_yes!(text_for_k3s(path));
     let bytes = try_known!(fs::known_bytes(path)).unwrap_or_default();
-    // k3s recognises UTF-16 only by its byte order mark.
+    // k3s takes UTF-16 if it has a byte order mark, and `text` is then decoded already. Anything else must be UTF-8.
     let raw = match (&bytes[..], std::str::from_utf8(&bytes)) {
         ([0xff, 0xfe, ..] | [0xfe, 0xff, ..], _) => &text,
         (_, Ok(raw)) => raw,

@@ -76,7 +76,6 @@ pub struct Scope {
     pub has_crashed: bool,
 }
 
-/// Whether the content of a small file is whole.
 type IsWhole = fn(&[u8]) -> bool;
 
 /// A damaged file, and what is wrong with it.
@@ -98,8 +97,8 @@ pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
         checks = check_small_files(paths, scope);
         checks.push(check_password(paths));
         checks.extend(check_dir(&data.join(CONTAINERD), |part| [check_containerd(&part)]));
-        let is_cut = is_damaged_program(&paths.binary);
-        checks.push(is_cut.map(|is_cut| is_cut.then(|| (paths.binary.clone(), "is not a whole program"))));
+        let is_truncated = is_damaged_program(&paths.binary);
+        checks.push(is_truncated.map(|yes| yes.then(|| (paths.binary.clone(), "is not a whole program"))));
     }
     // Each unpacked release is in a directory named after its SHA-256, which has 64 hex digits.
     checks.extend(check_dir(&data.join("data"), |path| {
@@ -107,8 +106,9 @@ pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     }));
     if scope.is_member_server && !scope.is_ready {
         // Other files are repaired from etcd, so check etcd fully if any of them is damaged.
-        let large = scope.reads_large_files || checks.iter().any(|check| matches!(check, Ok(Some(_))));
-        let checked = check_etcd(data, Scope { reads_large_files: large, ..scope });
+        let reads_large_files =
+            scope.reads_large_files || checks.iter().any(|check| matches!(check, Ok(Some(_))));
+        let checked = check_etcd(data, Scope { reads_large_files, ..scope });
         seen.is_log_in_doubt = !checked.as_ref().is_ok_and(|check| check.is_wal_verified);
         checks.insert(0, checked.map(|check| check.damage));
     }
@@ -176,10 +176,10 @@ fn check_small_files(paths: &Paths, scope: Scope) -> Vec<Checked> {
             checked => Vec::from_iter(checked),
         }));
         // `client-key` is the last field of a kubeconfig.
-        let has_its_end: IsWhole =
+        let is_complete: IsWhole =
             |text| is_complete_text(text) && text.windows(10).any(|key| key == b"client-key");
         checks.extend(
-            KUBECONFIGS.map(|(name, _)| check_small_file(data.join("server/cred").join(name), has_its_end)),
+            KUBECONFIGS.map(|(name, _)| check_small_file(data.join("server/cred").join(name), is_complete)),
         );
         let others: [(&str, IsWhole); 6] = [
             ("server/tls/dynamic-cert.json", is_json),
@@ -278,8 +278,8 @@ fn check_password(paths: &Paths) -> Checked {
     let Some(content) = read(&path)? else { return Ok(None) };
     let current = content.trim_ascii();
     let copy = read(&password_copy(paths))?;
-    let is_cut = copy.is_some_and(|copy| copy.starts_with(current) && copy.trim_ascii() != current);
-    Ok((is_cut || !is_text(current)).then_some((path, "is empty, cut short or overwritten")))
+    let is_truncated = copy.is_some_and(|copy| copy.starts_with(current) && copy.trim_ascii() != current);
+    Ok((is_truncated || !is_text(current)).then_some((path, "is empty, cut short or overwritten")))
 }
 
 /// The node's password as it was when the node was last Ready.
@@ -327,6 +327,7 @@ fn is_broken_database(path: &Path) -> Result<bool, Unread> {
     Ok(fails_check && last_commit()? == commit_before)
 }
 
+/// Checks the database in `part`, which is one of the plugin directories in containerd's root.
 fn check_containerd(part: &Path) -> Checked {
     let database = match name(part) {
         "io.containerd.metadata.v1.bolt" => part.join("meta.db"),
@@ -349,9 +350,8 @@ fn has_forgotten_layers(part: &Path, database: &Path) -> Result<bool, Unread> {
     Ok(query(database, Bolt::buckets)?.is_some_and(|buckets| buckets.is_empty()))
 }
 
-/// Checks etcd's database, write-ahead log and snapshots. Without `scope.large`, the files are read in full only
-/// if their headers look wrong. The headers are always checked, because an empty file makes k3s hang rather than
-/// crash.
+/// Checks etcd's database, write-ahead log and snapshots. Without `reads_large_files`, they are read in full only
+/// if their headers look wrong. Headers are always checked, because an empty file makes k3s hang rather than crash.
 fn check_etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     let (database, log) = (data.join(ETCD_DATABASE), data.join(ETCD_LOG));
     // Other rules handle a server without data.
@@ -365,17 +365,17 @@ fn check_etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
         files.iter().any(|path| name(path) == format!("{snapshot_index:016x}.snap.db"));
     // The raft index that the database must have reached, unless a database from the leader waits to replace it.
     let required_index = if has_leaders_database { 0 } else { snapshot_index };
-    let applied = query(&database, |opened| {
+    let applied_index = query(&database, |opened| {
         Ok(read_value(opened, "meta", "consistent_index")?.try_into().map_or(0, u64::from_be_bytes))
     });
-    let are_headers_sound = applied.as_ref().is_ok_and(|applied| *applied >= Some(required_index))
+    let are_headers_sound = applied_index.as_ref().is_ok_and(|index| *index >= Some(required_index))
         && broken_snapshot.is_none()
         && wal::read_member_id(&log).map_err(unread(&log))?.is_some();
     if are_headers_sound && !scope.reads_large_files {
         return Ok(EtcdCheck { damage: None, is_wal_verified: true });
     }
     let required_log_end =
-        if let Ok(Some(applied)) = applied { applied.max(required_index) } else { required_index };
+        if let Ok(Some(index)) = applied_index { index.max(required_index) } else { required_index };
     let log_end = wal::last_entry(&log).map_err(unread(&log))?.map(|log_end| log_end.index);
     // Since 3.6, a follower applies entries before it has saved them. After a power cut the leader sends them again,
     // so a log that is only behind the database counts as damage only if k3s has crashed.
@@ -385,10 +385,10 @@ fn check_etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
         let damage = Some((log, "lacks entries that etcd has applied"));
         return Ok(EtcdCheck { damage, is_wal_verified: false });
     }
-    let applied = applied?;
+    let applied_index = applied_index?;
     let damage = if is_broken_database(&database)? {
         Some((database, "fails its check"))
-    } else if applied.unwrap_or_default() < required_index {
+    } else if applied_index.unwrap_or_default() < required_index {
         Some((database, "lacks data that etcd's log no longer has"))
     } else if let Some(path) = broken_snapshot
         && wal::gapless_after(&log).map_err(unread(&log))? > snapshot_index
@@ -397,7 +397,7 @@ fn check_etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     } else {
         None
     };
-    let is_wal_verified = !is_behind && applied.is_some_and(|applied| applied >= required_index);
+    let is_wal_verified = !is_behind && applied_index.is_some_and(|index| index >= required_index);
     Ok(EtcdCheck { damage, is_wal_verified })
 }
 
@@ -565,9 +565,9 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
         {
             // Overwrite the file rather than move it, because k3s would generate a new password if it were
             // missing.
-            let kept = aside.join(name(&file.path));
+            let damaged_copy = aside.join(name(&file.path));
             fs::create_directory(&aside, 0o700)?;
-            fs::copy_atomic(&file.path, &kept, 0o600)?;
+            fs::copy_atomic(&file.path, &damaged_copy, 0o600)?;
             fs::write_atomic(&file.path, &password, 0o600)?;
         } else {
             // A kubeconfig takes its certificate along (see `KUBECONFIGS`). The damaged file moves last here, too.

@@ -22,13 +22,13 @@ pub const RECORD: StateFile<BTreeSet<PathBuf>> =
 /// The deepest directories below the data directory that hold a machine's identity.
 const IDENTITY_DIRECTORIES: [&str; 3] = ["server/db/etcd", "server/tls", "agent"];
 
-/// The first file system that the data needs and that is not known to be mounted. It looks for a dangling link,
-/// then at the recorded mount points, then at the configured ones. A failed read counts as a missing mount.
+/// The first file system that the data needs and that is not known to be mounted. Checks for a dangling symlink,
+/// then the recorded mount points, then the configured ones. A failed read counts as a missing mount.
 pub fn missing(paths: &Paths) -> Option<MissingMount> {
     let recorded = RECORD.read(&paths.state_dir).into_result().map(Option::unwrap_or_default);
-    let file = RECORD.path(&paths.state_dir);
+    let record_file = RECORD.path(&paths.state_dir);
     let unrecorded = |path| MissingMount { path, recorded_in: None, unread: None };
-    let from_record = |path| MissingMount { path, recorded_in: Some(file.clone()), unread: None };
+    let from_record = |path| MissingMount { path, recorded_in: Some(record_file.clone()), unread: None };
     if let Some(path) =
         IDENTITY_DIRECTORIES.iter().find_map(|part| discard::find_dangling_link(&paths.data_dir.join(part)))
     {
@@ -57,11 +57,9 @@ pub fn missing(paths: &Paths) -> Option<MissingMount> {
 
 /// Records the file systems that hold the data now. Call it only while k3s runs on that data.
 pub fn record(paths: &Paths) {
-    let (Ok(mut data_mounts), Ok(recorded)) =
-        (list_mounted(paths), RECORD.read(&paths.state_dir).into_result())
-    else {
-        return;
-    };
+    let mounted = list_mounted(paths);
+    let Ok(recorded) = RECORD.read(&paths.state_dir).into_result() else { return };
+    let Ok(mut data_mounts) = mounted else { return };
     let directories = resolve_identity_directories(paths);
     data_mounts.retain(|point| holds_any(point, &directories));
     // A recorded file system that is missing now must stay in the record.
@@ -86,7 +84,7 @@ fn without_links(path: &Path) -> PathBuf {
     path.ancestors().find_map(resolved).unwrap_or_else(|| path.to_owned())
 }
 
-/// The mount points that k3s sees. Muster's own sandbox has more.
+/// The mount points that k3s sees. They are read from PID 1, because Muster's own sandbox has more.
 fn list_mounted(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
     let path = paths.root.join("proc/1/mountinfo");
     let absent = || Unread { what: path.display().to_string().into(), cause: "it is not there".into() };

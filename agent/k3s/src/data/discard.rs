@@ -12,8 +12,7 @@
 //! runtime's own directory (a kubelet of the next cluster removes pods that it does not know).
 //!
 //! It is crash-safe, because each move is one rename. The next plan omits the finished moves, and repeats the
-//! others under a new number. The database moves first, so that no interruption leaves it next to another
-//! cluster's keys.
+//! others under a new number.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -153,7 +152,7 @@ impl Planner<'_> {
             }
         };
         let mut names = names(&directory)?;
-        // The database first: see the header.
+        // Move `db` first, so that no interruption leaves it next to another cluster's keys.
         names.sort_by_key(|name| name != "db");
         for name in names {
             if name != "lost+found" && !name.starts_with("discarded-") {

@@ -1,6 +1,6 @@
 //! k3s's bootstrap data: the CAs, keys and passwords that its servers share, as an entry in etcd.
 //!
-//! The key is `/bootstrap/` and the id of the server password. The value is
+//! The key is `/bootstrap/` followed by a hash of the server password (its id). The value is
 //! `SALT:BASE64(nonce, AES-256-GCM(JSON))`, under PBKDF2-HMAC-SHA1 of that password with 4,096 rounds
 //! (`pkg/cluster/encrypt.go` of k3s).
 
@@ -26,8 +26,8 @@ const ROUNDS: NonZeroU32 = NonZeroU32::new(4_096).unwrap();
 /// Entries by the id of their password.
 pub type Entries = BTreeMap<String, Vec<u8>>;
 
-/// Builds the entry for the passwords `wanted`, by re-encrypting an existing entry: that of the newest password
-/// in `history` that has one. The entry's `passwd` file gets the wanted passwords, too.
+/// Builds the entry for the `wanted` passwords, by re-encrypting the newest entry that a password in `history` can
+/// decrypt. The `passwd` file inside the entry gets the wanted passwords, too.
 pub fn entry_for(
     wanted: &Passwords,
     entries: &Entries,
@@ -86,8 +86,8 @@ pub fn seal(password: &Secret, mut text: Vec<u8>) -> anyhow::Result<Vec<u8>> {
     Ok(format!("{salt}:{}", STANDARD.encode([&nonce[..], &text].concat())).into_bytes())
 }
 
-/// The entries of a backup as a restore must leave them: only for the passwords in `wanted`, so that no older
-/// password comes back with the backup.
+/// Converts a backup's entries for a restore. The result has an entry for each set of `wanted` passwords and no
+/// others, so that no password from before a token rotation comes back with the backup.
 pub fn for_restore(
     entries: Entries,
     wanted: &[&Passwords],

@@ -26,7 +26,7 @@ use super::{Paths, loopbacks};
 /// k3s serves etcd's HTTP gateway on a separate port (`listen-client-http-urls`). The second port is for an
 /// etcd that serves both on one.
 const PORTS: [u16; 2] = [2382, 2379];
-/// The timeout of a request. It allows for a member's removal, which needs a quorum.
+/// Long enough for a member's removal, which must wait for a quorum.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// The base timeout of a snapshot. The caller adds time for the database's size.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -34,6 +34,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// A client that can only read the etcd on this machine.
 pub struct EtcdReader<'a> {
     http: &'a Http,
+    /// The addresses to try, in order.
     at: Vec<SocketAddr>,
     tls: MutualTls,
 }
@@ -256,15 +257,15 @@ impl<'a> EtcdApi<'a> {
         self.post("kv/txn", &json!({ "compare": [is_new], "success": [put] })).await.map(drop)
     }
 
-    /// Deletes bootstrap entries, but only while the entry `kept` exists.
-    pub async fn remove_bootstrap_entries(&self, ids: &[String], kept: &str) -> anyhow::Result<()> {
-        let exists = json!({ "key": bootstrap_key(kept), "target": "CREATE", "result": "GREATER", "create_revision": "0" });
+    /// Deletes bootstrap entries, but only while the entry `required_id` exists.
+    pub async fn remove_bootstrap_entries(&self, ids: &[String], required_id: &str) -> anyhow::Result<()> {
+        let exists = json!({ "key": bootstrap_key(required_id), "target": "CREATE", "result": "GREATER", "create_revision": "0" });
         let deletions: Vec<Value> =
             ids.iter().map(|id| json!({ "request_delete_range": { "key": bootstrap_key(id) } })).collect();
         self.post("kv/txn", &json!({ "compare": [exists], "success": deletions })).await.map(drop)
     }
 
-    /// Adds an entry to the log that changes neither a key nor the revision.
+    /// Adds an entry to the Raft log that changes neither a key nor the revision, by deleting a key that never exists.
     pub async fn add_empty_entry(&self) -> anyhow::Result<()> {
         self.post("kv/deleterange", &json!({ "key": STANDARD.encode("muster/none") })).await.map(drop)
     }

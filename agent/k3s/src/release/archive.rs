@@ -56,8 +56,9 @@ struct Fetched {
     sha256: Sha256,
 }
 
-/// Fetches the archive of `settings.version` from a source or a server whose binary has `binary_sum`. Then deletes
-/// Muster's other archives, except that of `running_release`.
+/// Fetches the archive of `settings.version` into `agent/images`. The source or server must also offer the k3s binary
+/// with the checksum `binary_sum`, which shows that it has the right release. Then deletes Muster's other archives,
+/// except that of `running_release`.
 pub async fn stage(
     settings: &K3sSettings,
     peers: Option<&Peers>,
@@ -118,8 +119,8 @@ async fn try_source(
     let binary =
         plan_download(source, super::is_directory(source), settings, arch).map_err(AttemptError::Source)?;
     let refuse = |cause: &str| AttemptError::Read { place: binary.sums.to_string(), cause: cause.to_owned() };
-    // If the binary's checksum is known in advance, Muster does not rely on the mirror for it. Images run as root,
-    // so the mirror's checksum file must not vouch for them either.
+    // A checksum that is known in advance protects the binary from a malicious mirror. Images run as root too, so
+    // the mirror's own checksum file must then not be trusted for the archive.
     let has_untrusted_sums = matches!(&binary.sums, Location::Url(url) if !is_trusted(url, settings));
     if binary.known_sum.is_some() && has_untrusted_sums {
         return Err(refuse("a mirror's checksum file does not verify an archive; set k3s.checksums"));

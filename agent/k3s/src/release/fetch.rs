@@ -118,7 +118,6 @@ impl BinaryRunner for RunBinary {
     }
 }
 
-/// The wanted binary, and its target.
 pub struct WantedBinary<'a> {
     /// Version, sources and checksums.
     pub settings: &'a K3sSettings,
@@ -150,16 +149,16 @@ pub async fn install_with_peers(
     // Hold the lock until the rename, so that no other process writes to a verified file.
     let _lock = lock(wanted.lock)?;
     fs::create_directory(directory, 0o755).map_err(|error| directory_error(directory, error.io()))?;
-    let in_place = find_verified(wanted, runner).await;
+    let verified_binary = find_verified(wanted, runner).await;
 
     // With a verified binary in place, the servers are not needed. The sources are still asked for their checksum,
     // in case they have another build.
-    let peers = if in_place.is_none() { peers } else { None };
-    // If the installed binary reports the wanted release, ask the servers last, because they may run another
-    // build.
-    let has_release = peers.is_some() && installed_version(wanted, runner).await.is_some();
-    let mut origins = list_origins(&wanted.settings.sources, if has_release { None } else { peers });
-    if has_release {
+    let peers = if verified_binary.is_none() { peers } else { None };
+    // The servers normally come before the first URL. But if the installed, unverified binary has the wanted
+    // release, they come last: a source may confirm that binary, whereas the servers may run another build.
+    let is_release_installed = peers.is_some() && installed_version(wanted, runner).await.is_some();
+    let mut origins = list_origins(&wanted.settings.sources, if is_release_installed { None } else { peers });
+    if is_release_installed {
         origins.extend(peers.map(Origin::Servers));
     }
 
@@ -174,11 +173,12 @@ pub async fn install_with_peers(
 
         let result = match origin {
             Origin::Source(source) => {
-                take_from_source(source, wanted, in_place.as_ref(), runner, progress).await.map(Some)
+                take_from_source(source, wanted, verified_binary.as_ref(), runner, progress).await.map(Some)
             }
             Origin::Servers(peers) => take_from_servers(peers, wanted, runner, progress).await,
         };
         match result {
+            // No server offers the binary.
             Ok(None) => {}
             Ok(Some(installed)) => {
                 let state_dir = fs::directory_of(wanted.lock);
@@ -197,7 +197,8 @@ pub async fn install_with_peers(
             }
         }
     }
-    in_place.ok_or_else(|| InstallError::Sources { version: wanted.settings.version.clone(), attempts })
+    verified_binary
+        .ok_or_else(|| InstallError::Sources { version: wanted.settings.version.clone(), attempts })
 }
 
 /// The binary at the target, if it is the wanted release and was verified earlier.
@@ -237,16 +238,16 @@ fn lock(path: &Path) -> Result<fs::FileLock, InstallError> {
 async fn take_from_source(
     source: &BinarySource,
     wanted: &WantedBinary<'_>,
-    in_place: Option<&Installed>,
+    verified_binary: Option<&Installed>,
     runner: &dyn BinaryRunner,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, AttemptError> {
     let candidate = plan_download(source, super::is_directory(source), wanted.settings, wanted.arch)
         .map_err(AttemptError::Source)?;
-    let checksum_timeout = if in_place.is_some() { CHECKSUM_TIMEOUT } else { Duration::MAX };
+    let checksum_timeout = if verified_binary.is_some() { CHECKSUM_TIMEOUT } else { Duration::MAX };
     let answer = tokio::time::timeout(checksum_timeout, wanted_sum(&candidate)).await;
     let sha256 = answer.map_err(|_| unreadable(&candidate.sums.to_string(), "it does not answer"))??;
-    if let Some(installed) = in_place.filter(|installed| *installed.sha256() == sha256) {
+    if let Some(installed) = verified_binary.filter(|installed| *installed.sha256() == sha256) {
         return Ok(installed.clone());
     }
     let place = candidate.artefact.to_string();

@@ -174,8 +174,9 @@ enum Origin<'a> {
 fn list_origins<'a>(sources: &'a [BinarySource], peers: Option<&'a peers::Peers>) -> Vec<Origin<'a>> {
     let mut origins: Vec<Origin> = sources.iter().map(Origin::Source).collect();
     if let Some(peers) = peers {
-        let local = sources.iter().take_while(|source| matches!(source, BinarySource::Path(_))).count();
-        origins.insert(local, Origin::Servers(peers));
+        let leading_paths =
+            sources.iter().take_while(|source| matches!(source, BinarySource::Path(_))).count();
+        origins.insert(leading_paths, Origin::Servers(peers));
     }
     origins
 }

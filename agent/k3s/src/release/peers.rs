@@ -32,12 +32,12 @@ enum Transfer {
     Busy,
 }
 
-/// Writes the verified file to the temporary path `part`. Returns `None` if the servers do not supply it.
+/// Writes the verified file to `temp_path`. Returns `None` if the servers do not supply it.
 /// A server that fails is not asked again.
 pub(super) async fn fetch_file(
     peers: &Peers,
     need: &Need<'_>,
-    part: &Path,
+    temp_path: &Path,
     progress: &watch::Sender<Progress>,
 ) -> Result<Option<Offer>, AttemptError> {
     let started_at = Instant::now();
@@ -57,6 +57,7 @@ pub(super) async fn fetch_file(
         let supply = peers.borrow().choose_supply(need, started_at.elapsed());
         let mut offer = match supply {
             Supply::Fetch(offer) => offer,
+            // The caller uses this machine's configured download sources instead.
             Supply::OwnSources => break,
             Supply::Wait(reason) => {
                 wait(reason, SHORTEST_PAUSE).await;
@@ -71,7 +72,7 @@ pub(super) async fn fetch_file(
 
         let mut is_any_busy = false;
         for server in &offer.from {
-            match download(&http, *server, &offer.sha256, part, progress).await {
+            match download(&http, *server, &offer.sha256, temp_path, progress).await {
                 Ok(Transfer::Verified) => return Ok(Some(offer)),
                 Ok(Transfer::Busy) => is_any_busy = true,
                 Err(error) => {
@@ -79,7 +80,7 @@ pub(super) async fn fetch_file(
                     last_error = Some(error);
                 }
             }
-            let _ = fs::remove(part);
+            let _ = fs::remove(temp_path);
         }
         if !is_any_busy {
             break;
@@ -95,12 +96,12 @@ async fn download(
     http: &Http,
     server: SocketAddr,
     wanted: &Sha256,
-    part: &Path,
+    temp_path: &Path,
     progress: &watch::Sender<Progress>,
 ) -> Result<Transfer, AttemptError> {
     let place = format!("http://{server}{PATH}{wanted}");
-    let file = fs::remove(part).and_then(|()| fs::create_new(part));
-    let mut file = file.map_err(|error| write_error(part, error.io()))?;
+    let file = fs::remove(temp_path).and_then(|()| fs::create_new(temp_path));
+    let mut file = file.map_err(|error| write_error(temp_path, error.io()))?;
     progress.send_replace(Progress { source: format!("the server {}", server.ip()), ..Progress::default() });
 
     let mut digest = Context::new(&SHA256);
@@ -131,6 +132,6 @@ async fn download(
         _ => return Err(AttemptError::Missing { place }),
     }
 
-    blocking(move || file.sync_all()).await.map_err(|error| write_error(part, error))?;
+    blocking(move || file.sync_all()).await.map_err(|error| write_error(temp_path, error))?;
     Ok(Transfer::Verified)
 }

@@ -1,6 +1,6 @@
-//! Serves this server's verified k3s files to other nodes at `GET /k3s/SHA256`. Plain HTTP is enough, because the
-//! checksum is in the server's signed claim. Limits on concurrency and rate protect etcd, which uses the same
-//! disk and network.
+//! Serves this server's verified k3s binaries and image archives to other nodes at `GET /k3s/SHA256`. Plain HTTP is
+//! enough, because the checksum is in the server's signed claim. Limits on concurrency and rate protect etcd, which
+//! uses the same disk and network.
 
 use std::io;
 use std::path::PathBuf;
@@ -51,19 +51,20 @@ impl Share {
     /// Serves the verified files that are still on the disk, and returns them for the claim.
     pub fn offer_files(&self, paths: &Paths, installed_release: &str, arch: Arch) -> Vec<ReleaseFile> {
         let mut files = verified::read_files(&paths.state_dir);
-        // Muster before 0.4.0 recorded no checksum, so fall back to the built-in one.
+        let binary_name = arch.asset();
+        // Muster before 0.4.0 recorded no checksum for the installed binary, so use the checksum built into Muster.
         if let Some(sum) = find_built_in_sum(installed_release, arch)
-            && !files.iter().any(|file| file.release == installed_release && file.name == arch.asset())
+            && !files.iter().any(|file| file.release == installed_release && file.name == binary_name)
         {
             files.push(ReleaseFile {
                 release: installed_release.into(),
-                name: arch.asset().into(),
+                name: binary_name.into(),
                 sha256: sum.to_string(),
             });
         }
 
         let locate = |file: ReleaseFile| {
-            let is_image_archive = file.name != arch.asset();
+            let is_image_archive = file.name != binary_name;
             let path = if is_image_archive {
                 archive::locate_staged(&paths.data_dir, &file.release, &file.name)
             } else if file.release == installed_release {

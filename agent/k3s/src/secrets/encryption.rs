@@ -3,7 +3,8 @@
 //!
 //! A server that starts with `secrets-encryption` and finds no keys makes its own, which no other server gets. A
 //! server that starts without the flag cannot read encrypted Secrets. So a server with keys keeps the flag, and a
-//! server of an existing cluster gets it only with a [file without keys](super::key_file).
+//! server of an existing cluster gets the flag only together with a [key file that has no keys](super::key_file),
+//! which keeps k3s from making its own.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -41,8 +42,8 @@ pub fn is_wanted(settings: &K3sSettings, paths: &Paths) -> bool {
     find_server_flag(FLAG, settings, paths).is_some_and(|value| !is_false(&value))
 }
 
-/// Whether a new cluster gets encryption. By default only with an external database, because others can read it
-/// and its dumps. With etcd it would protect little, because the key is on the same disk.
+/// Whether a new cluster gets encryption. By default only with an external database, because others can read that
+/// database and its dumps. With etcd, encryption would protect little, because the key is on the same disk.
 pub fn is_wanted_when_new(settings: &K3sSettings, paths: &Paths) -> bool {
     find_server_flag(FLAG, settings, paths).map_or(settings.datastore.is_some(), |value| !is_false(&value))
 }
@@ -79,7 +80,7 @@ pub fn has_keys(paths: &Paths) -> Option<bool> {
     }
 }
 
-/// The flag in the configuration that Muster last wrote here.
+/// Whether `secrets-encryption` is on in the configuration that Muster last wrote here.
 pub fn as_configured(paths: &Paths) -> Option<bool> {
     Some(musters_keys(paths)?.get(FLAG).is_some_and(|value| !is_false(value)))
 }
@@ -91,7 +92,6 @@ pub struct ServerFlags {
     pub held: FlagValues,
 }
 
-/// Queries a server for the flags with which it runs.
 pub async fn fetch_server_flags(
     http: &Http,
     base: &str,

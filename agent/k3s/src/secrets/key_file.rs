@@ -1,7 +1,8 @@
 //! Manages `encryption-config.json`, which holds a server's keys for encrypting Secrets.
 //!
 //! k3s generates a key only if this file is missing, and at every start replaces the file with the datastore's if
-//! that is newer. So a file without keys, dated 1970, makes `secrets-encryption` safe to set on every server.
+//! that is newer. So with a file without keys, dated 1970, a server generates no key of its own and takes the
+//! cluster's keys. That makes `secrets-encryption` safe to set on every server.
 //! Muster writes that file itself, because `k3s secrets-encrypt enable` also overwrites the keys in the datastore.
 
 use std::fs::File;
@@ -18,7 +19,6 @@ use crate::Paths;
 
 /// The annotation with a server's [`KeyState`].
 pub const ANNOTATION: &str = muster_kube::ENCRYPTION_HASH;
-/// k3s's flag.
 pub const FLAG: &str = "secrets-encryption";
 /// A key file under which Secrets stay unencrypted. The bytes must be exact, because k3s compares their hash.
 const WITHOUT_KEYS: &str = r#"{"kind":"EncryptionConfiguration","apiVersion":"apiserver.config.k8s.io/v1","resources":[{"resources":["secrets"],"providers":[{"identity":{}}]}]}"#;
@@ -61,8 +61,7 @@ impl KeyFile {
         kinds.filter_map(|kind| kind["keys"].as_array()).flatten()
     }
 
-    /// The file's text with the `identity` provider first, so that the keys only decrypt and writes are
-    /// unencrypted.
+    /// The file's text with the `identity` provider first, so that the keys only decrypt and writes are unencrypted.
     pub fn into_decrypt_only(mut self) -> String {
         if let Some(providers) = self.0["resources"][0]["providers"].as_array_mut() {
             providers.sort_by_key(|provider| provider.get("identity").is_none());
@@ -102,12 +101,12 @@ pub fn set_keys_aside(paths: &Paths) -> Result<PathBuf, FsError> {
     Ok(copy)
 }
 
-/// Prepares a k3s with `secrets-encryption` for restoring a snapshot. A snapshot from before the encryption has no
-/// keys, so a key on this disk would reach no other server, and is set aside.
+/// Prepares a k3s with `secrets-encryption` for restoring a snapshot. Servers get their keys from the datastore, and
+/// a snapshot from before the encryption has none. Only this server would have the keys on its disk, so they go aside.
 pub fn before_restore(paths: &Paths, snapshot: &Path) -> Result<(), FsError> {
-    let unread = FsError::reading(snapshot);
+    let read_error = FsError::reading(snapshot);
     let may_have_keys = !matches!(count(paths), Known::Absent | Known::Yes(0));
-    if may_have_keys && !has_encrypted_values(snapshot).map_err(unread)? {
+    if may_have_keys && !has_encrypted_values(snapshot).map_err(read_error)? {
         set_keys_aside(paths)?;
     }
     prevent_own_key(paths)

@@ -1,8 +1,7 @@
 //! Repairs a cluster whose servers each made their own key for Secrets.
 //!
-//! Such keys all have one name, so the API server cannot tell them apart in one file. Instead each server
-//! rewrites, unencrypted, the Secrets that it can read. It gives up its key only when no Secret is encrypted
-//! any more.
+//! The keys cannot be merged into one key file, because they all have the same name. Instead each server rewrites,
+//! unencrypted, the Secrets that it can read. It gives up its key only when no Secret is encrypted any more.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,8 +19,7 @@ use super::key_file::{self, ANNOTATION, ENCRYPTED, KeyFile};
 use crate::Paths;
 use crate::etcd::EtcdReader;
 
-/// The port of the API server itself. It answers while k3s is not ready because of a Secret that it cannot
-/// read.
+/// The port of the API server itself. It answers even while an undecryptable Secret keeps k3s from being ready.
 pub const API_SERVER_PORT: u16 = 6444;
 /// The API server reads its key file once a minute.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(150);
@@ -52,12 +50,12 @@ impl KeyRepair<'_> {
     ///
     /// # Errors
     /// When this server has no key of its own, or k3s does not answer. No key is lost then.
-    pub async fn run(&self, say: impl Fn(&str)) -> anyhow::Result<Repaired> {
+    pub async fn run(&self, print_progress: impl Fn(&str)) -> anyhow::Result<Repaired> {
         let local_keys = self.read_unshared_keys().await?;
         fs::write_atomic(&key_file::path(self.paths), local_keys.into_decrypt_only().as_bytes(), 0o600)?;
-        say("Waiting up to a minute until this server writes Secrets unencrypted.");
+        print_progress("Waiting up to a minute until this server writes Secrets unencrypted.");
         self.await_reload().await?;
-        say("Rewriting the Secrets that this server can read.");
+        print_progress("Rewriting the Secrets that this server can read.");
         for secret in self.list_encrypted().await? {
             self.rewrite(&secret).await?;
         }
@@ -107,7 +105,8 @@ impl KeyRepair<'_> {
                 self.api.write(WriteMode::Create, collection, secret.clone().into_bytes(), MAX_BYTES).await?;
             // 409: an interrupted repair left it behind.
             ensure!(matches!(answer.status, 201 | 409), refused("a test Secret", &answer));
-            // Look for a plain value. Muster's cleanup may have deleted the Secret, so its absence proves nothing.
+            // Look for a plain value, and not for the lack of an encrypted one, because Muster's cleanup may have
+            // deleted the Secret. The range up to `key\0` has only this key.
             let plain = self
                 .etcd
                 .keys_where(&key, &format!("{key}\0"), |value| !value.starts_with(ENCRYPTED))

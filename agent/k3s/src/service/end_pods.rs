@@ -35,7 +35,6 @@ pub enum EndPodsError {
     StillRuns(PodProcess),
 }
 
-/// How long each pod may take to stop.
 pub struct GracePeriods {
     seconds: BTreeMap<String, u64>,
     fallback: Duration,
@@ -66,7 +65,8 @@ impl GracePeriods {
     }
 }
 
-/// Sends SIGTERM to each container, and SIGKILL after its grace period. Shims and pause processes are killed last.
+/// Sends SIGTERM to each container, and SIGKILL after its grace period. Shims and pause processes (`Support`) are
+/// killed last.
 pub async fn end_processes(pods: Pods, grace: &GracePeriods) -> Result<(), EndPodsError> {
     let mut tracker = Tracker::new(Path::new("/"), pods);
     let started_at = clock::now();
@@ -153,7 +153,7 @@ impl EndPods {
     }
 
     async fn run_outside_sandbox(&self, init: &dyn Init) -> anyhow::Result<()> {
-        // The unit exists only if Muster was restarted during a repair.
+        // Stop the unit of an earlier attempt. This usually fails, as one is left only if Muster restarted during it.
         let _ = init.stop(SERVICE, KILL_TIMEOUT).await;
 
         let unit = format!("--unit={SERVICE}");

@@ -11,7 +11,7 @@ use muster_sys::edge::systemd::UnitState;
 use crate::Paths;
 use crate::config::render::{WantedFile, is_musters_service};
 
-/// The role of a foreign service that is in use next to Muster's own service of the other role.
+/// k3s has one service for each role. If both are in use and exactly one is foreign, this returns its role.
 pub fn find_competing_role(
     foreign_roles: &[K3sRole],
     server: &Known<UnitState>,

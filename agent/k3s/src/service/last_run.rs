@@ -31,7 +31,7 @@ pub fn log_identity(data_dir: &Path) -> Known<LogIdentity> {
 #[serde(rename_all = "lowercase")]
 enum State {
     Running,
-    /// Muster itself was stopped while k3s ran. Starting Muster then also starts k3s.
+    /// Muster was stopped while k3s ran. If k3s is down when Muster returns, that does not count as a stop by hand.
     Unwatched,
     Stopped,
 }
@@ -59,6 +59,7 @@ pub struct Reading<'a> {
 pub struct LastRun {
     path: PathBuf,
     note: Option<Note>,
+    /// The note as it is on disk.
     saved: Option<Note>,
     down_since: Option<Instant>,
     data_replaced: bool,
@@ -83,7 +84,7 @@ impl LastRun {
 
     /// Updates the note from the service's current state. `reading` is `None` on a machine that has no role.
     pub fn update(&mut self, now: Instant, reading: Option<Reading<'_>>) {
-        let Some(Reading { role, unit, is_voter: votes, log }) = reading else { return self.clear() };
+        let Some(Reading { role, unit, is_voter, log }) = reading else { return self.clear() };
         let unit = match unit {
             Known::Yes(unit) if unit.was_refused_by_gate() && unit.is_down() => return self.clear(),
             Known::Yes(unit) => unit,
@@ -97,7 +98,7 @@ impl LastRun {
             let current_log = log.yes().copied();
             let can_compare = noted_log.is_some() && !log.is_unknown();
             self.data_replaced = can_compare && noted_log != current_log;
-            let log = if votes { noted_log.or(current_log) } else { noted_log };
+            let log = if is_voter { noted_log.or(current_log) } else { noted_log };
             let service = role.service().to_owned();
             self.note = Some(Note { service, pid: unit.main_pid, log, state: State::Running });
             self.down_since = None;

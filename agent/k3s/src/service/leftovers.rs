@@ -60,7 +60,7 @@ async fn run(programs: &Path, name: &str, args: &[&str]) -> anyhow::Result<Optio
 }
 
 /// The output of `iptables-save` without Kubernetes's rules. `None` if there is nothing to remove.
-fn other_rules(saved: &str) -> Option<String> {
+fn drop_kubernetes_rules(saved: &str) -> Option<String> {
     let is_kubernetes_rule = |line: &&str| RULE_MARKS.iter().any(|mark| line.contains(mark));
     if !saved.lines().any(|line| is_kubernetes_rule(&line)) {
         return None;
@@ -70,7 +70,7 @@ fn other_rules(saved: &str) -> Option<String> {
 
 async fn remove_rules(programs: &Path, family: &str) -> anyhow::Result<()> {
     let saved = run(programs, &format!("{family}-save"), &[]).await?;
-    let Some(rules) = saved.as_deref().and_then(other_rules) else { return Ok(()) };
+    let Some(rules) = saved.as_deref().and_then(drop_kubernetes_rules) else { return Ok(()) };
     let temp_dir = tempfile::tempdir()?;
     let file = temp_dir.path().join("rules");
     fs::write_volatile(&file, rules.as_bytes(), 0o600)?;
@@ -102,11 +102,11 @@ mod tests {
     fn the_rules_of_the_host_stay() {
         let saved = "*filter\n:INPUT DROP [0:0]\n:KUBE-FIREWALL - [0:0]\n-A INPUT -j KUBE-FIREWALL\n-A INPUT -p tcp --dport 22 -j ACCEPT\nCOMMIT\n";
         let kept = "*filter\n:INPUT DROP [0:0]\n-A INPUT -p tcp --dport 22 -j ACCEPT\nCOMMIT\n";
-        assert_eq!(other_rules(saved).as_deref(), Some(kept));
-        assert_eq!(other_rules(kept), None);
+        assert_eq!(drop_kubernetes_rules(saved).as_deref(), Some(kept));
+        assert_eq!(drop_kubernetes_rules(kept), None);
         let plug_ins = ":CILIUM_INPUT - [0:0]\n:cali-INPUT - [0:0]\n-A INPUT -j CILIUM_INPUT\n\
                         -A FORWARD -m comment --comment \"cali:S93h\" -m mark --mark 0x10000 -j ACCEPT\nCOMMIT\n";
-        assert_eq!(other_rules(&kept.replace("COMMIT\n", plug_ins)).as_deref(), Some(kept));
-        assert_eq!(other_rules("-A INPUT -m comment --comment cali-office -j ACCEPT\n"), None);
+        assert_eq!(drop_kubernetes_rules(&kept.replace("COMMIT\n", plug_ins)).as_deref(), Some(kept));
+        assert_eq!(drop_kubernetes_rules("-A INPUT -m comment --comment cali-office -j ACCEPT\n"), None);
     }
 }

@@ -104,14 +104,13 @@ pub const PATTERNS: &[LogPattern] = patterns![
     62 K3sKmsg ["open /dev/kmsg"];
     66 K3sIptables ["panic: " & "tables v1."];
     // The catch-all, so that no exit of k3s looks like a slow start. Since October 2025 k3s logs most exits as a
-// shutdown request, and exits with code 0.
+    // shutdown request, and exits with code 0.
     90 K3sFatal ["level=fatal msg="], ["Shutdown request received: "];
 ];
 
 /// How the Go runtime begins a crash report. Only a line's start counts, because k3s also logs recovered panics.
 const GO_CRASHES: [&str; 2] = ["panic: ", "fatal error: "];
-/// Patterns that k3s logs once per start and that hold until the next. The whole run's log is searched for
-/// them.
+/// The rows whose message k3s logs only once, although it holds for the whole run. They count at any age.
 const PERSISTENT: [u8; 4] = [18, 26, 42, 52];
 /// Other patterns must be recent, because most messages during a start are transient.
 const RECENT_LINES: usize = 50;
@@ -134,7 +133,7 @@ fn last_start(lines: &[&str]) -> usize {
 
 /// The patterns in a journal tail that holds at least one whole start of k3s, the newest last. `restarted`
 /// means that the init system has restarted k3s by itself. The cause of the last exit then counts until the
-/// current run has logged more lines than the previous one.
+/// current run has logged more lines than the previous one, and so has got past the point of that exit.
 pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     let lines: Vec<&str> = tail.lines().collect();
     let (before, run) = lines.split_at(last_start(&lines));
@@ -146,7 +145,7 @@ pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
         classify(line).is_some_and(|pattern| PERSISTENT.contains(&pattern.number)) || reports_exit(line)
     });
     let mut found = findings(exit_lines.chain(persistent).chain(&run[recent_start..]).copied());
-    // etcd's calls may work through a proxy, so the proxy is blamed only when they time out.
+    // The gate warns if etcd's calls go through a proxy. That may work, so blame the proxy only when they time out.
     if found.iter().any(|finding| finding.pattern.rule == Rule::K3sMemberAddTimeout)
         && let Some(line) = run.iter().find(|line| line.contains(PROXY_WARNING))
         && let Some(pattern) = PATTERNS.iter().find(|row| row.rule == Rule::K3sProxy)

@@ -1,5 +1,5 @@
-//! Finds a pod's network namespace, and detects that the host has taken over a pod's interface. Frees the addresses,
-//! packet rules and namespaces of pods that have ended and that containerd has forgotten.
+//! Finds a pod's network namespace, and detects that the host's network manager has taken over a pod's veth. Frees
+//! the addresses, packet rules and namespaces of pods that have ended and that containerd has forgotten.
 //!
 //! The CNI library keeps each pod's network configuration in a file. With it, Muster gives the network plug-ins
 //! the same `DEL` command that containerd would have given.
@@ -78,7 +78,7 @@ pub(super) struct Plugins {
     directories: [PathBuf; 4],
     /// Where the plug-ins look for programs such as iptables.
     pub(super) search_path: String,
-    /// These plug-ins are not called again. One may time out because it needs a pod of its own, which has ended.
+    /// Plug-ins that have timed out are not called again: they may depend on their own pod, which has ended.
     timed_out: BTreeSet<String>,
 }
 
@@ -150,7 +150,7 @@ pub(super) fn list_attachments(root: &Path) -> Vec<Attachment> {
 
 /// The path of a running pod's network namespace.
 pub fn find_namespace(root: &Path, pod_uid: &str) -> Option<String> {
-    const REASON: &str = "the machine then sends the probes itself";
+    const REASON: &str = "the caller then sends its network probes from the host's namespace";
     let is_wanted = |attachment: &Attachment| {
         attachment.find_argument("K8S_POD_UID") == Some(pod_uid)
             && fs::known_there(Path::new(&attachment.netns)).assume_absent(REASON).is_some()

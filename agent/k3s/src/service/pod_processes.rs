@@ -53,7 +53,8 @@ struct Process {
     is_shim: bool,
 }
 
-/// Follows each process until it is gone, because one that exits loses its cgroup before it closes its files.
+/// Remembers each pod process until it is gone. An exiting process leaves its cgroup before it closes its files, so a
+/// fresh scan would miss it too early.
 pub struct Tracker {
     root: PathBuf,
     pods: Pods,

@@ -1,9 +1,9 @@
-//! Keeps two k3s binaries next to the installed one, `target`. The next release waits there for this server's
+//! Keeps two k3s binaries next to the installed one, `target`. The next release is "staged" there until this server's
 //! planned restart, so that an earlier crash or reboot does not start it. The previous release allows a rollback.
 //!
 //! k3s unpacks itself at its first start, and points `data/current` and the network plugins at the unpacked
-//! files. A release that was unpacked before leaves these links alone (`extract` in its `cmd/k3s/main.go`),
-//! so they are restored with the binary. Nothing of either release is deleted, because pods may run from it.
+//! files. It does not repoint these links at later starts (`extract` in its `cmd/k3s/main.go`), so a rollback must
+//! restore them with the binary. Unpacked files are never deleted, because pods may run from them.
 
 use std::path::{Path, PathBuf};
 
@@ -39,7 +39,7 @@ pub fn swap_in_staged(
     let staged = path(target, next);
     let is_staged = fs::known_there(&staged).into_result()?.is_some();
     if is_staged && let Some(running) = running {
-        keep_with(target, data_dir, running, Some(&staged))?;
+        keep_only(target, data_dir, running, Some(&staged))?;
     }
     install_kept(target, data_dir, next)
 }
@@ -47,11 +47,11 @@ pub fn swap_in_staged(
 /// Keeps the installed binary under this release's name, and deletes other kept ones.
 pub fn keep(target: &Path, data_dir: &Path, release: &str) -> Result<(), FsError> {
     let staged = None;
-    keep_with(target, data_dir, release, staged)
+    keep_only(target, data_dir, release, staged)
 }
 
 /// Like [`keep`], but does not delete the `staged` binary.
-fn keep_with(target: &Path, data_dir: &Path, release: &str, staged: Option<&Path>) -> Result<(), FsError> {
+fn keep_only(target: &Path, data_dir: &Path, release: &str, staged: Option<&Path>) -> Result<(), FsError> {
     let kept = path(target, release);
     let directory = fs::directory_of(target);
     for name in fs::known_names(directory).assume_absent("old binaries are then not deleted").iter().flatten()

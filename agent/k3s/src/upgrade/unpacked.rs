@@ -1,5 +1,5 @@
-//! Manages the `data/HASH` directories into which k3s unpacks each release, and which it never deletes. A pod
-//! needs the directory that it was started from while it runs, and k3s does not start from an incomplete one.
+//! k3s unpacks each release into `data/HASH`, links it as `data/current`, and never deletes it. This file unpacks the
+//! first release early, and deletes unused ones. A running pod still needs the directory that it was started from.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -15,7 +15,7 @@ use muster_sys::edge::fs::{self, FsError};
 use crate::Paths;
 use crate::data::data_mounts;
 
-/// A directory is renamed with this prefix before deletion, so that k3s never finds half of one.
+/// A directory is renamed with this prefix before deletion, because k3s cannot start from a half-deleted one.
 const DELETING_PREFIX: &str = "muster-removed-";
 const UNPACK_TIMEOUT: Duration = Duration::from_secs(120);
 /// After this time, or after a reboot, an upgrade counts as settled, so no rollback needs an older directory.
@@ -40,7 +40,7 @@ pub async fn unpack_first(paths: Paths) {
 }
 
 /// The names of the unused directories: all but the current one, the previous one, and those that a process runs
-/// from. No release is unused unless `current` last changed before `settled_unix`.
+/// from. If `current` has changed since `settled_unix`, all releases stay, because a rollback may need them.
 pub fn list_unused(data_dir: &Path, proc_dir: &Path, settled_unix: i64) -> Vec<String> {
     let data = data_dir.join("data");
     let mut names = match fs::known_names(&data) {

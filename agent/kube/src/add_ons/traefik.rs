@@ -94,11 +94,11 @@ impl TraefikValues {
         match self.find_author() {
             // The chart does not refer to the Secret, so an existing one is a leftover.
             Author::K3s | Author::User => self.has_secret,
-            // The user has added values, which may have turned the Deployment into a DaemonSet.
+            // The user has added values. If they make Traefik a DaemonSet, Muster's values no longer apply.
             Author::Both => !is_deployed,
             // The values are stray once the user has replaced k3s's chart. A missing Deployment is not enough, because
-            // Helm may be reinstalling it. Without the Secret nothing is removed, because a user's tool may keep
-            // restoring the chart's reference to it.
+            // Helm may be reinstalling it. If only the chart's reference to the Secret is left, it stays, because a
+            // user's tool may restore it after every removal.
             Author::Muster => self.has_secret && !self.is_from_k3s(),
             Author::OlderMuster => !self.is_from_k3s(),
         }
@@ -126,7 +126,7 @@ impl TraefikValues {
     }
 
     /// The `HelmChartConfig`, if Muster 0.5.0 wrote it and nobody has changed it. A user may have applied the same
-    /// text, so the only field manager must be `unknown`, which is that version's name there.
+    /// text, so every entry of `managedFields` must have the manager `unknown`, under which 0.5.0 wrote.
     fn find_old_config(&self) -> Option<&HelmObject> {
         self.config.as_ref().filter(|Object { metadata, spec, .. }| {
             spec.values_content == Some(OLD_TRAEFIK_VALUES.concat())

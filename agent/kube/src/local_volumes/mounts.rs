@@ -63,7 +63,8 @@ impl KubeReader<'_> {
         Ok(pods.items)
     }
 
-    /// Updates each claim with what its pods show about its directory. Pods are listed only for claims in doubt.
+    /// Updates each claim with what its pods show about its directory. To save requests, pods are listed only if
+    /// a mount has failed, or if the volume is older than its Node, which suggests that the machine was replaced.
     pub(super) async fn check_directories(&self, claims: &mut [LocalClaim]) -> Result<(), KubeError> {
         if claims.is_empty() {
             return Ok(());
@@ -90,8 +91,8 @@ impl KubeReader<'_> {
 fn judge_directory(claim: &mut LocalClaim, users: &[Pod], failures: &[FailedMount]) {
     claim.lacks_directory = users.iter().any(|pod| waits_for_directory(pod, &claim.volume, failures));
 
-    // A volume that is older than its Node suggests that the machine was replaced. But if a pod has mounted a
-    // directory that the kubelet would not create, it is the same machine, which has only registered again.
+    // If a pod has mounted a directory that the kubelet would not create, the data is there. So the machine was not
+    // replaced, and has only registered a new Node.
     if !claim.creates_directory && users.iter().any(has_mounted) {
         claim.predates_node = false;
     }

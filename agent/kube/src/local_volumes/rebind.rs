@@ -1,8 +1,10 @@
 //! Moves ("rebinds") a PersistentVolumeClaim to another node, to which an operator has copied the directory of its
-//! local volume. Before a Node is deleted, similar steps change the type of its `hostPath` volumes to `Directory`.
+//! local volume. Before a Node is deleted, similar steps change the type of its `hostPath` volumes to `Directory`,
+//! so that no pod starts on an empty directory later. "Claim" in this file always means a PersistentVolumeClaim.
 //!
 //! The node affinity of a PersistentVolume cannot change, so the volume is replaced by one of the same name. The claim
-//! is never touched: Kubernetes calls it `Lost` for a moment, and then binds it again.
+//! is never touched: Kubernetes calls it `Lost` for a moment, and then binds it again. A "writer" is a pod that may
+//! still write to the old directory.
 //!
 //! ```text
 //! save the volume in a ConfigMap --> Retain --> delete it --> look for writers again --> create it with Retain
@@ -66,12 +68,12 @@ impl KubeReader<'_> {
     pub(super) async fn list_interrupted_rebinds(&self) -> Result<Vec<InterruptedRebind>, KubeError> {
         let path = format!("{CONFIG_MAPS}?labelSelector={REBIND}");
         let saved: List<Object> = self.read(&path, LIST_BYTES, "the ConfigMaps").await?;
-        let long_ago = clock::utc(clock::wall_seconds() - INTERRUPTED_AFTER_SECONDS);
+        let interrupted_before = clock::utc(clock::wall_seconds() - INTERRUPTED_AFTER_SECONDS);
 
         let mut interrupted = Vec::new();
         for Object { metadata, .. } in saved.items {
             if let Some(claim) = metadata.annotation(REBIND)
-                && metadata.creation_timestamp.as_ref().is_some_and(|at| *at < long_ago)
+                && metadata.creation_timestamp.as_ref().is_some_and(|at| *at < interrupted_before)
             {
                 interrupted
                     .push(InterruptedRebind { claim: brief(claim), config_map: brief(&metadata.name) });
@@ -104,8 +106,9 @@ impl KubeReader<'_> {
             volume.metadata.annotation(REPLACEMENT).is_none(),
             "the claim is expendable, and Muster is replacing it with an empty one"
         );
-        let machine = find_machine(&volume, &self.nodes("").await?);
-        let (Some(directory), Some((old_node, _))) = (volume.directory(), machine) else {
+        let all_nodes = self.nodes("").await?;
+        let old_node = find_machine(&volume, &all_nodes).map(|(name, _has_node)| name);
+        let (Some(directory), Some(old_node)) = (volume.directory(), old_node) else {
             bail!("{volume_name} is not a local or hostPath volume of one node");
         };
 
@@ -169,7 +172,7 @@ impl KubeApi<'_> {
 
         // No pod can start without the volume, but one may have started since the first check.
         self.refuse_writers(plan, &target.name, live).await?;
-        self.delete_pods_without_volume(plan).await?;
+        self.delete_pods_awaiting_mount(plan).await?;
         self.put(WriteMode::Create, VOLUMES, &copy_for_node(&plan.volume, target), "the new volume").await?;
 
         self.await_binding(plan).await?;
@@ -182,7 +185,8 @@ impl KubeApi<'_> {
     /// Makes the pods of a node's `hostPath` volumes wait for a missing directory, as those of `local` volumes do.
     /// Otherwise they would start on empty directories when another machine takes the node's name.
     ///
-    /// A failure must not keep a dead server in etcd, so it is only logged. The servers report that claim later.
+    /// This runs before the Node is deleted. A failure is only logged, because a dead server would otherwise stay in
+    /// etcd. The servers report the affected claim later.
     pub(crate) async fn require_directories(&self, node: &str) {
         let volumes: List<Volume> = match self.read(VOLUMES, LIST_BYTES, "the volumes").await {
             Ok(volumes) => volumes,
@@ -201,9 +205,9 @@ impl KubeApi<'_> {
         let is_provisioned =
             volume.metadata.annotation(PROVISIONER).is_some_and(|name| name.contains("local-path"));
         let Some((namespace, claim)) = volume.claim() else { return Ok(()) };
-        let is_here = list_pins(volume).any(|pin| pin.value == node);
+        let is_on_node = list_pins(volume).any(|pin| pin.value == node);
         let needs_change =
-            is_provisioned && is_here && volume.creates_directory() && volume.status.is_bound();
+            is_provisioned && is_on_node && volume.creates_directory() && volume.status.is_bound();
         if !needs_change {
             return Ok(());
         }
@@ -259,7 +263,7 @@ impl KubeApi<'_> {
     }
 
     /// Deletes the pods that wait for the directory, so that their controllers recreate them on the new node.
-    async fn delete_pods_without_volume(&self, plan: &Rebind) -> Result<(), KubeError> {
+    async fn delete_pods_awaiting_mount(&self, plan: &Rebind) -> Result<(), KubeError> {
         for pod in self.list_waiting_pods(&plan.namespace, &plan.claim).await? {
             if !has_mounted(&pod) && !pod.has_ended() {
                 let path = format!("/api/v1/namespaces/{}/pods/{}", plan.namespace, pod.metadata.name);

@@ -51,8 +51,8 @@ impl KubeReader<'_> {
         Ok(self.read_policy().await?.stage() == Some(Stage::InForce))
     }
 
-    /// Reads the policy before its binding. If another server writes both in between, the policy's version is then
-    /// outdated, so a write of the policy that is based on this reading fails.
+    /// Reads the policy before its binding. Another server may write both between the two reads. The policy's
+    /// `resourceVersion` is then outdated, so this server cannot overwrite the policy on the basis of a mixed reading.
     async fn read_policy(&self) -> Result<StoredPolicy, KubeError> {
         let policy = self.find_object(&format!("{POLICIES}/{NAME}")).await?;
         let binding = self.find_object(&format!("{BINDINGS}/{NAME}")).await?;
@@ -81,7 +81,8 @@ impl KubeApi<'_> {
         }
         self.await_enforcement(own_node).await?;
 
-        // Read the policy last. If it is still pending, no order read before was ever trusted, so all can be removed.
+        // Muster trusts orders only once the policy is in force. So read the policy last: if it is still pending, the
+        // orders and the list of removed machines that were read before it are all untrusted, and can be deleted.
         let nodes = self.nodes_as_written("").await?;
         let removals = self.read_removals().await?;
         let stored = self.read_policy().await?;

@@ -2,7 +2,8 @@
 //! request to reboot. It counts only while Muster's admission policy keeps k3s agents from writing one.
 //!
 //! Before it trusts an order, a reader sends a dry run that the policy must refuse. So a policy that is missing or
-//! not enforced is never mistaken for one in force.
+//! not enforced is never mistaken for one in force. The refusal also gives the policy's `Stage`: after it is
+//! installed, it is `Pending` until Muster has removed the orders from the time without it, and then `InForce`.
 
 mod install;
 pub mod policy;
@@ -71,7 +72,7 @@ impl KubeReader<'_> {
             return Known::Yes(node);
         }
         match self.ask_policy(name).await {
-            // Read the Node again, because the first reading may predate the removal of unprotected orders.
+            // Read the Node again: the first reading may be from the `Pending` stage, and have a forged order.
             Ok(Some(Stage::InForce)) => self.node_as_written(name).await,
             Ok(_) => {
                 ignore_orders(&mut node);
@@ -84,9 +85,11 @@ impl KubeReader<'_> {
     /// As [`Self::nodes_as_written`], without the orders that an agent could have written.
     pub async fn nodes(&self, selector: &str) -> Result<Vec<NodeInfo>, KubeError> {
         let mut nodes = self.nodes_as_written(selector).await?;
-        let Some(ordered) = nodes.iter().find(|node| !Orders::of(node).is_empty()) else { return Ok(nodes) };
+        let Some(node_with_order) = nodes.iter().find(|node| !Orders::of(node).is_empty()) else {
+            return Ok(nodes);
+        };
 
-        if self.ask_policy(&ordered.name).await? == Some(Stage::InForce) {
+        if self.ask_policy(&node_with_order.name).await? == Some(Stage::InForce) {
             return self.nodes_as_written(selector).await;
         }
         nodes.iter_mut().for_each(ignore_orders);

@@ -7,7 +7,8 @@ pub const NAME: &str = "muster-node-protection";
 /// The annotation that a dry run sets, to make the policy answer with its stage.
 pub const PROBE: &str = "muster.internal/probe";
 
-/// How far the policy is installed. It reveals this in a refusal, because an agent may not read the policy itself.
+/// How far the policy is installed. An agent may not read the policy, so it learns the stage from the message with
+/// which the policy refuses a dry run that sets `PROBE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// Nodes may still have orders from the time without the policy.
@@ -57,8 +58,8 @@ const KUBELET_RULE: &str = "!request.userInfo.username.startsWith('system:node:'
   && variables.reservedAnnotations.all(k, k in ['muster.internal/instance', 'muster.internal/pod-test'])
   && !variables.changedMetadata.exists(k, k in ['finalizers', 'ownerReferences']))";
 
-/// A service account may give orders only if it may delete Nodes, which is the greater right. The others are not
-/// trusted, because a worker has the token of every DaemonSet.
+/// A service account may give orders only if it may delete Nodes, which is the greater right. Other service accounts
+/// are not trusted, because a worker has the token of every DaemonSet.
 const SERVICE_ACCOUNT_RULE: &str = "!request.userInfo.username.startsWith('system:serviceaccount:') || (
   variables.reservedLabels.size() == 0
   && variables.reservedAnnotations.size() == 0
@@ -93,14 +94,14 @@ fn list_variables() -> Vec<Value> {
         variables.push(json!({ "name": name, "expression": expression }));
     };
 
-    for (age, object) in [("new", "object"), ("old", "oldObject")] {
-        define(&format!("{age}Node"), &format!("{object} == null ? dyn({{}}) : dyn({object})"));
+    for (version, object) in [("new", "object"), ("old", "oldObject")] {
+        define(&format!("{version}Node"), &format!("{object} == null ? dyn({{}}) : dyn({object})"));
         for (name, parent, field) in MAPS {
-            let path = format!("variables.{age}{parent}.{field}");
-            define(&format!("{age}{name}"), &format!("has({path}) ? {path} : dyn({{}})"));
+            let path = format!("variables.{version}{parent}.{field}");
+            define(&format!("{version}{name}"), &format!("has({path}) ? {path} : dyn({{}})"));
         }
-        let path = format!("variables.{age}Status.conditions");
-        define(&format!("{age}Conditions"), &format!("has({path}) ? {path} : dyn([])"));
+        let path = format!("variables.{version}Status.conditions");
+        define(&format!("{version}Conditions"), &format!("has({path}) ? {path} : dyn([])"));
     }
     for (name, ..) in MAPS {
         let (new, old) = (format!("variables.new{name}"), format!("variables.old{name}"));

@@ -112,13 +112,13 @@ pub fn read(line: &[u8]) -> Result<(Entry, Head), LineError> {
 /// The end of a file when its writer opens it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tail {
-    /// The last whole line, if there is one.
+    /// The last valid line, if there is one.
     pub head: Option<Head>,
     /// Bytes after it: a line that a crash tore, or an end that was changed.
     pub torn_bytes: usize,
 }
 
-/// Finds the last whole line in the last bytes of a file.
+/// Finds the last valid line in the last bytes of a file.
 pub fn tail(bytes: &[u8]) -> Tail {
     let mut end = bytes.len();
     while let Some(newline) = bytes[..end].iter().rposition(|&byte| byte == b'\n') {
@@ -131,7 +131,6 @@ pub fn tail(bytes: &[u8]) -> Tail {
     Tail { head: None, torn_bytes: bytes.len() }
 }
 
-/// One thing that is wrong with a chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
 #[error("line {line} of {file} {what}")]
 pub struct ChainFault {
@@ -140,7 +139,6 @@ pub struct ChainFault {
     pub what: String,
 }
 
-/// The result of checking a chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CheckedLog {
     pub lines: u64,

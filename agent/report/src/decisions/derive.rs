@@ -39,7 +39,7 @@ pub fn of_record(own_id: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
         decisions.push(Decision::new(Kind::Vote, ballot(promised), "promised", detail));
     }
     if let Some(vote) = value_if_changed(&old.register.accepted, &new.register.accepted) {
-        let vote_for = certificate(Kind::Vote, "voted", &vote.certificate);
+        let vote_for = of_certificate(Kind::Vote, "voted", &vote.certificate);
         decisions.push(Decision { subject: ballot(&vote.ballot), ..vote_for });
     }
     if let Some(proposal) = value_if_changed(&old.proposal, &new.proposal) {
@@ -49,16 +49,16 @@ pub fn of_record(own_id: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
                 Decision::new(Kind::Vote, ballot(&proposal.ballot), "nominated", detail)
             }
             Some(proposed) => {
-                let proposed = certificate(Kind::Vote, "proposed", proposed);
+                let proposed = of_certificate(Kind::Vote, "proposed", proposed);
                 Decision { subject: ballot(&proposal.ballot), ..proposed }
             }
         });
     }
     match (&old.certificate, &new.certificate) {
         (old, Some(new)) if old.as_ref() != Some(new) => {
-            decisions.push(certificate(Kind::Verdict, Rule::CertificateStored.name(), new));
+            decisions.push(of_certificate(Kind::Verdict, Rule::CertificateStored.name(), new));
         }
-        (Some(gone), None) => decisions.push(certificate(Kind::Verdict, "certificate-dropped", gone)),
+        (Some(gone), None) => decisions.push(of_certificate(Kind::Verdict, "certificate-dropped", gone)),
         _ => {}
     }
     if let Some(pause) = value_if_changed(&old.pause, &new.pause) {
@@ -122,12 +122,15 @@ fn ballot(ballot: &Ballot) -> String {
     format!("attempt {} of {}", ballot.counter, ballot.node.short())
 }
 
-fn certificate(kind: Kind, rule: &str, about: &Certificate) -> Decision {
-    let detail = format!("era {}: created by {} at {}", about.era, about.founder_name, about.founder_address);
-    Decision::new(kind, format!("cluster {}", about.cluster_id.short()), rule, detail)
-        .with_evidence(format!("cluster {}", about.cluster_id))
-        .with_evidence(format!("founder {}", about.founder))
-        .with_evidence(format!("CA {}", about.ca_hash))
+fn of_certificate(kind: Kind, rule: &str, certificate: &Certificate) -> Decision {
+    let detail = format!(
+        "era {}: created by {} at {}",
+        certificate.era, certificate.founder_name, certificate.founder_address
+    );
+    Decision::new(kind, format!("cluster {}", certificate.cluster_id.short()), rule, detail)
+        .with_evidence(format!("cluster {}", certificate.cluster_id))
+        .with_evidence(format!("founder {}", certificate.founder))
+        .with_evidence(format!("CA {}", certificate.ca_hash))
 }
 
 fn role_name(role: Role) -> &'static str {
@@ -178,7 +181,7 @@ fn of_data_change(old: &Data, new: &Data) -> Decision {
 pub struct DecisionFilter {
     phase: Option<Phase>,
     rule: Option<Cow<'static, str>>,
-    /// The logged outcome of each step that failed or was refused in the last tick, by the step's `key`.
+    /// The logged outcome of each step that failed or was refused in the last tick, by the step's `step_key`.
     outcomes: BTreeMap<String, String>,
     /// The `BLOCKED_REPAIR_RULES` reasons of the last tick.
     blocked_repairs: BTreeSet<Cow<'static, str>>,
@@ -196,8 +199,8 @@ const MAX_REPEATS: u32 = 30;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1_200);
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Reasons why a repair of the cluster is held back. Otherwise only a plan's first reason gets a line of its own,
-/// but each of these is logged when it appears further down.
+/// Reasons why a repair of the cluster is held back. Normally only a plan's first reason gets a line of its own,
+/// but these get one wherever they are in the plan's list.
 const BLOCKED_REPAIR_RULES: [Rule; 9] = [
     Rule::RemovalRefused,
     Rule::NoSpare,
@@ -214,7 +217,7 @@ impl DecisionFilter {
     /// The line before an irreversible step; none for other steps, or for a repeated one.
     pub fn before_act(&self, act: &Act) -> Option<Decision> {
         let (subject, rule, detail) = describe_irreversible(act)?;
-        if self.outcomes.contains_key(&key(act)) {
+        if self.outcomes.contains_key(&step_key(act)) {
             return None;
         }
         Some(Decision::new(Kind::Remedy, subject, rule, format!("begins: {detail}")))
@@ -240,7 +243,7 @@ impl DecisionFilter {
                 Outcome::AlreadySo => "nothing was left to do".to_owned(),
                 Outcome::Begun => "goes on".to_owned(),
             };
-            let was_logged = previous_outcomes.get(&key(act)) == Some(&outcome_text);
+            let was_logged = previous_outcomes.get(&step_key(act)) == Some(&outcome_text);
             let refused = matches!(outcome, Outcome::Refused(_));
             let (subject, rule, detail) = match describe_irreversible(act) {
                 Some(description) => description,
@@ -252,11 +255,11 @@ impl DecisionFilter {
                 decisions
                     .push(Decision::new(kind, subject, rule, outcome_text.clone()).with_evidence(detail));
             }
-            // Remember this outcome too, because a new machine keeps asking for the old Node's removal until it
-            // has joined.
+            // Remember the outcomes that recur every tick: refusals, failures, and the removal of a Node that is
+            // already gone, which its replacement keeps asking for until it has joined.
             let is_repeated = matches!((act, outcome), (Act::RemoveNode { .. }, Outcome::AlreadySo));
             if is_repeated || matches!(outcome, Outcome::Refused(_) | Outcome::Failed(_)) {
-                self.outcomes.insert(key(act), outcome_text);
+                self.outcomes.insert(step_key(act), outcome_text);
             }
         }
         decisions
@@ -283,7 +286,7 @@ impl DecisionFilter {
         let has_new_rule = self.rule != rule;
         self.rule.clone_from(&rule);
         // If changes were left out, log the current state as soon as the rate limit allows.
-        let can_catch_up = self.left_out > 0 && self.has_room(now);
+        let can_catch_up = self.left_out > 0 && self.is_below_repeat_limit(now);
         let should_log = has_new_phase || has_new_rule || can_catch_up;
         if !should_log {
             return None;
@@ -313,7 +316,7 @@ impl DecisionFilter {
         Some(line)
     }
 
-    fn has_room(&mut self, now: Instant) -> bool {
+    fn is_below_repeat_limit(&mut self, now: Instant) -> bool {
         while self.repeat_count > 0 && now >= self.next_leak_at {
             self.repeat_count -= 1;
             self.next_leak_at += REPEAT_INTERVAL;
@@ -322,7 +325,7 @@ impl DecisionFilter {
     }
 
     fn take_repeat_slot(&mut self, now: Instant) -> bool {
-        if !self.has_room(now) {
+        if !self.is_below_repeat_limit(now) {
             return false;
         }
         if self.repeat_count == 0 {
@@ -338,7 +341,7 @@ fn format_as_json(act: &Act) -> String {
 }
 
 /// Identifies a step, so that its repetition in a later tick is recognised.
-fn key(act: &Act) -> String {
+fn step_key(act: &Act) -> String {
     match act {
         // Leave the reason out of the key, because its text contains a running count of seconds.
         Act::Heal { remedy, .. } => {

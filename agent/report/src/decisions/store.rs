@@ -1,5 +1,5 @@
 //! Stores the decision log: the current file, one rotated file, and a file for torn lines (those that a crash left
-//! half-written).
+//! half-written). The lines form a hash chain. Its `Head` is the number (`n`) and the hash of the last line.
 
 use std::path::{Path, PathBuf};
 
@@ -11,12 +11,10 @@ use super::{Decision, Kind, files};
 
 /// The rule for "an incomplete end was moved to another file".
 pub const TORN: &str = "log-torn";
-/// The rule for "a damaged file was moved aside".
 const DAMAGED: &str = "log-damaged";
 
 /// The largest file, in bytes: some 20,000 lines. Two files are kept.
 const MAX_FILE_BYTES: u64 = 8 << 20;
-/// The file of torn lines is deleted when it exceeds this size.
 const MAX_TORN_FILE_BYTES: u64 = 1 << 20;
 /// How many bytes from the end are searched for the last whole line: more than any two lines.
 const TAIL_BYTES: u64 = 128 << 10;
@@ -87,7 +85,7 @@ impl DecisionLog {
             Self { directory: state_dir.to_owned(), file, head: older_head.unwrap_or_default(), limit };
         let mut lines = String::new();
         for decision in rotation.iter().chain(&repair_notice) {
-            let (line, head) = log.line(decision)?;
+            let (line, head) = log.render_line(decision)?;
             lines += &line;
             log.head = head;
         }
@@ -119,14 +117,14 @@ impl DecisionLog {
             .collect())
     }
 
-    /// Adds a line: with its number, the time and the hash of the line before. With `sync` it is on the disk
-    /// when this returns.
+    /// Adds a line. With `sync` it is on the disk when this returns.
     ///
     /// # Errors
     /// When it is not in the log, or possibly not on the disk. The log can be written to again later.
     pub fn append(&mut self, decision: &Decision, sync: bool) -> Result<(), DecisionError> {
         self.file.catch_up()?;
-        let length = self.line(decision)?.0.len() as u64;
+        let (line, _) = self.render_line(decision)?;
+        let length = line.len() as u64;
         if self.file.length() > 0 && self.file.length() + length > self.limit {
             self.rotate()?;
         }
@@ -141,14 +139,14 @@ impl DecisionLog {
     }
 
     fn write_line(&mut self, decision: &Decision) -> Result<(), DecisionError> {
-        let (line, head) = self.line(decision)?;
+        let (line, head) = self.render_line(decision)?;
         self.file.append(line.as_bytes())?;
         self.head = head;
         Ok(())
     }
 
-    /// The next line, and the end of the chain after it.
-    fn line(&self, decision: &Decision) -> Result<(String, Head), DecisionError> {
+    /// The next line, and the head of the chain after it.
+    fn render_line(&self, decision: &Decision) -> Result<(String, Head), DecisionError> {
         let entry = Entry {
             previous: self.head.hash.clone(),
             n: self.head.n + 1,
@@ -176,7 +174,7 @@ impl DecisionLog {
     fn move_torn_line(&mut self, end: &[u8]) -> Result<(), DecisionError> {
         save_torn_line(&self.directory, end)?;
         let from = self.file.length() - end.len() as u64;
-        let (line, head) = self.line(&torn_notice(end.len()))?;
+        let (line, head) = self.render_line(&torn_notice(end.len()))?;
         self.head = head;
         self.file.replace_end(from, line.as_bytes())?;
         Ok(())

@@ -77,15 +77,14 @@ fn describe(phase: Phase, ready: Option<bool>, why: &str) -> (MachineState, Stri
 /// have left, so these are filtered out.
 fn machines<'a>(status: &'a Status, own: &'a StatusPeer) -> Vec<MachineRow<'a>> {
     let cluster = ClusterSummary::of(status);
-    // The silent machines that still belong to the cluster.
-    let away = cluster.silent_servers.iter().chain(&cluster.silent_agents);
-    let away: BTreeSet<&str> = away.map(|(name, _)| *name).collect();
+    let silent_members = cluster.silent_servers.iter().chain(&cluster.silent_agents);
+    let silent_members: BTreeSet<&str> = silent_members.map(|(name, _)| *name).collect();
     let live = live_names(status);
     let is_shown = |peer: &StatusPeer| {
         let has_served = matches!(peer.phase, Phase::Serving | Phase::Degraded);
         let is_name_reused = live.contains(&*peer.name);
         let was_joining = !has_served && peer.why != "leaving" && !is_name_reused;
-        peer.live || away.contains(&*peer.name) || was_joining
+        peer.live || silent_members.contains(&*peer.name) || was_joining
     };
     let uses_etcd = status.vitals.datastore.is_none();
     // A balancer, which only forwards connections to the API, has no Node, so it counts as Ready.
@@ -128,22 +127,22 @@ pub(super) fn section(status: &Status) -> Markup {
     let roles: Vec<_> = roles
         .map(|(count, [singular, plural])| format!("{count} {}", if count > 1 { plural } else { singular }))
         .collect();
-    let large = machines.len() > MAX_CARDS;
+    let is_large = machines.len() > MAX_CARDS;
     html! {
         section.wide {
             h2 { "Machines" }
             p.lead { (roles.join(", ")) }
-            @if large { (legend(&machines)) }
+            @if is_large { (legend(&machines)) }
             div.zones {
                 @for (zone, machines) in &zones {
                     div.zone {
                         @if !zone.is_empty() { h3 { "Zone " (name(zone)) } }
                         @else if zones.len() > 1 { h3 { "Zone not known" } }
-                        @if large { (squares(machines)) } @else { (cards(machines)) }
+                        @if is_large { (squares(machines)) } @else { (cards(machines)) }
                     }
                 }
             }
-            @if large { (exceptions(&machines)) }
+            @if is_large { (exceptions(&machines)) }
         }
     }
 }

@@ -96,9 +96,9 @@ pub(super) fn begin_on_first_server(ctx: &Invocation, accepts_outage: bool) -> a
         runtime.block_on(find_foreign_k3s(ctx, &http))?.filter(|k3s| k3s.role == K3sRole::Server).context(
             "no k3s server runs here under systemd. Nothing was changed. Run this command on a server",
         )?;
-    let found = runtime.block_on(look(&http, &k3s.paths))?;
-    refuse_if_any(&refusals(&found, &k3s.paths, &k3s.name)?)?;
-    let sqlite = matches!(found.storage, Storage::Sqlite);
+    let cluster = runtime.block_on(look(&http, &k3s.paths))?;
+    refuse_if_any(&refusals(&cluster, &k3s.paths, &k3s.name)?)?;
+    let sqlite = matches!(cluster.storage, Storage::Sqlite);
     ensure!(
         !sqlite || accepts_outage,
         "this cluster is in sqlite, and Muster needs etcd. {}. Nothing was changed. To begin: muster adopt --yes \
@@ -106,7 +106,7 @@ pub(super) fn begin_on_first_server(ctx: &Invocation, accepts_outage: bool) -> a
         sqlite::outage(&k3s.paths)?
     );
 
-    let mut document = settings::of_group(&found, &k3s.flags);
+    let mut document = settings::of_group(&cluster, &k3s.flags);
     let read_password = |name: &str| {
         let path = k3s.paths.data_dir.join("server").join(name);
         fs::known_text(&path).required(&format!("{} is missing", path.display())).map(Secret::new)
@@ -121,7 +121,7 @@ pub(super) fn begin_on_first_server(ctx: &Invocation, accepts_outage: bool) -> a
     let mut with_token_file = document.clone();
     with_token_file["token-file"] = TOKEN_FILE.into();
     validate_settings(&with_token_file, &secrets)?;
-    // Fail here on any other error in the machine's settings, so that `load` below can only miss the token.
+    // Fail here on any error that is not about the token. If `ctx.load` then fails, the machine has no token yet.
     load_without_token(Path::new("/"), &Env::of_command(), &ctx.flags)?;
     // If the operator has configured a token elsewhere, drop the new token, which is the last of `secrets`.
     match ctx.load() {
@@ -200,7 +200,7 @@ async fn take_adoption_lease(api: &KubeApi<'_>, name: &str) -> anyhow::Result<()
         let now = clock::wall_text();
         let written =
             api.write_lease(FIRST_SERVER_LEASE, lease.as_ref(), name, &now, Duration::from_secs(1)).await;
-        // Another server may have been faster, so the Lease is read again. Without a holder, the write's result counts.
+        // Another server may have been faster, so read the Lease again. If no holder shows, the write's result counts.
         lease = match (written, api.lease(FIRST_SERVER_LEASE).await) {
             (_, Known::Yes(lease)) if lease.holder.is_some() => Some(lease),
             (written, _) => return Ok(written?),

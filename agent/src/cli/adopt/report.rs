@@ -26,16 +26,16 @@ pub(super) fn report(ctx: &Invocation) -> anyhow::Result<u8> {
     let refusals = service::node_name(&paths.data_dir).and_then(|name| refusals(&found, &paths, &name));
     let refusals = refusals.unwrap_or_else(|cause| vec![format!("{cause:#}")]);
     let assessment = Assessment::of(&found, clock::wall_seconds());
-    let value = serde_json::json!({
+    let json_report = serde_json::json!({
         "datastore": found.storage.name(), "data_dir": found.data_dir, "nodes": found.machines,
         "risks": assessment.risks, "unchecked": assessment.unchecked, "refusals": refusals,
         "only_on_servers": only_on_servers(&found, &paths),
     });
-    ctx.print(&value, || {
+    ctx.print(&json_report, || {
         describe_cluster(&found, &assessment, screen::width())
             + &describe_next_step(ctx, &paths, &found, &refusals)
     })?;
-    // `PARKED` is the exit code for "an operator must act".
+    // The exit code `PARKED` means that an operator must act, and `WAITING` here that a check could not run.
     if !assessment.risks.is_empty() {
         return Ok(PARKED);
     }
@@ -73,13 +73,13 @@ fn describe_next_step(ctx: &Invocation, paths: &Paths, found: &FoundCluster, ref
         return format!("\nMuster cannot adopt this cluster as it is:\n{}", list.collect::<String>());
     }
 
-    let files = only_on_servers(found, paths);
+    let files_to_copy = only_on_servers(found, paths);
     let mut notes = String::new();
-    if !files.is_empty() {
+    if !files_to_copy.is_empty() {
         let text = format!(
             "After the take-over, any agent may become a server. Copy these files to every machine first: {}. For machines \
              that join later, run after the take-over: muster config put FILE",
-            files.join(", ")
+            files_to_copy.join(", ")
         );
         notes += &wrap(&text, "", "  ", screen::width());
     }

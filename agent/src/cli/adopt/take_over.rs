@@ -28,7 +28,7 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     let server = ServingServer::here(ctx, "muster adopt --take-over")?;
     let (http, runtime) = (Http::new(), runtime()?);
     let api = runtime.block_on(ready_api(ctx, &http)).context("the API of this server takes no requests")?;
-    let nodes = runtime.block_on(api.nodes(""))?;
+    let nodes = runtime.block_on(api.nodes(/* label selector */ ""))?;
     let machines = server.status.machines();
     let list_nodes = |is_listed: &dyn Fn(&NodeInfo) -> bool| {
         listed(&nodes.iter().filter(|node| is_listed(node)).map(|node| &*node.name).collect::<Vec<_>>())

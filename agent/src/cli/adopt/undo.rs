@@ -53,13 +53,13 @@ fn list_muster_files(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
         Ok(())
     }
     let mut all = Vec::new();
-    let enabled = paths.root.join("etc/systemd/system/multi-user.target.wants/muster.service");
-    let roots = [enabled].into_iter().chain(list_muster_paths(paths));
+    let enablement_link = paths.root.join("etc/systemd/system/multi-user.target.wants/muster.service");
+    let roots = [enablement_link].into_iter().chain(list_muster_paths(paths));
     roots.filter(|root| *root != paths.state_dir).try_for_each(|root| add(root, &mut all))?;
     Ok(all)
 }
 
-/// Notes Muster's files before an adoption adds any, unless an interrupted attempt has done so.
+/// Lists Muster's files in `BEFORE`, before an adoption adds any. The list of an interrupted adoption is kept.
 pub(super) fn note_existing(paths: &Paths) -> anyhow::Result<()> {
     if BEFORE.read(&paths.state_dir).into_result()?.is_none() {
         let existing = list_muster_files(paths)?.into_iter().collect();
@@ -86,7 +86,8 @@ pub(super) fn undo(ctx: &Invocation, purges: bool) -> anyhow::Result<u8> {
         let checks = async {
             let record = match muster_sys::ledger::peek(&ctx.state_dir()) {
                 Ok(record) => Ok(record.unwrap_or_default()),
-                // A damaged ledger is tolerated if the undo has begun, or if no k3s file has to be restored.
+                // Carry on with a damaged ledger (an `Err` in `record`) if the undo has begun, or if no k3s file has
+                // to be restored. Otherwise the checks fail.
                 Err(damage) if before.undoing || Originals::read(&paths).is_absent() => Err(damage),
                 Err(damage) => return Err(damage.into()),
             };
@@ -94,7 +95,7 @@ pub(super) fn undo(ctx: &Invocation, purges: bool) -> anyhow::Result<u8> {
                 Ok(record) if !before.undoing => {
                     admit_undo(record, &compare_old_files(record, &paths).await)?
                 }
-                // The undo has passed this check before, or has nothing to restore. Admit it as for a new machine.
+                // The undo has passed this check before, or has nothing to restore. An empty record always passes.
                 _ => admit_undo(&Record::default(), &Known::Absent)?,
             };
             let handover = match record {

@@ -14,13 +14,13 @@ fn render_command_table() -> String {
     let mut text = String::from("| command | what it does |\n|---|---|\n");
     for command in root.get_subcommands().filter(|command| !command.is_hide_set()) {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        let first = about.split_once(". ").map_or(about.as_str(), |(first, _)| first);
+        let summary = about.split_once(". ").map_or(about.as_str(), |(first, _)| first);
         let subcommands = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
         let subcommands: Vec<&str> = subcommands.map(Command::get_name).collect();
-        // A row reads: `muster backup now`, `save`, `list`
+        // Only the first subcommand is written in full: `muster backup now`, `save`, `list`
         let name = [&[command.get_name()][..], subcommands.get(..1).unwrap_or_default()].concat().join(" ");
         let more: String = subcommands.iter().skip(1).map(|part| format!(", `{part}`")).collect();
-        let _ = writeln!(text, "| `muster {name}`{more} | {} |", first.trim_end_matches('.'));
+        let _ = writeln!(text, "| `muster {name}`{more} | {} |", summary.trim_end_matches('.'));
     }
     text
 }

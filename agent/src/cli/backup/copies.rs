@@ -28,6 +28,7 @@ impl Copies {
         copies.ids_by_machine.insert(status.node.name.clone(), own_ids);
         let Some(key) = settings.backup_key() else { return Ok(copies) };
 
+        // A `quiet` peer only polls the members from time to time, and does not gossip.
         let may_have_copies = |peer: &StatusPeer| {
             peer.id != status.node.id
                 && peer.runs_k3s()

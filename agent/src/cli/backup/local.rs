@@ -20,7 +20,6 @@ pub(in crate::cli) fn is_file_path(argument: &str) -> bool {
     argument != "latest" && made_at(argument).is_none()
 }
 
-/// Reads the description in a backup file that the operator has named.
 pub(in crate::cli) fn read_description(file: &Path) -> anyhow::Result<BackupHeader> {
     let name = file.display();
     let found = fs::known_metadata(file).into_result()?;
@@ -56,11 +55,12 @@ impl LocalBackup {
     pub(in crate::cli) fn get(ctx: &Invocation, settings: &Settings, argument: &str) -> anyhow::Result<Self> {
         let backup_dir = BackupDir::new(&settings.state_dir);
         if is_file_path(argument) {
-            let about = read_description(Path::new(argument))?;
-            let key = Settings { cluster: about.cluster, ..settings.clone() }
+            let header = read_description(Path::new(argument))?;
+            // The key depends on the cluster's name, and the file may be from a cluster of another name.
+            let key = Settings { cluster: header.cluster, ..settings.clone() }
                 .backup_key()
                 .context(WORKER_REFUSAL)?;
-            return Ok(Self { backup_dir, path: argument.into(), id: about.id, key, _scratch: None });
+            return Ok(Self { backup_dir, path: argument.into(), id: header.id, key, _scratch: None });
         }
 
         let finder = make_finder(settings)?;
@@ -74,9 +74,9 @@ impl LocalBackup {
 
     /// Decrypts the backup, and unpacks it if a directory is given.
     pub(in crate::cli) fn open(&self, into: Option<&Path>) -> anyhow::Result<(BackupHeader, Manifest)> {
-        let (about, manifest) = open_file(&self.path, &self.key, into)?;
-        ensure!(about.id == self.id, "the file of backup {} holds {}", self.id, about.id);
-        Ok((about, manifest))
+        let (header, manifest) = open_file(&self.path, &self.key, into)?;
+        ensure!(header.id == self.id, "the file of backup {} holds {}", self.id, header.id);
+        Ok((header, manifest))
     }
 }
 
@@ -102,7 +102,7 @@ fn find_latest(settings: &Settings, in_status: Option<&StatusBackup>) -> anyhow:
     let local_backups = local_backups
         .map_err(|unread| anyhow!("the latest backup is unknown: {unread}. Name one instead"))?;
     let local_backups: Vec<BackupHeader> =
-        local_backups.into_iter().flatten().map(|(about, _)| about).collect();
+        local_backups.into_iter().flatten().map(|(header, _)| header).collect();
     if let Some(id) = choose_latest(in_status, &local_backups) {
         return Ok(id.to_owned());
     }
@@ -121,9 +121,9 @@ fn choose_latest<'a>(
     in_status: Option<&'a StatusBackup>,
     local_backups: &'a [BackupHeader],
 ) -> Option<&'a str> {
-    let elsewhere = in_status.filter(|newest| local_backups.iter().all(|about| about.id != newest.id));
+    let elsewhere = in_status.filter(|newest| local_backups.iter().all(|header| header.id != newest.id));
     let elsewhere = elsewhere.map(|newest| (newest.sequence.unwrap_or(newest.taken_unix), &*newest.id));
-    let on_disk = local_backups.last().map(|about| (about.rank().sequence, &*about.id));
+    let on_disk = local_backups.last().map(|header| (header.rank().sequence, &*header.id));
     elsewhere.max(on_disk).map(|(_, id)| id)
 }
 

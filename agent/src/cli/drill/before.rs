@@ -13,6 +13,7 @@ use crate::drill::stops_to_lose_quorum;
 
 /// Why the cluster is not healthy enough for a drill.
 pub(super) fn find_health_blocker(cluster: &ClusterHealth) -> Option<String> {
+    // A finding that nobody has to fix is only a note.
     let problems = cluster.found.iter().filter(|finding| finding.fixed_by != FixedBy::Nobody);
     let health = DrillHealth {
         is_agent_silent: cluster.is_stale,
@@ -61,6 +62,7 @@ impl Drill<'_> {
                 ),
                 "Nobody can read or change anything through the API meanwhile. Pods keep running.".to_owned(),
             ],
+            // This only shows the result of the last drill.
             DrillCommand::Last => Vec::new(),
         }
     }

@@ -1,7 +1,7 @@
 //! `muster drill`: causes a short outage on purpose, and measures what a client of the API sees meanwhile.
 //!
-//! The command only submits a `Hold`: a request that Muster's service keep k3s or the floating address off for a
-//! limited time. So the outage ends even if the command dies.
+//! The command only submits a hold ([`DrillRequest`]), which asks Muster's service to keep k3s or the floating address
+//! off for a limited time. So the outage ends even if the command dies. A Lease allows one drill at a time.
 
 mod before;
 
@@ -43,7 +43,7 @@ const GATHER_TIMEOUT: Duration = Duration::from_secs(600);
 /// The delay between the last machine's confirmation and the start, so that every machine has read it.
 const START_DELAY: Duration = Duration::from_secs(4);
 /// How many seconds after the end of a drill systemd starts k3s if Muster's service has not.
-const FALLBACK_START_DELAY: u64 = 10;
+const FALLBACK_START_DELAY_SECS: u64 = 10;
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the client measures before and after an outage.
@@ -131,8 +131,9 @@ pub(super) fn drill(ctx: &Invocation, command: DrillCommand) -> anyhow::Result<u
     for line in drill.describe_outage(&command, &health.status) {
         drill.say(line);
     }
-    let refused = find_health_blocker(&health).or_else(|| drill.find_blocker(&command, &health.status));
-    if let Some(cause) = refused {
+    let health_or_drill_blocker =
+        find_health_blocker(&health).or_else(|| drill.find_blocker(&command, &health.status));
+    if let Some(cause) = health_or_drill_blocker {
         return drill.refuse(Blocker::new(Cause::Machine, cause));
     }
     if let DrillCommand::Server { .. } | DrillCommand::Quorum { .. } = command
@@ -188,7 +189,7 @@ impl Drill<'_> {
         print_json(&Output { record: &self.record, receipt: Receipt::new(self.id(), state) })
     }
 
-    /// Follows one step of the drill, and returns its last state.
+    /// Polls `read_state` until a step of the drill has ended or timed out, and returns its last state.
     async fn follow_step(
         &self,
         timeout: Duration,
@@ -259,14 +260,19 @@ impl Drill<'_> {
             outcome = self.cause_outage(command, status, &mut signals) => outcome,
         };
         let outcome = match (command, outcome) {
-            (DrillCommand::Quorum { seconds, .. }, Ok(true)) => Ok(self.had_no_quorum(&report, *seconds)),
+            (DrillCommand::Quorum { seconds, .. }, Ok(true)) => {
+                Ok(self.verify_quorum_was_lost(&report, *seconds))
+            }
             (_, outcome) => outcome,
         };
         self.record.client = Some(report);
         client.end().await;
         // End the outage, whatever went wrong before.
         let hold_removed = fs::remove(&requests::path::<DrillRequest>(&self.settings.run_dir));
-        self.report(outcome.and_then(|passed| Ok(hold_removed.map(|()| passed)?)))
+        self.report(outcome.and_then(|passed| {
+            hold_removed?;
+            Ok(passed)
+        }))
     }
 
     /// The API endpoints that clients use: the API's own addresses, or else the other servers.
@@ -359,7 +365,7 @@ impl Drill<'_> {
     }
 
     /// Whether the quorum was lost: writes stalled for at least half of the outage. An interrupted drill passes.
-    fn had_no_quorum(&mut self, report: &ClientReport, seconds: u64) -> bool {
+    fn verify_quorum_was_lost(&mut self, report: &ClientReport, seconds: u64) -> bool {
         let stalled_seconds = report.writes.longest_wait_ms / 1_000;
         if self.was_interrupted || stalled_seconds * 2 >= seconds {
             self.say(format!(
@@ -430,14 +436,15 @@ impl Drill<'_> {
         client.join(name, needed).await?;
         loop {
             let lease = client.read_lease().await?;
-            let joined = lease.as_ref().and_then(|lease| DrillParticipants::read(lease.holder.as_deref()?));
-            let joined = joined.filter(|joined| joined.nodes.contains(name));
-            let mut joined = joined.context("another drill has taken the place of this one")?;
-            if joined.has_begun {
-                client.holder = joined.text();
+            let participants =
+                lease.as_ref().and_then(|lease| DrillParticipants::read(lease.holder.as_deref()?));
+            let participants = participants.filter(|participants| participants.nodes.contains(name));
+            let mut participants = participants.context("another drill has taken the place of this one")?;
+            if participants.has_begun {
+                client.holder = participants.text();
                 return Ok(());
             }
-            let missing = needed.saturating_sub(joined.nodes.len());
+            let missing = needed.saturating_sub(participants.nodes.len());
             if printed_missing != missing {
                 printed_missing = missing;
                 let servers = counted(missing, "more server");
@@ -448,13 +455,13 @@ impl Drill<'_> {
             }
             let has_timed_out = clock::now() - began >= GATHER_TIMEOUT;
             if has_timed_out || signals.arrive_within(POLL_INTERVAL).await {
-                joined.nodes.remove(name);
-                let holder = if joined.nodes.is_empty() { String::new() } else { joined.text() };
+                participants.nodes.remove(name);
+                let holder = if participants.nodes.is_empty() { String::new() } else { participants.text() };
                 let _ = client.write(lease.as_ref(), &holder).await;
                 bail!("too few servers took part");
             }
             // Renewing the Lease shows the next server that this one is still waiting.
-            let _ = client.write(lease.as_ref(), &joined.text()).await;
+            let _ = client.write(lease.as_ref(), &participants.text()).await;
         }
     }
 }
@@ -472,7 +479,7 @@ impl FallbackTimer {
     /// Sets the timer for a drill of `seconds`. Without systemd, only Muster's service starts k3s.
     async fn set(seconds: u64) -> Self {
         let unit = format!("muster-drill-end-{}", clock::since_boot().as_millis());
-        let after = format!("--on-active={}", seconds + FALLBACK_START_DELAY);
+        let after = format!("--on-active={}", seconds + FALLBACK_START_DELAY_SECS);
         let service = K3sRole::Server.service();
         let arguments = ["--quiet", "--unit", &unit, &after, "systemctl", "--no-block", "start", service];
         if let Err(error) = exec::run("systemd-run", &arguments, SYSTEMD_TIMEOUT).await {

@@ -51,6 +51,7 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
         }
         None => println!("approved: nothing"),
     }
+    // The possible servers that this machine saw in gossip before there was a certificate.
     let heard: Vec<&str> = record.heard.iter().map(|id| id.short()).collect();
     match ctx.load() {
         Ok(loaded) => {
@@ -122,7 +123,7 @@ pub(super) fn annul(
         println!("Do it only if the founder is destroyed. Nothing was changed. To do it, add --yes.");
         return Ok(FAILED);
     }
-    // This request also allows creating the next era's cluster, whatever the token's age.
+    // A token may create a cluster only for a limited time, so permit the next era's cluster explicitly.
     let run_dir = ctx.run_dir();
     crate::engine::permission::request_founding(&run_dir, record.era.saturating_add(1), reason.trim(), None)?;
     let request = AnnulRequest { era: record.era, reason: reason.trim().to_owned(), destroyed };

@@ -29,7 +29,8 @@ fn find_obstacle(settings: &Settings) -> anyhow::Result<Option<Why>> {
     };
     let has_operator_request = false;
     let permission = match Permission::of(settings.founding_days, &today(), has_operator_request, &contents) {
-        // A running cluster writes heartbeats to the store, so even an old heartbeat needs an operator's decision.
+        // A heartbeat in the store shows an earlier cluster. Only Muster's service can judge whether that cluster is
+        // lost, so here even an old heartbeat needs an operator's decision.
         Permission::Open if contents.yes().is_some_and(|contents| contents.heartbeat.is_some()) => {
             Permission::ClusterInStore { cause: "that cluster may still run".to_owned() }
         }

@@ -54,20 +54,19 @@ pub(super) fn add_nothing_changed(cause: anyhow::Error) -> anyhow::Error {
 }
 
 /// Whether the ledger refers to the cluster that made the backup, judged by the CA.
-fn knows_cluster_of(record: &Record, about: &BackupHeader) -> bool {
-    record.certificate.as_ref().is_some_and(|known| known.ca_hash == about.ca)
+fn knows_cluster_of(record: &Record, header: &BackupHeader) -> bool {
+    record.certificate.as_ref().is_some_and(|known| known.ca_hash == header.ca)
 }
 
 /// Whether this machine is a server of the backup's cluster, in which case the restore is only a rollback.
-pub(super) fn is_server_of(ctx: &Invocation, about: &BackupHeader) -> anyhow::Result<bool> {
+pub(super) fn is_server_of(ctx: &Invocation, header: &BackupHeader) -> anyhow::Result<bool> {
     let record = ledger::peek(&ctx.state_dir())?;
     Ok(record
-        .is_some_and(|record| knows_cluster_of(&record, about) && record.is_member() && is_server(&record)))
+        .is_some_and(|record| knows_cluster_of(&record, header) && record.is_member() && is_server(&record)))
 }
 
-/// What the restore changes on this machine first.
 struct Preparation {
-    about: BackupHeader,
+    header: BackupHeader,
     /// Whether the machine has another cluster, which is moved aside.
     replaces_cluster: bool,
     /// The settings and files to install. `None` on an agent of the backup's cluster, because it has them already.
@@ -85,7 +84,9 @@ pub(super) fn restore(ctx: &Invocation, args: &RecoverArgs, file: &Path) -> anyh
     }
 
     if preparation.replaces_cluster {
-        runtime()?.block_on(give_up_cluster(machine_ctx, &machine_ctx.local_k3s().0))?;
+        let runtime = runtime()?;
+        let (paths, _address) = machine_ctx.local_k3s();
+        runtime.block_on(give_up_cluster(machine_ctx, &paths))?;
     }
     if let Some(setup) = &preparation.setup {
         setup.install(machine_ctx)?;
@@ -101,7 +102,7 @@ pub(super) fn restore(ctx: &Invocation, args: &RecoverArgs, file: &Path) -> anyh
     let status = read_current_status(machine_ctx)
         .context("nothing was restored, because a server may still answer")?;
     refuse_live_server(&status)?;
-    let era = order_restore(machine_ctx, &preparation.about, file, &status)?;
+    let era = order_restore(machine_ctx, &preparation.header, file, &status)?;
     println!("This machine restores the cluster. To follow it: muster why");
     let code = follow_founding(machine_ctx, OrderKind::Recover, era, args.wait)?;
     if let Some(why) = find_retired_token(&status) {
@@ -130,20 +131,20 @@ fn check(
     let token = read_token(ctx)?;
     let scratch = make_scratch_dir(&machine_ctx.state_dir())?;
     let opened = open_file(file, &BackupKey::derive(&cluster, &token), Some(scratch.path()));
-    let (about, manifest) = opened.context("the backup cannot be used")?;
+    let (header, manifest) = opened.context("the backup cannot be used")?;
     ensure!(
         manifest.has_snapshot(),
         "this backup has only settings, because its cluster is in an external database"
     );
-    verify_database(scratch.path(), &about, &manifest)?;
-    print_summary(&about, &manifest);
+    verify_database(scratch.path(), &header, &manifest)?;
+    print_summary(&header, &manifest);
 
     let mut machines = snapshot::list_node_addresses(&scratch.path().join(SNAPSHOT))?;
     // Keep only the addresses that are not this machine's own.
     machines.retain(|address| netif::lacks_address(*address));
     let backup =
-        Unpacked { about: &about, manifest: &manifest, root: &scratch.path().join("files"), machines };
-    if let Some(url) = runtime()?.block_on(find_server(backup.list_api_urls()?, &about.ca)) {
+        Unpacked { about: &header, manifest: &manifest, root: &scratch.path().join("files"), machines };
+    if let Some(url) = runtime()?.block_on(find_server(backup.list_api_urls()?, &header.ca)) {
         bail!(
             "a server of this cluster still runs at {}. To go back to the backup, run this command on that server",
             url_host(&url)
@@ -151,10 +152,10 @@ fn check(
     }
 
     let record = ledger::peek(&machine_ctx.state_dir())?;
-    let is_same_cluster = record.as_ref().is_some_and(|record| knows_cluster_of(record, &about));
-    // Even without a birth certificate, a ledger is tied to its cluster's name.
-    let is_committed = |record: &&Record| record.certificate.is_some() || record.cluster != cluster;
-    let other_record = if is_same_cluster { None } else { record.as_ref().filter(is_committed) };
+    let is_same_cluster = record.as_ref().is_some_and(|record| knows_cluster_of(record, &header));
+    // The ledger is another cluster's if it has another birth certificate, or, lacking one, another cluster name.
+    let is_of_other_cluster = |record: &&Record| record.certificate.is_some() || record.cluster != cluster;
+    let other_record = if is_same_cluster { None } else { record.as_ref().filter(is_of_other_cluster) };
     match other_record {
         Some(record) if record.data != Data::None => {
             let status = read_current_status(machine_ctx)
@@ -171,7 +172,7 @@ fn check(
 
     let setup = Setup::plan(machine_ctx, &backup, token)?;
     let is_set_up = is_same_cluster && record.as_ref().is_some_and(Record::is_member);
-    Ok(Preparation { replaces_cluster: other_record.is_some(), setup: (!is_set_up).then_some(setup), about })
+    Ok(Preparation { replaces_cluster: other_record.is_some(), setup: (!is_set_up).then_some(setup), header })
 }
 
 /// Makes a private temporary directory on the state directory's disk. It uses the nearest existing ancestor,
@@ -239,22 +240,22 @@ fn show(preparation: &Preparation) {
 /// which is higher than every known one, so that old servers see that they were replaced.
 fn order_restore(
     ctx: &Invocation,
-    about: &BackupHeader,
+    header: &BackupHeader,
     file: &Path,
     status: &Status,
 ) -> anyhow::Result<u64> {
     let settings = ctx.settings()?;
-    let (restore, next_era) = consult_store(&settings, about)?;
+    let (restore, next_era) = consult_store(&settings, header)?;
     let last_heard_era = status.node.last_heard_era.unwrap_or_default();
-    let era = ctx.read_ledger()?.era.max(about.era).max(last_heard_era).saturating_add(1).max(next_era);
+    let era = ctx.read_ledger()?.era.max(header.era).max(last_heard_era).saturating_add(1).max(next_era);
 
     let backup_dir = BackupDir::new(&settings.state_dir);
     let scratch = backup_dir.scratch_dir()?;
     let copy = scratch.path().join("backup");
     fs::copy_atomic(file, &copy, 0o600)?;
-    backup_dir.put(&about.id, &copy)?;
+    backup_dir.put(&header.id, &copy)?;
 
-    request_founding(&settings.run_dir, era, &format!("back to backup {}", about.id), Some(restore))?;
+    request_founding(&settings.run_dir, era, &format!("back to backup {}", header.id), Some(restore))?;
     let has_begun =
         wait_until(LONE_REQUEST_LIFETIME, || ctx.read_ledger().is_ok_and(|record| record.era >= era))?;
     ensure!(
@@ -272,11 +273,11 @@ fn order_restore(
 /// The restored cluster is a "copy", which never writes to the store, unless the store is this cluster's and no
 /// longer in use. A machine that restores leaves a marker there, so that no second one restores at the same time.
 /// `replaces` names the machine whose earlier marker may be overridden.
-fn consult_store(settings: &Settings, about: &BackupHeader) -> anyhow::Result<(OrderedRestore, u64)> {
+fn consult_store(settings: &Settings, header: &BackupHeader) -> anyhow::Result<(OrderedRestore, u64)> {
     let mut restore =
-        OrderedRestore { backup: about.id.clone(), replaces: None, is_copy: true, is_alone: true };
+        OrderedRestore { backup: header.id.clone(), replaces: None, is_copy: true, is_alone: true };
     let Some(store) = open_store(settings)? else { return Ok((restore, 0)) };
-    let contents = match read_contents(&store, Some(&about.id)) {
+    let contents = match read_contents(&store, Some(&header.id)) {
         Ok(contents) => contents,
         Err(cause) => {
             paragraph!("The restore continues without the bucket, which cannot be read: {cause:#}.");
@@ -284,7 +285,7 @@ fn consult_store(settings: &Settings, about: &BackupHeader) -> anyhow::Result<(O
         }
     };
 
-    if contents.ca() == Some(&about.ca) {
+    if contents.ca() == Some(&header.ca) {
         let recent_heartbeat = contents.heartbeat.as_ref().filter(|last| last.age < HEARTBEAT_SILENCE);
         restore.is_copy = is_copy(&store, recent_heartbeat)?;
         restore.replaces = contents.restorer.as_ref().map(|restorer| restorer.node.clone());

@@ -83,6 +83,7 @@ async fn label_as_destroyed(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<
         return Ok(false);
     }
     for node in &nodes {
+        // The servers discard a label that is written before the admission policy protects the Node from forgery.
         api.await_protection(&node.name).await?;
         let label = serde_json::json!({ "metadata": { "labels": { DESTROYED: "true" } } });
         api.merge_node(&node.name, label, Some(&node.uid)).await?;

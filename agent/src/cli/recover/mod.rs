@@ -56,7 +56,8 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
     if args.yes {
         reserve_stdout(ctx);
     }
-    // If the cluster has a quorum, `--destroyed` only needs to free the pods of the destroyed machines.
+    // If the cluster has a quorum, `--destroyed` only needs to free the pods of the destroyed machines. Otherwise
+    // `free_pods` returns `None`.
     let only_names_destroyed = !args.destroyed.is_empty() && args.survivor.is_none() && !args.may_return;
     if only_names_destroyed && let Some(code) = destroyed::free_pods(ctx, &args)? {
         return Ok(code);
@@ -66,8 +67,8 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
         bail!(cause);
     }
     if let Some(file) = args.from.as_deref().filter(|from| is_file_path(from)) {
-        let about = read_description(Path::new(file)).map_err(alone::add_nothing_changed)?;
-        if !alone::is_server_of(ctx, &about)? {
+        let header = read_description(Path::new(file)).map_err(alone::add_nothing_changed)?;
+        if !alone::is_server_of(ctx, &header)? {
             return alone::restore(ctx, &args, Path::new(file));
         }
         // `--token-file` is ignored, because a server already has the token of its own cluster.
@@ -103,7 +104,8 @@ fn recover_here(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<u8> {
             recovery_number(record.recovery.as_ref())
         );
     }
-    print_evidence(&status, &ctx.local_k3s().0);
+    let (paths, _) = ctx.local_k3s();
+    print_evidence(&status, &paths);
     rebuild_etcd(ctx, args, &record, status)
 }
 
@@ -115,7 +117,7 @@ fn rebuild_etcd(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: S
     if let Some(non_voter) = destroyed.iter().find(|name| !voters.contains_key(*name)) {
         bail!("--destroyed {non_voter}: the voters are {}", join_names(voters));
     }
-    let preview = status.against.as_ref().and_then(|against| against.recovery.clone());
+    let preview = status.against.as_ref().and_then(|objections| objections.recovery.clone());
     if keeps_cluster(&status) {
         paragraph!(
             "\nAnother cluster claims to be this one: see muster why. The cluster that serves here stays as \
@@ -174,13 +176,13 @@ fn confirming_command(survivor: &str, args: &RecoverArgs) -> String {
 }
 
 fn print_plan(preview: &RecoveryPreview, voters: usize, destroyed: &BTreeSet<String>) {
-    let RecoveryPreview { silent, living, .. } = preview;
+    let RecoveryPreview { silent, living, newest: has_newest_log, .. } = preview;
     for (name, (was, now)) in &preview.moved {
         paragraph!("{name} has a new address: it was {was} and is {now}. etcd looks for it at the old one.");
     }
     // Every acknowledged write is on a majority, so the newest log among a majority has all of those writes.
     let live_voters = voters.saturating_sub(silent.len());
-    if preview.newest && live_voters >= majority(voters) {
+    if *has_newest_log && live_voters >= majority(voters) {
         paragraph!(
             "\nWhat is lost: nothing that the cluster acknowledged. Of the {live_voters} voters that are alive, none has newer data than this one."
         );
@@ -345,7 +347,8 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
 /// Waits until the machine `into` is live in gossip, and returns `None` on a timeout. The wait is needed because,
 /// after a partition heals, the advice to fold can appear before that machine is heard directly.
 fn await_live_peer(ctx: &Invocation, mut status: Status, into: &str) -> anyhow::Result<Option<StatusPeer>> {
-    let (runtime, began) = (runtime()?, clock::now());
+    let runtime = runtime()?;
+    let began = clock::now();
     loop {
         let waited = clock::now() - began;
         let is_target = |peer: &StatusPeer| peer.name == into || peer.address.to_string() == into;

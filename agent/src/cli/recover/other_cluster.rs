@@ -25,13 +25,13 @@ const INITIAL_OBJECT_COUNTS: [(&str, &str, usize); 6] = [
     ("ConfigMaps", "/api/v1/namespaces/default/configmaps", 1),
 ];
 
-/// Fails if another server of the present cluster is live, or if that cluster may be in use. `is_given_up`
-/// (`--give-up-cluster`) overrides only the second check.
+/// Fails if another server of the present cluster is live, or if that cluster may be in use. The flag
+/// `give_up_cluster` overrides only the second check.
 pub(super) fn check(
     ctx: &Invocation,
     record: &Record,
     status: &Status,
-    is_given_up: bool,
+    give_up_cluster: bool,
 ) -> anyhow::Result<()> {
     let servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
     let servers: Vec<&str> = servers.map(|peer| peer.name.as_str()).collect();
@@ -44,7 +44,7 @@ pub(super) fn check(
 
     // A cluster that has never been ready cannot be in use.
     if record.served
-        && !is_given_up
+        && !give_up_cluster
         && let Err(cause) = runtime()?.block_on(check_emptiness(ctx))
     {
         bail!(

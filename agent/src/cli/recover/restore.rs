@@ -1,6 +1,7 @@
 //! `muster recover --from`: restores a cluster from a backup, on its servers or after the loss of all of them.
 //!
-//! The store's `lineage` is the backups that lead up to the cluster that ran last. All others are `foreign`.
+//! The store's `lineage` is the backups that lead up to the cluster that ran last. All others are `foreign`. Running
+//! servers also write a heartbeat to the store.
 
 use std::collections::BTreeSet;
 
@@ -46,18 +47,19 @@ pub(super) fn roll_back_cluster(
     }
     let found = LocalBackup::get(ctx, &settings, id)?;
     let scratch = found.backup_dir.scratch_dir()?;
-    let (about, manifest) = found.open(Some(scratch.path()))?;
+    let (header, manifest) = found.open(Some(scratch.path()))?;
     let certificate = record.certificate.as_ref().context("no certificate is known here")?;
-    if about.ca != certificate.ca_hash {
+    // A backup with another CA is of another cluster, so it cannot be a rollback of this one.
+    if header.ca != certificate.ca_hash {
         return alone::restore(ctx, args, &found.path);
     }
     let passwords = PasswordHistory::of(&settings);
-    let opens = manifest.opens_with(&passwords);
-    let backup = Restore { id: &about.id, ca: &about.ca, release: &about.k3s, can_decrypt: opens };
+    let can_decrypt = manifest.opens_with(&passwords);
+    let backup = Restore { id: &header.id, ca: &header.ca, release: &header.k3s, can_decrypt };
     backup.check(&certificate.ca_hash, &status.k3s.version).map_err(anyhow::Error::msg)?;
-    print_summary(&about, &manifest);
+    print_summary(&header, &manifest);
     let paths = Paths::of(&settings);
-    let age = format_age(about.taken_unix);
+    let age = format_age(header.taken_unix);
     paragraph!("\nWhat is lost: every change to Kubernetes objects in the last {age}.");
     paragraph!(
         "Volumes keep their present data. A claim that is newer than the backup disappears, but its data is not \
@@ -77,7 +79,7 @@ pub(super) fn roll_back_cluster(
         if is_file_path(id) {
             return Ok(exit_unconfirmed());
         }
-        println!("\nNothing was done. To do it: muster recover --from {} --yes", about.id);
+        println!("\nNothing was done. To do it: muster recover --from {} --yes", header.id);
         return Ok(FAILED);
     }
     // k3s encrypts its bootstrap data with the server password. During a rotation this server may switch passwords
@@ -88,21 +90,21 @@ pub(super) fn roll_back_cluster(
     let source = scratch.path().join(SNAPSHOT);
     // A backup with another cluster ID was made before a total loss, so its servers no longer exist. Their objects,
     // such as their Nodes, are left out of the restore, unless a live machine has the same name.
-    let predates_loss = about.cluster_id != certificate.cluster_id;
+    let predates_loss = header.cluster_id != certificate.cluster_id;
     let mut lost_servers = if predates_loss { snapshot::list_members(&source)? } else { BTreeSet::new() };
     let is_live =
         |name: &String| name == own_name || status.peers.iter().any(|peer| peer.live && peer.name == *name);
     lost_servers.retain(|name| !is_live(name));
     let is_left_out =
         |key: &[u8]| predates_loss && snapshot::is_of_a_machine(key, |name| lost_servers.contains(name));
-    snapshot::prepare(&source, &snapshot_path(&paths, &about.id), &is_left_out, &rekey)?;
+    snapshot::prepare(&source, &snapshot_path(&paths, &header.id), &is_left_out, &rekey)?;
     let request = RecoverRequest {
         after: recovery_number(record.recovery.as_ref()),
         survivor: own_name.clone(),
         reason: format!("back to the backup of {age} ago"),
         destroyed: BTreeSet::new(),
         may_return: true,
-        restores: Some(about.id),
+        restores: Some(header.id),
         asked_unix: clock::wall_seconds(),
     };
     requests::submit(&settings.state_dir, &request)?;
@@ -118,7 +120,7 @@ fn find_unstored(ctx: &Invocation, settings: &Settings, contents: &StoreContents
     }
 
     match LocalBackup::get(ctx, settings, &id).and_then(|copy| copy.open(None)) {
-        Ok((about, _)) => Some(about.info()).filter(|copy| Some(&copy.ca) == contents.ca()),
+        Ok((header, _manifest)) => Some(header.info()).filter(|copy| Some(&copy.ca) == contents.ca()),
         Err(cause) => {
             paragraph!("Backup {id} is not in the bucket, and cannot be used: {cause:#}.");
             None
@@ -173,7 +175,7 @@ pub(super) fn after_total_loss(
     if found.is_none() && requested_id.is_some() {
         return restore_alone(id);
     }
-    let about = found.with_context(|| match contents.foreign.last() {
+    let header = found.with_context(|| match contents.foreign.last() {
         Some(other) => format!(
             "the cluster that ran last has no backup. To restore another one: muster recover --from {}",
             other.id
@@ -182,27 +184,27 @@ pub(super) fn after_total_loss(
     })?;
     // A surviving agent restores alone, because it would otherwise wait for new machines that may never come.
     if record.is_member() || record.restores_alone() {
-        return restore_alone(&about.id);
+        return restore_alone(&header.id);
     }
     paragraph!(
         "Backup {} of cluster {}: made {} ago.",
-        about.id,
+        header.id,
         settings.cluster,
-        format_age(about.taken_unix)
+        format_age(header.taken_unix)
     );
-    if let Some(newer) = newest.filter(|newest| newest.id != about.id) {
+    if let Some(newer) = newest.filter(|newest| newest.id != header.id) {
         println!("There is a newer one: {}.", newer.id);
     }
     if let Err(ambiguity) = &latest {
         paragraph!("Note that {ambiguity}");
     }
-    if let Some(other) = contents.foreign.iter().rfind(|other| other.ca != about.ca) {
+    if let Some(other) = contents.foreign.iter().rfind(|other| other.ca != header.ca) {
         paragraph!(
             "The bucket also has backups of another cluster with this name. Its last one is {}.",
             other.id
         );
     }
-    if let Some(damaged) = contents.unreadable.last().filter(|damaged| **damaged > about.id) {
+    if let Some(damaged) = contents.unreadable.last().filter(|damaged| **damaged > header.id) {
         println!("A later one is damaged: {damaged}.");
     }
     let restorer = contents.restorer.clone();
@@ -212,7 +214,7 @@ pub(super) fn after_total_loss(
             restorer.name
         );
     }
-    volumes::fetch_and_print(ctx, &settings, &about.id);
+    volumes::fetch_and_print(ctx, &settings, &header.id);
     volumes::print_loss_with_machines();
     println!("The waiting machines restore the cluster from it, and join one at a time.");
     paragraph!(
@@ -228,19 +230,20 @@ pub(super) fn after_total_loss(
         );
     }
     if !args.yes {
-        println!("\nNothing was done. To do it: muster recover --from {} --yes", about.id);
+        println!("\nNothing was done. To do it: muster recover --from {} --yes", header.id);
         return Ok(FAILED);
     }
+    // If the old cluster still writes its heartbeat, the restored one is only a copy.
     let is_copy = is_copy(&store, recent_heartbeat)?;
     let restore = OrderedRestore {
-        backup: about.id.clone(),
+        backup: header.id.clone(),
         replaces: restorer.map(|restorer| restorer.node),
         is_copy,
         is_alone: false,
     };
-    let reason = format!("back to backup {}", about.id);
+    let reason = format!("back to backup {}", header.id);
     // The restored cluster has a later era, so an old server can see that its own cluster has ended.
-    let last_era = about.version.era.max(ctx.status()?.node.last_heard_era.unwrap_or_default());
+    let last_era = header.version.era.max(ctx.status()?.node.last_heard_era.unwrap_or_default());
     let era = record.era.max(contents.next_era()).max(last_era.saturating_add(1));
     request_founding(&settings.run_dir, era, &reason, Some(restore))?;
     paragraph!(

@@ -1,7 +1,8 @@
 //! Gives a new machine the name, the token, the settings and the files of a backup's cluster.
 //!
 //! Settings and files that the machine already has stay as they are. Settings made with `muster config` arrive
-//! later, with the restore itself. Only those for discovery are copied now, so that a live cluster is found first.
+//! later, with the restore itself. Only those for discovery are copied now, so that Muster can find out
+//! before the restore whether the cluster still runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -51,11 +52,11 @@ pub(super) struct Unpacked<'a> {
 }
 
 impl Unpacked<'_> {
-    /// The URLs at which the cluster may still answer: those of its machines, and the API's shared addresses,
-    /// which a cluster from an earlier restore would have taken over.
+    /// The URLs at which the cluster may still answer: those of its machines, its floating address and
+    /// `api.addresses`. If the cluster was already restored on other machines, it would answer at the last two.
     pub(super) fn list_api_urls(&self) -> anyhow::Result<BTreeSet<String>> {
         let mut urls = BTreeSet::from_iter(self.machines.iter().copied().map(server_url));
-        for setting in self.read_files().into_iter().chain(self.read_in_force()?) {
+        for setting in self.read_file_settings().into_iter().chain(self.read_effective_settings()?) {
             match (setting.key, setting.value) {
                 ("api.floating-address", Json::String(address)) => {
                     urls.extend(address.parse().map(server_url))
@@ -72,19 +73,18 @@ impl Unpacked<'_> {
     /// The settings for the new machine: those in the old machine's files. Only the discovery settings also include
     /// the changes made with `muster config`.
     fn read_settings(&self) -> anyhow::Result<Vec<ExplicitSetting>> {
-        let mut settings = self.read_files();
+        let mut settings = self.read_file_settings();
         settings.retain(|setting| !is_discovery(setting));
-        settings.extend(self.read_in_force()?.into_iter().filter(is_discovery));
+        settings.extend(self.read_effective_settings()?.into_iter().filter(is_discovery));
         Ok(settings)
     }
 
-    /// The settings in the old machine's own configuration files.
-    fn read_files(&self) -> Vec<ExplicitSetting> {
+    fn read_file_settings(&self) -> Vec<ExplicitSetting> {
         explicit_settings(self.root, &Env::default().without_cluster(), &Flags::default())
     }
 
     /// The settings that were in force on the old machine: its files plus the changes made with `muster config`.
-    fn read_in_force(&self) -> anyhow::Result<Vec<ExplicitSetting>> {
+    fn read_effective_settings(&self) -> anyhow::Result<Vec<ExplicitSetting>> {
         let revisions = revision::FILE.read(self.root).into_result()?;
         let revision = revisions.map(|all| all.in_force().clone()).unwrap_or_default();
         Ok(explicit_settings(self.root, &Env::default().with_revision(revision), &Flags::default()))
@@ -111,6 +111,7 @@ pub(super) struct Setup {
 /// The backup's token, from `--token-file` or else from the settings. That file may be anywhere, as it is copied.
 pub(super) fn read_token(ctx: &Invocation) -> anyhow::Result<Secret> {
     let Some(file) = &ctx.flags.token_file else {
+        // Report other mistakes in the settings first, so that an error below can only mean the token.
         load_without_token(Path::new("/"), &Env::of_command(), &ctx.flags)?;
         let settings =
             ctx.settings().map_err(|_| anyhow!("the backup needs its token: add --token-file FILE"))?;
@@ -125,9 +126,9 @@ pub(super) fn read_token(ctx: &Invocation) -> anyhow::Result<Secret> {
 impl Setup {
     pub(super) fn plan(ctx: &Invocation, backup: &Unpacked<'_>, token: Secret) -> anyhow::Result<Self> {
         let env = Env::of_command().without_cluster();
-        let present = load_without_token(Path::new("/"), &env, &ctx.flags)?;
+        let settings_here = load_without_token(Path::new("/"), &env, &ctx.flags)?;
         ensure!(
-            present.role != WantedRole::Agent,
+            settings_here.role != WantedRole::Agent,
             "the role of this machine allows no server. Use another machine"
         );
         let cluster = &backup.about.cluster;
@@ -136,20 +137,20 @@ impl Setup {
             "the cluster keeps its name, {cluster}. Leave out --cluster"
         );
 
-        let local_settings = explicit_settings(Path::new("/"), &env, &ctx.flags);
+        let explicit_here = explicit_settings(Path::new("/"), &env, &ctx.flags);
         let backup_settings = backup.read_settings()?;
         let flags = Flags {
             cluster: Some(cluster.clone()),
             // Otherwise Muster would create an empty cluster before it receives the order to restore.
             founding: Some("never".to_owned()),
-            seeds: list_seeds(local_settings.iter().chain(&backup_settings), &backup.machines),
+            seeds: list_seeds(explicit_here.iter().chain(&backup_settings), &backup.machines),
             ..ctx.flags.clone()
         };
         let mut setup =
             Self { flags, token, values: BTreeMap::new(), files: BTreeMap::new(), warnings: Vec::new() };
         setup.add_files(backup)?;
 
-        let is_set_here = |key: &str| local_settings.iter().any(|setting| setting.key == key);
+        let is_set_here = |key: &str| explicit_here.iter().any(|setting| setting.key == key);
         for setting in backup_settings {
             let is_excluded = setting.is_per_machine() || NOT_COPIED.contains(&setting.key);
             if !is_excluded && !is_set_here(setting.key) {
@@ -159,17 +160,18 @@ impl Setup {
 
         // The seeds above switch the default network scan off, but only the scan finds a cluster that was restored
         // at a new address. So the scan is configured explicitly, except where it would cover a public network.
-        let would_scan = present.discovery.sweep.is_some() && !is_set_here(SCANNED_NETWORKS);
+        let would_scan = settings_here.discovery.sweep.is_some() && !is_set_here(SCANNED_NETWORKS);
         if backup.has_scanned() && would_scan && !has_public_ipv4()? {
             setup.values.entry(SCANNED_NETWORKS.to_owned()).or_insert(json!(["local"]));
         }
 
-        // The cluster's networks must not change. If the backup has no record of them, `keep` reads them from k3s's
-        // configuration in the backup, which has them no matter where they were set.
+        // The cluster's networks must not change. If the backup has no record of them, `record_keys` reads them from
+        // k3s's configuration in the backup, which has them no matter where they were set.
         let mut permanent = Permanent::read(backup.root, &backup.about.ca);
-        permanent.record_keys(&Paths::under(backup.root), &[]);
+        let pod_cidrs_to_check: &[String] = &[];
+        permanent.record_keys(&Paths::under(backup.root), pod_cidrs_to_check);
         let backup_values = permanent.into_keys().unwrap_or_default();
-        for (flag, local_value) in present.k3s.shared_flags() {
+        for (flag, local_value) in settings_here.k3s.shared_flags() {
             let key = format!("k3s.{flag}");
             let backup_value = backup_values.get(flag).map_or("", String::as_str);
             // Empty means unknown, except for `cluster-dns`, where it can mean that k3s chose the address.
@@ -214,9 +216,8 @@ impl Setup {
         for name in backup.manifest.files.keys().filter_map(|name| name.strip_prefix("files/")) {
             let from = backup.root.join(name);
             let to = Path::new("/").join(name);
-            // The restored revision delivers this file.
-            let follows_later = revision_files.contains(&from) && from.starts_with(paths.config_dir());
-            if !is_operators_file(name) || follows_later || !fs::known_there(&to).is_absent() {
+            let comes_with_revision = revision_files.contains(&from) && from.starts_with(paths.config_dir());
+            if !is_operators_file(name) || comes_with_revision || !fs::known_there(&to).is_absent() {
                 continue;
             }
 
@@ -251,7 +252,8 @@ impl Setup {
     /// Writes the token, the files and the settings, and starts Muster.
     pub(super) fn install(&self, ctx: &Invocation) -> anyhow::Result<()> {
         let mut flags = self.flags.clone();
-        let has_token = ctx.settings().is_ok_and(|present| present.token.cluster() == Some(&self.token));
+        let has_token =
+            ctx.settings().is_ok_and(|settings_here| settings_here.token.cluster() == Some(&self.token));
         if !has_token {
             flags.token_file = Some(self.save_token()?);
         }
@@ -275,7 +277,7 @@ impl Setup {
         install_and_start(&ctx.local(flags, ctx.json), Detail::default()).map(drop)
     }
 
-    /// Saves the token and returns its path. Another token's file is kept, because backups may need it.
+    /// Saves the token and returns its path. A file with another token is not overwritten: backups may need that token.
     fn save_token(&self) -> anyhow::Result<String> {
         let mut file = TOKEN_FILE.to_owned();
         while fs::read(Path::new(&file))?
@@ -324,6 +326,7 @@ fn is_operators_file(name: &str) -> bool {
     name.starts_with("etc/muster/") && !name.ends_with(".toml")
 }
 
+/// Whether a k3s flag describes the old machine, or decides which cluster it is in.
 fn is_of_old_machine(flag: &str, value: &Json) -> bool {
     describes_one_machine(flag)
         || matches!(flag, "node-name" | "node-ip")

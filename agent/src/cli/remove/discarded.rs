@@ -28,14 +28,14 @@ pub(crate) struct DiscardedArgs {
 }
 
 pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result<u8> {
-    let data = ctx.settings_here()?.k3s.data_dir;
-    let directories = list(&data)?;
+    let data_dir = ctx.settings_here()?.k3s.data_dir;
+    let directories = list(&data_dir)?;
     if ctx.json && !args.remove {
         print_json(&directories)?;
         return Ok(DONE);
     }
     if directories.is_empty() {
-        println!("No data was moved aside next to {}.", data.display());
+        println!("No data was moved aside next to {}.", data_dir.display());
         return Ok(DONE);
     }
     if !args.remove {

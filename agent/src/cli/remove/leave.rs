@@ -1,4 +1,5 @@
-//! `muster leave`: asks Muster's service to drain this machine and take it out of the cluster.
+//! `muster leave`: asks Muster's service to drain this machine and take it out of the cluster. It can also
+//! take that request back, and leave when the machine is powered off.
 
 use std::path::Path;
 use std::time::Duration;
@@ -122,7 +123,8 @@ pub(crate) fn leave(
         }
         _ => println!("This machine is in no cluster now; it will not join one."),
     }
-    print_local_volumes(&ctx.local_k3s().0.data_dir, "stay on this machine. Their pods cannot run elsewhere");
+    let (paths, _) = ctx.local_k3s();
+    print_local_volumes(&paths.data_dir, "stay on this machine. Their pods cannot run elsewhere");
     if !yes {
         return Ok(exit_unconfirmed());
     }
@@ -154,7 +156,6 @@ pub(crate) fn order_to_leave(
     )
 }
 
-/// Prints the local volumes on this machine, and what happens to them.
 pub(crate) fn print_local_volumes(data_dir: &Path, fate: &str) {
     let directory = data_dir.join(VOLUMES);
     match fs::known_names(&directory) {

@@ -2,8 +2,8 @@
 //! never deleted.
 //!
 //! ```text
-//! disk, ledger, status --> query the other servers --> judge --> stop Muster and k3s
-//!     --> query and judge again --> move --> start Muster
+//! check that the cluster can do without this machine's data --> stop Muster and k3s
+//!     --> check again --> move the data --> start Muster
 //! ```
 
 use std::collections::BTreeSet;

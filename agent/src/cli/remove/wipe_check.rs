@@ -39,7 +39,8 @@ pub(crate) struct WipeCheck {
     password: Option<Secret>,
     /// Whether the operator gave `--give-up-cluster`, and so accepts the loss of the cluster.
     gives_up_cluster: bool,
-    /// Set if a new node here would create a cluster at once: the other flags that `muster up` needs to join.
+    /// Set if this machine, once wiped, would create a cluster of its own instead of joining one. The text has the
+    /// extra flags that `muster up` then needs in order to join.
     pub(crate) founds_alone: Option<String>,
 }
 
@@ -93,7 +94,7 @@ impl WipeCheck {
             servers.extend(record.voters.values());
             servers.extend(record.peers.values().filter(|peer| peer.voter).map(|peer| peer.address.ip()));
         }
-        // Ask only other machines, not this one.
+        // Ask only other machines: those whose address is on no local interface.
         servers.retain(|address| netif::lacks_address(*address));
         let is_external = config.yes().is_some_and(|config| config.datastore == Datastore::Database);
         let mut facts = WipeFacts {
@@ -107,13 +108,14 @@ impl WipeCheck {
             ..WipeFacts::default()
         };
         if let Some(ca) = &ca {
-            // Only a server with etcd data sends the password, because an agent need not list etcd's members.
+            // The password is needed only to ask for etcd's members, which matter only if etcd has data here.
             let password = if facts.has_data && !is_external { password } else { None };
             let http = Http::new();
             // The Nodes show which servers are leaving, and which keys for Secrets the others have.
             let wants_nodes = password.is_some() || !facts.keys.is_absent();
             let ask = async |address| self.ask(&http, address, ca, password.as_ref(), wants_nodes).await;
-            poll(&mut facts, servers, ask, |facts| facts.admit(wipe, self.gives_up_cluster).is_ok()).await;
+            let allows_wipe = |facts: &WipeFacts| facts.admit(wipe, self.gives_up_cluster).is_ok();
+            poll(&mut facts, servers, ask, allows_wipe).await;
         }
         self.known_servers.borrow_mut().extend(&facts.servers);
         let command = if wipe == Wipe::Reset { "reset" } else { "uninstall" };
@@ -158,7 +160,7 @@ impl WipeCheck {
     }
 }
 
-/// The state of this server's keys for encrypting Secrets. `Absent` if it has none.
+/// The state of this server's keys for encrypting Secrets. `Absent` only if it certainly has none.
 fn own_keys(paths: &Paths) -> Known<KeyState> {
     match key_file::count(paths) {
         Known::Absent | Known::Yes(0) => Known::Absent,
@@ -174,7 +176,7 @@ async fn poll(
     ask: impl AsyncFn(IpAddr) -> Known<ServerAnswer>,
     is_enough: impl Fn(&WipeFacts) -> bool,
 ) {
-    let mut queued = pending.clone();
+    let mut ever_queued = pending.clone();
     let mut nodes = None;
     for attempt in 1..=ATTEMPTS {
         while let Some(address) = pending.pop_first() {
@@ -194,7 +196,8 @@ async fn poll(
             // A server counts as voting only if it lists itself as a voter.
             facts.voting_servers.extend(voters().filter_map(address_of).filter(|voter| *voter == address));
             facts.voter_lists.insert(voters().map(|member| member.name.clone()).collect());
-            pending.extend(members.iter().filter_map(address_of).filter(|member| queued.insert(*member)));
+            pending
+                .extend(members.iter().filter_map(address_of).filter(|member| ever_queued.insert(*member)));
         }
         if let Some(nodes) = &nodes {
             let has_answered = |node: &&NodeInfo| {

@@ -137,7 +137,8 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
     let (status, overview) = read_state(ctx)?;
     let stored = read_stored(ctx)?;
     let proposal = make_proposal(ctx, &status, &overview, edit).map_err(add_nothing_changed)?;
-    // A rollout may still be rolled back, so during one even an edit that changes nothing must be admitted.
+    // An edit may change nothing only because a running rollout has the same values. That rollout may still be
+    // rolled back, so such an edit must pass admission, too.
     if proposal.is_some() || stored.as_ref().is_some_and(Revisions::is_on_trial) {
         admit_by_status(Operation::ChangeSettings, &status).map_err(|why| describe_refusal(&why))?;
     }
@@ -151,6 +152,7 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
 
     println!("Revision {}:", proposed.stamp.number);
     proposal.print(&status, &overview);
+    // Every live machine checks the proposal, and must vote for it.
     if !screen::is_confirmed(args.yes) || !collect_votes(ctx, &proposed)? {
         return Ok(FAILED);
     }
@@ -170,7 +172,7 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
 /// Takes a backup after a change, because scripts expect the latest backup to include their change.
 pub(super) fn back_up_result(ctx: &Invocation, settings: &Settings) {
     match backup::make_manual_backup(ctx, settings) {
-        Ok(about) => println!("Backup {} has the change.", about.id),
+        Ok(backup_header) => println!("Backup {} has the change.", backup_header.id),
         Err(cause) => paragraph!("The change is complete, although {cause:#}."),
     }
 }
@@ -236,7 +238,7 @@ fn back_up_and_rehearse(
     }
 
     match backup::make_manual_backup(ctx, &before.settings) {
-        Ok(about) => println!("Backup {} is from before the change.", about.id),
+        Ok(backup_header) => println!("Backup {} is from before the change.", backup_header.id),
         Err(cause) => paragraph!("The change continues, although {cause:#}."),
     }
 

@@ -33,6 +33,7 @@ pub(super) fn apply(ctx: &Invocation, file: &Path, mode: Mode, args: ChangeArgs)
 
 pub(super) fn diff(ctx: &Invocation, file: &Path) -> anyhow::Result<u8> {
     let description = Description::read(file)?;
+    // `Prune` also counts what the cluster has and the description lacks.
     let differs = preview(ctx, &|draft| edit(ctx, draft, &description, Mode::Prune))?;
     Ok(if differs { DRIFT_EXIT_CODE } else { DONE })
 }
@@ -57,8 +58,8 @@ fn edit(
     let paths = draft.checker.paths;
     let current = &draft.before.revision;
     let overview = read_overview(ctx)?;
-    let names = description.files.iter().filter_map(|file| file.name.clone()).collect();
-    let mut cluster = read_cluster(paths, draft.before, &names);
+    let file_names = description.files.iter().filter_map(|file| file.name.clone()).collect();
+    let mut cluster = read_cluster(paths, draft.before, &file_names);
     cluster.missing_elsewhere =
         overview.machines.iter().flat_map(|machine| &machine.lacks).map(PathBuf::from).collect();
 
@@ -80,7 +81,6 @@ pub(super) fn export(ctx: &Invocation, to: Option<&Path>) -> anyhow::Result<u8> 
     let loaded = ctx.load()?;
     let paths = Paths::of(&loaded.settings);
 
-    // Sort the files that settings refer to into those that are exported and those that are not.
     let (mut exported, mut secret) = (BTreeSet::new(), BTreeSet::new());
     for file in list_named_files(&paths, &loaded) {
         let names = if may_be_secret(&file) { &mut secret } else { &mut exported };

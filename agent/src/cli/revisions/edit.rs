@@ -85,8 +85,9 @@ impl Draft<'_> {
         };
         files.remove(name);
 
-        // A "complete" revision is the only authority for the cluster's files. It lists the file as pruned, so that
-        // machines also remove their own copy, which k3s would otherwise use instead.
+        // A "complete" revision replaces the machines' own files. k3s reads some kinds of file without any setting, and
+        // would fall back to a machine's own copy. So list such a file as pruned, which makes machines delete their
+        // copy.
         if self.revision.is_complete() && FileKind::of(name).is_some_and(|kind| !kind.needs_setting()) {
             let mut pruned = self.revision.pruned_files();
             pruned.insert(name.to_owned());
@@ -115,7 +116,8 @@ impl Draft<'_> {
             paragraph!("{warning}");
         }
 
-        self.revision.files.retain(|other, _| !path_of(paths, other).is_ok_and(|other| other == path));
+        let has_same_path = |other_name: &str| path_of(paths, other_name).is_ok_and(|other| other == path);
+        self.revision.files.retain(|other_name, _| !has_same_path(other_name));
         self.revision.files.insert(name, text);
         Ok(())
     }
@@ -185,8 +187,8 @@ impl Draft<'_> {
         Some(if named_file.is_for_agents { FileKind::File } else { FileKind::ServerFile })
     }
 
-    /// Adds this server's copies of the files that the changed settings newly refer to, except "personal" ones,
-    /// such as keys, which differ between machines. A machine rejects the change if it lacks a file that is not added.
+    /// Adds this server's copies of the files that the changed settings newly refer to, except per-machine files
+    /// such as keys. A machine that lacks its own copy of such a file rejects the change.
     pub(super) fn attach_named_files(&mut self) -> anyhow::Result<()> {
         let paths = self.checker.paths;
         let named_before = list_named_files(paths, self.before);

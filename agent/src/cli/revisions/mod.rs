@@ -131,10 +131,16 @@ pub(super) fn run(ctx: &Invocation, command: RevisionCommand) -> anyhow::Result<
     }
 }
 
+/// A context that loads the settings as they were before `--servers`.
+fn without_servers_flag(ctx: &Invocation) -> Invocation {
+    let json = false;
+    ctx.local(Flags { servers: None, ..ctx.flags.clone() }, json)
+}
+
 /// Turns `muster up --servers` on a server of a running cluster into a change of the whole cluster's settings.
 pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
     let Some(servers) = ctx.flags.servers else { return Ok(()) };
-    let ctx = &ctx.local(Flags { servers: None, ..ctx.flags.clone() }, false);
+    let ctx = &without_servers_flag(ctx);
     let Ok(loaded) = ctx.load() else { return Ok(()) };
 
     let is_in_revision = loaded.revision.values.contains_key("servers");
@@ -164,7 +170,7 @@ pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
 /// cluster's first `muster up --servers 1` demotes no server.
 pub(super) fn confirm_fewer_servers(ctx: &Invocation, yes: bool) -> anyhow::Result<()> {
     let Some(wanted) = ctx.flags.servers else { return Ok(()) };
-    let ctx = &ctx.local(Flags { servers: None, ..ctx.flags.clone() }, false);
+    let ctx = &without_servers_flag(ctx);
     let Ok(loaded) = ctx.load() else { return Ok(()) };
     let configured = loaded.settings.servers;
     let wanted = usize::try_from(wanted)?;

@@ -42,8 +42,8 @@ pub(super) fn print_effects(effects: &Effects, status: &Status) {
         println!("k3s restarts on the machines of the pool {pool}.");
     }
     for change in effects.changes.iter().filter(|change| change.name == "k3s.tls-san") {
-        let is_kept = |name| change.after.iter().flat_map(items).any(|kept| kept == name);
-        if !change.before.iter().flat_map(items).all(is_kept) {
+        let is_removed = |name| change.after.iter().flat_map(items).all(|new_name| new_name != name);
+        if change.before.iter().flat_map(items).any(is_removed) {
             paragraph!(
                 "k3s keeps a removed name in the API's certificate. To get rid of it, see \
                  docs/ageing.md#replace-the-apis-certificate"
@@ -60,15 +60,15 @@ pub(super) fn print_effects(effects: &Effects, status: &Status) {
     }
 
     match effects.servers {
-        Some(wanted) if wanted < live_servers => paragraph!(
+        Some(new_count) if new_count < live_servers => paragraph!(
             "Muster demotes {}.{}",
-            counted(live_servers - wanted, "server"),
-            if wanted == 1 { " The cluster then stops when its only server fails." } else { "" }
+            counted(live_servers - new_count, "server"),
+            if new_count == 1 { " The cluster then stops when its only server fails." } else { "" }
         ),
-        Some(wanted) if wanted > live_servers => {
+        Some(new_count) if new_count > live_servers => {
             paragraph!(
                 "Muster promotes up to {}. k3s restarts there.",
-                counted(wanted - live_servers, "agent")
+                counted(new_count - live_servers, "agent")
             );
         }
         _ => {}
@@ -97,15 +97,15 @@ fn print_list(title: &str, items: &BTreeSet<String>) {
 pub(super) fn print_file_notes(before: &Revision, loaded: &Loaded) {
     let after = &loaded.revision;
     let paths = Paths::of(&loaded.settings);
-    let named = list_named_files(&paths, loaded);
+    let files_in_settings = list_named_files(&paths, loaded);
 
     for name in before.differences(after).into_iter().filter(|name| after.files.contains_key(*name)) {
         let Ok(path) = path_of(&paths, name) else { continue };
-        let is_named = named.iter().any(|file| file.path == path);
+        let is_in_settings = files_in_settings.iter().any(|file| file.path == path);
         let path = path.display();
 
         match FileKind::of(name) {
-            Some(FileKind::AuditPolicy) if !is_named => {
+            Some(FileKind::AuditPolicy) if !is_in_settings => {
                 paragraph!("k3s uses the policy only with this kube-apiserver-arg: audit-policy-file={path}");
             }
             Some(FileKind::ServerPod) => {
@@ -129,7 +129,8 @@ pub(super) fn list_machines_to_align(
     overview: &Overview,
 ) -> Vec<String> {
     let changed = before.differences(after);
-    // A complete revision replaces all cluster-wide settings of each machine, instead of overriding only some.
+    // A complete revision replaces all cluster-wide settings of each machine, instead of overriding only some. So
+    // the first complete revision aligns every key, whether or not its value changes.
     let becomes_complete = after.is_complete() && !before.is_complete();
     let changes_key =
         |key: &String| becomes_complete || changed.iter().any(|name| name.starts_with(key.as_str()));

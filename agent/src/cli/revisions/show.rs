@@ -70,9 +70,10 @@ pub(super) fn print_differences(ctx: &Invocation) -> anyhow::Result<u8> {
         found.extend(differences.map(|difference| Drift { name: machine.name.clone(), difference }));
     }
 
-    let silent =
+    let not_live =
         ctx.status()?.machines().into_iter().filter(|machine| !machine.live).map(|machine| machine.name);
-    let silent = std::collections::BTreeSet::from_iter(silent.chain(overview.awaited));
+    // `awaited` are the machines for which a change waits, because they do not answer.
+    let silent = std::collections::BTreeSet::from_iter(not_live.chain(overview.awaited));
     found.extend(silent.into_iter().map(|name| Drift { name, difference: "does not answer".to_owned() }));
 
     ctx.print(&json!({ "revision": in_force.number, "settings": settings, "machines": found }), || {

@@ -29,13 +29,13 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
     let stored = read_stored(ctx)?.context(NOTHING_TO_UNDO)?;
     let previous = stored.previous().context(NOTHING_TO_UNDO)?;
 
-    // The overview may be missing: if Muster could not start since the boot, it knows no other machine.
+    // The overview lists each machine's revision. It is missing if Muster could not start since the boot.
     let overview = read_overview(ctx).unwrap_or_default();
     let highest_number = find_highest_number(Some(&stored), &overview).map_err(add_nothing_changed)?;
     let status = ctx.status().ok();
     let name = status.as_ref().map_or("a server", |status| &status.node.name);
 
-    let paths = ctx.local_k3s().0;
+    let (paths, _) = ctx.local_k3s();
     let checker = Checker { paths: &paths, env: Env::of_command(), flags: &ctx.flags, address: None };
     let effects = find_effects(&checker, &stored, previous).ok();
     let changes = match &effects {
@@ -63,7 +63,8 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
         Some((effects, status)) => print_effects(effects, status),
         None => println!("k3s restarts where its settings change."),
     }
-    if status.as_ref().and_then(current).is_none() {
+    let is_muster_running = status.as_ref().and_then(current).is_some();
+    if !is_muster_running {
         paragraph!("Muster does not run here. The undo begins when you start it: systemctl restart muster");
     }
 

@@ -57,7 +57,7 @@ impl<'a> ParkedReporter<'a> {
         if let Some(console) = &mut self.console {
             console.show(now, &status);
         }
-        metrics.show(status, Vec::new);
+        metrics.show(status, /* read_decisions */ Vec::new);
         notify_ready_and_alive();
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Status(&line)]);
     }

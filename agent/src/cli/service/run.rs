@@ -52,6 +52,7 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<u8> {
 async fn serve_until_stopped(flags: &Flags) -> anyhow::Result<Ending> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    // Counts from the start, so that restarts in place cannot become a tight loop.
     let earliest_restart = tokio::time::sleep(restart::MIN_INTERVAL);
     let mut world = None;
     let mut ending = Ending::Exit;
@@ -91,8 +92,9 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
         tracing::info!("{}", line.text);
     }
     let settings = loaded.settings.clone();
-    // If an upgrade of Muster is due, try the new binary first. True means that it is now installed.
-    if crate::cli::upgrade::trial::run(&settings, notify_ready_and_alive).await {
+    // If an upgrade of Muster is due, first run the new binary on trial, as the "candidate".
+    let is_new_binary_installed = crate::cli::upgrade::trial::run(&settings, notify_ready_and_alive).await;
+    if is_new_binary_installed {
         return Ok(Ending::RestartInPlace);
     }
     if !crate::cli::upgrade::trial::is_candidate() && migration::run().await == Migrated::NeedsRestart {
@@ -106,6 +108,7 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
     let mut parking =
         ParkedReporter::new(&settings.run_dir, &settings.cluster, settings.node_name.as_deref());
     let mut rescue = Rescue::default();
+    // A stand-in answers health checks while Muster is down. Stop it, because it holds the gossip port.
     fallback::stop_checks().await;
     let world = loop {
         // Remove a former floating address first, because it could be mistaken for the node's own address.
@@ -152,7 +155,7 @@ async fn serve(flags: &Flags, world_slot: &mut Option<engine::RealWorld>) -> any
         "the service restarts to take up a new token, a new Muster, or other settings or addresses"
     );
 
-    // A candidate, which is a new binary on trial, always exits, because the installed binary restarts it.
+    // A candidate always exits, because the installed binary restarts it.
     let restarts_in_place = world.restarts_in_place() && !crate::cli::upgrade::trial::is_candidate();
     Ok(if restarts_in_place { Ending::RestartInPlace } else { Ending::Exit })
 }

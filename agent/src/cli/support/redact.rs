@@ -26,24 +26,23 @@ const SHORTEST_SECRET: usize = 4;
 const SERVICE_FILES: [&str; 4] =
     ["systemd/system/{}.service", "systemd/system/{}.service.env", "default/{}", "sysconfig/{}"];
 
-/// The secrets of one machine.
 pub(crate) struct Redactor(Vec<Secret>);
 
 impl Redactor {
     /// Collects the secrets, even from a configuration that has errors. `root` is `/`, except in tests.
     pub(crate) fn of_machine(root: &Path, env: &Env, flags: &Flags) -> Self {
         let settings = explicit_settings(root, env, flags);
-        let beneath = |path: &Path| root.join(path.strip_prefix("/").unwrap_or(path));
+        let under_root = |path: &Path| root.join(path.strip_prefix("/").unwrap_or(path));
         let directory = |key: &str, default: &str| {
-            let set =
+            let configured =
                 settings.iter().find(|setting| setting.key == key).and_then(|setting| setting.value.as_str());
-            beneath(Path::new(set.unwrap_or(default)))
+            under_root(Path::new(configured.unwrap_or(default)))
         };
-        let (state_dir, data_dir) =
-            (directory("state-dir", "/var/lib/muster"), directory("k3s.data-dir", "/var/lib/rancher/k3s"));
+        let state_dir = directory("state-dir", "/var/lib/muster");
+        let data_dir = directory("k3s.data-dir", "/var/lib/rancher/k3s");
         // First, the files that contain nothing but a secret.
         let mut secret_files: Vec<PathBuf> =
-            settings.iter().filter_map(ExplicitSetting::secret_file).map(beneath).collect();
+            settings.iter().filter_map(ExplicitSetting::secret_file).map(under_root).collect();
         secret_files.extend([
             state_dir.join("token"),
             data_dir.join("server/token"),
@@ -61,11 +60,11 @@ impl Redactor {
 
         // Then the texts that have secrets among other settings. They may refer to further files.
         let mut config_texts: Vec<String> =
-            files_of_k3s(root, &state_dir, &data_dir).iter().filter_map(|path| read(path)).collect();
+            list_k3s_config_files(root, &state_dir, &data_dir).iter().filter_map(|path| read(path)).collect();
         for (key, value) in
             config_texts.iter().filter_map(|text| read_mapping(text).ok()).flatten().collect::<Vec<_>>()
         {
-            let Some(path) = value.as_str().map(|path| beneath(Path::new(path))) else { continue };
+            let Some(path) = value.as_str().map(|path| under_root(Path::new(path))) else { continue };
             if key == "private-registry" {
                 config_texts.extend(read(&path));
             } else if key.strip_suffix("-file").is_some_and(shapes::is_secret_name) {
@@ -73,12 +72,17 @@ impl Redactor {
             }
         }
         // Include every stored revision, because the journals may still show the secrets of an old one.
-        if let Some(all) =
+        if let Some(revisions) =
             revision::FILE.read(&state_dir).assume_absent("their secrets are still masked by their shape")
         {
-            let imported = all.imported.iter().flat_map(|imported| &imported.values);
+            let imported = revisions.imported.iter().flat_map(|imported| &imported.values);
             config_texts.extend(imported.map(|(name, value)| format!("{name}: {value}")));
-            for stored in all.older.into_iter().chain(all.earlier).chain([all.before, all.after]) {
+            for stored in revisions
+                .older
+                .into_iter()
+                .chain(revisions.earlier)
+                .chain([revisions.before, revisions.after])
+            {
                 config_texts.extend(stored.values.iter().map(|(name, value)| format!("{name}: {value}")));
                 config_texts.extend(
                     stored.files.into_iter().filter(|(name, _)| agents_need(name)).map(|(_, text)| text),
@@ -91,6 +95,7 @@ impl Redactor {
         found.extend(config_texts.iter().chain(&secret_texts).flat_map(|text| find_secrets_in_config(text)));
         found.extend(settings.iter().flat_map(find_secrets_in_setting));
         let mut secrets: Vec<Secret> = found.into_iter().map(Secret::new).collect();
+        // During a token rotation, this file has the new token.
         secrets.extend(
             next_token_file::FILE
                 .read(&state_dir)
@@ -140,7 +145,7 @@ fn read(path: &Path) -> Option<String> {
 }
 
 /// The files that have k3s's settings, and Muster's copies of them.
-fn files_of_k3s(root: &Path, state_dir: &Path, data_dir: &Path) -> Vec<PathBuf> {
+fn list_k3s_config_files(root: &Path, state_dir: &Path, data_dir: &Path) -> Vec<PathBuf> {
     let list = |directory: &Path, prefix: &str| -> Vec<PathBuf> {
         let names = fs::known_names(directory).assume_absent("their secrets are still masked by their shape");
         let names = names.into_iter().flatten().filter(|name| name.starts_with(prefix));

@@ -77,8 +77,8 @@ fn private_keys(text: &str) -> Vec<Range<usize>> {
 
 /// The dumps of container specs. A dump may span several lines, so a journal excerpt may begin inside one.
 fn containers(text: &str) -> Vec<Range<usize>> {
-    let ends_of = |start: &'static str| text.match_indices(start).map(|(at, start)| at + start.len());
-    let mut starts: Vec<usize> = CONTAINER_PREFIXES.into_iter().flat_map(ends_of).collect();
+    let offsets_after = |start: &'static str| text.match_indices(start).map(|(at, start)| at + start.len());
+    let mut starts: Vec<usize> = CONTAINER_PREFIXES.into_iter().flat_map(offsets_after).collect();
     starts.sort_unstable();
     let before_first_dump = &text[..starts.first().copied().unwrap_or(text.len())];
     let next_starts = starts.iter().skip(1).copied().chain([text.len()]);
@@ -146,7 +146,7 @@ fn value_of(line: &str, at: usize, name: &str) -> Option<Range<usize>> {
             (":" | "=", rest) => (rest, word_length),
             // A list of arguments: `"--token", "value"`.
             (",", rest) if name.starts_with("--") => (rest, word_length),
-            // `--token value` or `Bearer value`, but not prose such as `token expired`.
+            // `--token value`, or `Bearer value` (`Bearer` is no secret's name), but not prose such as `token expired`.
             _ if unquoted.starts_with(' ') && (name.starts_with('-') || !is_secret_name(name)) => {
                 (unquoted, word_length)
             }
@@ -156,6 +156,7 @@ fn value_of(line: &str, at: usize, name: &str) -> Option<Range<usize>> {
     let is_empty = rest.starts_with(' ') && (after.starts_with('=') || starts_go_field(&rest[1..]));
     let value = rest.trim_start();
     let start = line.len() - value.len();
+    // A log may have escaped the opening quote.
     let backslashes = value.len() - value.trim_start_matches('\\').len();
     match value[backslashes..].chars().next()? {
         '"' | '\'' => {
@@ -168,8 +169,10 @@ fn value_of(line: &str, at: usize, name: &str) -> Option<Range<usize>> {
         _ if is_empty && !begins_message(before) => None,
         _ => {
             let value = &value[..unquoted_length(value)];
-            let first = value.split([',', '}', ' ']).next().unwrap_or(value);
-            (!KEYWORDS.contains(&first.trim_end_matches(['-', '+']))).then_some(start..start + value.len())
+            let first_word = value.split([',', '}', ' ']).next().unwrap_or(value);
+            // A YAML block marker may end in a sign, as in `|-`.
+            let is_keyword = KEYWORDS.contains(&first_word.trim_end_matches(['-', '+']));
+            (!is_keyword).then_some(start..start + value.len())
         }
     }
 }

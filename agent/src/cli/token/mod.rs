@@ -86,8 +86,8 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
         eprintln!("A change of the token has begun already. It continues.");
         return Ok(next.token);
     }
-    token_rotation(server.settings.previous_token.is_some())
-        .map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
+    let has_previous_token = server.settings.previous_token.is_some();
+    token_rotation(has_previous_token).map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
     // After a leak the rotation is admitted as a repair, so that an attacker's machine cannot block it.
     require_admission(&server.status, if leaked { Operation::Repair } else { Operation::RotateToken })?;
     if !leaked {
@@ -119,8 +119,9 @@ fn changes_passwords(server: &ServingServer<'_>, args: RotateArgs) -> anyhow::Re
         return Ok(false);
     }
     if let Some(obstacle) = passwords::find_obstacle(&server.settings) {
-        // After a leak, a partial rotation is better than none.
-        if args.passwords || !args.leaked {
+        // After a leak, rotating only the token is better than nothing, unless `--passwords` insists.
+        let accepts_token_only = args.leaked && !args.passwords;
+        if !accepts_token_only {
             bail!(
                 "k3s's passwords cannot be changed: {obstacle}. Nothing was changed. To rotate only the token, so that \
                  the old one still opens k3s: muster token rotate --keep-passwords"
@@ -176,9 +177,8 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     if let Some(cause) = output::flush_and_find_error() {
         eprintln!("The new token could not be printed: {cause}. When the change is over: muster token show");
     }
-    if !server
-        .follow(Rotation::Token, ROTATION_TIMEOUT, || find_unfinished_rotation(state_dir, old).is_none())?
-    {
+    let is_finished = || find_unfinished_rotation(state_dir, old).is_none();
+    if !server.follow(Rotation::Token, ROTATION_TIMEOUT, is_finished)? {
         bail!(
             "the token is not changed everywhere yet. This continues by itself, so keep the new token that was printed. To see what it \
              waits for: muster why"
@@ -208,6 +208,8 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
             "Administrators' kubeconfigs may still have their rights. Muster keeps trying; see: muster why"
         );
     }
+    // A token at its length limit drops its oldest predecessors. Three entries of its history do not count as recent
+    // changes: the token itself, the cluster's first token, and the one that is kept for k3s's passwords.
     if successor::is_full(&new) {
         eprintln!(
             "A token opens only backups from the last {} changes. If you archive backups for longer, archive this token with them.",

@@ -39,13 +39,8 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
         // etcd has one entry of k3s's bootstrap data per password. The old entry is deleted once every server runs
         // with the new password, so the change is over when only the new entry is left.
         let read_entries = || {
-            runtime
-                .block_on(
-                    EtcdReader::local(&http, &paths)
-                        .assume_absent("while etcd cannot be read, the command keeps waiting")?
-                        .bootstrap_entries(),
-                )
-                .ok()
+            let etcd = EtcdReader::local(&http, &paths).assume_absent("the command keeps waiting")?;
+            runtime.block_on(etcd.bootstrap_entries()).ok()
         };
         let is_over = || read_entries().is_some_and(|all| all.keys().eq([&new_password_id]));
         server.follow(Rotation::Passwords, CHANGE_TIMEOUT, is_over)?

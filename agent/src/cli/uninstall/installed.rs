@@ -10,7 +10,7 @@ use muster_report::discarded;
 use muster_sys::edge::fs;
 use muster_sys::edge::fs::mounts::Mounts;
 
-/// Where k3s keeps local volumes, in its data directory.
+/// Where k3s keeps local volumes, within its data directory.
 pub(crate) const VOLUMES: &str = "storage";
 /// The entries that k3s creates in its data directory. Anything else there does not belong to k3s.
 const IN_DATA_DIR: [&str; 3] = ["server", "agent", "data"];
@@ -51,11 +51,10 @@ pub(crate) fn has_musters_unit(root: &Path) -> Result<Option<bool>, Unread> {
     Ok(units.iter().map(|text| is_musters_service(text)).reduce(|all, is_musters| all && is_musters))
 }
 
-/// The files of k3s. Its units come last, because a second attempt needs them to see that this k3s is
-/// Muster's.
+/// The files of k3s. Its units come last, because a second attempt needs them to recognise Muster's k3s.
 pub(crate) fn list_k3s_paths(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<PathBuf>> {
-    let aside = discarded::list(&paths.data_dir)?;
-    let mut files: Vec<PathBuf> = aside.into_iter().map(|aside| aside.path).collect();
+    let data_moved_aside = discarded::list(&paths.data_dir)?;
+    let mut files: Vec<PathBuf> = data_moved_aside.into_iter().map(|directory| directory.path).collect();
     files.extend(
         IN_DATA_DIR.iter().chain(with_volumes.then_some(&VOLUMES)).map(|name| paths.data_dir.join(name)),
     );

@@ -19,8 +19,8 @@ const BACKUPS: &str = "backups";
 pub(crate) struct KeptFiles {
     /// Absent on a worker, whose token decrypts nothing.
     token: Known<Secret>,
-    /// Data that was moved aside earlier. It is listed before the machine leaves, because leaving also moves the
-    /// current data aside, and the uninstall must delete that.
+    /// Data that was moved aside earlier. It is listed before the machine leaves the cluster, because leaving moves
+    /// the current data aside, too, and that data must not be kept.
     discarded: Vec<PathBuf>,
     directory: PathBuf,
 }

@@ -74,7 +74,7 @@ struct Uninstall {
     /// Whether the machine first leaves its cluster in an orderly way, only stops, or needs neither.
     exit: Exit,
     check: WipeCheck,
-    /// The backups, token and old data that survive. `None` with `--purge`.
+    /// The backups, token and old data that are not deleted. `None` with `--purge`.
     kept: Option<KeptFiles>,
 }
 
@@ -85,13 +85,14 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
     let paths = Paths::new(&data_dir(ctx), &ctx.state_dir());
     let record = ledger::peek(&paths.state_dir);
     let role = record.as_ref().ok().and_then(|record| record.as_ref()?.role());
-    let is_enabled = runtime.block_on(init.state("muster")).into_result()?.is_some_and(|unit| unit.enabled);
+    let is_muster_enabled =
+        runtime.block_on(init.state("muster")).into_result()?.is_some_and(|unit| unit.enabled);
     let may_be_member = role.is_some() || record.is_err();
-    let exit = Exit::of(may_be_member, status.as_ref().and_then(status::current), is_enabled);
-    let has_data = matches!(record, Ok(Some(record)) if record.data != Data::None);
+    let exit = Exit::of(may_be_member, status.as_ref().and_then(status::current), is_muster_enabled);
+    let ledger_records_data = matches!(record, Ok(Some(record)) if record.data != Data::None);
     let plan = Uninstall {
         args,
-        owns_k3s: owns_k3s(&paths, has_data)?,
+        owns_k3s: owns_k3s(&paths, ledger_records_data)?,
         exit: if args.give_up_cluster { Exit::None } else { exit },
         check: WipeCheck::new(ctx, &paths, None, args.give_up_cluster),
         kept: if args.purge { None } else { Some(KeptFiles::find(ctx, &paths)?) },
@@ -108,7 +109,7 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
         return Ok(FAILED);
     }
     if leaves {
-        if is_enabled {
+        if is_muster_enabled {
             runtime.block_on(init.start("muster"))?;
         }
         if !leave(ctx, &plan.paths.state_dir, args.ignore_budgets)? {
@@ -145,15 +146,15 @@ fn data_dir(ctx: &Invocation) -> PathBuf {
 }
 
 /// Whether k3s may be deleted: Muster wrote its unit, or there is no unit and k3s is either unused or recorded in
-/// Muster's ledger (`has_data`).
-fn owns_k3s(paths: &Paths, has_data: bool) -> anyhow::Result<bool> {
+/// Muster's ledger (`ledger_records_data`).
+fn owns_k3s(paths: &Paths, ledger_records_data: bool) -> anyhow::Result<bool> {
     let is_unused = || {
         let is_empty = ["server/db", "agent/containerd"]
             .iter()
             .all(|name| fs::known_there(&paths.data_dir.join(name)).is_absent());
         is_empty && muster_host::k3s_process(&Tree::new(&paths.root)).is_absent()
     };
-    Ok(installed::has_musters_unit(&paths.root)?.unwrap_or_else(|| has_data || is_unused()))
+    Ok(installed::has_musters_unit(&paths.root)?.unwrap_or_else(|| ledger_records_data || is_unused()))
 }
 
 /// Leaves the cluster. If that fails, returns false and withdraws the request to leave, unless it was there before.
@@ -275,6 +276,7 @@ impl Uninstall {
         }
         delete(&installed::list_muster_paths(paths), &kept)?;
         kept::report(&kept);
+        // A state directory that is not named after Muster was not deleted: it may hold other programs' files.
         let may_be_shared = !paths.state_dir.to_string_lossy().contains("muster");
         if may_be_shared && !fs::known_there(&paths.state_dir).is_absent() {
             println!(

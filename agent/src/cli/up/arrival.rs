@@ -34,7 +34,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Follows this machine until it serves, and says what to do next.
 pub(crate) fn follow_until_ready(ctx: &Invocation) -> anyhow::Result<u8> {
-    let (mut arrival, began) = (Arrival::default(), clock::wall_seconds());
+    let mut arrival = Arrival::default();
+    let began = clock::wall_seconds();
     let only_joins = ctx.load().is_ok_and(|loaded| loaded.settings.founding == FoundingMode::Never);
     let timeout = only_joins.then_some(JOIN_TIMEOUT);
     let follow = Follow { prints_receipt: false, timeout, ..Follow::default() };
@@ -84,7 +85,7 @@ fn id(status: &Status) -> OrderId {
     OrderId::new(OrderKind::Join, &status.node.name)
 }
 
-/// The reason about this machine's test pod, while that test is pending or has failed. The test is needed because
+/// The status entry for this machine's test pod, while that test is pending or has failed. The test is needed because
 /// a Ready Node may still start no pod, for example without a registry.
 pub(super) fn find_pod_test(status: &Status) -> Option<&Why> {
     let is_own = |why: &Why| why.machine.as_deref() == Some(&*status.node.name);
@@ -127,7 +128,7 @@ impl Arrival {
         let top_reason = pod_test.or(status.why.first());
         let fetching =
             top_reason.filter(|why| why.rule == Rule::FetchingK3s).map(|why| why.detail.to_string());
-        let note = awaited_founders(status).or(fetching);
+        let step_note = awaited_founders(status).or(fetching);
         let is_late = USUAL_SECONDS.get(self.step).is_none_or(|usual| (now - self.since).as_secs() >= *usual);
         let needs_operator = findings(status, &FindingContext::default())
             .iter()
@@ -135,8 +136,8 @@ impl Arrival {
         let cannot_download = top_reason.is_some_and(|why| why.rule == Rule::K3sUnavailable);
         let is_worth_showing = is_late || needs_operator || cannot_download;
         // A note beside the step already explains the wait.
-        let shown_reason = if is_worth_showing && note.is_none() { top_reason } else { None };
-        let steps = Step::sequence(&STEPS, self.step, &note.unwrap_or_default());
+        let shown_reason = if is_worth_showing && step_note.is_none() { top_reason } else { None };
+        let steps = Step::sequence(&STEPS, self.step, &step_note.unwrap_or_default());
         let blocker =
             find_final_blocker(status).or(shown_reason.map(|why| Blocker::from_reason(Cause::Machine, why)));
         Receipt { id: id(status), state: blocker.map_or(State::Running, State::Waiting), steps }

@@ -49,7 +49,7 @@ pub(super) fn complete_token_path(flags: &mut muster_config::Flags) {
 /// Saves the flags, installs the binary and the service, and restarts it. Returns the path of its status file.
 pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Result<PathBuf> {
     require_root("muster up installs a service")?;
-    // If only the token is missing, one is generated below. Such a machine cannot belong to an existing cluster.
+    // A single machine without a token generates one below, so it cannot belong to an existing cluster.
     let is_new_cluster = load(Path::new("/"), &Env::of_command(), &ctx.flags)
         .is_err_and(|errors| errors.path_for_generated_token().is_some());
     let loaded = load_making_token(Path::new("/"), &Env::of_command(), &ctx.flags, clock::random)?;
@@ -74,6 +74,7 @@ pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Res
 
 pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
     let status_file = install_and_start(ctx, detail)?;
+    // If another installer has set up k3s here, Muster only watches it.
     if super::watched::is_watched(ctx) {
         return super::watched::follow_until_watched(ctx);
     }
@@ -139,7 +140,7 @@ fn install_binary(verbose: bool) -> anyhow::Result<()> {
         return Ok(());
     }
     let bytes = fs::read(Path::new("/proc/self/exe"))?.context("this binary cannot be read")?;
-    if let Some(packaged) = packaged_program()? {
+    if let Some(packaged) = find_packaged_binary()? {
         if fs::read(&packaged)?.as_deref() != Some(bytes.as_slice()) {
             println!(
                 "the service runs {}, which its package installed, and not this binary. To upgrade Muster here, install the new package",
@@ -174,7 +175,7 @@ fn make_runnable(program: &Path) -> anyhow::Result<()> {
 }
 
 /// The path of the packaged binary, if that is what `muster.service` runs.
-fn packaged_program() -> anyhow::Result<Option<PathBuf>> {
+fn find_packaged_binary() -> anyhow::Result<Option<PathBuf>> {
     for unit in ["/etc/systemd/system/muster.service", "/usr/lib/systemd/system/muster.service"] {
         if let Some(unit) = fs::read_text(Path::new(unit))? {
             return Ok(program_of(&unit)

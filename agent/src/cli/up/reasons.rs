@@ -23,12 +23,13 @@ pub(super) fn follow_reasons(status_file: &Path) -> anyhow::Result<u8> {
     let began = clock::now();
     let mut log = ReasonLog::default();
 
+    // Treat the join as an order with one step, to reuse the polling and the exit codes of orders.
     let answer = Watcher::new(Follow::default(), id.clone(), Display::Hidden).watch(&mut || {
         let status = read_at(status_file).map_err(|_| anyhow!("see systemctl status muster"))?;
         log.print_changes(&status, clock::now() - began);
 
-        let has_arrived = status.phase == Phase::Serving && find_pod_test(&status).is_none();
-        let step = Step::new(has_arrived, "Join the cluster", "");
+        let runs_pods = status.phase == Phase::Serving && find_pod_test(&status).is_none();
+        let step = Step::new(/* done */ runs_pods, "Join the cluster", /* note */ "");
         Ok(Receipt::from_steps(id.clone(), vec![step], find_final_blocker(&status)))
     })?;
 

@@ -17,16 +17,17 @@ use crate::features::muster_upgrade::read_progress;
 pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     let ServingServer { settings, record, status, .. } =
         &ServingServer::here(ctx, "muster upgrade --cancel")?;
-    let configured = settings.k3s.is_version_explicit.then_some(&*settings.k3s.version);
-    let wanted = request(ctx, status);
+    let configured_version = settings.k3s.is_version_explicit.then_some(&*settings.k3s.version);
+    let k3s_request = request(ctx, status);
     let muster_progress = read_progress(&settings.state_dir, record);
-    let k3s = k3s_cancellation(status, wanted.as_ref(), configured);
+    let k3s = k3s_cancellation(status, k3s_request.as_ref(), configured_version);
     let muster = muster_cancellation(status, muster_progress.as_ref());
-    if let (Ok(Some(cancellation)), Some(wanted)) = (&k3s, &wanted) {
+    // Each upgrade is cancelled even if the other cannot be, so errors are returned only at the end.
+    if let (Ok(Some(cancellation)), Some(k3s_request)) = (&k3s, &k3s_request) {
         requests::submit(&settings.state_dir, cancellation)?;
         paragraph!(
             "The upgrade to k3s {} is cancelled. The cluster stays on {}.",
-            wanted.release,
+            k3s_request.release,
             cancellation.release
         );
     }

@@ -46,7 +46,7 @@ pub(super) enum UpgradeCommand {
         yes: bool,
         /// The SHA-256 of the release's binary, instead of a checksum file. For another CPU architecture,
         /// write arm64=SUM.
-        #[arg(long, value_name = "SUM", value_parser = sum)]
+        #[arg(long, value_name = "SUM", value_parser = parse_arch_and_sum)]
         sha256: Vec<(String, String)>,
         /// Do not try the release in a sandbox first.
         #[arg(long)]
@@ -78,7 +78,7 @@ pub(super) enum UpgradeCommand {
 }
 
 /// Reads `SUM` or `ARCH=SUM`.
-fn sum(text: &str) -> anyhow::Result<(String, String)> {
+fn parse_arch_and_sum(text: &str) -> anyhow::Result<(String, String)> {
     let here = Arch::here().map(|arch| arch.to_string()).unwrap_or_default();
     let (arch, sum) = text.split_once('=').unwrap_or((&here, text));
     if ![Arch::Amd64, Arch::Arm64, Arch::Arm].iter().any(|known| known.to_string() == arch) {
@@ -155,8 +155,8 @@ fn machines(status: &Status) -> Vec<UpgradeRow<'_>> {
 }
 
 const SEE_PROGRESS: &str = "To see the progress: muster upgrade";
-/// How long all machines must be ready with a release, because a report from just before a restart also shows
-/// them as ready.
+/// How long all machines must stay ready before an upgrade counts as done. A single report is not enough, because it
+/// may date from just before a machine's restart.
 const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 
 /// The newest request to upgrade k3s: the one in the status, or a pending one on disk, which only root can read.
@@ -225,10 +225,10 @@ fn table(status: &Status, request: Option<&Upgrade>) -> String {
 fn describe_muster_upgrade(machines: &[StatusPeer]) -> Option<String> {
     let newest = machines.iter().filter_map(|machine| Some(&machine.muster.as_ref()?.release)).max()?;
     let count = |stage| list_at_stage(machines, newest, stage).len();
-    let (done, all) = (count(MusterStage::Done), machines.len());
-
-    (!newest.is_cancellation() && done + count(MusterStage::Skipped) < all)
-        .then(|| format!("\nReady with Muster {}: {done} of {all} machines.\n", newest.version))
+    let done = count(MusterStage::Done);
+    let all = machines.len();
+    let is_under_way = !newest.is_cancellation() && done + count(MusterStage::Skipped) < all;
+    is_under_way.then(|| format!("\nReady with Muster {}: {done} of {all} machines.\n", newest.version))
 }
 
 fn show(ctx: &Invocation) -> anyhow::Result<u8> {
@@ -263,6 +263,7 @@ fn k3s(
     require_admission(status, Operation::UpgradeK3s)?;
     let configured = &*settings.k3s.version;
     let servers = machines(status).into_iter().filter(|machine| machine.role == Role::Server);
+    // The settings for the new release, without the configured checksum, which pins the configured release.
     let unpinned = K3sSettings { version: release.to_owned(), sha256: None, ..settings.k3s.clone() };
     let upgrade = K3sUpgrade {
         release,
@@ -354,9 +355,9 @@ mod tests {
     #[test]
     fn a_sum_is_for_this_processor_unless_it_names_another() {
         let digits = "ab".repeat(32);
-        assert_eq!(sum(&digits).unwrap(), (Arch::here().unwrap().to_string(), digits.clone()));
-        assert_eq!(sum(&format!("arm={digits}")).unwrap(), ("arm".to_owned(), digits.clone()));
-        assert!(sum("abc").is_err() && sum(&format!("x86={digits}")).is_err());
+        assert_eq!(parse_arch_and_sum(&digits).unwrap(), (Arch::here().unwrap().to_string(), digits.clone()));
+        assert_eq!(parse_arch_and_sum(&format!("arm={digits}")).unwrap(), ("arm".to_owned(), digits.clone()));
+        assert!(parse_arch_and_sum("abc").is_err() && parse_arch_and_sum(&format!("x86={digits}")).is_err());
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::
     let server = ServingServer::here(ctx, "muster upgrade muster")?;
     require_admission(&server.status, Operation::UpgradeMuster)?;
     let release =
-        release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
+        prepare_release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
 
     if release.compare_to_running_version().is_lt() {
         bail!(prepare_downgrade(
@@ -78,12 +78,13 @@ fn prepare_downgrade(state_dir: &Path, last: Option<MusterProgress>, older: &str
 }
 
 /// Checks the binaries and builds the next release from them. They are stored unless they are a downgrade.
-fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<MusterRelease> {
+fn prepare_release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<MusterRelease> {
     let state_dir = &server.settings.state_dir;
     let last_upgrade = read_progress(state_dir, &server.record);
-    let (mut programs, mut version) = (BTreeMap::new(), None);
+    let mut programs = BTreeMap::new();
+    let mut version = None;
     for file in files {
-        let (arch, bytes) = read(file).with_context(|| file.display().to_string())?;
+        let (arch, bytes) = read_binary(file).with_context(|| file.display().to_string())?;
         ensure!(programs.insert(arch.to_string(), bytes).is_none(), "two files are for {arch}");
         if Some(arch) == Arch::here() {
             let program = std::path::absolute(file)?.display().to_string();
@@ -112,7 +113,7 @@ fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<Must
     Ok(release)
 }
 
-fn read(file: &Path) -> anyhow::Result<(Arch, Vec<u8>)> {
+fn read_binary(file: &Path) -> anyhow::Result<(Arch, Vec<u8>)> {
     let metadata = fs::known_metadata(file).required("there is no such file")?;
     ensure!(
         metadata.is_file() && metadata.len() <= MAX_PROGRAM_BYTES as u64,

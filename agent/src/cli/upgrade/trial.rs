@@ -64,15 +64,16 @@ async fn try_candidate(
         read_stored_program(&settings.state_dir, release).context("its file is missing or damaged")?;
     fs::write_atomic(candidate, &bytes, 0o755)?;
     drop(bytes);
-    let status = status_path(&settings.run_dir);
-    let status_before = read_status(&status);
-    fs::remove(&status)?;
+    let status_file = status_path(&settings.run_dir);
+    let status_before = read_status(&status_file);
+    // Remove the old Muster's status, so that it is not taken for the candidate's.
+    fs::remove(&status_file)?;
     let mut child = start(candidate)?;
     let mut trial = MusterTrial::new(clock::now(), trial_status(&status_before));
     let result = loop {
         feed_watchdog();
         tokio::time::sleep(POLL_INTERVAL).await;
-        let mut status = read_status(&status);
+        let mut status = read_status(&status_file);
         match child.try_wait()? {
             // A clean exit is no failure: Muster exits when its token or its settings change, so start it again.
             Some(exit) if exit.success() => (child, status) = (start(candidate)?, Value::Null),
@@ -105,7 +106,7 @@ fn trial_status(status: &Value) -> TrialStatus<'_> {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "the child is the agent: it needs this environment and this log"
+    reason = "the child is Muster itself: it needs this environment and this log"
 )]
 fn start(candidate: &Path) -> anyhow::Result<Child> {
     let mut command = Command::new(candidate);

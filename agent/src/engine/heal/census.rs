@@ -1,5 +1,5 @@
 //! Converts Kubernetes Nodes into the facts that healing decides on. The census is a summary of all Nodes. A Node
-//! is "silent" or "left behind" when its kubelet has stopped reporting.
+//! is "silent" when its kubelet has stopped reporting.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,6 +28,7 @@ pub(super) async fn take_census(
     let deadline = clock::now() + POD_CHECK_BUDGET;
     let mut silent = Vec::new();
     for node in nodes.iter().filter(|node| node_seen(node).is_kubelet_silent() && !node.is_being_deleted) {
+        // The pods matter only if the Node may be deleted. Unread pods are presumed to use volumes.
         let reads_pods = deletes_dead_agents && clock::now() < deadline;
         silent.push(if reads_pods { inspect_node(api, node).await } else { node_seen(node) });
     }

@@ -1,5 +1,5 @@
 //! Changes Nodes and etcd members for healing. Also reads the fresh facts for a guard. The healer is the server
-//! that holds the Lease for healing, and its survey is its periodic reading of the Nodes and members.
+//! that holds the Lease for healing. Its survey periodically reads the members, and the Nodes (the "census").
 
 use std::collections::BTreeSet;
 
@@ -56,7 +56,7 @@ impl RealWorld {
             return Known::unknown("the members of etcd", "this server's own etcd has no quorum now");
         }
         let members: Vec<MemberSeen> = try_yes!(live.members.as_ref()).iter().map(to_member_seen).collect();
-        let own_vote = (facts.voter() == Known::Yes(true)).then(|| self.node.name.clone());
+        let own_name_if_voter = (facts.voter() == Known::Yes(true)).then(|| self.node.name.clone());
         let view = self.peers.view.borrow().clone();
         let gossiped_voters: BTreeSet<&str> =
             view.live().filter(|claim| claim.votes()).map(|claim| claim.name.as_str()).collect();
@@ -71,7 +71,8 @@ impl RealWorld {
             let reach = member.address.and_then(|at| reach.get(&at));
             reach.is_some_and(|reach| reach.proves_vote(is_own_api_ready))
         };
-        let alive = members.iter().filter(votes).map(|member| member.node.clone()).chain(own_vote).collect();
+        let alive =
+            members.iter().filter(votes).map(|member| member.node.clone()).chain(own_name_if_voter).collect();
         Known::Yes(Quorum { members, alive })
     }
 
@@ -97,8 +98,8 @@ impl RealWorld {
 
     pub(crate) async fn heal(&mut self, remedy: Remedy, why: &Why) -> Outcome {
         let outcome = carry_out(self, &remedy).await;
-        // A recorded remedy makes the healer wait for a new survey. Cleaning up after a dead machine only amends the
-        // last survey, because hundreds of deletions must not hold up a change of the members.
+        // After `record_remedy`, the healer waits for a new survey. Cleaning up after a dead machine only amends the
+        // last survey instead, because hundreds of such waits would hold up a change of etcd's members.
         if let Remedy::MarkSilent { name, .. } | Remedy::Free { name, .. } | Remedy::Forget { name, .. } =
             &remedy
         {
@@ -111,7 +112,8 @@ impl RealWorld {
         outcome
     }
 
-    /// Writes this machine's identity on its Node, so that a replacement of the same name is recognised.
+    /// Writes this server's identity on its Node, so that a replacement of the same name is recognised. Also keeps the
+    /// cluster autoscaler from removing it, and with an external database labels it as a server.
     pub(crate) async fn mark_own_node(&mut self) -> anyhow::Result<Outcome> {
         // Only a member has a Node that its own k3s registered.
         if !lock(&self.ledger).record().is_member_server() {
@@ -283,7 +285,8 @@ fn order_labels(node: &NodeSeen, order: Order) -> Value {
     if node.cordoned {
         return json!({ ORDER: order.word() });
     }
-    // The healer finds Nodes by `CORDONED`. The value "operator" leaves the Node's scheduling to the operator.
+    // The healer selects Nodes by the label `CORDONED`, so a Node that Muster has not cordoned needs it, too. The value
+    // "operator" tells Muster not to uncordon the Node afterwards.
     json!({ ORDER: order.word(), CORDONED: "operator" })
 }
 

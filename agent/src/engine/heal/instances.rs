@@ -23,7 +23,10 @@ impl Instances {
 
     /// Sets the instances to look up, and runs the task if a configured cloud supports lookups.
     pub(crate) fn look_up(&mut self, wanted: BTreeSet<Instance>, clouds: &[CloudSettings]) {
-        self.wanted.send_if_modified(|last| std::mem::replace(last, wanted) != *last);
+        self.wanted.send_if_modified(|current| {
+            let previous = std::mem::replace(current, wanted);
+            previous != *current
+        });
         self.probe.run_if(clouds.iter().any(CloudSettings::looks_up_instances), || Lookups {
             lookup: InstanceLookup::new(clouds),
             wanted: self.wanted.subscribe(),

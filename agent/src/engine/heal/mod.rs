@@ -1,4 +1,5 @@
-//! Gathers the facts from which healing (the repair of the cluster's servers and Nodes) is decided.
+//! Gathers the facts from which healing (the repair of the cluster's servers and Nodes) is decided, and k3s's health
+//! data for the status.
 
 mod census;
 pub(super) mod cluster;
@@ -26,6 +27,7 @@ use self::survey::Surveyor;
 use super::RealWorld;
 
 impl RealWorld {
+    /// The client with which the background tasks read the cluster's state.
     pub(super) fn surveyor(&self) -> Surveyor {
         Surveyor {
             http: std::sync::Arc::clone(&self.http),
@@ -53,8 +55,8 @@ impl RealWorld {
         let facts = self.k3s.facts();
         HealReadings {
             node: self.k3s.node().map(|node| OwnNode {
-                // Muster writes both annotations together, but an older Muster wrote only the identity. Reporting
-                // no identity for such a Node makes this server write both.
+                // A server writes both annotations whenever its identity is missing, but an older Muster wrote only
+                // `IDENTITY`. So report the identity as missing while `SCALE_DOWN_DISABLED` is.
                 identity: node
                     .annotations
                     .get(SCALE_DOWN_DISABLED)
@@ -66,6 +68,7 @@ impl RealWorld {
             has_unprotected_promotion: self.k3s.node().yes().is_some_and(|node| node.has_ignored_promotion),
             wal: facts.map(K3sFacts::server_data).unwrap_or_default(),
             tombstone: facts.map_or_else(Known::default, |facts| facts.disk.tombstone.clone()),
+            // Peers that gossip calls live, although no datagram of theirs has arrived here lately.
             mute: peers.live().map(|claim| claim.address).filter(|at| !senders.contains(at)).collect(),
             requests,
             now_unix: muster_sys::edge::clock::wall_seconds(),
@@ -83,8 +86,8 @@ impl RealWorld {
 
     /// The health of the local k3s, for the status.
     pub(super) fn vitals(&self, now: Instant) -> StatusVitals {
-        let live = self.k3s.facts().and_then(|facts| facts.endpoints.yes());
-        let members = live.and_then(|live| live.members.yes()).map_or(&[][..], Vec::as_slice);
+        let endpoints = self.k3s.facts().and_then(|facts| facts.endpoints.yes());
+        let members = endpoints.and_then(|endpoints| endpoints.members.yes()).map_or(&[][..], Vec::as_slice);
         let mut vitals = self.health.vitals.get(now).status(now, members);
         if let Some(etcd) = &mut vitals.etcd {
             etcd.write_limit_seconds = Some(self.settings.host.limits.max_fsync_ms as f64 / 1_000.0);

@@ -1,7 +1,7 @@
 //! A working server's survey of the cluster: it reads the servers' Nodes, probes every etcd member, and competes
 //! for the healer's Lease, whose holder repairs the cluster. The survey runs in the background, because probing a
-//! dead machine takes seconds. The healer also takes the census, a summary of all Nodes. The Lease of the turn is
-//! renewed here, and drains run here, too.
+//! dead machine takes seconds. The healer also takes the census, a summary of all Nodes. The survey also renews a
+//! second Lease, which grants the turn to restart. Drains run here, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -40,10 +40,9 @@ const MAX_TERMINATED_PER_ROUND: usize = 16;
 const DRAIN_RETRY_DELAY: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// The survey, and the drains that follow from it.
 pub(crate) struct Survey {
     probe: Probe<SurveyTask>,
-    questions: watch::Sender<SurveyInput>,
+    input: watch::Sender<SurveyInput>,
     drain: Job<DrainEnd>,
     drains: Drains,
     /// This machine's request to leave.
@@ -54,12 +53,12 @@ pub(crate) struct Survey {
     /// else.
     unmovable_claims: Vec<String>,
     /// When this server last changed a Node or a member.
-    remedied_at: Option<Instant>,
+    last_repair_at: Option<Instant>,
 }
 
 enum DrainEnd {
     /// The machine may leave or reboot.
-    Yes,
+    Done,
     /// The API did not answer.
     Failed,
     /// Pods block the machine's reboot, for this reason.
@@ -96,21 +95,21 @@ impl Survey {
     pub(crate) fn new(wake: &Arc<Notify>) -> Self {
         Self {
             probe: Probe::new(wake),
-            questions: watch::Sender::new(SurveyInput::default()),
+            input: watch::Sender::new(SurveyInput::default()),
             drain: Job::default(),
             drains: Drains::default(),
             leave: None,
             can_wait: false,
             unmovable_claims: Vec::new(),
-            remedied_at: None,
+            last_repair_at: None,
         }
     }
 
-    pub(crate) fn run_if(&mut self, wanted: bool, surveyor: Surveyor, questions: SurveyInput) {
-        self.questions.send_replace(questions);
+    pub(crate) fn run_if(&mut self, wanted: bool, surveyor: Surveyor, input: SurveyInput) {
+        self.input.send_replace(input);
         self.probe.run_if(wanted, || SurveyTask {
             surveyor,
-            questions: self.questions.subscribe(),
+            input: self.input.subscribe(),
             lease: LeaseTracker::default(),
             turn: LeaseTracker::default(),
             kubelets: KubeletLeases::default(),
@@ -122,7 +121,7 @@ impl Survey {
         let Findings { began, found, .. } = self.probe.get(now);
         let has_result = began != Instant::ZERO;
         SurveyReading {
-            predates_remedy: has_result && self.remedied_at.is_some_and(|at| began <= at),
+            predates_remedy: has_result && self.last_repair_at.is_some_and(|at| began <= at),
             ..found
         }
     }
@@ -133,12 +132,12 @@ impl Survey {
         let drains = &mut self.drains;
         // Remaining pods do not delay a leave that cannot wait, or that overrides disruption budgets.
         let ended = self.drain.poll().map(|ended| match ended {
-            DrainEnd::Refused(_) if !respects_budgets => DrainEnd::Yes,
-            DrainEnd::Unfinished(_) if !self.can_wait => DrainEnd::Yes,
+            DrainEnd::Refused(_) if !respects_budgets => DrainEnd::Done,
+            DrainEnd::Unfinished(_) if !self.can_wait => DrainEnd::Done,
             other => other,
         });
         match ended.zip(drains.draining.clone()) {
-            Some((DrainEnd::Yes, name)) => {
+            Some((DrainEnd::Done, name)) => {
                 drains.held.remove(&name);
                 drains.drained = Some(name);
             }
@@ -149,7 +148,9 @@ impl Survey {
             }
             Some((DrainEnd::Failed, _)) | None => {}
         }
-        drains.draining.take_if(|_| !self.drain.is_pending());
+        if !self.drain.is_pending() {
+            drains.draining = None;
+        }
         drains.clone()
     }
 
@@ -171,7 +172,7 @@ impl Survey {
     }
 
     pub(crate) fn record_remedy(&mut self) {
-        self.remedied_at = Some(clock::now());
+        self.last_repair_at = Some(clock::now());
     }
 
     /// Updates the last findings after a repair of this Node, so that stale findings do not repeat the repair.
@@ -228,7 +229,7 @@ impl Survey {
 
 struct SurveyTask {
     surveyor: Surveyor,
-    questions: watch::Receiver<SurveyInput>,
+    input: watch::Receiver<SurveyInput>,
     lease: LeaseTracker,
     turn: LeaseTracker,
     kubelets: KubeletLeases,
@@ -241,15 +242,15 @@ impl Sensor for SurveyTask {
 
     async fn read(&mut self, output: &Output<Findings>) -> Duration {
         let (surveyor, began) = (&self.surveyor, clock::now());
-        let questions = self.questions.borrow().clone();
-        let mut names = questions.names.clone();
+        let input = self.input.borrow().clone();
+        let mut names = input.names.clone();
         // Fetch only terminated machines that still have a Node, because the others stay in `terminated` for a day.
         if let Some(census) = output.peek(|last| last.found.census.clone()) {
-            names.extend(
-                questions.terminated.intersection(&census.names).take(MAX_TERMINATED_PER_ROUND).cloned(),
-            );
+            names
+                .extend(input.terminated.intersection(&census.names).take(MAX_TERMINATED_PER_ROUND).cloned());
         }
-        let watches_kubelets = questions.has_cloud && output.peek(|last| is_held(&last.found.lease));
+        // In a cloud, the healer also reads the Nodes whose kubelet is overdue with the renewal of its Lease.
+        let watches_kubelets = input.has_cloud && output.peek(|last| is_held_here(&last.found.lease));
         let mut overdue = BTreeSet::new();
         let read_nodes = async {
             if watches_kubelets && let Known::Yes(api) = surveyor.reader() {
@@ -263,17 +264,17 @@ impl Sensor for SurveyTask {
         let (lease, nodes, reach) = tokio::join!(
             surveyor.renew_lease(output, &mut self.lease),
             read_nodes,
-            surveyor.reach_all(&questions.member_addresses)
+            surveyor.reach_all(&input.member_addresses)
         );
-        let turn = if questions.turn_wanted {
+        let turn = if input.turn_wanted {
             surveyor.lease(lease::TURN_LEASE, &mut self.turn).await
         } else {
             self.turn = LeaseTracker::default();
             Known::default()
         };
         let steady = surveyor.is_steady(&lease, &nodes, &reach);
-        if is_held(&lease) {
-            surveyor.list_all_nodes(output, &questions).await;
+        if is_held_here(&lease) {
+            surveyor.take_census_if_due(output, &input).await;
         } else if lease.yes().is_some_and(|holder| holder.id != surveyor.id) {
             output.amend(|last| last.found.census = None);
         }
@@ -291,7 +292,7 @@ impl Sensor for SurveyTask {
             last.began = began;
             changed
         });
-        if steady && !questions.turn_wanted { STEADY_INTERVAL } else { ALERT_INTERVAL }
+        if steady && !input.turn_wanted { STEADY_INTERVAL } else { ALERT_INTERVAL }
     }
 
     /// Clears the findings, except for the turn's Lease, which stays until it is too old.
@@ -302,7 +303,7 @@ impl Sensor for SurveyTask {
 }
 
 /// Whether this server holds the Lease. `until` is set only for this server's own Lease.
-fn is_held(lease: &Known<Holder>) -> bool {
+fn is_held_here(lease: &Known<Holder>) -> bool {
     lease.yes().is_some_and(|holder| holder.until.is_some())
 }
 
@@ -322,8 +323,8 @@ pub(crate) struct Surveyor {
 }
 
 impl From<Surveyor> for Reader {
-    fn from(Surveyor { http, paths, own_address: own, loopback, role, wake, .. }: Surveyor) -> Self {
-        Self { http, paths, own_address: own, loopback, role, wake }
+    fn from(Surveyor { http, paths, own_address, loopback, role, wake, .. }: Surveyor) -> Self {
+        Self { http, paths, own_address, loopback, role, wake }
     }
 }
 
@@ -379,13 +380,13 @@ impl Surveyor {
                     tracing::warn!(node = %node.name, pods = ?bare_pods, "no controller starts these pods again");
                 }
                 if !leaves {
-                    return DrainEnd::Yes;
+                    return DrainEnd::Done;
                 }
                 let stopping = || stopping_pods(&remaining, clock::wall_seconds()).map(DrainEnd::Unfinished);
                 refused_evictions(&remaining)
                     .map(DrainEnd::Refused)
                     .or_else(stopping)
-                    .unwrap_or(DrainEnd::Yes)
+                    .unwrap_or(DrainEnd::Done)
             }
             Err(error) if self.role == K3sRole::Agent => {
                 tracing::warn!(node = %node.name, %error, "the pods of this agent were not moved");
@@ -403,7 +404,7 @@ impl Surveyor {
     async fn renew_lease(&self, output: &Output<Findings>, tracker: &mut LeaseTracker) -> Known<Holder> {
         let lease = self.lease(lease::HEALER_LEASE, tracker).await;
         output.amend(|last| {
-            if is_held(&last.found.lease) {
+            if is_held_here(&last.found.lease) {
                 last.found.lease.clone_from(&lease);
             }
         });
@@ -417,7 +418,7 @@ impl Surveyor {
         reach: &BTreeMap<IpAddr, Reach>,
     ) -> bool {
         let Known::Yes(nodes) = nodes else { return false };
-        // Ignore replaced servers, which keep their Nodes.
+        // A replaced server keeps its Node, but is no etcd member any more, so it is not in `reach`. Ignore it.
         let is_replaced = |node: &NodeSeen| {
             node.server && node.is_kubelet_silent() && !node.addresses.iter().any(|at| reach.contains_key(at))
         };
@@ -475,9 +476,9 @@ impl Surveyor {
         }
     }
 
-    /// The servers' Nodes, and Nodes that Muster has cordoned or whose machine is gone. That covers every Node
-    /// with an order, because an order follows a cordon. `names` are fetched singly, as a member's Node may lack
-    /// k3s's label.
+    /// The servers' Nodes, and Nodes that Muster has cordoned or whose machine is gone. That covers every Node that
+    /// is ordered to reboot or to become a server, because a cordon precedes the order. `names` are fetched singly,
+    /// as an etcd member's Node may lack k3s's label.
     async fn nodes(&self, names: &BTreeSet<String>, silent: &mut SilentServers) -> Known<Vec<NodeSeen>> {
         let what = "the servers' Nodes";
         let Some(api) = try_known!(self.reader()) else {
@@ -505,10 +506,10 @@ impl Surveyor {
         Known::Yes(nodes)
     }
 
-    /// Takes the census, if that is due. The list is long in a large cluster.
-    async fn list_all_nodes(&self, output: &Output<Findings>, questions: &SurveyInput) {
+    /// The census is rare, because the list of all Nodes is long in a large cluster.
+    async fn take_census_if_due(&self, output: &Output<Findings>, input: &SurveyInput) {
         let now = clock::now();
-        let is_needed = questions.misses_machines || questions.deletes_dead_agents;
+        let is_needed = input.misses_machines || input.deletes_dead_agents;
         let interval = if is_needed { CENSUS_INTERVAL } else { IDLE_CENSUS_INTERVAL };
         let is_due =
             |last: &Findings| last.found.census.as_ref().is_none_or(|census| now >= census.taken + interval);
@@ -522,19 +523,18 @@ impl Surveyor {
             Err(error) => return tracing::debug!(error = %chain(&error), "the Nodes were not listed"),
         };
 
-        let census =
-            take_census(&api, &nodes, questions.deletes_dead_agents, &questions.pod_networks, now).await;
+        let census = take_census(&api, &nodes, input.deletes_dead_agents, &input.pod_networks, now).await;
         output.amend(|last| last.found.census = Some(Arc::new(census)));
         self.wake.notify_one();
     }
 
-    pub(crate) async fn reach_all(&self, ask: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, Reach> {
-        let mut questions = tokio::task::JoinSet::new();
-        for address in ask.iter().copied().filter(|address| *address != self.own_address) {
+    pub(crate) async fn reach_all(&self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, Reach> {
+        let mut probes = tokio::task::JoinSet::new();
+        for address in addresses.iter().copied().filter(|address| *address != self.own_address) {
             let surveyor = self.clone();
-            questions.spawn(async move { (address, surveyor.reach(address).await) });
+            probes.spawn(async move { (address, surveyor.reach(address).await) });
         }
-        questions.join_all().await.into_iter().collect()
+        probes.join_all().await.into_iter().collect()
     }
 
     /// Probes a server's supervisor, then its API or its etcd. etcd speaks only gRPC on that port, so any reply to

@@ -12,7 +12,6 @@ use muster_core::types::{Rule, Why};
 use muster_host::{Tree, container};
 use muster_sys::edge::fs;
 
-/// This machine's identity hashes, and the duplicates that were already reported.
 pub(crate) struct Duplicates {
     pub(crate) hashes: IdentityHashes,
     logged: Vec<Why>,
@@ -42,19 +41,17 @@ pub(crate) fn fingerprint() -> Fingerprint {
     Fingerprint { machine_id: read("/etc/machine-id"), product_uuid: read("/sys/class/dmi/id/product_uuid") }
 }
 
-/// This machine's identity hashes. Their key comes from the cluster token, so a worker token gives none. A
-/// container sees its host's UUID, which it rightly shares with other containers.
+/// This machine's identity hashes. Their key comes from the cluster token, so a machine with only a worker token has
+/// none. In a container the UUID is left out, because it is the host's, which other containers share.
 fn hashes(settings: &Settings, interface: &str) -> IdentityHashes {
     let Some(token) = settings.token.cluster() else { return IdentityHashes::default() };
-    let seen = fingerprint();
-    let product_uuid = seen.product_uuid.filter(|_| container(&Tree::new(Path::new("/"))).is_absent());
+    let mut ids = fingerprint();
+    if ids.product_uuid.is_some() && !container(&Tree::new(Path::new("/"))).is_absent() {
+        ids.product_uuid = None;
+    }
     let mac = fs::known_text(&Path::new("/sys/class/net").join(interface).join("address"));
     let key = IdentityHashKey::derive(&settings.cluster, token);
-    IdentityHashes::of(
-        &key,
-        &Fingerprint { product_uuid, ..seen },
-        mac.assume_absent("a missing id is never compared").as_deref(),
-    )
+    IdentityHashes::of(&key, &ids, mac.assume_absent("a missing id is never compared").as_deref())
 }
 
 fn describe_shared(fact: UniqueFact, with: &str) -> Why {
@@ -98,8 +95,8 @@ pub(crate) fn find_peers_at_same_address(
 ) -> Vec<String> {
     let is_former_self = |peer: &Peer| {
         let hashes = &peer.claim.identity_hashes;
-        // A machine with a worker token has no hashes.
-        if [own, hashes].contains(&&IdentityHashes::default()) {
+        // A machine with only a worker token has no hashes, so the names are compared instead.
+        if *own == IdentityHashes::default() || *hashes == IdentityHashes::default() {
             return peer.claim.name == name;
         }
 

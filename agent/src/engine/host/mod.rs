@@ -39,7 +39,7 @@ pub(super) struct Host {
     last_pass: Pass,
     measurements: Option<SlowCheckResults>,
     limits: Limits,
-    /// The delay of a shutdown that logind must allow.
+    /// How long logind must let the kubelet delay a shutdown. A change makes a pass due.
     shutdown_period: Duration,
     has_new_shutdown_period: bool,
     ports: Probe<PortSensor>,
@@ -62,7 +62,7 @@ struct JobResult {
 struct Pass {
     /// What decisions read: whether the host is prepared, and which faults block k3s.
     seen: HostSeen,
-    /// The faults that block nothing here.
+    /// The faults that are reported, but block nothing on this machine.
     tolerated: Vec<Why>,
     /// Whether the kubelet of `release` would refuse this host's cgroups.
     has_old_cgroups: bool,
@@ -108,7 +108,7 @@ impl Host {
             measurements.clock = clock;
         }
         if let Some(disk) = self.disk.get(now) {
-            // Only these fields of the sensor's copy are fresh: free space, the largest directories, and latency.
+            // The sensor copies all measurements, but renews only free space, largest directories and latency.
             measurements.disk_free_mib = disk.disk_free_mib;
             measurements.largest = disk.largest;
             measurements.measured = disk.measured;
@@ -173,18 +173,18 @@ impl Host {
     }
 
     fn measured_class(&self) -> Option<u8> {
-        self.measurements.as_ref().and_then(|seen| muster_host::fitness(seen, &self.limits))
+        muster_host::fitness(self.measurements.as_ref()?, &self.limits)
     }
 
     /// The host's current warnings. A small path MTU is among them but does not lower the class, because it is the
-    /// fault of neither machine.
+    /// fault of the network between two machines.
     pub(super) fn warnings(&self) -> Vec<Why> {
         let shortcomings =
-            self.measurements.as_ref().map(|seen| muster_host::shortcomings(seen, &self.limits));
+            self.measurements.as_ref().map(|results| muster_host::shortcomings(results, &self.limits));
         let mut warnings = Vec::from_iter(
             self.last_pass.tolerated.iter().cloned().chain(shortcomings.into_iter().flatten()),
         );
-        self.paths.output.peek(|narrow| warnings.extend(narrow.warnings()));
+        self.paths.output.peek(|path_mtus| warnings.extend(path_mtus.warnings()));
         for hazard in self.hazards.output.peek(Clone::clone) {
             if warnings.iter().all(|known| known.rule != hazard.rule) {
                 warnings.push(hazard);
@@ -219,9 +219,10 @@ impl Host {
         let wanted =
             HostRequirements { k3s_version, ..HostRequirements::of(settings, k3s_runs, muster_runs) };
         self.limits = settings.host.limits;
-        // A new pass applies the new period. A pass that already runs began too early for that.
+        // The pass that starts below applies the new shutdown period. If an older pass still runs, none starts.
         self.has_new_shutdown_period &= self.job.is_pending();
-        let (limits, needs_measuring) = (self.limits, self.measured_class().is_none());
+        let limits = self.limits;
+        let needs_measuring = self.measured_class().is_none();
         let (state_dir, data_dir) = (settings.state_dir.clone(), settings.k3s.data_dir.clone());
         self.job.begin(&self.wake, async move {
             let pass = prepare(&state_dir, &wanted).await;
@@ -259,8 +260,8 @@ fn build_pass(plan: &HostPlan, tolerated: Vec<Why>) -> Pass {
 fn tolerated(plan: &HostPlan, wanted: &HostRequirements) -> Vec<Why> {
     let blocks_new_machine = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
     let is_reported = |finding: &&muster_host::HostFinding| {
-        let shown = wanted.k3s_runs && blocks_new_machine(&finding.row)
-            || wanted.open_firewall && finding.row == "firewall"
+        let shown = (wanted.k3s_runs && blocks_new_machine(&finding.row))
+            || (wanted.open_firewall && finding.row == "firewall")
             || ["server-files", "selinux", "automatic-reboot"].contains(&&*finding.row);
         shown && finding.verdict == muster_host::HostVerdict::Missing
     };
@@ -355,7 +356,9 @@ mod tests {
             silent: false,
         };
         let path = muster_host::PeerPathMtu { peer: "10.0.0.2".into(), mtu };
-        host.paths.output.update(|narrow| narrow.update(&["10.0.0.2".parse().unwrap()].into(), &[path]));
+        host.paths
+            .output
+            .update(|path_mtus| path_mtus.update(&["10.0.0.2".parse().unwrap()].into(), &[path]));
         assert_eq!((host.class(), &*host.warnings()[0].rule), (3, "host.peer.mtu"));
     }
 

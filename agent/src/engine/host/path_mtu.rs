@@ -48,7 +48,7 @@ impl NarrowPaths {
                     }
                     self.narrow.insert(peer, path.clone());
                 }
-                // An unknown path MTU is no fault, as with every other measurement.
+                // The path is wide enough, or its MTU is unknown, which is no fault.
                 None => drop(self.narrow.remove(&peer)),
             }
         }

@@ -12,15 +12,15 @@ use muster_core::gossip::{Claim, Role};
 use muster_core::types::{Rule, Why};
 use muster_kube::FLANNEL_ADDRESSES;
 
-/// The interface to configure in k3s, if any. `is_configured` is `None` while k3s has no configuration.
-/// This machine then follows what its peers gossip.
+/// The interface to configure in k3s; `None` for that of the default route. `config_names_interface` says whether
+/// k3s's configuration sets `flannel-iface`. While there is no configuration, this machine does as its peers do.
 pub(crate) fn interface_for_k3s<'a>(
     node_interface: Option<String>,
-    is_configured: Option<bool>,
+    config_names_interface: Option<bool>,
     mut cluster: impl Iterator<Item = &'a Claim>,
 ) -> Option<String> {
     let in_cluster = |claim: &Claim| matches!(claim.role, Role::Server | Role::Agent);
-    let uses_default_route = match is_configured {
+    let uses_default_route = match config_names_interface {
         Some(names_interface) => !names_interface,
         None => cluster.any(|claim| in_cluster(claim) && claim.pods_by_route),
     };

@@ -43,6 +43,7 @@ impl HazardSensor {
     }
 }
 
+/// The unmet requirements that only cause a warning, such as those that would block a machine where no k3s runs yet.
 pub(super) fn list_hazards(tree: &muster_host::Tree, wanted: &HostRequirements) -> Vec<Why> {
     tolerated(&muster_host::plan(&muster_host::probe_as(tree, muster_host::Scope::Live), wanted), wanted)
 }
@@ -68,12 +69,12 @@ impl Sensor for HazardSensor {
     }
 }
 
-/// Tests the ports of servers while this machine is not a member.
+/// Tests whether a firewall blocks the servers' ports, while this machine is not a member.
 pub(super) struct PortSensor {
     state_dir: PathBuf,
     has_etcd: bool,
     /// All ports that a machine must open, for the advice.
-    to_open: String,
+    ports_to_open: String,
     view: watch::Receiver<Arc<PeerView>>,
     ports: PeerPorts,
 }
@@ -87,7 +88,7 @@ impl PortSensor {
         Self {
             state_dir: settings.state_dir.clone(),
             has_etcd: settings.k3s.datastore.is_none(),
-            to_open: wanted.ports_to_open.as_ref().map(OpenPorts::describe).unwrap_or_default(),
+            ports_to_open: wanted.ports_to_open.as_ref().map(OpenPorts::describe).unwrap_or_default(),
             view,
             ports: PeerPorts::default(),
         }
@@ -102,8 +103,8 @@ impl Sensor for PortSensor {
             ledger::known(&self.state_dir).assume_absent("the ledger only selects the ports to probe");
         let data = record.map_or(Data::None, |record| record.data);
         let is_member = matches!(data, Data::Member { .. });
-        let with_etcd = self.has_etcd && matches!(data, Data::Joining { role: Role::Server, .. });
-        let wanted = if is_member { Vec::new() } else { server_ports(&self.view.borrow(), with_etcd) };
+        let needs_etcd_ports = self.has_etcd && matches!(data, Data::Joining { role: Role::Server, .. });
+        let wanted = if is_member { Vec::new() } else { server_ports(&self.view.borrow(), needs_etcd_ports) };
         let pending = self.ports.pending(wanted);
         let targets: Vec<ProbeTarget> = pending
             .iter()
@@ -112,7 +113,7 @@ impl Sensor for PortSensor {
         for (port, result) in pending.into_iter().zip(muster_host::check_ports(&targets).await) {
             self.ports.record(port, &result.answer, clock::now());
         }
-        let closed = self.ports.closed(clock::now(), &self.to_open);
+        let closed = self.ports.closed(clock::now(), &self.ports_to_open);
         if output.peek(|last| *last != closed) {
             warn(&closed.iter().map(ClosedPort::why).collect::<Vec<_>>());
         }
@@ -121,7 +122,7 @@ impl Sensor for PortSensor {
     }
 }
 
-/// Checks the clock. A machine with a wrong clock ranks lower until the clock is set.
+/// Checks the clock. A machine with a wrong clock is less likely to be chosen as a server.
 pub(super) struct ClockSensor {
     interval: Duration,
     limits: Limits,
@@ -145,8 +146,8 @@ impl Sensor for ClockSensor {
             .yes()
             .is_some_and(|clock| offset(clock.synchronised, clock.offset_micros, &self.limits).is_err());
         output.publish(Some(seen));
-        let longest = if is_wrong { MIN_CLOCK_INTERVAL } else { MAX_CLOCK_INTERVAL };
-        self.interval = (2 * self.interval).clamp(MIN_CLOCK_INTERVAL, longest);
+        let max_interval = if is_wrong { MIN_CLOCK_INTERVAL } else { MAX_CLOCK_INTERVAL };
+        self.interval = (2 * self.interval).clamp(MIN_CLOCK_INTERVAL, max_interval);
         self.interval
     }
 }
@@ -175,9 +176,9 @@ impl DiskSensor {
 
     /// Whether a check is due: the interval has passed, or a shortage of space has just ended.
     fn is_due(&self, now: Instant) -> bool {
-        let is_fixed = self.is_low_on_space(&self.measurements.disk_free_mib)
+        let has_regained_space = self.is_low_on_space(&self.measurements.disk_free_mib)
             && !self.is_low_on_space(&muster_host::disk_free(&self.data_dir));
-        is_fixed || now - self.checked_at >= DISK_INTERVAL
+        has_regained_space || now - self.checked_at >= DISK_INTERVAL
     }
 
     fn check(mut self) -> SlowCheckResults {

@@ -42,14 +42,14 @@ pub(crate) struct Fetch {
     cancel_signal: Arc<Notify>,
     wake: Arc<Notify>,
     binary: Binary,
-    /// The release that is in place, or was tried.
+    /// The release of the last attempt, whether or not it succeeded.
     version: String,
     /// The release that this machine should have; `None` before the first observation.
     goal: Option<BinaryGoal>,
     /// The operator's latest request, which may have the release's checksum.
     requested: Option<Upgrade>,
     failures: u32,
-    cause: String,
+    failure_cause: String,
     retry_at: Instant,
     /// Whether a k3s that could not run has been replaced, until that is recorded as a repair.
     pub(crate) has_replaced_broken: Arc<AtomicBool>,
@@ -68,7 +68,7 @@ impl Fetch {
             goal: None,
             requested: None,
             failures: 0,
-            cause: String::new(),
+            failure_cause: String::new(),
             retry_at: Instant::ZERO,
             has_replaced_broken: Arc::default(),
         }
@@ -91,6 +91,7 @@ impl Fetch {
         if needs_other_release && !matches!(self.binary, Binary::Fetching { .. }) {
             (self.binary, self.failures) = (Binary::Wanted, 0);
         }
+        // Cancel the running attempt, unless the goal is `First`, for which its release will do.
         if needs_other_release && !matches!(goal, BinaryGoal::First(_)) {
             self.cancel_signal.notify_one();
         }
@@ -124,7 +125,7 @@ impl Fetch {
         let sha256 = configured_sum.or(sum).cloned();
         let mut k3s = K3sSettings { version: release.to_owned(), sha256, ..settings.clone() };
 
-        // An operator who pins one release does not trust a mirror's own checksum for another.
+        // An operator who sets `k3s.sha256` does not trust mirrors, so drop those that would supply their own checksum.
         if settings.sha256.is_some() {
             let mirrors = list_self_verified_mirrors(&k3s);
             k3s.sources.retain(|source| !matches!(source, BinarySource::Url(url) if mirrors.contains(url)));
@@ -174,11 +175,11 @@ impl Fetch {
             _ => {}
         }
         let progress = self.progress.borrow();
-        let failed = |is_due| Binary::Failed { cause: self.cause.clone(), is_due };
+        let failed =
+            |is_retry_due| Binary::Failed { cause: self.failure_cause.clone(), is_due: is_retry_due };
         match self.binary {
             Binary::Wanted if self.failures > 0 => failed(now >= self.retry_at),
-            // Keep reporting the last failure until bytes arrive, because waiting for a dead source takes most of
-            // a retry.
+            // A retry mostly waits for a dead source, so keep reporting the last failure until bytes arrive.
             Binary::Fetching { .. } if self.failures > 0 && progress.done == 0 => failed(false),
             Binary::Fetching { .. } => Binary::Fetching { progress: describe_progress(&progress) },
             _ => self.binary.clone(),
@@ -200,7 +201,7 @@ impl Fetch {
                 let pause = MIN_BACKOFF.saturating_mul(1 << self.failures.min(8)).min(MAX_BACKOFF);
                 self.failures += 1;
                 self.retry_at = clock::now() + pause;
-                (self.binary, self.cause) = (Binary::Wanted, format!("{cause:#}"));
+                (self.binary, self.failure_cause) = (Binary::Wanted, format!("{cause:#}"));
             }
             None => {}
         }
@@ -222,13 +223,12 @@ impl Fetch {
         }
     }
 
-    /// Starts an attempt, unless one is running. `runs` is the running release, whose binary is kept beside the
-    /// new one.
-    pub(crate) fn begin(&mut self, settings: &K3sSettings, paths: &Paths, runs: Option<String>) {
+    /// Starts an attempt, unless one is running. The binary of `running_release` is kept, for a rollback.
+    pub(crate) fn begin(&mut self, settings: &K3sSettings, paths: &Paths, running_release: Option<String>) {
         if matches!(self.binary, Binary::Fetching { .. } | Binary::Ready) {
             return;
         }
-        let any_here = matches!(self.goal, Some(BinaryGoal::First(_)));
+        let accepts_any_local_release = matches!(self.goal, Some(BinaryGoal::First(_)));
         let k3s = match &self.goal {
             Some(BinaryGoal::Have(version) | BinaryGoal::Prepare(version) | BinaryGoal::First(version)) => {
                 self.settings_for(settings, version)
@@ -239,23 +239,24 @@ impl Fetch {
         let skips_mirror = k3s.sources != settings.sources;
         self.version.clone_from(&k3s.version);
         self.binary = Binary::Fetching { progress: "looking at the sources".to_owned() };
-        let staged = matches!(self.goal, Some(BinaryGoal::Prepare(_)));
-        let target = if staged { kept::path(&paths.binary, &k3s.version) } else { paths.binary.clone() };
+        let is_staging = matches!(self.goal, Some(BinaryGoal::Prepare(_)));
+        let target = if is_staging { kept::path(&paths.binary, &k3s.version) } else { paths.binary.clone() };
         let lock_file = paths.state_dir.join(INSTALL_LOCK);
         self.progress.send_replace(Progress::default());
         let progress = self.progress.clone();
         let (wanted, binary, data_dir) = (k3s.version.clone(), target.clone(), paths.data_dir.clone());
+        // Returns whether the wanted binary is now in place, so that no download is needed.
         let reuse_local_binary = move || {
             // A staged binary needs no check, because it was verified before it got its final name.
-            if staged {
+            if is_staging {
                 return Ok(fs::known_there(&binary).into_result()?.is_some());
             }
             // Swap in the wanted release if a copy is on disk. Otherwise save the running one before the download.
-            let runs = runs.filter(|runs| *runs != wanted);
-            if kept::swap_in_staged(&binary, &data_dir, runs.as_deref(), &wanted)? {
+            let to_keep = running_release.filter(|release| *release != wanted);
+            if kept::swap_in_staged(&binary, &data_dir, to_keep.as_deref(), &wanted)? {
                 return Ok(true);
             }
-            runs.map_or(Ok(()), |runs| kept::keep(&binary, &data_dir, &runs))?;
+            to_keep.map_or(Ok(()), |release| kept::keep(&binary, &data_dir, &release))?;
             Ok::<bool, FsError>(false)
         };
         let (paths, has_replaced_broken) = (paths.clone(), Arc::clone(&self.has_replaced_broken));
@@ -265,12 +266,12 @@ impl Fetch {
         self.job.begin(&self.wake, async move {
             if tokio::task::spawn_blocking(reuse_local_binary).await?? {
                 RunBinary.relabel(&target).await;
-                tracing::info!(version = %k3s.version, beside = staged, "this k3s was here already");
+                tracing::info!(version = %k3s.version, beside = is_staging, "this k3s was here already");
                 return Ok(Some(k3s.version));
             }
             let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
-            let wanted = WantedBinary { settings: &k3s, accepts_any_local_release: any_here, target: &target, lock: &lock_file, arch };
-            let is_broken = !staged
+            let wanted = WantedBinary { settings: &k3s, accepts_any_local_release, target: &target, lock: &lock_file, arch };
+            let is_broken = !is_staging
                 && fs::known_there(&target).assume_absent("at worst, the replacement is not counted as a repair").is_some()
                 && RunBinary.version_line(&target).await.is_err();
             let installed = tokio::select! {
@@ -283,7 +284,7 @@ impl Fetch {
                 has_replaced_broken.store(true, Ordering::Relaxed);
             }
             tracing::info!(?installed, "k3s binary in place");
-            if !staged {
+            if !is_staging {
                 task::spawn(unpacked::unpack_first(paths));
             }
             Ok(Some(installed.version().to_owned()))

@@ -99,15 +99,15 @@ pub(crate) struct K3s {
     pub(crate) running: ReleaseSeen,
     /// The settings that have changed since k3s was started.
     pub(super) changed_settings: Vec<String>,
-    /// The binary and files that k3s would start with, and when they last changed.
+    /// A fingerprint of the binary and files that k3s would start with, and when it last changed.
     pub(crate) on_disk: (Option<Started>, Instant),
-    /// The binary of the last probe and its release, until that is saved.
+    /// The fingerprint and the release of the last probed binary, until `save_release` writes them to disk.
     probed_binary: Option<(Started, String)>,
     pub(super) last_run: LastRun,
     pub(super) last_good: LastGood,
     missing_mount: Option<MissingMount>,
-    /// Whether k3s was Ready at the last probe, and its mounts were not recorded since.
-    mounts_unrecorded: bool,
+    /// Whether `save_mounts` must record the file systems under k3s's data, because a probe has found k3s Ready.
+    must_record_mounts: bool,
     /// Moves an abandoned cluster's data aside.
     discarder: Discarder,
     /// The cluster's CAs, and the flags that a restart alone cannot change.
@@ -128,8 +128,10 @@ impl K3s {
             Paths::new(&settings.k3s.data_dir, &settings.state_dir).with_muster_run_from(program.as_deref());
         let passwords = Passwords::of(settings);
         let password = Some(passwords.server.clone());
-        let (services, version) = (Arc::clone(&init), Arc::new(RunBinary));
-        let probe = Probe::new(paths.clone(), node.to_owned(), password, services, version, Arc::clone(http));
+        let services = Arc::clone(&init);
+        let version_reader = Arc::new(RunBinary);
+        let probe =
+            Probe::new(paths.clone(), node.to_owned(), password, services, version_reader, Arc::clone(http));
         let suppliers = watch::Sender::default();
         Self {
             last_good: LastGood::load(&paths),
@@ -160,7 +162,7 @@ impl K3s {
             probed_binary: None,
             last_run: LastRun::load(&settings.run_dir),
             missing_mount: None,
-            mounts_unrecorded: false,
+            must_record_mounts: false,
             discarder: Discarder::default(),
             permanent: None,
             is_permanent_unsaved: false,
@@ -218,14 +220,14 @@ impl K3s {
         if self.facts.as_ref().is_some_and(|(at, _)| now - *at < interval) {
             return;
         }
-        let before = Started::from_current_files(&self.paths);
+        let on_disk_before = Started::from_current_files(&self.paths);
         // Check the mounts before the data, so that a disk that arrives in between does not look mounted and
         // empty.
         let missing_mount = data_mounts::missing(&self.paths);
         let facts = self.probe_now().await;
         self.missing_mount = if facts.running_role().yes().is_some() { None } else { missing_mount };
         self.file_sync.run_if(!facts.running_role().is_absent(), || sync::FileSync::new(&self.paths));
-        self.mounts_unrecorded = facts.node_ready() == Known::Yes(true);
+        self.must_record_mounts = facts.node_ready() == Known::Yes(true);
         if facts.binary.is_absent() {
             self.fetch.note_binary_missing();
         }
@@ -233,15 +235,15 @@ impl K3s {
             Data::Joining { role, .. } | Data::Member { role, .. } => K3sRole::of(*role),
             _ => None,
         };
-        let (votes, log) = (facts.voter() == Known::Yes(true), log_identity(&self.paths.data_dir));
-        self.last_run
-            .update(now, role.map(|role| Reading { role, unit: facts.unit(role), is_voter: votes, log }));
+        let is_voter = facts.voter() == Known::Yes(true);
+        let log = log_identity(&self.paths.data_dir);
+        self.last_run.update(now, role.map(|role| Reading { role, unit: facts.unit(role), is_voter, log }));
         // Count the pause from the end of the probe, so that slow probes do not run back to back.
         self.facts = Some((clock::now(), facts));
         let on_disk = Started::from_current_files(&self.paths);
         // The probed release is dropped if the binary was replaced during the probe.
         let release = self.installed().map(str::to_owned);
-        self.probed_binary = if before == on_disk { on_disk.clone().zip(release) } else { None };
+        self.probed_binary = if on_disk_before == on_disk { on_disk.clone().zip(release) } else { None };
         if on_disk != self.on_disk.0 {
             self.on_disk = (on_disk, clock::now());
         }
@@ -255,7 +257,7 @@ impl K3s {
     }
 
     pub(super) fn save_mounts(&mut self) {
-        if std::mem::take(&mut self.mounts_unrecorded) {
+        if std::mem::take(&mut self.must_record_mounts) {
             data_mounts::record(&self.paths);
         }
     }
@@ -266,7 +268,7 @@ impl K3s {
         }
     }
 
-    /// Probes at once, before an irreversible step.
+    /// Probes at once, without the cache, as an irreversible step needs.
     pub(super) async fn probe_now(&self) -> K3sFacts {
         self.probe.read().await
     }
@@ -314,11 +316,14 @@ impl K3s {
     /// The release that k3s starts with next, if an operator's upgrade has chosen it, or if it is newer than the
     /// one in this machine's configuration.
     pub(crate) fn upgraded_to(&self, record: &Record, peers: &PeerView) -> Option<String> {
-        // `settings.version` is the release of this machine's OS image if the operator has set it, or if Muster has
-        // not been upgraded: a newer Muster has another default. The image's own release is no upgrade.
-        let is_of_image =
+        // The release that came with this machine's OS image is no upgrade. `settings.version` names that release,
+        // unless it is a default and Muster has been upgraded, because a newer Muster has another default.
+        let is_setting_from_image =
             self.settings.is_version_explicit || peers.live().all(|claim| claim.restart.muster.is_none());
-        let release = self.release().filter(|release| !is_of_image || *release != self.settings.version)?;
+        let release = self.release()?;
+        if is_setting_from_image && release == self.settings.version {
+            return None;
+        }
         let was_requested =
             find_upgrade_request(record, peers).is_some_and(|request| request.release == release);
         let is_newer = self.settings.is_version_explicit
@@ -354,11 +359,11 @@ impl K3s {
         };
         let differs = |next: &String| runs.as_deref().and_then(Release::parse) != Release::parse(next);
         let installed_next = installed.filter(|next| runs.is_some() && differs(next));
-        let replaced = is_same_binary.map_or(installed_next.is_some(), |is_same| !is_same);
+        let is_binary_replaced = is_same_binary.map_or(installed_next.is_some(), |is_same| !is_same);
         let staged_next = self.fetch.staged_release().filter(|next| runs.as_deref() != Some(next));
         let next = staged_next.map(str::to_owned).or(installed_next);
         let changed = at_start_and_now.map(|(started, now)| started.list_changes(now)).unwrap_or_default();
-        (ReleaseSeen { running: runs, staged: next, is_binary_replaced: replaced }, changed)
+        (ReleaseSeen { running: runs, staged: next, is_binary_replaced }, changed)
     }
 
     /// Reports a value in k3s's own files that Muster's settings lack, which keeps this machine from creating a
@@ -381,10 +386,10 @@ impl K3s {
             warnings.extend(seen::unrecorded_start(facts.unit(role), &self.paths));
         }
         if let Some(node) = facts.endpoints.yes().and_then(|live| live.node.yes()) {
-            let elsewhere =
+            let other_interface_warning =
                 pods::warn_of_other_interface(&node.annotations, address, &settings, netif::interface_of);
-            self.pods_by_route = elsewhere.is_some();
-            warnings.extend(elsewhere);
+            self.pods_by_route = other_interface_warning.is_some();
+            warnings.extend(other_interface_warning);
         }
         warnings.extend(seen::warn_of_ignored_variables(facts));
         warnings.extend(self.warn_of_ignored_version());
@@ -410,15 +415,17 @@ impl K3s {
         foreign.into_iter().chain(foreign_service::why_replaced(&self.paths))
     }
 
-    /// Warns that the configured release is ignored. An older one is normal after `muster upgrade k3s`.
+    /// Warns if the configured release is newer than the cluster's. An older one is normal after `muster upgrade k3s`.
     fn warn_of_ignored_version(&self) -> Option<Why> {
-        let named = self.settings.is_version_explicit.then_some(&*self.settings.version)?;
-        let has = self.release().filter(|has| {
-            Release::parse(has) < Release::parse(named) && self.fetch.why_release_is_kept().is_none()
-        })?;
+        let configured = self.settings.is_version_explicit.then_some(&*self.settings.version)?;
+        let actual = self.release().filter(|actual| Release::parse(actual) < Release::parse(configured))?;
+        // `warnings` already reports this reason.
+        if self.fetch.why_release_is_kept().is_some() {
+            return None;
+        }
         Some(Why::new(
             Rule::K3sVersionOverruled,
-            format!("k3s.version is {named} on this machine, and its cluster has {has}"),
+            format!("k3s.version is {configured} on this machine, and its cluster has {actual}"),
             "nothing to do. To change the cluster: muster upgrade k3s",
         ))
     }

@@ -1,4 +1,4 @@
-//! Starts, stops and configures k3s's services.
+//! Configures, starts, stops and upgrades k3s's services, and moves the data of an abandoned cluster aside.
 
 use std::time::Duration;
 
@@ -25,14 +25,15 @@ const START_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl K3s {
     pub(crate) async fn configure(&mut self, spec: &K3sSpec) -> anyhow::Result<Outcome> {
-        let runs = self.facts().is_some_and(|facts| facts.running_role() == Known::Yes(spec.role));
+        let is_running = self.facts().is_some_and(|facts| facts.running_role() == Known::Yes(spec.role));
         let spec = &match self.last_good.choose(spec) {
             Ok(spec) => spec,
-            // Ignore the fault while k3s runs: it is reported elsewhere, and must not hold up the other steps.
-            Err(_) if runs => return Ok(Outcome::AlreadySo),
+            // The operator's `config.yaml` is unreadable. That is reported elsewhere, and must not hold up the other
+            // steps while k3s runs.
+            Err(_) if is_running => return Ok(Outcome::AlreadySo),
             Err(fault) => return Err(fault.into()),
         };
-        if !runs {
+        if !is_running {
             damage::restore_password(&self.paths, spec.role)?;
         }
         let mut files = render::files(spec, &self.paths);
@@ -84,24 +85,24 @@ impl K3s {
     }
 
     pub(crate) async fn stop(&mut self, role: K3sRole) -> Outcome {
-        self.forget_run();
+        self.forget_current_run();
         to_outcome([self.init.stop(role.service(), STOP_TIMEOUT).await])
     }
 
     /// Stops the server without regard to the order of units. An ordinary stop would deadlock: systemd first waits
     /// for `muster-leave.service`, which waits for this stop.
     pub(crate) async fn stop_out_of_turn(&mut self) -> Outcome {
-        self.forget_run();
+        self.forget_current_run();
         to_outcome([self.init.stop_ignoring_dependencies(K3sRole::Server.service(), STOP_TIMEOUT).await])
     }
 
     /// Aborts a k3s whose data is being abandoned, because a clean stop takes 10 s without a quorum.
     pub(crate) async fn abort(&mut self, role: K3sRole) -> Outcome {
-        self.forget_run();
+        self.forget_current_run();
         to_outcome([self.init.abort(role.service(), STOP_TIMEOUT).await])
     }
 
-    fn forget_run(&mut self) {
+    fn forget_current_run(&mut self) {
         self.start_ordered_at = None;
         self.forget_facts();
         self.last_run.forget();
@@ -109,7 +110,7 @@ impl K3s {
 
     /// Stops and disables the service of a former role. The data stays for the new role.
     pub(crate) async fn retire(&mut self, role: K3sRole) -> Outcome {
-        self.forget_run();
+        self.forget_current_run();
         to_outcome([
             self.init.disable(role.service()).await,
             self.init.stop(role.service(), STOP_TIMEOUT).await,
@@ -122,12 +123,12 @@ impl K3s {
         self.certificates = None;
         // Always reload, because Muster may have crashed between writing the unit and reloading it.
         self.init.reload().await?;
-        if upgrades && let Some(next) = self.fetch.staged_release() {
+        if upgrades && let Some(staged) = self.fetch.staged_release() {
             // The running release is saved for a rollback, unless an earlier replacement has already saved it.
             let to_save =
                 if self.running.is_binary_replaced { None } else { self.running.running.as_deref() };
-            if !kept::swap_in_staged(&self.paths.binary, &self.paths.data_dir, to_save, next)? {
-                let cause = format!("k3s {next} is gone from the disk, and is fetched again");
+            if !kept::swap_in_staged(&self.paths.binary, &self.paths.data_dir, to_save, staged)? {
+                let cause = format!("k3s {staged} is gone from the disk, and is fetched again");
                 self.fetch.note_binary_missing();
                 anyhow::bail!(cause);
             }
@@ -142,8 +143,8 @@ impl K3s {
         ]))
     }
 
-    /// Removes k3s's configuration before anything else is discarded, so that an accidental start creates no
-    /// cluster.
+    /// Removes k3s's configuration before `discard` moves its data, so that an accidental start creates no cluster.
+    /// During the backoff after a failed discard, it repeats that error instead.
     pub(in crate::engine) fn remove_configuration(&self) -> anyhow::Result<()> {
         match self.discarder.backoff_cause(clock::now()) {
             Some(cause) => anyhow::bail!(cause),
@@ -151,8 +152,8 @@ impl K3s {
         }
     }
 
-    /// Stops and disables k3s, and moves its cluster data aside. Repeated until nothing is left to
-    /// move.
+    /// Stops and disables k3s, and moves its cluster data aside. The loop repeats this until nothing is left to move.
+    /// `number` identifies this discard in the log.
     pub(crate) async fn discard(&mut self, number: u64) -> Outcome {
         for role in [K3sRole::Server, K3sRole::Agent] {
             let service = role.service();

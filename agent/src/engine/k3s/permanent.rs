@@ -86,13 +86,13 @@ impl K3s {
         self.permanent.as_ref()
     }
 
-    /// The CA that a token for the cluster with this certificate must name.
-    pub(crate) fn token_ca(&self, certificate: &CaHash) -> CaHash {
-        let permanent = self.permanent.as_ref().filter(|permanent| permanent.is_of(certificate));
-        permanent.map_or(certificate, Permanent::newest_ca).clone()
+    /// The CA that a token must name: the cluster's newest, which differs from `first_ca` after a rotation.
+    pub(crate) fn token_ca(&self, first_ca: &CaHash) -> CaHash {
+        let permanent = self.permanent.as_ref().filter(|permanent| permanent.is_of(first_ca));
+        permanent.map_or(first_ca, Permanent::newest_ca).clone()
     }
 
-    /// Whether the local k3s has met an unknown CA. The caller then asks a server whether the old CA has signed
+    /// Whether the local k3s serves or logs an unknown CA. The caller then asks a server whether the old CA has signed
     /// it.
     pub(crate) fn has_seen_unknown_ca(&self) -> bool {
         let Some((facts, permanent)) = self.facts().zip(self.permanent.as_ref()) else { return false };
@@ -125,11 +125,11 @@ impl K3s {
                 .modified()
                 .ok()
         };
+        // A token in k3s's file that Muster has never had was rotated behind Muster's back.
         let token = fs::known_text(&k3s_token_file);
         if let Known::Yes(token) = token.map(|text| TokenFile::parse(&text))
             && self.password_history.by_id(&token.password_hash12).is_none()
-            // If Muster's file is the newer one, Muster was given another token, which k3s takes at its next
-            // start.
+            // If Muster's file is newer, Muster was given another token, which k3s takes at its next start.
             && modified_at(&k3s_token_file) > modified_at(&muster_token_file)
         {
             found.push(StartHazard::TokenRotated { data_dir });

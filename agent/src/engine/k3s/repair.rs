@@ -25,6 +25,7 @@ use crate::engine::tasks::{Job, Output, Sensor};
 /// The delay before a second check. k3s writes most files in place, so damage counts only if both checks find it.
 const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 const LONGEST_INTERVAL: Duration = Duration::from_secs(120);
+/// The interval while k3s is ready and no damage is found.
 const READY_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// How long k3s may take to start before its large files are checked, too. A crash ends that wait.
 const START_ALLOWANCE: Duration = Duration::from_secs(60);
@@ -42,7 +43,7 @@ pub(crate) struct Repair {
 pub(crate) const REPAIRS: StateFile<Vec<Repair>> =
     StateFile::json("repairs.json", "Muster then forgets how often this machine was damaged");
 
-fn boot() -> String {
+fn read_boot_id() -> String {
     clock::boot_id().assume_absent("all repairs then count as those of one boot").unwrap_or_default()
 }
 
@@ -67,6 +68,7 @@ fn times_damaged(repairs: &[Repair]) -> usize {
 
 pub(super) struct FileCheck {
     paths: Paths,
+    /// Which files to read, depending on the state of k3s.
     scope: Scope,
     last: DamageSeen,
     interval: Duration,
@@ -114,8 +116,8 @@ async fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     })
 }
 
-/// A repair that stops the pods first. It runs in the background, because their grace periods may outlast the
-/// watchdog.
+/// A repair of the container runtime's files, which stops the pods first. It runs in the background, because their
+/// grace periods may outlast systemd's watchdog for Muster's loop.
 pub(super) struct RuntimeRepair {
     job: Job<anyhow::Result<()>>,
     failure: Option<String>,
@@ -150,7 +152,7 @@ impl K3s {
         let role =
             if record.pending_adoption_step().is_some() { None } else { record.role().and_then(K3sRole::of) };
         let unit = role.and_then(|role| facts.unit(role).yes());
-        let has_crashed = unit.is_some_and(|unit| unit.restarts > 0 || unit.sub == "auto-restart");
+        let has_restarted = unit.is_some_and(|unit| unit.restarts > 0 || unit.sub == "auto-restart");
         let cannot_run = facts.binary.yes().is_some_and(|binary| binary.version.is_unknown());
         let is_left_alone = self.last_run.is_stopped_by_hand() || self.missing_mount.is_some();
         let should_check = role.is_some() && !is_left_alone && !self.runtime_repair.is_running();
@@ -159,22 +161,18 @@ impl K3s {
         }
         // The scope only widens until k3s's readiness changes, and then starts over.
         let same_readiness = self.file_check_scope.filter(|(_, scope)| scope.is_ready == is_ready);
-        let (since, before) = same_readiness.unwrap_or((now, Scope::default()));
-        let crashed = before.has_crashed || (has_crashed && !is_ready);
-        let is_first_crash = crashed && !before.has_crashed;
+        let (since, last_scope) = same_readiness.unwrap_or((now, Scope::default()));
+        let has_crashed = last_scope.has_crashed || (has_restarted && !is_ready);
+        let is_first_crash = has_crashed && !last_scope.has_crashed;
         // Refetch a binary that cannot run, because its checksum is otherwise compared only when Muster starts.
         if should_check && cannot_run && is_first_crash {
             self.fetch.note_binary_missing();
         }
         let start_allowance =
             START_ALLOWANCE + muster_core::k3s::damage::time_to_load(damage::etcd_bytes(&self.paths));
-        let large = before.reads_large_files || crashed || now - since >= start_allowance;
-        let scope = Scope {
-            is_member_server: record.is_member_server(),
-            reads_large_files: large,
-            is_ready,
-            has_crashed: crashed,
-        };
+        let reads_large_files = last_scope.reads_large_files || has_crashed || now - since >= start_allowance;
+        let scope =
+            Scope { is_member_server: record.is_member_server(), reads_large_files, is_ready, has_crashed };
         let last = std::mem::replace(&mut self.file_check_scope, should_check.then_some((since, scope)));
         let has_scope_changed = last != self.file_check_scope;
         if has_scope_changed {
@@ -198,11 +196,12 @@ impl K3s {
     }
 
     pub(super) fn damage(&self, now: Instant, record: &Record) -> DamageSeen {
-        // A removed server has no role while its next one is chosen.
+        // A removed server has no role until it joins again, but it has moved (`discarded`) its old data aside.
         let has_had_data = record.role().is_some() || record.discarded > 0;
         let now_unix = clock::wall_seconds();
         let repairs = read_history(&self.paths.state_dir, now_unix);
-        let is_recent = |repair: &&Repair| (now_unix - repair.unix).abs() < HOUR && repair.boot == boot();
+        let is_recent =
+            |repair: &&Repair| (now_unix - repair.unix).abs() < HOUR && repair.boot == read_boot_id();
         // Look through PID 1's root, because the sandbox of Muster's unit makes writable directories look
         // read-only.
         let data = self.paths.data_dir.strip_prefix("/").map(|data| Path::new("/proc/1/root").join(data));
@@ -235,13 +234,14 @@ impl K3s {
         let unix = clock::wall_seconds();
         let mut repairs = read_history(&self.paths.state_dir, unix);
         let of_damage = cause != RepairCause::NotWorking;
-        repairs.push(Repair { unix, boot: boot(), of_damage });
+        repairs.push(Repair { unix, boot: read_boot_id(), of_damage });
         // Record the repair first, so that one that fails is not repeated without end.
         REPAIRS.replace(&self.paths.state_dir, &repairs)?;
         self.fetch.has_replaced_broken.store(false, Ordering::Relaxed);
         let scope = self.file_check_scope.take().map(|(_, scope)| scope).unwrap_or_default();
         self.file_check.stop();
         let votes = self.facts().is_some_and(|facts| facts.voter() == Known::Yes(true));
+        // Abort a k3s that is no healthy voter, because a clean stop takes 10 s without a quorum.
         let stopped = if votes { self.stop(role).await } else { self.abort(role).await };
         if stopped != Outcome::Done || cause != RepairCause::DamagedFiles {
             return Ok(stopped);

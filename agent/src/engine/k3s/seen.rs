@@ -29,7 +29,8 @@ impl K3s {
         seen.damage = self.damage(now, record);
         seen.missing_mount = self.missing_mount.clone();
         seen.data_replaced = self.last_run.is_data_replaced();
-        // Decisions compare CAs with the birth certificate, so a rotated CA is mapped to the cluster's first CA.
+        // Decisions compare CAs with the birth certificate, which names the cluster's first CA. So a rotated CA is
+        // mapped back to that one, using the cluster's permanent record.
         if let Some(permanent) = self.permanent() {
             seen.disk_ca = seen.disk_ca.map(|ca| permanent.to_first_ca(ca));
             seen.served_ca = seen.served_ca.map(|ca| permanent.to_first_ca(ca));
@@ -38,9 +39,11 @@ impl K3s {
         if matches!(record.data, Data::None | Data::Joining { .. }) {
             seen.server_data = facts.left_by_a_server();
         }
-        let node = facts.endpoints.yes().and_then(|live| live.node.yes());
+        let node = facts.endpoints.yes().and_then(|endpoints| endpoints.node.yes());
         seen.not_ready = node.and_then(|node| node.not_ready_message.clone());
-        seen.faults.splice(0..0, node.and_then(|node| plugin_missing(&self.settings.flannel_backend, node)));
+        // Each of these faults goes to the front of the list.
+        seen.faults
+            .splice(0..0, node.and_then(|node| find_missing_cni(&self.settings.flannel_backend, node)));
         let refused = find_gate_refusal(facts, record, &self.paths).map(K3sFault::Gated);
         seen.faults.splice(0..0, refused);
         if seen.ready != Known::Yes(true) {
@@ -64,7 +67,7 @@ impl K3s {
 }
 
 /// The fault of a Node that is not Ready because flannel is off and no other CNI plugin is installed.
-fn plugin_missing(backend: &str, node: &NodeInfo) -> Option<K3sFault> {
+fn find_missing_cni(backend: &str, node: &NodeInfo) -> Option<K3sFault> {
     let lacks_plugin =
         node.not_ready_message.as_ref().is_some_and(|reason| reason.contains("cni plugin not initialized"));
     (backend == "none" && lacks_plugin).then_some(K3sFault::NoNetworkPlugin)
@@ -97,8 +100,8 @@ fn unit(state: &Known<UnitState>) -> Known<UnitSeen> {
 
 fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
     let disk = &facts.disk;
-    let healthy = facts.endpoints.as_ref().and_then(|live| live.etcd_healthy.clone());
-    let members = facts.endpoints.as_ref().and_then(|live| live.members.as_ref());
+    let healthy = facts.endpoints.as_ref().and_then(|endpoints| endpoints.etcd_healthy.clone());
+    let members = facts.endpoints.as_ref().and_then(|endpoints| endpoints.members.as_ref());
     // A voter must be both listed as one and healthy, because a learner's etcd also calls itself healthy, and a
     // voter without a quorum is still listed.
     let voter = match (facts.voter(), healthy) {
@@ -109,8 +112,7 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
         (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
         _ => Known::Absent,
     };
-    // A file that Muster did not write has no effect until Muster takes it over. One that cannot be read may
-    // hold a configuration.
+    // A configuration file that Muster did not write counts as absent. An unreadable file stays unknown.
     let config = facts
         .config
         .as_ref()
@@ -122,7 +124,7 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
         server_data: any_there([disk.wal.clone(), disk.sqlite.clone(), disk.ca.as_ref().map(drop)]),
         agent_data: disk.kubelet_certificate.clone(),
         disk_ca: disk.ca.clone(),
-        served_ca: facts.endpoints.as_ref().and_then(|live| live.ca.clone()),
+        served_ca: facts.endpoints.as_ref().and_then(|endpoints| endpoints.ca.clone()),
         voter,
         members: members.map(|list| list.iter().map(to_member_seen).collect()),
         api: facts.api_ready(),
@@ -133,25 +135,25 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
             address.map_or(Known::Absent, Known::Yes)
         }),
         faults: list_faults(facts),
-        learner: facts.endpoints.yes().and_then(|live| live.learner),
+        learner: facts.endpoints.yes().and_then(|endpoints| endpoints.learner),
         ..K3sSeen::default()
     }
 }
 
-/// Why the gate refused the last start. The gate's rule is evaluated again here, so that the status shows the
-/// reason.
+/// Why the gate refused the last start. The gate's rule is evaluated again here, so that the status can show it.
 fn find_gate_refusal(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option<Why> {
     let ledger = GateLedger::of(record);
     let role = ledger.role?;
-    facts.unit(role).yes().filter(|unit| unit.was_refused_by_gate() && unit.is_down())?;
+    if !facts.unit(role).yes().is_some_and(|unit| unit.was_refused_by_gate() && unit.is_down()) {
+        return None;
+    }
     let verdict = may_start(role, &gate_facts(paths, Known::Yes(ledger)), &paths.data_dir);
     Some(last_refusal(verdict))
 }
 
 /// The warning for a k3s that runs without a record of its start. The gate writes that record.
 pub(super) fn unrecorded_start(unit: &Known<UnitState>, paths: &Paths) -> Option<Why> {
-    unit.yes().filter(|unit| !unit.is_at_gate())?;
-    Started::warn_if_missing(paths)
+    if unit.yes()?.is_at_gate() { None } else { Started::warn_if_missing(paths) }
 }
 
 /// Warns of variables in k3s's environment files that have no effect, because Muster decides them.
@@ -166,7 +168,7 @@ pub(super) fn warn_of_ignored_variables(facts: &K3sFacts) -> impl Iterator<Item 
     })
 }
 
-/// The faults of k3s: foreign files that it would read, then findings from its log, the newest first.
+/// The faults of k3s: configuration files that Muster did not write, then findings from its log, the newest first.
 fn list_faults(facts: &K3sFacts) -> Vec<K3sFault> {
     // With an external database, k3s logs that it has no etcd whenever it is asked for members. That is no fault.
     let is_fault = |finding: &&JournalFinding| match facts.datastore() {
@@ -178,6 +180,7 @@ fn list_faults(facts: &K3sFacts) -> Vec<K3sFault> {
     let logged = findings.into_iter().flatten().filter(is_fault).rev();
     let logged = logged.map(|finding| K3sFault::Logged(finding.pattern.rule, finding.line.clone()));
     let foreign = facts.foreign.yes().into_iter().flatten();
+    // Unreadable files and environment files are reported separately.
     let foreign = foreign.filter(|file| file.keys != [UNREADABLE] && file.kind != ForeignKind::Environment);
     foreign.cloned().map(K3sFault::Foreign).chain(logged).collect()
 }
@@ -205,10 +208,10 @@ mod tests {
             not_ready_message: Some("network not ready: cni plugin not initialized".into()),
             ..node("10.0.0.3")
         };
-        let why = plugin_missing("none", &waits).unwrap().why();
+        let why = find_missing_cni("none", &waits).unwrap().why();
         assert!(why.rule == Rule::NetworkPluginMissing && why.next.contains("kubectl works"), "{why:?}");
-        assert_eq!(plugin_missing("vxlan", &waits), None, "flannel is on its way");
-        assert_eq!(plugin_missing("none", &node("10.0.0.3")), None);
+        assert_eq!(find_missing_cni("vxlan", &waits), None, "flannel is on its way");
+        assert_eq!(find_missing_cni("none", &node("10.0.0.3")), None);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Caches the answers of k3s's supervisors on other machines: their CA and their etcd members. An answer expires
-//! within seconds. "The certificate" is the birth certificate.
+//! Asks k3s's supervisors (a server's endpoint for joining) for their CA and their etcd members, and the configured
+//! API addresses for their CA. Answers are cached for a few seconds. "The certificate" is the birth certificate.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -49,6 +49,7 @@ impl Pause {
 #[derive(Default)]
 pub(crate) struct Supervisors {
     http: Arc<Http>,
+    /// The CA that each machine serves. Each answer in these fields has the time at which it was fetched.
     checks: BTreeMap<IpAddr, (Instant, Known<CaBundle>)>,
     members: Option<(Instant, Known<Vec<MemberSeen>>)>,
     members_are_fresh: bool,
@@ -72,7 +73,6 @@ impl Supervisors {
         self.checks.insert(address, (clock::now(), served));
     }
 
-    /// Asks an address for its CA, unless it was asked recently.
     pub(crate) async fn check_again(&mut self, address: IpAddr, own_ip: IpAddr, now: Instant) {
         if self.checks.get(&address).is_none_or(|(at, _)| now - *at >= ANSWER_LIFETIME) {
             self.check(address, own_ip).await;
@@ -88,7 +88,7 @@ impl Supervisors {
     pub(crate) async fn ask_members(
         &mut self,
         address: IpAddr,
-        is_ours: impl Fn(&CaHash) -> bool,
+        is_cluster_ca: impl Fn(&CaHash) -> bool,
         password: &Secret,
     ) -> Known<Vec<MemberSeen>> {
         let began = clock::now();
@@ -99,7 +99,7 @@ impl Supervisors {
         let api = SupervisorApi::new(&self.http);
         let base = server_url(address);
         let members = match api.cacerts(&base).await {
-            Known::Yes(bundle) if is_ours(bundle.hash()) => api
+            Known::Yes(bundle) if is_cluster_ca(bundle.hash()) => api
                 .members(&base, &bundle, Some(password))
                 .await
                 .map(|list| list.iter().map(to_member_seen).collect()),
@@ -145,8 +145,8 @@ impl Supervisors {
         }
     }
 
-    /// The hashes of the CAs that checked machines serve. A rotated CA of this cluster is mapped to the
-    /// certificate's.
+    /// The hashes of the CAs that machines serve. If this cluster has rotated its CA, `permanent` maps the new CA to
+    /// the first one, which the certificate names.
     pub(crate) fn checks(
         &mut self,
         now: Instant,
@@ -232,20 +232,21 @@ mod tests {
 
     #[test]
     fn only_a_server_with_our_ca_gets_the_password_and_its_list_soon_expires() {
-        for is_ours in [true, false] {
+        for is_cluster_ca in [true, false] {
             let machine = start_server();
             machine.call_api(async |_| {
                 let mut supervisors = Supervisors::default();
-                let members =
-                    supervisors.ask_members(SERVER, |_| is_ours, &Secret::new("secret".to_owned())).await;
-                assert_eq!(members.yes().map(|list| list[0].node.as_str()), is_ours.then_some("node2"));
+                let members = supervisors
+                    .ask_members(SERVER, |_| is_cluster_ca, &Secret::new("secret".to_owned()))
+                    .await;
+                assert_eq!(members.yes().map(|list| list[0].node.as_str()), is_cluster_ca.then_some("node2"));
                 assert_eq!([supervisors.take_fresh(), supervisors.take_fresh()], [true, false]);
-                assert_eq!(supervisors.members(clock::now()).yes().is_some(), is_ours);
+                assert_eq!(supervisors.members(clock::now()).yes().is_some(), is_cluster_ca);
                 assert!(supervisors.members(clock::now() + ANSWER_LIFETIME).yes().is_none());
             });
             let was_asked =
                 machine.with_story(|_, outside| outside.requests.iter().any(|call| call == "GET /db/info"));
-            assert_eq!(was_asked, is_ours);
+            assert_eq!(was_asked, is_cluster_ca);
         }
     }
 

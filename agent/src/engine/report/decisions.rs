@@ -34,6 +34,7 @@ pub(crate) struct Decisions {
     /// The number of decisions that were lost since this process started.
     lost: u64,
     by_kind: BTreeMap<String, u64>,
+    /// The last verdict on each server's health, by name.
     verdicts: BTreeMap<String, Verdict>,
     history: History,
     /// The last events of the cluster, the newest last. `None` until they are read from the log.
@@ -156,6 +157,7 @@ impl Decisions {
 
     pub(crate) fn status(&self) -> StatusDecisions {
         let head = self.log.as_ref().map(DecisionLog::head);
+        // The log is a hash chain, and its head is the number and the hash of the newest entry.
         StatusDecisions {
             last: head.map_or(0, |head| head.n),
             head: head.map_or_else(String::new, |head| head.hash.clone()),

@@ -73,7 +73,8 @@ impl EventWriter {
             None if is_condition_outdated && now >= self.next_condition_at => Write::Condition(why),
             None => return,
         };
-        let (own_node, wake) = (status.node.name.clone(), Arc::clone(&kube_client.wake));
+        let own_node = status.node.name.clone();
+        let wake = Arc::clone(&kube_client.wake);
         self.job.begin(&wake, async move {
             let is_finished = send(&kube_client, &write, &own_node).await;
             is_finished.then_some(write)

@@ -35,9 +35,9 @@ impl ShownStatus {
     }
 }
 
-/// Serves the latest status, if an address is configured.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
+    /// The channel for the latest status, and the listener that serves it. `None` if no address is configured.
     served: Option<(watch::Sender<Option<ShownStatus>>, HttpServer)>,
     /// A second listener on loopback, if the configured address excludes it. The page answers only local clients.
     _loopback_server: Option<HttpServer>,
@@ -71,9 +71,9 @@ impl Metrics {
     }
 
     pub(crate) fn find_fault(&self) -> Option<Why> {
-        let (_, served) = self.served.as_ref()?;
+        let (_, server) = self.served.as_ref()?;
         let next = "free the port, or set metrics-listen; tried again by itself";
-        Some(Why::new(Rule::MetricsNotServed, served.failure()?, next))
+        Some(Why::new(Rule::MetricsNotServed, server.failure()?, next))
     }
 }
 

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use crate::engine::tasks::Job;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// How often the findings are computed. That takes long with thousands of machines.
+/// How often the findings (the problems to report) are computed. That takes long with thousands of machines.
 const FINDINGS_INTERVAL: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_ANSWER_BYTES: usize = 64 << 10;
@@ -33,7 +33,7 @@ pub(super) struct Monitor {
     next_findings_at: Instant,
     next_report_at: Instant,
     job: Job<anyhow::Result<()>>,
-    /// How many more failures cause a warning.
+    /// How many more failures it takes until `fault` is set. It starts at 0, and a success sets it to `MAX_FAILURES`.
     failures_left: u32,
     pub(super) fault: Option<Why>,
 }

@@ -10,7 +10,7 @@ use muster_sys::edge::http::serve::{Body, CallerAddress, response};
 
 pub(crate) const PATH: &str = "/";
 
-/// Answers a request for the page. There is no page before the agent's first tick.
+/// Answers a request for the page. There is no page before Muster's first tick.
 pub(crate) fn answer<T>(
     request: &Request<T>,
     port: u16,
@@ -24,7 +24,7 @@ pub(crate) fn answer<T>(
         return plain_response(StatusCode::FORBIDDEN, line);
     }
     // Prevent DNS rebinding: a site could point its name here and read the page through a visitor's browser.
-    if !request.headers().get_all(HOST).iter().all(names_this_machine) {
+    if !request.headers().get_all(HOST).iter().all(is_local_host_name) {
         let line = format!("Read this page at http://127.0.0.1:{port}/ or http://localhost:{port}/ alone.\n");
         return plain_response(StatusCode::FORBIDDEN, line);
     }
@@ -62,7 +62,7 @@ fn is_local_address(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
 }
 
-fn names_this_machine(host: &HeaderValue) -> bool {
+fn is_local_host_name(host: &HeaderValue) -> bool {
     let authority = Authority::try_from(host.as_bytes());
     authority.is_ok_and(|authority| {
         let host = authority.host();

@@ -21,8 +21,8 @@ use crate::engine::tasks::Job;
 /// An unchanged status is published this often, so that its age tells whether it is stale.
 const STATUS_REFRESH: Duration = Duration::from_secs(10);
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
-/// The settings and an unchanged log are published this often, because somebody may have deleted or restored them.
-const LOG_REFRESH: Duration = Duration::from_secs(300);
+/// The settings and an unchanged log are published this often, in case their objects were deleted or rolled back.
+const LOG_AND_SETTINGS_REFRESH: Duration = Duration::from_secs(300);
 const LOG_BYTES: u64 = 128 * 1024;
 
 #[derive(Default)]
@@ -68,6 +68,7 @@ impl Publisher {
             return;
         }
 
+        // Set on every server, so that it also limits how often the publisher is chosen.
         self.status = Some(Published { at: now, version: status_hash });
         if !is_publisher(status) {
             self.log = None;
@@ -75,13 +76,15 @@ impl Publisher {
             return;
         }
 
-        let last_entry = status.decisions.last;
-        let is_log_due = self.log.is_none_or(|last| last.is_outdated(now, last_entry, LOG_REFRESH));
+        let last_entry_number = status.decisions.last;
+        let is_log_due =
+            self.log.is_none_or(|last| last.is_outdated(now, last_entry_number, LOG_AND_SETTINGS_REFRESH));
         if is_log_due {
-            self.log = Some(Published { at: now, version: last_entry });
+            self.log = Some(Published { at: now, version: last_entry_number });
         }
 
-        let are_settings_due = self.settings_published_at.is_none_or(|at| now >= at + LOG_REFRESH);
+        let are_settings_due =
+            self.settings_published_at.is_none_or(|at| now >= at + LOG_AND_SETTINGS_REFRESH);
         let settings = are_settings_due.then(settings).flatten();
         if are_settings_due {
             self.settings_published_at = Some(now);
@@ -107,6 +110,7 @@ impl Publisher {
 /// Whether this server is the publisher: the live server with the lowest ID, preferring servers that are serving.
 /// Two publishers do no harm.
 fn is_publisher(status: &Status) -> bool {
+    // A server that has just started may not have heard of the other servers yet.
     if status.awaits_servers() {
         return false;
     }

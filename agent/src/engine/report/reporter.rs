@@ -33,7 +33,7 @@ use super::publisher::Publisher;
 use super::status_endpoint::StatusEndpoint;
 use crate::engine::RealWorld;
 
-/// The status is written again at least this often, so that its age tells whether the agent lives.
+/// The status is written again at least this often, so that its age tells whether Muster runs.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
 struct WrittenStatus {
@@ -49,7 +49,7 @@ pub(crate) struct Reporter {
     path: PathBuf,
     last_written: Option<WrittenStatus>,
     has_told_systemd_ready: bool,
-    /// Set if Muster's systemd unit is from another version. It lasts, because this process stays in that sandbox.
+    /// Set if Muster's systemd unit is from another version. Never cleared, as this process keeps the unit's sandbox.
     unit_warning: Option<Why>,
     config_watcher: Option<ConfigWatcher>,
     discarded_size: DiscardedSize,
@@ -65,7 +65,7 @@ pub(crate) struct Reporter {
     pub(crate) decisions: Decisions,
     /// The warnings about this machine that were found while reading in this tick.
     pub(crate) warnings: Vec<Why>,
-    /// The ages of the notes and warnings.
+    /// How long each note and warning has lasted, so that overdue ones are escalated.
     waits: Waits,
     pub(crate) receipts: Vec<Receipt>,
 }
@@ -119,6 +119,7 @@ impl Reporter {
         {
             tracing::info!(phase = %plan.phase, rule = %why.rule, "{}", why.detail);
         }
+        // A failure is logged only with a new reason, or it would be repeated on every tick.
         for (act, outcome) in &report.outcomes {
             match outcome {
                 Outcome::Failed(cause) | Outcome::Refused(cause) if has_reason_changed => {
@@ -158,13 +159,13 @@ impl Reporter {
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/muster.service";
 
 /// Warns of a unit from another version. Its sandbox may block system calls that this version needs.
-fn unit_warning(found: Option<&str>, packaged: bool) -> Option<Why> {
+fn unit_warning(found: Option<&str>, has_packaged_unit: bool) -> Option<Why> {
     let (path, expected) = UNIT;
     if list_non_comment_lines(found?) == list_non_comment_lines(expected) {
         return None;
     }
     let detail = format!("{path} is not the unit of version {}", env!("CARGO_PKG_VERSION"));
-    let next = if packaged {
+    let next = if has_packaged_unit {
         "it hides the one that came with Muster: delete it, then systemctl daemon-reload and \
          systemctl restart muster; k3s keeps running"
     } else {
@@ -183,20 +184,20 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(1_800);
 #[derive(Default)]
 struct DiscardedSize {
     measurement: Arc<Mutex<Discarded>>,
-    /// When the last measurement began, the ledger's count of discards then, and the directories.
+    /// When the last measurement began, and for which discard count (from the ledger) and directories.
     last: Option<(Instant, u64, Vec<DiscardedDir>)>,
 }
 
 impl DiscardedSize {
-    /// The last measurement of the directories that are there now. Starts another one if it is old.
-    fn seen(&mut self, now: Instant, data: &Path, discard_count: u64) -> Discarded {
+    /// The last measurement of the directories that are there now. Measures again if it is old, or they have changed.
+    fn refresh(&mut self, now: Instant, data: &Path, discard_count: u64) -> Discarded {
         let Ok(found) = discarded::find(data) else { return Discarded::default() };
-        let still_valid =
+        let last_if_unchanged =
             self.last.as_ref().filter(|(_, count, dirs)| *count == discard_count && *dirs == found);
-        if still_valid.is_none() {
+        if last_if_unchanged.is_none() {
             self.measurement = Arc::new(Mutex::new(Discarded { count: found.len(), ..Discarded::default() }));
         }
-        if still_valid.is_none_or(|(at, ..)| now - *at >= MEASURE_INTERVAL) {
+        if last_if_unchanged.is_none_or(|(at, ..)| now - *at >= MEASURE_INTERVAL) {
             self.last = Some((now, discard_count, found));
             let (measurement, data) = (Arc::clone(&self.measurement), data.to_owned());
             tokio::task::spawn_blocking(move || match discarded::sum(&data) {
@@ -208,8 +209,8 @@ impl DiscardedSize {
     }
 }
 
-fn discarded_warning(seen: &Discarded) -> Option<Why> {
-    let amount = seen.is_large().then(|| discarded::describe_totals(seen.count, seen.bytes))?;
+fn discarded_warning(size: &Discarded) -> Option<Why> {
+    let amount = size.is_large().then(|| discarded::describe_totals(size.count, size.bytes))?;
     Some(Why::new(
         Rule::DiscardedData,
         format!("{amount} of data that was moved aside, more than is in use"),
@@ -218,7 +219,7 @@ fn discarded_warning(seen: &Discarded) -> Option<Why> {
 }
 
 impl RealWorld {
-    /// Starts reporting changes to the settings that the agent started with.
+    /// Starts reporting changes to the settings that Muster started with.
     pub(crate) fn watch_config(&mut self, settings: ConfigWatcher) {
         self.reporter.config_watcher = Some(settings);
     }
@@ -277,7 +278,7 @@ impl RealWorld {
     /// The status of a tick, with the parts that come from neither the observation nor the plan.
     fn status(&mut self, now: Instant, seen: &Observed, report: &Report, record: &Record) -> Status {
         let reporter = &mut self.reporter;
-        let discarded = reporter.discarded_size.seen(now, &self.settings.k3s.data_dir, record.discarded);
+        let discarded = reporter.discarded_size.refresh(now, &self.settings.k3s.data_dir, record.discarded);
         let notes = [
             reporter.decisions.find_fault(),
             reporter.metrics.find_fault(),
@@ -402,7 +403,7 @@ mod tests {
             measurement: Arc::new(Mutex::new(Discarded { count: 1, bytes: 2 << 30, in_use: 0 })),
             last: Some((Instant::ZERO, 1, discarded::find(&data).unwrap())),
         };
-        let mut warns = || discarded_warning(&size.seen(Instant::from_secs(1), &data, 1)).is_some();
+        let mut warns = || discarded_warning(&size.refresh(Instant::from_secs(1), &data, 1)).is_some();
         assert!(warns());
         fs::remove_tree(&aside).unwrap();
         assert!(!warns());

@@ -49,7 +49,7 @@ impl StatusEndpoint {
             GroupToken::Cluster(token) => (StatusKey::of_members(token), String::new()),
             worker => (StatusKey::of_workers(&worker.worker_keys(&self.cluster)), self.cluster.clone()),
         };
-        // The "question" proves that the client has the key, and the encrypted answer is bound to it.
+        // The header's value, the "question", proves that the client has the key. The answer is encrypted for it.
         let question =
             request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix(SCHEME));
         let Some(question) = question.filter(|question| key.verifies(question)) else {
@@ -79,12 +79,13 @@ impl StatusEndpoint {
     }
 }
 
-/// Serves the status and the health checks of the web ports while Muster is parked, that is, cannot start its
-/// loop. It listens on all addresses, because the node may have none yet.
+/// Serves the status, and a load balancer's health checks for the ingress, while Muster is parked before its loop
+/// has started. It listens on all addresses, because the node may have none yet.
 pub(crate) fn serve_while_parked(settings: &Settings) -> Option<HttpServer> {
     let is_ipv6 = settings.k3s.cluster_cidr.split(',').next().is_some_and(|pods| pods.contains(':'));
     let any: IpAddr = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
 
+    // Never occupy a port that k3s needs.
     let port = settings.gossip_port;
     if K3S_TCP_PORTS.contains(&port) {
         return None;

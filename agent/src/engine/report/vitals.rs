@@ -21,15 +21,16 @@ const DISK_SAMPLES: usize = 10;
 /// The components whose Leases are watched. A working one renews its Lease every two seconds.
 const COMPONENTS: [&str; 2] = ["kube-scheduler", "kube-controller-manager"];
 
-/// The results of the recent checks.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct VitalsSeen {
     state: Option<EtcdState>,
     metrics: VecDeque<EtcdMetrics>,
     /// The essential workloads that lack pods, and since when.
     lacking: BTreeMap<UnreadyWorkload, Instant>,
+    /// The names of the Nodes that are not Ready.
     not_ready: Vec<String>,
     api_certificate_bytes: Option<u64>,
+    /// Who manages the Plans of system-upgrade-controller, if the cluster has any.
     upgrade_plans: Option<UpgradePlans>,
     next_node_list_at: Instant,
     /// The latest renewal of each component's Lease, and when it was first seen.
@@ -76,7 +77,8 @@ impl VitalsSeen {
 
     pub(crate) fn status(&self, now: Instant, members: &[ListedMember]) -> StatusVitals {
         let last = self.metrics.back();
-        let slowest = self.metrics.front().zip(last).and_then(|(first, last)| last.p99_latency_since(first));
+        let write_p99 =
+            self.metrics.front().zip(last).and_then(|(first, last)| last.p99_latency_since(first));
         let state = self.state.as_ref();
         let name_of_member = |id: u64| {
             let member = members.iter().find(|member| member.id == id)?;
@@ -93,7 +95,7 @@ impl VitalsSeen {
             bytes: last.and_then(|last| last.bytes),
             in_use_bytes: last.and_then(|last| last.in_use),
             quota_bytes: last.and_then(|last| last.quota),
-            write_p99_seconds: slowest.map(|took| took.as_secs_f64()),
+            write_p99_seconds: write_p99.map(|took| took.as_secs_f64()),
             ..StatusEtcd::default()
         });
         let seconds_since = |since: &Instant| (now - *since).as_secs();
@@ -133,7 +135,7 @@ impl Sensor for VitalsSensor {
         let reader = &self.0;
         let state = async { reader.etcd().ok()?.state().await.ok() };
         let kube = reader.kube();
-        let cluster = async {
+        let workloads_and_leases = async {
             let Known::Yes(api) = &kube else { return (Known::Absent, [None, None]) };
             let [scheduler, controllers] = COMPONENTS.map(|component| async move {
                 api.lease(component).await.yes().and_then(|lease| lease.renewed.clone())
@@ -143,7 +145,7 @@ impl Sensor for VitalsSensor {
             (lacking, [scheduler, controllers])
         };
         let (state, metrics, (lacking, renewals)) =
-            tokio::join!(state, etcd_metrics(&reader.http, reader.loopback), cluster);
+            tokio::join!(state, etcd_metrics(&reader.http, reader.loopback), workloads_and_leases);
         let now = clock::now();
         let certificate = fs::known_metadata(&reader.paths.data_dir.join("server/tls/dynamic-cert.json"));
         // No plan waits for these figures, so the loop is not woken.

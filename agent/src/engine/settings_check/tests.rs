@@ -33,7 +33,7 @@ fn check_password(has_our_ca: bool, statuses: &[&str]) -> Vec<CheckResult> {
                 database: false,
             },
             flags_failure: None,
-            rehearsals: 0,
+            rehearsal_attempts: 0,
             started_at: clock::now(),
             password_server: watch::channel(Some(address(2))).1,
             rehearsal: Rehearsal::of(&settings, &Default::default()),

@@ -31,7 +31,6 @@ pub(crate) struct HealthChecker {
     pub(crate) server_list: Option<ServerListClient>,
     /// The port at which Muster answers `/ready` on each server.
     pub(crate) gossip_port: u16,
-    /// The servers known from gossip.
     pub(crate) gossiped_servers: watch::Receiver<BTreeSet<IpAddr>>,
 }
 
@@ -43,8 +42,8 @@ pub(crate) struct ApiProxy {
 }
 
 impl ApiProxy {
-    /// Starts the proxy. Call it before this machine has the address: otherwise k3s would accept clients directly,
-    /// and nothing would disconnect them when the address moves.
+    /// Starts the proxy. Call it before this machine has the address: otherwise k3s, which listens on every address,
+    /// would accept clients directly, and nothing would disconnect them when the address moves.
     pub(crate) fn begin(checker: HealthChecker, address: IpAddr) -> Self {
         let pool = Arc::new(Pool::default());
         checker.update_pool(&pool);
@@ -113,10 +112,10 @@ impl HealthChecker {
 
     pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
         let mut servers = self.gossiped_servers.borrow().clone();
-        match &self.server_list {
-            None => drop(servers.insert(self.reader.own_address)),
-            Some(server_list) => servers = server_list.servers(servers),
+        if let Some(server_list) = &self.server_list {
+            return server_list.servers(servers);
         }
+        servers.insert(self.reader.own_address);
         servers
     }
 

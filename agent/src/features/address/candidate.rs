@@ -1,6 +1,7 @@
 //! The background task that takes part in the election for the floating address (virtual IP), and adds or removes
 //! the address on the network interface. It runs on servers and on balancers (machines that only balance traffic).
-//! When the address is "delegated", Keepalived assigns it instead.
+//! When the address is "delegated", Keepalived assigns it instead. Otherwise the address has a short lifetime that the
+//! holder keeps renewing, so the kernel removes it if Muster dies. The holder also runs a proxy for the API on it.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -43,11 +44,12 @@ pub(super) struct CandidateInputs {
     /// Whether a cluster is known. Without one, no proxy runs: port 6443 must refuse connections, so that other
     /// machines can tell that no cluster exists.
     pub(super) knows_cluster: bool,
+    /// Whether no other machine could take the address over. It then gets a long lifetime.
     pub(super) is_alone: bool,
     pub(super) ending: Option<Ending>,
 }
 
-/// What becomes of the address when the task ends.
+/// Tells the task to end, and what becomes of the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ending {
     Keep,
@@ -164,12 +166,12 @@ impl Candidate {
                 proxy: None,
             });
         }
-        let own = Identity {
+        let identity = Identity {
             node: self.checker.reader.own_address,
             mac: interface.mac,
             is_delegated: self.is_delegated(),
         };
-        let mut election = Election::new(began, own, is_assigned);
+        let mut election = Election::new(began, identity, is_assigned);
         let mut paused_until = Instant::ZERO;
 
         loop {
@@ -180,7 +182,7 @@ impl Candidate {
 
             // A task that is ending withdraws from the election, so that it is not chosen as a successor.
             let withdraws = inputs.ending.is_some() && !is_held && !election.is_handing_over();
-            let fitness = if withdraws || now < paused_until { None } else { self.complete_fitness(inputs) };
+            let fitness = if withdraws || now < paused_until { None } else { self.rate_fitness(inputs) };
             let conditions =
                 Conditions { fitness, lacks_carrier: interface.lacks_carrier(), ..inputs.conditions };
             let heard = link.read()?;
@@ -239,7 +241,7 @@ impl Candidate {
 
     /// How suitable this machine is as the holder; `None` if it is no candidate. A balancer adds whether it
     /// reaches an API.
-    fn complete_fitness(&self, inputs: CandidateInputs) -> Option<Fitness> {
+    fn rate_fitness(&self, inputs: CandidateInputs) -> Option<Fitness> {
         if inputs.ending == Some(Ending::Release) {
             return None;
         }

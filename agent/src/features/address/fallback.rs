@@ -1,8 +1,9 @@
 //! Lets the init system keep a site reachable after Muster was stopped or killed. There are two such "duties":
 //! keeping the floating address, and answering a load balancer's health checks.
 //!
-//! Each duty is a file that a machine gets when it first needs it: a drop-in for Muster's unit, or an address that
-//! OpenRC's script reads. The files for health checks outlast a reboot, as Muster may stop before it sees a check.
+//! A duty is installed when it is first needed, by writing a file: a drop-in for Muster's unit, or a file with the
+//! node's address for OpenRC's script. Muster learns of the need for health checks by receiving one. That duty's
+//! files outlast a reboot, because after a boot Muster may stop before the first check arrives.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -50,7 +51,7 @@ fn build_file(duty: Duty, context: &Context<'_>) -> Option<WantedFile> {
         (InitKind::Systemd, Duty::KeepAddress) => (ADDRESS_DROP_IN, drop_in),
         (InitKind::Systemd, Duty::AnswerChecks) => (CHECKS_DROP_IN, drop_in),
         (InitKind::OpenRc, Duty::AnswerChecks) => (OPENRC_CHECKS_FILE, format!("{node_address}\n")),
-        // OpenRC runs nothing after a crash, and a Muster that stops keeps the address by itself.
+        // OpenRC runs nothing after a crash, and on a clean stop Muster keeps the address without its help.
         (InitKind::OpenRc, Duty::KeepAddress) => return None,
     };
     Some(WantedFile { path: fs::on_host(path), content: Secret::new(text), mode: 0o644 })
@@ -95,8 +96,8 @@ pub(super) fn remove_duty(
     }
 }
 
-/// Answers a load balancer's health checks without a running Muster, only by whether the web ports are open.
-/// `node_address` has the gossip port.
+/// The stand-in that answers a load balancer's health checks while Muster is down. It reports only whether the
+/// ingress's ports are open. It listens on the port of `node_address`, which is the gossip port.
 pub(crate) fn answer_checks(node_address: SocketAddr) -> HttpServer {
     serve_checks(SocketAddr::new(any_address(node_address.ip()), node_address.port()), node_address.ip())
 }
@@ -104,8 +105,9 @@ pub(crate) fn answer_checks(node_address: SocketAddr) -> HttpServer {
 fn serve_checks(listen: SocketAddr, node_address: IpAddr) -> HttpServer {
     let ready = Ready::default();
     let handler: Handler = Arc::new(move |request| {
-        // Refuse other requests with a status that the client cannot misread: at `/ready`, 503 would mean that the
-        // API is about to stop, and at other paths, 404 would mean that the requested item does not exist.
+        // `answer_for_web` handles the ingress's checks. Any other request gets a status that cannot be misread.
+        // `/ready` gets 404, as 503 would mean that the API is about to stop. Other paths get 503, as 404 would mean
+        // that the requested item does not exist.
         let is_api_check = request.uri().path() == "/ready";
         let status = if is_api_check { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
 
@@ -127,7 +129,7 @@ pub(crate) async fn stop_checks() {
     }
 }
 
-/// Removes the files, the stand-in and the address that Muster has left for its absence. Muster must be stopped.
+/// Removes the files, the stand-in and any floating address that was left here. Muster must be stopped.
 pub(crate) async fn remove(run_dir: &Path) -> anyhow::Result<()> {
     stop_checks().await;
     fs::remove(Path::new(OPENRC_CHECKS_FILE))?;

@@ -28,8 +28,7 @@ use crate::engine::client::Reader;
 
 /// How long a holder that is about to stop waits for a successor.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How long the task may take to end.
-const END_TIMEOUT: Duration = Duration::from_secs(4);
+const TASK_END_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(crate) struct Floating {
     address: Option<IpAddr>,
@@ -38,6 +37,7 @@ pub(crate) struct Floating {
     gossip_port: u16,
     /// The cluster's servers. Clients are proxied to them.
     servers: watch::Sender<BTreeSet<IpAddr>>,
+    /// What the loop tells the election task (the `Candidate`), and what the task reports back.
     inputs: watch::Sender<CandidateInputs>,
     reading: watch::Sender<Reading>,
     task: Option<JoinHandle<()>>,
@@ -129,6 +129,7 @@ impl Floating {
         self.contacts.send_replace(contacts);
     }
 
+    /// Replaces the inputs, except `ending`: the request to the task to end, and to keep or release the address.
     pub(super) fn set_inputs(&self, next: CandidateInputs) {
         self.inputs.send_if_modified(|inputs| {
             let next = CandidateInputs { ending: inputs.ending, ..next };
@@ -203,19 +204,21 @@ impl Floating {
     /// Ends the task. An address that no other machine takes stays on the interface, if it is of use without Muster.
     pub(crate) async fn shut_down(&mut self, is_rebooting: bool) {
         let ending = match &self.local_proxy {
+            // On a balancer, only Keepalived and HAProxy can serve the address without Muster.
             Some(_) if self.engine == Engine::HaproxyKeepalived => Ending::Keep,
             Some(_) => Ending::Release,
             None => {
                 self.prepare_for_k3s_stop().await;
                 let fitness = self.inputs.borrow().conditions.fitness;
-                let is_of_use = fitness.is_some_and(|own| own.runs_k3s || own.is_web_open != Some(false));
+                let is_of_use =
+                    fitness.is_some_and(|fitness| fitness.runs_k3s || fitness.is_web_open != Some(false));
                 if is_of_use && !is_rebooting { Ending::Keep } else { Ending::Release }
             }
         };
 
         self.inputs.send_modify(|inputs| inputs.ending = inputs.ending.or(Some(ending)));
         if let Some(task) = self.task.take() {
-            let _ = timeout(END_TIMEOUT, task).await;
+            let _ = timeout(TASK_END_TIMEOUT, task).await;
         }
     }
 

@@ -10,8 +10,8 @@ use muster_sys::edge::address::floating::Interface;
 use muster_sys::edge::fs;
 use muster_sys::edge::net::netif;
 
-/// The lifetime of an address that must outlast Muster. It is finite, because flannel prefers a permanent address
-/// to the node's own one from DHCP.
+/// Linux removes an address when its lifetime ends. This lifetime lets the address outlast Muster. It is finite,
+/// because flannel would prefer a permanent address to the node's own one from DHCP.
 pub(super) const LONG_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 fn path(run_dir: &Path) -> PathBuf {

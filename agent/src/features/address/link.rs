@@ -1,5 +1,6 @@
-//! The network access of the election for the floating address (virtual IP): it sends an [`Output`], and collects
-//! what is [`Heard`]. Candidates send each other adverts (their state) over gossip, and probe the LAN.
+//! The network I/O of the election for the floating address: it sends an [`Output`], and collects what is [`Heard`].
+//! Candidates send each other adverts (their state) over gossip. They also test whether the address is in use, by
+//! ARP or neighbour discovery (a "probe"), and by connecting to it (a "check").
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -55,7 +56,7 @@ impl Link {
     pub(super) async fn wait(&mut self) -> io::Result<()> {
         tokio::select! {
             waited = self.lan.wait() => waited?,
-            message = self.inbox.recv() => self.accept(&message.unwrap_or_default()),
+            message = self.inbox.recv() => self.record_advert(&message.unwrap_or_default()),
             answer = &mut self.check => {
                 self.check = Box::pin(pending());
                 self.heard.push(Heard::Checked(answer));
@@ -68,7 +69,7 @@ impl Link {
     pub(super) fn read(&mut self) -> io::Result<Vec<Heard>> {
         loop {
             match self.inbox.try_recv() {
-                Ok(message) => self.accept(&message),
+                Ok(message) => self.record_advert(&message),
                 Err(TryRecvError::Lagged(_)) => {}
                 Err(TryRecvError::Empty | TryRecvError::Closed) => break,
             }
@@ -104,6 +105,7 @@ impl Link {
         if output.sends_probe {
             self.lan.probe()?;
         }
+        // A fresh check resolves the address's MAC anew, as a new client would.
         if output.check == Some(Check::Fresh) {
             self.lan.interface.forget_neighbour(self.floating.ip());
         }
@@ -119,10 +121,11 @@ impl Link {
         Ok(())
     }
 
-    fn accept(&mut self, message: &[u8]) {
+    fn record_advert(&mut self, message: &[u8]) {
         self.heard.extend(Advert::decode(message, self.floating.ip()).map(Heard::Advert));
     }
 
+    /// The contacts, and the machines that only adverts have revealed. Those are assumed to use the same gossip port.
     fn list_receivers(&self, election: &Election) -> Vec<SocketAddr> {
         let mut peers = self.contacts.borrow().clone();
         for node in election.list_listeners() {

@@ -1,5 +1,6 @@
 //! The driver for the floating address (virtual IP): connects its background tasks to the control loop. A balancer
-//! is a machine that only balances traffic. A duty is a task that the init system takes over while Muster is down.
+//! is a machine that only balances traffic. A duty is a job, such as keeping the address, for which Muster installs
+//! a fallback: the init system does the job while Muster is down.
 
 mod api_proxy;
 mod candidate;
@@ -54,9 +55,10 @@ pub(super) struct AddressDriver {
     floating: Floating,
     web_ports: Probe<WebPortCheck>,
     network: NetworkCheck,
-    unarranged_duties: BTreeSet<Duty>,
-    /// The duties whose files may exist.
-    given_duties: BTreeSet<Duty>,
+    /// The duties whose fallback this process has yet to install.
+    duties_to_install: BTreeSet<Duty>,
+    /// The duties whose fallback may be installed, even partly or by an earlier process.
+    duties_with_files: BTreeSet<Duty>,
     /// When a load balancer last checked this machine, or else when Muster started.
     last_health_check_at: Instant,
 }
@@ -72,8 +74,8 @@ impl Driver for AddressDriver {
             floating: Floating::new(settings, init, endpoint, server_list, context.mailbox()),
             web_ports: Probe::new(context.wake),
             network: NetworkCheck::default(),
-            unarranged_duties: Duty::ALL.into(),
-            given_duties: Duty::ALL
+            duties_to_install: Duty::ALL.into(),
+            duties_with_files: Duty::ALL
                 .into_iter()
                 .filter(|duty| fallback::is_duty_installed(*duty, context))
                 .collect(),
@@ -97,8 +99,8 @@ impl Driver for AddressDriver {
                 is_balanced,
                 is_stopping: is_leaving || listener.is_rebooting() || listener.ready.is_stop_announced(),
             },
-            pending_duties: self.unarranged_duties.clone(),
-            installed_duties: self.given_duties.clone(),
+            pending_duties: self.duties_to_install.clone(),
+            installed_duties: self.duties_with_files.clone(),
             managed_programs: programs::list_managed(),
             unchecked_for: tick.now - self.last_health_check_at,
         }
@@ -108,7 +110,7 @@ impl Driver for AddressDriver {
         self.update_election_inputs(seen, context);
         context.listener().ready.set_web(judge_web_traffic(seen));
 
-        // A former server keeps the floating address during a restore, while its web ports work.
+        // During a restore, a former server keeps the floating address while its web ports work, so it checks them too.
         let is_server = seen.record.role() == Some(Role::Server);
         let is_former_server = !context.settings.is_balancer && self.floating.is_active();
         self.web_ports.run_if(is_server || is_former_server, || WebPortCheck::new(seen.node.address));
@@ -132,18 +134,18 @@ impl Driver for AddressDriver {
             }
             AddressStep::ArrangeFallback(duty) => {
                 // Even an attempt that fails may have written the file.
-                self.given_duties.insert(duty);
+                self.duties_with_files.insert(duty);
                 Ok(controls.start_job(
                     fallback::install_duty(duty, controls),
                     move |driver: &mut Self, ()| {
-                        driver.unarranged_duties.remove(&duty);
+                        driver.duties_to_install.remove(&duty);
                     },
                 ))
             }
             AddressStep::RemoveFallback(duty) => {
-                self.unarranged_duties.insert(duty);
+                self.duties_to_install.insert(duty);
                 Ok(controls.start_job(fallback::remove_duty(duty, controls), move |driver: &mut Self, ()| {
-                    driver.given_duties.remove(&duty);
+                    driver.duties_with_files.remove(&duty);
                 }))
             }
         }
@@ -180,10 +182,10 @@ impl Driver for AddressDriver {
 }
 
 impl AddressDriver {
-    /// Tells the address's background task what this machine offers, and balancers who the servers are.
+    /// Updates the list of servers, which balancers ask for, and the inputs of the election for the address.
     fn update_election_inputs(&mut self, seen: View<'_, Address>, context: &Context<'_>) {
         let mut servers = BTreeSet::from_iter(seen.core.members().iter().filter_map(|member| member.address));
-        // A balancer has no list of members, and neither has a cluster on a database.
+        // A balancer has no list of etcd's members, and neither has a cluster on an external database.
         if servers.is_empty() {
             servers.extend(
                 seen.live_members().filter(|claim| claim.role == Role::Server).map(|claim| claim.address),
@@ -203,6 +205,7 @@ impl AddressDriver {
             ending: None,
         });
         self.floating.set_contacts(list_peers(seen, context.settings));
+        // An earlier Muster process has left the address on the interface, so start the task that looks after it.
         if self.floating.has_leftover {
             self.hold_address(/* may_hold */ true, context);
         }
@@ -232,13 +235,13 @@ impl AddressDriver {
 
     /// Reports a holder that does not belong to this cluster.
     fn find_stranger(&self, now: Instant, seen: View<'_, Address>, settings: &Settings) -> Option<Why> {
-        let (holder @ Holder::Unadvertised(hardware), since) = self.floating.holder()? else { return None };
+        let (holder @ Holder::Unadvertised(mac), since) = self.floating.holder()? else { return None };
         if now < since + STRANGER_DELAY || name_holder(holder, seen, settings).is_some() {
             return None;
         }
 
-        let (by, advice) = describe_address_in_use(settings.floating_address?, hardware);
-        Some(Why::new(Rule::FloatingAddressTaken, by, advice))
+        let (detail, advice) = describe_address_in_use(settings.floating_address?, mac);
+        Some(Why::new(Rule::FloatingAddressTaken, detail, advice))
     }
 }
 

@@ -29,7 +29,8 @@ impl NetworkCheck {
 
         if now >= self.next_check_at {
             self.next_check_at = now + CHECK_INTERVAL;
-            let network = netif::addresses().ok().and_then(|all| find_better_network(floating, node, &all));
+            let network =
+                netif::addresses().ok().and_then(|all| find_network_to_suggest(floating, node, &all));
             self.fault = network.map(|network| {
                 Why::new(
                     Rule::FloatingAddressOutside,
@@ -50,20 +51,20 @@ impl NetworkCheck {
 }
 
 /// The node's network, if the floating address is known to be outside all networks of this machine.
-fn find_better_network(floating: IpAddr, node: IpAddr, all: &[Address]) -> Option<Cidr> {
+fn find_network_to_suggest(floating: IpAddr, node: IpAddr, all: &[Address]) -> Option<Cidr> {
     let is_link_local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    let comparable = || {
+    let comparable_addresses = || {
         all.iter().filter(|address| {
             address.ip != floating && address.ip.is_ipv4() == floating.is_ipv4() && !is_link_local(address.ip)
         })
     };
-    if comparable().any(|address| netif::is_in_network(floating, address.ip, address.prefix)) {
+    if comparable_addresses().any(|address| netif::is_in_network(floating, address.ip, address.prefix)) {
         return None;
     }
 
     let interface = &all.iter().find(|address| address.ip == node)?.interface;
     let node_addresses: Vec<&Address> =
-        comparable().filter(|address| address.interface == *interface).collect();
+        comparable_addresses().filter(|address| address.interface == *interface).collect();
     // An address with a full-length prefix, as DHCPv6 gives, leaves the network unknown, so nothing is reported.
     let full_length = if floating.is_ipv4() { 32 } else { 128 };
     if node_addresses.iter().any(|address| address.prefix >= full_length) {
@@ -98,7 +99,7 @@ mod tests {
             ("192.168.1.100", None),
             ("fd00::100", None),
         ] {
-            let network = find_better_network(floating.parse().unwrap(), all[0].ip, &all);
+            let network = find_network_to_suggest(floating.parse().unwrap(), all[0].ip, &all);
             assert_eq!(network.map(|network| network.to_string()).as_deref(), expected, "{floating}");
         }
     }

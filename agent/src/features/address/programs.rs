@@ -22,7 +22,7 @@ use crate::balance::config::{Keepalived, MANAGED_HEADER, haproxy_of_balancer, ma
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 /// A full check also verifies that the programs run, and retries a failure.
 const ROUNDS_PER_FULL_CHECK: u32 = 5;
-/// How long the record that another machine has the address stays valid.
+/// How long [`elsewhere_file`] stays valid, so that Keepalived decides alone once Muster has stopped.
 const ELSEWHERE_LIFETIME_SECONDS: u64 = 10;
 /// How long a program may take to check its file, and to stop.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
@@ -48,16 +48,16 @@ fn describe(program: Program) -> Service {
 
 /// The programs whose configuration files Muster has written.
 pub(super) fn list_managed() -> BTreeSet<Program> {
-    let is_taken = |program: &Program| {
+    let is_managed = |program: &Program| {
         let text = fs::known_text(&fs::on_host(describe(*program).file));
         text.assume_absent("the program may be somebody else's")
             .is_some_and(|text| text.starts_with(MANAGED_HEADER.trim_end()))
     };
-    [Program::Keepalived, Program::Haproxy].into_iter().filter(is_taken).collect()
+    [Program::Keepalived, Program::Haproxy].into_iter().filter(is_managed).collect()
 }
 
 /// Stops a program, and restores the configuration file that it had before Muster. The file is changed last, so
-/// that it still marks a program whose stop has failed.
+/// that [`list_managed`] still finds the program if the stop fails.
 pub(super) async fn give_back(program: Program, init: &dyn Init) -> anyhow::Result<()> {
     let Service { name, file, .. } = describe(program);
     let path = fs::on_host(file);
@@ -82,12 +82,13 @@ fn original_config_path(file: &str) -> PathBuf {
     fs::on_host(&format!("{file}.before-muster"))
 }
 
-/// The file which records that another machine has the floating address.
+/// Holds the uptime at which Muster last saw that another machine has the floating address. Otherwise it is empty.
 fn elsewhere_file(run_dir: &Path) -> PathBuf {
     run_dir.join("address-elsewhere")
 }
 
-/// Notes whether the election gives the floating address to another machine: Keepalived's check then fails here.
+/// Records whether Muster's election gives the floating address to another machine. Keepalived's health check then
+/// fails on this machine, so that Keepalived follows the election.
 pub(crate) fn set_address_elsewhere(run_dir: &Path, is_elsewhere: bool) {
     let text = if is_elsewhere { clock::since_boot().as_secs().to_string() } else { String::new() };
     if fs::known_text(&elsewhere_file(run_dir)).assume_absent("it is written again").as_ref() != Some(&text)
@@ -160,6 +161,7 @@ impl ProgramWorker {
                     Some((Program::Keepalived, render_keepalived(at, own, &server_list, &self.muster)?))
                 }));
                 let is_full_check = round % ROUNDS_PER_FULL_CHECK == 0;
+                // After a fault, leave the programs alone until the next full check.
                 let mut fault = if is_full_check { None } else { lock(&self.fault).clone() };
                 if fault.is_none() {
                     for (program, text) in texts {

@@ -6,6 +6,7 @@
 //! client --GET /address?of=ID&word=look&n=RANDOM, a proof of the token, signed by ID--> endpoint
 //!        <--signed by the directory key: the servers and the balancers--
 //! ```
+//! ID is the balancer's node ID, and `word=look` is a fixed part of the request.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -34,8 +35,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a balancer trusts a list of servers.
 const LIST_LIFETIME: Duration = Duration::from_secs(10);
 
-/// A request's path and query, which this file calls its question.
-fn question(asker: &NodeId, nonce: &str) -> String {
+/// A request's path and query.
+fn request_target(asker: &NodeId, nonce: &str) -> String {
     format!("{PATH}?of={}&word=look&n={nonce}", asker.as_str())
 }
 
@@ -45,8 +46,8 @@ fn read_asker(query: &str) -> Option<NodeId> {
 
 /// The context under which a request and its reply are signed. Both sides add random bytes, so it cannot be
 /// replayed.
-fn signing_context(challenge: &str, question: &str) -> String {
-    format!("address {challenge} {question}")
+fn signing_context(challenge: &str, request_target: &str) -> String {
+    format!("address {challenge} {request_target}")
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -95,12 +96,13 @@ impl ServerListEndpoint {
             return Some(response(StatusCode::NOT_FOUND, "there is no such question\n"));
         };
 
-        let question = request.uri().path_and_query().map_or("", |text| text.as_str());
+        let request_target = request.uri().path_and_query().map_or("", |text| text.as_str());
         let solved_challenge = self.challenges.verify(request, |challenge, proof| {
-            let message = signing_context(challenge, question);
-            proof.split_once(':').is_some_and(|(proof, signed)| {
-                self.key.verifies(&message, proof)
-                    && signed::verify_signed(&self.cluster, &message, signed).is_ok_and(|(by, _)| by == asker)
+            let message = signing_context(challenge, request_target);
+            proof.split_once(':').is_some_and(|(token_proof, signature)| {
+                self.key.verifies(&message, token_proof)
+                    && signed::verify_signed(&self.cluster, &message, signature)
+                        .is_ok_and(|(by, _)| by == asker)
             })
         });
         let Some(challenge) = solved_challenge else { return Some(self.challenges.issue()) };
@@ -108,7 +110,7 @@ impl ServerListEndpoint {
         let Some(reply) = lock(&self.machines).as_ref().map(|machines| json!(machines).to_string()) else {
             return Some(response(StatusCode::SERVICE_UNAVAILABLE, "this machine is not a running server\n"));
         };
-        let signed_reply = signer.sign(&self.cluster, &signing_context(&challenge, question), &reply);
+        let signed_reply = signer.sign(&self.cluster, &signing_context(&challenge, request_target), &reply);
         Some(Response::new(Body::from(signed_reply)))
     }
 }
@@ -142,12 +144,12 @@ impl ServerListClient {
         }
     }
 
-    /// The servers from the last reply. Those `heard` in gossip are added if that reply is old or missing.
-    pub(crate) fn servers(&self, heard: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+    /// The servers from the last reply. The `gossiped_servers` are added if that reply is old or missing.
+    pub(crate) fn servers(&self, gossiped_servers: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         match &*lock(&self.last_list) {
             Some((at, listed)) if clock::now() - *at < LIST_LIFETIME => listed.servers.clone(),
-            Some((_, listed)) => heard.union(&listed.servers).copied().collect(),
-            None => heard,
+            Some((_, listed)) => gossiped_servers.union(&listed.servers).copied().collect(),
+            None => gossiped_servers,
         }
     }
 
@@ -169,10 +171,10 @@ impl ServerListClient {
     }
 
     async fn ask(&self, server: IpAddr) -> anyhow::Result<()> {
-        let question = question(self.signer.node_id(), &hex::encode(clock::random::<16>()?));
-        let url = format!("http://{}{question}", SocketAddr::new(server, self.port));
+        let request_target = request_target(self.signer.node_id(), &hex::encode(clock::random::<16>()?));
+        let url = format!("http://{}{request_target}", SocketAddr::new(server, self.port));
         let challenge = request_challenge(&self.http, &url, CHALLENGE_TIMEOUT).await?;
-        let message = signing_context(&challenge, &question);
+        let message = signing_context(&challenge, &request_target);
         let signed = self.signer.sign(&self.cluster, &message, "");
         let proof = format!("Muster {challenge}:{}:{signed}", self.key.proof(&message));
         let credentials = Credentials::Proof(&proof);
@@ -203,7 +205,7 @@ mod tests {
     #[test]
     fn only_the_question_for_the_list_is_answered() {
         let asker = muster_core::founding::testing::id(1);
-        let asked = question(&asker, "ab");
+        let asked = request_target(&asker, "ab");
         let query = asked.split_once('?').unwrap().1;
         assert_eq!(read_asker(query), Some(asker));
 

@@ -19,7 +19,7 @@ use crate::engine::context::Controls;
 
 #[derive(Default)]
 pub(super) struct FinalBackup {
-    /// The stage to which the work so far belongs.
+    /// The stage of the server's shutdown in which the backups so far were made.
     stage: Option<Stage>,
     /// The ID of a backup whose upload has failed. The next attempt uploads it instead of making a new one.
     unuploaded_id: Option<String>,
@@ -79,8 +79,8 @@ impl FinalBackup {
             step,
         };
         let attempt = work.attempt(self.unuploaded_id.take());
-        let keep = |driver: &mut BackupDriver, result| driver.final_backup.record_result(result);
-        Ok(controls.start_job(async { Ok(attempt.await) }, keep))
+        let on_finished = |driver: &mut BackupDriver, result| driver.final_backup.record_result(result);
+        Ok(controls.start_job(async { Ok(attempt.await) }, on_finished))
     }
 }
 

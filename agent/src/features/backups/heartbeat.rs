@@ -1,6 +1,7 @@
 //! Writes a heartbeat to the store (the backup bucket), which tells new machines that the cluster is alive. It has
 //! its own task, because an upload or a test restore can outlast the silence that triggers an automatic restore.
-//! Only the cluster that owns the bucket's folder writes there.
+//! Only the cluster that owns the bucket's folder writes there. Any other cluster warns the operator.
+//! After `backup.bucket` has changed, the task also records the move in the former stores.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A store that the cluster has left must not delay the heartbeat for long.
 const FORMER_STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The machines that may hold the cluster's data, and its birth certificate.
+/// The roster (the machines that may hold the cluster's data), and the cluster's birth certificate.
 pub(super) type HeartbeatInput = Option<(Roster, Arc<Certificate>)>;
 
 /// A store in which new machines may still look for the cluster.
@@ -52,8 +53,8 @@ pub(super) struct HeartbeatSeen {
     pub(super) is_copy: bool,
 }
 
-enum Attempt {
-    /// With a warning for the operator, if any.
+enum Outcome {
+    /// No retry is needed. Holds a warning for the operator, if there is one.
     Finished(Option<Why>),
     /// This cluster is a copy of the one that owns the folder.
     Copy(Why),
@@ -62,8 +63,8 @@ enum Attempt {
 }
 
 impl HeartbeatWriter {
-    async fn write(&mut self, roster: &Roster, certificate: &Certificate) -> Result<Attempt, StoreError> {
-        let Some(store) = &self.store else { return Ok(Attempt::Finished(None)) };
+    async fn write(&mut self, roster: &Roster, certificate: &Certificate) -> Result<Outcome, StoreError> {
+        let Some(store) = &self.store else { return Ok(Outcome::Finished(None)) };
         let folder = store.read_folder(&certificate.cluster_id, &mut self.cache).await?;
 
         let (owner, is_copy) = match folder.find_role(certificate, roster.recovery) {
@@ -72,26 +73,27 @@ impl HeartbeatWriter {
                 if let Some(restorer) = folder.find_presumed_copy(certificate) {
                     self.copied_by = Some(restorer.name.clone());
                 }
-                return Ok(Attempt::Finished(self.copied_by.as_deref().map(describe_copy)));
+                return Ok(Outcome::Finished(self.copied_by.as_deref().map(describe_copy)));
             }
             FolderRole::Guest { owner } => (owner, false),
             FolderRole::Copy { owner } => (owner, true),
         };
 
         let task_age = clock::now() - self.started_at;
-        let is_from_just_before_start =
+        // The owner has not written since this task started, but has not been silent long enough to count as gone.
+        let is_owner_in_doubt =
             folder.heartbeat.is_some_and(|last| (task_age..HEARTBEAT_SILENCE).contains(&last.age));
-        if !is_copy && is_from_just_before_start {
-            return Ok(Attempt::Undecided);
+        if !is_copy && is_owner_in_doubt {
+            return Ok(Outcome::Undecided);
         }
         let why = describe_owner(&owner, is_copy, &store.heartbeat_key());
-        Ok(if is_copy { Attempt::Copy(why) } else { Attempt::Finished(Some(why)) })
+        Ok(if is_copy { Outcome::Copy(why) } else { Outcome::Finished(Some(why)) })
     }
 
-    /// Tells the former stores where the backups are now.
+    /// Tells the former stores where the backups are now. Warns if the configuration files still name such a store.
     async fn record_move(&mut self, certificate: &Certificate, recovery: u64) -> Option<Why> {
         let to = self.store.as_ref().map_or("its own machines", |store| store.name()).to_owned();
-        let mut fault = None;
+        let mut warning = None;
 
         for FormerStore { store, is_in_files } in &self.former_stores {
             let write = async {
@@ -105,10 +107,10 @@ impl HeartbeatWriter {
             let failure = result.unwrap_or_else(|_| Err(failed("it does not answer"))).err();
 
             if *is_in_files {
-                fault = Some(describe_move(store.name(), &to, failure.as_ref()));
+                warning = Some(describe_move(store.name(), &to, failure.as_ref()));
             }
         }
-        fault
+        warning
     }
 }
 
@@ -158,14 +160,14 @@ impl Sensor for HeartbeatWriter {
             return RETRY_DELAY;
         };
         // Write to the former stores first, so that the real heartbeat wins if two endpoints lead to one folder.
-        let moved = self.record_move(&certificate, roster.recovery).await;
+        let move_warning = self.record_move(&certificate, roster.recovery).await;
 
         let attempt = self.write(&roster, &certificate).await;
-        let is_copy = matches!(attempt, Ok(Attempt::Copy(_)));
-        let (fault, should_retry) = match attempt {
-            Ok(Attempt::Copy(why)) => (Some(why), false),
-            Ok(Attempt::Finished(fault)) => (fault, false),
-            Ok(Attempt::Undecided) => (None, true),
+        let is_copy = matches!(attempt, Ok(Outcome::Copy(_)));
+        let (warning, should_retry) = match attempt {
+            Ok(Outcome::Copy(why)) => (Some(why), false),
+            Ok(Outcome::Finished(warning)) => (warning, false),
+            Ok(Outcome::Undecided) => (None, true),
             Err(cause) if self.restores_automatically => {
                 let why = Why::new(
                     Rule::BackupNotStored,
@@ -175,10 +177,10 @@ impl Sensor for HeartbeatWriter {
                 );
                 (Some(why), true)
             }
-            // The check of the store and the uploads report the cause.
+            // No warning here, because the store check and the backup uploads report the same error.
             Err(cause) => (None, !matches!(cause, StoreError::Denied(_))),
         };
-        let warnings: Vec<Why> = fault.into_iter().chain(moved).collect();
+        let warnings: Vec<Why> = warning.into_iter().chain(move_warning).collect();
         for why in warnings.iter().filter(|why| !output.peek(|last| last.warnings.contains(why))) {
             tracing::warn!(rule = %why.rule, "{}", why.detail);
         }
@@ -187,7 +189,7 @@ impl Sensor for HeartbeatWriter {
         if should_retry {
             return RETRY_DELAY;
         }
-        // Wake early if the servers change, because a new server must be in the store before it votes.
+        // Wake early if the servers change, because the stored roster must list a new server before it votes.
         let _ = tokio::time::timeout(INTERVAL, self.input.changed()).await;
         MIN_PAUSE
     }

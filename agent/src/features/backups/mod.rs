@@ -1,5 +1,6 @@
 //! The driver for backups: reads this machine's backups, performs the steps that the feature plans, and runs the
-//! heartbeat and the checks of the store (the backup bucket). A drill is a test restore in a sandbox.
+//! checks of the store and the heartbeat, an object in the store that tells new machines that the cluster is alive.
+//! A drill is a test restore in a sandbox. The final backup is made when a server is about to be terminated.
 
 mod final_backup;
 mod heartbeat;
@@ -48,7 +49,7 @@ pub(super) struct BackupDriver {
     /// Checks that k3s's release could be downloaded for an automatic restore.
     sources: Probe<sources::SourceCheck>,
     heartbeat: Probe<HeartbeatWriter>,
-    serving: watch::Sender<HeartbeatInput>,
+    heartbeat_input: watch::Sender<HeartbeatInput>,
     former_stores: Vec<FormerStore>,
     store_check: Probe<StoreChecker>,
     seen: BackupsSeen,
@@ -66,9 +67,8 @@ impl Driver for BackupDriver {
         let (settings, k3s) = (context.settings, context.k3s());
         let mut driver = Self::new(settings, &context.node.name, context.store, &k3s.init, context.wake);
 
-        // New machines may still look for the cluster in a former store: the one that the configuration files
-        // name, or the one from the previous revision of the settings. Find both, so that the heartbeat can record
-        // the move there.
+        // A revision can move the backups to another store. New machines may still look in a former store: the one
+        // in the configuration files, or the one in the previous revision. The heartbeat records the move in both.
         let stored = revision::FILE.read(&settings.state_dir);
         let stored = stored.assume_absent("the configuration does not load with a damaged file");
         let load = |env| muster_k3s::settings::load(&k3s.paths.root, &env, launch.flags);
@@ -92,25 +92,28 @@ impl Driver for BackupDriver {
 
     fn update_sensors(&mut self, seen: View<'_, Backups>, _: &Context<'_>) {
         self.final_backup.discard_outdated_work(seen);
-        self.note_last_change(seen);
+        self.note_last_settings_change(seen);
         self.run_heartbeat(seen);
         let Some(worker) = &self.worker else { return };
         let Some(store) = &worker.finder.store else { return };
-        let restores = worker.settings.backups.restores_automatically();
+        let restores_automatically = worker.settings.backups.restores_automatically();
 
         if let Some(wanted) = &worker.settings.backups.store {
-            let may_serve = worker.settings.backups.on && worker.settings.role != WantedRole::Agent;
+            let may_become_server = worker.settings.backups.on && worker.settings.role != WantedRole::Agent;
+            // A cluster that was restored as a copy of another must not write to the original's store.
             let may_write = !self.heartbeat.output.peek(|seen| seen.is_copy);
-            self.store_check.run_if(may_serve && may_write, || StoreChecker::new(store, wanted));
+            self.store_check.run_if(may_become_server && may_write, || StoreChecker::new(store, wanted));
         }
 
         let release = &seen.restart.release;
         // A change of the release stops the check, so that it begins again with the new one.
-        let is_steady = release.running.is_some() && release.staged.is_none();
-        self.sources.run_if(restores && seen.core.serves() && is_steady, || sources::SourceCheck {
-            worker: Arc::clone(worker),
-            release: release.running.clone().unwrap_or_default(),
-            has_failed: false,
+        let is_release_steady = release.running.is_some() && release.staged.is_none();
+        self.sources.run_if(restores_automatically && seen.core.serves() && is_release_steady, || {
+            sources::SourceCheck {
+                worker: Arc::clone(worker),
+                release: release.running.clone().unwrap_or_default(),
+                has_failed: false,
+            }
         });
     }
 
@@ -165,7 +168,7 @@ impl BackupDriver {
             final_backup: Default::default(),
             sources: Probe::new(wake),
             heartbeat: Probe::new(wake),
-            serving: watch::Sender::default(),
+            heartbeat_input: watch::Sender::default(),
             former_stores: Vec::new(),
             store_check: Probe::new(wake),
             seen: BackupsSeen { muster_started_unix: clock::wall_seconds(), ..BackupsSeen::default() },
@@ -180,14 +183,15 @@ impl BackupDriver {
 
         let writes = has_store && self.store_setup_error.is_none() && writes_heartbeat(seen);
         if writes {
-            let serving = build_roster(seen.shared(), &worker.settings).zip(seen.record.certificate.clone());
-            self.serving.send_if_modified(|last| std::mem::replace(last, serving) != *last);
+            // The roster lists the machines that may hold the cluster's data.
+            let input = build_roster(seen.shared(), &worker.settings).zip(seen.record.certificate.clone());
+            self.heartbeat_input.send_if_modified(|last| std::mem::replace(last, input) != *last);
         }
         self.heartbeat.run_if(writes, || HeartbeatWriter {
             store: worker.finder.store.clone(),
             former_stores: self.former_stores.clone(),
             restores_automatically: worker.settings.backups.restores_automatically(),
-            input: self.serving.subscribe(),
+            input: self.heartbeat_input.subscribe(),
             started_at: clock::now(),
             cache: Default::default(),
             copied_by: None,
@@ -207,7 +211,7 @@ impl BackupDriver {
     }
 
     /// Records when this machine learned of the last completed change of the cluster's settings.
-    fn note_last_change(&mut self, seen: View<'_, Backups>) {
+    fn note_last_settings_change(&mut self, seen: View<'_, Backups>) {
         let stamp = seen.condition.revision.claim.as_ref().and_then(|claim| claim.stamp.as_ref());
         let done = stamp.filter(|stamp| stamp.stage == Stage::Done).map(|stamp| stamp.number);
         if done != self.seen.last_change.map(|(number, _)| number) {
@@ -217,7 +221,7 @@ impl BackupDriver {
 
     /// Starts a step in the background.
     fn begin(&mut self, step: RoutineStep, controls: &mut Controls<'_>) -> Outcome {
-        // This tick's write of the ledger may have ended the cluster.
+        // This tick's write of the ledger may have removed the birth certificate.
         let Some(certificate) = controls.record().certificate else { return Outcome::AlreadySo };
         let Some(worker) = self.worker.clone() else { return Outcome::AlreadySo };
         let recovery = recovery::recovery_number(controls.record().recovery.as_ref());
@@ -257,28 +261,28 @@ impl BackupDriver {
         // List the directory on every tick, because `muster backup now` writes there, too.
         let names = backup_dir.names();
         seen.needs_pruning = names != self.names_after_pruning;
-        // Without a cluster the reading is kept, so the last backup stays in gossip and others can restore it.
         let listing = record.certificate.as_ref().map(|certificate| (certificate.cluster_id.clone(), names));
-        // While the directory cannot be listed, the last reading stands.
+        // Read the backups' headers only after a change. The last reading stands while that fails, and also while this
+        // machine has no cluster, so that its last backup stays in gossip and others can restore it.
         if let Some(certificate) = &record.certificate
             && listing != self.last_listing
             && let Known::Yes(found) = backup_dir.list()
         {
-            let newest_first = found.iter().rev().map(|(about, _)| about);
+            let newest_first = found.iter().rev().map(|(header, _)| header);
             let mut of_cluster =
-                newest_first.filter(|about| about.cluster_id == certificate.cluster_id).peekable();
-            seen.local_backups.newest = of_cluster.peek().map(|about| about.id.clone()).unwrap_or_default();
-            seen.local_backups.settings = of_cluster.clone().filter_map(|about| about.settings).max();
-            seen.local_backups.data = of_cluster.peek().map(|about| {
+                newest_first.filter(|header| header.cluster_id == certificate.cluster_id).peekable();
+            seen.local_backups.newest = of_cluster.peek().map(|header| header.id.clone()).unwrap_or_default();
+            seen.local_backups.settings = of_cluster.clone().filter_map(|header| header.settings).max();
+            seen.local_backups.data = of_cluster.peek().map(|header| {
                 BackupData {
-                    cluster: about.cluster_id.clone(),
-                    version: about.version(),
-                    sequence: about.sequence,
+                    cluster: header.cluster_id.clone(),
+                    version: header.version(),
+                    sequence: header.sequence,
                 }
                 .into()
             });
             let made_here =
-                of_cluster.find(|about| about.by == worker.maker.name).map(|about| about.id.clone());
+                of_cluster.find(|header| header.by == worker.maker.name).map(|header| header.id.clone());
             seen.pending_upload =
                 made_here.filter(|id| worker.finder.store.is_some() && !backup_dir.is_stored(id));
             self.last_listing = listing;
@@ -290,6 +294,7 @@ impl BackupDriver {
             drill::LAST_DRILL.read(&worker.settings.state_dir).assume_absent("a backup is then tested again");
         seen.local_backups.verified =
             drill::LAST_VERIFIED_AT.read(&worker.settings.state_dir).assume_absent("it is verified again");
+        // `drilled` is the time of the last drill that passed, and `proven` the backup that it restored.
         let passed = last.filter(|drilled| drilled.failed.is_none());
         (seen.local_backups.drilled, seen.local_backups.proven) =
             passed.map(|drilled| (drilled.at_unix, drilled.id)).unzip();

@@ -38,8 +38,8 @@ pub(super) enum Finished {
     Uploaded(String, Option<String>),
 }
 
-/// Logs a failure and returns its cause, with `Rule::K3sProxy` if k3s's HTTP proxy is to blame. etcd's gateway
-/// reaches its own member through that proxy, so no retry would help.
+/// Logs a failure and returns its cause, with `Rule::K3sProxy` if the HTTP proxy configured for k3s is to blame.
+/// etcd's HTTP gateway then sends even its requests to the local etcd through that proxy, so no retry would help.
 fn log_and_classify(cause: &anyhow::Error) -> (String, Option<Rule>) {
     let cause = log_and_return(Rule::BackupFailed, format!("{cause:#}"));
     let rule = logtext::read(&cause).pop().map(|finding| finding.pattern.rule);
@@ -52,13 +52,13 @@ fn log_and_return(rule: Rule, cause: String) -> String {
 }
 
 impl Worker {
-    /// `recovery` is the number of the cluster's last recovery, and `k3s` is the release that runs here.
+    /// `recovery` is the number of the cluster's last recovery.
     pub(super) async fn run(
         &self,
         step: RoutineStep,
         certificate: &Certificate,
         recovery: u64,
-        k3s: &str,
+        k3s_release: &str,
     ) -> Finished {
         let (cluster, backup_dir) = (&certificate.cluster_id, &self.finder.backup_dir);
         let made_or_copied =
@@ -69,9 +69,10 @@ impl Worker {
                 Finished::Pruned(backup_dir.names())
             }
             RoutineStep::Make => {
-                let made = self.maker.make(&self.finder.http, certificate, k3s, Reason::Schedule).await;
                 let made =
-                    made.map(|about| tracing::info!(id = about.id, revision = about.revision, "backup made"));
+                    self.maker.make(&self.finder.http, certificate, k3s_release, Reason::Schedule).await;
+                let made = made
+                    .map(|header| tracing::info!(id = header.id, revision = header.revision, "backup made"));
                 made_or_copied(made.context("no backup could be made"))
             }
             RoutineStep::Copy { id, from } => {
@@ -142,8 +143,8 @@ impl Worker {
                 );
                 None
             }
-            // The test gave no result. That counts as a failure only if it was blamed on overload, because a bad
-            // backup may be the real cause.
+            // The test gave no result, which is no failure. But a bad backup can look like an overloaded machine, so
+            // overload counts. The caller reports it only if the previous test failed too, hence "again".
             Err(cause) => {
                 tracing::info!(cause = format!("{cause:#}"), "this machine cannot test a backup now");
                 was_starved
@@ -173,6 +174,7 @@ impl Worker {
     ) -> anyhow::Result<()> {
         let store = self.finder.store.as_ref().context("there is no bucket")?;
         let folder = store.read_folder(&certificate.cluster_id, &mut Default::default()).await?;
+        // If this cluster is a copy of the one that owns the bucket's folder, its backups would pass for the owner's.
         if let FolderRole::Copy { owner } = folder.find_role(certificate, recovery) {
             bail!("the folder belongs to cluster {}", owner.short());
         }

@@ -1,5 +1,6 @@
 //! Fast failover: probes machines that seem to be down, and takes traffic away from the dead ones before
-//! Kubernetes notices. To "mark" their pods and endpoints is to set them to not ready.
+//! Kubernetes notices: it "marks" their pods and endpoints (the "backends") as not ready, and aborts connections to
+//! a dead server's API. It also records the cluster's "origin": only a new cluster has fast failover on by default.
 
 mod prober;
 mod sensors;
@@ -36,10 +37,11 @@ const CREATOR_FILE: &str = "created-cluster";
 const NO_ADMIN: &str = "there is no admin certificate";
 
 pub(super) struct FailoverDriver {
-    /// Reads whether the cluster was created with fast failover, in which case that is on by default.
+    /// Reads the origin from an annotation on `kube-system`. A `Probe` is the handle of a sensor.
     origin: Probe<OriginSensor>,
     /// Lists the Nodes whose kubelets are late in renewing their Leases.
     overdue: Probe<OverdueSensor>,
+    /// Tests over the network whether the `targets` are reachable.
     prober: Probe<Prober>,
     targets: watch::Sender<Targets>,
     backends: Probe<BackendSensor>,
@@ -69,10 +71,11 @@ impl Driver for FailoverDriver {
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Failover {
         let probed = self.prober.get(tick.now);
-        // Ignore a reading that misses a dead machine, because that machine's pods would count as healthy.
-        let is_complete = self.unreachable.keys().eq(&probed.unreachable);
+        // `backends` was started for `self.unreachable`. If the prober's list has changed since, ignore the reading,
+        // because the pods of a newly dead machine would count as healthy.
+        let is_same_list = self.unreachable.keys().eq(&probed.unreachable);
         let reading =
-            self.backends.get(tick.now).filter(|reading| is_complete && reading.began >= self.valid_from);
+            self.backends.get(tick.now).filter(|reading| is_same_list && reading.began >= self.valid_from);
         self.objects = reading.map(|reading| reading.objects);
         let creator_file = fs::known_there(&context.settings.state_dir.join(CREATOR_FILE));
 
@@ -99,6 +102,7 @@ impl Driver for FailoverDriver {
         });
 
         let mut unreachable = targets.suspects.clone();
+        // `seen.own` is this feature's facts, as `read` returned them.
         unreachable.retain(|address, _| seen.own.unreachable.contains(address));
         if unreachable != self.unreachable {
             self.backends.stop();

@@ -1,5 +1,6 @@
 //! Finds dead machines with TCP probes. A machine counts as unreachable only if it has answered before, because a
-//! firewall may drop all probes to a healthy one.
+//! firewall may drop all probes to a healthy one. So every target gets a first probe, and later ones only under
+//! suspicion. An agent's targets are its servers, which it suspects when a connection to their API stalls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,6 +21,7 @@ const KUBELET_PORT: u16 = 10250;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a machine that has never answered is probed again, in case a firewall was opened.
 const REPROBE_INTERVAL: Duration = Duration::from_secs(300);
+/// The limit applies to each round.
 const MAX_FIRST_PROBES: usize = 8;
 
 #[derive(Clone, Default, PartialEq)]
@@ -101,7 +103,7 @@ impl Sensor for Prober {
         let unreachable = self.find_unreachable(to_probe.into_iter().collect()).await;
         output.publish(Probed { stalled, unreachable });
 
-        // Start the next round after the interval, or as soon as the targets change.
+        // Wait here for the interval, or until the targets change. The result is the caller's further pause.
         match timeout(ROUND_INTERVAL, self.targets.changed()).await {
             Ok(Err(_closed)) => ROUND_INTERVAL,
             Ok(Ok(())) | Err(_) => Duration::ZERO,

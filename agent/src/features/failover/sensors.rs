@@ -1,4 +1,5 @@
-//! The sensors with which a server polls Kubernetes for fast failover.
+//! The sensors with which a server polls Kubernetes for fast failover, which marks the endpoints of a dead machine
+//! as not ready. Each `read` returns the delay until the next read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,7 +17,8 @@ use crate::engine::tasks::{Output, Sensor};
 
 const ORIGIN_INTERVAL: Duration = Duration::from_secs(60);
 const LEASE_INTERVAL: Duration = Duration::from_secs(1);
-/// Short, because the other API servers list a dead one as ready again every few seconds, until its lease expires.
+/// Short, because the other API servers list a dead API server's endpoint as ready again every few seconds, until
+/// its lease expires.
 const BACKEND_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -55,7 +57,8 @@ impl Sensor for OverdueSensor {
         if let Known::Yes(api) = self.reader.kube() {
             self.leases.refresh(&api).await;
         }
-        output.publish(self.leases.list_overdue(usize::MAX));
+        let no_limit = usize::MAX;
+        output.publish(self.leases.list_overdue(no_limit));
         LEASE_INTERVAL
     }
 }
@@ -88,12 +91,13 @@ impl Sensor for BackendSensor {
         };
 
         let seen = &objects.seen;
-        let needs_marks =
+        let has_endpoints_to_mark =
             seen.machines.iter().any(|machine| !seen.choose_marks(machine).endpoints.is_empty());
         let interval = if seen.machines.is_empty() { RETRY_INTERVAL } else { BACKEND_INTERVAL };
+        // The closure's result says whether to wake the control loop.
         output.update(|last| {
             *last = Some(BackendReading { began, objects });
-            needs_marks
+            has_endpoints_to_mark
         });
         interval
     }

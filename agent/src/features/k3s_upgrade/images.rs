@@ -35,7 +35,8 @@ impl Images {
     ) -> Option<String> {
         let names = archive::names(&paths.data_dir);
         // If the directory is unreadable, assume that the machine needs an archive, so that its upgrade waits.
-        let uses_archive = !names.is_absent() && names.yes().is_none_or(|names| !names.is_empty());
+        let has_no_archive = names.is_absent() || names.yes().is_some_and(|names| names.is_empty());
+        let uses_archive = !has_no_archive;
         let has_archive_of = |release| {
             names.yes().is_some_and(|names| names.iter().any(|name| archive::is_of_release(name, release)))
         };
@@ -104,8 +105,8 @@ pub(super) async fn stage_archive(
         let progress = watch::Sender::new(Progress::default());
         fetch::install_with_peers(&wanted, Some(&peers), &RunBinary, &progress).await?;
     }
-    let sum = fetch::sum_of_file(&binary).await?.unwrap_or_default();
-    archive::stage(&settings, Some(&peers), arch, &sum, &paths, &running_release).await
+    let binary_checksum = fetch::sum_of_file(&binary).await?.unwrap_or_default();
+    archive::stage(&settings, Some(&peers), arch, &binary_checksum, &paths, &running_release).await
 }
 
 #[cfg(test)]

@@ -38,11 +38,13 @@ pub(super) struct UpgradeDriver {
     suppliers: Suppliers,
 }
 
-/// The downloaded next release, if upgrading to it would make this server install k3s's Gateway API chart.
+/// The staged (downloaded) release, if upgrading to it would make this server install k3s's Gateway API chart. That
+/// chart may clash with the operator's own Gateway API CRDs, so `CrdCheck` then looks for those.
 fn find_release_with_chart<'a>(record: &Record, context: &'a Context<'_>) -> Option<&'a str> {
     let release = &context.k3s().running;
-    let (runs, next) = release.running.as_deref().zip(release.staged.as_deref())?;
-    (record.is_member_server() && adds_chart(runs, next, &context.settings.k3s.disable)).then_some(next)
+    let (running_release, next) = release.running.as_deref().zip(release.staged.as_deref())?;
+    (record.is_member_server() && adds_chart(running_release, next, &context.settings.k3s.disable))
+        .then_some(next)
 }
 
 impl Driver for UpgradeDriver {
@@ -63,20 +65,21 @@ impl Driver for UpgradeDriver {
         let release = &k3s.running;
         let next = find_upcoming_release(release, record, peers);
         let upgraded_to = k3s.upgraded_to(record, peers);
-        let images =
+        let images_release =
             self.images.observe(&k3s.paths, release.running.as_deref(), next, upgraded_to.as_deref());
 
+        // `images.lacks()` is the release whose archive is missing.
         let attempt =
             context.attempts::<FetchImages>().find(|(step, _)| self.images.lacks() == Some(&step.release));
         self.images.failure = attempt.and_then(|(_, attempt)| attempt.failure.clone());
 
         // Request no download while one runs or is in backoff. `supply` warns meanwhile, with specific advice.
         let is_due = attempt.is_none_or(|(_, attempt)| attempt.may_retry(now));
-        // Also wait for the engine's download of k3s, because both downloads would write the same binary.
+        // Also wait for the engine's download of k3s, because this job would write the same binary.
         let may_begin = is_due && !k3s.fetch.is_busy();
         // The archive of the cluster's current release is fetched only after that release's binary is installed.
         let awaits_binary = self.images.is_for_current_release && k3s.installed() != self.images.lacks();
-        let lacks_images = match self.images.lacks() {
+        let due_image_fetch = match self.images.lacks() {
             Some(release) if may_begin && !awaits_binary => Some(FetchImages {
                 release: release.to_owned(),
                 is_current_release: self.images.is_for_current_release,
@@ -96,9 +99,9 @@ impl Driver for UpgradeDriver {
                 .as_deref()
                 .and_then(|next| context.find_host_blocker(next))
                 .or(crd_objection),
-            images_release: images,
+            images_release,
             fetches_images: self.images.is_in_first_attempt(),
-            due_image_fetch: lacks_images,
+            due_image_fetch,
             restored_release: may_be_restored.then(read_restored).flatten(),
             request: requests::read_unexpired(state_dir, record).ok().flatten(),
         }
@@ -129,10 +132,11 @@ impl Driver for UpgradeDriver {
         let is_installed = k3s.installed() == Some(release);
         let binary =
             if is_installed { k3s.paths.binary.clone() } else { kept::path(&k3s.paths.binary, release) };
-        let runs = k3s.running.running.as_deref().unwrap_or(release);
+        let running_release = k3s.running.running.as_deref().unwrap_or(release);
 
         let settings = k3s.fetch.settings_for(&controls.settings.k3s, release);
-        let work = stage_archive(settings, k3s.paths.clone(), k3s.suppliers(), binary, runs.to_owned());
+        let work =
+            stage_archive(settings, k3s.paths.clone(), k3s.suppliers(), binary, running_release.to_owned());
         Ok(controls.start_job(work, |_: &mut Self, ()| {}))
     }
 

@@ -39,6 +39,7 @@ pub(super) struct PodTestDriver {
     /// The latest result of each running test. A test cleans up and ends when its receiver is dropped.
     running: BTreeMap<Assignment, watch::Receiver<Option<PodAnswer>>>,
     slots: Arc<Semaphore>,
+    /// Searches k3s's log for a cause, while this machine's test fails.
     log: Probe<LogReader>,
     network: Probe<Prober>,
     peers: watch::Sender<Peers>,
@@ -54,7 +55,7 @@ impl Sensor for LogReader {
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let log = self.init.tail(self.role.service(), LOG_LINES).await;
-        // Remember a proxy once seen, because it is logged only before k3s starts, and soon leaves the log's tail.
+        // Remember that k3s uses an HTTP proxy: that is logged only before k3s starts, and soon leaves the log's tail.
         let was_proxied = output.peek(|last| last.is_proxied);
 
         output.publish(LogClues {
@@ -120,6 +121,7 @@ impl Driver for PodTestDriver {
     }
 
     fn supply(&self, seen: View<'_, PodTests>, supplies: &mut Supplies) {
+        // A round of network probes also connects to the ingress, as a visitor from outside does.
         if let Some(round) = &seen.own.reading.round {
             supplies.warnings.extend(remark_on_visitors(seen.shared(), round, &seen.own.test.network));
         }
@@ -135,7 +137,7 @@ impl PodTestDriver {
 
         // A server that tests itself has the result in memory. Any other machine reads it from its Node.
         let answer = match self.running.iter().find(|(assignment, _)| assignment.node == context.node.name) {
-            Some((_, own)) => own.borrow().clone(),
+            Some((_, result)) => result.borrow().clone(),
             None => node.and_then(|node| serde_json::from_str(node.annotations.get(POD_TEST)?).ok()),
         };
         let taint =
@@ -160,10 +162,14 @@ impl PodTestDriver {
 
         let reader = Reader { role, ..context.reader() };
         let PodTestDriver { network, peers, .. } = self;
+        // Where the cluster has dedicated load balancers, they hold the floating address instead of the servers.
         let servers_hold_address = role == K3sRole::Server && !seen.heard().any(|peer| peer.balances);
         let floating = if servers_hold_address { context.settings.floating_address } else { None };
         let wanted = Peers { machines: list_peers(seen.shared()), floating };
-        peers.send_if_modified(|last| std::mem::replace(last, wanted) != *last);
+        peers.send_if_modified(|current| {
+            let previous = std::mem::replace(current, wanted);
+            previous != *current
+        });
 
         network.run_if(true, || Prober {
             reader,

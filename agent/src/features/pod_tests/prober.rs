@@ -21,7 +21,7 @@ const STEADY_INTERVAL: Duration = Duration::from_secs(60);
 /// After a failure, the interval grows by this step with each round.
 const RETRY_STEP: Duration = Duration::from_secs(2);
 const LONGEST_RETRY_INTERVAL: Duration = Duration::from_secs(20);
-/// The longest time for which targets that answer are used without asking the API.
+/// How long the list of targets is cached at most. A failed round clears the cache.
 const TARGETS_LIFETIME: Duration = Duration::from_secs(600);
 
 /// What this machine probes besides itself.
@@ -40,7 +40,7 @@ pub(super) struct Prober {
     pub(super) cluster_domain: String,
     pub(super) started_at: Instant,
     pub(super) peers: watch::Receiver<Peers>,
-    /// The cached targets, and when they were read from the API.
+    /// When the targets were last read from the API, and those targets.
     pub(super) targets: Option<(Instant, NetworkTargets)>,
     pub(super) failed_rounds: u32,
 }
@@ -48,7 +48,7 @@ pub(super) struct Prober {
 impl Prober {
     async fn find_targets(&mut self, now: Instant) -> anyhow::Result<NetworkTargets> {
         let has_same_peers = !self.peers.has_changed()?;
-        // The cache expires sooner while the prober is young, because a new cluster's ingress appears late.
+        // A new cluster's ingress appears late, so the cache lives no longer than the prober had run before it.
         if let Some((cached_at, targets)) = &self.targets
             && has_same_peers
             && now < *cached_at + TARGETS_LIFETIME.min(*cached_at - self.started_at)
@@ -64,6 +64,7 @@ impl Prober {
             targets.addresses.extend(floating.map(|at| (Target::FloatingIngress, SocketAddr::new(at, 80))));
         }
         if self.reader.role == K3sRole::Server {
+            // A "portless" Service is a LoadBalancer Service whose port another pod has taken on the nodes.
             match api.find_portless_service().await {
                 Ok(service) => targets.addresses.extend(service),
                 Err(error) => tracing::debug!("the LoadBalancer Services were not checked: {error}"),

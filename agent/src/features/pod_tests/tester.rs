@@ -1,5 +1,5 @@
-//! Tests whether one machine can start a pod. The test runs until that machine withdraws its request, and then
-//! deletes the pod and the published result (the "answer").
+//! Runs on a server, and tests whether a machine that asks for it can start a pod. The result (the "answer") is
+//! written to that machine's Node. When the machine withdraws its request, the pod and the answer are deleted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use crate::engine::client::Writer;
 
 /// How long an obstacle may last before the test fails. Even a healthy start has some, such as a network that is
-/// not up yet. A stuck pod takes up to 35 s to trigger a test, and must be reported within 90 s.
+/// not up yet. A machine asks for a test up to 35 s after its pods get stuck, and the fault must show within 90 s.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a pod may fail to start without a visible obstacle before the test fails.
 const WAITING_TIMEOUT: Duration = Duration::from_secs(75);
@@ -30,11 +30,11 @@ pub(super) struct Tester {
     pub(super) writer: Writer,
     pub(super) wake: Arc<Notify>,
     pub(super) assignment: Assignment,
-    /// Whether this server tests itself.
     pub(super) is_self_test: bool,
     pub(super) is_enabled: bool,
     /// Limits how many other machines this server tests at a time.
     pub(super) slots: Arc<Semaphore>,
+    /// Carries the answer of a self-test. For any test, it closes when the request is withdrawn.
     pub(super) answers: watch::Sender<Option<PodAnswer>>,
 }
 
@@ -66,12 +66,14 @@ impl Tester {
 
         // Keep repeating the answer, because the clean-up of an earlier test may remove it.
         loop {
-            self.send_answer(result.clone(), Part::default()).await?;
+            let no_failed_part = Part::default();
+            self.send_answer(result.clone(), no_failed_part).await?;
             sleep(REPEAT_INTERVAL).await;
         }
     }
 
-    /// Watches one test pod. Returns the final result, or `None` if the attempt has timed out.
+    /// Watches one test pod. Returns `Passed` or `Skipped`, or `None` after a timeout. A failure is answered at once,
+    /// but is never final, because the pod may still start.
     async fn make_attempt(&self) -> anyhow::Result<Option<PodResult>> {
         if !self.is_enabled {
             return Ok(Some(PodResult::Skipped));
@@ -94,8 +96,8 @@ impl Tester {
                     tracing::info!(node = %self.assignment.node, "the pod test is skipped: {}", brief(&reason));
                     break Some(PodResult::Skipped);
                 }
-                Ok(Progress::Blocked(part, cause)) if elapsed >= BLOCKED_TIMEOUT => {
-                    Some((part, brief(&cause)))
+                Ok(Progress::Blocked(failed_part, cause)) if elapsed >= BLOCKED_TIMEOUT => {
+                    Some((failed_part, brief(&cause)))
                 }
                 Ok(Progress::Waiting(step)) if elapsed >= WAITING_TIMEOUT && reported_cause.is_none() => {
                     Some((Part::Start, step.to_owned()))
@@ -104,8 +106,10 @@ impl Tester {
                 Ok(_) | Err(_) => None,
             };
 
-            if let Some((part, cause)) = failure.filter(|(_, cause)| reported_cause.as_ref() != Some(cause)) {
-                self.send_answer(PodResult::Failed(cause.clone()), part).await?;
+            if let Some((failed_part, cause)) =
+                failure.filter(|(_, cause)| reported_cause.as_ref() != Some(cause))
+            {
+                self.send_answer(PodResult::Failed(cause.clone()), failed_part).await?;
                 tracing::warn!(node = %self.assignment.node, "the pod test fails: {cause}");
                 reported_cause = Some(cause);
             }
@@ -121,8 +125,8 @@ impl Tester {
         Ok(result)
     }
 
-    async fn send_answer(&self, result: PodResult, part: Part) -> anyhow::Result<()> {
-        let answer = PodAnswer { since: self.assignment.since, result, part };
+    async fn send_answer(&self, result: PodResult, failed_part: Part) -> anyhow::Result<()> {
+        let answer = PodAnswer { since: self.assignment.since, result, part: failed_part };
         if self.is_self_test {
             self.answers.send_replace(Some(answer));
             self.wake.notify_one();

@@ -1,6 +1,7 @@
 //! Deletes old data that rejoins, repairs and recoveries have moved aside. A directory is deleted only if a marker
 //! file in it says that other servers hold the same data (`decide/redundant.rs` decides that). The marker names a
 //! `Branch`, which is one cluster between two quorum recoveries, and counts only for that branch.
+//! The logs and snapshot copies of old recoveries are deleted, too, and so are unused k3s binaries (`programs`).
 
 mod programs;
 
@@ -44,7 +45,7 @@ fn names(directory: &Path) -> anyhow::Result<Vec<String>> {
 /// Whether a directory has something that other servers may lack: a manual snapshot, an earlier database, or the
 /// key of a root CA.
 fn has_unique_files(directory: &Path, paths: &Paths) -> anyhow::Result<bool> {
-    // A database with a disk of its own is moved aside on that disk, so `directory` is the database itself.
+    // If `server/db` is on a disk of its own, its content was moved aside within it, into `directory`.
     let is_database = resolved(&paths.data_dir.join("server/db"))?.as_deref() == directory.parent();
     let db = if is_database { directory.to_owned() } else { directory.join("server/db") };
     let is_root_ca = |name: &String| name.starts_with("root-ca") || name.starts_with("intermediate-ca");
@@ -180,7 +181,6 @@ impl Sensor for Pruner {
     }
 }
 
-/// Finds redundant data in the background, and deletes it when a plan says so.
 pub(super) struct PruningDriver {
     probe: Probe<Pruner>,
     /// The branch for which the probe runs.

@@ -40,8 +40,9 @@ impl Driver for RebootDriver {
         if let Some(node) = context.k3s().node().yes() {
             self.is_ordered = reboot_order::is_given(node);
         }
-        let is_set =
-            |flag: &&str| fs::known_there(&fs::on_host(flag)).assume_absent("no reboot follows").is_some();
+        let is_set = |flag: &&str| {
+            fs::known_there(&fs::on_host(flag)).assume_absent("an unreadable flag causes no reboot").is_some()
+        };
         let setting = context.settings.healing.reboots;
         let follows_flags = setting != config::Reboots::ByHand;
         let is_needed = self.is_ordered || (follows_flags && REBOOT_FLAGS.iter().any(is_set));

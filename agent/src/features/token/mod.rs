@@ -1,5 +1,7 @@
 //! This machine's part in `muster token rotate`: it fetches the new cluster token from a server, saves it with the
 //! stage of the rotation, and offers it to other machines. A worker gets only the derived worker token.
+//! At the stage `Known` a machine still sends with the old token, at `Used` it sends with the new token, and at `Done`
+//! it stops accepting the old token. Muster then restarts.
 
 mod handover;
 mod worker;
@@ -92,7 +94,7 @@ impl Driver for TokenDriver {
             && let Some(next) = &self.next
         {
             let age = clock::wall_seconds().saturating_sub(next.made_unix);
-            // Exclude removed machines here too, because the step that updates the saved lists may fail.
+            // Removed machines must not get the token. A step takes them off the saved lists, but it may fail.
             let members = &next.members - &seen.peers.removed;
             let workers = &next.workers - &seen.peers.removed;
             let offered = NextToken { members, workers, ..next.clone() };
@@ -132,7 +134,7 @@ impl Driver for TokenDriver {
     }
 
     fn supply(&self, seen: View<'_, Token>, supplies: &mut Supplies) {
-        let sending_token = self.next.as_ref().map(|next| next.tokens().0);
+        let sending_token = self.next.as_ref().map(NextToken::tokens).map(|(sending, _accepted)| sending);
         supplies.token = sending_token.or_else(|| self.starting_token.clone());
         supplies.gossip_tokens =
             if seen.own.tokens.is_some() { self.next.as_ref().map(NextToken::tokens) } else { None };
@@ -148,16 +150,16 @@ impl Driver for TokenDriver {
     }
 }
 
-/// The token with which this process counts as started. At the stage `Used` the settings already have the new token,
-/// but the process still accepts the old worker token. So the old token is returned, and the process restarts at the
-/// end of the rotation, as on the other machines.
+/// The cluster token in the settings, unless Muster starts at the stage `Used`. The settings then already have the
+/// new token, but the process still accepts the old worker token, and must restart at the end of the rotation to
+/// drop it. Returning the old token causes that restart.
 fn find_starting_token(settings: &Settings) -> Option<Secret> {
     let token = settings.token.cluster()?;
     let next = next_token_file::FILE
         .read(&settings.state_dir)
         .assume_absent("an unreadable file already stops the settings from loading");
     let unfinished_rotation = next.filter(|next| next.stage == Stage::Used && next.token == *token);
-    let old_token = unfinished_rotation.and_then(|next| next.tokens().1);
+    let old_token = unfinished_rotation.map(|next| next.tokens()).and_then(|(_sending, accepted)| accepted);
     old_token.or_else(|| Some(token.clone()))
 }
 
@@ -172,7 +174,7 @@ impl TokenDriver {
             self.mtime_at_last_read = modified_at;
             // Drop a received token, so that it cannot replace one that a command has just written.
             self.received = None;
-            // A damaged file is reported, and the last token stays in use.
+            // If the file is damaged, the last token stays in use. Loading the settings reports the damage.
             if let Ok(next) = next_token_file::FILE.read(&self.state_dir).into_result() {
                 self.next = next.filter(|next| next.supersedes(&starting_token));
             }
@@ -200,7 +202,7 @@ impl TokenDriver {
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
         self.requests_sent = self.requests_sent.wrapping_add(1);
-        let at = servers[self.requests_sent % servers.len()];
+        let server = servers[self.requests_sent % servers.len()];
         let client = TokenClient {
             http: Arc::clone(&self.http),
             cluster: self.cluster.clone(),
@@ -211,10 +213,10 @@ impl TokenDriver {
         if let Some(worker) = &self.worker {
             let starting_token = worker.starting_token.clone();
             let request = async move {
-                let token = client.ask(at, NextWorkerToken::parse).await.context(NOT_RECEIVED)?;
+                let token = client.ask(server, NextWorkerToken::parse).await.context(NOT_RECEIVED)?;
                 ensure!(
                     token.replaces(&starting_token),
-                    "{at} offers a token that does not follow this machine's"
+                    "{server} offers a token that does not follow this machine's"
                 );
                 Ok(Worker { starting_token, received: Some(token) })
             };
@@ -223,10 +225,10 @@ impl TokenDriver {
 
         let starting_token = self.starting_token.clone().context("this machine has no token")?;
         let request = async move {
-            let token = client.ask(at, NextToken::parse).await.context(NOT_RECEIVED)?;
+            let token = client.ask(server, NextToken::parse).await.context(NOT_RECEIVED)?;
             ensure!(
                 token.supersedes(&starting_token),
-                "{at} offers a token that does not follow this machine's"
+                "{server} offers a token that does not follow this machine's"
             );
             Ok(token)
         };

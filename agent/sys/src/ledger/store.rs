@@ -7,8 +7,8 @@
 //!
 //! The inner text is hashed as it is; a torn, truncated or edited file is an error, never an empty ledger.
 //!
-//! `version` is read before everything else, and grows only when an older program must not use the file. New
-//! facts are new fields: an older program writes them back as they were (`unknown`).
+//! The inner `version` is read first, and grows only when an older Muster must not use the file. Otherwise a newer
+//! Muster only adds fields, which an older Muster writes back unchanged.
 
 use std::path::{Path, PathBuf};
 
@@ -85,7 +85,7 @@ pub struct Ledger {
     record: Record,
     /// The fields that a newer program left in the file.
     unknown: Unknown,
-    /// Set if the file belonged to another machine and was moved aside. Names the part that differed.
+    /// If the file belonged to another machine and was moved aside: the part of the fingerprint that differed.
     pub cloned_from: Option<&'static str>,
     /// Whether a rotation of the token has changed k3s's passwords. If so, the next write uses the newer format.
     pub has_new_passwords: bool,
@@ -107,7 +107,7 @@ impl Ledger {
         let mut cloned_from = None;
         if let Some(text) = fs::read_text(&path)? {
             let content = content(&path, &text)?;
-            let version = version(&path, &content)?;
+            let version = read_version(&path, &content)?;
             if version > VERSION {
                 let cause = format!("it has format {version}, and this program reads format {VERSION}");
                 return Err(LedgerError::Damaged { path, cause, newer: true });
@@ -154,7 +154,7 @@ impl Ledger {
         &self.key
     }
 
-    /// The record as it is on disk.
+    /// The last record that was loaded, or saved successfully.
     pub fn record(&self) -> &Record {
         &self.record
     }
@@ -178,8 +178,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Whether the last write failed. If only its final step failed, the disk has a record that this node
-    /// does not use.
+    /// Whether the last write failed. It may have failed after the file was replaced, so the disk may have
+    /// a newer record than [`Ledger::record`].
     pub fn is_in_doubt(&self) -> bool {
         self.in_doubt
     }
@@ -193,12 +193,9 @@ impl Ledger {
     }
 
     fn write(&self, record: &Record) -> Result<(), LedgerError> {
+        let locks_out_older_muster = record.pending_adoption_step().is_some() || self.has_new_passwords;
         let inner = Inner {
-            version: if record.pending_adoption_step().is_some() || self.has_new_passwords {
-                VERSION
-            } else {
-                1
-            },
+            version: if locks_out_older_muster { VERSION } else { 1 },
             key: STANDARD.encode(self.key.pkcs8()),
             fingerprint: self.fingerprint.clone(),
             record: record.clone(),
@@ -252,14 +249,14 @@ fn content(path: &Path, text: &str) -> Result<String, LedgerError> {
     Ok(outer.ledger)
 }
 
-fn version(path: &Path, content: &str) -> Result<u64, LedgerError> {
+fn read_version(path: &Path, content: &str) -> Result<u64, LedgerError> {
     let read = serde_json::from_str(content).map(|versioned: Versioned| versioned.version);
     read.map_err(|error| damaged(path, format!("it has no version at {}", error_position(&error))))
 }
 
 /// Parses the known fields. The checksum is valid, so anything unreadable comes from a newer program.
 fn parse(path: &Path, content: &str) -> Result<Inner, LedgerError> {
-    let version = version(path, content)?;
+    let version = read_version(path, content)?;
     serde_json::from_str(content).map_err(|error| {
         let cause = format!(
             "format {version} holds something that this program does not know, at {}",

@@ -1,4 +1,4 @@
-//! Preserves the fields that a newer program wrote into the ledger and this one does not know.
+//! Preserves the fields that a newer Muster wrote into the ledger and this version does not know.
 //!
 //! An unknown field at the top two levels of the ledger is always kept. In a deeper object it is kept only while
 //! that object's known fields are unchanged, because it may describe their old values.
@@ -28,8 +28,7 @@ impl fmt::Debug for Unknown {
 }
 
 impl Unknown {
-    /// The fields of `read` that are missing from `known`, the same value after a round trip through this
-    /// program.
+    /// The fields that `read` has and `known` lacks. `known` is `read` after this version has parsed and serialised it.
     pub(super) fn between(read: &Value, known: &Value) -> Self {
         Self::collect_at_depth(read, known, 0)
     }

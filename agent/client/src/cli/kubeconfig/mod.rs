@@ -77,7 +77,7 @@ pub fn kubeconfig(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
     sign_on_server(ctx, args)
 }
 
-/// Whether `--token-file` only repeats the token of this server, which then needs no network.
+/// Whether this machine is a server, and `--token-file` has its own token. It can then sign without the network.
 fn is_own_token_of_server(ctx: &Invocation) -> bool {
     let Ok(given) = ctx.settings() else { return false };
     if Authority::read(&given.cluster, &given.k3s.data_dir).is_err() {
@@ -87,7 +87,8 @@ fn is_own_token_of_server(ctx: &Invocation) -> bool {
     let flags = muster_config::Flags { token_file: None, ..ctx.flags.clone() };
     match ctx.local(flags, ctx.json).settings() {
         Ok(own) => own.token == given.token,
-        // No token without the flag: if Muster has run here, its service gets the token by the same flag.
+        // The settings have no token without the flag. If Muster has run here nevertheless (there is a ledger), its
+        // service must use the same flag, so assume the same token.
         Err(_) => ctx.read_ledger().is_ok(),
     }
 }
@@ -111,6 +112,7 @@ fn sign_by_token(
             reasons.print_new_reasons().await;
         }
         let authority = fetched?;
+        // An administrator's certificate is useless until the role binding for its group exists, so keep waiting.
         let lacks_rights =
             args.user.is_none() && authority.admins.as_ref().is_some_and(|admins| !admins.is_bound);
         if lacks_rights { Err(FetchError::NotBound) } else { Ok(authority) }

@@ -168,8 +168,8 @@ impl Watcher {
         mut read_state: impl AsyncFnMut() -> anyhow::Result<State>,
     ) -> anyhow::Result<Answer> {
         loop {
-            let fresh = read_state().await.map(|state| Receipt::new(self.receipt.id.clone(), state));
-            if let Some(answer) = self.take_receipt(fresh)? {
+            let reading = read_state().await.map(|state| Receipt::new(self.receipt.id.clone(), state));
+            if let Some(answer) = self.take_receipt(reading)? {
                 return Ok(answer);
             }
             tokio::time::sleep(2 * POLL_INTERVAL).await;
@@ -177,13 +177,13 @@ impl Watcher {
     }
 
     /// Shows one reading, and returns the answer if the command should end now.
-    fn take_receipt(&mut self, fresh: anyhow::Result<Receipt>) -> anyhow::Result<Option<Answer>> {
+    fn take_receipt(&mut self, reading: anyhow::Result<Receipt>) -> anyhow::Result<Option<Answer>> {
         let follow = self.follow;
         let now = clock::now();
         let elapsed = now - self.began;
-        let code = match fresh {
-            Ok(fresh) => {
-                self.receipt = fresh;
+        let code = match reading {
+            Ok(reading) => {
+                self.receipt = reading;
                 self.last_heard = now;
                 self.timer.choose_code(follow, &self.receipt.state, now)
             }

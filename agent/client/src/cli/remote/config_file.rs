@@ -42,14 +42,15 @@ impl Kubeconfig {
 
         let name = context.map_or_else(|| file["current-context"].clone(), Value::from);
         let has_several_contexts = file["contexts"].as_array().is_some_and(|contexts| contexts.len() > 1);
-        let choice = if has_several_contexts {
+        let error_prefix = if has_several_contexts {
             format!("with the context {name} (--context chooses another): ")
         } else {
             String::new()
         };
 
         let config = Self::of_context(&file, find_entry(&file, "context", &name)?, directory);
-        Ok(Self { error_prefix: choice.clone(), ..config.map_err(|error| anyhow!("{choice}{error:#}"))? })
+        let config = config.map_err(|error| anyhow!("{error_prefix}{error:#}"))?;
+        Ok(Self { error_prefix, ..config })
     }
 
     fn of_context(file: &Value, context: &Value, directory: &Path) -> anyhow::Result<Self> {

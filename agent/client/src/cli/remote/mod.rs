@@ -28,8 +28,7 @@ const KUBECONFIG_COMMANDS: [&str; 7] = ["status", "why", "health", "log", "remov
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// How long to wait for a new cluster's first report.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Seconds. A smaller difference between this clock and the API's is ignored, because it may be the request's
-/// latency.
+/// Seconds. A smaller difference between this clock and the API's is ignored, as it may be the request's latency.
 const MIN_CLOCK_OFFSET: i64 = 5;
 
 /// The values of `--kubeconfig` and `--context`.
@@ -56,7 +55,8 @@ pub fn add_flags(command: clap::Command) -> clap::Command {
         .long(FILE_FLAG)
         .value_name("FILE")
         .value_parser(clap::value_parser!(PathBuf));
-    // On a remote cluster, `health` needs `--all`. The client binary's `health` lacks the local-only flags.
+    // With `--kubeconfig` or `--server`, `health` needs `--all` and refuses the local-only flags. Those flags are
+    // looked up first, because the client-only binary does not define them.
     let (command, flag) = if command.get_name() == "health" {
         let local_only_flags = ["ready", "wait"]
             .into_iter()
@@ -69,11 +69,11 @@ pub fn add_flags(command: clap::Command) -> clap::Command {
     };
     let context = clap::Arg::new(CONTEXT_FLAG).long(CONTEXT_FLAG).value_name("NAME");
     // `--context` needs `--kubeconfig`, except where `choose_target` takes the file from `KUBECONFIG`.
-    let has_variable = Env::of_process().kubeconfig.is_some();
+    let has_kubeconfig_variable = Env::of_process().kubeconfig.is_some();
     let context = match command.get_name() {
-        "status" | "why" if has_variable => context.conflicts_with("server"),
-        "health" if has_variable => context.conflicts_with("server").requires("all"),
-        "log" if has_variable => context,
+        "status" | "why" if has_kubeconfig_variable => context.conflicts_with("server"),
+        "health" if has_kubeconfig_variable => context.conflicts_with("server").requires("all"),
+        "log" if has_kubeconfig_variable => context,
         _ => context.requires(FILE_FLAG),
     };
 
@@ -101,7 +101,7 @@ fn choose_target(
         return Some(Target { file, context });
     }
 
-    let reads_cluster = match command {
+    let only_reads_cluster = match command {
         "log" => true,
         "status" => !arguments.contains_id("server"),
         "why" => !arguments.contains_id("server") && !arguments.contains_id("explain"),
@@ -109,7 +109,7 @@ fn choose_target(
         _ => false,
     };
     let means_this_computer = advice::has_directory_option(flags, env) || !is_workstation();
-    if !reads_cluster || (context.is_none() && means_this_computer) {
+    if !only_reads_cluster || (context.is_none() && means_this_computer) {
         return None;
     }
     Some(Target { file: env.kubeconfig.clone()?, context })
@@ -163,8 +163,7 @@ impl Remote {
         Ok(status)
     }
 
-    /// The status for a command that changes the cluster. Fails unless it is fresh, and from a server that is
-    /// ready.
+    /// The status for a command that changes the cluster. Fails unless it is fresh, and from a ready server.
     pub fn read_status_for_order(&self) -> anyhow::Result<Status> {
         let status = self.read_status()?;
         ensure!(!is_status_stale(&status), "{} Nothing was changed", describe_staleness(&status));
@@ -208,6 +207,7 @@ fn parse_status(report: &PublishedReport, now_unix: i64) -> anyhow::Result<Statu
         format!("the status of {} cannot be read. Use the Muster version that runs there", report.server)
     })?;
 
+    // `read_unix` is the time of this read by the API's clock.
     let clock_offset = now_unix - report.read_unix.unwrap_or(now_unix);
     if clock_offset.abs() >= MIN_CLOCK_OFFSET {
         status.written_unix = status.written_unix.saturating_add(clock_offset);

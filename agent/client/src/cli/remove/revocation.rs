@@ -14,8 +14,7 @@ use muster_sys::edge::clock;
 use crate::cli::cluster::Cluster;
 use crate::cli::{DONE, Invocation};
 
-/// How long to wait for the servers to confirm. They read the ConfigMap every 5 s, and their status arrives later
-/// still.
+/// How long to wait for the servers to confirm. They read the ConfigMap every 5 s, and report it only afterwards.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_ATTEMPTS: usize = 5;

@@ -57,7 +57,10 @@ impl Connection {
 
         let (input, output) = ssh.0.stdin.take().zip(ssh.0.stdout.take()).context("ssh has no streams")?;
         let mut output = BufReader::new(output);
-        let Err(last_line) = await_greeting(&mut output)? else { return Ok(Self { ssh, input, output }) };
+        let last_line = match await_greeting(&mut output)? {
+            Ok(()) => return Ok(Self { ssh, input, output }),
+            Err(last_line) => last_line,
+        };
         let last_line_note =
             if last_line.is_empty() { last_line } else { format!(". The machine says: {last_line}") };
 

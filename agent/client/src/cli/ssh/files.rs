@@ -16,7 +16,7 @@ use crate::cli::saved_backup;
 /// The size limit of an input file, well above any binary or settings file.
 const MAX_INPUT_BYTES: u64 = 1 << 30;
 
-/// Sends a file named on the command line. A description (a cluster's settings file) also brings the files it lists.
+/// Sends a file named on the command line. A description (a cluster's settings) brings its listed files, as `nearby`.
 pub(super) fn send_input(stream: &mut impl Write, input: &Path, is_description: bool) -> anyhow::Result<()> {
     let mut nearby = BTreeMap::new();
     if is_description {
@@ -126,7 +126,7 @@ fn receive_file(stream: &mut impl BufRead, path: &Path, bytes: u64) -> anyhow::R
 
 /// Joins a name from the other side to a directory, and refuses one that would lead out of it.
 fn join_name(directory: &Path, name: &str) -> anyhow::Result<PathBuf> {
-    // Windows forbids colons, and a registry's directory has `host:port` as its name.
+    // Windows forbids colons, but a result may contain a container registry's directory, named `host:port`.
     let name = if cfg!(windows) { name.replace(':', "_") } else { name.to_owned() };
     let parts: Vec<Component<'_>> = Path::new(&name).components().collect();
     ensure!(matches!(parts[..], [Component::Normal(_)]), "{name:?} is not the name of a file");

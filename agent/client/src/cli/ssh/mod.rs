@@ -1,5 +1,6 @@
 //! `--ssh DESTINATION`: the workstation's side of running a command on a machine. The machine parses the command
-//! line, so the two Muster versions may differ.
+//! line, so the two Muster versions may differ. It can ask for an input file, send a result file, or pass the
+//! command on to a server. The workstation reads and writes only the files that the user has named.
 
 mod connection;
 pub mod files;
@@ -57,6 +58,7 @@ pub fn run_if_asked(default_destination: Option<&str>) -> Option<ExitCode> {
         is_default: default_destination.is_some(),
     };
     let code = Connection::open(&request.destination, None).and_then(|connection| run(connection, request));
+    // Only the machine parses the command, so assume here that it changes something.
     let is_read_only = false;
     Some(exit_code(code, is_read_only))
 }
@@ -137,8 +139,8 @@ fn run(mut connection: Connection, request: Request) -> anyhow::Result<u8> {
                 let receive = if saves_backup { files::receive_backup } else { files::receive_result };
                 let text = receive(&mut connection.output, Path::new(&to));
                 print!("{}", text.context("nothing was saved")?);
-                let only_shows = true;
-                return convert_code(connection.ssh.wait()?, &request, only_shows);
+                let is_read_only = true;
+                return convert_code(connection.ssh.wait()?, &request, is_read_only);
             }
             _ => bail!("{} asks for something that this command does not need", request.destination),
         }
@@ -227,7 +229,10 @@ fn convert_code(code: i32, request: &Request, is_read_only: bool) -> anyhow::Res
             "the connection to {destination} was lost. A change that has begun continues there. To see it: muster status --ssh {destination}"
         ),
     };
-    u8::try_from(code).ok().filter(|_| code != SSH_FAILED).ok_or_else(lost)
+    if code == SSH_FAILED {
+        return Err(lost());
+    }
+    u8::try_from(code).map_err(|_| lost())
 }
 
 #[cfg(test)]

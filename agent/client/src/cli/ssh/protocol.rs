@@ -36,7 +36,7 @@ pub struct Request {
     pub prefers_json: bool,
     /// Whether the command was already redirected to a server with `PassOn`.
     pub was_passed_on: bool,
-    /// Whether the destination is that of `MUSTER_SSH`.
+    /// Whether `destination` is the default from the environment variable `MUSTER_SSH`.
     #[serde(default)]
     pub is_default: bool,
 }
@@ -58,7 +58,7 @@ pub enum Reply {
         only_shows: bool,
         prints_secret: bool,
     },
-    /// The command writes the file or directory `to`.
+    /// The command's result is a file or directory, which the workstation saves as `to`.
     StartForResult {
         to: String,
     },

@@ -15,10 +15,9 @@ use crate::access::status::{MachineAddress, StatusError, fetch_status};
 use crate::cli::{Invocation, output, runtime, workstation};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout of `ReasonPrinter`. It is short, so that a firewall that drops requests does not slow the command
-/// down.
+/// For `ReasonPrinter`. It is short, so that a firewall that drops requests does not slow the command down.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delays after a refused connection, because a parked Muster closes its port while it tries to start.
+/// A refused connection is retried, because a parked Muster briefly closes its port each time it tries to start.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(1_500)];
 
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -109,13 +108,13 @@ impl ReasonPrinter {
 
     /// Asks all machines, and prints the new reasons. A machine that does not answer may be booting, and is skipped.
     pub async fn print_new_reasons(&mut self) {
-        let mut questions = JoinSet::new();
+        let mut requests = JoinSet::new();
         for machine in self.machines.clone() {
             let token = self.token.clone();
-            questions.spawn(async move { fetch_status(&machine, &token, SHORT_TIMEOUT).await });
+            requests.spawn(async move { fetch_status(&machine, &token, SHORT_TIMEOUT).await });
         }
 
-        while let Some(answer) = questions.join_next().await {
+        while let Some(answer) = requests.join_next().await {
             if let Ok(Ok(status)) = answer {
                 self.list_new_reasons(&status).iter().for_each(|line| eprintln!("{line}"));
             }

@@ -37,17 +37,17 @@ pub struct ClusterHealth {
 pub async fn check_cluster(ctx: &Invocation) -> anyhow::Result<ClusterHealth> {
     let status = ctx.status()?;
     let now_unix = clock::wall_seconds();
-    let old = now_unix.saturating_sub(status.written_unix).abs() > status::STALE_AFTER_SECS;
+    let is_stale = now_unix.saturating_sub(status.written_unix).abs() > status::STALE_AFTER_SECS;
     // A user who may not read the settings does not know the port, but still gets the other findings.
     let takes_requests = match ctx.load() {
-        Ok(loaded) if !old => probe_servers(&status, loaded.settings.gossip_port).await,
+        Ok(loaded) if !is_stale => probe_servers(&status, loaded.settings.gossip_port).await,
         _ => BTreeMap::new(),
     };
     let servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
     let server_names = servers.map(|peer| peer.name.clone());
-    let unsure = server_names.filter(|name| takes_requests.get(name) != Some(&true)).collect();
+    let unconfirmed_servers = server_names.filter(|name| takes_requests.get(name) != Some(&true)).collect();
     let found = findings(&status, &FindingContext { now_unix, takes_requests });
-    Ok(ClusterHealth { status, is_stale: old, found, unconfirmed_servers: unsure })
+    Ok(ClusterHealth { status, is_stale, found, unconfirmed_servers })
 }
 
 /// The health according to one machine's status alone, because a workstation cannot probe every server.
@@ -63,18 +63,19 @@ fn check_remotely(status: Status) -> ClusterHealth {
 }
 
 pub fn cluster(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
+    // `machine` is `None` without `--server`.
     let machine = server.open(&ctx.flags)?;
-    let ClusterHealth { status, is_stale: old, found, .. } = match (&machine, &ctx.remote) {
+    let ClusterHealth { status, is_stale, found, .. } = match (&machine, &ctx.remote) {
         (None, None) => runtime()?.block_on(check_cluster(ctx))?,
         _ => check_remotely(status::read_selected_status(ctx, machine.as_ref())?),
     };
     let now_unix = clock::wall_seconds();
-    let code = if old { FAILED } else { choose_exit_code(&found) };
+    let code = if is_stale { FAILED } else { choose_exit_code(&found) };
     if ctx.json {
         let line = headline(&status);
         print_json(&serde_json::json!({
             "healthy": code == DONE, "code": code, "line": line, "age_seconds": now_unix - status.written_unix, "findings": found,
-            "stale": old
+            "stale": is_stale
         }))?;
     } else {
         match status::stale_warning(ctx, &status) {

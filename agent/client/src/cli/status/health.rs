@@ -1,8 +1,8 @@
 //! `muster health`: reports this machine's health as an exit code, for load balancers, autoscaling groups and
 //! scripts.
 //!
-//! It only judges the agent's last status, so it is just as fast during an outage. It reads only fields that
-//! every version has, because agent and command may differ during an upgrade.
+//! It only judges the status file that the daemon (the "agent") writes, so it is just as fast during an outage. It
+//! reads only fields that every version has, because agent and command may differ during an upgrade.
 
 use std::path::Path;
 use std::time::Duration;
@@ -92,8 +92,7 @@ fn keeps_waiting(wait: Option<Duration>, waited: Duration, parked: Option<Durati
     wait.is_some_and(|wait| waited < wait) && parked.is_none_or(|parked| parked < PARKING_GRACE)
 }
 
-/// Reads the status, and retries once if it is missing or invalid, because on a full disk it is overwritten in
-/// place.
+/// Retries once if the status is missing or invalid: on a full disk, the agent cannot replace it atomically.
 async fn read_status_with_retry(path: &Path) -> StatusRead {
     let reading = read_status(path);
     if !matches!(reading, StatusRead::Unavailable(_)) {
@@ -178,7 +177,7 @@ fn judge(reading: &StatusRead, needs_ready: bool) -> Health {
         }
         StatusRead::Status { phase, phase_name, name, why, age } => (*phase, phase_name, name, why, *age),
     };
-    // A running agent writes every few seconds, even after the clock was set back.
+    // A running agent writes every few seconds, so a time far in the future (the clock was set back) is stale, too.
     if age.abs() > STALE_AFTER_SECS {
         let line = format!("{name}: Muster wrote its last status {age} s ago: it is stopped or hung");
         return Health { code: FAILED, line };

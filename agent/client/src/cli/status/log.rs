@@ -248,16 +248,16 @@ fn verify(
     Ok(if verdict.whole { DONE } else { FAILED })
 }
 
-/// Verifies the chain, and compares its end with the one that a running agent reports.
+/// Verifies the chain. A chain cannot show that its own end was cut off or rewritten, so this also compares it with
+/// the last number and hash (`head`) that a running Muster reports.
 fn judge_log(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, reported: Option<&Status>) -> VerifyResult {
     let reported = reported.map(|status| &status.decisions).filter(|reported| reported.last > 0);
     let mut hash_in_log = None;
-    let CheckedLog { lines, first, head, torn_bytes: torn, mut faults } =
-        walk(older, newer, |line, entry| {
-            if reported.is_some_and(|reported| reported.last == entry.n) {
-                hash_in_log = read(line).ok().map(|(_, head)| head.hash);
-            }
-        });
+    let CheckedLog { lines, first, head, torn_bytes, mut faults } = walk(older, newer, |line, entry| {
+        if reported.is_some_and(|reported| reported.last == entry.n) {
+            hash_in_log = read(line).ok().map(|(_, head)| head.hash);
+        }
+    });
     let last_line_number = newer.bytes.iter().filter(|&&byte| byte == b'\n').count();
     let fault = |what| ChainFault { file: newer.name.to_owned(), line: last_line_number, what };
     match (reported, hash_in_log) {
@@ -279,7 +279,7 @@ fn judge_log(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, reported: Optio
         first,
         last: head.n,
         head: head.hash,
-        unfinished_bytes: torn,
+        unfinished_bytes: torn_bytes,
         faults,
     }
 }
@@ -297,7 +297,7 @@ fn build_row(entry: &Entry, line: &[u8]) -> [String; 6] {
     let decision = &entry.decision;
     let mut detail = decision.detail.clone();
     if decision.kind == Kind::Phase || decision.kind == Kind::Remedy {
-        // Show the details that readers scan for: the phase, and the subject of the action.
+        // The first item of evidence is what readers scan for: the phase, or the subject of the remedy.
         if let Some(first) = decision.evidence.first() {
             detail = format!("{detail} ({first})");
         }

@@ -52,7 +52,6 @@ pub fn metrics(ctx: &Invocation, command: MetricsCommand) -> anyhow::Result<u8> 
     Ok(DONE)
 }
 
-/// Wraps the alert rules in a `PrometheusRule` for the Prometheus Operator.
 fn wrap_in_prometheus_rule(rules: &str) -> String {
     let mut text = "apiVersion: monitoring.coreos.com/v1\nkind: PrometheusRule\nmetadata:\n  name: muster\n  namespace: kube-system\nspec:\n"
         .to_owned();

@@ -1,4 +1,4 @@
-//! `muster status` and `muster why`: show the agent's last status. The submodules have
+//! `muster status` and `muster why`: show the last status of Muster's service, here "the agent". The submodules have
 //! `muster why --explain`, `muster health`, `muster log` and `muster metrics`.
 
 pub mod by_token;
@@ -79,7 +79,7 @@ fn read_selected_status(ctx: &Invocation, machine: Option<&QueriedMachine>) -> a
     }
 }
 
-fn needs_person(status: &Status) -> bool {
+fn needs_operator(status: &Status) -> bool {
     let found =
         findings(status, &FindingContext { now_unix: status.written_unix, ..FindingContext::default() });
     is_status_stale(status) || found.iter().any(|finding| finding.fixed_by == FixedBy::You)
@@ -102,7 +102,7 @@ pub fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
     let status = read_selected_status(ctx, machine.as_ref())?;
     print!("{}", describe(&status)?);
     // If nobody has to act, leave out the hint on how to run the commands that the status mentions.
-    if !needs_person(&status) {
+    if !needs_operator(&status) {
         super::output::forget_recommendations();
     }
     if let Some(machine) = &machine {
@@ -167,7 +167,6 @@ pub fn why(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
     Ok(if is_stale { FAILED } else { exit_code_of_phase(status.phase) })
 }
 
-/// The exit code for a node's phase.
 pub fn exit_code_of_phase(phase: Phase) -> u8 {
     match phase {
         Phase::Serving => DONE,

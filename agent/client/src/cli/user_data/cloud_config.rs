@@ -56,7 +56,7 @@ pub(super) fn append_ssh_keys(user_data: &mut String, keys: &[String]) {
     }
 }
 
-/// Whether YAML's `|` keeps this text unchanged.
+/// Whether YAML's `|` keeps this text unchanged: printable ASCII, with no outer white space but one final newline.
 fn fits_literal_block(text: &str) -> bool {
     let is_printable = text.bytes().all(|byte| matches!(byte, b'\n' | b' '..=b'~'));
     is_printable && !text.trim().is_empty() && text.strip_suffix('\n') == Some(text.trim())

@@ -76,7 +76,8 @@ fn check_config(file: &OperatorsFile, settings: &Settings) -> anyhow::Result<Vec
             "tls-san" | "node-name" | "node-ip" => {}
             // Cluster-wide keys were compared with the settings above.
             _ if is_cluster_wide_flag(key) => {}
-            // Only the machines know whether that server is one of them.
+            // `server` points k3s at an existing server. Whether that is one of the new machines is unknown until
+            // they boot, so this is only a warning.
             "server" | "s" if creates_cluster => warnings.push(format!(
                 "Warning: {}. Unless that is one of these machines, no cluster is created. Remove it: Muster \
                  finds the servers by itself.",

@@ -33,13 +33,13 @@ struct Collector<'a> {
     files: BTreeMap<String, MachineFile>,
     /// Where each of the files is on the workstation.
     sources: BTreeMap<String, PathBuf>,
-    /// Files of `--file` without a path, by name. A setting may still give them one.
+    /// Files of `--file` without a target path, by name. A setting that refers to a file of that name supplies it.
     unplaced: BTreeMap<String, PathBuf>,
     /// The path at which k3s reads `registries.yaml`.
     registries_path: String,
-    /// The paths that the flags of these machines name.
+    /// The paths that k3s's flags refer to on the machines that get this user-data.
     referenced_paths: BTreeSet<String>,
-    /// For workers: the paths that the servers' flags name.
+    /// In user-data for workers: the paths that servers' flags refer to. Those files are left out.
     server_paths: BTreeSet<String>,
     warnings: Vec<String>,
 }
@@ -153,7 +153,7 @@ impl Collector<'_> {
         }
 
         for file in server_files.into_iter().chain(named_by_flags(&k3s.agent_config)) {
-            self.add_referenced(&file.setting, file.path, self.find_nearby(file.path))?;
+            self.add_referenced(&file.setting, file.path, self.find_beside_settings(file.path))?;
         }
         Ok(())
     }
@@ -194,14 +194,14 @@ impl Collector<'_> {
         let documents = yaml::read_documents(&self.files[&path].content).unwrap_or_default();
         let configs = documents.first().map_or(&Value::Null, |document| &document["configs"]);
         for (key, path) in named_by_registries(configs) {
-            self.add_referenced(&format!("{key} in registries.yaml"), path, self.find_nearby(path))?;
+            self.add_referenced(&format!("{key} in registries.yaml"), path, self.find_beside_settings(path))?;
         }
         Ok(())
     }
 
     /// The file of this name next to the settings. The workstation's own file at that path, such as its
     /// resolv.conf, is never taken.
-    fn find_nearby(&self, path: &str) -> Option<PathBuf> {
+    fn find_beside_settings(&self, path: &str) -> Option<PathBuf> {
         let nearby =
             self.args.settings.as_deref().map_or(Path::new("."), fs::directory_of).join(file_name(path));
         (!fs::known_file(&nearby).is_absent()).then_some(nearby)

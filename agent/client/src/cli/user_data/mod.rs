@@ -161,9 +161,9 @@ fn make_user_data(
 
     let MachineSettings { loaded, mut files, warnings } = build_settings(args, flags, &token)?;
     let settings = &loaded.settings;
-    let may_create = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
+    let may_create_cluster = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
     ensure!(
-        may_create || saved_token.is_some(),
+        may_create_cluster || saved_token.is_some(),
         "there is no file {token_path}. These machines only join a cluster, so they need its token"
     );
 
@@ -174,10 +174,10 @@ fn make_user_data(
     notes.extend(args.from.as_deref().and_then(program::warn_of_localhost));
     notes.extend(args.ssh_key.is_empty().then(|| ssh_keys::NO_KEY_NOTE.to_owned()));
     let (program, arm64_program) = choose_programs(args, release_url, &mut notes)?;
-    notes.extend(describe_needs(args, settings, token_path)?);
+    notes.extend(describe_setup(args, settings, token_path)?);
     if let Some(running) = running {
         notes.extend(running.preview(&loaded)?);
-    } else if may_create {
+    } else if may_create_cluster {
         notes.push(describe_boot(settings)?);
         notes.push(describe_next_command(args, settings, token_path));
     }
@@ -271,16 +271,17 @@ fn save_token(path: &Path, token: &Secret) -> anyhow::Result<()> {
 }
 
 /// Notes on what the user must set up before the machines boot.
-fn describe_needs(args: &UserDataArgs, settings: &Settings, token_path: &str) -> anyhow::Result<Vec<String>> {
+fn describe_setup(args: &UserDataArgs, settings: &Settings, token_path: &str) -> anyhow::Result<Vec<String>> {
     let cluster = &settings.cluster;
     let mut needs = Vec::new();
 
-    if args.from.as_ref().is_some_and(|url| !names_version(url)) {
+    if args.from.as_ref().is_some_and(|url| !has_version_in_path(url)) {
         needs.push(
             "Never replace the file at --from: machines with this user-data install no other. Put each version at its own URL."
                 .to_owned(),
         );
     }
+    // These are also the clouds in which machines find each other by a tag.
     if args.cloud.is_some_and(Cloud::has_autoscaling_groups) {
         needs.push(format!(
             "Tag the machines muster-cluster={cluster}, and allow them to list instances: docs/discovery.md."
@@ -305,7 +306,7 @@ fn describe_needs(args: &UserDataArgs, settings: &Settings, token_path: &str) ->
 }
 
 /// Whether the path of a URL has a number such as `1.2`.
-fn names_version(url: &str) -> bool {
+fn has_version_in_path(url: &str) -> bool {
     let is_version = |part: &[u8]| matches!(part, [b'0'..=b'9', b'.', b'0'..=b'9']);
     reqwest::Url::parse(url).is_ok_and(|url| url.path().as_bytes().windows(3).any(is_version))
 }

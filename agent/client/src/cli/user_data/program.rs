@@ -101,7 +101,8 @@ pub(super) async fn download(
     mut take: impl FnMut(&[u8]) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let hide_url = |error: reqwest::Error| anyhow::anyhow!(first_cause(&error.without_url()));
-    let mut response = web::download(url, 0, STALL_TIMEOUT).await.map_err(hide_url)?;
+    let from_byte = 0;
+    let mut response = web::download(url, from_byte, STALL_TIMEOUT).await.map_err(hide_url)?;
     ensure!(response.status().is_success(), "it answers {}", response.status());
 
     while let Some(chunk) = response.chunk().await.map_err(hide_url)? {

@@ -50,7 +50,8 @@ impl RunningCluster {
                 self.name
             )]);
         }
-        // `PRUNE` marks a cluster that takes all its settings from a file applied with `muster config apply`.
+        // `revised` lists the keys that the cluster's revision sets. `PRUNE` among them marks a cluster that takes
+        // all its settings from a file (a description) applied with `muster config apply`.
         if self.settings.revised.contains(PRUNE) {
             return Ok(vec![format!(
                 "{} takes its settings from a description. To preview this one: muster config diff FILE",

@@ -46,6 +46,8 @@ pub(super) fn build_settings(
     let root = tempfile::tempdir().context("cannot make a temporary directory")?;
     let root = root.path();
     let env = Env::default();
+    // The `--settings` file is a "description": the settings, and a list of files to install with them. It is refused
+    // if it has masks in place of secrets.
     let description = args.settings.as_deref().map(Description::read_listed).transpose()?;
     if let Some(description) = &description {
         description.refuse_masks()?;
@@ -82,10 +84,10 @@ pub(super) fn build_settings(
     let (k3s_files, mut warnings) =
         super::k3s_files::collect(args, description.as_ref(), &loaded.settings.k3s)?;
     // Load again with k3s's files, because the machines take some of their settings from those.
-    let given = GivenFiles(&k3s_files);
-    let loaded_with_k3s_files = load_with(&given, root, &env, &flags)
+    let given_k3s_files = GivenFiles(&k3s_files);
+    let loaded_with_k3s_files = load_with(&given_k3s_files, root, &env, &flags)
         .map_err(|errors| with_typed_paths(args, &errors.to_string()))?;
-    warnings.extend(given.check(&loaded_with_k3s_files.settings)?);
+    warnings.extend(given_k3s_files.check(&loaded_with_k3s_files.settings)?);
 
     for file in k3s_files {
         let is_taken =
@@ -183,12 +185,14 @@ fn render_config(settings: &[ExplicitSetting]) -> anyhow::Result<MachineFile> {
     let text = toml::to_string(&document).ok().context("the settings cannot be written as TOML")?;
     Ok(MachineFile {
         path: CONFIG_FILE.into(),
+        // `masked` is the value with its secrets hidden, so it differs if there are any.
         is_secret: settings.iter().any(|setting| setting.value != setting.masked),
         content: Zeroizing::new(text),
     })
 }
 
 /// The files that the settings name. Each is taken from next to the `--settings` file, or else from its own path.
+/// The `listed_files` are skipped, because they are installed separately.
 fn read_named_files(
     args: &UserDataArgs,
     settings: &[ExplicitSetting],

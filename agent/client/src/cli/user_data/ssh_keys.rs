@@ -31,7 +31,7 @@ pub(super) fn read_keys(files: &[PathBuf], notes: &mut Vec<String>) -> anyhow::R
         );
 
         for line in lines {
-            if !find_key(line).is_some_and(|(kind, key)| is_whole(kind, key)) {
+            if !find_key(line).is_some_and(|(kind, key)| is_complete_key(kind, key)) {
                 faults.push(format!("a key in {shown} is cut off or damaged, so nobody can log in with it"));
             }
             keys.push(line.to_owned());
@@ -54,7 +54,7 @@ fn find_key(line: &str) -> Option<(&str, &str)> {
 }
 
 /// Whether a key is complete. It consists of length-prefixed fields, and the first is its type (RFC 4253, 6.6).
-fn is_whole(kind: &str, key: &str) -> bool {
+fn is_complete_key(kind: &str, key: &str) -> bool {
     let bytes = STANDARD.decode(key).unwrap_or_default();
     let mut rest = &bytes[..];
     let mut fields = Vec::new();

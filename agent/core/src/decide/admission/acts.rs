@@ -1,6 +1,6 @@
-//! Checks each act of a plan against the admission table, which says under which hazards an operation may happen.
-//! The planning rules also ask the table, to report what they wait for. This check protects a rule that forgets
-//! to.
+//! Checks each act of a plan against the admission table, whose rows say which hazards forbid each `Operation`.
+//! The planning rules also ask the table, to report what they wait for. This check catches a rule that does not.
+//! `Operation::Heal` is the row for removing, demoting or rebooting another machine, and `Repair` for lesser fixes.
 
 use super::{Admitted, Operation, Refusal, admit_now};
 use crate::decide::change::operations_of_restart;
@@ -28,7 +28,7 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
         Act::Feature(step) => Vec::from_iter(step.declare().admission),
         Act::StopForDrill { .. } => vec![Operation::Drill],
         Act::Heal { remedy, .. } => vec![operation_of_remedy(seen, remedy)],
-        // `by` asks for the Node's name. If the Node was its own, this is a repair. Otherwise it is healing.
+        // The machine `by` needs the Node's name. Deleting its own old Node removes no other machine.
         Act::RemoveNode { name, by, is_agent: true, .. } if is_node_of(seen, name, by) => {
             vec![Operation::Repair]
         }
@@ -76,7 +76,7 @@ pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -
         // A machine that is being terminated drains itself while it waits, but remains a member.
         Remedy::DrainSelf { .. } if is_unattended(seen) => Operation::Repair,
         Remedy::DrainSelf { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } => leave_operation(seen),
-        // etcd admits no successor while a dead member is listed.
+        // A removal is part of a server's replacement, because etcd admits no successor while it lists a dead member.
         Remedy::Remove { .. } | Remedy::RemoveMember { .. } | Remedy::Promote { .. } => {
             replacement_operation(seen)
         }
@@ -91,14 +91,14 @@ pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -
     }
 }
 
-/// The row for this machine's request to leave. A broken server need not wait for the others to be healthy, and a
-/// machine whose Node is already being deleted counts as leaving unattended, like one that its cloud terminates.
+/// The row for this machine's request to leave. A broken server need not wait for the others to be healthy.
+/// "Unattended" means terminated or powered off, and a machine whose Node is already being deleted counts as that.
 pub fn leave_operation(seen: &Observed) -> Operation {
-    let is_half_removed = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
+    let is_node_being_deleted = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
     let is_broken =
         seen.heal.restart.health.unhealthy.as_ref().is_some_and(|unhealthy| unhealthy.is_persistent);
 
-    if is_unattended(seen) || is_half_removed {
+    if is_unattended(seen) || is_node_being_deleted {
         Operation::LeaveUnattended
     } else if is_broken || !seen.record.is_member_server() {
         Operation::LeaveAtOnce

@@ -1,5 +1,7 @@
 //! The hazards (conditions that block an operation) of `muster adopt --take-over`, which lets Muster run a k3s
 //! that another tool installed, and of `muster adopt --undo`, which gives that k3s its old files back.
+//!
+//! Admission asks about each hazard in turn, and gets the reason if that hazard is present.
 
 use super::{AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, admit_change, found, recovery, to};
 use crate::gossip::Role;
@@ -13,6 +15,7 @@ pub struct TakeOverFacts<'a> {
     pub obstacle: Option<&'a str>,
     /// The servers on which Muster does not answer.
     pub without_muster: Vec<&'a str>,
+    /// Set if system-upgrade-controller has Plans, with which it could restart a server out of turn.
     pub upgrade_plans: Option<UpgradePlans>,
 }
 
@@ -46,6 +49,7 @@ impl TakeOverFacts<'_> {
 /// The files that k3s had before Muster took it over. After an undo, k3s starts from them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OldFiles {
+    /// The files are an agent's while this machine is now a server, or the reverse.
     OfOtherRole,
     /// Lists the flags in which the old files differ from those that k3s runs with.
     OfThisRole(Vec<String>),
@@ -56,8 +60,9 @@ pub fn admit_undo(
     old_files: &Known<OldFiles>,
 ) -> Result<Admitted<to::UndoAdoption>, Refusal> {
     use Hazard::*;
-    let step = record.adoption.as_ref().map(|adoption| adoption.step);
-    let is_switching = step.is_some_and(|step| !matches!(step, AdoptionStep::Watching | AdoptionStep::Done));
+    let adoption_step = record.adoption.as_ref().map(|adoption| adoption.step);
+    let is_switching =
+        adoption_step.is_some_and(|step| !matches!(step, AdoptionStep::Watching | AdoptionStep::Done));
     let switching = || {
         let next = "wait until muster why no longer says adopting";
         Why::new(Rule::Adopting, "k3s is being switched over on this machine", next)
@@ -65,9 +70,9 @@ pub fn admit_undo(
     let refused = |detail: String| {
         Why::new(Rule::AdoptionRefused, detail, "keep Muster here, or remove it with k3s: muster uninstall")
     };
-    // No undo after a recovery: if this server were adopted again, it would mistake its data for data from before the
-    // recovery, and discard it.
-    let is_adopted_server = step == Some(AdoptionStep::Done) && record.role() == Some(Role::Server);
+    // An undo is refused after a recovery from a lost quorum. If this server were adopted again, it would mistake its
+    // data for data from before that recovery, and discard it.
+    let is_adopted_server = adoption_step == Some(AdoptionStep::Done) && record.role() == Some(Role::Server);
     let was_recovered = is_adopted_server && record.recovery.is_some();
     admit_change(to::UndoAdoption, Operation::Undo, |hazard| match hazard {
         Recovery if was_recovered => Known::Yes(refused(
@@ -75,7 +80,7 @@ pub fn admit_undo(
         )),
         Recovery => recovery(&record.data),
         K3sOnTrial => found(is_switching.then(switching)),
-        WouldNotStart => find_obstacle_to_undo(record, step, old_files).map(refused),
+        WouldNotStart => find_obstacle_to_undo(record, adoption_step, old_files).map(refused),
         _ => Known::default(),
     })
 }
@@ -83,10 +88,11 @@ pub fn admit_undo(
 /// Why k3s, if it got its old files back, would not run as it does now.
 fn find_obstacle_to_undo(
     record: &Record,
-    step: Option<AdoptionStep>,
+    adoption_step: Option<AdoptionStep>,
     old_files: &Known<OldFiles>,
 ) -> Known<String> {
-    Known::Yes(match (step, record.role()) {
+    Known::Yes(match (adoption_step, record.role()) {
+        // A member without a record of its adoption has given up the adopted data since.
         (None, Some(_)) => "this machine has joined again since its adoption".to_owned(),
         (Some(AdoptionStep::Done), None) => "this machine is no member now".to_owned(),
         (Some(AdoptionStep::Done), Some(_)) => match old_files {

@@ -3,7 +3,7 @@
 //!
 //! `running.rs` finds the hazards in what the agent observes, and `queue.rs` has the lock for planned operations.
 //! `adoption.rs` and `wipe.rs` find the hazards for commands that gather their own facts.
-//! `acts.rs` has the row of each act, and `commits.rs` that of each write of the ledger. `requirements.rs` has the
+//! `acts.rs` maps each act to an operation, and `commits.rs` each write of the ledger. `requirements.rs` has the
 //! further requirements of single commands. The checks that need the status are in `order/check/`.
 
 mod acts;
@@ -67,8 +67,8 @@ pub enum Verdict {
 }
 
 impl Operation {
-    /// Looks up one cell of the table. A new operation or hazard does not compile until all of its cells are
-    /// filled.
+    /// Looks up one cell of the table. A new operation or hazard does not compile until all its cells are filled.
+    /// Each column is described at [`Hazard`].
     #[rustfmt::skip]
     pub fn under(self, hazard: Hazard) -> Verdict {
         use Verdict::{Allow as A, Refuse as R, Wait as W};
@@ -143,7 +143,7 @@ impl Operation {
 /// When the table is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdmissionPoint {
-    /// A command is about to leave a request for the agent.
+    /// A command is about to leave a request, which Muster's service carries out later.
     Request,
     /// The change is about to be made.
     Act,
@@ -218,23 +218,25 @@ impl Hazard {
     }
 }
 
-/// Admits or refuses an operation. `find` is asked only for the hazards that matter to it.
+/// Refuses an operation with the first present hazard that would stop it. `find` is asked only about such hazards.
 pub fn admit(
     operation: Operation,
     moment: AdmissionPoint,
     find: impl Fn(Hazard) -> Known<Why>,
 ) -> Result<(), Refusal> {
-    let matters = |hazard: &&Hazard| match operation.under(**hazard) {
-        Verdict::Allow => false,
-        Verdict::Wait => moment == AdmissionPoint::Act,
-        Verdict::Refuse => true,
-    };
-    let refusal =
-        |&hazard: &Hazard| Some(Refusal { hazard, why: hazard.reason_unless_absent(find(hazard))? });
-    Hazard::ALL.iter().filter(matters).find_map(refusal).map_or(Ok(()), Err)
+    for &hazard in Hazard::ALL {
+        let would_stop = match operation.under(hazard) {
+            Verdict::Allow => false,
+            Verdict::Wait => moment == AdmissionPoint::Act,
+            Verdict::Refuse => true,
+        };
+        if would_stop && let Some(why) = hazard.reason_unless_absent(find(hazard)) {
+            return Err(Refusal { hazard, why });
+        }
+    }
+    Ok(())
 }
 
-/// Admits a change that is about to be made.
 fn admit_change<T>(
     change: T,
     operation: Operation,

@@ -13,7 +13,7 @@ use crate::types::{Instant, Known, PlannedOperation, QueueEntry, QueueState, Why
 /// An operation gives up the lock after this time without progress. A trial of k3s takes half as long at most.
 pub const STALL_LIMIT: Duration = Duration::from_secs(600);
 
-/// The queue of this server's cluster. The holder of the lock comes first.
+/// The cluster's queue. The holder of the lock comes first, because entries sort by their state.
 pub fn list(seen: &Observed) -> Vec<QueueEntry> {
     let mut queue = list_reported(seen);
     for entry in &mut queue {
@@ -69,14 +69,14 @@ impl StallTimer {
     pub fn observe(&mut self, seen: &Observed) -> Vec<PlannedOperation> {
         let mut queue = list_reported(seen);
         // Progress clears the holder, so that its timer starts again below.
-        self.holder.take_if(|(entry, _)| !stands_still(entry, &queue));
+        self.holder.take_if(|(entry, _)| !has_made_no_progress(entry, &queue));
         if let Some((entry, since)) = self.holder
             && entry.state == QueueState::Running
             && seen.age(since) >= STALL_LIMIT
         {
             self.stalled.push(entry);
         }
-        self.stalled.retain(|entry| stands_still(entry, &queue));
+        self.stalled.retain(|entry| has_made_no_progress(entry, &queue));
         let stalled = Vec::from_iter(self.stalled.iter().map(|entry| entry.operation));
 
         queue.retain(|entry| entry.holds_lock() && !stalled.contains(&entry.operation));
@@ -89,9 +89,8 @@ impl StallTimer {
     }
 }
 
-/// Whether an operation has made no progress since `earlier`. Only a new state or a lower `machines_left` is
-/// progress, because that count also rises when a machine returns.
-fn stands_still(earlier: &QueueEntry, queue: &[QueueEntry]) -> bool {
+/// Progress is a new state or a lower `machines_left`. A higher count is none: it rises when a machine returns.
+fn has_made_no_progress(earlier: &QueueEntry, queue: &[QueueEntry]) -> bool {
     queue.iter().any(|current| {
         (current.operation, current.state) == (earlier.operation, earlier.state)
             && current.machines_left >= earlier.machines_left

@@ -53,21 +53,21 @@ pub struct DrillOutage {
 
 impl DrillOutage {
     pub fn check(self) -> Result<(), String> {
-        let Self { target: off, seconds, voters, wanted_servers, grace } = self;
-        let longest = off.longest(grace).as_secs();
+        let Self { target, seconds, voters, wanted_servers, grace } = self;
+        let max_seconds = target.longest(grace).as_secs();
         let grace = grace.as_secs();
         let others_keep_quorum = voters.saturating_sub(1) >= majority(voters);
         Err(if wanted_servers < voters {
             format!("There are {voters} servers, and Muster is about to remove one.")
-        } else if off != DrillTarget::Quorum && !others_keep_quorum {
+        } else if target != DrillTarget::Quorum && !others_keep_quorum {
             format!(
                 "Without this server the cluster would lose its quorum. It needs 3 servers, and has {voters}."
             )
-        } else if longest < MIN_OUTAGE_SECONDS {
+        } else if max_seconds < MIN_OUTAGE_SECONDS {
             format!("healing.grace-s is {grace}: a drill needs at least {}.", 2 * MIN_OUTAGE_SECONDS)
-        } else if !(MIN_OUTAGE_SECONDS..=longest).contains(&seconds) {
+        } else if !(MIN_OUTAGE_SECONDS..=max_seconds).contains(&seconds) {
             format!(
-                "--seconds must be from {MIN_OUTAGE_SECONDS} to {longest}: a silent server is replaced after {grace} s."
+                "--seconds must be from {MIN_OUTAGE_SECONDS} to {max_seconds}: a silent server is replaced after {grace} s."
             )
         } else {
             return Ok(());
@@ -179,7 +179,7 @@ pub struct K3sUpgrade<'a> {
     pub configured_release: Option<&'a str>,
     /// The releases of the live servers.
     pub running: Vec<&'a str>,
-    /// The release whose checksum is `k3s.sha256`, unless the command has a checksum of its own.
+    /// The release whose checksum is `k3s.sha256`. `None` without that setting, or if the command has `--sha256`.
     pub pinned: Option<&'a str>,
     /// A source that would supply both the binary and its checksum, so that nothing independent verifies it.
     pub mirror: Option<String>,
@@ -199,12 +199,15 @@ impl K3sUpgrade<'_> {
             .iter()
             .try_for_each(|running| check_upgrade(running, release))
             .map_err(|cause| cause.to_string())?;
-        match self.pinned.filter(|pinned| *pinned != release).zip(self.mirror.as_ref()) {
-            Some((pinned, mirror)) => Err(format!(
+        if let Some(pinned) = self.pinned
+            && pinned != release
+            && let Some(mirror) = &self.mirror
+        {
+            return Err(format!(
                 "k3s.sha256 is the checksum of {pinned}, so {mirror} would verify {release} by itself. Add --sha256 SUM"
-            )),
-            None => Ok(()),
+            ));
         }
+        Ok(())
     }
 }
 

@@ -1,5 +1,5 @@
-//! Finds the hazards (conditions that block an operation in the admission table) in what the running agent
-//! observes. A watched machine has a k3s that another tool still manages.
+//! Admits or refuses operations in the running service, by finding the hazards (conditions that block an operation) in
+//! its observations. A machine is "watched" if Muster has not taken over its k3s from another tool yet.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -24,8 +24,9 @@ use crate::types::{Known, Rule, Why, brief};
 pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
     use Hazard::*;
     let is_server = seen.record.is_member_server();
-    let present_if = |rule, next: Option<Cow<'static, str>>| {
-        found(next.map(|next| Why::new(rule, hazard.describe(), next)))
+    // The hazard is present if there is advice on what to wait for.
+    let present_if = |rule, advice: Option<Cow<'static, str>>| {
+        found(advice.map(|advice| Why::new(rule, hazard.describe(), advice)))
     };
     match hazard {
         Watched => watched(seen.record.pending_adoption_step().map_or(Known::Absent, |_| Known::Yes(()))),
@@ -52,21 +53,22 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
             from_feature => from_feature,
         },
         Budget => found(find_budget_block(seen).or_else(|| pods::find_hold(seen))),
+        // These concern only servers.
         Split | KeysDiffer | ServerLeaving | Needed => Known::Absent,
-        // `muster adopt --take-over` has ruled this out before it gave its order.
+        // `muster adopt --take-over` checks for servers without Muster before it gives its order.
         Unmanaged => Known::Absent,
-        // Only commands ask for these.
+        // Only commands check these, so they are unknown here.
         WouldFound | MayRun | NotServing => Known::default(),
     }
 }
 
 /// Like `hazard`, but the lock that `operation` itself holds does not count.
-fn hazard_to(seen: &Observed, operation: Operation, asked: Hazard) -> Known<Why> {
-    if asked == Hazard::Busy { queue::find_holder(seen, operation.queued_as()) } else { hazard(seen, asked) }
+fn hazard_for(seen: &Observed, operation: Operation, kind: Hazard) -> Known<Why> {
+    if kind == Hazard::Busy { queue::find_holder(seen, operation.queued_as()) } else { hazard(seen, kind) }
 }
 
 pub fn admit_now(seen: &Observed, operation: Operation) -> Result<(), Refusal> {
-    admit(operation, AdmissionPoint::Act, |asked| hazard_to(seen, operation, asked))
+    admit(operation, AdmissionPoint::Act, |kind| hazard_for(seen, operation, kind))
 }
 
 /// Admits a new revision of the settings. While this server is not ready, unknown hazards are ignored: some can be
@@ -77,8 +79,8 @@ pub fn admit_revision(
     overrides_pause: bool,
 ) -> Result<Admitted<to::ChangeSettings>, Refusal> {
     let operation = Operation::ChangeSettings;
-    admit_change(to::ChangeSettings, operation, |asked| match hazard_to(seen, operation, asked) {
-        _ if asked == Hazard::Paused && overrides_pause => Known::Absent,
+    admit_change(to::ChangeSettings, operation, |kind| match hazard_for(seen, operation, kind) {
+        _ if kind == Hazard::Paused && overrides_pause => Known::Absent,
         Known::Unknown(_) if !seen.is_ready(Role::Server) => Known::Absent,
         found => found,
     })
@@ -92,8 +94,9 @@ pub(in crate::decide) fn waits(seen: &Observed, operation: Operation) -> Option<
 /// What an operation waits for before it requests the turn. `Unhealthy` is ignored, so that
 /// the request stands while another machine restarts, and the order of the turns is kept.
 pub(in crate::decide) fn waits_to_ask(seen: &Observed, operation: Operation) -> Option<Cow<'static, str>> {
-    let find =
-        |asked| if asked == Hazard::Unhealthy { Known::Absent } else { hazard_to(seen, operation, asked) };
+    let find = |kind| {
+        if kind == Hazard::Unhealthy { Known::Absent } else { hazard_for(seen, operation, kind) }
+    };
     admit(operation, AdmissionPoint::Act, find).err().map(|refusal| refusal.why.next)
 }
 
@@ -105,7 +108,7 @@ pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
         return BTreeMap::new();
     }
 
-    let find = |asked| found(hazard(seen, asked).yes().cloned());
+    let find = |kind| found(hazard(seen, kind).yes().cloned());
     let refused = |operation: Operation| {
         let refusal = admit(operation, AdmissionPoint::Request, find).err()?;
         Some((operation.name().to_owned(), refusal.why))
@@ -125,12 +128,12 @@ pub(crate) fn watched_elsewhere(name: &str) -> Why {
     Why::new(Rule::AdoptionWatching, format!("Muster only watches k3s on {name}"), next)
 }
 
-/// Reports another server that leaves before this one. A server that is already being removed goes first, and
-/// otherwise the lower id. Two that have deleted their Nodes at the same moment go in the order of their names.
+/// Reports another server that leaves before this one. A server whose Node is being deleted goes first, and if both
+/// Nodes are, the lower name does. Among servers that only ask to leave, the lower ID goes first.
 fn server_leaves(seen: &Observed) -> Option<Why> {
-    let has_deleted_itself = seen.heal.requests.leave.is_some()
+    let is_own_node_being_deleted = seen.heal.requests.leave.is_some()
         && seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
-    let leaves_after_us = |name: &str| has_deleted_itself && *name > *seen.node.name;
+    let leaves_after_us = |name: &str| is_own_node_being_deleted && *name > *seen.node.name;
     let deleting = seen
         .heal
         .listed_nodes()
@@ -138,11 +141,11 @@ fn server_leaves(seen: &Observed) -> Option<Why> {
         .map(|node| &node.name);
 
     let leaves_before_us = |claim: &Claim| seen.heal.requests.leave.is_none() || claim.owner < seen.node.id;
-    let asking =
+    let asking_to_leave =
         seen.other_servers().filter(|claim| claim.asks() == Some(Ask::Leaving) && leaves_before_us(claim));
     let is_other_member =
         |name: &&String| **name != seen.node.name && quorum::has_member(seen.own_members(), name);
-    let name = deleting.chain(asking.map(|claim| &claim.name)).find(is_other_member)?;
+    let name = deleting.chain(asking_to_leave.map(|claim| &claim.name)).find(is_other_member)?;
     Some(Why::new(
         Rule::Removing,
         format!("{name} leaves"),
@@ -177,7 +180,7 @@ fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
         .then(|| "waits until k3s has worked with its changed settings".into())
 }
 
-/// Holds an operation back while k3s is on trial. For example, a new Muster would be blamed for k3s's downtime.
+/// Holds an operation back while k3s is on trial. Otherwise a new Muster, for example, would be blamed if k3s fails.
 fn k3s_is_on_trial(seen: &Observed) -> Option<Cow<'static, str>> {
     let is_release_on_trial = seen.heal.since.release_on_trial.is_some() && !runs_failed_release(seen);
     let are_settings_on_trial = seen.heal.restart.settings.trial_started_at.is_some();
@@ -194,14 +197,15 @@ fn find_unhealthy_server(seen: &Observed) -> Option<Why> {
         let next = if !claim.is_ready() && quorum::has_member(seen.own_members(), name) {
             format!("waits until {name} votes and is ready")
         } else {
-            format!("waits until {name} is healthy: {}", brief(&claim.restart.unhealthy.as_ref()?.cause))
+            let failed_check = claim.restart.unhealthy.as_ref()?;
+            format!("waits until {name} is healthy: {}", brief(&failed_check.cause))
         };
         Some(Why::new(Rule::MachineUnwell, format!("{name} is unhealthy"), next))
     })
 }
 
-/// Another agent that the servers wait for after its restart. An agent does not count if it has given up the new
-/// release (`halted`), or is still to be the first that tries it (`first`).
+/// Another agent that the servers wait for after its restart. An agent does not count if the new k3s release has
+/// failed on it (`halted`), or if it will try that release first and has not begun (`first`).
 fn find_unhealthy_agent(seen: &Observed) -> Option<Cow<'static, str>> {
     let mut agents = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
     let agent = agents.find(|agent| !agent.halted && !agent.first && agent.name != seen.node.name)?;

@@ -14,7 +14,7 @@ use crate::types::{Known, Rule, Why, format_duration};
 
 /// How long the expiry must persist before a restart. It is longer than the interval between reads of the files.
 const CONFIRM_DELAY: Duration = Duration::from_secs(30);
-/// The delay while k3s is starting. A start renews the certificates, and a large database takes minutes to open.
+/// Replaces `CONFIRM_DELAY` while k3s starts, which renews the certificates, but takes minutes on a large database.
 const START_TIMEOUT: Duration = Duration::from_secs(1_800);
 const RETRY_DELAY: Duration = Duration::from_secs(3_600);
 
@@ -31,7 +31,7 @@ pub(in crate::decide) fn is_stuck(seen: &Observed, heal: &HealSeen) -> bool {
 
 pub(in crate::decide) fn renew_certificates(case: &Case<'_>, plan: &mut Plan) {
     let Case { seen, role, .. } = *case;
-    let Some(expired) = expired_for(&seen.heal) else { return };
+    let Some(expiry_age) = expired_for(&seen.heal) else { return };
 
     let unit = if case.is_server() { &seen.k3s.server_unit } else { &seen.k3s.agent_unit };
     let delay = if *unit == Known::Yes(UnitSeen::Active) { CONFIRM_DELAY } else { START_TIMEOUT };
@@ -39,24 +39,25 @@ pub(in crate::decide) fn renew_certificates(case: &Case<'_>, plan: &mut Plan) {
         return;
     }
 
-    let hold = find_hold(case, expired);
-    if hold.is_none() {
+    let blocker = find_restart_blocker(case, expiry_age);
+    if blocker.is_none() {
         // Restart before any request to other servers, because the expired certificate may make those fail.
+        // `next: false` keeps the current release of k3s.
         let after_configuring =
             plan.acts.iter().take_while(|act| matches!(act, Act::Configure { .. })).count();
         plan.acts.insert(after_configuring, Act::Restart { role, next: false });
     }
 
     let detail =
-        format!("a certificate of k3s on this machine expired {} ago", format_duration(expired.as_secs()));
-    let next = hold.unwrap_or("k3s is restarted, which renews it; pods keep running".into());
+        format!("a certificate of k3s on this machine expired {} ago", format_duration(expiry_age.as_secs()));
+    let next = blocker.unwrap_or("k3s is restarted, which renews it; pods keep running".into());
     plan.why.insert(0, Why::new(Rule::CertificateExpired, detail, next));
 }
 
-/// Why k3s may not be restarted now.
-fn find_hold(case: &Case<'_>, expired: Duration) -> Option<Cow<'static, str>> {
+fn find_restart_blocker(case: &Case<'_>, expiry_age: Duration) -> Option<Cow<'static, str>> {
     let seen = case.seen;
-    if super::turn_waits::restarted_within(seen.view(), expired.min(RETRY_DELAY)) {
+    // A restart since the expiry has not helped, so wait `RETRY_DELAY` before the next.
+    if super::turn_waits::restarted_within(seen.view(), expiry_age.min(RETRY_DELAY)) {
         return Some(
             "a restart has not renewed it, and the next follows within an hour. Run: muster doctor".into(),
         );
@@ -66,11 +67,11 @@ fn find_hold(case: &Case<'_>, expired: Duration) -> Option<Cow<'static, str>> {
         return Some("waits for a server, which signs the new one".into());
     }
 
-    // A restart could lose an encryption key for Secrets that only this server has. The Nodes show each server's
-    // keys, but cannot be read before the restart, so the last known comparison is used.
-    let shares_its_keys = seen.heal.since.keys_agreed || seen.record.voters.len() == 1;
+    // Admission refuses a restart that could lose an encryption key for Secrets that only this server has. It compares
+    // the keys that the Nodes show, but the expired certificate cannot read Nodes. So use the last known comparison.
+    let loses_no_key = seen.heal.since.keys_agreed || seen.record.voters.len() == 1;
     let find_hazard =
-        |kind| if kind == Hazard::KeysDiffer && shares_its_keys { Known::Absent } else { hazard(seen, kind) };
+        |kind| if kind == Hazard::KeysDiffer && loses_no_key { Known::Absent } else { hazard(seen, kind) };
     let refusal = admit(Operation::RenewNow, AdmissionPoint::Act, find_hazard).err()?;
     Some(match refusal.hazard {
         Hazard::KeysDiffer => {

@@ -48,7 +48,7 @@ pub struct SettingsSeen {
     pub failure_cause: Option<String>,
     /// Whether k3s still runs with the settings that failed.
     pub runs_failed_settings: bool,
-    /// A file that must be readable before k3s restarts.
+    /// A file that cannot be read. k3s is not restarted until it can be.
     pub unreadable: Option<Unread>,
     /// Whether the record of the settings that k3s was started with is lost or damaged.
     pub is_start_record_lost: bool,
@@ -58,12 +58,13 @@ pub struct SettingsSeen {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MachineHealth {
     pub unhealthy: Option<Unhealthy>,
-    /// Whether its trial follows a turn, and not a crash or a start by hand.
+    /// Whether the current trial follows a restart in this machine's turn, and not a crash or a start by hand.
     pub in_turn: bool,
     /// A workload that stopped recently, outside a trial.
     pub stopped_workload: Option<String>,
     /// The workloads that have not run for a long time, whether or not they ever did. They delay no restart.
     pub broken_workloads: Vec<String>,
+    /// The result of the test that a pod can run here.
     pub pods: PodResult,
     /// A Helm job that an upgrade still waits for.
     pub helm_job: Option<Unhealthy>,

@@ -3,7 +3,8 @@
 //! A job may fail for as long as an older server lacks its chart, so jobs are judged only once all servers run the
 //! release. An unfinished job then delays the agents' upgrade and `muster upgrade`, but causes no rollback.
 //!
-//! The jobs are saved in the trial's list of the workloads that have run here, so the wait outlasts a restart.
+//! The trial saves a list of the workloads that have run here. Two kinds of entry are added to that list, so that the
+//! wait outlasts a restart: each job that has ever finished, and the last release with which all jobs finished.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,15 +14,15 @@ use crate::types::Instant;
 
 /// How the names of jobs begin in the list of workloads.
 pub const PREFIX: &str = "job ";
-/// The prefix of a marker in the list of workloads, which names the last release whose jobs have finished.
+/// How the entry begins that names the last release whose jobs have finished.
 const FINISHED_WITH: &str = "jobs finished with ";
 const REPORT_AFTER: Duration = Duration::from_secs(90);
 /// k3s deletes a job before it creates the next. One that is missing for longer was removed on purpose.
 const RECREATE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The releases of k3s, as this server knows them.
 #[derive(Debug, Default)]
 pub(super) struct Releases {
+    /// The release of k3s that runs here now.
     pub(super) runs: Option<String>,
     /// The last release that has passed the health checks here.
     pub(super) ran: Option<String>,
@@ -37,8 +38,8 @@ pub(super) struct HelmJobs {
 }
 
 impl HelmJobs {
-    /// Records whether each job has finished, and returns the entries for the saved list of workloads. A job that
-    /// has never finished, not even before the upgrade, is ignored.
+    /// Records the `jobs` (name, and whether it has finished), and returns the entries that replace the jobs' in the
+    /// `saved` list. A job that has never finished, not even before the upgrade, is ignored.
     pub(super) fn record(
         &mut self,
         now: Instant,
@@ -54,19 +55,20 @@ impl HelmJobs {
         let saved_release =
             saved.iter().find_map(|entry| entry.strip_prefix(FINISHED_WITH)).or(ran.as_deref());
         let are_jobs_done = *servers_agree && self.unfinished_job.is_none();
-        let finished_with = if are_jobs_done { runs.as_deref().or(saved_release) } else { saved_release };
+        let last_finished_release =
+            if are_jobs_done { runs.as_deref().or(saved_release) } else { saved_release };
 
-        let is_upgrading = finished_with.zip(runs.as_deref()).is_some_and(|(old, new)| old != new);
+        let is_upgrading = last_finished_release.zip(runs.as_deref()).is_some_and(|(old, new)| old != new);
         self.waiting_since = (is_upgrading && *servers_agree).then(|| self.waiting_since.unwrap_or(now));
 
         if jobs.is_empty() {
             return Vec::new();
         }
-        let marker = finished_with.map(|release| format!("{FINISHED_WITH}{release}"));
+        let marker = last_finished_release.map(|release| format!("{FINISHED_WITH}{release}"));
         jobs.into_keys().chain(marker).collect()
     }
 
-    /// Adds the saved jobs that are missing as unfinished, for `RECREATE_TIMEOUT`, because k3s may be recreating them.
+    /// A saved job that no longer exists counts as unfinished for `RECREATE_TIMEOUT`, as k3s may be recreating it.
     fn add_missing_jobs(
         &mut self,
         now: Instant,

@@ -12,19 +12,18 @@ pub trait Flags: PartialEq {
 /// The flags in k3s's files, as far as this process knows them. The good and the failed ones are on disk.
 #[derive(Debug)]
 pub struct WrittenFlags<F> {
-    /// Set once this process has written or confirmed them.
+    /// `None` until this process has written the files, or found them up to date.
     flags: Option<F>,
     /// Counts the changes of `flags`. Each begins a new trial.
     version: u64,
     /// Why the operator's flags failed, while the good flags replace them.
-    failed: Option<String>,
-    /// Whether k3s still runs with the flags that failed.
-    runs_failed: bool,
+    failure_cause: Option<String>,
+    runs_failed_flags: bool,
 }
 
 impl<F> Default for WrittenFlags<F> {
     fn default() -> Self {
-        Self { flags: None, version: 0, failed: None, runs_failed: false }
+        Self { flags: None, version: 0, failure_cause: None, runs_failed_flags: false }
     }
 }
 
@@ -43,11 +42,11 @@ impl<F: Flags> WrittenFlags<F> {
         let good = good.filter(|good| good.can_replace(wanted));
         let cause = failed.filter(|(flags, _)| flags == wanted).map(|(_, cause)| cause);
         if good.is_none() || cause.is_none() {
-            self.runs_failed = false;
-            self.failed = None;
+            self.runs_failed_flags = false;
+            self.failure_cause = None;
             return None;
         }
-        self.failed = cause;
+        self.failure_cause = cause;
         good
     }
 
@@ -58,37 +57,37 @@ impl<F: Flags> WrittenFlags<F> {
         }
     }
 
-    /// Records that the failure of the written flags was saved.
+    /// Records that the written flags have failed. The caller has saved that failure on disk.
     pub fn note_failure(&mut self) {
-        self.runs_failed = true;
+        self.runs_failed_flags = true;
     }
 
-    /// `Some` if k3s runs with flags that are not known to work. `uses_files`: whether it runs with the current files.
+    /// `Some` if k3s runs with flags that are not known to work: `Changed` if they can be rolled back, else `First`.
     pub fn find_untested(
         &self,
         good: Option<&F>,
-        uses_files: impl FnOnce() -> bool,
+        runs_current_files: impl FnOnce() -> bool,
     ) -> Option<UntestedSettings> {
         let written = self.flags()?;
-        if Some(written) == good || !uses_files() {
+        if Some(written) == good || !runs_current_files() {
             return None;
         }
         let has_way_back = good.is_some_and(|good| good.can_replace(written));
         Some(if has_way_back { UntestedSettings::Changed } else { UntestedSettings::First })
     }
 
-    /// Reports whether the flags have failed, and clears `runs_failed` once k3s runs with the good flags again.
+    /// Reports whether the flags have failed, and clears `runs_failed_flags` once k3s runs with the good flags again.
     pub fn read(
         &mut self,
         good: impl FnOnce() -> Option<F>,
-        uses_files: impl FnOnce() -> bool,
+        runs_current_files: impl FnOnce() -> bool,
     ) -> SettingsSeen {
-        if self.runs_failed && self.flags == good() && uses_files() {
-            self.runs_failed = false;
+        if self.runs_failed_flags && self.flags == good() && runs_current_files() {
+            self.runs_failed_flags = false;
         }
         SettingsSeen {
-            failure_cause: self.failed.clone(),
-            runs_failed_settings: self.runs_failed,
+            failure_cause: self.failure_cause.clone(),
+            runs_failed_settings: self.runs_failed_flags,
             ..SettingsSeen::default()
         }
     }

@@ -2,15 +2,14 @@
 //!
 //! **Is one due?** Each reason is a function in [`REASONS`]: it checks this machine and may return a [`Due`].
 //! A feature adds its own with `find_due`. Nothing else restarts a machine that serves, and nothing else
-//! requests the turn.
+//! requests the turn. A *hold* is a text that says what a due restart still waits for.
 //!
 //! **May it begin?** All reasons wait for the same conditions, in [`plan_due_restart`]:
 //! - the table in `admission` allows its operation;
 //! - a server holds the Lease `kube-system/muster-restart`, which the engine requests while [`wants_turn`] is
 //!   true. etcd's leader goes last;
-//! - it begins only while every other server votes and is healthy (see `trial.rs`). So each restart has
-//!   proved itself before the next one begins, and a failure stops the others. A reason that cannot wait that
-//!   long has a lower [`RequiredServers`];
+//! - every other server votes and is healthy, so that one failed restart stops the others (see `trial.rs`).
+//!   A reason that cannot wait that long has a lower [`RequiredServers`];
 //! - the guard of [`Act::Restart`] checks the quorum once more, and connections move away before k3s stops.
 
 use std::borrow::Cow;
@@ -40,7 +39,8 @@ use crate::types::{Known, Rule, Why};
 type Reason = fn(&Observed, Role) -> Option<Due<Act>>;
 
 /// The core's own reasons for a restart, in display order. Those of the features follow.
-const REASONS: &[Reason] = &[certificates_expire, program_damaged, settings_changed];
+const REASONS: &[Reason] =
+    &[due_for_expiring_certificates, due_for_damaged_program, due_for_changed_settings];
 
 fn list_due(seen: &Observed, role: Role) -> impl Iterator<Item = Due<Act>> {
     let due =
@@ -49,14 +49,15 @@ fn list_due(seen: &Observed, role: Role) -> impl Iterator<Item = Due<Act>> {
     due.map(|due| Due { hold: waits_to_ask(seen, due.operation).or(due.hold), ..due })
 }
 
-/// The operations that a restart of k3s would carry out now.
+/// The operations that admission must allow for a restart of k3s now. One restart serves every reason that is due.
 pub(in crate::decide) fn operations_of_restart(seen: &Observed, role: Role) -> Vec<Operation> {
-    let is_rollback =
-        runs_failed_release(seen) && is_release_rollback_staged(seen) || is_settings_rollback_staged(seen);
+    let is_release_rollback = runs_failed_release(seen) && is_release_rollback_staged(seen);
+    let is_rollback = is_release_rollback || is_settings_rollback_staged(seen);
     if is_rollback || !seen.is_ready(role) {
         return vec![Operation::Repair];
     }
 
+    // A reason with its own `act`, such as a reboot, performs that act instead of a restart of k3s.
     let restarts = list_due(seen, role).filter(|due| due.act.is_none());
     let operations = Vec::from_iter(restarts.map(|due| due.operation));
     if operations.is_empty() { vec![Operation::Restart] } else { operations }
@@ -74,11 +75,11 @@ pub fn is_due(seen: &Observed) -> bool {
 /// Whether this server requests its turn. It does not while it waits for something else, so that it blocks no
 /// other server.
 pub fn wants_turn(seen: &Observed) -> bool {
-    seen.record.is_member_server() && is_due(seen) && !goes_last(seen)
+    seen.record.is_member_server() && is_due(seen) && !must_restart_last(seen)
 }
 
 /// etcd's leader restarts after the others, so that the leadership changes only once.
-fn goes_last(seen: &Observed) -> bool {
+fn must_restart_last(seen: &Observed) -> bool {
     seen.heal.restart.is_etcd_leader
         && seen.live().any(|claim| claim.role == Role::Server && claim.restart.due)
 }
@@ -103,24 +104,24 @@ pub(in crate::decide) fn plan_due_restart(
     }
     let with_admission = |due: Due<Act>| Due { hold: due.hold.or_else(|| waits(seen, due.operation)), ..due };
     let due: Vec<Due<Act>> = list_due(seen, role).map(with_admission).collect();
-    let ready = || due.iter().filter(|due| due.hold.is_none());
-    let server_hold = match ready().map(|due| due.required_servers).min() {
+    let unheld = || due.iter().filter(|due| due.hold.is_none());
+    let server_hold = match unheld().map(|due| due.required_servers).min() {
         Some(required_servers) if role == Role::Server => {
             find_server_hold(seen, certificate, required_servers)
         }
         _ => None,
     };
-    if let Some(first) = ready().next()
+    if let Some(first) = unheld().next()
         && server_hold.is_none()
     {
         // A restart for another reason must not start a release that is still waiting for something else.
-        let starts_staged_release = ready().any(|due| due.operation == Operation::UpgradeK3s);
-        // The first reason decides the act. Only that reason can require fewer servers than the others.
+        let starts_staged_release = unheld().any(|due| due.operation == Operation::UpgradeK3s);
+        // The first reason decides the act. Only expiring certificates, which come first, require fewer servers.
         plan.acts.push(first.act.clone().unwrap_or(Act::Restart { role, next: starts_staged_release }));
     }
     for due in due {
-        let next = due.hold.or_else(|| server_hold.clone()).unwrap_or(Cow::Borrowed(due.fix));
-        plan.why.push(Why::new(due.rule, due.detail, next));
+        let advice = due.hold.or_else(|| server_hold.clone()).unwrap_or(Cow::Borrowed(due.fix));
+        plan.why.push(Why::new(due.rule, due.detail, advice));
     }
 }
 
@@ -170,7 +171,7 @@ fn find_server_hold(
     {
         return Some(hold);
     }
-    if goes_last(seen) {
+    if must_restart_last(seen) {
         return Some("waits for the other servers: it leads etcd, and restarts last".into());
     }
     let has_turn = seen.heal.turn.yes().and_then(|holder| holder.until).is_some_and(|until| seen.now < until);
@@ -178,7 +179,7 @@ fn find_server_hold(
 }
 
 /// k3s is Ready with a damaged program, such as `runc`, so pods may not start.
-fn program_damaged(seen: &Observed, role: Role) -> Option<Due<Act>> {
+fn due_for_damaged_program(seen: &Observed, role: Role) -> Option<Due<Act>> {
     if !seen.is_ready(role) {
         return None;
     }
@@ -210,8 +211,8 @@ pub(in crate::decide) const RENEW_NOW: i64 = 2 * 86_400;
 /// Agents are usually created on the same day, so they spread their restarts over this time.
 const RENEWAL_SPREAD: i64 = 5 * 86_400;
 
-/// A restart is due because k3s's certificates expire soon. The closer the expiry, the less it waits for.
-fn certificates_expire(seen: &Observed, role: Role) -> Option<Due<Act>> {
+/// The closer the expiry, the fewer conditions the restart waits for.
+fn due_for_expiring_certificates(seen: &Observed, role: Role) -> Option<Due<Act>> {
     let secs_left = *seen.heal.restart.certificate_secs_left.yes()?;
     let spread = if role == Role::Agent { hash_node_id(&seen.node.id) % RENEWAL_SPREAD } else { 0 };
     let (operation, required_servers) = if secs_left <= RENEW_NOW {
@@ -234,7 +235,7 @@ fn certificates_expire(seen: &Observed, role: Role) -> Option<Due<Act>> {
     })
 }
 
-fn settings_changed(seen: &Observed, role: Role) -> Option<Due<Act>> {
+fn due_for_changed_settings(seen: &Observed, role: Role) -> Option<Due<Act>> {
     let restart = &seen.heal.restart;
     // An upgrade waits for the settings, so the operator's order to upgrade also covers this restart.
     let upgrade_order = seen
@@ -242,6 +243,7 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due<Act>> {
         .wanted_upgrade()
         .filter(|wanted| restart.release.staged.as_ref() == Some(&wanted.release));
     let stops_api = role == Role::Server && restart_stops_api(voters(seen.own_members()).count());
+    // If the record of the settings that k3s started with is lost, Muster cannot compare, and may assume a change.
     let is_change_assumed = may_have_changed(seen.view());
     if !is_change_assumed && restart.changed_settings.is_empty() {
         return None;

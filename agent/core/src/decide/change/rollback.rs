@@ -1,5 +1,6 @@
 //! Rolls back a new release of k3s that fails its trial, however the release was installed.
-//! The ledger keeps the last release that passed in `ran`, and one that failed in `halted`.
+//! In the ledger, `ran` is the last release that passed, `halted` is the release that failed, and `served` says
+//! whether k3s has ever been ready here.
 
 use super::trial_limits::{has_enough_servers_for_trial, limit_and_cause};
 use super::turn_waits::{RESTART_TIMEOUT, restarted_within};
@@ -13,13 +14,13 @@ use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Upgrade, Why};
 
-/// Whether a release is on trial here: k3s has never been both ready and healthy with it. The trial does not run
-/// while most servers are off, because no release could pass, nor while changed settings are the first suspect.
+/// Whether k3s runs a new release here, and is not yet ready and healthy with it. The release is not blamed while
+/// most servers are off, because no release could pass then, nor while changed settings are the likelier cause.
 pub(in crate::decide) fn has_unproven_release(seen: &Observed, restart: &RestartSeen) -> bool {
     let record = &seen.record;
     let Data::Member { role, .. } = record.data else { return false };
-    let is_new_release =
-        restart.release.running.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
+    let running = &restart.release.running;
+    let is_new_release = running.is_some() && record.ran.is_some() && *running != record.ran;
     let has_new_settings =
         restart.settings.trial_started_at.is_some() || restart.settings.runs_failed_settings;
     let is_failing = !seen.is_ready(role) || restart.health.unhealthy.is_some();
@@ -29,20 +30,22 @@ pub(in crate::decide) fn has_unproven_release(seen: &Observed, restart: &Restart
 
 /// Whether the running release has failed its trial here.
 pub(in crate::decide) fn runs_failed_release(seen: &Observed) -> bool {
-    let runs = seen.heal.restart.release.running.as_ref();
-    halted(&seen.record, &seen.peers).is_some_and(|halted| Some(&halted.release) == runs)
+    let running = seen.heal.restart.release.running.as_ref();
+    halted(&seen.record, &seen.peers).is_some_and(|halted| Some(&halted.release) == running)
 }
 
 /// Whether a release or changed settings are on trial here. If the server then fails to serve, it is rolled back
 /// and keeps its data. Replacing it would only make the next server try the same change.
 pub(in crate::decide) fn is_on_trial(seen: &Observed) -> bool {
     let restart = &seen.heal.restart;
-    let revision = seen.condition.revision.claim.as_ref().map(|claim| claim.progress);
+    let revision_progress = seen.condition.revision.claim.as_ref().map(|claim| claim.progress);
     let is_release_on_trial = seen.heal.since.release_on_trial.is_some() && !runs_failed_release(seen);
-    is_release_on_trial || restart.settings.trial_started_at.is_some() || revision == Some(Progress::Trying)
+    is_release_on_trial
+        || restart.settings.trial_started_at.is_some()
+        || revision_progress == Some(Progress::Trying)
 }
 
-/// Rolls a machine back if a new release does not pass its trial.
+/// Waits for the trial's time limit, and then records the release as failed in the ledger, which starts the rollback.
 pub(in crate::decide) fn judge_release_trial(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let release = seen.heal.restart.release.running.as_ref()?;
@@ -51,12 +54,12 @@ pub(in crate::decide) fn judge_release_trial(case: &Case<'_>) -> Option<RuleResu
     if runs_failed_release(seen) {
         return None;
     }
-    let unhealthy =
+    let symptom =
         seen.heal.restart.health.unhealthy.as_ref().map_or("k3s is not ready", |unhealthy| &unhealthy.cause);
-    let (limit, cause) = limit_and_cause(seen.view(), unhealthy);
-    let is_early = elapsed < limit;
+    let (limit, cause) = limit_and_cause(seen.view(), symptom);
+    let has_time_left = elapsed < limit;
     let limit = limit.as_secs();
-    if is_early {
+    if has_time_left {
         let detail =
             format!("k3s has {limit} s to work with {release}, of which {} have passed", elapsed.as_secs());
         let next = format!("only if it does not work by then, this machine goes back to {last_good}");
@@ -75,11 +78,12 @@ pub(in crate::decide) fn judge_release_trial(case: &Case<'_>) -> Option<RuleResu
 /// Restarts a k3s that has failed its trial, once another binary is in place.
 pub(in crate::decide) fn plan_release_rollback(seen: &Observed, role: Role, plan: &mut Plan) {
     if is_release_rollback_staged(seen) && !restarted_within(seen.view(), RESTART_TIMEOUT) {
+        // `next` switches to the staged release before the restart.
         plan.acts.push(Act::Restart { role, next: true });
     }
 }
 
-/// Whether k3s does not work with its release, and another one is staged.
+/// Whether k3s does not work with its release, and another release is installed or staged (downloaded, but not active).
 pub(in crate::decide) fn is_release_rollback_staged(seen: &Observed) -> bool {
     let release = &seen.heal.restart.release;
     seen.heal.since.release_on_trial.is_some() && (release.is_binary_replaced || release.staged.is_some())

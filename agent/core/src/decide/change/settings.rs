@@ -23,7 +23,7 @@ pub const PROVEN_AFTER: Duration = Duration::from_secs(60);
 /// The kind of settings that k3s runs with, while they are not known to work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UntestedSettings {
-    /// There are no earlier ones to go back to.
+    /// There are no earlier settings to roll back to, so these cannot fail, and pass at the first healthy moment.
     First,
     Changed,
 }
@@ -37,12 +37,11 @@ pub enum SettingsVerdict {
     Retry,
 }
 
-/// The timers of the trial of one set of settings.
 #[derive(Debug, Default)]
 pub struct SettingsTrial {
     began: Option<Instant>,
     healthy_since: Option<Instant>,
-    /// Whether k3s has run a faulty release (one that failed its own trial) since the settings failed.
+    /// Whether k3s has run a faulty release since the settings failed.
     ran_faulty_release: bool,
 }
 
@@ -82,6 +81,7 @@ impl SettingsTrial {
 
     /// Remembers a faulty release, and returns true once the machine is healthy with another release.
     fn should_retry_after_faulty_release(&mut self, seen: &Observed, restart: &RestartSeen) -> bool {
+        // An upgrade of k3s is halted when its release has failed a trial.
         let faulty_release = halted(&seen.record, &seen.peers).map(|upgrade| &upgrade.release);
         let runs_faulty_release =
             faulty_release.is_some() && faulty_release == restart.release.running.as_ref();
@@ -111,8 +111,11 @@ pub(in crate::decide) fn report_settings_trial(case: &Case<'_>) -> Option<RuleRe
                     machines wait until then. See docs/maintenance.md#after-a-restart";
         return RuleResult::note(Why::new(Rule::K3sSettingsFailed, detail, next));
     }
-    let failing_trial_start = if health.unhealthy.is_some() { settings.trial_started_at } else { None };
-    let elapsed = case.seen.age(failing_trial_start?).as_secs();
+    let is_healthy = health.unhealthy.is_none();
+    if is_healthy {
+        return None;
+    }
+    let elapsed = case.seen.age(settings.trial_started_at?).as_secs();
     let limit = READY_WITHIN.as_secs();
     let detail = format!(
         "k3s has at most {limit} s to work with its changed settings, of which {elapsed} have passed"
@@ -124,7 +127,7 @@ pub(in crate::decide) fn report_settings_trial(case: &Case<'_>) -> Option<RuleRe
     ))
 }
 
-/// Whether k3s runs with settings that failed, and the earlier ones are in its files again.
+/// Whether k3s runs with settings that failed, the earlier ones are in its files again, and it may be restarted.
 pub(in crate::decide) fn is_settings_rollback_staged(seen: &Observed) -> bool {
     let restart = &seen.heal.restart;
     restart.settings.runs_failed_settings
@@ -133,14 +136,15 @@ pub(in crate::decide) fn is_settings_rollback_staged(seen: &Observed) -> bool {
 }
 
 /// The restart that applies the earlier settings. It needs no turn, because the others wait for this machine.
+/// `next: false` keeps the running release of k3s, even if an upgrade is staged.
 pub(in crate::decide) fn plan_settings_rollback(seen: &Observed, role: Role) -> Option<Act> {
     (is_settings_rollback_staged(seen) && !restarted_within(seen.view(), RESTART_TIMEOUT))
         .then_some(Act::Restart { role, next: false })
 }
 
-/// Whether the settings must be assumed to have changed: the record of what k3s was started with is lost, and an
-/// upgrade or a revision is waiting. The assumption causes a restart, so it applies only to a k3s that is Ready,
-/// and whose next start would not also switch to a replaced binary.
+/// Muster finds changed settings by comparing them with a record of those that k3s was started with. If that record
+/// is lost while an upgrade or a revision is waiting, it assumes a change. That causes a restart, so k3s must be
+/// Ready, and the restart must not also switch to a replaced binary.
 pub fn may_have_changed(seen: View<'_>) -> bool {
     let RestartSeen { settings, release, .. } = seen.restart;
     let is_change_waiting = seen.condition.revision.is_restart_ordered || release.staged.is_some();

@@ -1,10 +1,11 @@
 //! Decides whether a machine is healthy, based on what its k3s actually does and not on "Ready".
 //!
-//! Every start of k3s begins a trial. The machine passes when its API serves reads, its pod test has
-//! ended, and the system's workloads that ran before run again.
+//! Every start of k3s begins a trial. The machine passes when its API serves reads, its pod test (the start of a
+//! test pod here) has ended, and the system's workloads that ran before run again.
 //!
 //! Until then it is unhealthy: other machines do not begin their turns, and a new release does not yet
-//! become the rollback target. After the trial, only failed reads make it unhealthy.
+//! become the rollback target. After the trial, only failed reads make it unhealthy. The end of the file turns this
+//! verdict into the machine's claim and into warnings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,8 +23,8 @@ pub use crate::decide::change::facts::MachineHealth;
 
 /// How long checks must succeed to end a trial. k3s applies a release's manifests only after it is ready.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
-/// Replaces `SETTLING_TIME` if nothing has changed, and either no workload is awaited or only Muster has
-/// restarted. It is not zero, because a k3s in a crash loop is ready for moments.
+/// Replaces `SETTLING_TIME` if release and settings are unchanged, and either no workload ran before or only Muster
+/// has restarted. It is not zero, because a k3s in a crash loop is ready for moments.
 const SHORTEST_SETTLING: Duration = Duration::from_secs(4);
 /// How long reads may fail after the trial before that counts. They fail briefly whenever etcd's leader
 /// changes.
@@ -48,13 +49,18 @@ pub struct Check {
     pub found: Result<BTreeMap<String, bool>, Unread>,
 }
 
+/// Identifies one start of k3s.
+#[derive(Debug, Default, PartialEq)]
+struct K3sStart {
+    release: Option<String>,
+    restarted_by_muster_at: Option<Instant>,
+}
+
 /// The state kept between checks.
 #[derive(Debug, Default)]
 pub struct Trial {
-    /// Identifies one start of k3s: the release that runs, and when Muster last restarted k3s.
-    start: (Option<String>, Option<Instant>),
-    /// When that start became ready.
-    ready: Option<Instant>,
+    start: K3sStart,
+    ready_at: Option<Instant>,
     /// Whether that start has another release or other settings than the last one that passed.
     is_changed: bool,
     /// Whether that start was already ready when Muster started.
@@ -69,61 +75,65 @@ pub struct Trial {
     fault: Option<(String, Instant)>,
     /// When each workload that ran before went down.
     down_since: BTreeMap<String, Instant>,
-    /// Since when each workload has not run.
+    /// Like `down_since`, but also for the workloads that never ran.
     idle_since: BTreeMap<String, Instant>,
     pods: PodResult,
     helm_jobs: HelmJobs,
 }
 
 impl Trial {
-    /// Begins a trial if k3s was started again or is not ready. `kubelet` is the release that the Node shows.
-    pub fn observe(&mut self, seen: &Observed, heal: &HealSeen, kubelet: Option<&str>) {
-        let runs = heal.restart.release.running.as_deref();
-        let new_release = runs.zip(seen.record.ran.as_deref()).is_some_and(|(runs, ran)| runs != ran);
-        // A Node stays Ready for a while after its kubelet has stopped.
-        let is_stale = new_release && kubelet.and_then(Release::parse) != runs.and_then(Release::parse);
+    /// Begins a trial if k3s was started again or is not ready.
+    pub fn observe(&mut self, seen: &Observed, heal: &HealSeen, kubelet_release: Option<&str>) {
+        let running_release = heal.restart.release.running.as_deref();
+        let last_good_release = seen.record.ran.as_deref();
+        let is_new_release =
+            running_release.is_some() && last_good_release.is_some() && running_release != last_good_release;
+        // A Node stays Ready for a while after its kubelet has stopped, so Ready counts only with the new release.
+        let is_node_stale = is_new_release
+            && kubelet_release.and_then(Release::parse) != running_release.and_then(Release::parse);
         let is_ready = matches!(seen.record.data, Data::Member { role, .. } if seen.is_ready(role));
         let was_changed = self.is_changed;
-        let is_first = !self.has_observed;
-        self.track_start(
-            seen.now,
-            (runs.map(str::to_owned), heal.restart.restarted_at),
-            is_ready && !is_stale,
-        );
-        self.predates_muster |= is_first && self.ready.is_some();
+        let is_first_observation = !self.has_observed;
+        let start = K3sStart {
+            release: running_release.map(str::to_owned),
+            restarted_by_muster_at: heal.restart.restarted_at,
+        };
+        self.track_start(seen.now, start, is_ready && !is_node_stale);
+        self.predates_muster |= is_first_observation && self.ready_at.is_some();
         self.has_observed = true;
         let is_change_unproven = was_changed && !self.passed;
-        self.is_changed = new_release || !heal.restart.changed_settings.is_empty() || is_change_unproven;
-        self.in_turn |= !self.passed && (new_release || heal.own.order == Some(Order::Reboot));
+        self.is_changed = is_new_release || !heal.restart.changed_settings.is_empty() || is_change_unproven;
+        let is_planned_start = is_new_release || heal.own.order == Some(Order::Reboot);
+        self.in_turn |= !self.passed && is_planned_start;
         self.pods.clone_from(&seen.condition.pods);
         self.helm_jobs.releases = Releases {
-            runs: runs.map(str::to_owned),
+            runs: running_release.map(str::to_owned),
             ran: seen.record.ran.clone(),
-            servers_agree: seen.other_servers().all(|claim| claim.k3s_version.as_deref() == runs),
+            servers_agree: seen.other_servers().all(|claim| claim.k3s_version.as_deref() == running_release),
         };
     }
 
     /// Resets the trial if k3s is not ready or was started again, and records when it became ready.
-    fn track_start(&mut self, now: Instant, start: (Option<String>, Option<Instant>), is_ready: bool) {
+    fn track_start(&mut self, now: Instant, start: K3sStart, is_ready: bool) {
         if !is_ready || start != self.start {
-            let was_restarted_by_muster = start.1 != self.start.1;
+            let was_restarted_by_muster = start.restarted_by_muster_at != self.start.restarted_by_muster_at;
             let in_turn = self.in_turn || was_restarted_by_muster;
             let helm_jobs = std::mem::take(&mut self.helm_jobs);
             *self = Self { start, in_turn, helm_jobs, ..Self::default() };
         }
-        if is_ready && self.ready.is_none() {
-            self.ready = Some(now);
+        if is_ready && self.ready_at.is_none() {
+            self.ready_at = Some(now);
         }
     }
 
     pub fn wants_check(&self, now: Instant) -> bool {
         let is_pending = !self.passed || self.fault.is_some() || self.helm_jobs.find_obstacle(now).is_some();
         let interval = if is_pending { CHECK_INTERVAL_WHILE_PENDING } else { CHECK_INTERVAL };
-        self.ready.is_some() && self.checked_at.is_none_or(|at| now - at >= interval)
+        self.ready_at.is_some() && self.checked_at.is_none_or(|at| now - at >= interval)
     }
 
-    /// Records a check, and returns the list of running workloads if it must be saved. If the saved list cannot be
-    /// read, every workload is assumed to have run before.
+    /// Records a check. `saved` lists the workloads that ran before; if it is unreadable, all are assumed to have.
+    /// Returns the new list if it must be saved.
     pub fn record_against(
         &mut self,
         check: Check,
@@ -131,16 +141,16 @@ impl Trial {
     ) -> Option<BTreeSet<String>> {
         let all_workloads = || check.found.iter().flat_map(BTreeMap::keys).cloned().collect();
         let saved = saved.into_result().ok().map(Option::unwrap_or_default);
-        let mut working = saved.clone().unwrap_or_else(all_workloads);
+        let mut ran_before = saved.clone().unwrap_or_else(all_workloads);
         let was_read = check.found.is_ok();
-        self.record(check, &mut working);
-        (self.passed && was_read && saved.as_ref() != Some(&working)).then_some(working)
+        self.record(check, &mut ran_before);
+        (self.passed && was_read && saved.as_ref() != Some(&ran_before)).then_some(ran_before)
     }
 
-    /// Applies a check. `working` lists the workloads that ran before, and is updated once the trial has passed.
-    fn record(&mut self, check: Check, working: &mut BTreeSet<String>) {
+    /// Applies a check. `ran_before` lists workloads, and is updated once the trial has passed.
+    fn record(&mut self, check: Check, ran_before: &mut BTreeSet<String>) {
         let now = check.began;
-        if self.ready.is_none_or(|ready| now < ready) {
+        if self.ready_at.is_none_or(|ready_at| now < ready_at) {
             return;
         }
         self.checked_at = Some(now);
@@ -151,10 +161,10 @@ impl Trial {
         let with_start_time = |name: &String, earlier: &BTreeMap<String, Instant>| {
             (name.clone(), *earlier.get(name).unwrap_or(&now))
         };
-        let idle = workloads.iter().filter(|(_, runs)| !**runs).map(|(name, _)| name);
+        let idle = workloads.iter().filter(|(_, is_running)| !**is_running).map(|(name, _)| name);
         self.idle_since = idle.map(|name| with_start_time(name, &self.idle_since)).collect();
-        // A workload that is gone was removed on purpose.
-        let down = working.iter().filter(|name| workloads.get(*name) == Some(&false));
+        // A workload that no longer exists was removed on purpose, so it does not count as down.
+        let down = ran_before.iter().filter(|name| workloads.get(*name) == Some(&false));
         self.down_since = down.map(|name| with_start_time(name, &self.down_since)).collect();
         if !self.passed
             && let Some(name) = self.down_since.keys().next()
@@ -163,26 +173,28 @@ impl Trial {
         }
         // A failed pod test counts only after a change or a planned restart. Otherwise it would block the restarts
         // of other machines, which its fix may need.
-        let ran_pods = working.contains(TEST_POD);
+        let ran_pods = ran_before.contains(TEST_POD);
+        let is_trial_of_planned_start = !self.passed && (self.is_changed || self.in_turn);
         if let PodResult::Failed(cause) = &self.pods
             && ran_pods
-            && !self.passed
-            && (self.is_changed || self.in_turn)
+            && is_trial_of_planned_start
         {
             return self.fail(format!("its pod test has failed since k3s was restarted: {cause}"), now);
         }
         self.fault = None;
         let good_since = *self.good_since.get_or_insert(now);
-        let awaits_nothing = self.predates_muster || working.iter().all(|name| name == TEST_POD);
+        let awaits_nothing = self.predates_muster || ran_before.iter().all(|name| name == TEST_POD);
         let settling_time =
             if awaits_nothing && !self.is_changed { SHORTEST_SETTLING } else { SETTLING_TIME };
         self.passed |= now - good_since >= settling_time && self.pods != PodResult::Pending;
         if self.passed {
             self.in_turn = false;
             self.down_since.retain(|_, since| now - *since < FORGET_AFTER);
-            let jobs = self.helm_jobs.record(now, jobs, working);
-            let has_run_lately = |(name, runs): &(String, bool)| *runs || self.down_since.contains_key(name);
-            *working =
+            // Rebuild the list for the next trial, from the workloads, the Helm jobs and the pod test.
+            let jobs = self.helm_jobs.record(now, jobs, ran_before);
+            let has_run_lately =
+                |(name, is_running): &(String, bool)| *is_running || self.down_since.contains_key(name);
+            *ran_before =
                 workloads.into_iter().filter(has_run_lately).map(|(name, _)| name).chain(jobs).collect();
 
             let runs_pods = match self.pods {
@@ -191,7 +203,7 @@ impl Trial {
                 PodResult::Skipped | PodResult::Pending => ran_pods,
             };
             if runs_pods {
-                working.insert(TEST_POD.to_owned());
+                ran_before.insert(TEST_POD.to_owned());
             }
         }
     }
@@ -205,7 +217,7 @@ impl Trial {
         let has_failed_for = |time| self.fault.as_ref().is_some_and(|(_, since)| now - *since >= time);
         let unhealthy = (!self.passed || has_failed_for(READ_GRACE)).then(|| {
             let default_cause =
-                if self.ready.is_some() { "k3s has just started" } else { "k3s is not ready" };
+                if self.ready_at.is_some() { "k3s has just started" } else { "k3s is not ready" };
             let cause = self.fault.as_ref().map_or(default_cause, |(cause, _)| cause).to_owned();
             Unhealthy { cause, is_persistent: has_failed_for(REPORT_AFTER) }
         });
@@ -222,46 +234,48 @@ impl Trial {
     }
 }
 
-/// The health that this machine publishes. An agent that fails outside a turn blocks no other machine.
+/// The fault that this machine gossips, which makes other machines wait. A failure of changed k3s settings is always
+/// gossiped. A ready server also gossips its trial, but an agent does so only in its turn.
 pub fn unhealthy_claim(seen: &Observed, role: Role) -> Option<Unhealthy> {
     let health = &seen.heal.restart.health;
     let shows_health = if role == Role::Server { seen.is_ready(role) } else { health.in_turn };
-    let failure = super::settings::failure_claim(seen);
+    let settings_failure = super::settings::failure_claim(seen);
     if !shows_health {
-        return failure;
+        return settings_failure;
     }
 
     let settings_trial = || if role == Role::Server { super::settings::trial_claim(seen) } else { None };
-    failure.or_else(|| health.find_obstacle().cloned()).or_else(settings_trial)
+    settings_failure.or_else(|| health.find_obstacle().cloned()).or_else(settings_trial)
 }
 
 /// The agent for which the other agents wait: one that has failed, or the first to try a new release. Servers
-/// gossip its name, because most agents hear only from servers.
+/// gossip its name, because most agents receive gossip only from servers.
 pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
     if !seen.record.is_member_server() {
         return None;
     }
     let certificate = seen.record.certificate.as_ref()?;
     let number = seen.record.wanted_upgrade_number();
-    let runs = seen.heal.restart.release.running.as_ref();
-    let gave_up = |claim: &Claim| {
+    let running_release = seen.heal.restart.release.running.as_ref();
+    let has_halted = |claim: &Claim| {
         let halted = claim.restart.halted.as_ref();
-        halted.is_some_and(|halted| halted.number >= number && Some(&halted.release) == runs)
+        halted.is_some_and(|halted| halted.number >= number && Some(&halted.release) == running_release)
     };
     let agents = || seen.live_in(certificate).filter(|claim| claim.role == Role::Agent);
     let failed = agents()
-        .find(|claim| gave_up(claim))
+        .find(|claim| has_halted(claim))
         .or_else(|| agents().find(|claim| claim.restart.unhealthy.is_some()));
-    let is_release_untried = || runs.is_some() && agents().all(|claim| claim.k3s_version.as_ref() != runs);
+    let is_release_untried =
+        || running_release.is_some() && agents().all(|claim| claim.k3s_version.as_ref() != running_release);
     let awaited = match failed {
         Some(claim) => claim,
         None if is_release_untried() => agents().find(|claim| claim.ready == Some(true))?,
         None => return None,
     };
-    Some(AgentsWait { name: awaited.name.clone(), halted: gave_up(awaited), first: failed.is_none() })
+    Some(AgentsWait { name: awaited.name.clone(), halted: has_halted(awaited), first: failed.is_none() })
 }
 
-/// The machines that are unhealthy, this one first, each with its name.
+/// The unhealthy machines by name, this one first.
 pub(in crate::decide) fn list_unhealthy(seen: &Observed) -> impl Iterator<Item = (&str, &Unhealthy)> {
     let health = &seen.heal.restart.health;
     let own = health.find_obstacle().map(|unhealthy| (&*seen.node.name, unhealthy));
@@ -294,10 +308,10 @@ mod tests {
     struct Machine(Trial, BTreeSet<String>);
 
     impl Machine {
-        fn started(working: &[&str]) -> Self {
+        fn started(ran_before: &[&str]) -> Self {
             let mut trial = Trial::default();
-            trial.track_start(Instant::ZERO, (None, None), true);
-            Self(trial, working.iter().map(|name| (*name).to_owned()).collect())
+            trial.track_start(Instant::ZERO, K3sStart::default(), true);
+            Self(trial, ran_before.iter().map(|name| (*name).to_owned()).collect())
         }
 
         fn finds(&mut self, second: u64, found: Result<&[(&str, bool)], &str>) -> MachineHealth {
@@ -397,7 +411,7 @@ mod tests {
         let mut machine = Machine::started(&[]);
         machine.passes(&[]);
         let at = Instant::from_secs(50);
-        machine.0.track_start(at, (None, Some(at)), true);
+        machine.0.track_start(at, K3sStart { release: None, restarted_by_muster_at: Some(at) }, true);
         let health = machine.finds(49, Ok(&[]));
         assert!(health.unhealthy.is_some() && health.in_turn);
         machine.is_healthy(51, &[]);
@@ -408,9 +422,9 @@ mod tests {
     fn a_k3s_that_is_ready_only_for_moments_is_never_well() {
         let mut machine = Machine::started(&[]);
         for start in [10, 20, 30] {
-            machine.0.track_start(Instant::from_secs(start), (None, None), true);
+            machine.0.track_start(Instant::from_secs(start), K3sStart::default(), true);
             assert!(!machine.is_healthy(start, &[]) && !machine.is_healthy(start + 2, &[]));
-            machine.0.track_start(Instant::from_secs(start + 3), (None, None), false);
+            machine.0.track_start(Instant::from_secs(start + 3), K3sStart::default(), false);
         }
     }
 

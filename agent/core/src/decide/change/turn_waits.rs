@@ -20,21 +20,21 @@ pub(in crate::decide) fn find_restart_blocker(seen: &Observed) -> Option<Cow<'st
     unreadable.or(hazard).or_else(|| find_failure_elsewhere(seen))
 }
 
-/// Blocks the restart if the staged release has failed on another server.
+/// Blocks the restart if the staged (downloaded) release has failed on another server, which gossips it as `halted`.
 fn find_failure_elsewhere(seen: &Observed) -> Option<Cow<'static, str>> {
     let next = seen.heal.restart.release.staged.as_ref()?;
     // A failure counts only if it happened under the operator's latest request for an upgrade.
     let latest_request = seen.record.wanted_upgrade_number();
-    let is_staged = |halted: &Upgrade| halted.release == *next && halted.number >= latest_request;
+    let is_this_upgrade = |halted: &Upgrade| halted.release == *next && halted.number >= latest_request;
     let server =
-        &seen.other_servers().find(|claim| claim.restart.halted.as_ref().is_some_and(is_staged))?.name;
+        &seen.other_servers().find(|claim| claim.restart.halted.as_ref().is_some_and(is_this_upgrade))?.name;
     Some(
         format!("waits: {server} did not work with {next}. When that is settled: muster upgrade k3s {next}")
             .into(),
     )
 }
 
-/// Why this server should not be restarted by hand now: the cluster temporarily has fewer than three voters.
+/// Waits while an etcd member is a learner or not ready, or while the cluster has two servers and wants more.
 pub fn wait_for_missing_server(seen: View<'_>) -> Option<Cow<'static, str>> {
     let Some(members) = seen.k3s.members.yes() else {
         return Some("waits until etcd lists its members".into());
@@ -62,21 +62,22 @@ pub(super) fn wait_for_third_server(seen: &Observed) -> Option<Cow<'static, str>
     let members = seen.own_members();
     let lacks_third_server =
         members.len() < 3 && seen.heal.restart.wanted_servers > 2 && seen.datastore() == Datastore::Etcd;
-    if !lacks_third_server || seen.age(seen.heal.since.wrong_count) >= PROMOTION_TIMEOUT {
+    let lacking_since = seen.heal.since.wrong_count;
+    if !lacks_third_server || seen.age(lacking_since) >= PROMOTION_TIMEOUT {
         return None;
     }
-    seen.live_members()
-        .any(|claim| claim.eligible && !has_member(members, &claim.name))
+    let has_spare = seen.live_members().any(|claim| claim.eligible && !has_member(members, &claim.name));
+    has_spare
         .then(|| "waits up to 10 minutes for a third server, because the API would be down meanwhile".into())
 }
 
-/// How long a restart may take to become visible.
+/// How long a restart may take to show in the observed facts.
 pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time that an operator gets to finish editing a file, or to restart the servers by hand.
 const OPERATOR_GRACE: Duration = Duration::from_secs(300);
 
-/// Waits for `OPERATOR_GRACE` after a change, because two servers would be down if an operator restarted one now.
+/// Waits after k3s's files have changed. The operator may be restarting another server, and two would then be down.
 pub fn wait_for_operator(seen: View<'_>) -> Option<Cow<'static, str>> {
     let left = OPERATOR_GRACE.checked_sub(seen.age(seen.restart.files_changed_at?))?;
     let text = format!(
@@ -86,7 +87,7 @@ pub fn wait_for_operator(seen: View<'_>) -> Option<Cow<'static, str>> {
     (!left.is_zero()).then(|| text.into())
 }
 
-/// A restart is not repeated before it has become visible.
+/// Waits after a restart, because the facts may still be those from before it, and would ask for another.
 pub fn wait_after_restart(seen: View<'_>) -> Option<Cow<'static, str>> {
     restarted_within(seen, RESTART_TIMEOUT).then(|| "k3s has just been restarted".into())
 }
@@ -107,7 +108,7 @@ pub(super) fn hash_node_id(id: &NodeId) -> i64 {
 }
 
 /// Makes an agent wait for its recurring time slot, so that agents do not all restart at once. They need no Lease,
-/// because nothing depends on them. Few agents share few slots, so their wait is short.
+/// because no quorum depends on them. There are at most as many slots as agents, so a small cluster waits little.
 pub fn wait_for_agent_slot(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
     let others = seen.live().filter(|claim| claim.role == Role::Agent).count();
     let slots = i64::try_from((others + 1).min(MAX_SLOTS)).unwrap_or(1);

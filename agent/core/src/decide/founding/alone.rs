@@ -1,8 +1,8 @@
 //! An operator's order that one machine, the restorer, restores the cluster from a backup that it has. This
 //! founding (creation of a cluster) needs no votes, because no other machine may be left.
 //!
-//! The invariant: no other machine can continue this founding. Until the cluster exists, the restorer's claim shows
-//! neither its attempt nor that it has abandoned the old cluster. So it may give the restore up until then.
+//! Until the new cluster exists, the restorer's claim shows neither its attempt nor that it has abandoned the old
+//! cluster. So no other machine can continue this founding, and the restorer can still safely give it up.
 
 use std::time::Duration;
 
@@ -18,22 +18,24 @@ const LISTEN_PERIOD: Duration = Duration::from_secs(10);
 
 /// Whether this machine obeys the order: neither it nor a live machine has a server's data.
 pub(super) fn may_begin(seen: &Observed) -> bool {
-    let has_data = match seen.record.data {
+    let has_server_data = match seen.record.data {
         Data::Member { role, .. } => role != Role::Agent,
         Data::Recovering { .. } => true,
+        // A joining server counts once etcd's log or the running k3s shows it as a voter.
         Data::Joining { .. } => seen.heal.own.votes_by_log || seen.k3s.votes(),
         Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
     };
     let is_survivor =
-        |claim: &Claim| claim.is_recovering() || claim.role == Role::Server && has_data_in_use(claim);
-    !has_data && !seen.live().any(is_survivor)
+        |claim: &Claim| claim.is_recovering() || (claim.role == Role::Server && has_data_in_use(claim));
+    !has_server_data && !seen.live().any(is_survivor)
 }
 
 /// Whether this machine restores alone, or is about to obey that order.
 pub(in crate::decide) fn is_restorer(seen: &Observed) -> bool {
-    let order =
+    let lone_restore_order =
         seen.permission.open_request.as_ref().filter(|order| order.is_alone && order.restores.is_some());
-    seen.record.restores_alone() || order.is_some_and(|order| order.era > seen.record.era) && may_begin(seen)
+    let has_new_order = lone_restore_order.is_some_and(|order| order.era > seen.record.era);
+    seen.record.restores_alone() || (has_new_order && may_begin(seen))
 }
 
 /// Why this machine leaves the founding to another restorer. Of two restorers, the one with the later era wins,
@@ -49,14 +51,14 @@ pub(super) fn find_other_restorer(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::RestoredElsewhere, detail, next))
 }
 
-/// Waits for peers after a start of Muster, which knows none at first and would finish its restore at once.
+/// Why a restorer waits after a start of Muster: it knows no peers yet, so it would miss a server that has returned.
 pub(super) fn listen_first(seen: &Observed) -> Option<Why> {
     let is_early = seen.record.restores_alone() && seen.age(seen.watch.started) < LISTEN_PERIOD;
     is_early
         .then(|| Why::new(Rule::ViewSettling, "listening for other machines first", "continues by itself"))
 }
 
-/// Forgets the restore, because a server of the old cluster has returned.
+/// Forgets the restore and its election state (`register`), because a server of the old cluster has returned.
 pub(super) fn give_up(record: &mut Record) {
     record.register = Register::default();
     record.proposal = None;
@@ -68,7 +70,7 @@ pub(super) fn give_up(record: &mut Record) {
     }
 }
 
-/// Takes the founding out of a restorer's claim.
+/// Removes the founding from a restorer's claim, which then says only: "I do not vote, and I restore alone".
 pub(crate) fn hide_founding(claim: &mut Claim) {
     claim.register = Some(Register::default());
     claim.proposal = None;

@@ -2,8 +2,8 @@
 //! cluster's data is an objector, and blocks the annulment. Each Muster that is asked for an annulment, or hears
 //! of one in a claim, checks for objectors.
 //!
-//! It is meant for one case: the founder (the machine chosen to create the cluster) is permanently gone before
-//! anybody joined it. "Certificate" means the cluster's birth certificate.
+//! It is meant for one case: the founder (here, the one machine that the vote chose to create the cluster) is
+//! permanently gone before anybody joined it. To "follow" an annulment is to accept it, and enter the next era.
 //!
 //! This file also moves an agent without servers to a restored cluster, and makes the final check before a
 //! server's data is discarded.
@@ -31,7 +31,6 @@ pub use crate::decide::facts::Objectors;
 /// The delay lets a founder that comes back alone learn of the annulment, and give that cluster up.
 const STABLE_VIEW_PERIOD: Duration = Duration::from_secs(15);
 
-/// The facts about another machine that matter for an annulment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct AnnulPeer {
     id: NodeId,
@@ -45,7 +44,7 @@ struct AnnulPeer {
     has_begun_joining: bool,
     /// Whether it may have become a server since it was last seen. This is false for an agent.
     may_join: bool,
-    /// Whether it is an agent, which has none of the cluster's own data.
+    /// Whether it is an agent, which has no etcd data.
     agent: bool,
 }
 
@@ -54,7 +53,7 @@ impl Objectors {
         self.has_no_holder() && self.silent.is_empty() && self.agents.is_empty()
     }
 
-    /// Whether no live machine holds the cluster's own data.
+    /// Whether neither this machine nor a live server has data of the cluster in use. Other agents do not count.
     pub fn has_no_holder(&self) -> bool {
         !self.own && self.live.is_empty()
     }
@@ -102,23 +101,26 @@ fn has_begun_joining_here(seen: &Observed) -> bool {
 /// The objectors to an annulment on this machine. `destroyed` names silent machines that, according to the
 /// operator, will never start with their disks again.
 ///
-/// The founder does not object if this machine took part in the founding and no peer has begun to join. The
-/// operator then means the founder, and no other machine can have data.
+/// A silent founder is excused if this machine took part in the founding and no machine has begun to join. That is
+/// the case for which annulment exists: only the lost founder can have had data.
 fn find_objectors(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<String>) -> Objectors {
-    let (record, me) = (&*seen.record, &seen.node);
-    let own = match &record.data {
+    let record = &*seen.record;
+    let me = &seen.node;
+    let has_own_data_in_use = match &record.data {
+        // A founder is a member from the start, but its data is in use only once it has served.
         Data::Member { .. } => record.served || founder(record) != Some(&me.id),
         Data::Recovering { .. } => true,
         Data::Joining { .. } => seen.k3s.votes() || seen.k3s.ready == Known::Yes(true),
         // A provisional cluster has no value before it is chosen, and no machine joins it.
         Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
     };
-    let listed = record.certificate.as_ref().is_some_and(|known| known.first_servers.contains(&me.id));
-    let took_part_in_founding = !record.served && (listed || record.register.accepted.is_some());
+    let is_first_server =
+        record.certificate.as_ref().is_some_and(|known| known.first_servers.contains(&me.id));
+    let took_part_in_founding = !record.served && (is_first_server || record.register.accepted.is_some());
     let has_anyone_begun = has_begun_joining_here(seen)
         || others.iter().any(|other| other.has_begun_joining && Some(&other.id) != founder(record));
     let excused_founder = if took_part_in_founding && !has_anyone_begun { founder(record) } else { None };
-    let mut objectors = Objectors { own, ..Objectors::default() };
+    let mut objectors = Objectors { own: has_own_data_in_use, ..Objectors::default() };
     for other in others.iter().filter(|other| other.id != me.id) {
         if other.live {
             if other.holds_data {
@@ -132,7 +134,7 @@ fn find_objectors(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<St
         if is_destroyed || !may_hold_data {
             continue;
         }
-        let was_reimaged = !has_moved(other, record) && is_replaced(other, me, others);
+        let was_reimaged = !is_moved_founder(other, record) && is_replaced(other, me, others);
         if !was_reimaged {
             objectors.silent.insert(other.name.clone());
         }
@@ -140,9 +142,9 @@ fn find_objectors(seen: &Observed, others: &[AnnulPeer], destroyed: &BTreeSet<St
     objectors
 }
 
-/// Whether the founder was last seen at an address other than the certificate's. That may have been a copy of
-/// its disk.
-fn has_moved(other: &AnnulPeer, record: &Record) -> bool {
+/// Whether `other` is the founder, last seen under another name or address than the certificate's. That may have been
+/// a copy of its disk, so a new machine in that place does not prove that the original is gone.
+fn is_moved_founder(other: &AnnulPeer, record: &Record) -> bool {
     let certificate = record.certificate.as_ref().filter(|certificate| certificate.founder == other.id);
     certificate.is_some_and(|certificate| {
         other.name != certificate.founder_name || other.address != Some(certificate.founder_address)
@@ -193,7 +195,7 @@ fn holds_data(claim: &Claim, era: u64) -> bool {
 
 /// Whether this is a stale claim of the founder, from before it was chosen. A machine that was suspended passes on
 /// such old claims, and their owner then looks live for a moment.
-fn predates_its_choice(claim: &Claim, record: &Record) -> bool {
+fn is_stale_founder_claim(claim: &Claim, record: &Record) -> bool {
     let is_founder = |chosen: &Certificate| chosen.founder == claim.owner && claim.era <= chosen.era;
     claim.certificate.is_none() && record.certificate.as_deref().is_some_and(is_founder)
 }
@@ -209,7 +211,7 @@ fn list_peers(seen: &Observed, era: u64) -> Vec<AnnulPeer> {
         name: claim.name.clone(),
         address: Some(claim.address),
         live,
-        holds_data: holds_data(claim, era) || predates_its_choice(claim, &seen.record),
+        holds_data: holds_data(claim, era) || is_stale_founder_claim(claim, &seen.record),
         has_begun_joining: knows_cluster_up_to_era(claim, era) && has_begun_joining(claim),
         may_join: claim.era <= era && claim.role != Role::Agent,
         agent: claim.role == Role::Agent,
@@ -281,10 +283,11 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
     }
     let detail =
         format!("{by} annulled era {}, and this machine does not follow: {objectors}", annulment.era);
-    // Report nothing if the later era was itself given up, and only stale claims of it are left.
+    // The cluster is in use, and no live machine is in a later era. So only stale claims carry the annulment.
     if !objectors.has_no_holder() && seen.live().all(|claim| claim.era <= annulment.era) {
         return None;
     }
+    // Of two clusters with the same CA, one takes precedence: this machine's (`Ours`) or the other (`Theirs`).
     let find_restored =
         |precedence| find_server(record, &seen.peers, precedence).filter(|server| server.era > record.era);
     let next = if let Some(later) = find_restored(Precedence::Ours) {
@@ -302,7 +305,7 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
             later.name
         )
     } else if is_orphaned_agent(seen)
-        && let Some(later) = later_server(seen)
+        && let Some(later) = find_server_of_later_era(seen)
     {
         format!(
             "nothing is changed here. No server of this agent's cluster answers, and {0} serves a new one. \
@@ -363,8 +366,7 @@ fn is_orphaned_agent(seen: &Observed) -> bool {
     !seen.live().any(|claim| claim.role == Role::Server && claim.is_in_cluster(cluster))
 }
 
-/// A working server of a later era.
-fn later_server(seen: &Observed) -> Option<&Claim> {
+fn find_server_of_later_era(seen: &Observed) -> Option<&Claim> {
     let is_later = |theirs: &Certificate| theirs.era > seen.record.era;
     let later = |claim: &&Claim| claim.serves() && claim.certificate.as_deref().is_some_and(is_later);
     seen.live().filter(later).min_by_key(|claim| &claim.name)
@@ -377,8 +379,8 @@ pub(in crate::decide) struct Refused {
     pub(in crate::decide) is_requested_here: bool,
 }
 
-/// The objectors to an annulment that others announce. Silent machines that never claimed to hold data do not
-/// count, because the operator has ruled them out. The other silent ones count until the next cluster exists.
+/// The objectors to an annulment that others announce. The operator has ruled out the silent machines, so such a
+/// machine counts only if it claimed to hold data and is not the founder, and only until the next cluster exists.
 fn find_objectors_to_announced(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
     let others = list_peers(seen, era);
     let mut objectors = find_objectors(seen, &others, &BTreeSet::new());
@@ -393,10 +395,10 @@ fn find_objectors_to_announced(seen: &Observed, settings: &Settings, era: u64) -
         .find(|certificate| certificate.era == era)
         .map(|certificate| &certificate.founder)
         .or(founder(&seen.record));
-    let is_joined_holder = |name: &String| {
+    let is_non_founder_with_data = |name: &String| {
         others.iter().any(|other| other.name == *name && other.holds_data && Some(&other.id) != founder)
     };
-    objectors.silent.retain(|name| !has_later_cluster && is_joined_holder(name));
+    objectors.silent.retain(|name| !has_later_cluster && is_non_founder_with_data(name));
     // An operator who restores a cluster declares its servers lost, and agents have no data. Only a live
     // server objects.
     if seen.is_restored(era) {
@@ -445,9 +447,8 @@ fn has_data_to_lose(seen: &Observed, settings: &Settings, others: &[AnnulPeer]) 
     if seen.live().any(is_joining) && !has_later_cluster(seen, record.era) {
         return true;
     }
-    // A founder gives up a cluster that has served only if the member list shows it alone; an unknown list is
-    // not enough. Its own claim does not matter, because another member may have joined before it noticed
-    // that it serves.
+    // etcd's member list decides, because a server may have joined before this founder noticed that it serves. Without
+    // the list, the founder gives up only a cluster that has never served, and that no machine has begun to join.
     match seen.k3s.members.yes().map(Vec::len) {
         // A machine that began to join and is no longer in the cluster has none of its data.
         Some(members) => members > 1,
@@ -506,14 +507,16 @@ pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment:
 pub(in crate::decide) fn annulled_but_live(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let record = &seen.record;
     let annulment = record.annulment.as_ref().filter(|_| record.certificate.is_none())?;
-    // A restore keeps the agents. This machine may have followed the annulment without learning of the backup.
-    let is_kept = |agent: &Claim| {
+    // An agent does not block a restore, because it moves to the restored cluster. This machine may have followed the
+    // annulment without learning of the backup, so it looks for several signs of a restore.
+    let survives_restore = |agent: &Claim| {
         seen.is_restored(annulment.era)
             || restore::find_backup_to_restore(seen, settings).is_some()
             || has_restored_cluster(seen, agent)
     };
-    let keeps_cluster_alive =
-        |claim: &&Claim| holds_data(claim, annulment.era) && (claim.role == Role::Server || !is_kept(claim));
+    let keeps_cluster_alive = |claim: &&Claim| {
+        holds_data(claim, annulment.era) && (claim.role == Role::Server || !survives_restore(claim))
+    };
     let holder = seen.live().filter(keeps_cluster_alive).max_by_key(|claim| (claim.voter, &claim.owner))?;
     let cluster: &std::sync::Arc<Certificate> = holder.certificate.as_ref()?;
     let detail = format!(
@@ -576,10 +579,10 @@ pub(in crate::decide) fn check_discard(
     let is_served_elsewhere = seen.live_in(certificate).any(Claim::serves);
     let is_recovered_elsewhere = next.recovery != record.recovery
         && next.recovery.as_ref().is_some_and(|recovery| recovery.survivor != seen.node.id);
-    let later = next.era > record.era;
-    let annulled = later && !has_data_to_lose(seen, settings, &list_peers(seen, record.era));
+    let enters_later_era = next.era > record.era;
+    let annulled = enters_later_era && !has_data_to_lose(seen, settings, &list_peers(seen, record.era));
     // `muster fold` gives this cluster up for another one, and only for one that serves.
-    let folded = later && next.certificate.is_some() && seen.heal.requests.fold.is_some();
+    let folded = enters_later_era && next.certificate.is_some() && seen.heal.requests.fold.is_some();
     if has_nothing_to_lose || is_served_elsewhere || is_recovered_elsewhere || annulled || folded {
         return Ok(());
     }

@@ -13,11 +13,11 @@ use crate::types::{CaHash, Known, Rule, Why};
 ///
 /// An address that does not answer usually belongs to a load balancer that has no server behind it yet: it
 /// accepts connections and closes them, or lets them time out. A cluster that this machine cannot reach looks
-/// the same. The founders tell the two apart, because every founder that approved a cluster has saved that.
+/// the same. The founders can tell the two apart, because a founder records each cluster that it approves.
 ///
-/// - If the setting `founders` lists addresses, all those machines are up, and none knows a cluster, then there is
-///   none, and the address need not answer. This fails only if more founders were replaced than the election
-///   tolerates anyway (docs/development/founding.md, "The bound").
+/// - Suppose that the setting `founders` lists addresses, and that all those machines are up and know no cluster.
+///   Then no cluster exists, and the API address need not answer. This is wrong only if more founders were replaced
+///   than the election tolerates anyway (docs/development/founding.md, "The bound").
 /// - If `founders` is only a number above 1, the full set of founders is unknown, so the address must answer.
 pub(in crate::decide) fn find_blocker(seen: &Observed, settings: &Settings) -> Option<Why> {
     if let Some((address, _)) = seen.api.iter().find(|(_, answer)| is_other_cluster(seen, answer)) {
@@ -26,6 +26,7 @@ pub(in crate::decide) fn find_blocker(seen: &Observed, settings: &Settings) -> O
                     that address answers";
         return Some(Why::new(Rule::ApiAnswers, detail, next));
     }
+    // Silence is expected during a restore: the cloud has confirmed the cluster's loss, or an operator has ordered it.
     if restore::is_loss_proven(seen, settings) || seen.record.restores_alone() {
         return None;
     }
@@ -34,10 +35,10 @@ pub(in crate::decide) fn find_blocker(seen: &Observed, settings: &Settings) -> O
         Known::Yes(_) | Known::Absent => None,
     })?;
     let detail = format!("cannot tell whether a cluster answers at {address}: {}", unread.cause);
-    let listed = !settings.listed_founders.is_empty();
+    let are_all_founders_known = !settings.listed_founders.is_empty() || settings.founders == 1;
     let missing = founders::missing(seen, settings);
     let next = match missing.as_slice() {
-        [] if listed || settings.founders == 1 => return None,
+        [] if are_all_founders_known => return None,
         [] => format!(
             "asked again. If these machines have no cluster yet, {}",
             founders::advice(seen, settings)
@@ -59,7 +60,8 @@ fn is_other_cluster(seen: &Observed, answer: &Known<CaHash>) -> bool {
     answer.yes().is_some_and(|ca| !is_provisional(seen, ca))
 }
 
-/// Whether this CA belongs to a provisional cluster, to which a load balancer forwards as soon as k3s listens.
+/// Whether this CA belongs to the provisional cluster of this machine or of a nominee. A load balancer forwards to
+/// such a cluster as soon as its k3s listens, and that answer must not block the cluster's own approval.
 pub(super) fn is_provisional(seen: &Observed, ca: &CaHash) -> bool {
     let is_own_cluster =
         matches!(seen.record.data, Data::Provisional { .. }) && seen.k3s.disk_ca.yes() == Some(ca);
@@ -71,7 +73,7 @@ pub(super) fn is_provisional(seen: &Observed, ca: &CaHash) -> bool {
         })
 }
 
-/// Requests the nominees' CAs, because a CA that is not on a proposal yet may be the one at the address.
+/// Fetches each nominee's CA directly, because its k3s may answer at the API address before its claim has the CA.
 pub(in crate::decide) fn request_nominee_cas(seen: &Observed) -> Vec<Act> {
     let addresses = nominees(seen).map(|claim| claim.address);
     addresses
@@ -80,7 +82,6 @@ pub(in crate::decide) fn request_nominee_cas(seen: &Observed) -> Vec<Act> {
         .collect()
 }
 
-/// The machines that are trying to create the cluster.
 fn nominees(seen: &Observed) -> impl Iterator<Item = &Claim> {
     seen.live().filter(|claim| claim.certificate.is_none() && claim.proposal.is_some())
 }

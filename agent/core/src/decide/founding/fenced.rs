@@ -1,5 +1,8 @@
 //! The fences: reasons why a machine that knows no cluster may neither vote on a new one nor create (found) it.
 //! The machine keeps listening, and a birth certificate from its peers ends the wait.
+//!
+//! "Neighbours" are the other machines that the cloud lists, such as those of an autoscaling group. Most fences about
+//! them are lifted if an operator has run `muster founding open` here or on a peer (`founding_allowed_on`).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,7 +21,7 @@ use crate::gossip::{MAX_GOSSIP_MEMBERS, WantedRole};
 use crate::ledger::Data;
 use crate::types::{Known, Phase, Rule, Why};
 
-/// The most peers with other parameters to name, so that the message fits on one line.
+/// The most machines that a message names, so that it fits on one line.
 const MAX_NAMED_PEERS: usize = 4;
 /// How long a machine that the cloud lists may be silent because it still boots.
 const BOOT_PERIOD: Duration = Duration::from_secs(120);
@@ -33,7 +36,7 @@ const FENCES: &[Check] = &[
     // A machine that never creates a cluster needs none of the later checks.
     is_to_be_an_agent,
     is_never_to_found,
-    is_not_listed,
+    is_not_a_listed_founder,
     // There may be a cluster already.
     lost_its_certificate,
     api_may_have_a_cluster,
@@ -43,31 +46,30 @@ const FENCES: &[Check] = &[
     // This machine could not run one.
     host_is_not_ready,
     no_server_may_run_here,
-    k3s_is_not_there,
-    its_disk_cannot_be_read,
+    k3s_binary_is_missing,
+    disk_is_unreadable,
 ];
 
-/// A machine that restores alone needs no voters, and has a person's permission.
+/// Fewer fences apply if an operator has ordered this machine to restore a backup alone, without votes.
 const FENCES_OF_LONE_RESTORE: &[Check] = &[
     another_machine_restores,
     is_to_be_an_agent,
     api_may_have_a_cluster,
     host_is_not_ready,
     no_server_may_run_here,
-    k3s_is_not_there,
-    its_disk_cannot_be_read,
+    k3s_binary_is_missing,
+    disk_is_unreadable,
 ];
 
 pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let fences = if seen.record.restores_alone() { FENCES_OF_LONE_RESTORE } else { FENCES };
-    run_until_plan(fences.iter().map(|rule| rule(seen, settings))).0
+    let (plan, _) = run_until_plan(fences.iter().map(|rule| rule(seen, settings)));
+    plan
 }
 
 fn another_machine_restores(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    if let Some(why) = alone::find_other_restorer(seen) {
-        return wait_in_phase(Phase::Seeking, why);
-    }
-    wait_in_phase(Phase::Seeking, alone::listen_first(seen)?)
+    let why = alone::find_other_restorer(seen).or_else(|| alone::listen_first(seen))?;
+    wait_in_phase(Phase::Seeking, why)
 }
 
 fn wait_in_phase(phase: Phase, why: Why) -> Option<RuleResult> {
@@ -90,8 +92,8 @@ fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<Rule
     wait_in_phase(Phase::Parked, Why::new(Rule::OneFounderManyMachines, detail, next))
 }
 
-/// Stops if the cloud lists a k3s server that is not in gossip. An instance refresh with another cluster name or
-/// token would otherwise replace that cluster by an empty one.
+/// Waits if a neighbour is a k3s server that is neither in gossip nor part of the current founding. Otherwise, new
+/// instances with a wrong cluster name or token would create an empty cluster while they replace the old instances.
 fn group_has_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let Neighbours::Server { address, ca } = &seen.discovery.group.neighbours else { return None };
     if seen.has_peer_at(*address) || api::is_provisional(seen, ca) || seen.founding_allowed_on().is_some() {
@@ -121,7 +123,7 @@ fn neighbours_are_unknown(seen: &Observed, settings: &Settings) -> Option<RuleRe
     wait_in_phase(Phase::Seeking, why)
 }
 
-/// Without the cloud's list, a machine of an autoscaling group cannot ask its neighbours.
+/// A machine of an autoscaling group waits until the cloud has listed its neighbours, because they may be servers.
 fn explain_missing_list(seen: &Observed, settings: &Settings) -> Option<Why> {
     let group = &seen.discovery.group;
     let is_in_group = group.has_lifecycle || group.id.is_some();
@@ -130,8 +132,9 @@ fn explain_missing_list(seen: &Observed, settings: &Settings) -> Option<Why> {
     }
 
     let clouds = || settings.discovery.clouds.iter().filter(|cloud| cloud.find != InstanceFilter::Metadata);
-    let is_listing = |source: &&SourceSeen| clouds().any(|cloud| cloud.kind.config_name() == source.source);
-    let mut sources = seen.discovery.sources.iter().filter(is_listing);
+    let is_cloud_listing =
+        |source: &&SourceSeen| clouds().any(|cloud| cloud.kind.config_name() == source.source);
+    let mut sources = seen.discovery.sources.iter().filter(is_cloud_listing);
     if sources.clone().any(|source| source.found.is_some()) {
         return None;
     }
@@ -176,10 +179,10 @@ fn explain_silence(seen: &Observed, settings: &Settings, addresses: &BTreeSet<Ip
 }
 
 fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    let is_invited = settings.founding == FoundingMode::Never
+    let only_joins_seeds = settings.founding == FoundingMode::Never
         && !settings.seeds.is_empty()
         && !restores_despite_never(seen, settings);
-    let needs_others = settings.founders > 1 || !settings.gives_vote(seen.node.address) || is_invited;
+    let needs_others = settings.founders > 1 || !settings.gives_vote(seen.node.address) || only_joins_seeds;
     let can_start_alone = !needs_others && settings.role != WantedRole::Agent;
     if !seen.peers.peers.is_empty() || can_start_alone {
         return None;
@@ -216,16 +219,18 @@ fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
 }
 
 fn parameters_differ(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    let ours = &seen.shared.values;
+    let local_parameters = &seen.shared.values;
     let live = seen.peers.peers.values().filter(|peer| peer.live);
     let differing: Vec<String> = live
         .filter(|peer| peer.claim.wants != WantedRole::Agent && peer.claim.parameters != seen.shared.hash)
         .take(MAX_NAMED_PEERS)
-        .map(|peer| match peer.parameters.as_ref().and_then(|theirs| ours.first_difference(theirs)) {
-            Some((key, here, there)) => {
-                format!("{key} is {here} here and {there} on {}", peer.claim.name)
+        .map(|peer| {
+            match peer.parameters.as_ref().and_then(|theirs| local_parameters.first_difference(theirs)) {
+                Some((key, here, there)) => {
+                    format!("{key} is {here} here and {there} on {}", peer.claim.name)
+                }
+                None => format!("{} has other settings; their values have not arrived yet", peer.claim.name),
             }
-            None => format!("{} has other settings; their values have not arrived yet", peer.claim.name),
         })
         .collect();
     if differing.is_empty() {
@@ -262,15 +267,16 @@ fn is_never_to_found(seen: &Observed, settings: &Settings) -> Option<RuleResult>
     wait_in_phase(Phase::Seeking, why)
 }
 
-fn is_not_listed(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
+fn is_not_a_listed_founder(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     wait_in_phase(Phase::Seeking, founders::not_listed(seen, settings)?)
 }
 
 fn lost_its_certificate(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let detail = "this machine was in a cluster, and its ledger has no record of it any more";
     let next = "put the state directory back as it was last, or make this machine a new node: muster reset";
-    let lost = seen.record.ever_certified && seen.record.annulment.is_none();
-    if lost { wait_in_phase(Phase::Parked, Why::new(Rule::CertificateLost, detail, next)) } else { None }
+    // The fences run only without a birth certificate, and only an annulment may have removed it.
+    let is_lost = seen.record.ever_certified && seen.record.annulment.is_none();
+    if is_lost { wait_in_phase(Phase::Parked, Why::new(Rule::CertificateLost, detail, next)) } else { None }
 }
 
 fn api_may_have_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
@@ -281,13 +287,13 @@ fn api_may_have_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleRe
 /// the pod network. WireGuard needs another port and a kernel module on every machine, so the operator chooses. A
 /// cluster that is restored or continued keeps its backend.
 fn vxlan_would_be_public(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    let own = seen.node.address;
-    let address = if is_public(own) { own } else { seen.host.public_address? };
+    let node_address = seen.node.address;
+    let address = if is_public(node_address) { node_address } else { seen.host.public_address? };
     if settings.k3s.is_flannel_backend_explicit || seen.record.data != Data::None {
         return None;
     }
-    let is_in_database = seen.database.yes().is_some_and(|database| database.keys == Keys::Saved);
-    if is_in_database
+    let has_cluster_in_database = seen.database.yes().is_some_and(|database| database.keys == Keys::Saved);
+    if has_cluster_in_database
         || restore::find_backup_to_restore(seen, settings).is_some()
         || restore::is_loss_proven(seen, settings)
     {
@@ -311,11 +317,11 @@ fn no_server_may_run_here(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     wait_in_phase(Phase::Parked, seen.host.blocks_server.first()?.clone())
 }
 
-fn k3s_is_not_there(seen: &Observed, _: &Settings) -> Option<RuleResult> {
+fn k3s_binary_is_missing(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     wait_in_phase(Phase::Preparing, lacks_binary(seen)?)
 }
 
-fn its_disk_cannot_be_read(seen: &Observed, _: &Settings) -> Option<RuleResult> {
+fn disk_is_unreadable(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let Known::Unknown(unread) = &seen.k3s.server_data else { return None };
     let next = "no cluster is created on a disk that cannot be read";
     wait_in_phase(Phase::Parked, Why::new(Rule::DataUnknown, unread.to_string(), next))

@@ -9,13 +9,13 @@ use crate::decide::observed::Observed;
 use crate::gossip::WantedRole;
 use crate::types::{NodeId, Rule, Why};
 
-/// How many founders the advice names. With three, two may be replaced before the cluster exists.
+/// How many founders the advice names. With three, the election still works after two were wiped or replaced.
 const ADVISED_FOUNDERS: usize = 3;
 
 /// Why this machine has no vote, if the configuration lists others as founders.
 pub(in crate::decide) fn not_listed(seen: &Observed, settings: &Settings) -> Option<Why> {
-    let own = seen.node.address;
-    if settings.gives_vote(own) {
+    let own_ip = seen.node.address;
+    if settings.gives_vote(own_ip) {
         return None;
     }
     let missing = missing(seen, settings);
@@ -23,16 +23,16 @@ pub(in crate::decide) fn not_listed(seen: &Observed, settings: &Settings) -> Opt
         [] => "the listed machines are up, and create the cluster".to_owned(),
         missing => format!("waiting for {}", join_addresses(missing)),
     };
-    let detail = format!("this machine has the address {own}, which founders does not list; {others}");
+    let detail = format!("this machine has the address {own_ip}, which founders does not list; {others}");
     let next = format!(
-        "it joins when they have created the cluster. To make it one of the founders, write {own} into \
+        "it joins when they have created the cluster. To make it one of the founders, write {own_ip} into \
          founders on every machine. Only addresses that the machines have themselves count, not those of a \
          NAT"
     );
     Some(Why::new(Rule::NotAFounder, detail, next))
 }
 
-/// The listed founders that are not up, or do not vote now.
+/// The listed founders that are not up, or are not eligible to vote now.
 pub(in crate::decide) fn missing(seen: &Observed, settings: &Settings) -> Vec<IpAddr> {
     let live = seen.live().filter(|claim| claim.eligible);
     let up: BTreeSet<IpAddr> =
@@ -40,8 +40,9 @@ pub(in crate::decide) fn missing(seen: &Observed, settings: &Settings) -> Vec<Ip
     settings.listed_founders.difference(&up).copied().collect()
 }
 
-/// The voters seen so far, which are counted because the election is safe only up to a limit. With a list of
-/// founders, voters that were seen under other parameters do not count, because they may have no vote now.
+/// The voters that the ledger has recorded so far (`heard`). With too many voters, two separate groups could each
+/// create a cluster. A list of founders is part of the parameters, and voters that were recorded under other
+/// parameters do not count, because the current list may give them no vote.
 pub(in crate::decide) fn counted_voters(seen: &Observed, settings: &Settings) -> BTreeSet<NodeId> {
     let record = &seen.record;
     let is_count_valid =
@@ -75,7 +76,7 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut
     }
 }
 
-/// The advice for a group that is too large for its number of founders.
+/// The advice if there are more machines than the number in `founders` is safe for.
 pub(in crate::decide) fn advice(seen: &Observed, settings: &Settings) -> String {
     let line = suggest_founders_line(seen, settings);
     format!(

@@ -3,6 +3,8 @@
 //! A restore ends the lost cluster's era. The machines then vote as for a new cluster, and the nominee (the
 //! candidate to create it) restores the backup. To exclude a second restorer, the nominee first creates a marker
 //! object in the store, by a conditional write. After the restore it seals the marker: nobody may take over then.
+//! An operator can also order one machine to restore *alone*, without a vote, or order a *copy* of a cluster that
+//! still runs. A copy writes nothing to the store, so it has no marker.
 //!
 //! A running cluster writes a heartbeat to the store, so an old heartbeat is a sign that the cluster is lost.
 
@@ -36,8 +38,8 @@ pub(super) fn find_automatic_backup<'a>(seen: &'a Observed, settings: &Settings)
     loss::find_newest_backup(seen).map(|(_, id)| id)
 }
 
-/// Why the lost cluster may be running after all. It may have returned since the era began, so it is checked
-/// again.
+/// Why the lost cluster may be running after all, as it may have returned since the restore began. `None` while an
+/// operator's order allows the founding.
 fn find_doubt(seen: &Observed, settings: &Settings) -> Option<Doubt> {
     if seen.founding_allowed_on().is_some() {
         return None;
@@ -49,8 +51,8 @@ fn find_doubt(seen: &Observed, settings: &Settings) -> Option<Doubt> {
     loss::check_loss(seen, settings).err()
 }
 
-/// Whether this machine restores a cluster whose termination the cloud has confirmed. The checks for a cluster
-/// that is merely unreachable can then be skipped.
+/// Whether this machine restores a cluster whose termination the cloud has confirmed. In a cloud (`needs_proof`), no
+/// automatic backup is found without that confirmation. Callers then skip the checks for a merely unreachable cluster.
 pub(super) fn is_loss_proven(seen: &Observed, settings: &Settings) -> bool {
     loss::needs_proof(seen, settings)
         && find_automatic_backup(seen, settings).is_some()
@@ -58,12 +60,13 @@ pub(super) fn is_loss_proven(seen: &Observed, settings: &Settings) -> bool {
 }
 
 /// Whether a machine that knows the lost cluster gives it up, and takes part in the restore.
-fn takes_part(seen: &Observed, settings: &Settings) -> bool {
+fn gives_up_lost_cluster(seen: &Observed, settings: &Settings) -> bool {
     if !is_loss_proven(seen, settings) || !loss::is_view_stable(seen) {
         return false;
     }
     match seen.record.data {
         Data::None => true,
+        // A joining server may already be an etcd voter, by its log on disk or by k3s. It then keeps its data.
         Data::Joining { .. } => !seen.heal.own.votes_by_log && !seen.k3s.votes(),
         Data::Member { role: Role::Agent, .. } => is_agent_needed(seen, settings),
         _ => false,
@@ -75,15 +78,17 @@ fn takes_part(seen: &Observed, settings: &Settings) -> bool {
 fn is_agent_needed(seen: &Observed, settings: &Settings) -> bool {
     let has_waited = loss::heartbeat(seen).is_some_and(|heartbeat| heartbeat.age >= NEW_MACHINES_TIMEOUT);
 
-    has_waited
-        && loss::list_candidates(seen, settings).count() + 1 >= settings.founders
-        && loss::count_candidates_ahead(seen, settings) < settings.founders
-        && settings.gives_vote(seen.node.address)
-        && crate::decide::may_vote(seen, settings)
+    let has_enough_candidates = || loss::list_candidates(seen, settings).count() + 1 >= settings.founders;
+    // New machines are chosen first, and then the agents in the order of their identities.
+    let is_among_chosen = || loss::count_candidates_ahead(seen, settings) < settings.founders;
+    let may_vote = || settings.gives_vote(seen.node.address) && crate::decide::may_vote(seen, settings);
+
+    has_waited && has_enough_candidates() && is_among_chosen() && may_vote()
 }
 
-/// The annulment with which this machine begins a restore. It tells a returning
-/// server of that era that its data is old.
+/// The annulment (the record that ends an era) with which this machine begins a restore, on an operator's request or
+/// else automatically. It tells a returning server of that era that its data is old. The kind `OnSilence` means that
+/// nobody has confirmed the loss, so the original cluster may return.
 pub(super) fn build_annulment(seen: &Observed, settings: &Settings) -> Option<Annulment> {
     let record = &seen.record;
     let annul_era =
@@ -93,12 +98,12 @@ pub(super) fn build_annulment(seen: &Observed, settings: &Settings) -> Option<An
         && request.restores.is_some()
         && request.era > record.era
     {
-        let obeys = if request.is_alone {
+        let may_follow_request = if request.is_alone {
             alone::may_begin(seen)
         } else {
             record.certificate.is_none() || seen.has_no_cluster_data()
         };
-        if obeys {
+        if may_follow_request {
             let kind = if request.is_alone {
                 Some(RestoreKind::Alone)
             } else {
@@ -107,16 +112,17 @@ pub(super) fn build_annulment(seen: &Observed, settings: &Settings) -> Option<An
             return Some(annul_era(request.era - 1, request.reason.clone(), kind));
         }
     }
-    let keeps_old_cluster = record.certificate.is_some() && !takes_part(seen, settings);
+    let keeps_old_cluster = record.certificate.is_some() && !gives_up_lost_cluster(seen, settings);
     if record.restores_alone() || keeps_old_cluster {
         return None;
     }
     let era = loss::find_lost_era(seen).filter(|era| *era >= record.era)?;
     let reason = format!("back to backup {}", find_automatic_backup(seen, settings)?);
-    Some(annul_era(era, reason, (!loss::needs_proof(seen, settings)).then_some(RestoreKind::OnSilence)))
+    let kind = if loss::needs_proof(seen, settings) { None } else { Some(RestoreKind::OnSilence) };
+    Some(annul_era(era, reason, kind))
 }
 
-/// The backup with which an era begins. A person's choice ranks above Muster's.
+/// The backup with which an era begins. An operator's choice ranks above Muster's.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Choice {
     pub(super) is_by_person: bool,
@@ -136,15 +142,16 @@ pub(super) fn choose_backup_after(seen: &Observed, settings: &Settings, era: u64
             backup: claim.restores.clone()?,
         })
     };
-    let heard = seen.live().filter(|claim| claim.era > era).filter_map(read_choice).max();
-    heard.or_else(|| {
+    let peers_choice = seen.live().filter(|claim| claim.era > era).filter_map(read_choice).max();
+    peers_choice.or_else(|| {
         let backup = find_automatic_backup(seen, settings)?.to_owned();
         (loss::find_lost_era(seen) == Some(era)).then_some(Choice { is_by_person: false, backup })
     })
 }
 
-/// The backup that an operator named on this machine for the founding of this era, or that this machine began
-/// the era with. `record` is the one on disk: peers follow the first claim of an era, so that must name the backup.
+/// The backup that this machine gossips: the one in an operator's request here, or else the one that began the era.
+/// `record` is the ledger as just written, and not `seen.record`, because peers follow the first claim of a new era,
+/// so that claim must already name the backup.
 pub(crate) fn requested_backup(seen: &Observed, record: &Record) -> Option<String> {
     match seen.permission.open_request.as_ref().filter(|request| request.era == record.era) {
         Some(request) => request.restores.clone(),
@@ -161,7 +168,8 @@ pub(super) fn find_backup_to_restore(seen: &Observed, settings: &Settings) -> Op
         return claim.restores.clone();
     }
 
-    // The era may have begun before a newer copy was heard of, or before its backup was found damaged.
+    // Unless an operator chose the backup, prefer the newest. Since the era began, a newer backup may have turned up,
+    // or the first one may have been found damaged.
     let first_backup_of_era = seen.record.restores.as_deref();
     let is_deliberate = seen.record.restores_deliberately();
     let backup_in_progress = match &seen.record.data {
@@ -175,17 +183,20 @@ pub(super) fn find_backup_to_restore(seen: &Observed, settings: &Settings) -> Op
 /// Switches to another backup, as long as k3s has not restored the present one.
 pub(super) fn change_backup(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let Data::Provisional { ballot, restores: Some(current_backup) } = &seen.record.data else { return None };
-    let is_idle = matches!(seen.heal.restore.reset, ResetSeen::NotRun | ResetSeen::Failed(..));
-    let wanted =
-        find_backup_to_restore(seen, settings).filter(|wanted| is_idle && wanted != current_backup)?;
+    // `reset` is the state of `k3s --cluster-reset`, which performs the restore.
+    let may_switch = matches!(seen.heal.restore.reset, ResetSeen::NotRun | ResetSeen::Failed(..));
+    let wanted = find_backup_to_restore(seen, settings)?;
+    if !may_switch || wanted == *current_backup {
+        return None;
+    }
 
-    let why = announce(seen, &wanted);
+    let why = describe_restore(seen, &wanted);
     let next = seen.record.with_data(Data::Provisional { ballot: ballot.clone(), restores: Some(wanted) });
     Some(commits(Phase::Founding, why, next))
 }
 
-/// Makes a restorer propose the same birth certificate in every round of the vote. The
-/// marker admits one restorer in an era, so only one certificate can be chosen, however many machines vote.
+/// Makes a restorer propose the same birth certificate in every round of the vote, by keeping it in `next.restored`.
+/// The marker admits one restorer in an era, so only one certificate can be chosen, however many machines vote.
 pub(super) fn repeat_proposal(
     seen: &Observed,
     proposed: Arc<Certificate>,
@@ -203,7 +214,7 @@ pub(super) fn repeat_proposal(
     Arc::clone(next.restored.insert(earlier.unwrap_or(proposed)))
 }
 
-fn announce(seen: &Observed, backup: &str) -> Why {
+fn describe_restore(seen: &Observed, backup: &str) -> Why {
     let mut detail = format!("this machine restores the cluster from backup {backup}");
     if let Some(time) = describe_time(backup) {
         detail.push_str(&format!(", and goes back to {time}"));
@@ -226,7 +237,7 @@ pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
         );
         return Some(Why::new(Rule::RestoredElsewhere, detail, next));
     }
-    if !seen.heal.restore.sealed && awaits_store(seen, backup) {
+    if !seen.heal.restore.sealed && awaits_marker_folder(seen, backup) {
         let cause = match &seen.permission.store {
             Known::Unknown(unread) => &*unread.cause,
             Known::Yes(_) | Known::Absent => "this machine finds no backup there",
@@ -261,20 +272,20 @@ pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
                 },
             ))
         }
-        ResetSeen::NotRun | ResetSeen::Running => Some(announce(seen, backup)),
+        ResetSeen::NotRun | ResetSeen::Running => Some(describe_restore(seen, backup)),
     }
 }
 
 /// The steps that a nominee takes instead of starting k3s, until its backup is restored.
 pub(super) fn steps(seen: &Observed, settings: &Settings) -> Option<Vec<Act>> {
     let Data::Provisional { ballot, restores: Some(backup) } = &seen.record.data else { return None };
-    let due = match &seen.heal.restore.reset {
+    let is_due = match &seen.heal.restore.reset {
         ResetSeen::Succeeded => return None,
         ResetSeen::NotRun => true,
         ResetSeen::Failed(_, since) => since.is_none_or(|since| since >= RETRY_AFTER),
         ResetSeen::Running | ResetSeen::Unknown(_) => false,
     };
-    if !due || awaits_store(seen, backup) || find_doubt(seen, settings).is_some() {
+    if !is_due || awaits_marker_folder(seen, backup) || find_doubt(seen, settings).is_some() {
         return Some(Vec::new());
     }
     let terms = build_terms(seen, settings, backup).into();
@@ -295,28 +306,27 @@ pub(super) fn is_superseded(seen: &Observed) -> bool {
 
     let rivals = seen.live().filter(|claim| claim.era == record.era);
     let highest = rivals.filter_map(|claim| Some(&claim.proposal.as_ref()?.ballot)).max();
-    let has_turn = record.proposal.as_ref().is_some_and(|own| Some(&own.ballot) > highest);
-    !has_turn || seen.heal.restore.restorer.is_some()
+    let has_highest_ballot = record.proposal.as_ref().is_some_and(|own| Some(&own.ballot) > highest);
+    !has_highest_ballot || seen.heal.restore.restorer.is_some()
 }
 
 /// The step after which no other machine can restore the cluster.
 pub(super) fn seal(seen: &Observed, settings: &Settings) -> Option<Act> {
     let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };
     let is_due = !seen.heal.restore.sealed && find_doubt(seen, settings).is_none();
-    if !is_due || awaits_store(seen, backup) {
+    if !is_due || awaits_marker_folder(seen, backup) {
         return None;
     }
     Some(Act::Seal { backup: backup.clone(), folder: find_marker_folder(seen, backup) })
 }
 
-/// Whether the marker rules out a second restorer. Outside a cloud, a person's restore also proceeds in a store that
-/// lacks conditional writes.
+/// Whether the marker rules out a second restorer. It may not if an operator orders a restore outside a cloud, because
+/// that restore proceeds even in a store without conditional writes.
 pub(super) fn has_exclusive_marker(seen: &Observed, settings: &Settings) -> bool {
     let is_automatic = settings.backups.restores_automatically() && seen.founding_allowed_on().is_none();
     (loss::has_cloud(seen, settings) || is_automatic) && !is_copy(seen)
 }
 
-/// Whether a person restores a copy of a cluster, which leaves the store to the original.
 fn is_copy(seen: &Observed) -> bool {
     match seen.open_request() {
         Some(request) => request.is_copy,
@@ -324,7 +334,7 @@ fn is_copy(seen: &Observed) -> bool {
     }
 }
 
-/// The machine that has sealed the marker. It keeps its right in a later era, unless a person orders a new restore.
+/// The machine that has sealed the marker. It remains the restorer in a later era, until an operator orders otherwise.
 pub(super) fn find_sealed_restorer(seen: &Observed) -> Option<NodeId> {
     let (marker, era) = loss::store(seen)?.pending_restorer()?;
     let is_carried_over = era < seen.record.era && seen.founding_allowed_on().is_none();
@@ -339,16 +349,18 @@ fn find_marker_folder(seen: &Observed, backup: &str) -> Option<String> {
     loss::store(seen)?.find_marker_folder(seen.record.era, Some(backup))
 }
 
-/// Whether the restore needs a marker, and the marker's folder in the store is not known yet.
-fn awaits_store(seen: &Observed, backup: &str) -> bool {
+fn awaits_marker_folder(seen: &Observed, backup: &str) -> bool {
     !is_copy(seen) && find_marker_folder(seen, backup).is_none()
 }
 
+/// How the nominee takes the marker, and which Nodes it deletes from the restored cluster.
 fn build_terms(seen: &Observed, settings: &Settings, backup: &str) -> RestoreTerms {
     let is_ordered = seen.founding_allowed_on().is_some();
     let declared_gone_restorer = seen.open_request().and_then(|request| request.replaces.as_deref());
-    let proven_gone_restorer =
-        || find_automatic_backup(seen, settings).and_then(|_| loss::find_replaced_restorer(seen));
+    let proven_gone_restorer = || {
+        let is_automatic = find_automatic_backup(seen, settings).is_some();
+        if is_automatic { loss::find_replaced_restorer(seen) } else { None }
+    };
 
     // These machines have no data of k3s, so a Node of their name is an earlier machine's, or has no pods left.
     let machines_without_data =

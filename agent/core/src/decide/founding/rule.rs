@@ -1,7 +1,8 @@
 //! The founding algorithm, which elects the one machine that creates the cluster. It is a pure function from this
 //! node's disk state and its peers' claims to the next moves. It follows Paxos: a nominee (the
 //! proposer) collects promises for a ballot (a numbered attempt), starts a provisional cluster, and proposes a
-//! birth certificate for it. A register holds one node's promise and vote. A move is durable if it writes the ledger.
+//! birth certificate for it. A register holds one node's promise and vote. A certificate is chosen once it has
+//! `votes_needed` votes. A "voter" here is a founder, not a member of etcd. A move is durable if it writes the ledger.
 //!
 //! The same function runs in the agent, in the tests of every interleaving, and in the simulator. It returns
 //! at most one durable move at a time. The caller writes the move, confirms the write, publishes it, and
@@ -21,8 +22,8 @@ use crate::types::{Known, NodeId, Phase, Rule, Why, counted};
 pub fn judge(
     own: &LocalNode,
     others: &[PeerNode],
-    terms: &ElectionInputs,
-    check: &dyn LiveCheck,
+    inputs: &ElectionInputs,
+    ca_probe: &dyn LiveCheck,
 ) -> Judgement {
     let same_era = |other: &&PeerNode| other.era == own.era;
     let registers: Registers = others
@@ -32,13 +33,13 @@ pub fn judge(
         .chain([(&own.id, &own.register)])
         .collect();
 
-    // The number of votes that a certificate needs is a parameter. Votes cast under other parameters are
-    // counted only by machines that share them.
+    // Count only votes for certificates with this node's parameters, because `votes_needed` is itself a parameter:
+    // another certificate may need more votes.
     let mut comparable = registers.clone();
-    comparable.retain(|_, register| has_compatible_vote(register, own, terms));
-    if let Some(certificate) = quorum::find_chosen_certificate(&comparable, terms.votes_needed) {
+    comparable.retain(|_, register| has_compatible_vote(register, own, inputs));
+    if let Some(certificate) = quorum::find_chosen_certificate(&comparable, inputs.votes_needed) {
         let detail =
-            format!("{} approved {}", counted(terms.votes_needed, "machine"), certificate.founder_name);
+            format!("{} approved {}", counted(inputs.votes_needed, "machine"), certificate.founder_name);
         let step = Move::Store(Arc::clone(certificate));
         return Judgement::go(
             Phase::Electing,
@@ -49,15 +50,15 @@ pub fn judge(
         );
     }
 
-    // A machine needs permission to begin, which an expired token, for example, does not give. Machines that
-    // promised while they had permission may finish together.
-    let Some(refusal) = terms.permission.why() else {
-        return take_part(own, others, &registers, terms, check);
+    // Entering the election needs permission, which is refused if the token has expired, for example. A node that
+    // has already promised goes on without it, and shows the refusal only if the election then lacks voters.
+    let Some(refusal) = inputs.permission.why() else {
+        return take_part(own, others, &registers, inputs, ca_probe);
     };
     if own.register.promised.is_none() {
         return Judgement { moves: Vec::new(), phase: Phase::Seeking, why: vec![refusal] };
     }
-    let mut judgement = take_part(own, others, &registers, terms, check);
+    let mut judgement = take_part(own, others, &registers, inputs, ca_probe);
     let lacks_voters = |why: &Why| why.has_any_rule(&[Rule::WaitingForFounders, Rule::WaitingForPromises]);
     if judgement.why.first().is_some_and(lacks_voters) {
         judgement.why.insert(0, refusal);
@@ -70,13 +71,13 @@ fn take_part(
     own: &LocalNode,
     others: &[PeerNode],
     registers: &Registers,
-    terms: &ElectionInputs,
-    check: &dyn LiveCheck,
+    inputs: &ElectionInputs,
+    ca_probe: &dyn LiveCheck,
 ) -> Judgement {
     let same_era = |other: &&PeerNode| other.era == own.era;
-    // The vote is safe only up to a bound on the number of voters, so every identity is saved before any promise.
-    // This includes machines that promised or voted and are no longer eligible, and nominees known only by their
-    // ballot.
+    // With too many voters, two separate groups could each reach `votes_needed`. So before it promises, this node
+    // saves every possible voter, and stops if they exceed the limit. That includes machines that promised or voted
+    // and are no longer eligible, nominees known only by their ballot, and machines that have stopped at the limit.
     let eligible = others
         .iter()
         .filter(same_era)
@@ -86,14 +87,14 @@ fn take_part(
         let promised = register.promised.iter().flat_map(|promised| [*owner, &promised.node]);
         promised.chain(register.accepted.iter().map(|accepted| &accepted.ballot.node))
     });
-    let heard = eligible.chain([&own.id]).chain(participants);
-    // A machine without a vote under these parameters counts only if it cast one.
-    let voted =
-        |other: &PeerNode| other.register.iter().any(|register| has_compatible_vote(register, own, terms));
-    let voteless: BTreeSet<&NodeId> =
-        others.iter().filter(|other| other.unlisted && !voted(other)).map(|other| &other.id).collect();
-    let is_new_voter = |id: &&NodeId| !own.seen_voters.contains(*id) && !voteless.contains(*id);
-    let new_voters: BTreeSet<NodeId> = heard.filter(is_new_voter).cloned().collect();
+    let possible_voters = eligible.chain([&own.id]).chain(participants);
+    // A machine that the settings do not list as a founder (`unlisted`) counts only if it has voted all the same.
+    let has_voted =
+        |other: &PeerNode| other.register.iter().any(|register| has_compatible_vote(register, own, inputs));
+    let not_counted: BTreeSet<&NodeId> =
+        others.iter().filter(|other| other.unlisted && !has_voted(other)).map(|other| &other.id).collect();
+    let is_new_voter = |id: &&NodeId| !own.seen_voters.contains(*id) && !not_counted.contains(*id);
+    let new_voters: BTreeSet<NodeId> = possible_voters.filter(is_new_voter).cloned().collect();
     if !new_voters.is_empty() {
         let voter_count = new_voters.len() + own.seen_voters.len();
         let detail = format!("{} can choose who creates the cluster", counted(voter_count, "machine"));
@@ -105,15 +106,15 @@ fn take_part(
             "Muster saves their names, and continues",
         );
     }
-    let max_voters = quorum::voter_limit_for(terms.votes_needed);
-    if own.seen_voters.len() > max_voters && !terms.is_voter_limit_lifted {
+    let max_voters = quorum::voter_limit_for(inputs.votes_needed);
+    if own.seen_voters.len() > max_voters && !inputs.is_voter_limit_lifted {
         return Judgement::wait(
             Phase::Parked,
             Rule::TooManyFounders,
             format!(
                 "{} machines could create the cluster, and founders = {} is safe for at most {max_voters}",
                 own.seen_voters.len(),
-                terms.votes_needed
+                inputs.votes_needed
             ),
             "set founders to more than half of all machines, on every machine, or give machines role = \"agent\"",
         );
@@ -122,27 +123,26 @@ fn take_part(
     let voters: Vec<&PeerNode> = others
         .iter()
         .filter(same_era)
-        .filter(|other| other.live && other.eligible && other.parameters == terms.parameters)
+        .filter(|other| other.live && other.eligible && other.parameters == inputs.parameters)
         .collect();
-    match vote(own, &voters, registers, terms, check) {
-        // A certificate that cannot be proven must not hold up the rest: this node may still withdraw, or
-        // nominate itself next.
-        Some(unproven) if !unproven.is_durable() => {
-            let other = propose(own, &voters, registers, terms, check);
-            if other.is_durable() { other } else { unproven }
+    match vote(own, &voters, registers, inputs, ca_probe) {
+        // This node cannot vote for the proposal, perhaps because its founder has not shown the CA. That must not
+        // block the election, so this node may still act as a proposer: withdraw, or nominate itself.
+        Some(no_vote) if !no_vote.is_durable() => {
+            let as_proposer = propose(own, &voters, registers, inputs, ca_probe);
+            if as_proposer.is_durable() { as_proposer } else { no_vote }
         }
         Some(judgement) => judgement,
-        None => propose(own, &voters, registers, terms, check),
+        None => propose(own, &voters, registers, inputs, ca_probe),
     }
 }
 
-/// Whether a certificate has this node's era and parameters.
-fn is_compatible(certificate: &Certificate, own: &LocalNode, terms: &ElectionInputs) -> bool {
-    certificate.era == own.era && certificate.parameters_hash == terms.parameters
+fn is_compatible(certificate: &Certificate, own: &LocalNode, inputs: &ElectionInputs) -> bool {
+    certificate.era == own.era && certificate.parameters_hash == inputs.parameters
 }
 
-fn has_compatible_vote(register: &Register, own: &LocalNode, terms: &ElectionInputs) -> bool {
-    register.voted().is_some_and(|certificate| is_compatible(certificate, own, terms))
+fn has_compatible_vote(register: &Register, own: &LocalNode, inputs: &ElectionInputs) -> bool {
+    register.voted().is_some_and(|certificate| is_compatible(certificate, own, inputs))
 }
 
 /// The acceptor's part: answers the highest visible proposal, including this node's own.
@@ -150,8 +150,8 @@ fn vote(
     own: &LocalNode,
     voters: &[&PeerNode],
     registers: &Registers,
-    terms: &ElectionInputs,
-    check: &dyn LiveCheck,
+    inputs: &ElectionInputs,
+    ca_probe: &dyn LiveCheck,
 ) -> Option<Judgement> {
     // A ballot is unique because only the node it names proposes under it.
     let peer_proposals = voters.iter().filter_map(|other| {
@@ -179,7 +179,7 @@ fn vote(
     if own.register.accepted.as_ref().is_some_and(|accepted| accepted.ballot == *ballot) {
         return None;
     }
-    if !is_compatible(certificate, own, terms) {
+    if !is_compatible(certificate, own, inputs) {
         return Some(Judgement::wait(
             Phase::Electing,
             Rule::CertificateRefused,
@@ -187,16 +187,16 @@ fn vote(
             "this machine does not approve it",
         ));
     }
-    // The founder votes last: its own vote for a cluster that no peer can reach would bind every later
-    // ballot to it.
-    if certificate.founder == own.id && count_votes(registers, ballot) + 1 < terms.votes_needed {
+    // The certificate's founder votes last. Later ballots may have to adopt a certificate that has a vote, so an
+    // early vote could bind them to a cluster that no peer can reach.
+    if certificate.founder == own.id && count_votes(registers, ballot) + 1 < inputs.votes_needed {
         return None;
     }
     let address = certificate.founder_address;
     let unproven = |detail, next| {
         Some(Judgement::go(Phase::Electing, Move::Check(address), Rule::FounderUnproven, detail, next))
     };
-    match check.served_ca(address) {
+    match ca_probe.served_ca(address) {
         Known::Yes(served) if served == certificate.ca_hash => {
             let accepted = Accepted { ballot: ballot.clone(), certificate: Arc::clone(certificate) };
             let detail = format!("{} at {address} serves the proposed CA", certificate.founder_name);
@@ -230,22 +230,24 @@ fn propose(
     own: &LocalNode,
     voters: &[&PeerNode],
     registers: &Registers,
-    terms: &ElectionInputs,
-    check: &dyn LiveCheck,
+    inputs: &ElectionInputs,
+    ca_probe: &dyn LiveCheck,
 ) -> Judgement {
-    if let Some(judgement) = give_way_to_restorer(own, voters, terms) {
+    if let Some(judgement) = give_way_to_restorer(own, voters, inputs) {
         return judgement;
     }
 
     match &own.proposal {
-        Some(proposal) => advance_own_ballot(own, proposal, voters, registers, terms, check),
-        None => waits_for_others(own, voters, terms).unwrap_or_else(|| nominate(own, voters, registers)),
+        Some(proposal) => advance_own_ballot(own, proposal, voters, registers, inputs, ca_probe),
+        None => find_reason_not_to_nominate(own, voters, inputs)
+            .unwrap_or_else(|| nominate(own, voters, registers)),
     }
 }
 
-/// Yields to the machine that has the sole right to restore a backup, because another ballot would only delay it.
-fn give_way_to_restorer(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionInputs) -> Option<Judgement> {
-    let restorer = voters.iter().find(|other| terms.restorer.as_ref() == Some(&other.id))?;
+/// When the cluster is restored from a backup, only one machine, the restorer, may create it. This node yields to
+/// the restorer, because another ballot would only cause delay.
+fn give_way_to_restorer(own: &LocalNode, voters: &[&PeerNode], inputs: &ElectionInputs) -> Option<Judgement> {
+    let restorer = voters.iter().find(|other| inputs.restorer.as_ref() == Some(&other.id))?;
     let detail = format!("{} has restored the backup, and creates the cluster", restorer.name);
     let next = "this machine approves that cluster when it has seen its CA";
 
@@ -263,10 +265,11 @@ fn advance_own_ballot(
     proposal: &Proposal,
     voters: &[&PeerNode],
     registers: &Registers,
-    terms: &ElectionInputs,
-    check: &dyn LiveCheck,
+    inputs: &ElectionInputs,
+    ca_probe: &dyn LiveCheck,
 ) -> Judgement {
-    let (ballot, founders) = (&proposal.ballot, terms.votes_needed);
+    let ballot = &proposal.ballot;
+    let needed = inputs.votes_needed;
     // Only a live voter's promise blocks the ballot. The register of a machine that is gone is not needed.
     let overtaken = voters
         .iter()
@@ -281,66 +284,76 @@ fn advance_own_ballot(
     if proposal.certificate.is_some() {
         let voted = count_votes(registers, ballot);
         let detail =
-            format!("{voted} of {founders} machines have approved the cluster (attempt {})", ballot.counter);
+            format!("{voted} of {needed} machines have approved the cluster (attempt {})", ballot.counter);
         let next = "each machine checks the CA and approves it, the founder last";
         return Judgement::wait(Phase::Founding, Rule::WaitingForVotes, detail, next);
     }
-    match quorum::find_proposal_options(registers, ballot, founders) {
+    match quorum::find_proposal_options(registers, ballot, needed) {
         ProposalOptions::TooFewPromises(count) => Judgement::wait(
             Phase::Electing,
-            if voters.len() + 1 < founders { Rule::WaitingForFounders } else { Rule::WaitingForPromises },
-            format!("{count} of {founders} machines have agreed to this turn (attempt {})", ballot.counter),
+            if voters.len() + 1 < needed { Rule::WaitingForFounders } else { Rule::WaitingForPromises },
+            format!("{count} of {needed} machines have agreed to this turn (attempt {})", ballot.counter),
             "continues when enough machines answer",
         ),
-        ProposalOptions::Enough { own: may_propose_own, adopt } => {
-            choose_proposal(own, voters, terms, check, may_propose_own, &adopt)
+        ProposalOptions::Enough { own: may_propose_own, adopt: adoptable } => {
+            choose_proposal(own, voters, inputs, ca_probe, may_propose_own, &adoptable)
         }
     }
 }
 
 /// Why this node does not nominate itself now: too few machines, or another one's turn.
-fn waits_for_others(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionInputs) -> Option<Judgement> {
+fn find_reason_not_to_nominate(
+    own: &LocalNode,
+    voters: &[&PeerNode],
+    inputs: &ElectionInputs,
+) -> Option<Judgement> {
     let live_count = voters.len() + 1;
-    if live_count < terms.votes_needed {
+    if live_count < inputs.votes_needed {
         return Some(Judgement::wait(
             Phase::Seeking,
             Rule::WaitingForFounders,
-            format!("{live_count} of {} machines that create the cluster are up", terms.votes_needed),
+            format!("{live_count} of {} machines that create the cluster are up", inputs.votes_needed),
             "continues when they are up together. Machines with role = \"agent\" or with other settings do \
              not count",
         ));
     }
-    if terms.settled_for < terms.settle_period {
+    if inputs.settled_for < inputs.settle_period {
         let detail = format!(
             "{} seen; their number must be stable for {} ms",
             counted(live_count, "node"),
-            terms.settle_period.as_millis()
+            inputs.settle_period.as_millis()
         );
         let next = "then the best machine begins to create the cluster";
         return Some(Judgement::wait(Phase::Seeking, Rule::ViewSettling, detail, next));
     }
-    if terms.restorer.as_ref() == Some(&own.id) {
-        return pause_after_ballot(terms);
+    if inputs.restorer.as_ref() == Some(&own.id) {
+        return back_off_after_lost_ballot(inputs);
     }
+    let is_not_overtaken = |proposal: &Proposal| Some(&proposal.ballot) >= own.register.promised.as_ref();
     let nominee = voters
         .iter()
-        .filter(|other| {
-            other
-                .proposal
-                .as_ref()
-                .is_some_and(|proposal| Some(&proposal.ballot) >= own.register.promised.as_ref())
-        })
+        .filter(|other| other.proposal.as_ref().is_some_and(is_not_overtaken))
         .max_by_key(|other| other.proposal.as_ref().map(|proposal| &proposal.ballot));
     if let Some(nominee) = nominee
-        && terms.nominee_watched_for < terms.nominee_timeout
+        && inputs.nominee_watched_for < inputs.nominee_timeout
     {
         let detail = format!("{} creates the cluster, and starts k3s", nominee.name);
         let next = "this machine approves that cluster when it has seen its CA";
         return Some(Judgement::wait(Phase::Electing, Rule::FoundingElsewhere, detail, next));
     }
-    // A nominee that timed out passes the turn to the next in rank, cyclically, so two machines that cannot
-    // start k3s do not trade it forever. The next one may be stuck too, so each later one waits one more
-    // period.
+    wait_for_voters_ahead(own, voters, inputs, nominee.copied())
+        .or_else(|| back_off_after_lost_ballot(inputs))
+}
+
+/// Voters nominate themselves in the order of their rank. Any of them may be stuck, so this node waits only one
+/// `nominee_timeout` for each voter ahead of it. After a `nominee` has timed out, the order continues below that
+/// nominee and wraps around, so that two machines that cannot start k3s do not trade the turn forever.
+fn wait_for_voters_ahead(
+    own: &LocalNode,
+    voters: &[&PeerNode],
+    inputs: &ElectionInputs,
+    nominee: Option<&PeerNode>,
+) -> Option<Judgement> {
     let rank_of = |fitness: u8, id: &NodeId| (fitness, Reverse(id.clone()));
     let timed_out_rank = nominee.map(|other| rank_of(other.fitness, &other.id));
     let priority = |fitness: u8, id: &NodeId| {
@@ -353,26 +366,25 @@ fn waits_for_others(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionInput
         });
         (round, rank)
     };
-    let own_priority = priority(terms.fitness, &own.id);
-    let ahead = voters.iter().filter(|other| priority(other.fitness, &other.id) > own_priority);
-    if let Some(best) = ahead.clone().max_by_key(|other| priority(other.fitness, &other.id)) {
-        let own_delay =
-            terms.nominee_timeout.saturating_mul(u32::try_from(ahead.count()).unwrap_or(u32::MAX));
-        let waited = match nominee {
-            Some(_) => terms.nominee_watched_for.saturating_sub(terms.nominee_timeout),
-            None => terms.settled_for.saturating_sub(terms.settle_period),
-        };
-        if waited < own_delay {
-            let detail = format!("it is the turn of {} among {live_count}", best.name);
-            let next = "it begins to create the cluster. If it does not, the next one does";
-            return Some(Judgement::wait(Phase::Electing, Rule::FoundingElsewhere, detail, next));
-        }
+    let own_priority = priority(inputs.fitness, &own.id);
+    let voters_ahead = voters.iter().filter(|other| priority(other.fitness, &other.id) > own_priority);
+    let best = voters_ahead.clone().max_by_key(|other| priority(other.fitness, &other.id))?;
+    let own_delay =
+        inputs.nominee_timeout.saturating_mul(u32::try_from(voters_ahead.count()).unwrap_or(u32::MAX));
+    let waited = match nominee {
+        Some(_) => inputs.nominee_watched_for.saturating_sub(inputs.nominee_timeout),
+        None => inputs.settled_for.saturating_sub(inputs.settle_period),
+    };
+    if waited < own_delay {
+        let detail = format!("it is the turn of {} among {}", best.name, voters.len() + 1);
+        let next = "it begins to create the cluster. If it does not, the next one does";
+        return Some(Judgement::wait(Phase::Electing, Rule::FoundingElsewhere, detail, next));
     }
-    pause_after_ballot(terms)
+    None
 }
 
-fn pause_after_ballot(terms: &ElectionInputs) -> Option<Judgement> {
-    if terms.may_retry {
+fn back_off_after_lost_ballot(inputs: &ElectionInputs) -> Option<Judgement> {
+    if inputs.may_retry {
         return None;
     }
     let detail = "another machine took the turn from this one".to_owned();
@@ -405,21 +417,22 @@ fn nominate(own: &LocalNode, voters: &[&PeerNode], registers: &Registers) -> Jud
     )
 }
 
-/// Chooses what to propose once a quorum has promised: a certificate that already has votes, or else a new one.
+/// Chooses what to propose once a quorum has promised. `adoptable` are the certificates that already have votes, and
+/// so may be chosen already. `may_propose_own` says that a quorum of the promises carries no vote.
 fn choose_proposal(
     own: &LocalNode,
     voters: &[&PeerNode],
-    terms: &ElectionInputs,
-    check: &dyn LiveCheck,
+    inputs: &ElectionInputs,
+    ca_probe: &dyn LiveCheck,
     may_propose_own: bool,
-    adopt: &[&Arc<Certificate>],
+    adoptable: &[&Arc<Certificate>],
 ) -> Judgement {
-    // Adopt a vote for a founder that answers: it may already be chosen, and is closest to a quorum.
-    let adopt: Vec<&Arc<Certificate>> =
-        adopt.iter().copied().filter(|voted| is_compatible(voted, own, terms)).collect();
-    let proven = adopt
+    // Prefer a certificate whose founder still serves its CA, because it is closest to a quorum.
+    let adoptable: Vec<&Arc<Certificate>> =
+        adoptable.iter().copied().filter(|voted| is_compatible(voted, own, inputs)).collect();
+    let proven = adoptable
         .iter()
-        .find(|voted| check.served_ca(voted.founder_address) == Known::Yes(voted.ca_hash.clone()));
+        .find(|voted| ca_probe.served_ca(voted.founder_address) == Known::Yes(voted.ca_hash.clone()));
     if let Some(certificate) = proven {
         let detail =
             format!("machines have approved the cluster of {}, and it answers", certificate.founder_name);
@@ -432,14 +445,15 @@ fn choose_proposal(
             "each machine checks the CA and approves it",
         );
     }
-    let unasked = adopt.iter().find(|certificate| check.served_ca(certificate.founder_address).is_unknown());
-    if let Some(certificate) = unasked {
+    let unprobed =
+        adoptable.iter().find(|certificate| ca_probe.served_ca(certificate.founder_address).is_unknown());
+    if let Some(certificate) = unprobed {
         let detail = format!("machines have approved the cluster of {}", certificate.founder_name);
         let step = Move::Check(certificate.founder_address);
         return Judgement::go(Phase::Electing, step, Rule::CarryingOn, detail, "its address is asked first");
     }
     if !may_propose_own {
-        let Some(first) = adopt.first() else {
+        let Some(first) = adoptable.first() else {
             return Judgement::wait(
                 Phase::Electing,
                 Rule::VotedParametersDiffer,
@@ -448,13 +462,13 @@ fn choose_proposal(
             );
         };
         let (detail, next) = explain_silent_founder(own, first);
-        let moves = adopt.iter().map(|certificate| Move::Check(certificate.founder_address)).collect();
+        let moves = adoptable.iter().map(|certificate| Move::Check(certificate.founder_address)).collect();
         return Judgement {
             moves,
             ..Judgement::wait(Phase::Electing, Rule::VotedFounderSilent, detail, next)
         };
     }
-    propose_own_cluster(own, voters, terms)
+    propose_own_cluster(own, voters, inputs)
 }
 
 fn explain_silent_founder(own: &LocalNode, approved: &Certificate) -> (String, &'static str) {
@@ -471,18 +485,18 @@ fn explain_silent_founder(own: &LocalNode, approved: &Certificate) -> (String, &
 }
 
 /// Starts this machine's provisional cluster, and proposes it when it is up.
-fn propose_own_cluster(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionInputs) -> Judgement {
+fn propose_own_cluster(own: &LocalNode, voters: &[&PeerNode], inputs: &ElectionInputs) -> Judgement {
     match &own.provisional_ca {
         Known::Yes(ca_hash) => {
             let certificate = Certificate {
-                cluster_id: terms.fresh_cluster.clone(),
+                cluster_id: inputs.fresh_cluster.clone(),
                 era: own.era,
                 ca_hash: ca_hash.clone(),
                 founder: own.id.clone(),
                 founder_name: own.name.clone(),
                 founder_address: own.address,
-                first_servers: first_servers(own, voters, terms),
-                parameters_hash: terms.parameters.clone(),
+                first_servers: first_servers(own, voters, inputs),
+                parameters_hash: inputs.parameters.clone(),
             };
             let detail = format!("the provisional cluster is up with CA {}", ca_hash.short());
             Judgement::go(
@@ -496,7 +510,7 @@ fn propose_own_cluster(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionIn
         Known::Absent => {
             let detail = format!(
                 "{} agreed that this one creates the cluster",
-                counted(terms.votes_needed, "machine")
+                counted(inputs.votes_needed, "machine")
             );
             let step = Move::StartProvisional;
             Judgement::go(
@@ -519,11 +533,11 @@ fn propose_own_cluster(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionIn
 
 /// Picks the first servers: the founder, then the best-ranked live voters up to the wanted number, spread
 /// over the zones.
-fn first_servers(own: &LocalNode, voters: &[&PeerNode], terms: &ElectionInputs) -> Vec<NodeId> {
+fn first_servers(own: &LocalNode, voters: &[&PeerNode], inputs: &ElectionInputs) -> Vec<NodeId> {
     let mut candidates: Vec<&PeerNode> = voters.to_vec();
-    let mut zones = Zones::of([terms.zone.as_str()]);
+    let mut zones = Zones::of([inputs.zone.as_str()]);
     let mut chosen = vec![own.id.clone()];
-    while chosen.len() < terms.servers {
+    while chosen.len() < inputs.servers {
         let best = (0..candidates.len()).max_by_key(|index| {
             let candidate = candidates[*index];
             (zones.rank(&candidate.zone, candidate.fitness), Reverse(&candidate.id))

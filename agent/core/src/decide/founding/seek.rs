@@ -1,6 +1,6 @@
 //! Plans for a machine that knows no cluster: it finds peers, votes, and may create the cluster. `rule.rs` decides
-//! the vote, and this file turns its moves into writes of the ledger and into steps. A nominee is the machine
-//! that runs a provisional cluster, until the others approve its birth certificate.
+//! the Paxos vote, and this file turns its moves into writes of the ledger and into acts. A nominee is the machine
+//! whose attempt is under way. It runs a provisional cluster, which is empty or restored from a backup.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,11 +21,10 @@ use crate::k3s::K3sFault;
 use crate::ledger::{Data, Record};
 use crate::types::{CaHash, Known, Phase, Rule, Why};
 
-/// The reasons of a founding that waits for more voters.
 const LACKS_VOTERS: [Rule; 3] = [Rule::WaitingForFounders, Rule::WaitingForPromises, Rule::WaitingForVotes];
 
 /// How many times a nominee may discard a provisional cluster that cannot work, and start over.
-const MOST_ATTEMPTS: u64 = 3;
+const MAX_DISCARDS: u64 = 3;
 
 /// The results of fetching `/cacerts`, by address.
 struct FetchedCas<'a>(&'a BTreeMap<IpAddr, Known<CaHash>>);
@@ -34,8 +33,8 @@ impl LiveCheck for FetchedCas<'_> {
     fn served_ca(&self, address: IpAddr) -> Known<CaHash> {
         match self.0.get(&address) {
             Some(Known::Yes(ca)) => Known::Yes(ca.clone()),
-            // The probe returned no CA. A timeout earns no vote, but must not keep a nominee asking forever.
-            // Safety does not depend on this.
+            // A failed probe counts as "no CA": it earns no vote, but as "unknown" it would keep a nominee
+            // asking forever. Safety does not depend on this.
             Some(Known::Absent | Known::Unknown(_)) => Known::Absent,
             None => Known::unknown(address.to_string(), "not asked yet"),
         }
@@ -45,18 +44,22 @@ impl LiveCheck for FetchedCas<'_> {
 pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     // Keep a provisional cluster running in any state of the vote. This also resumes it after a crash.
     let provisional_steps = keep_provisional(seen, settings);
+    // `fenced` has a plan only if something forbids this machine to vote.
     let mut plan = fenced::decide(seen, settings).unwrap_or_else(|| run_election(seen, settings));
     if plan.commit.is_none() && plan.phase != Phase::Parked {
         plan.acts.extend(provisional_steps);
     }
+    // An unknown cluster answers at the API's address. It may be only a nominee's, so fetch their CAs to compare.
     if plan.phase == Phase::Seeking && api::shows_other_cluster(seen) {
         plan.acts.extend(api::request_nominee_cas(seen));
     }
     // A lone machine waits for a peer first, but also reports at once if it lacks the permission to begin.
     let has_no_peer = plan.why.first().is_some_and(|why| why.rule == Rule::NoPeerAnswers);
-    if has_no_peer && permission_claim(seen, settings, &seen.record).closed {
+    let lacks_permission = || permission_claim(seen, settings, &seen.record).closed;
+    if has_no_peer && lacks_permission() {
         plan.why.extend(permission(seen, settings).why());
     }
+    // The token permits a founding only on certain days, and an operator has overridden that.
     if settings.founding_days.is_some()
         && let Some(name) = seen.founding_allowed_on()
     {
@@ -83,13 +86,13 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
     if let Some(plan) = database::release_founding_right(seen) {
         return plan;
     }
-    let begins_again = discard_unstartable_cluster(seen).or_else(|| discard_emptied_cluster(seen));
-    if let Some(plan) = begins_again.or_else(|| restore::change_backup(seen, settings)) {
+    let discard_plan = discard_unstartable_cluster(seen).or_else(|| discard_emptied_cluster(seen));
+    if let Some(plan) = discard_plan.or_else(|| restore::change_backup(seen, settings)) {
         return plan;
     }
     let own = describe_own_node(seen, settings);
-    // A machine that does not gossip does not vote. Neither does one that reports a certificate, and its
-    // report alone must not enter it in the ledger as a participant.
+    // A peer that polls instead of gossiping does not vote. Neither does a peer that reports a certificate: its
+    // report alone must not get it saved in the ledger as a voter.
     let voting =
         seen.peers.peers.values().filter(|peer| !peer.is_polling && peer.claim.certificate.is_none());
     let others: Vec<PeerNode> = if seen.record.restores_alone() {
@@ -97,15 +100,15 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
     } else {
         voting.map(|peer| describe_peer(peer, settings)).collect()
     };
-    let terms = collect_inputs(seen, settings);
-    let judgement = judge(&own, &others, &terms, &FetchedCas(&seen.ca_checks));
+    let inputs = collect_inputs(seen, settings);
+    let judgement = judge(&own, &others, &inputs, &FetchedCas(&seen.ca_checks));
     let placeholder = Why::with_rule_name("", "", "");
     let mut plan = waits(judgement.phase, placeholder, WAITING_TICK);
     plan.why = judgement.why;
     plan.why.iter_mut().for_each(|why| founders::explain(seen, settings, why));
     if let Some(report) = trust::unconfirmed(seen, settings) {
-        // If the report is true, the missing voters have stopped voting, and waiting for them would never
-        // end.
+        // A peer reports a certificate that too few confirm. If that cluster exists, its machines vote no more, so
+        // the report is the real cause of a lack of voters, and comes first.
         let lacks_voters = plan.why.first().is_some_and(|why| why.has_any_rule(&LACKS_VOTERS));
         plan.why.insert(if lacks_voters { 0 } else { plan.why.len() }, report);
     }
@@ -133,18 +136,21 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
                     return waits;
                 }
                 let restores = restore::find_backup_to_restore(seen, settings);
-                // A machine may have promised for a restore whose reason has gone since.
-                if restores.is_none() && terms.permission.is_refused_by_store() {
-                    plan.why.splice(0..0, terms.permission.why());
+                // This machine may have entered the vote for a restore that is no longer due. It must not
+                // create an empty cluster instead, while the store may know an earlier one.
+                if restores.is_none() && inputs.permission.is_refused_by_store() {
+                    plan.why.splice(0..0, inputs.permission.why());
                     continue;
                 }
                 next.data = Data::Provisional { ballot: proposal.ballot.clone(), restores };
             }
             Move::Store(certificate) => return store_certificate(seen, certificate),
-            Move::RecordVoters(new) => {
-                next.heard = own.seen_voters.iter().cloned().chain(new).collect();
-                let listed = !settings.listed_founders.is_empty();
-                next.heard_under = listed.then(|| seen.shared.hash.clone());
+            Move::RecordVoters(new_voters) => {
+                // `heard` is every voter seen so far. With a list of founders, it is valid only under the
+                // parameters whose hash is in `heard_under`.
+                next.heard = own.seen_voters.iter().cloned().chain(new_voters).collect();
+                let has_founder_list = !settings.listed_founders.is_empty();
+                next.heard_under = has_founder_list.then(|| seen.shared.hash.clone());
             }
             Move::Promise(ballot) => next.register.promised = Some(ballot),
             Move::Accept(accepted) => {
@@ -164,6 +170,7 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
             }
             Move::Withdraw => next.proposal = None,
         }
+        // The first move that changes the ledger ends the tick.
         let why = plan.why.first().cloned().unwrap_or_else(|| Why::new(Rule::Founding, "", ""));
         return commits(plan.phase, why, next);
     }
@@ -174,7 +181,7 @@ fn run_election(seen: &Observed, settings: &Settings) -> Plan {
 /// is safe: it was never ready, so it was never proposed, and nobody has voted for it.
 fn discard_unstartable_cluster(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
-    let is_unproposed = record.proposal.as_ref().is_some_and(|own| own.certificate.is_none())
+    let is_unproposed = record.proposal.as_ref().is_some_and(|proposal| proposal.certificate.is_none())
         && record.register.accepted.is_none()
         && matches!(record.data, Data::Provisional { restores: None, .. });
     // If etcd had not even written its database, k3s fails before it looks for its keys.
@@ -184,7 +191,7 @@ fn discard_unstartable_cluster(seen: &Observed) -> Option<Plan> {
     };
     let cannot_start = seen.k3s.faults.iter().any(lacks_keys) && seen.heal.own.wal.yes().is_some();
     let reason = "its new cluster cannot start, and no machine has approved it";
-    (is_unproposed && cannot_start && record.discarded < MOST_ATTEMPTS)
+    (is_unproposed && cannot_start && record.discarded < MAX_DISCARDS)
         .then(|| discards(record, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
 }
 
@@ -198,15 +205,15 @@ fn discard_emptied_cluster(seen: &Observed) -> Option<Plan> {
     let reason = "k3s no longer has the cluster that this machine has restored";
 
     let withdrawn = Record { proposal: None, ..Record::clone(record) };
-    (is_another_cluster && record.discarded < MOST_ATTEMPTS)
+    (is_another_cluster && record.discarded < MAX_DISCARDS)
         .then(|| discards(&withdrawn, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
 }
 
 fn describe_own_node(seen: &Observed, settings: &Settings) -> LocalNode {
     let record = &seen.record;
     let provisional = match (&record.data, durable_ca(seen)) {
-        // Peers vote for a cluster once it is published, so publish a restored one only when no other machine
-        // can restore it.
+        // Peers vote for a cluster once its CA is published. So publish a restored cluster's CA only when this
+        // machine's lock in the store is final ("sealed"), and no other machine can restore the backup.
         (Data::Provisional { restores, .. }, Some(ca)) if restores.is_none() || seen.heal.restore.sealed => {
             Known::Yes(ca.clone())
         }
@@ -228,17 +235,18 @@ fn describe_own_node(seen: &Observed, settings: &Settings) -> LocalNode {
     }
 }
 
-/// The CA of the local cluster, once the cluster would survive a power cut. k3s writes its keys to etcd when
-/// etcd is healthy, while its API starts, and can never start again without them.
+/// The CA of the local cluster, once the cluster would survive a power cut. k3s saves its keys in the datastore only
+/// while its API starts, and can never start again without them.
 fn durable_ca(seen: &Observed) -> Option<&CaHash> {
     let ca = seen.k3s.disk_ca.yes().filter(|disk| seen.k3s.served_ca.yes() == Some(disk))?;
 
-    let saved = match &seen.database {
+    let is_saved = match &seen.database {
+        // No external database. With etcd, a k3s that serves has saved its keys.
         Known::Absent => true,
         Known::Yes(database) => database::is_saved(database),
         Known::Unknown(_) => false,
     };
-    (seen.k3s.serves() && saved).then_some(ca)
+    (seen.k3s.serves() && is_saved).then_some(ca)
 }
 
 /// Why no cluster may be created in k3s's data directory.
@@ -259,13 +267,15 @@ fn find_existing_data(seen: &Observed) -> Option<Why> {
 /// Whether this node may start a founding. An operator's request counts on every machine that receives it, so
 /// one request is enough.
 fn permission(seen: &Observed, settings: &Settings) -> Permission {
-    let opened = seen.founding_allowed_on().is_some()
+    // An operator's request, or a backup to restore, lifts the restrictions.
+    let is_exempt = seen.founding_allowed_on().is_some()
         || seen.record.restores.is_some()
         || restore::find_automatic_backup(seen, settings).is_some();
     let permission =
-        Permission::of(settings.founding_days, &seen.permission.today, opened, &seen.permission.store);
+        Permission::of(settings.founding_days, &seen.permission.today, is_exempt, &seen.permission.store);
 
-    if !opened
+    // A heartbeat in the store shows an earlier cluster. Create no empty one unless that cluster is shown to be lost.
+    if !is_exempt
         && permission == Permission::Open
         && loss::heartbeat(seen).is_some()
         && let Err(doubt) = loss::check_loss(seen, settings)
@@ -344,13 +354,14 @@ fn choose_nominee_timeout(seen: &Observed, settings: &Settings) -> Duration {
     Duration::from_millis(settings.timing.nominee_patience_ms * periods)
 }
 
-/// Warns that the group may grow too large, so that an operator can fix it early. It blocks nothing: the
-/// count of identities on disk stops the node in time.
+/// Warns that the autoscaling group may grow to more voters than the election is safe for. It blocks nothing,
+/// because the election stops by itself once the ledger has counted too many voters.
 fn warn_of_large_group(seen: &Observed, settings: &Settings) -> Option<Why> {
     let max = usize::try_from(seen.discovery.group_max?).ok()?;
     let max_voters = crate::founding::quorum::voter_limit_for(settings.founders);
-    let founds = settings.listed_founders.is_empty() && settings.may_found(seen.node.address);
-    if max <= max_voters || !founds || restore::find_backup_to_restore(seen, settings).is_some() {
+    let is_at_risk =
+        max > max_voters && settings.listed_founders.is_empty() && settings.may_found(seen.node.address);
+    if !is_at_risk || restore::find_backup_to_restore(seen, settings).is_some() {
         return None;
     }
     let detail = format!(
@@ -361,7 +372,7 @@ fn warn_of_large_group(seen: &Observed, settings: &Settings) -> Option<Why> {
     Some(Why::new(Rule::GroupExceedsFounders, detail, next))
 }
 
-/// Steps that keep a provisional cluster running.
+/// The acts that restore a provisional cluster or keep it running. It is stopped if another machine restores instead.
 fn keep_provisional(seen: &Observed, settings: &Settings) -> Vec<Act> {
     if !matches!(seen.record.data, Data::Provisional { .. }) {
         return Vec::new();

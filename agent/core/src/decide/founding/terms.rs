@@ -39,8 +39,8 @@ pub struct PeerNode {
     pub live: bool,
     /// Whether it claims that it may vote and create the cluster.
     pub eligible: bool,
-    /// Whether it has no vote, because the settings list other machines as founders. It may have promised before
-    /// that list was set, but such a promise does not make it count towards the voter limit.
+    /// Whether it has no vote, because the setting `founders` lists only other machines. It does not count towards
+    /// the voter limit, even if it made a promise before that list was set.
     pub unlisted: bool,
     /// Whether it is live, and has stopped voting because it saw the voter limit exceeded. It still counts as a voter.
     pub is_over_voter_limit: bool,
@@ -49,7 +49,7 @@ pub struct PeerNode {
     /// Its register, if it published one.
     pub register: Option<Register>,
     pub proposal: Option<Proposal>,
-    /// Rank by fitness; more is better.
+    /// How well its hardware suits a server; more is better.
     pub fitness: u8,
     /// Its failure domain; empty if unknown.
     pub zone: String,
@@ -58,9 +58,8 @@ pub struct PeerNode {
 /// The agreed parameters, and this node's current situation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ElectionInputs {
-    /// Votes a certificate needs.
     pub votes_needed: usize,
-    /// Maximum number of servers on the certificate.
+    /// The most machines that the certificate may name as the cluster's first servers.
     pub servers: usize,
     pub parameters: ParametersHash,
     pub fitness: u8,
@@ -78,8 +77,8 @@ pub struct ElectionInputs {
     pub may_retry: bool,
     /// Whether a machine that has made no promise yet may enter the election.
     pub permission: Permission,
-    /// Whether the voter limit is lifted. That is safe in a restore where the nominee must first create a marker
-    /// object in the store, by a conditional write that succeeds for only one machine.
+    /// True in a restore where the nominee must first create a marker object in the store. That conditional write
+    /// succeeds for only one machine, so it prevents a second cluster without the voter limit.
     pub is_voter_limit_lifted: bool,
     /// The machine that has restored the backup and made its marker final. No other one can create the cluster.
     pub restorer: Option<NodeId>,
@@ -101,7 +100,7 @@ pub enum Move {
     /// Store the certificate that was chosen.
     Store(Arc<Certificate>),
     Promise(Ballot),
-    /// Vote.
+    /// Vote for a proposed certificate.
     Accept(Accepted),
     /// Nominate this node: take this ballot counter, promise it here, and publish the proposal.
     Nominate(Ballot),
@@ -132,7 +131,6 @@ pub struct Judgement {
 }
 
 impl Judgement {
-    /// Whether it changes the ledger.
     pub fn is_durable(&self) -> bool {
         self.moves.iter().any(Move::is_durable)
     }

@@ -28,15 +28,14 @@ pub(in crate::decide) fn judge_reported_certificate(seen: &Observed, settings: &
         return None;
     }
     let record = &seen.record;
-    let mut heard = reporters(seen);
-    let reporter = heard.next()?;
+    let mut reports = reporters(seen);
+    let reporter = reports.next()?;
     let certificate = reporter.certificate.as_ref()?;
-    if let Some(other) = heard.find(|other| {
-        !other
-            .certificate
-            .as_ref()
-            .is_some_and(|reported| database::is_same_cluster(seen, settings, reported, certificate))
-    }) {
+    let reports_same_cluster = |claim: &Claim| {
+        let reported = claim.certificate.as_ref();
+        reported.is_some_and(|reported| database::is_same_cluster(seen, settings, reported, certificate))
+    };
+    if let Some(other) = reports.find(|other| !reports_same_cluster(other)) {
         let describe = |claim: &Claim| {
             let cluster = claim.certificate.as_ref().map_or_else(String::new, |reported| {
                 format!("{} of {}", reported.cluster_id.short(), reported.founder_name)
@@ -48,7 +47,8 @@ pub(in crate::decide) fn judge_reported_certificate(seen: &Observed, settings: &
                     show), and make the machines of the other one new nodes: muster reset";
         return Some(waits(Phase::Parked, Why::new(Rule::CertificateDisputed, detail, next), STEADY_TICK));
     }
-    // This machine has made no promise, or only unpublished ones while restoring alone, so nothing binds it.
+    // No peer relies on this machine if it has promised nothing. The same holds while it restores a backup alone,
+    // because it does not publish its promises then.
     if record.register == Register::default() || record.restores_alone() {
         if seen.age(seen.watch.started) < LISTEN_PERIOD {
             let cause = format!(
@@ -60,15 +60,17 @@ pub(in crate::decide) fn judge_reported_certificate(seen: &Observed, settings: &
         }
         return Some(store_certificate(seen, certificate.clone()));
     }
+    // A machine that has promised needs proof: either a quorum of the vote (`settings.founders` machines) confirms
+    // the certificate, or the founder that this machine voted for does.
     let confirmations = confirmations(seen, settings, certificate);
     let has_enough_confirmations =
-        confirmations + usize::from(votes_last(seen, certificate)) >= settings.founders;
+        confirmations + usize::from(owes_last_vote(seen, certificate)) >= settings.founders;
     let is_confirmed = has_enough_confirmations && has_witness(seen, certificate);
-    if is_confirmed || voted_for_claimant(seen, certificate) {
+    if is_confirmed || is_confirmed_by_own_candidate(seen, certificate) {
         return Some(store_certificate(seen, certificate.clone()));
     }
     // Voting on this certificate continues, which is safe even if a peer lies about the outcome.
-    if is_voted_on(seen, certificate) {
+    if is_vote_in_progress(seen, certificate) {
         return None;
     }
     Some(waits(Phase::Seeking, unconfirmed(seen, settings)?, WAITING_TICK))
@@ -101,16 +103,17 @@ pub(super) fn unconfirmed(seen: &Observed, settings: &Settings) -> Option<Why> {
     Some(explain_unproven(reporter, certificate, &cause, next))
 }
 
-/// Whether several machines report a certificate, or one that took part in the vote. A lone outsider's report must
-/// not replace the last missing vote: it binds no voter, so the others could still choose another certificate.
+/// Whether the report comes from several machines, or from a machine that took part in the vote. Without this test, a
+/// lone outsider could complete a quorum that is one vote short, while the voters can still choose another certificate.
 fn has_witness(seen: &Observed, certificate: &Certificate) -> bool {
     let took_part = |id: &NodeId| seen.record.heard.contains(id) || certificate.first_servers.contains(id);
     reporters(seen).count() > 1 || reporters(seen).any(|claim| took_part(&claim.owner))
 }
 
-/// Counts the machines that report a certificate as chosen, or voted for it under one ballot. A forger can
-/// also invent machines, so unknown machines count only until they and the known voters together reach the
-/// most voters that the election allows.
+/// Counts the machines that report a certificate as chosen, or voted for it under one ballot.
+///
+/// An election has a limited number of voters. The voters in this machine's ledger (`record.heard`) take some of the
+/// places. Strangers may fill only the rest, because a forger can invent any number of them.
 fn confirmations(seen: &Observed, settings: &Settings, certificate: &Certificate) -> usize {
     let reports_as_chosen = |claim: &Claim| claim.certificate.as_deref() == Some(certificate);
     let voters = seen.heard().filter(|claim| !reports_as_chosen(claim) && claim.era == certificate.era);
@@ -121,20 +124,25 @@ fn confirmations(seen: &Observed, settings: &Settings, certificate: &Certificate
             votes.entry(&vote.ballot).or_default().push(owner);
         }
     }
-    let voted = votes.into_values().max_by_key(Vec::len).unwrap_or_default();
-    let known = seen.heard().filter(|claim| reports_as_chosen(claim)).map(|claim| &claim.owner);
-    let heard = &seen.record.heard;
-    let (known_voters, strangers): (Vec<_>, Vec<_>) = known.chain(voted).partition(|id| heard.contains(*id));
-    // Any number of machines may vote in a restore.
-    let is_restored = loss::store(seen).is_some_and(|store| store.vouches_for(certificate));
-    let room =
-        if is_restored { usize::MAX } else { voter_limit_for(settings.founders).saturating_sub(heard.len()) };
-    known_voters.len() + strangers.len().min(room)
+    let voters_of_best_ballot = votes.into_values().max_by_key(Vec::len).unwrap_or_default();
+
+    let reporting = seen.heard().filter(|claim| reports_as_chosen(claim)).map(|claim| &claim.owner);
+    let (known_voters, strangers): (Vec<_>, Vec<_>) =
+        reporting.chain(voters_of_best_ballot).partition(|id| seen.record.heard.contains(*id));
+    known_voters.len() + strangers.len().min(count_places_for_strangers(seen, settings, certificate))
+}
+
+fn count_places_for_strangers(seen: &Observed, settings: &Settings, certificate: &Certificate) -> usize {
+    // Any number of machines may vote in a restore from the store.
+    if loss::store(seen).is_some_and(|store| store.vouches_for(certificate)) {
+        return usize::MAX;
+    }
+    voter_limit_for(settings.founders).saturating_sub(seen.record.heard.len())
 }
 
 /// Whether this machine is the founder and has yet to cast the last vote, which then counts as a confirmation.
 /// Otherwise it would wait forever, because machines stop publishing their votes once they know the result.
-fn votes_last(seen: &Observed, certificate: &Certificate) -> bool {
+fn owes_last_vote(seen: &Observed, certificate: &Certificate) -> bool {
     let (record, id) = (&seen.record, &seen.node.id);
     let awaits_own_vote = |proposal: &Proposal| {
         proposal.certificate.as_deref() == Some(certificate)
@@ -148,16 +156,16 @@ fn votes_last(seen: &Observed, certificate: &Certificate) -> bool {
     certificate.founder == *id && !voted && peer_proposals.chain(&record.proposal).any(awaits_own_vote)
 }
 
-/// Whether this machine voted for a founder that claims to be chosen. A founder that lies misleads only its
-/// own voters.
-fn voted_for_claimant(seen: &Observed, certificate: &Certificate) -> bool {
+/// Whether this machine voted for the certificate, and its founder reports it as chosen. That report is enough,
+/// because a founder that lies misleads only its own voters.
+fn is_confirmed_by_own_candidate(seen: &Observed, certificate: &Certificate) -> bool {
     let voted = seen.record.register.voted() == Some(certificate);
     let founder = seen.peers.peers.get(&certificate.founder);
     voted && founder.is_some_and(|peer| peer.claim.certificate.as_deref() == Some(certificate))
 }
 
 /// Whether a live machine that takes part in this founding proposes the certificate, or voted for it.
-fn is_voted_on(seen: &Observed, certificate: &Certificate) -> bool {
+fn is_vote_in_progress(seen: &Observed, certificate: &Certificate) -> bool {
     let own = (&seen.record.register, seen.record.proposal.as_ref());
     let others = seen.live().filter(|claim| claim.era == certificate.era && claim.certificate.is_none());
     let others = others.filter_map(|claim| Some((claim.register.as_ref()?, claim.proposal.as_ref())));
@@ -176,12 +184,13 @@ pub(in crate::decide) fn accepts_annulment(
     annulment: &Annulment,
 ) -> bool {
     let record = &seen.record;
+    // A new machine knows no cluster and no other voter, so it has nothing to check the annulment against.
     let is_new = record.certificate.is_none() && record.heard.len() < 2;
     // An operator is restoring the cluster, and this machine has no data that contradicts it.
-    let takes_part = seen.has_no_cluster_data() && seen.is_restored(annulment.era);
+    let follows_restore = seen.has_no_cluster_data() && seen.is_restored(annulment.era);
     let peers_in_later_era = || seen.heard().filter(|claim| claim.era > annulment.era);
     is_new
-        || takes_part
+        || follows_restore
         || peers_in_later_era().any(|claim| took_part_in_founding(record, &claim.owner))
         || peers_in_later_era().count() >= settings.founders
 }

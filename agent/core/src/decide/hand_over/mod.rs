@@ -8,8 +8,10 @@
 //! ```
 //!
 //! Nothing is stored: each machine derives its next step from the claims. The healer is the server that manages
-//! membership. This file has the departing server's side, and `heal/succession.rs` the healer's. A departure is
-//! unattended if a termination or a power-off causes it. A scaling group's lifecycle hook can delay a termination.
+//! membership. This file has the departing server's side, and `heal/succession.rs` the healer's.
+//!
+//! A departure is *unattended* if a termination or a power-off causes it. It then has a deadline, unless a scaling
+//! group's lifecycle hook *holds* the machine, which delays the termination.
 
 pub mod pods;
 mod timer;
@@ -31,8 +33,8 @@ pub use timer::{DepartureTimer, HOOK_PERIOD};
 const REMOVAL_RESERVE: Duration = Duration::from_secs(45);
 /// The time that is kept for a final backup while the only successor still joins.
 const BACKUP_RESERVE: Duration = Duration::from_secs(25);
-/// How long a successor may be out of sight, as during a restart of its Muster. It is also how far apart the
-/// machines of a whole cluster may power off.
+/// How long a successor may be missing from gossip, as during a restart of its Muster. A server with a deadline also
+/// waits this long after its departure begins, because the machines of a whole cluster do not power off at once.
 const SUCCESSOR_GRACE: Duration = Duration::from_secs(15);
 /// How long a group may take to replace a successor that has failed.
 const RELAUNCH_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -55,12 +57,13 @@ pub(super) fn is_short_of_time(seen: &Observed) -> bool {
     seen.heal.since.departure.time_left(seen.now).is_some_and(|left| left <= REMOVAL_RESERVE)
 }
 
+/// Whether the time for a hand-over is up. A held server waits even for a late successor, until its time runs out.
 fn is_overdue(seen: &Observed, settings: &Settings) -> bool {
     is_short_of_time(seen) || (!seen.heal.since.departure.is_held && is_successor_late(seen, settings))
 }
 
 fn is_successor_late(seen: &Observed, settings: &Settings) -> bool {
-    // One spare may fail, and the next one must still have its chance.
+    // Allow for two promotions, because the first spare may fail.
     seen.age(seen.heal.since.departure.began_at) >= (settings.healing.drain + settings.healing.patience) * 2
 }
 
@@ -91,12 +94,13 @@ fn find_successor(seen: &Observed) -> Option<&Claim> {
     seen.live_members().find(|claim| claim.is_spare() || is_joining(claim))
 }
 
-/// A machine that was meant to become a server, and is none: its promotion has failed, or its host is unfit.
+/// A machine that should be a serving server, but is not: its promotion has failed, or its host is unfit. A machine
+/// that `balances` is only a load balancer, and runs no k3s.
 fn find_failed_successor(seen: &Observed) -> Option<&Claim> {
     let wants_to_be_server = |claim: &Claim| matches!(claim.wants, WantedRole::Auto | WantedRole::Server);
-    let mut outsiders = seen.live_members().filter(|claim| claim.role != Role::Server || !claim.serves());
+    let mut non_servers = seen.live_members().filter(|claim| claim.role != Role::Server || !claim.serves());
 
-    outsiders.find(|claim| wants_to_be_server(claim) && !claim.balances && !claim.is_departing())
+    non_servers.find(|claim| wants_to_be_server(claim) && !claim.balances && !claim.is_departing())
 }
 
 /// Whether another live machine could become a server, and so keep the cluster running.
@@ -136,8 +140,8 @@ pub(super) fn waits_for_successor(case: &Case<'_>) -> Option<RuleResult> {
         return RuleResult::note(Why::new(Rule::LeavingWaits, detail, next));
     }
 
-    // With no server staying, leaving is useful only for a final backup. Without backups, every copy of the data
-    // must be kept.
+    // If no server stays, the cluster survives only in a final backup or on the servers' disks. So without backups
+    // this server remains a member, and keeps its data.
     let holds_last_copies = list_staying_servers(seen).next().is_none()
         && seen.datastore() == Datastore::Etcd
         && (case.settings.backups.store.is_none() || !case.settings.backups.on);
@@ -179,21 +183,23 @@ fn expects_successor(case: &Case<'_>) -> bool {
         return false;
     }
 
-    let is_in_sight = timer.successor_seen_at.is_some_and(|at| seen.age(at) < SUCCESSOR_GRACE);
+    let is_successor_in_sight = timer.successor_seen_at.is_some_and(|at| seen.age(at) < SUCCESSOR_GRACE);
     if is_overdue(seen, settings) {
+        // Keep waiting only if no other server stays, so that the successor is the cluster's last chance.
         let has_time = timer.time_left(seen.now).is_some_and(|left| left > BACKUP_RESERVE);
-        return is_in_sight && has_time && list_staying_servers(seen).next().is_none();
+        return is_successor_in_sight && has_time && list_staying_servers(seen).next().is_none();
     }
 
-    let awaits_next_try = timer.unfit_successor_seen_at.is_some_and(|at| seen.age(at) < RELAUNCH_TIMEOUT);
-    let may_be_relaunched = awaits_next_try || find_failed_successor(seen).is_some();
+    // The scaling group may replace a failed successor with a new machine, and a held server can wait for that.
+    let had_unfit_successor = timer.unfit_successor_seen_at.is_some_and(|at| seen.age(at) < RELAUNCH_TIMEOUT);
+    let may_be_relaunched = had_unfit_successor || find_failed_successor(seen).is_some();
     if timer.is_held && is_unattended(seen) && may_be_relaunched {
         return true;
     }
 
-    // A server that its group holds has the time to wait for a new machine to boot.
+    // Only a server without a deadline has the time to wait for a new machine to boot.
     let patience = if timer.deadline.is_some() { SUCCESSOR_GRACE } else { settings.healing.patience };
-    is_in_sight || (is_unattended(seen) && seen.age(timer.began_at) < patience)
+    is_successor_in_sight || (is_unattended(seen) && seen.age(timer.began_at) < patience)
 }
 
 /// Whether the healer orders successors.
@@ -202,7 +208,7 @@ fn can_promote(case: &Case<'_>) -> bool {
         && admit_now(case.seen, replacement_operation(case.seen)).is_ok()
 }
 
-/// The admission table's row for replacing a server. `HandOver` differs from `Heal` in that it ignores a pause.
+/// The operation under which a server's replacement is admitted. Unlike `Heal`, `HandOver` runs while Muster is paused.
 pub(in crate::decide) fn replacement_operation(seen: &Observed) -> Operation {
     if is_any_server_ending(seen) { Operation::HandOver } else { Operation::Heal }
 }

@@ -17,9 +17,9 @@ use crate::types::{Rule, Why};
 const OPERATOR_ALERT_DELAY: Duration = Duration::from_secs(600);
 /// A server whose successor has not come begins to move its pods when this time is left.
 const DRAIN_RESERVE: Duration = Duration::from_secs(600);
-/// How long an agent waits for an API that does not answer. Kubernetes gives its pods up sooner.
+/// How long an agent waits for an API that does not answer. By then, Kubernetes has evicted its pods anyway.
 const API_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a silent server counts as one that stays.
+/// How long an unreachable server is still assumed to keep the cluster running.
 const SILENCE_LIMIT: Duration = Duration::from_secs(120);
 /// How long a Muster that has just started needs to hear the others.
 const FIRST_CONTACT: Duration = Duration::from_secs(30);
@@ -29,7 +29,7 @@ pub fn can_wait(seen: &Observed) -> bool {
     let requests = &seen.heal.requests;
     let must_respect_budgets =
         requests.leave.as_ref().is_some_and(|leave| leave.unattended && !leave.ignores_budgets);
-    // In a shutdown, the kubelet ends all pods itself.
+    // Only a cloud's notice gives time to wait. Once the machine powers off, the kubelet stops all pods itself.
     let has_time =
         requests.notice.is_some() && !seen.heal.since.departure.is_powering_off && !is_short_of_time(seen);
     let is_node_being_deleted = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
@@ -38,19 +38,19 @@ pub fn can_wait(seen: &Observed) -> bool {
         && seen.record.is_member()
         && has_time
         && !is_node_being_deleted
-        && may_cluster_stay(seen)
+        && may_cluster_outlive_this_machine(seen)
 }
 
 /// Whether the cluster may outlive this machine. If it does not, the pods have nowhere to go. A short gap in
 /// gossip does not prove that the other servers are gone.
-fn may_cluster_stay(seen: &Observed) -> bool {
+fn may_cluster_outlive_this_machine(seen: &Observed) -> bool {
     let may_stay = |(claim, is_live): (&Claim, bool)| {
         let was_just_heard = is_live || seen.age(seen.silent_since(claim)) < SILENCE_LIMIT;
         claim.role == Role::Server && !claim.is_departing() && was_just_heard
     };
-    let is_listening = seen.age(seen.watch.started) < FIRST_CONTACT && seen.live().next().is_none();
+    let has_yet_to_hear_peers = seen.age(seen.watch.started) < FIRST_CONTACT && seen.live().next().is_none();
 
-    is_listening || has_survivor(seen) || seen.claims().any(may_stay)
+    has_yet_to_hear_peers || has_survivor(seen) || seen.claims().any(may_stay)
 }
 
 /// Why a machine that is being terminated does not leave the cluster yet.
@@ -60,10 +60,12 @@ pub(in crate::decide) fn find_hold(seen: &Observed) -> Option<Why> {
     }
 
     let consequence = format!("it waits for up to {}", describe_time_left(seen));
+    // `find_blocked_pods` covers only data that is certainly here. Data that may be here is a reason to wait, too.
     find_blocked_pods(seen)
         .or_else(|| features::object_to_termination(seen, &consequence).map(Objection::into_why))
 }
 
+/// Why pods cannot move: this machine has the only copy of their data, no API answers, or the drain is blocked.
 fn find_blocked_pods(seen: &Observed) -> Option<Why> {
     let time_left_text = describe_time_left(seen);
     if let Some(Objection::HasData(why)) =
@@ -107,11 +109,13 @@ pub(in crate::decide) fn drain_while_waiting(seen: &Observed, plan: &mut Plan) {
         return;
     }
 
-    let has_deadline = seen.record.is_member_server() && seen.heal.since.departure.deadline.is_some();
+    let is_server_with_deadline =
+        seen.record.is_member_server() && seen.heal.since.departure.deadline.is_some();
     let time_left = seen.heal.since.departure.time_left(seen.now);
     let is_late = can_wait(seen) && time_left.is_some_and(|left| left <= DRAIN_RESERVE);
     let has_blocked_pods = can_wait(seen) && find_blocked_pods(seen).is_some();
-    if (has_deadline && has_survivor(seen)) || is_late || has_blocked_pods {
+    let must_drain_early = is_server_with_deadline && has_survivor(seen);
+    if must_drain_early || is_late || has_blocked_pods {
         let why =
             Why::new(Rule::Leaving, format!("this machine leaves: {}", leave.reason), "its pods move away");
         plan.acts.push(Act::Heal { remedy: Remedy::DrainSelf { name: name.clone() }, why });

@@ -12,7 +12,7 @@ pub use crate::decide::since::ages::DepartureTimer;
 
 /// How long `muster-leave.service` delays a power-off.
 const POWER_OFF_PERIOD: Duration = Duration::from_secs(220);
-/// How long a machine that cannot leave makes its group's hook wait.
+/// How long a machine that cannot leave keeps the lifecycle hook of its auto scaling group waiting.
 pub const HOOK_PERIOD: Duration = Duration::from_secs(60 * 60);
 /// How old a notice may be when discovery finds it.
 const NOTICE_LATENCY: Duration = Duration::from_secs(10);
@@ -28,12 +28,16 @@ impl DepartureTimer {
         if find_successor(seen).is_some() {
             self.successor_seen_at = Some(seen.now);
         }
+        // A successor is the machine that should replace this server. It is unfit if its host or its settings rule
+        // out that it becomes a server.
         if find_failed_successor(seen).is_some_and(|claim| !claim.eligible || claim.unusable.is_some()) {
             self.unfit_successor_seen_at = Some(seen.now);
         }
 
         let announced_deadline = find_time_limit(seen, requests).map(|period| seen.now + period);
+        // Keep the earliest deadline, because every tick counts the time limit from now.
         self.deadline = announced_deadline.map(|at| self.deadline.map_or(at, |earlier| earlier.min(at)));
+        // A notice sets no deadline only while a hook delays the termination.
         self.is_held = requests.notice.is_some() && self.deadline.is_none();
         self.is_powering_off = is_powering_off(requests);
     }
@@ -45,8 +49,8 @@ impl DepartureTimer {
     }
 }
 
-/// Whether the machine shuts down. Both a shutdown and a notice cause an `unattended` request to leave, but the
-/// notice does so only after the timer has read the requests. So here such a request always means a shutdown.
+/// Whether the machine shuts down, which makes an `unattended` request to leave. A notice becomes such a request, too,
+/// but only later in the tick, so the timer never sees that request.
 fn is_powering_off(requests: &Requests) -> bool {
     requests.leave.as_ref().is_some_and(|leave| leave.unattended)
 }
@@ -56,9 +60,9 @@ fn find_time_limit(seen: &Observed, requests: &Requests) -> Option<Duration> {
     let group = &seen.discovery.group;
     let shutdown_limit = is_powering_off(requests).then(|| group.shutdown_period.unwrap_or(POWER_OFF_PERIOD));
 
-    let is_notice_running = requests.notice.is_some() && !group.hook_holds;
-    let promised = group.notice_period.map(|period| period.saturating_sub(NOTICE_LATENCY));
-    let notice_limit = is_notice_running.then(|| promised.unwrap_or(POWER_OFF_PERIOD));
+    let is_notice_counting_down = requests.notice.is_some() && !group.hook_holds;
+    let rest_of_notice_period = group.notice_period.map(|period| period.saturating_sub(NOTICE_LATENCY));
+    let notice_limit = is_notice_counting_down.then(|| rest_of_notice_period.unwrap_or(POWER_OFF_PERIOD));
 
     shutdown_limit.into_iter().chain(notice_limit).chain(group.hook_expires_in).min()
 }

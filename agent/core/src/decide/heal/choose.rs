@@ -1,6 +1,7 @@
 //! The rules of the healer (the server that holds the healing Lease). They turn the verdicts on the servers into
-//! one remedy at a time, or into the reason why nothing is done. An order is a label on a Node, by which the
-//! healer instructs a machine. A machine "asks for its name" when an old etcd member or Node keeps it from joining.
+//! one remedy at a time, or into the reason why nothing is done. Here, an order is a label on a Node, by which the
+//! healer instructs a machine. A machine "asks for its name" (`Ask::Name`) when an old etcd member or Node of the
+//! same name keeps it from joining.
 
 use std::time::Duration;
 
@@ -28,7 +29,8 @@ const START_TIME: Duration = Duration::from_secs(120);
 
 /// The healer's rules. The first match decides; if none matches, a vacancy is filled.
 const HEALING_RULES: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
-    // First, because a departing healer drains itself meanwhile. It has its own checks for the rules below.
+    // Promote a spare to succeed a departing server. This precedes the waits below, because a departing healer is
+    // draining itself, and would wait for that drain. The rule makes its own safety checks instead.
     order_successor,
     // Wait for a drain, unless the healer is being terminated. Its own drain may take an hour, and must not keep a
     // dead server in the cluster.
@@ -42,6 +44,7 @@ const HEALING_RULES: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
     wait_for_learner,
     // A dead server is removed before a live one.
     remove_lost_server,
+    // A healer that is being terminated skipped this wait above.
     wait_for_drain,
     report_stuck_removal,
     demote_surplus_server,
@@ -62,7 +65,7 @@ pub(in crate::decide) fn plan_healing(case: &Case<'_>, plan: &mut Plan) {
     plan.why.extend(nodes.iter().filter_map(|node| report_node_of_old_name(seen, node)));
     let Some(judged) = &seen.heal.judged else { return };
     let advice = choose(&Healer { seen, settings, certificate, members, judged });
-    // A fault of the cluster does not block this node, so its own reason comes first.
+    // Append the cluster's faults, because the plan's first reason must be about this node.
     plan.why.extend(advice.why);
     if let Some((why, remedy)) = advice.remedy {
         plan.why.push(why.clone());
@@ -76,7 +79,7 @@ pub(in crate::decide) fn plan_healing(case: &Case<'_>, plan: &mut Plan) {
     }
 }
 
-/// Whether the Node's own machine waits for its former member to be removed.
+/// Whether the Node's own machine no longer uses its etcd member, and waits for that member's removal to rejoin.
 fn is_rejoining(seen: &Observed, node: &NodeSeen) -> bool {
     seen.live().any(|claim| claim.asks() == Some(Ask::Name) && node.is_kept_for(claim))
 }
@@ -108,13 +111,17 @@ fn choose(healer: &Healer<'_>) -> Advice {
     });
     let is_change_over = |node: &&NodeSeen| match &advice.remedy {
         None => healer.seen.heal.draining.is_none(),
-        Some((_, remedy)) => remedy.subject().0 != node.name,
+        Some((_, remedy)) => {
+            let (affected_machine, _) = remedy.subject();
+            affected_machine != node.name
+        }
     };
     let uncordon = needlessly_cordoned.filter(is_change_over).map(|node| lift_cordon(&node.name));
     Advice { remedy: uncordon.or(advice.remedy), why: advice.why }
 }
 
-/// Drops a remedy that begins a change if the admission table forbids it now. Remedies that finish one pass.
+/// Drops a remedy that begins a change, if the admission table forbids it now, and reports the wait. A remedy that
+/// finishes a change is always kept.
 fn apply_admission(healer: &Healer<'_>, mut advice: Advice) -> Advice {
     let Some((why, remedy)) = &advice.remedy else { return advice };
     let rule = match remedy {
@@ -137,7 +144,7 @@ fn apply_admission(healer: &Healer<'_>, mut advice: Advice) -> Advice {
 }
 
 fn must_stay_empty(healer: &Healer<'_>, node: &NodeSeen) -> bool {
-    is_ending(healer, node) || has_just_left(healer, node)
+    is_being_terminated(healer, node) || has_just_left(healer, node)
 }
 
 /// Whether the machine has left while its Node is still Ready. That lasts for most of a minute, and the scheduler
@@ -150,8 +157,8 @@ fn has_just_left(healer: &Healer<'_>, node: &NodeSeen) -> bool {
     node.is_ready() && has_left && !is_back
 }
 
-/// Whether the machine is being terminated. It has drained itself, and must get no new pods.
-fn is_ending(healer: &Healer<'_>, node: &NodeSeen) -> bool {
+/// Such a machine has drained itself, and must get no new pods.
+fn is_being_terminated(healer: &Healer<'_>, node: &NodeSeen) -> bool {
     healer.find_departure(&node.name).is_some_and(|departure| departure != Departure::Requested)
 }
 
@@ -167,9 +174,10 @@ fn wait_for_drain(healer: &Healer<'_>) -> Option<Advice> {
 }
 
 fn wait_for_members_to_agree(healer: &Healer<'_>) -> Option<Advice> {
-    let stranger = healer.judged.iter().find(|server| server.verdict == Verdict::Stranger)?;
-    let detail = format!("{} reports that it votes, and this server's etcd does not list it", stranger.name);
-    if healer.verdict_age(stranger) >= SPLIT_DELAY {
+    let unlisted_voter = healer.judged.iter().find(|server| server.verdict == Verdict::Stranger)?;
+    let detail =
+        format!("{} reports that it votes, and this server's etcd does not list it", unlisted_voter.name);
+    if healer.verdict_age(unlisted_voter) >= SPLIT_DELAY {
         let next =
             "there may be two clusters: nothing is changed until an operator has compared their members";
         return Some(Advice::wait(Why::new(Rule::MembersSplit, detail, next)));
@@ -186,8 +194,8 @@ fn list_removals<'a>(healer: &Healer<'a>) -> impl Iterator<Item = &'a NodeSeen> 
         .filter(move |node| node.deleting && quorum::deletion_removes_member(members, &node.name))
 }
 
-/// The Node whose deletion keeps this lost server in the cluster. Both removals together could leave one copy
-/// of the data, and a server that is only silent may return.
+/// A working server whose Node is being deleted, so that k3s may remove its member at any moment. Removing
+/// `lost_server` as well could leave a single copy of the data. So `lost_server` stays, unless it can never return.
 fn find_blocking_removal<'a>(healer: &Healer<'a>, lost_server: &JudgedServer) -> Option<&'a str> {
     if lost_server.evidence.terminated.is_some() {
         return None;
@@ -220,7 +228,8 @@ fn report_stuck_removal(healer: &Healer<'_>) -> Option<Advice> {
 fn wait_for_learner(healer: &Healer<'_>) -> Option<Advice> {
     let learner = healer.members.iter().find(|member| member.learner)?;
     let judged = healer.judged.iter().find(|server| server.name == learner.node);
-    // A member that has not started has no name and no Node. Only etcd's leader removes it.
+    // Do not wait for a lost learner, so that a later rule removes it. A learner that never started has no name and
+    // no Node, and is left for etcd's leader to remove.
     if judged.is_some_and(|server| !server.name.is_empty() && is_lost(healer, server)) {
         return None;
     }
@@ -268,16 +277,16 @@ fn follow_up_orders(healer: &Healer<'_>) -> Option<Advice> {
             return Some(Advice::act(why, Remedy::Withdraw { name: node.name.clone() }));
         }
         let waited = healer.joining_for(&node.name);
-        let listed = quorum::has_member(healer.members, &node.name);
-        // A machine that died while joining blocks all others, and so does a voter that never becomes Ready.
-        // etcd removes a slow learner itself.
-        let dead = healer.judged.iter().any(|server| server.name == node.name && is_lost(healer, server));
-        let is_learner = listed && !votes(&node.name);
+        let is_member = quorum::has_member(healer.members, &node.name);
+        // Withdraw the order of a machine that died while joining, or that takes too long, because no other machine
+        // is promoted meanwhile. A learner is never overdue, because etcd removes a slow learner itself.
+        let is_dead = healer.judged.iter().any(|server| server.name == node.name && is_lost(healer, server));
+        let is_learner = is_member && !votes(&node.name);
         let is_overdue = waited >= healer.settings.healing.patience && !is_learner;
-        if dead || is_overdue {
-            let what = if dead {
+        if is_dead || is_overdue {
+            let what = if is_dead {
                 "is dead"
-            } else if listed {
+            } else if is_member {
                 "it votes and is not Ready"
             } else {
                 "has not"
@@ -288,29 +297,26 @@ fn follow_up_orders(healer: &Healer<'_>) -> Option<Advice> {
             return Some(Advice::act(why, Remedy::Withdraw { name: node.name.clone() }));
         }
         // etcd admits nobody while it lists a dead member, so that removal must not wait for this join.
-        if !listed && healer.judged.iter().any(|server| is_lost(healer, server)) {
+        if !is_member && healer.judged.iter().any(|server| is_lost(healer, server)) {
             return None;
         }
         let detail = format!("{} has been joining as a server for {} s", node.name, waited.as_secs());
         return Some(Advice::wait(Why::new(Rule::Promoting, detail, "one change at a time")));
     }
-    let drained = |node: &&NodeSeen| healer.seen.heal.drained.as_ref() == Some(&node.name);
-    let leaves = |node: &&NodeSeen| {
+    // `choose` decides when to uncordon the Node that this process drained last.
+    let was_drained_last = |node: &&NodeSeen| healer.seen.heal.drained.as_ref() == Some(&node.name);
+    let is_leaving = |node: &&NodeSeen| {
         healer.live().any(|claim| claim.name == node.name && claim.asks() == Some(Ask::Leaving))
     };
-    let cordoned = nodes().find(|node| {
-        node.cordoned
-            && node.order.is_none()
-            && !leaves(node)
-            && !must_stay_empty(healer, node)
-            && !drained(node)
-    })?;
+    let needs_cordon =
+        |node: &&NodeSeen| node.order.is_some() || is_leaving(node) || must_stay_empty(healer, node);
+    let cordoned = nodes().find(|node| node.cordoned && !needs_cordon(node) && !was_drained_last(node))?;
     Some(Advice { why: Vec::new(), remedy: Some(lift_cordon(&cordoned.name)) })
 }
 
 /// Finds a lost server and decides whether to remove it now.
 fn remove_lost_server(healer: &Healer<'_>) -> Option<Advice> {
-    // Each server has its own reason, and any of them may need a person.
+    // Report the wait of every server, and not just the first, because any of them may need an operator.
     let mut waiting = Vec::new();
     for server in healer.judged {
         let (age, name) = (healer.verdict_age(server), &server.name);
@@ -322,12 +328,10 @@ fn remove_lost_server(healer: &Healer<'_>) -> Option<Advice> {
         };
         let diagnosis =
             format!("{name} {what} for {} s ({})", age.as_secs(), server.evidence.lines().join("; "));
-        // Removing a dead member gains nothing by itself, and its machine may return. Remove it only if there
-        // is a replacement or a surplus.
         let wants_to_rejoin = healer.live().any(|claim| claim.name == *name && waits_to_rejoin(claim));
         let has_spare = !healer.spares().is_empty();
-        // etcd's strict check admits no new member while one is silent. So a newcomer needs all dead members
-        // removed.
+        // Removing a dead member gains nothing by itself, and its machine may return. So it needs a surplus or a
+        // replacement. Any joining server counts, because etcd admits it only once all dead members are removed.
         let replaceable = healer.voters() > healer.wanted_servers()
             || wants_to_rejoin
             || (has_spare && !healer.seen.condition.are_orders_ignored)
@@ -387,8 +391,8 @@ fn waits_to_rejoin(claim: &Claim) -> bool {
     claim.asks() == Some(Ask::Name) && !has_data
 }
 
-/// The remedy that removes a lost server, or why it stays for now. It loses only its member: its Node has the
-/// pods, and the labels and taints that people have set.
+/// The remedy that removes a lost server, or why it stays for now. Normally only its etcd member is removed. Its
+/// Node is kept, because it has the pods, and the labels and taints that operators have set.
 fn plan_removal(healer: &Healer<'_>, server: &JudgedServer, diagnosis: String) -> Result<Advice, Why> {
     let node = healer.node(&server.name);
     let intact_node = node.filter(|node| !node.deleting);
@@ -455,7 +459,7 @@ fn plan_removal_with_node(
         return Err(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
     }
     if !node.is_safe_to_delete() {
-        // The command refuses a name under which a machine answers.
+        // `muster recover --destroyed` refuses the name of a live machine, so advise kubectl in that case.
         let command = match healer.live().any(|claim| claim.name == *name) {
             true => format!("kubectl delete node {name}"),
             false => format!("muster recover --destroyed {name}"),

@@ -27,15 +27,14 @@ impl Reach {
         matches!(self, Reach::Serves | Reach::Answers)
     }
 
-    /// Whether a step may count on this server's etcd vote. That needs a ready API, because an etcd in a crash
-    /// loop answers, too. If the prober's own API is down, any answer is enough, because the cause may be one that
-    /// all servers share, and the prober's restart may be the fix.
+    /// Whether this machine may count on the probed server's etcd vote, as before its own restart. That needs a ready
+    /// API, because an etcd in a crash loop answers, too. But if this machine's API is down as well, any answer is
+    /// enough: all servers may share the fault, and waiting for a ready API could block the restart that fixes it.
     pub fn proves_vote(self, is_own_api_ready: bool) -> bool {
         if is_own_api_ready { self == Reach::Serves } else { self.answers() }
     }
 }
 
-/// The conclusion about a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
@@ -60,7 +59,6 @@ pub enum Verdict {
     Unknown,
 }
 
-/// A server with its verdict.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JudgedServer {
     pub name: String,
@@ -81,11 +79,11 @@ pub struct Evidence {
     pub reach: Option<Reach>,
     /// Its Node's Ready condition; absent when there is no such Node.
     pub node: Known<NodeReady>,
-    /// Its place in etcd; none where an external database keeps the cluster.
+    /// Its membership in etcd. `None` if the cluster uses an external database.
     pub etcd: Option<Membership>,
     /// The source that reported its machine as terminated.
     pub terminated: Option<String>,
-    /// A description of the live machine that replaced it, or of its own claim that it is no longer a server.
+    /// Set if a live machine has replaced it, or if it claims to be no longer a server. The text says which.
     pub replaced: Option<String>,
 }
 
@@ -104,12 +102,12 @@ impl OwnReport {
         if claim.serves() {
             return Self::Serves;
         }
-        // A server that has not reported either way is left alone.
+        // A claim that does not say whether the outage is excused counts as excused, so the server is not replaced.
         if claim.is_excused == Some(false) { Self::Fails } else { Self::Excused }
     }
 }
 
-/// The place of a server in its cluster's etcd.
+/// A server's membership in etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Membership {
     Voter,

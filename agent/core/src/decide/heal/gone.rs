@@ -1,6 +1,11 @@
 //! Deletes the Nodes of machines that are gone, because k3s never does, and each Node holds a range of the pod
 //! network. An instance is a machine's identity in its cloud. This file also records the instance on the Node,
-//! and lists the instances to ask the cloud about. The healer is the one server that may delete Nodes.
+//! lists the instances to ask the cloud about, and marks the Nodes of terminated agents as unreachable. The healer
+//! is the one server that may delete Nodes.
+//!
+//! Nodes come from two sources. `listed_nodes` are those that are read regularly, such as the servers'.
+//! `silent_nodes` are those whose kubelet had stopped reporting in the healer's last list of all Nodes. An agent is
+//! "overdue" as soon as its kubelet has missed one renewal of its Lease, which is before Kubernetes reacts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,14 +20,15 @@ use crate::gossip::{Claim, Peer, Role};
 use crate::ledger::Data;
 use crate::types::{Instance, Phase, Rule, Why, format_duration};
 
-/// Limits look-ups during an outage, because hundreds of agents would use up the rate limit of the cloud's API.
+/// With more live peers than this, an outage causes no look-ups, because they would use up the cloud's rate limit.
 const MAX_ASKING_PEERS: usize = 20;
 
 /// Writes this machine's instance on its Node, so that servers that never met the machine can look it up.
 pub(in crate::decide) fn record_instance(seen: &Observed) -> Option<Act> {
-    let own = seen.heal.instances.own.as_ref()?;
-    let is_due = seen.heal.own.node.yes().is_some() && seen.heal.own.instance.as_ref() != Some(own);
-    is_due.then(|| Act::RecordInstance { instance: own.clone() })
+    let instance = seen.heal.instances.own.as_ref()?;
+    let instance_on_node = seen.heal.own.instance.as_ref();
+    let is_due = seen.heal.own.node.yes().is_some() && instance_on_node != Some(instance);
+    is_due.then(|| Act::RecordInstance { instance: instance.clone() })
 }
 
 /// The instances whose fate this machine needs to know.
@@ -39,7 +45,8 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
         wanted.extend(nodes.chain(heal.overdue_agents()).filter_map(|node| node.instance.clone()));
         wanted.extend(seen.condition.missed_instances.iter().cloned());
 
-        // A machine that polls may still count as live here when the healer announces that it is gone.
+        // The healer announces gone machines in `departed`. A machine that only polls, and does not gossip, may
+        // still count as live here at that time, so the lists above can miss it.
         let announced = seen.other_servers().flat_map(|claim| &claim.departed);
         wanted.extend(announced.filter_map(|id| seen.peers.peers.get(id)?.claim.instance.clone()));
     }
@@ -52,6 +59,7 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
     }
 
     wanted.extend(loss::list_missing_instances(seen).cloned());
+    // An automatic recovery resets etcd only after waiting for each server that was live when it began (`awaited`).
     if matches!(seen.record.data, Data::Recovering { .. }) {
         wanted.extend(
             seen.record.last_given_up().into_iter().flat_map(|recovery| recovery.awaited.keys().cloned()),
@@ -61,7 +69,8 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
     wanted
 }
 
-/// Whether a machine counts as gone once it has no Node. One that was only joining may be rebooting.
+/// Whether this peer counts as gone if it turns out to have no Node. An unreachable peer that was still joining
+/// does not, unless it is terminated: it may never have had a Node, and only be rebooting.
 pub fn is_missed(heal: &HealSeen, peer: &Peer) -> bool {
     let claim = &peer.claim;
     let had_joined = claim.role == Role::Agent && matches!(claim.phase, Phase::Serving | Phase::Degraded);
@@ -70,27 +79,27 @@ pub fn is_missed(heal: &HealSeen, peer: &Peer) -> bool {
     !peer.live && (had_joined || is_terminated)
 }
 
-/// Marks the Node of a terminated agent as silent, so that its pods start elsewhere most of a minute sooner. Its
-/// kubelet and its Muster must be silent, too, because its disk may be running in another instance.
+/// Marks the Node of a terminated agent as unreachable before Kubernetes does, so that its pods start elsewhere most
+/// of a minute sooner. The agent must be overdue and not live, because its disk may be running in another instance.
 pub(super) fn mark_silent(seen: &Observed) -> Option<(Why, Remedy)> {
     let mut unnoticed =
         seen.heal.overdue_agents().filter(|node| !node.is_kubelet_silent() && !seen.has_live_machine(node));
 
     unnoticed.find_map(|node| {
         let instance = node.instance.clone()?;
-        let report = GoneProof::of_instance(&seen.heal.instances, &instance)?;
+        let proof = GoneProof::of_instance(&seen.heal.instances, &instance)?;
 
         let why = Why::new(
             Rule::MachineGone,
-            format!("{} is gone: {report}", node.name),
+            format!("{} is gone: {proof}", node.name),
             "its pods start elsewhere",
         );
         Some((why, Remedy::MarkSilent { name: node.name.clone(), uid: node.uid.clone(), instance }))
     })
 }
 
-/// The deletion of one Node. The Node of a member is left to the rules that guard the quorum.
-pub(super) fn delete_node(seen: &Observed, forget_after: Option<Duration>) -> Option<(Why, Remedy)> {
+/// The deletion of one Node. The Node of an etcd member is left to the rules that guard the quorum.
+pub(super) fn delete_node(seen: &Observed, silence_limit: Option<Duration>) -> Option<(Why, Remedy)> {
     let members = seen.k3s.members.yes()?;
     let mut abandoned = seen.heal.listed_nodes().chain(seen.heal.silent_nodes()).filter(|node| {
         node.is_safe_to_delete()
@@ -102,15 +111,15 @@ pub(super) fn delete_node(seen: &Observed, forget_after: Option<Duration>) -> Op
     abandoned.find_map(|node| {
         let cause = find_confirmed_destruction(seen, node)
             .or_else(|| find_recovery_declaration(seen, node))
-            .or_else(|| find_long_silence(seen, node, forget_after?))?;
+            .or_else(|| find_long_silence(seen, node, silence_limit?))?;
         let why =
             Why::new(Rule::MachineGone, format!("{} is gone: {cause}", node.name), "its Node is deleted");
         Some((why, Remedy::Forget { name: node.name.clone(), uid: node.uid.clone() }))
     })
 }
 
-/// The cause for deleting the Node of a destroyed machine. The Node must have been tainted first, because the
-/// taint frees volumes minutes sooner than a deletion.
+/// The cause for deleting a Node that is marked as destroyed. Kubernetes must first have been told to free its
+/// volumes (`freed`, the out-of-service taint), because the taint frees them minutes sooner than a deletion.
 fn find_confirmed_destruction(seen: &Observed, node: &NodeSeen) -> Option<String> {
     if !node.held.destroyed || !node.held.freed {
         return None;
@@ -118,7 +127,7 @@ fn find_confirmed_destruction(seen: &Observed, node: &NodeSeen) -> Option<String
 
     let has_waited = seen.age(seen.heal.since.freed.get(&node.uid).copied()) >= VOLUME_RELEASE_TIMEOUT;
     match GoneProof::from_cloud(&seen.heal, node) {
-        Some(report) => (has_waited || !node.held.volumes).then(|| report.to_string()),
+        Some(proof) => (has_waited || !node.held.volumes).then(|| proof.to_string()),
         None => has_waited.then(|| "it was declared destroyed".to_owned()),
     }
 }
@@ -133,8 +142,8 @@ fn find_recovery_declaration(seen: &Observed, node: &NodeSeen) -> Option<String>
         .then(|| "a recovery declared it destroyed".to_owned())
 }
 
-/// The cause for deleting a Node that has been silent for `limit`. This covers replaced servers, too, because they
-/// would return as agents.
+/// The cause for deleting a Node that has been silent for `limit`. The Node of a server that was replaced is
+/// deleted like an agent's, because that machine could return only as an agent.
 fn find_long_silence(seen: &Observed, node: &NodeSeen, limit: Duration) -> Option<String> {
     let silence = seen.age(*seen.heal.since.abandoned.get(&node.uid)?);
     if node.held.volumes || silence < limit {

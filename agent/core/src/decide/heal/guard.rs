@@ -25,12 +25,11 @@ pub enum Question {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Quorum {
     pub members: Vec<MemberSeen>,
-    /// Names of the members that have just proved their vote, including this server if it votes.
+    /// Names of the members that have just shown that they are working voters, including this server if it is one.
     pub alive: BTreeSet<String>,
 }
 
 impl Quorum {
-    /// Whether this change of members is safe.
     pub fn allows(&self, change: &MemberChange<'_>) -> Result<(), Refusal> {
         quorum::allows(&self.members, &self.alive, change).map_err(|refusal| Refusal::no(refusal.to_string()))
     }
@@ -39,7 +38,6 @@ impl Quorum {
 /// Why a step is not done.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The step must not be done now.
     #[error("{0}")]
     No(Cow<'static, str>),
     /// A fact that the guard needs is unknown.
@@ -61,7 +59,6 @@ pub fn require_known<'a, T>(fact: &'a Known<T>, what: &'static str) -> Result<&'
     }
 }
 
-/// The facts to fetch again before a remedy is carried out.
 pub fn list_remedy_questions(remedy: &Remedy) -> Vec<Question> {
     match remedy {
         Remedy::Remove { address, .. } => {
@@ -84,7 +81,10 @@ pub fn list_remedy_questions(remedy: &Remedy) -> Vec<Question> {
     }
 }
 
-/// Checks whether this machine may carry out a remedy.
+/// Checks whether this machine may carry out a remedy. `quorum`, `reach` and `node` answer the remedy's questions.
+///
+/// `Remove` deletes a lost server's Node, and `RemoveMember` only its etcd member. `Forget` deletes a Node that has no
+/// member. `Free` releases the pods and volumes of a machine that is gone for good.
 pub fn check_remedy(
     remedy: &Remedy,
     own_name: &str,
@@ -93,15 +93,16 @@ pub fn check_remedy(
     reach: &Known<Reach>,
     node: &Known<NodeSeen>,
 ) -> Result<(), Refusal> {
+    let (affected_machine, _) = remedy.subject();
     // A machine may carry out its own departure. Everything else needs the healer's Lease.
     let is_own_departure =
         matches!(remedy, Remedy::Leave { .. } | Remedy::Resign { .. } | Remedy::DrainSelf { .. })
-            && remedy.subject().0 == own_name;
+            && affected_machine == own_name;
     if !is_own_departure && !is_healer {
         return Err(Refusal::no("another server holds the Lease, or nobody does"));
     }
     let known_quorum = || require_known(quorum, "the members of etcd");
-    let require_silence = |name: &str| match require_known(reach, "whether it answers")? {
+    let require_k3s_down = |name: &str| match require_known(reach, "whether it answers")? {
         Reach::Serves | Reach::Answers => {
             Err(Refusal::no(format!("{name} answers again: nothing is removed")))
         }
@@ -110,10 +111,11 @@ pub fn check_remedy(
     match remedy {
         Remedy::Remove { name, address, .. } => {
             if address.is_some() {
-                require_silence(name)?;
+                require_k3s_down(name)?;
             }
             known_quorum()?.allows(&MemberChange::RemoveDead(name))
         }
+        // A failing server may still answer. Only a ready API keeps it in the cluster.
         Remedy::RemoveMember { name, loss: Loss::Failing, .. } => {
             if *require_known(reach, "whether it serves")? == Reach::Serves {
                 return Err(Refusal::no(format!("{name} serves again: nothing is removed")));
@@ -121,7 +123,7 @@ pub fn check_remedy(
             known_quorum()?.allows(&MemberChange::RemoveDead(name))
         }
         Remedy::RemoveMember { name, .. } => {
-            require_silence(name)?;
+            require_k3s_down(name)?;
             known_quorum()?.allows(&MemberChange::RemoveDead(name))
         }
         Remedy::Demote { name, .. } | Remedy::Leave { name, .. } | Remedy::Resign { name } => {

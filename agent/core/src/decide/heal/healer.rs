@@ -1,5 +1,5 @@
-//! The view of the healer (the server that holds the healing Lease): etcd's members, the verdict on each server,
-//! and the peers' claims. The healing rules take this view as their input.
+//! The input of the healing rules, as the healer (the server that holds the healing Lease) sees it: etcd's members,
+//! the verdict on each server's health, the spares in order of preference, and the servers that are still joining.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 /// retries forever if the Node lacks the metadata for that.
 pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The server that holds the Lease, once it knows the members and their Nodes.
+/// Exists only once the healer has read etcd's members and their Nodes.
 #[derive(Clone, Copy)]
 pub(in crate::decide) struct Healer<'a> {
     pub(in crate::decide) seen: &'a Observed,
@@ -33,12 +33,11 @@ pub(in crate::decide) struct Healer<'a> {
     pub(in crate::decide) certificate: &'a Certificate,
     /// The members, as the local etcd lists them.
     pub(in crate::decide) members: &'a [MemberSeen],
-    /// The members' verdicts.
     pub(in crate::decide) judged: &'a [JudgedServer],
 }
 
 impl Healer<'_> {
-    /// How long a server has had its verdict.
+    /// How long a server has had its verdict. `Failing` (it runs, but does not serve) has a separate timer.
     pub(in crate::decide) fn verdict_age(&self, judged: &JudgedServer) -> Duration {
         if judged.verdict == Verdict::Failing {
             return self.seen.age(self.seen.heal.since.failing.get(&judged.name).copied());
@@ -57,7 +56,7 @@ impl Healer<'_> {
         count_wanted_servers(self.seen, self.settings)
     }
 
-    /// The departure of this machine or of another one.
+    /// Why the machine of this name is leaving the cluster, if it is.
     pub(super) fn find_departure(&self, name: &str) -> Option<Departure> {
         if name == self.seen.node.name {
             return claim_departure(self.seen, self.settings);
@@ -87,18 +86,20 @@ impl Healer<'_> {
     /// Agents that may become servers, the best first. One with local volumes ranks lower within its zone, because
     /// its pods cannot move away to make room for etcd, and they prevent the servers' taints on its Node.
     pub(in crate::decide) fn spares(&self) -> Vec<&Claim> {
+        // A Node that is already ordered to become a server, or to reboot, is not available.
         let has_order = |name: &str| self.node(name).is_some_and(|node| node.order.is_some());
-        let is_ready = |claim: &Claim| {
+        let is_up_to_date_spare = |claim: &Claim| {
             claim.is_spare() && crate::decide::shared_settings::is_current(self.seen.view(), claim)
         };
         let mut spares: Vec<&Claim> =
-            self.live().filter(|claim| is_ready(claim) && !has_order(&claim.name)).collect();
+            self.live().filter(|claim| is_up_to_date_spare(claim) && !has_order(&claim.name)).collect();
         let zones = self.zones();
         spares.sort_by_key(|claim| {
-            let (is_fit, zone, class) = zones.rank(&claim.zone, claim.fitness.class);
-            let rank = (is_fit, zone, !self.has_local_volumes(&claim.name), class);
-            let is_usable = !claim.checks_settings && claim.unusable.is_none();
-            Reverse((is_usable, claim.wants == WantedRole::Server, rank, Reverse(claim.owner.clone())))
+            let (is_fit, zone_rank, hardware_class) = zones.rank(&claim.zone, claim.fitness.class);
+            let rank = (is_fit, zone_rank, !self.has_local_volumes(&claim.name), hardware_class);
+            // A new spare first checks whether it could replace a server with its settings.
+            let has_passed_check = !claim.checks_settings && claim.unusable.is_none();
+            Reverse((has_passed_check, claim.wants == WantedRole::Server, rank, Reverse(claim.owner.clone())))
         });
         spares
     }
@@ -109,12 +110,9 @@ impl Healer<'_> {
 
     /// The number of live voters in each zone.
     pub(in crate::decide) fn zones(&self) -> Zones<'_> {
-        let servers = self.live().filter(|claim| claim.votes());
-        Zones::of(
-            servers
-                .map(|claim| claim.zone.as_str())
-                .chain(self.seen.k3s.votes().then_some(self.seen.zone(self.settings))),
-        )
+        let other_zones = self.live().filter(|claim| claim.votes()).map(|claim| claim.zone.as_str());
+        let own_zone = self.seen.k3s.votes().then_some(self.seen.zone(self.settings));
+        Zones::of(other_zones.chain(own_zone))
     }
 
     /// Future servers that etcd does not list yet and that have not timed out.
@@ -131,8 +129,8 @@ impl Healer<'_> {
     }
 }
 
-/// Whether a joining machine keeps its place. A silent one may be rebooting, so it gets the same grace period
-/// as a member. A machine that had finished its join gets none: if etcd does not list it, it was removed.
+/// Whether a future server that etcd does not list still counts as joining. If it is unreachable (`silent`), it may
+/// be rebooting, so it gets a member's grace period, unless it had finished its join: then etcd has removed it.
 pub fn keeps_place(peer: &Peer, silent: &BTreeMap<NodeId, Instant>, now: Instant, grace: Duration) -> bool {
     let since = silent.get(&peer.claim.owner).copied().unwrap_or(now);
     let had_joined = peer.claim.votes() || peer.claim.phase == Phase::Degraded;
@@ -154,7 +152,6 @@ pub fn list_joining_servers<'a>(
         .map(|peer| &*peer.claim)
         .filter(|claim| claim.is_in_cluster(&certificate.cluster_id))
         .filter(|claim| is_to_be_a_server(claim, certificate))
-        // A machine that is leaving does not count as joining.
         .filter(move |claim| !claim.is_departing() && !has_member(members, &claim.name))
 }
 

@@ -11,7 +11,6 @@ const MAX_K3S_OUTAGE: Duration = Duration::from_secs(150);
 /// Maximum time that a server does not take the floating address.
 const MAX_ADDRESS_OUTAGE: Duration = Duration::from_secs(60);
 
-/// The function that is switched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DrillTarget {
@@ -42,16 +41,15 @@ pub struct DrillRequest {
 }
 
 impl DrillRequest {
-    /// Creates a request for a drill that starts now.
     pub fn begin(off: DrillTarget, now: Instant, duration: Duration) -> Self {
         Self { off, until_ms: (now + duration).since_origin().as_millis() as u64 }
     }
 
     /// Returns `None` for a drill that is over, unreadable or implausibly long, so that k3s runs.
     pub fn read(text: &Known<String>, now: Instant, grace: Duration) -> Option<Self> {
-        let hold: Self = serde_json::from_str(text.yes()?).ok()?;
-        let left = hold.left(now);
-        (!left.is_zero() && left <= hold.off.longest(grace)).then_some(hold)
+        let drill: Self = serde_json::from_str(text.yes()?).ok()?;
+        let left = drill.left(now);
+        (!left.is_zero() && left <= drill.off.longest(grace)).then_some(drill)
     }
 
     pub fn left(&self, now: Instant) -> Duration {

@@ -1,4 +1,4 @@
-//! Self-healing membership: the evidence on each server, which changes are safe, and which remedy to apply.
+//! Keeps the set of servers healthy: judges each server by the evidence, and chooses a safe change of membership.
 //!
 //! ```text
 //!  survey (I/O): Lease, Nodes, direct probes ──┐
@@ -8,7 +8,7 @@
 //!
 //! Once a cluster exists, coordination is Kubernetes' own: one server holds the Lease `kube-system/muster`
 //! and alone removes, promotes and demotes, one change at a time. That server is the healer, and such a change
-//! is a remedy. Everything here is pure; the effects are in the binary's `engine`.
+//! is a remedy. This module only decides. The binary's `engine` performs the remedy.
 
 mod census;
 mod choose;

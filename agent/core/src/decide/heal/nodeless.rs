@@ -8,8 +8,8 @@ use crate::founding::Certificate;
 use crate::gossip::Role;
 use crate::types::{Rule, Why};
 
-/// How long a server that the quorum needs may lack its Node before k3s is restarted. After that, a few seconds of
-/// outage are the lesser harm.
+/// Replaces `RESTART_DELAY` on a server whose restart would interrupt the quorum. After this long, a few seconds of
+/// outage are a lesser harm than the missing Node.
 pub(in crate::decide) const NODELESS_OUTAGE_DELAY: Duration = Duration::from_secs(300);
 /// How long a machine's own Node must be gone before its k3s is restarted: longer than a start takes.
 const RESTART_DELAY: Duration = Duration::from_secs(60);
@@ -37,7 +37,7 @@ pub(in crate::decide) fn restart_if_node_deleted(
         NODELESS_OUTAGE_DELAY
     };
     let missing_for = seen.age(since);
-    // A starting k3s looks the same, and a first start may take minutes.
+    // A k3s that is still starting has no Node either, and a first start may take minutes.
     let report_after = if is_first_start { delay } else { Duration::from_secs(15) };
     if missing_for < report_after {
         return;
@@ -57,5 +57,6 @@ pub(in crate::decide) fn restart_if_node_deleted(
         return;
     }
     plan.why.insert(0, Why::new(Rule::NodeDeleted, detail, "k3s is restarted; pods keep running"));
-    plan.acts.push(Act::Restart { role, next: false });
+    let switches_release = false;
+    plan.acts.push(Act::Restart { role, next: switches_release });
 }

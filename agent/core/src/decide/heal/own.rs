@@ -21,13 +21,13 @@ use crate::types::{Datastore, Known, Phase, Rule, Why};
 /// Handles an agent that was ordered to become a server.
 pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, role } = *case;
-    if role != Role::Agent || seen.heal.own.order != Some(Order::Server) || settings.role == WantedRole::Agent
-    {
+    let is_spare = role == Role::Agent && settings.role != WantedRole::Agent;
+    if !is_spare || seen.heal.own.order != Some(Order::Server) {
         return None;
     }
-    // Another machine has taken the place. The healer withdraws the order.
-    let staying = seen.other_servers().filter(|claim| claim.votes() && !claim.is_departing()).count();
-    if staying >= count_wanted_servers(seen, settings) {
+    // If the cluster has enough servers by now, ignore the order. The healer will withdraw it.
+    let staying_servers = seen.other_servers().filter(|claim| claim.votes() && !claim.is_departing()).count();
+    if staying_servers >= count_wanted_servers(seen, settings) {
         return None;
     }
     if let Some(why) = give_up::find_server_obstacle(seen) {
@@ -42,14 +42,12 @@ pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(commits(Phase::Joining, why, next))
 }
 
-/// Handles a machine that finds all places taken before it has become a server. It was promoted, or raced
-/// with others for a place.
+/// Makes a machine that is joining as a server join as an agent instead, if the cluster has enough servers before
+/// the machine has any server data. The first servers, which the birth certificate names, are exempt.
 pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, .. } = *case;
-    if !case.is_server()
-        || !seen.k3s.server_data.is_absent()
-        || certificate.first_servers.contains(&seen.node.id)
-    {
+    let is_becoming_server = case.is_server() && seen.k3s.server_data.is_absent();
+    if !is_becoming_server || certificate.first_servers.contains(&seen.node.id) {
         return None;
     }
     let members = seen.members.yes()?;
@@ -62,8 +60,9 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<RuleR
     RuleResult::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
 }
 
-/// Whether the server of this name is departing, or was when it fell silent. A silent one counts because the order
-/// to its successor remains, so a successor that gave up would be promoted again and again.
+/// Whether the server of this name is departing, or was when it became unreachable. In that case, too, its successor
+/// keeps the order to become a server. If the place counted as taken, the successor would give up and be promoted
+/// again, forever.
 fn frees_its_place(case: &Case<'_>, name: &str) -> bool {
     let claims = case.seen.of_cluster(case.certificate).filter(|(claim, _)| claim.name == name);
 
@@ -92,9 +91,9 @@ pub(super) fn report_node_of_old_name(seen: &Observed, node: &NodeSeen) -> Optio
         return None;
     }
     let identity = node.identity.as_deref()?;
-    let own = (seen.node.id.as_str() == identity).then_some(&seen.node.name);
-    let name =
-        own.or_else(|| seen.live().find(|claim| claim.owner.as_str() == identity).map(|claim| &claim.name))?;
+    let own_name = (seen.node.id.as_str() == identity).then_some(&seen.node.name);
+    let name = own_name
+        .or_else(|| seen.live().find(|claim| claim.owner.as_str() == identity).map(|claim| &claim.name))?;
     let old = &node.name;
     let detail = format!("{name} was called {old} before, and Kubernetes still has the Node {old}");
     let next = format!(
@@ -106,22 +105,26 @@ pub(super) fn report_node_of_old_name(seen: &Observed, node: &NodeSeen) -> Optio
 /// Frees the volumes of machines that are permanently gone, and deletes their Nodes. This changes no member, so
 /// it neither waits for other remedies nor blocks them.
 pub(in crate::decide) fn clean_up_gone_machines(seen: &Observed, settings: &Settings) -> Option<(Why, Act)> {
+    // Live servers claim to vote, but the local etcd does not list them.
     let may_be_two_clusters = !seen.heal.since.unlisted_voters.is_empty();
     if !seen.heal.holds_healer_lease(seen.now) || may_be_two_clusters {
         return None;
     }
     let is_healing_on = settings.healing.mode != HealingMode::Off && !seen.is_paused();
     let deletion = if is_healing_on { gone::delete_node(seen, settings.healing.forget_agents) } else { None };
+    // Marking a terminated agent's Node as unreachable lets its pods start elsewhere sooner.
     let marking = if is_healing_on { gone::mark_silent(seen) } else { None };
     let (why, remedy) = deletion.or_else(|| volumes::plan_volume_release(seen, is_healing_on)).or(marking)?;
     Some((why.clone(), Act::Heal { remedy, why }))
 }
 
-/// Writes this server's identity on its Node, unless it is already there. With an external database, the
-/// identity also makes a removed server a member again, if no other machine has taken its place.
+/// Writes this server's identity on its Node, unless it is already there. With an external database, the same write
+/// restores the server label, and so readmits a removed server whose place no other machine has taken.
 pub(in crate::decide) fn mark_own_node(seen: &Observed) -> Option<Act> {
+    // `nodeless` also runs while the Node exists but has lost that label.
+    let has_lost_label = seen.age(seen.heal.since.nodeless) >= SETTLE_PERIOD;
     let due = match &seen.heal.own.marked {
-        Known::Yes(id) => *id != seen.node.id || seen.age(seen.heal.since.nodeless) >= SETTLE_PERIOD,
+        Known::Yes(id_on_node) => *id_on_node != seen.node.id || has_lost_label,
         Known::Absent => seen.k3s.serves(),
         Known::Unknown(_) => false,
     };

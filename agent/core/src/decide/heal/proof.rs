@@ -1,6 +1,6 @@
-//! The proof that a machine is gone for good. Only an operator's declaration or a cloud's lasting answer is proof.
+//! The proof that a machine is gone for good. Only an operator's declaration or a cloud's report is proof.
 //!
-//! Silence is no proof. Neither is a failed request, or an instance in another region.
+//! Silence is no proof. Neither is a failed request, or not finding an instance that is in another region.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{HealSeen, NodeSeen};
 use crate::types::{Instance, InstancesSeen, brief};
 
-/// An instance of this age is known to all parts of a cloud's API.
+/// A cloud's API is eventually consistent, so it may omit an instance that is younger than this.
 const SETTLED_AGE: Duration = Duration::from_secs(15 * 60);
 /// An instance of `SETTLED_AGE` counts as gone once the cloud's answers have omitted it for this long.
 const SETTLED_UNLISTED_PERIOD: Duration = Duration::from_secs(15);
@@ -37,8 +37,8 @@ impl GoneProof {
         Self(format!("its cloud reports {} as terminated", brief(instance.id())))
     }
 
-    /// The cloud's report on a Node's machine. Addresses are reused, so the report is matched by address only if
-    /// the Node or this machine has no instance ID.
+    /// The cloud's report on a Node's machine. It is looked up by instance ID, because addresses are reused. The
+    /// address is the fallback if the Node has no instance ID, or if this machine has none and so looks up no IDs.
     pub(super) fn from_cloud(seen: &HealSeen, node: &NodeSeen) -> Option<Self> {
         match &node.instance {
             Some(instance) if seen.instances.own.is_some() => Self::of_instance(&seen.instances, instance),
@@ -46,7 +46,7 @@ impl GoneProof {
         }
     }
 
-    /// The declaration on a Node, or the cloud's report.
+    /// The label with which an operator has declared the Node's machine destroyed, or the cloud's report.
     pub(super) fn of_node(seen: &HealSeen, node: &NodeSeen) -> Option<Self> {
         if node.held.destroyed {
             return Some(Self("its Node says that it is destroyed".to_owned()));
@@ -54,8 +54,8 @@ impl GoneProof {
         Self::from_cloud(seen, node)
     }
 
-    /// The proof for the machine of a local volume whose Node was deleted. That counts as an operator's
-    /// declaration, because Muster never deletes a Node with a volume in use for mere silence.
+    /// The proof for a machine that holds a local volume, and whose Node was deleted. Muster never deletes such a Node
+    /// just because it is silent, so the deletion counts as an operator's declaration.
     pub fn of_deleted_node() -> Self {
         Self("its Node was deleted".to_owned())
     }

@@ -39,12 +39,11 @@ pub enum QuorumRefusal {
     Alive(String),
 }
 
-/// The number of voters that a write needs.
 pub fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The servers needed: a majority, or one with an external database.
+/// How many servers must be alive for the API to work: a majority with etcd, or one with an external database.
 pub fn servers_needed(members: &[MemberSeen], voters: usize) -> usize {
     match Datastore::of(members) {
         Datastore::Etcd => majority(voters),
@@ -73,8 +72,8 @@ pub fn allows(
     change: &MemberChange<'_>,
 ) -> Result<(), QuorumRefusal> {
     let name = change.name();
-    let learner = members.iter().find(|member| member.learner && member.node != name);
-    if let Some(learner) = learner {
+    let other_learner = members.iter().find(|member| member.learner && member.node != name);
+    if let Some(learner) = other_learner {
         // A member has no name until its etcd has started.
         let name = if learner.node.is_empty() { "a new member" } else { &learner.node };
         return Err(QuorumRefusal::Learner(name.to_owned()));
@@ -102,14 +101,14 @@ pub fn allows(
     Ok(())
 }
 
-/// Whether deleting a Node removes its member now. etcd keeps its last voter, so k3s removes that one only
-/// after another votes.
+/// Whether k3s removes a server's etcd member as soon as its Node is deleted. etcd never removes its last voter,
+/// so that removal waits until there is a second voter.
 pub fn deletion_removes_member(members: &[MemberSeen], name: &str) -> bool {
     let has_other_voter = voters(members).any(|member| member.node != name);
     has_other_voter && has_member(members, name)
 }
 
-/// Whether the API is down while one of so many servers restarts.
+/// Whether restarting one server stops the API. With fewer than three servers, the others are no majority.
 pub fn restart_stops_api(servers: usize) -> bool {
     servers < 3
 }

@@ -16,16 +16,19 @@ const FIRST_CONTACT: Duration = Duration::from_secs(10);
 /// Names the missing servers, how long they have been silent, and what would restore the quorum.
 pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
     let voters = seen.voters();
-    if voters.len() < 2 || seen.k3s.api == Known::Yes(true) || seen.k3s.votes() {
+    // The API is ready, and the local member counts as a healthy voter, only while etcd has a quorum.
+    let has_quorum = seen.k3s.api == Known::Yes(true) || seen.k3s.votes();
+    if has_quorum || voters.len() < 2 {
         return None;
     }
+    // Just after Muster's start, a server that it has not heard yet may well be running, so it counts as alive.
     let can_judge = |name: &String| {
         seen.age(seen.watch.started) >= FIRST_CONTACT
             || *name == seen.node.name
             || seen.live().any(|claim| claim.name == *name)
     };
-    let known = voters.iter().filter(|(name, _)| can_judge(name));
-    let missing: Vec<String> = known.filter_map(|(name, at)| explain_absence(seen, name, *at)).collect();
+    let judged = voters.iter().filter(|(name, _)| can_judge(name));
+    let missing: Vec<String> = judged.filter_map(|(name, at)| explain_absence(seen, name, *at)).collect();
     let alive_count = voters.len() - missing.len();
     let needed = majority(voters.len());
     if alive_count >= needed {
@@ -36,9 +39,11 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
         voters.len(),
         missing.join("; ")
     );
-    let no_votes = seen.live().map(|claim| claim.no_vote).chain([seen.find_vote_obstacle(&seen.record)]);
-    let damaged_count = no_votes.filter(|cause| *cause == Some(NoVote::Damaged)).count();
-    if damaged_count + needed > voters.len() {
+    let obstacles =
+        seen.live().filter_map(|claim| claim.no_vote).chain(seen.find_vote_obstacle(&seen.record));
+    let damaged_count = obstacles.filter(|obstacle| *obstacle == NoVote::Damaged).count();
+    let intact_count = voters.len().saturating_sub(damaged_count);
+    if intact_count < needed {
         let next = "too few have whole data. On a server that has it: muster recover. Muster changes nothing by itself";
         return Some(Why::new(Rule::QuorumLost, detail, next));
     }
@@ -53,10 +58,13 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
 /// Why the voter of this name and address cannot help to make a quorum; none if it can.
 fn explain_absence(seen: &Observed, name: &str, address: IpAddr) -> Option<String> {
     // For each live server of this name: its address, and why it cannot vote, if it cannot.
-    let own = (name == seen.node.name).then(|| (seen.node.address, seen.find_vote_obstacle(&seen.record)));
+    let this_server =
+        (name == seen.node.name).then(|| (seen.node.address, seen.find_vote_obstacle(&seen.record)));
     let others = seen.live().filter(|claim| claim.name == name && claim.role == Role::Server);
-    let live: Vec<_> = own.into_iter().chain(others.map(|claim| (claim.address, claim.no_vote))).collect();
-    if live.contains(&(address, None)) {
+    let live: Vec<_> =
+        this_server.into_iter().chain(others.map(|claim| (claim.address, claim.no_vote))).collect();
+    let can_vote_at_address = live.contains(&(address, None));
+    if can_vote_at_address {
         return None;
     }
     let because = match live.first() {
@@ -84,20 +92,20 @@ fn format_silence(seen: &Observed, name: &str, address: IpAddr, since: Option<In
     }
 }
 
-/// Reports that this agent sees no server. The servers that went silent last are the current ones, because
-/// replaced servers went silent earlier.
-fn report_no_server(seen: &Observed, certificate: &Certificate, servers: usize) -> Option<Why> {
+/// Reports that this agent sees no server. Gossip also remembers servers that were replaced long ago, so the report
+/// names only those that went silent last, and at most as many as the cluster is configured to have.
+fn report_no_server(seen: &Observed, certificate: &Certificate, wanted_servers: usize) -> Option<Why> {
     let since = |claim: &Claim| seen.silent_since(claim);
-    let mut latest: BTreeMap<&str, &Claim> = BTreeMap::new();
+    let mut latest_by_name: BTreeMap<&str, &Claim> = BTreeMap::new();
     for (claim, _) in seen.of_cluster(certificate).filter(|(claim, _)| claim.role == Role::Server) {
-        let known = latest.entry(&claim.name).or_insert(claim);
-        if since(known) < since(claim) {
-            *known = claim;
+        let latest = latest_by_name.entry(&claim.name).or_insert(claim);
+        if since(latest) < since(claim) {
+            *latest = claim;
         }
     }
-    let mut silent: Vec<&Claim> = latest.into_values().collect();
+    let mut silent: Vec<&Claim> = latest_by_name.into_values().collect();
     silent.sort_by_key(|claim| std::cmp::Reverse(since(claim)));
-    silent.truncate(servers.max(1));
+    silent.truncate(wanted_servers.max(1));
     silent.sort_by_key(|claim| &*claim.name);
     if silent.is_empty() {
         return None;
@@ -120,20 +128,21 @@ fn report_no_server(seen: &Observed, certificate: &Certificate, servers: usize) 
 pub(in crate::decide) fn servers_lost(
     seen: &Observed,
     certificate: &Certificate,
-    servers: usize,
+    wanted_servers: usize,
 ) -> Option<Why> {
     let live = || seen.live_in(certificate).filter(|claim| claim.role == Role::Server);
     if live().any(Claim::serves) {
         return None;
     }
     if live().next().is_none() {
-        return report_no_server(seen, certificate, servers);
+        return report_no_server(seen, certificate, wanted_servers);
     }
-    // The text is only for display. No decision depends on it.
     let reporter = &live().find(|claim| claim.why == Rule::QuorumLost)?.name;
+    // Gossip keeps the old identity of a server that is back under the same name. That server is not missing.
     let missing: Vec<String> = seen
         .of_cluster(certificate)
-        .filter(|(claim, live)| !live && claim.role == Role::Server && !seen.could_vote(&claim.name))
+        .filter(|(claim, is_live)| !is_live && claim.role == Role::Server)
+        .filter(|(claim, _)| !seen.could_vote(&claim.name))
         .map(|(claim, _)| describe_silent_server(seen, &claim.name, claim.address))
         .collect();
     let missing = if missing.is_empty() { "not known here".to_owned() } else { missing.join("; ") };

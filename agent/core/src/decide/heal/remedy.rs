@@ -1,5 +1,5 @@
 //! The remedies: the changes that the healer (the server with the healing Lease) can make to a cluster, and those
-//! by which a machine leaves. An order is a label on a Node that tells its machine what to do.
+//! by which a machine leaves. An order is a label on a Node that tells its machine what to do. A "member" is etcd's.
 
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ pub enum Remedy {
     /// and its password.
     Remove {
         name: String,
-        /// The UID of the judged Node, so that a later Node of the same name is not affected.
+        /// Here and below: the Node's UID at the decision, so that a later Node of the same name is not affected.
         uid: String,
         address: Option<IpAddr>,
         evidence: Vec<String>,
@@ -24,7 +24,6 @@ pub enum Remedy {
         name: String,
         /// The address of its peer URL.
         address: IpAddr,
-        /// The UID of the judged Node, if it has one.
         uid: Option<String>,
         loss: Loss,
         evidence: Vec<String>,
@@ -32,7 +31,7 @@ pub enum Remedy {
     /// Remove the member of a surplus server. Its pods keep running, and the machine joins again as an agent.
     Demote {
         name: String,
-        /// The UID of the judged Node; empty if there is none.
+        /// Empty if the server has no Node.
         uid: String,
     },
     /// Drain this server and delete its Node. If it has no Node, remove its member.
@@ -57,12 +56,11 @@ pub enum Remedy {
     Withdraw { name: String },
     /// Uncordon a machine that has carried out its order.
     Settle { name: String },
-    /// Tell Kubernetes that the kubelet of a terminated agent is silent, before it notices that itself.
+    /// Tell Kubernetes that the kubelet of a terminated agent is unreachable, so that its pods move sooner.
     MarkSilent { name: String, uid: String, instance: Instance },
     /// Have Kubernetes free the pods and volumes of a machine that is permanently gone.
     Free {
         name: String,
-        /// The UID of the judged Node, so that a later Node of the same name is not affected.
         uid: String,
         /// The address at which the machine would answer if it were up.
         address: Option<IpAddr>,

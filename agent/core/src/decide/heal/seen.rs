@@ -1,5 +1,5 @@
 //! The facts that healing reads. The healer is the one server that holds the healing Lease and replaces failed
-//! servers. An identity is the ID of a machine's Muster.
+//! servers; each of its actions is a "remedy". An identity is a machine's `NodeId`, which a server records on its Node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -47,7 +47,6 @@ impl Order {
         }
     }
 
-    /// Parses the label's value. Returns `None` for an unknown value.
     pub fn read(word: &str) -> Option<Self> {
         [Order::Server, Order::Reboot].into_iter().find(|order| order.word() == word)
     }
@@ -71,12 +70,11 @@ pub struct NodeSeen {
     pub deleting: bool,
     pub addresses: Vec<IpAddr>,
     pub held: Held,
-    /// The keys for Secrets that its server has.
+    /// The encryption keys for Secrets that its server has.
     pub keys: Option<KeyState>,
 }
 
-/// The resources that Kubernetes keeps for a machine. While the machine may still write, no other one gets
-/// its volumes.
+/// The state of a machine's volumes. While the machine may still write to them, Kubernetes gives them to no other.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Held {
     /// Whether a volume is attached to it, or one of its pods may use one. NFS needs no attachment.
@@ -88,7 +86,6 @@ pub struct Held {
 }
 
 impl NodeSeen {
-    /// Whether it is known to be Ready.
     pub fn is_ready(&self) -> bool {
         self.ready == Known::Yes(NodeReady::Ready)
     }
@@ -111,10 +108,10 @@ impl NodeSeen {
     }
 
     /// Whether the Node must stay, with its labels, taints and pods, when the etcd member of its name is removed.
-    /// It must if the claim is from the Node's own machine, which no longer uses that member: a server that has
-    /// given up its data, or an agent, promoted or not.
+    /// It must if `claim` shows that a machine still uses the Node, but not that member. That machine is either the
+    /// Node's server, which has discarded its etcd data, or an agent, which may have been promoted since.
     pub fn is_kept_for(&self, claim: &Claim) -> bool {
-        // A machine without data may already rejoin as a server. It then asks for its name to be freed.
+        // A machine without data may already claim to be a server again. It then asks for its name to be freed.
         let has_no_data =
             matches!(claim.role, Role::Undecided | Role::Agent) || claim.asks() == Some(Ask::Name);
         let has_given_up = self.belongs_to(&claim.owner) && has_no_data;
@@ -196,7 +193,7 @@ pub struct HealSeen {
     pub census: Option<std::sync::Arc<Census>>,
     /// The Nodes whose kubelet has missed a renewal of its Lease. Only a healer in a cloud looks for them.
     pub overdue: BTreeSet<String>,
-    /// The departed machines that this server announces.
+    /// The machines that have left the cluster, as this server announces them.
     pub departed: Vec<NodeId>,
     pub instances: InstancesSeen,
     /// The result of a direct probe of each member.
@@ -228,15 +225,15 @@ pub struct HealSeen {
 pub struct OwnSeen {
     pub node: Known<()>,
     pub order: Option<Order>,
-    /// The identity that its Node names.
+    /// The identity that is recorded on its Node.
     pub marked: Known<NodeId>,
-    /// The instance that its Node names.
+    /// The cloud instance that is recorded on its Node.
     pub instance: Option<Instance>,
     /// The end of etcd's log, while its member does not vote.
     pub log: Option<crate::types::LogEnd>,
     /// The last revision in etcd's database, read along with the log.
     pub revision: Option<u64>,
-    /// Whether that log lists its member as a voter. Read while it joins and no server answers.
+    /// Whether etcd's log lists this member as a voter. Read only while this machine joins and no server answers.
     pub votes_by_log: bool,
     pub wal: Known<()>,
     /// The tombstone that etcd leaves when the cluster has removed this member.
@@ -247,11 +244,11 @@ pub struct OwnSeen {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Requests {
     pub pause: Option<Pause>,
-    /// From `muster leave`, or from a notice that is followed.
+    /// From `muster leave`, or from a termination notice that Muster acts on.
     pub leave: Option<LeaveRequest>,
     /// A cloud's termination notice for this machine; `None` if the configuration ignores notices.
     pub notice: Option<String>,
-    /// Why that notice is not followed.
+    /// Why Muster does not act on that notice.
     pub notice_ignored_because: Option<Why>,
     pub recover: Option<RecoverRequest>,
     /// An operator's request to give up this machine's cluster, and to join another one.
@@ -268,14 +265,14 @@ pub struct RestoreSeen {
     pub reset: ResetSeen,
     /// Another machine that has the right to restore this cluster.
     pub restorer: Option<String>,
-    /// Whether no other machine can restore it any more.
+    /// Whether this machine's lock in the store is final, so that no other machine can restore the cluster.
     pub sealed: bool,
     /// The backups of which this machine has found no intact copy.
     pub damaged: BTreeSet<String>,
 }
 
 impl HealSeen {
-    /// The Nodes; none while they cannot be read.
+    /// The Nodes in `nodes`, which are not all Nodes of the cluster. Empty while they cannot be read.
     pub fn listed_nodes(&self) -> impl Iterator<Item = &NodeSeen> {
         self.nodes.yes().into_iter().flatten()
     }
@@ -284,7 +281,7 @@ impl HealSeen {
         self.listed_nodes().filter(|node| !node.server && !node.deleting && self.overdue.contains(&node.name))
     }
 
-    /// The Nodes whose kubelet was silent in the last census.
+    /// The Nodes whose kubelet was silent in the last list of all Nodes.
     pub fn silent_nodes(&self) -> impl Iterator<Item = &NodeSeen> {
         self.census.iter().flat_map(|census| &census.silent)
     }
@@ -303,11 +300,12 @@ impl HealSeen {
         self.lease.yes().and_then(|holder| holder.until).is_some_and(|until| now < until)
     }
 
-    /// Whether this node may still act on a decision made from these facts. `lease` is the current Lease: it
-    /// must be this node's, and no other node may have held it in between.
+    /// Whether this node may still act on a decision made from these facts. The current `lease` must be this node's,
+    /// and no other node may have held it since `self.lease` was read.
     pub fn still_holds_healer_lease(&self, lease: &Known<Holder>, now: Instant) -> bool {
         let until = |lease: &Known<Holder>| lease.yes().and_then(|holder| holder.until);
-        // No other node can take the Lease before it expires, which is later than this node's right to act ends.
+        // After a renewal, the holder may act for `AUTHORITY_PERIOD` (`until`), and nobody else can take the Lease for
+        // the longer `DURATION`. So if the Lease that was read has not expired yet, no other node has held it.
         let unbroken =
             until(&self.lease).is_some_and(|until| now < until + DURATION.saturating_sub(AUTHORITY_PERIOD));
         unbroken && until(lease).is_some_and(|until| now < until)

@@ -19,32 +19,34 @@ use crate::types::{Rule, Why};
 /// How long the number of servers must have been too high before a live one is demoted.
 pub const SURPLUS_DELAY: Duration = Duration::from_secs(30);
 
-/// Handles more voters than wanted, all of them live.
+/// Demotes one server when there are more voters than wanted, all of them live.
 pub(super) fn handle_surplus(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     let detail = format!("{voters} servers vote and {} are wanted", healer.wanted_servers());
     let wrong_count_for = healer.seen.age(healer.seen.heal.since.wrong_count);
     let mut live_voters: Vec<&Claim> = healer.live().filter(|claim| claim.votes()).collect();
-    // Deleting a Node that lacks k3s's label leaves its member running. That member is unhealthy, so it goes
-    // first.
+    // A demotion waits until all servers are healthy, with one exception. If somebody deletes a Node that lacks k3s's
+    // etcd label, its etcd member keeps running. That server counts as unhealthy, but is the first to be demoted.
     let nodeless = |name: &str| healer.seen.heal.nodes.yes().is_some() && healer.node(name).is_none();
     let is_live_without_node =
         |name: &str| nodeless(name) && live_voters.iter().any(|claim| claim.name == name);
     let mut unhealthy = healer.judged.iter().filter(|server| server.verdict != Verdict::Healthy);
-    let healthy = unhealthy.all(|server| is_live_without_node(&server.name));
-    if wrong_count_for < SURPLUS_DELAY || !healthy {
+    let is_healthy_enough = unhealthy.all(|server| is_live_without_node(&server.name));
+    if wrong_count_for < SURPLUS_DELAY || !is_healthy_enough {
         let next =
             format!("one is demoted when all are healthy and this has lasted {} s", SURPLUS_DELAY.as_secs());
         return Advice::wait(Why::new(Rule::ServersSurplus, detail, next));
     }
-    // Demotion order: a server without a Node, then those without `role = "server"`. Within each group: an
-    // unfit server, then one in the fullest zone, then the least fit. The highest identity breaks ties.
+    // Demotion order: a server without a Node, then those without `role = "server"`. Within each group, by
+    // `rank`: a server whose hardware is unfit for etcd, then one in the zone with the most servers, then the one
+    // with the weakest hardware. The highest identity breaks ties.
     let zones = healer.zones();
     live_voters.sort_by_key(|claim| {
         let rank = zones.rank(&claim.zone, claim.fitness.class);
         (!nodeless(&claim.name), claim.wants == WantedRole::Server, rank, Reverse(claim.owner.clone()))
     });
     for claim in live_voters {
+        // The UID is empty if there is no Node. Skip a server whose Node is being deleted, or could not be read.
         let uid = match healer.node(&claim.name) {
             Some(node) if !node.deleting => node.uid.clone(),
             None if nodeless(&claim.name) => String::new(),
@@ -60,24 +62,26 @@ pub(super) fn handle_surplus(healer: &Healer<'_>) -> Advice {
     Advice::wait(Why::new(Rule::ServersSurplus, detail, "none of them can be named yet"))
 }
 
-/// Promotes a spare if there are fewer voters than wanted. Otherwise the features may begin a change.
+/// Promotes a spare if there are fewer voters than wanted. Otherwise the healer is free, and a feature may
+/// ask it to begin work on another machine, such as the drain before a reboot.
 pub(super) fn fill_vacancy(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     if voters >= healer.wanted_servers() {
         let unhealthy_server = healer.judged.iter().find(|server| server.verdict != Verdict::Healthy);
-        let unhealthy = Vec::from_iter(change::list_unhealthy(healer.seen));
+        let unhealthy_machines = Vec::from_iter(change::list_unhealthy(healer.seen));
         let phase = HealerPhase::Begin(HealerSeen {
             unhealthy_server: unhealthy_server.map(|server| &*server.name),
-            unhealthy: &unhealthy,
+            unhealthy: &unhealthy_machines,
             drained: healer.seen.heal.drained.as_deref(),
         });
         return features::advise_healer(healer.seen, phase).unwrap_or_default();
     }
     let detail = format!("{voters} of {} servers", healer.wanted_servers());
-    let is_present = |peer: &Peer| {
+    // A joining server that is unreachable may be rebooting, so it keeps its place for the grace period.
+    let is_still_expected = |peer: &Peer| {
         keeps_place(peer, &healer.seen.heal.since.silent, healer.seen.now, healer.settings.healing.grace)
     };
-    if let Some(claim) = healer.joining_servers(is_present).first() {
+    if let Some(claim) = healer.joining_servers(is_still_expected).first() {
         let next = format!("{} is on its way", claim.name);
         return Advice::wait(Why::new(Rule::ServerJoining, detail, next));
     }
@@ -106,10 +110,11 @@ pub(super) fn promote(spare: &Claim, cause: &str) -> Advice {
 pub(in crate::decide) fn is_spare_needed(case: &Case<'_>) -> bool {
     let Case { seen, settings, certificate, .. } = *case;
     let others = || seen.live_in(certificate);
-    let staying = others().filter(|claim| claim.votes() && !claim.is_departing()).count();
+    let other_staying_voters = others().filter(|claim| claim.votes() && !claim.is_departing()).count();
     let has_spare =
         if case.is_server() { others().any(Claim::is_spare) } else { settings.role != WantedRole::Agent };
-    let stays_itself = case.is_server() && seen.heal.since.departure.began_at.is_none();
-    let is_vacant = staying + usize::from(stays_itself) < count_wanted_servers(seen, settings);
+    let is_staying_server = case.is_server() && seen.heal.since.departure.began_at.is_none();
+    let is_vacant =
+        other_staying_voters + usize::from(is_staying_server) < count_wanted_servers(seen, settings);
     settings.healing.mode != HealingMode::Off && is_vacant && has_spare
 }

@@ -1,6 +1,8 @@
 //! Combines the evidence on each server into a verdict. Several sources must agree before a server counts as
-//! dead, and "unknown" is a verdict of its own. A Node's mark is the identity of the Muster that has served under
-//! it. A joining machine "asks for its name" when an old etcd member or Node of that name keeps it out.
+//! dead, and "unknown" is a verdict of its own. The sources are gossip, a direct probe (`reach`), the Node and etcd.
+//!
+//! A server's Muster writes its identity on its Node, which tells it from a later machine of the same name. A
+//! joining machine "asks for its name" when an old etcd member or Node of that name keeps it out.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +17,8 @@ use crate::types::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, P
 
 pub use crate::decide::heal::evidence::{Evidence, JudgedServer, Membership, Verdict};
 
-/// How long a server must have voted elsewhere before this counts as a split and not as an old list.
+/// How long a peer may claim to vote without being in the local member list. After that, it counts as a voter of a
+/// second cluster (a split).
 pub const SPLIT_DELAY: Duration = Duration::from_secs(30);
 
 impl Verdict {
@@ -145,7 +148,6 @@ pub fn strangers<'a>(
         .filter(|name| !has_member(members, name))
 }
 
-/// Gathers the evidence on one member, and judges it.
 fn judge_member(
     own: OwnServer<'_>,
     member: &MemberSeen,
@@ -161,7 +163,7 @@ fn judge_member(
     };
     let is_self = member.node == own.name && identity.is_none_or(|identity| identity == own.id.as_str());
     let member_peers: Vec<&Peer> = peers.values().filter(|peer| is_members_machine(&peer.claim)).collect();
-    let gossip = if is_self {
+    let is_live_in_gossip = if is_self {
         Some(true)
     } else if member_peers.is_empty() {
         None
@@ -186,35 +188,35 @@ fn judge_member(
     // An unknown role from a newer version does not prove that the machine has no server data.
     let has_no_server_data =
         |claim: &Claim| matches!(claim.role, Role::Undecided | Role::Agent) && !claim.is_recovering();
-    // The owner's signed claim is the best evidence: a machine that lost its data, or has another address,
-    // reports that itself.
+    // A live machine can itself prove that the member's data is gone, in three ways.
+    // 1. It has the identity on the Node, and reports that it has no server data.
     let live_claims = || member_peers.iter().filter(|peer| peer.live).map(|peer| &*peer.claim);
     let reports_no_data = identity.is_some() && live_claims().any(has_no_server_data);
-    // A machine that rejoins as a server reports the loss by asking for its name. If no Node has a mark, every
-    // live machine with that name and address must be without data or joining.
+    // 2. It already rejoins as a server, and asks for its name. Without an identity, the Node must be absent or an
+    //    agent's. Several claims may then match by name and address, and each must be without data or joining.
     let asks_for_name = matches!(seen.nodes, Known::Yes(_))
         && (identity.is_some() || node.is_none_or(NodeSeen::is_agent_node))
         && live_claims().any(|claim| claim.asks() == Some(Ask::Name));
     let joins = |claim: &Claim| claim.role == Role::Server && claim.phase == Phase::Joining;
     let waits_for_name =
         asks_for_name && !is_self && live_claims().all(|claim| has_no_server_data(claim) || joins(claim));
-    // No mark names the member's machine: its kubelet is silent or an agent has the Node now, and all live
-    // machines there report having no data.
+    // 3. The Node has no identity, and its kubelet is silent or an agent's. All live machines with the member's name
+    //    and address report that they have no server data.
     let runs_agent =
         |node: &NodeSeen| node.is_agent_node() && live_claims().any(|claim| claim.role == Role::Agent);
-    let unmarked =
+    let is_node_abandoned =
         node.is_some_and(|node| (node.identity.is_none() && node.is_kubelet_silent()) || runs_agent(node));
     let live_peers = || member_peers.iter().copied().filter(|peer| peer.live);
-    let gave_up = unmarked
+    let namesakes_have_no_data = is_node_abandoned
         && !is_self
         && live_peers().next().is_some()
         && live_peers().all(|peer| has_no_server_data(&peer.claim) && sends_from_claimed_address(&peer));
-    let is_marked_machine_silent = identity.is_some() && gossip != Some(true);
-    let replaced = if is_marked_machine_silent && let Some(peer) = peer_at_same_address {
+    let is_identified_machine_silent = identity.is_some() && is_live_in_gossip != Some(true);
+    let replaced = if is_identified_machine_silent && let Some(peer) = peer_at_same_address {
         Some(format!("{} at {} is another machine", peer.claim.name, peer.claim.address))
     } else if reports_no_data {
         Some("the machine itself reports that it has no server data any more".to_owned())
-    } else if gave_up {
+    } else if namesakes_have_no_data {
         Some("the machine of that name and address reports that it has no server data".to_owned())
     } else if waits_for_name {
         Some("the machine of that name and address reports that it waits for its name".to_owned())
@@ -223,7 +225,7 @@ fn judge_member(
     };
     let membership = if member.learner { Membership::Learner } else { Membership::Voter };
     let evidence = Evidence {
-        is_live_in_gossip: gossip,
+        is_live_in_gossip,
         report: live_claims().next().map(OwnReport::of),
         reach,
         node: node_ready(seen, node),
@@ -234,11 +236,12 @@ fn judge_member(
             .or_else(|| Some(GoneProof::of_node(seen, node?)?.to_string())),
         replaced,
     };
-    let impostor = peer_with_same_name.is_some() && gossip == Some(true) && !is_self && identity.is_some();
+    let is_identified_machine_live = identity.is_some() && is_live_in_gossip == Some(true);
+    let has_impostor = !is_self && is_identified_machine_live && peer_with_same_name.is_some();
     JudgedServer {
         name: member.node.clone(),
         address: member.address,
-        verdict: if is_self { Verdict::Healthy } else { verdict(&evidence, impostor) },
+        verdict: if is_self { Verdict::Healthy } else { verdict(&evidence, has_impostor) },
         evidence,
     }
 }
@@ -254,12 +257,12 @@ fn node_ready(seen: &HealSeen, node: Option<&NodeSeen>) -> Known<NodeReady> {
 
 /// Combines the evidence. The Ready condition `Unknown` means a silent kubelet, and agrees with the other
 /// sources. A list of Nodes that could not be read confirms nothing.
-fn verdict(evidence: &Evidence, impostor: bool) -> Verdict {
-    if impostor {
+fn verdict(evidence: &Evidence, has_impostor: bool) -> Verdict {
+    if has_impostor {
         return Verdict::Impostor;
     }
     let answers = evidence.reach.is_some_and(Reach::answers);
-    let silent = matches!(evidence.reach, Some(Reach::Silent | Reach::Refuses));
+    let is_unreachable = matches!(evidence.reach, Some(Reach::Silent | Reach::Refuses));
     if evidence.replaced.is_some() && !answers {
         return Verdict::Gone;
     }
@@ -271,15 +274,15 @@ fn verdict(evidence: &Evidence, impostor: bool) -> Verdict {
         Known::Absent => true,
         Known::Unknown(_) => return Verdict::Unknown,
     };
-    let is_down = evidence.reach.is_some_and(|reach| reach != Reach::Serves);
+    let has_probe_failed = evidence.reach.is_some_and(|reach| reach != Reach::Serves);
     let is_live = evidence.is_live_in_gossip == Some(true);
-    if is_live && !not_ready && !is_down {
+    if is_live && !not_ready && !has_probe_failed {
         Verdict::Healthy
-    } else if !is_live && silent && not_ready {
+    } else if !is_live && is_unreachable && not_ready {
         Verdict::Dead
     } else if !is_live && evidence.reach.is_none() {
         Verdict::Unknown
-    } else if is_down && is_failure_confirmed(evidence, not_ready) {
+    } else if has_probe_failed && is_failure_confirmed(evidence, not_ready) {
         Verdict::Failing
     } else {
         Verdict::Suspect
@@ -293,6 +296,7 @@ fn is_failure_confirmed(evidence: &Evidence, is_node_unready: bool) -> bool {
         return false;
     }
     match evidence.report {
+        // The server's Muster reports a reason for the downtime, such as a manual stop.
         Some(OwnReport::Excused) => false,
         Some(OwnReport::Fails) => true,
         Some(OwnReport::Serves) | None => is_node_unready,

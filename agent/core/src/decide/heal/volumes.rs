@@ -1,5 +1,5 @@
 //! Frees the volumes of a machine that is permanently gone. A machine that only seems dead may still write,
-//! so silence is never enough: its cloud or an operator must confirm it.
+//! so silence is never enough: its cloud must report it terminated, or an operator must declare it destroyed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,11 +11,12 @@ use crate::decide::observed::Observed;
 use crate::gossip::Peer;
 use crate::types::{InstancesSeen, NodeId, Rule, Why};
 
-/// How long a server's Node is kept for its volumes: Kubernetes frees them within half a minute, but keeps
-/// those of a deleted Node for six minutes.
+/// Once Muster has marked a Node out of service, Kubernetes detaches its volumes within 30 s. If the Node is deleted
+/// first, that takes six minutes. So the deletion of a server's Node waits up to this long.
 pub(super) const VOLUME_RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The names of silent machines that their cloud has terminated, so that their Nodes are read, too.
+/// The names of silent machines that their cloud has terminated. Muster's frequent read of Nodes covers the servers,
+/// but few agents. It adds these Nodes, to free their volumes without delay.
 pub fn list_terminated_names<'a>(
     peers: &'a BTreeMap<NodeId, Peer>,
     terminated: &'a BTreeMap<IpAddr, String>,
@@ -44,13 +45,14 @@ pub(in crate::decide) fn plan_volume_release(seen: &Observed, is_healing_on: boo
         return Some((why, Remedy::Readmit { name: node.name.clone() }));
     }
 
-    let unlisted = heal.silent_nodes().filter(|node| heal.node(&node.name).is_none());
-    for node in nodes().chain(unlisted) {
-        // Kubernetes holds nothing more for this machine, or still hears its kubelet.
+    // Add the silent Nodes that the frequent read lacks, from the census (the periodic list of all Nodes).
+    let census_only = heal.silent_nodes().filter(|node| heal.node(&node.name).is_none());
+    for node in nodes().chain(census_only) {
+        // The release was already requested, or Kubernetes still hears the kubelet.
         if node.held.freed || !node.is_kubelet_silent() {
             continue;
         }
-        // With healing off, only an operator's word releases anything.
+        // With healing off, only a machine that an operator has declared destroyed is released.
         if !is_healing_on && !node.held.destroyed {
             continue;
         }
@@ -65,16 +67,18 @@ pub(in crate::decide) fn plan_volume_release(seen: &Observed, is_healing_on: boo
     None
 }
 
-fn release_volumes(seen: &Observed, node: &NodeSeen, by: GoneProof) -> (Why, Remedy) {
+fn release_volumes(seen: &Observed, node: &NodeSeen, proof: GoneProof) -> (Why, Remedy) {
     let heal = &seen.heal;
-    // The guard probes an address of the Node, unless the cloud has confirmed the instance's end. An address that
-    // another machine has now is skipped, because its answer would prove nothing.
+    // Unless the cloud has confirmed this very instance's termination, the guard first checks that `address` does not
+    // answer. An address that another machine has now is skipped, because its answer would prove nothing.
     let is_unused = |address: &&IpAddr| seen.live().all(|claim| claim.address != **address);
-    let is_proven = node.instance.as_ref().is_some_and(|instance| heal.instances.is_terminated(instance));
-    let address = if is_proven { None } else { node.addresses.iter().find(is_unused).copied() };
-    let detail = format!("{} is gone for good ({by}), and Kubernetes keeps its pods and volumes", node.name);
+    let is_instance_terminated =
+        node.instance.as_ref().is_some_and(|instance| heal.instances.is_terminated(instance));
+    let address = if is_instance_terminated { None } else { node.addresses.iter().find(is_unused).copied() };
+    let detail =
+        format!("{} is gone for good ({proof}), and Kubernetes keeps its pods and volumes", node.name);
     let why = Why::new(Rule::VolumesFreed, detail, "they are freed, so that its pods start elsewhere");
-    (why, Remedy::Free { name: node.name.clone(), uid: node.uid.clone(), address, by })
+    (why, Remedy::Free { name: node.name.clone(), uid: node.uid.clone(), address, by: proof })
 }
 
 /// Servers that were replaced because they were silent, and whose Nodes still hold volumes.

@@ -1,6 +1,6 @@
 //! A machine that cannot become a server gives up after a while, because k3s keeps adding it to etcd as a learner,
-//! and no other machine can join while there is a learner. It then serves as an agent, and may be chosen again
-//! later.
+//! and no other server can join while there is a learner. The machine discards k3s's data (moves it aside), joins
+//! as an agent, and may be chosen as a server again later.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::founding::Certificate;
 use crate::ledger::Record;
 use crate::types::{Datastore, Rule, Why};
 
-/// Added to `healing.patience`, so that the server that ordered the promotion withdraws its order first.
+/// Added to `healing.patience`, so that the order to become a server is withdrawn before this machine gives up.
 const PATIENCE_MARGIN: Duration = Duration::from_secs(30);
 
 /// How long a machine that gave up is not chosen again.
@@ -30,7 +30,8 @@ pub(in crate::decide) fn is_overdue(seen: &Observed, settings: &Settings) -> boo
         && seen.watch.trying_for >= settings.healing.patience + PATIENCE_MARGIN
 }
 
-/// Asks a server whether this machine votes after all, unless the answer is recent.
+/// Asks a server for etcd's members, to learn whether this machine votes after all. `seen.members` holds the answer
+/// only while it is recent, so the question is repeated when the answer has expired.
 pub(in crate::decide) fn ask_members_if_overdue(
     seen: &Observed,
     settings: &Settings,
@@ -42,14 +43,14 @@ pub(in crate::decide) fn ask_members_if_overdue(
     Some(ask_members(seen.find_join_server(certificate)?, certificate))
 }
 
-/// Whether etcd may promote this server to a voter at any moment, which is so once its etcd has written a log
-/// (`wal`). It must not abandon its join then, because the quorum may need it.
+/// Whether this server may turn from a learner into a voter at any moment, which is so once its etcd has written a
+/// log (`wal`). It must not abandon its join then, because the quorum may need it.
 pub(super) fn may_be_promoted(case: &Case<'_>) -> bool {
     case.is_server() && case.seen.datastore() == Datastore::Etcd && !case.seen.heal.own.wal.is_absent()
 }
 
-/// Gives up once another server's member list shows that this machine is no voter. A learner that may be promoted
-/// continues until the cluster removes it, and gives up before it is added again.
+/// Gives up once another server's member list shows that this machine is no voter. A learner that may still get a
+/// vote continues until the cluster removes it, and gives up before it is added again.
 pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, .. } = *case;
     if !is_overdue(seen, settings) || may_be_promoted(case) {
@@ -57,22 +58,25 @@ pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<RuleR
     }
     let members = seen.members.yes()?;
     let mut voters = voters(members).peekable();
-    if voters.peek().is_none() || voters.any(|member| seen.is_own_member(member)) {
+    // A list without any voter proves nothing.
+    let may_be_voter = voters.peek().is_none() || voters.any(|member| seen.is_own_member(member));
+    if may_be_voter {
         return None;
     }
     let cause = seen.k3s.reasons().next().map_or("k3s does not come up".into(), |why| why.detail);
     let reason = format!("{GAVE_UP} in {} s: {cause}", seen.watch.trying_for.as_secs());
-    let then = "it joins as an agent, and another machine is tried";
+    let next = "it joins as an agent, and another machine is tried";
+    // Discards are numbered. `gave_up` stores the number of this one, to mark it as caused by giving up.
     let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
-    RuleResult::plan(discards(&record, Rule::ServerStartFailed, reason, then))
+    RuleResult::plan(discards(&record, Rule::ServerStartFailed, reason, next))
 }
 
 /// Why this machine gave up, for as long as it is not chosen again.
 pub(in crate::decide) fn explain_giving_up(seen: &Observed) -> Option<Why> {
     let ago = seen.age(seen.watch.gave_up_at?);
-    let left = RETRY_DELAY.checked_sub(ago).filter(|left| !left.is_zero())?;
+    let time_left = RETRY_DELAY.checked_sub(ago).filter(|time_left| !time_left.is_zero())?;
     let detail = format!("{GAVE_UP}, {} s ago", ago.as_secs());
-    let next = format!("it may be tried again in {} s; `muster log -v` has the cause", left.as_secs());
+    let next = format!("it may be tried again in {} s; `muster log -v` has the cause", time_left.as_secs());
     Some(Why::new(Rule::ServerStartFailed, detail, next))
 }
 

@@ -1,4 +1,5 @@
-//! The rules for a machine that has a role, and is joining its cluster.
+//! The rules for a machine that has a role, and is joining its cluster. A server joins etcd as a learner, and is then
+//! promoted to a voter. To `discard` is to abandon the join, and move k3s's data aside.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,18 +20,18 @@ const JOINING: &[Step] = &[
     damage::reports_unread,
     waits_for_host_and_k3s,
     stops_its_old_role,
-    votes_by_its_own_log,
+    records_membership_from_etcd_log,
     // A machine that should not join abandons what it has begun.
     was_asked_to_leave,
     removed::was_removed,
     heal::is_one_server_too_many,
     give_up::cannot_become_a_server,
     has_joined,
-    votes_before_it_serves,
+    records_membership_of_voter,
     // A running k3s keeps running, unless the server through which it joins is gone.
     lets_k3s_start,
-    leaves_a_server_that_is_gone,
-    takes_its_name,
+    stops_if_join_server_is_gone,
+    deletes_old_node_with_its_name,
     has_data_of_another_cluster,
     // Before any rule that asks other servers, because they may be unable to answer without this server's vote.
     starts_on_its_own_data,
@@ -47,7 +48,7 @@ const REWRITE_AFTER: Duration = Duration::from_secs(60);
 
 pub(in crate::decide) fn decide(case: &Case<'_>) -> Plan {
     let (plan, notes) = run_until_plan(JOINING.iter().map(|rule| rule(case)));
-    // If no server can admit a machine, report that instead of the queue.
+    // The last rule matches whenever a server can admit this machine, so without a plan there is none.
     let mut plan = plan.unwrap_or_else(|| finds_no_server(case));
     plan.why.extend(notes);
     if let Some(ask) = give_up::ask_members_if_overdue(case.seen, case.settings, case.certificate)
@@ -89,9 +90,9 @@ fn stops_its_old_role(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(acts(Phase::Joining, why, vec![Act::Retire { role: other }], FAST_TICK))
 }
 
-/// Records the membership if etcd's log shows a vote and no server answers. The cluster may have been lost before
-/// Muster saw that vote, so this disk has data that must be kept for `muster recover`.
-fn votes_by_its_own_log(case: &Case<'_>) -> Option<RuleResult> {
+/// Records the membership if etcd's log shows this server as a voter, and no server answers. The cluster may have
+/// been lost before Muster saw the promotion, so this disk has data that must be kept for `muster recover`.
+fn records_membership_from_etcd_log(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     let has_cluster_ca = seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
     let is_voter_by_log = case.is_server() && seen.heal.own.votes_by_log && has_cluster_ca;
@@ -119,14 +120,14 @@ fn was_asked_to_leave(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
 
-    // While no server serves, `votes_by_its_own_log` decides.
+    // A learner waits for its promotion or removal. Without a live server, neither can come.
     if give_up::may_be_promoted(case) && case.seen.find_join_server(case.certificate).is_some() {
         let detail =
             format!("this server leaves ({}), and etcd may count its vote at any moment", request.reason);
         let next = "continues when it votes, or the cluster has removed its member";
         return RuleResult::note(Why::new(Rule::LeavingWaits, detail, next));
     }
-    // A k3s that runs may have started its etcd since the disk was read.
+    // Stop k3s before discarding, because its etcd may have started since the disk was read.
     if case.is_server() && case.runs() {
         let why = Why::new(Rule::Leaving, format!("this server leaves: {}", request.reason), "k3s stops");
         return RuleResult::plan(acts(Phase::Joining, why, vec![Act::Stop { role: case.role }], FAST_TICK));
@@ -145,7 +146,7 @@ fn has_joined(case: &Case<'_>) -> Option<RuleResult> {
 
 /// Records the membership as soon as this server votes, because the others may be unable to continue without it
 /// from then on, and may be lost before it serves.
-fn votes_before_it_serves(case: &Case<'_>) -> Option<RuleResult> {
+fn records_membership_of_voter(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, role, .. } = *case;
     if !case.is_server() {
         return None;
@@ -158,7 +159,7 @@ fn votes_before_it_serves(case: &Case<'_>) -> Option<RuleResult> {
     ))
 }
 
-/// The ledger of this machine once it is a member.
+/// The ledger of this machine once it is a member. An operator's order to join this cluster (`fold`) is then done.
 fn as_member(case: &Case<'_>) -> Record {
     Record { fold: None, ..case.seen.record.with_data(Data::member(case.role, case.certificate)) }
 }
@@ -187,7 +188,7 @@ fn lets_k3s_start(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(plan)
 }
 
-fn leaves_a_server_that_is_gone(case: &Case<'_>) -> Option<RuleResult> {
+fn stops_if_join_server_is_gone(case: &Case<'_>) -> Option<RuleResult> {
     if !runs_through_lost_server(case) {
         return None;
     }
@@ -195,7 +196,7 @@ fn leaves_a_server_that_is_gone(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(acts(Phase::Joining, server::explain_lost_server(case.seen), [stop], FAST_TICK))
 }
 
-fn takes_its_name(case: &Case<'_>) -> Option<RuleResult> {
+fn deletes_old_node_with_its_name(case: &Case<'_>) -> Option<RuleResult> {
     if !case.is_server() || !case.runs() {
         return None;
     }
@@ -219,7 +220,7 @@ fn starts_on_its_own_data(case: &Case<'_>) -> Option<RuleResult> {
     if !case.is_server() || case.runs() || !has_begun_joining {
         return None;
     }
-    // A member that the cluster has removed waits for an operator here.
+    // If the cluster has removed this member, the start keeps failing, and the operator sees that fault first.
     RuleResult::plan(put_faults_first(case, plan_k3s_start(case, [Act::Start { role: case.role }])))
 }
 
@@ -273,8 +274,9 @@ fn joins_a_proven_server(case: &Case<'_>) -> Option<RuleResult> {
     let plan = match seen.ca_checks.get(&server.address) {
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => {
             let start = (!case.runs()).then_some(Act::Start { role });
-            let through = server::lost_server_of_running_agent(seen, role).unwrap_or(server.address);
-            plan_k3s_start(case, [configure(certificate, role, Some(through))].into_iter().chain(start))
+            // A running agent keeps a lost server's address, because only that shows that k3s needs a restart.
+            let join_address = server::lost_server_of_running_agent(seen, role).unwrap_or(server.address);
+            plan_k3s_start(case, [configure(certificate, role, Some(join_address))].into_iter().chain(start))
         }
         Some(Known::Yes(ca)) => {
             let detail = format!(

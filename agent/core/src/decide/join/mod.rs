@@ -64,8 +64,9 @@ fn plan_provisional(seen: &Observed, certificate: &Certificate) -> Plan {
     if certificate.founder != seen.node.id {
         return discard(seen, explain_not_chosen(certificate));
     }
-    // No machine can join a cluster that is still provisional. If another server's etcd has run nevertheless, it has
-    // joined a clone of this machine, and the clone has the cluster's current data.
+    // This machine is the founder. No machine can have joined it, because its cluster is still provisional. If
+    // another server's etcd has run nevertheless (its claim has `voter`), that server has joined a clone of this
+    // machine, and the clone has the cluster's current data.
     let has_joined =
         |claim: &&Claim| certificate.first_servers.contains(&claim.owner) && claim.voter.is_some();
     if seen.datastore() == Datastore::Etcd
@@ -80,8 +81,8 @@ fn plan_provisional(seen: &Observed, certificate: &Certificate) -> Plan {
             let why = Why::new(Rule::Founded, detail, "the other machines join now");
             let next = seen.record.with_data(Data::member(Role::Server, certificate));
 
-            // Remove `cluster-init` in this tick, because Muster restarts before the next one if a restore has
-            // brought other settings.
+            // Rewrite k3s's configuration without `cluster-init` in this very tick. If the cluster was restored from a
+            // backup with other settings, Muster restarts before the next tick.
             let remove_cluster_init =
                 configure(certificate, Role::Server, server::stable_server(seen, certificate));
             Plan { acts: vec![remove_cluster_init], ..commits(Phase::Founding, why, next) }
@@ -89,11 +90,11 @@ fn plan_provisional(seen: &Observed, certificate: &Certificate) -> Plan {
         Known::Yes(_) | Known::Absent => {
             discard(seen, "the CA on this disk is not the one on the certificate".to_owned())
         }
-        Known::Unknown(unread) => waits_for_the_disk(Phase::Founding, unread),
+        Known::Unknown(unread) => wait_for_readable_disk(Phase::Founding, unread),
     }
 }
 
-fn waits_for_the_disk(phase: Phase, unread: &Unread) -> Plan {
+fn wait_for_readable_disk(phase: Phase, unread: &Unread) -> Plan {
     waits(phase, Why::new(Rule::DataUnknown, unread.to_string(), "checked again"), WAITING_TICK)
 }
 
@@ -113,7 +114,7 @@ fn plan_newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate
                             data any more, make this machine a new node: muster reset";
                 return waits(Phase::Parked, Why::new(Rule::ForeignData, detail, next), STEADY_TICK);
             }
-            Known::Unknown(unread) => return waits_for_the_disk(Phase::Joining, unread),
+            Known::Unknown(unread) => return wait_for_readable_disk(Phase::Joining, unread),
         }
     }
     if settings.is_balancer {
@@ -149,6 +150,7 @@ fn plan_newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate
         },
         Choice::Wait(why) => {
             let step = seen.find_join_server(certificate).map(|server| ask_members(server, certificate));
+            // If an old etcd member still has this machine's name, ask the servers to remove that member.
             let is_name_held = seen.members.yes().is_some_and(|members| has_member(members, &seen.node.name));
             Plan { asks: is_name_held.then_some(Ask::Name), ..acts(Phase::Joining, why, step, WAITING_TICK) }
         }

@@ -18,7 +18,8 @@ use crate::types::{Datastore, Known, Phase, Rule, Why};
 /// member that was just added also reports a removal until etcd has written its name into the list.
 const REMOVAL_NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Asks a working server for the members, if this one runs without a vote and has no recent answer.
+/// Asks a working server for etcd's members, if this server has long run without a vote. `seen.members` holds the
+/// answer only while it is recent.
 pub(in crate::decide) fn ask_members_if_voteless(seen: &Observed, certificate: &Certificate) -> Option<Act> {
     let needs_list = seen.is_voteless() && seen.members.yes().is_none();
     if seen.datastore() == Datastore::Database || !needs_list {
@@ -27,7 +28,7 @@ pub(in crate::decide) fn ask_members_if_voteless(seen: &Observed, certificate: &
     Some(ask_members(seen.find_join_server(certificate)?, certificate))
 }
 
-/// Checks whether this server, or joining machine, was removed. `None` if it was not.
+/// Plans for a server, or a machine that joins as one, whose member may have been removed. `None` if it was not.
 ///
 /// A removed member resets itself to a new node once a working server with the certificate's CA has returned
 /// a member list without it. A machine whose address changed does the same: the cluster still lists its
@@ -35,7 +36,7 @@ pub(in crate::decide) fn ask_members_if_voteless(seen: &Observed, certificate: &
 pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     if !case.is_server() || seen.datastore() == Datastore::Database {
-        // There is no member to remove: any machine with the token can be a server again.
+        // An agent has no etcd member, and neither has a server on an external database.
         return None;
     }
     if let Some(why) = recover::report_changed_addresses(seen, certificate) {
@@ -51,7 +52,8 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
     let is_healthy = seen.k3s.votes() && (!has_new_address || seen.k3s.api == Known::Yes(true));
     let is_voteless = seen.is_voteless();
     let has_strong_sign = notice.is_some() || has_tombstone || has_new_address;
-    if is_healthy || (!has_strong_sign && !is_voteless) {
+    let has_any_sign = has_strong_sign || is_voteless;
+    if is_healthy || !has_any_sign {
         return None;
     }
     let local_sign = match (has_new_address, has_tombstone) {
@@ -60,17 +62,18 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
         (false, false) => "its etcd runs and does not vote",
     };
     let symptom = notice.as_ref().map_or(local_sign, |why| &*why.detail);
-    // If the missing vote is the only sign, a missing answer proves nothing. Stay a member and keep asking.
-    let has_answer = seen.members.yes().is_some() && seen.find_join_server(certificate).is_some();
-    if !has_strong_sign && !has_answer {
+    // The missing vote alone is too weak a sign. Stay a member until `ask_members_if_voteless` has got a list.
+    let has_member_list = seen.members.yes().is_some() && seen.find_join_server(certificate).is_some();
+    if !has_strong_sign && !has_member_list {
         return None;
     }
     let Some(server) = seen.find_join_server(certificate) else {
         let detail = format!("{symptom}; no working server can be asked");
         let next =
-            name_last_servers(seen).unwrap_or("continues when one answers: its member list decides".into());
+            advise_on_servers(seen).unwrap_or("continues when one answers: its member list decides".into());
         let mut plan = waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING_TICK);
-        // Without a quorum no server will answer. A removed server cannot tell, because its list of voters is old.
+        // A lost quorum would explain why no server works, so report it first. But a server with a tombstone was
+        // removed, and cannot judge the quorum, because its list of voters is old.
         if !has_tombstone {
             plan.why.splice(0..0, quorum_lost(seen));
         }
@@ -82,7 +85,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
 
 /// Advises which server to start. Servers that power off together shrink etcd to one member, and only that one can
 /// bring the cluster back.
-fn name_last_servers(seen: &Observed) -> Option<String> {
+fn advise_on_servers(seen: &Observed) -> Option<String> {
     let is_off = |name: &&str| *name != seen.node.name && seen.live().all(|claim| claim.name != *name);
     let off: Vec<&str> = seen.record.voters.keys().map(String::as_str).filter(is_off).collect();
     if !seen.has_tombstone() || seen.other_servers().any(Claim::could_vote) {
@@ -110,22 +113,21 @@ fn judge_by_list(case: &Case<'_>, server: &Claim, symptom: &str, has_other_sign:
     let Known::Yes(members) = &seen.members else {
         return ask_again(format!("{symptom}; asking {} for the cluster's members", server.name));
     };
-    // A list without voters is not valid.
     if voters(members).next().is_none() {
         return ask_again(format!("{symptom}; {} lists no voters", server.name));
     }
+    let has_notice_lasted =
+        seen.watch.removal_reported_since.is_some_and(|since| seen.age(since) >= REMOVAL_NOTICE_PERIOD);
     let reason = match members.iter().find(|member| seen.is_own_member(member)) {
-        None if !has_other_sign
-            && seen
-                .watch
-                .removal_reported_since
-                .is_none_or(|since| seen.age(since) < REMOVAL_NOTICE_PERIOD) =>
-        {
-            return ask_again(format!("{symptom}; {} lists {}", server.name, names(members)));
+        None if !has_other_sign && !has_notice_lasted => {
+            return ask_again(format!("{symptom}; {} lists {}", server.name, list_names(members)));
         }
-        None => format!("the cluster has removed this member, and {} lists {}", server.name, names(members)),
+        None => {
+            format!("the cluster has removed this member, and {} lists {}", server.name, list_names(members))
+        }
         Some(member) if member.address.is_some_and(|address| address != seen.node.address) => {
-            // It may still vote, so it gives up its data only if the others are a majority without it.
+            // Listed at an old address. This server may still vote, so it gives up its data only if the other
+            // voters are a majority without it.
             let mut others = seen.live_voter_names(certificate);
             others.remove(&seen.node.name);
             let voters = voters(members).count();
@@ -137,13 +139,14 @@ fn judge_by_list(case: &Case<'_>, server: &Claim, symptom: &str, has_other_sign:
                 "the cluster knows this member at {old_address}, and its address is {} now",
                 seen.node.address
             );
+            // If the cluster still serves at the old address, this machine may be a clone of that server, and parks.
             let copy_check =
                 recover::check_for_copy(seen, certificate, old_address, Rule::RemovalUnverified, &detail);
             if let Some(plan) = copy_check {
                 return RuleResult::plan(plan);
             }
-            // It is still a voter, and gossip may count a server that has just stopped as live. So require a
-            // fresh answer, which proves that the others have a quorum now.
+            // Gossip may count a voter that has just stopped as live. So require a list that has come since the
+            // last tick, which proves that the other voters have a quorum now.
             if !seen.members_are_fresh {
                 let detail = format!("{detail}; asking {} once more", server.name);
                 return ask_again_after(Duration::ZERO, detail);
@@ -153,7 +156,8 @@ fn judge_by_list(case: &Case<'_>, server: &Claim, symptom: &str, has_other_sign:
         // It is listed at its address, so k3s keeps trying and the plan shows k3s's messages.
         Some(_) => return None,
     };
-    // Rejoin as an agent, because as a server this machine would fail again, and block a spare's promotion.
+    // A machine that has long failed to serve would fail again as a server, and block a spare's promotion. So it
+    // rejoins as an agent. `gave_up` records that, as the number of the directory to which its data is moved.
     let has_spare = seen.live_in(certificate).any(Claim::is_spare);
     if has_spare && damage::fails_to_serve(seen, case.settings) {
         let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
@@ -165,6 +169,6 @@ fn judge_by_list(case: &Case<'_>, server: &Claim, symptom: &str, has_other_sign:
     RuleResult::plan(discards(&seen.record, Rule::Rejoining, reason, then))
 }
 
-fn names(members: &[crate::types::MemberSeen]) -> String {
+fn list_names(members: &[crate::types::MemberSeen]) -> String {
     members.iter().map(|member| member.node.as_str()).collect::<Vec<_>>().join(", ")
 }

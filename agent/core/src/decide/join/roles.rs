@@ -23,7 +23,7 @@ const RESERVATION_PERIOD: Duration = Duration::from_secs(15);
 pub(in crate::decide) enum Choice {
     /// Take this role; the reason is kept for the status.
     Take(Role, Why),
-    /// The member list must be fetched first.
+    /// etcd's member list must be fetched first.
     Ask,
     /// Wait, because another machine of this name is still a member, or a place is still reserved.
     Wait(Why),
@@ -45,9 +45,10 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
         let detail = "named among the first servers on the certificate";
         Choice::Take(Role::Server, Why::new(Rule::FirstServer, detail, "joins as a server"))
     };
-    // After data was moved aside, the old member may still exist under this name, and k3s refuses a second
-    // one. Fetch the list first.
-    if is_first_server && seen.record.discarded == 0 {
+    // If this machine has ever moved k3s's data aside, its old etcd member may still exist, and k3s refuses a second
+    // member of that name. Only then must a first server check the member list.
+    let may_have_old_member = seen.record.discarded != 0;
+    if is_first_server && !may_have_old_member {
         return take_reserved_place();
     }
     let wanted = count_wanted_servers(seen, settings);
@@ -60,9 +61,9 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     if let Some(why) = explain_held_name(seen, members) {
         return Choice::Wait(why);
     }
-    // A live first server that is not listed yet keeps its place.
-    let coming = servers().filter(|claim| !has_member(members, &claim.name)).count();
-    let taken = members.len() + coming;
+    // A live server, or first server, that is not in the member list yet keeps its place.
+    let joining_count = servers().filter(|claim| !has_member(members, &claim.name)).count();
+    let taken = members.len() + joining_count;
     // A first server loses its place if it was removed and the place was filled. As a server it would be
     // demoted again, in an endless loop.
     if is_first_server && taken < wanted {
@@ -71,15 +72,17 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     if taken >= wanted {
         return Choice::Take(Role::Agent, explain_no_vacancy(wanted, taken));
     }
+    // With an external database, a silent server keeps its place, because it may only be rebooting.
     if let Some(why) = database::find_reserved_place(seen, settings, certificate, taken) {
         return Choice::Take(Role::Agent, why);
     }
-    // A first server that is silent keeps its place for a while: a slow machine must not cost the cluster its
-    // odd number.
+    // A silent first server that has not joined yet keeps its place for a while. It may only be slow, and would then
+    // join as one server too many.
+    let is_silent_and_no_voter = |id: &NodeId| {
+        seen.peers.peers.get(id).is_none_or(|peer| !peer.live && peer.claim.voter != Some(true))
+    };
     let has_silent_first_server =
-        certificate.first_servers.iter().filter(|id| *id != me).any(|id| {
-            seen.peers.peers.get(id).is_none_or(|peer| !peer.live && peer.claim.voter != Some(true))
-        });
+        certificate.first_servers.iter().any(|id| id != me && is_silent_and_no_voter(id));
     if has_silent_first_server && seen.age(seen.watch.peers_stable_since) < RESERVATION_PERIOD {
         let detail = format!("a first server is silent; {taken} of {wanted} servers");
         let next =
@@ -99,21 +102,22 @@ fn compete(seen: &Observed, settings: &Settings, certificate: &Certificate, take
         (wants == WantedRole::Server, zones.rank(zone, fitness), Reverse(id.clone()))
     };
     let own_rank = rank(seen.zone(settings), seen.node.fitness, settings.role, &seen.node.id);
-    // A machine that is no founder sets `eligible` only once it knows the certificate, so count it in advance.
-    let may_serve = |claim: &Claim| {
+    // `eligible` says that a machine may become a server. A machine that is no founder claims that only once it knows
+    // the certificate, so until then it counts as a candidate unless it wants to be an agent.
+    let is_candidate = |claim: &Claim| {
         let awaits_certificate = claim.certificate.is_none() && !settings.gives_vote(claim.address);
         claim.eligible || (awaits_certificate && claim.wants != WantedRole::Agent)
     };
     let better_candidates = seen
         .live()
-        .filter(|claim| claim.role == Role::Undecided && may_serve(claim))
+        .filter(|claim| claim.role == Role::Undecided && is_candidate(claim))
         .filter(|claim| !certificate.first_servers.contains(&claim.owner))
         .filter(|claim| rank(&claim.zone, claim.fitness.class, claim.wants, &claim.owner) > own_rank)
         .count();
     let wins_a_place = taken + better_candidates < wanted;
     if wins_a_place && seen.peers.is_polling {
-        // This machine only polls, so the other candidates could not see it take the place. It waits if the
-        // members have invited it to gossip, and otherwise leaves the place to the others.
+        // This machine polls the members instead of gossiping, so the other candidates could not see it take the
+        // place. It waits if the members have invited it to gossip, and otherwise leaves the place to the others.
         return if seen.peers.is_invited {
             let detail = format!("{taken} of {wanted} servers, and this machine may take the free place");
             let next = "it becomes a server if it is the best candidate";
@@ -148,11 +152,11 @@ fn explain_no_vacancy(wanted: usize, taken: usize) -> Why {
     Why::new(Rule::ServersFull, detail, "this node joins as an agent")
 }
 
-/// The server that must join before this one, because etcd takes one learner at a time. The member list shows
-/// its progress seconds before its own claim does.
+/// The server that must join before this one, because etcd takes one learner at a time. Progress is also read from
+/// the member list, which shows it seconds before that server's claim does.
 ///
-/// A healthy learner holds nobody back, because k3s needs seconds before it asks to be added, and then retries
-/// until etcd accepts. Only one server starts early in that way, so two never race for the next place.
+/// Once that server is a healthy learner, the next in the queue may start: its k3s needs seconds before it asks to
+/// be added, and then retries until etcd accepts. All later servers still wait for the next, so two never race.
 pub(in crate::decide) fn find_server_ahead<'a>(
     seen: &'a Observed,
     certificate: &Certificate,
@@ -170,15 +174,14 @@ pub(in crate::decide) fn find_server_ahead<'a>(
         |claim: &Claim| has_vote(members, &claim.name) || (is_learner(claim) && claim.is_join_healthy());
     seen.live()
         .filter(|claim| is_to_be_a_server(claim, certificate) && claim.voter != Some(true))
+        .filter(|claim| queue_position(&claim.owner) < own_position && !is_admitted(claim))
         // Do not wait for a parked machine, which needs an operator.
-        .filter(|claim| {
-            queue_position(&claim.owner) < own_position && !is_admitted(claim) && claim.phase != Phase::Parked
-        })
+        .filter(|claim| claim.phase != Phase::Parked)
         .min_by_key(|claim| queue_position(&claim.owner))
 }
 
 /// Whether this server deletes old Nodes whose names newcomers need: it holds the healing Lease, or no holder is
-/// known and it has the lowest identity.
+/// known and it has the lowest node ID of the serving servers.
 fn frees_names(seen: &Observed) -> bool {
     if seen.heal.lease.yes().is_some() {
         return seen.heal.holds_healer_lease(seen.now);
@@ -195,7 +198,7 @@ pub(in crate::decide) fn find_reimaged_machine(seen: &Observed) -> Option<(&Clai
     seen.live().filter(|claim| claim.asks() == Some(Ask::Name)).find_map(|newcomer| {
         // A dead identity with the same name and address proves that the old machine is gone, not just
         // unreachable. If no such identity is known, the step's guard checks the address in Kubernetes.
-        let seen_dead = seen.claims().any(|(old, live)| {
+        let has_dead_predecessor = seen.claims().any(|(old, live)| {
             !live
                 && old.owner != newcomer.owner
                 && old.name == newcomer.name
@@ -204,10 +207,10 @@ pub(in crate::decide) fn find_reimaged_machine(seen: &Observed) -> Option<(&Clai
         // While another live machine has the name, skip this newcomer and consider the next one.
         let is_name_in_use =
             seen.live().any(|other| other.owner != newcomer.owner && other.name == newcomer.name);
-        // An agent asks while its k3s runs, so its new Node may appear before its claim changes. So gossip is
-        // no proof for an agent: the guard must see a silent kubelet, or the new Node could be deleted.
-        let seen_dead = seen_dead && matches!(newcomer.role, Role::Undecided | Role::Server);
-        (!is_name_in_use && newcomer.name != seen.node.name).then_some((newcomer, seen_dead))
+        // An agent asks for the name while its k3s runs, so the Node of that name may already be its new Node. Gossip
+        // is no proof then: the guard must see that the Node's kubelet is silent, or it could delete the new Node.
+        let is_proven_dead = has_dead_predecessor && matches!(newcomer.role, Role::Undecided | Role::Server);
+        (!is_name_in_use && newcomer.name != seen.node.name).then_some((newcomer, is_proven_dead))
     })
 }
 

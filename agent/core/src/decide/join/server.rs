@@ -25,13 +25,12 @@ pub(in crate::decide) fn joins_through_lost_server(
     // A server with data finds the others through etcd's members. An agent may know only the configured server.
     let needs_configured_server = role == Role::Agent || seen.k3s.server_data.is_absent();
     let Known::Yes(join_address) = &seen.k3s.configured_server else { return false };
-    // Wait for a server that has been silent for only seconds. If k3s is stopped after it asked to become a
-    // learner and before it ran as one, that learner stays and no other machine can join until etcd's leader
-    // removes it.
+    // The server may come back, so wait until the set of live peers has settled. Switching servers stops k3s. If k3s
+    // has just been added to etcd as a learner, that learner stays and blocks every join until the leader removes it.
     let are_peers_stable = seen.age(seen.watch.peers_stable_since) >= SERVER_GONE_TIMEOUT;
     are_peers_stable
         && needs_configured_server
-        && !has_joined_as_server(seen, *join_address)
+        && !is_live_server_at(seen, *join_address)
         && seen.find_join_server(certificate).is_some()
 }
 
@@ -51,7 +50,7 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<RuleResult> {
     let Known::Yes(join_address) = &seen.k3s.configured_server else { return None };
     let is_ready = seen.k3s.ready == Known::Yes(true);
     let is_server_gone =
-        !has_joined_as_server(seen, *join_address) && gone_for(seen, *join_address) >= SERVER_GONE_TIMEOUT;
+        !is_live_server_at(seen, *join_address) && gone_for(seen, *join_address) >= SERVER_GONE_TIMEOUT;
     if role != Role::Agent || is_ready || !is_server_gone {
         return None;
     }
@@ -71,8 +70,8 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(acts(Phase::Degraded, Why::new(Rule::ServerGone, detail, next), steps, FAST_TICK))
 }
 
-/// The server that a running agent was started with. Its file names that server, even if it is gone, until
-/// the agent is sent to another one. A server needs none: it finds the others by etcd's members.
+/// The server that a running agent was started with. k3s's configuration names that server, even if it is gone,
+/// until the agent is sent to another one. `None` on a server, which finds the others through etcd's members.
 pub(in crate::decide) fn server_of_running_agent(seen: &Observed, role: Role) -> Option<IpAddr> {
     let join_address = seen.k3s.configured_server.yes().copied();
     join_address.filter(|address| role == Role::Agent && seen.may_run(role) && *address != seen.node.address)
@@ -81,7 +80,7 @@ pub(in crate::decide) fn server_of_running_agent(seen: &Observed, role: Role) ->
 /// The configured server of a running agent, if it is no longer a server. k3s's configuration must keep that
 /// address until k3s is stopped, because nothing else shows that it needs a restart.
 pub(super) fn lost_server_of_running_agent(seen: &Observed, role: Role) -> Option<IpAddr> {
-    server_of_running_agent(seen, role).filter(|address| !has_joined_as_server(seen, *address))
+    server_of_running_agent(seen, role).filter(|address| !is_live_server_at(seen, *address))
 }
 
 fn peers_at(seen: &Observed, address: IpAddr) -> impl Iterator<Item = &Peer> {
@@ -90,13 +89,13 @@ fn peers_at(seen: &Observed, address: IpAddr) -> impl Iterator<Item = &Peer> {
 
 /// Whether a live server is at this address. A machine that is joining does not count: it cannot let others
 /// in.
-fn has_joined_as_server(seen: &Observed, address: IpAddr) -> bool {
+fn is_live_server_at(seen: &Observed, address: IpAddr) -> bool {
     peers_at(seen, address)
         .any(|peer| peer.live && peer.claim.role == Role::Server && peer.claim.phase != Phase::Joining)
 }
 
-/// How long the machine at an address has been silent. If another machine is there, or none was ever seen, this is
-/// how long the set of live peers has been unchanged.
+/// How long the server at an address has been gone. If a live machine has that address now, or none was ever seen
+/// there, the time is unknown, so it is counted from the last change in the set of live peers.
 fn gone_for(seen: &Observed, address: IpAddr) -> Duration {
     let peers_changed_at = seen.watch.peers_stable_since;
     let gone_since = |peer: &Peer| match seen.silent_since(&peer.claim) {
@@ -110,10 +109,9 @@ fn gone_for(seen: &Observed, address: IpAddr) -> Duration {
 /// does not change with every claim.
 pub(in crate::decide) fn stable_server(seen: &Observed, certificate: &Certificate) -> Option<IpAddr> {
     let own_address = seen.node.address;
-    // Servers from before a recovery do not count: their cluster was given up.
+    // A server that has missed the latest recovery from a lost quorum does not count, because its etcd is abandoned.
     let is_current = |claim: &Claim| seen.is_current(claim);
-    // A live machine at the address counts first, and dead ones only where there is none: the address may
-    // have a new owner.
+    // The address may have a new owner, so dead peers count only if no live peer has it.
     let is_server = |address: &IpAddr| {
         let has_live_peer = peers_at(seen, *address).any(|peer| peer.live);
         peers_at(seen, *address)
@@ -129,8 +127,8 @@ pub(in crate::decide) fn stable_server(seen: &Observed, certificate: &Certificat
     if let Some(server) = seen.find_join_server(certificate) {
         return Some(server.address);
     }
-    // Before the second server has joined, its address from the certificate is still better than none: a
-    // wiped founder then waits for it instead of running alone.
+    // No other server is ready yet, so name one that the certificate lists as a first server. Without any address,
+    // a founder whose data is wiped would run alone, instead of waiting for that server.
     let first_server_addresses = certificate
         .first_servers
         .iter()
@@ -153,15 +151,15 @@ pub(in crate::decide) fn explain_no_server(seen: &Observed, certificate: &Certif
     }
     let name = &certificate.founder_name;
     let address = certificate.founder_address;
-    // The machines that may hold the cluster's data.
+    // An objector is a machine that may hold the cluster's data, and so blocks an annulment.
     let objectors = annul::list_objectors(seen);
     let is_degraded_server = |claim: &&Claim| claim.role == Role::Server && claim.phase == Phase::Degraded;
     let degraded_servers: Vec<&str> =
         seen.live_in(certificate).filter(is_degraded_server).map(|claim| &*claim.name).collect();
     let quorum_lost =
         seen.live_in(certificate).filter(is_degraded_server).any(|claim| claim.why == Rule::QuorumLost);
-    let founder = seen.peers.peers.get(&certificate.founder).filter(|peer| peer.live);
-    if degraded_servers.is_empty() && founder.is_some() {
+    let is_founder_live = seen.peers.peers.get(&certificate.founder).is_some_and(|peer| peer.live);
+    if degraded_servers.is_empty() && is_founder_live {
         let detail = format!("{name} at {address} created the cluster and is not ready yet");
         return Why::new(Rule::FounderStarting, detail, "joins when its API is ready");
     }
@@ -172,7 +170,7 @@ pub(in crate::decide) fn explain_no_server(seen: &Observed, certificate: &Certif
             let detail = format!("no server of the cluster is healthy; {server_list} is on its way back");
             return Why::new(Rule::NoServerLive, detail, "joins when one serves");
         }
-        // A reimaged machine is live, but its former server is gone.
+        // No name is missing if a lost server was reimaged, because its machine is live again.
         let missing = if missing.is_empty() { "see there".to_owned() } else { missing.join("; ") };
         let detail = format!("{server_list} cannot serve without a quorum; missing: {missing}");
         let next = format!(
@@ -190,9 +188,9 @@ pub(in crate::decide) fn explain_no_server(seen: &Observed, certificate: &Certif
         };
         let start_them_first =
             if missing.is_empty() { "" } else { "start them. Only if all of them are destroyed, " };
-        let start_empty = objectors.command(&BTreeSet::new());
-        let start_empty = start_empty.map_or_else(String::new, |start_empty| {
-            format!(". Without a backup its data is lost. To create an empty cluster: {start_empty}")
+        let annul_command = objectors.command(&BTreeSet::new());
+        let start_empty = annul_command.map_or_else(String::new, |command| {
+            format!(". Without a backup its data is lost. To create an empty cluster: {command}")
         });
         let next = format!(
             "{start_them_first}restore the cluster from a backup: muster recover --from latest{start_empty}"

@@ -13,9 +13,10 @@ use crate::decide::plan::Plan;
 use crate::gossip::Role;
 use crate::types::{Datastore, Known, Rule, Why};
 
+/// How long after its start a server may lack its instance ID without a warning.
 const IDENTIFICATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The reasons of a machine that waits for lost servers.
+/// The rules that a machine reports while it waits for lost servers. `explain` extends their advice.
 const LOST_SERVER_RULES: [Rule; 6] = [
     Rule::QuorumLost,
     Rule::NoServerLive,
@@ -48,7 +49,9 @@ fn warn_of_unknown_instance(seen: &Observed, settings: &Settings) -> Option<Why>
     if instances.own.is_some() || !has_had_time || !needs_instance_id {
         return None;
     }
-    if !has_cloud(seen, settings) && seen.other_servers().all(|claim| claim.instance.is_none()) {
+    let is_cluster_in_cloud =
+        has_cloud(seen, settings) || seen.other_servers().any(|claim| claim.instance.is_some());
+    if !is_cluster_in_cloud {
         return None;
     }
 
@@ -58,34 +61,39 @@ fn warn_of_unknown_instance(seen: &Observed, settings: &Settings) -> Option<Why>
     Some(Why::new(Rule::InstanceUnknown, detail, next))
 }
 
-/// The command for a person, once starting the other servers cannot help.
+/// The command for an operator, once so many servers are terminated that starting the others cannot help.
 fn advise_command(seen: &Observed, why: &Why) -> Option<String> {
     let mut terminated = BTreeSet::new();
-    let mut silent = BTreeSet::new();
+    let mut only_unreachable = BTreeSet::new();
     for (claim, _) in seen.claims().filter(|(claim, live)| !live && claim.role == Role::Server) {
         match &claim.instance {
             Some(instance) if seen.heal.instances.is_terminated(instance) => terminated.insert(&*claim.name),
-            _ => silent.insert(&*claim.name),
+            _ => only_unreachable.insert(&*claim.name),
         };
     }
 
     let voters = seen.voters();
-    let is_survivor = seen.record.is_member_server();
+    let is_surviving_server = seen.record.is_member_server();
     // Names are reused, so a name counts as terminated only if no other server has it.
-    terminated.retain(|name| !silent.contains(name) && !seen.could_vote(name) && *name != seen.node.name);
-    terminated.retain(|name| !is_survivor || voters.contains_key(*name));
+    terminated
+        .retain(|name| !only_unreachable.contains(name) && !seen.could_vote(name) && *name != seen.node.name);
+    // A surviving server knows the voters, and only their loss affects the quorum.
+    terminated.retain(|name| !is_surviving_server || voters.contains_key(*name));
     if terminated.is_empty() || seen.datastore() == Datastore::Database {
         return None;
     }
 
-    let names = Vec::from_iter(terminated);
-    let command = if is_survivor && voters.len() - names.len() < majority(voters.len()) {
-        let destroyed = names.join(",");
+    let terminated_names = Vec::from_iter(terminated);
+    let is_quorum_gone_for_good =
+        is_surviving_server && voters.len() - terminated_names.len() < majority(voters.len());
+    let command = if is_quorum_gone_for_good {
+        let destroyed = terminated_names.join(",");
         format!(
             "To continue without them: muster recover --destroyed {destroyed} --survivor {} --yes",
             seen.node.name
         )
-    } else if is_survivor || !silent.is_empty() {
+    } else if is_surviving_server || !only_unreachable.is_empty() {
+        // Starting the remaining servers may still help.
         return None;
     } else if why.rule == Rule::QuorumLost {
         "On a remaining server, muster why names the command that recovers the cluster".to_owned()
@@ -94,7 +102,7 @@ fn advise_command(seen: &Observed, why: &Why) -> Option<String> {
     } else {
         return None;
     };
-    Some(format!("the cloud reports {} as terminated. {command}", names.join(", ")))
+    Some(format!("the cloud reports {} as terminated. {command}", terminated_names.join(", ")))
 }
 
 /// Says what `backup.restore = "latest"` waits for.
@@ -104,6 +112,7 @@ fn describe_progress(seen: &Observed, settings: &Settings, why: &mut Why) {
             "start its servers, or fix the network. Only if they are destroyed: muster recover --from latest"
                 .into();
     } else if !needs_proof(seen, settings) {
+        // Without a cloud, no proof of termination can be awaited.
         return;
     }
 
@@ -113,9 +122,11 @@ fn describe_progress(seen: &Observed, settings: &Settings, why: &mut Why) {
         return;
     }
 
+    // A server with data needs every other server to answer or be proven gone. Other machines need the cluster to be
+    // lost.
     let loss_proof = if seen.holds_data() { account_for_servers(seen) } else { check_loss(seen, settings) };
-    let knows_own_data = seen.holds_data() && seen.heal.own.revision.is_some();
-    let newer_backup = if knows_own_data { find_newer_backup(seen) } else { None };
+    let knows_own_etcd_revision = seen.holds_data() && seen.heal.own.revision.is_some();
+    let newer_backup = if knows_own_etcd_revision { find_newer_backup(seen) } else { None };
     let progress = match (loss_proof, &seen.heal.instances.failure, newer_backup) {
         (Err(Doubt::MayExist(_)), Some(cause), _) => {
             format!("The cloud cannot be asked about the servers: {cause}")

@@ -2,7 +2,8 @@
 //! cloud instance IDs) to the store.
 //!
 //! The invariant: in a cloud, Muster recovers or restores only when every server in the store's [`Roster`] either
-//! answers, or has a [`GoneProof`]. A server that is only silent may serve behind a broken network.
+//! answers, or has a [`GoneProof`]. A server that is only silent may serve behind a broken network. Without a cloud,
+//! a long silence of the heartbeat must do. This file also lists the machines that may vote for the restored cluster.
 
 mod advice;
 mod newest;
@@ -24,7 +25,7 @@ use crate::types::{Datastore, Instance};
 
 /// How long the heartbeat must be silent where no cloud can prove a loss.
 const UNPROVEN_SILENCE: Duration = Duration::from_secs(300);
-/// How long the same machines must have answered. The first claim of a machine may not show its data.
+/// How long the set of live machines must be unchanged, because a machine's first claim may not show its data.
 const STABLE_VIEW_PERIOD: Duration = Duration::from_secs(15);
 
 /// Why a loss is not proven.
@@ -68,10 +69,11 @@ pub(super) fn heartbeat(seen: &Observed) -> Option<&Heartbeat> {
 pub(super) fn stored_roster(seen: &Observed) -> Option<&Roster> {
     let store = store(seen)?;
     let roster = store.roster().filter(|roster| !roster.servers.is_empty())?;
-    let is_related = seen.record.certificate.as_ref().is_none_or(|own| {
+    let is_related = seen.record.certificate.as_ref().is_none_or(|certificate| {
         // A restored cluster has the CA of its original, and another era.
-        let is_linked_by_restore = store.ca() == Some(&own.ca_hash) && own.era != store.last_era();
-        own.cluster_id == roster.cluster || is_linked_by_restore
+        let is_linked_by_restore =
+            store.ca() == Some(&certificate.ca_hash) && certificate.era != store.last_era();
+        certificate.cluster_id == roster.cluster || is_linked_by_restore
     });
     (is_related && seen.datastore() == Datastore::Etcd).then_some(roster)
 }
@@ -91,19 +93,20 @@ fn is_instance_live(seen: &Observed, instance: &Instance) -> bool {
         || seen.live().any(|claim| claim.instance.as_ref() == Some(instance))
 }
 
-/// Whether this server may have joined after the roster was written, while the store was unreachable.
-fn may_be_newer(seen: &Observed, roster: &Roster, claim: &Claim) -> bool {
+/// Whether the roster may lack the server of `claim`. A server that was still heard around the time of the last
+/// heartbeat, or later, may have joined after the roster was written, while the store was unreachable.
+fn may_postdate_roster(seen: &Observed, roster: &Roster, claim: &Claim) -> bool {
     claim.role == Role::Server
         && claim.is_in_cluster(&roster.cluster)
         && seen.age(seen.silent_since(claim)) <= heartbeat_age(seen) + HEARTBEAT_SILENCE
 }
 
-/// A silent server that may be newer than the roster, and whose instance neither its claim nor the roster names.
+/// A silent server that has no instance ID in its claim or in the roster, so that no cloud can be asked about it.
 fn find_unidentified_server<'a>(seen: &'a Observed, roster: &Roster) -> Option<&'a Claim> {
     let mut silent = seen.claims().filter(|(_, live)| !live).map(|(claim, _)| claim);
     silent.find(|claim| {
         claim.instance.is_none()
-            && may_be_newer(seen, roster, claim)
+            && may_postdate_roster(seen, roster, claim)
             && roster.servers.values().all(|name| *name != claim.name)
     })
 }
@@ -111,12 +114,12 @@ fn find_unidentified_server<'a>(seen: &'a Observed, roster: &Roster) -> Option<&
 /// The servers that may hold data and do not answer, with their names.
 fn missing_servers(seen: &Observed) -> BTreeMap<&Instance, &str> {
     let Some(roster) = stored_roster(seen) else { return BTreeMap::new() };
-    let listed = roster.servers.iter().map(|(instance, name)| (instance, name.as_str()));
+    let in_roster = roster.servers.iter().map(|(instance, name)| (instance, name.as_str()));
 
-    let newer_servers = seen.heard().filter(|claim| may_be_newer(seen, roster, claim));
-    let heard = newer_servers.filter_map(|claim| Some((claim.instance.as_ref()?, &*claim.name)));
+    let newer_servers = seen.heard().filter(|claim| may_postdate_roster(seen, roster, claim));
+    let from_gossip = newer_servers.filter_map(|claim| Some((claim.instance.as_ref()?, &*claim.name)));
 
-    listed.chain(heard).filter(|(instance, _)| !is_instance_live(seen, instance)).collect()
+    in_roster.chain(from_gossip).filter(|(instance, _)| !is_instance_live(seen, instance)).collect()
 }
 
 /// The instances whose fate decides whether the cluster, or a restore of it, is lost.
@@ -129,14 +132,15 @@ fn heartbeat_age(seen: &Observed) -> Duration {
 }
 
 fn prove_server_gone(seen: &Observed, instance: &Instance) -> Option<GoneProof> {
-    let is_listed = stored_roster(seen).is_some_and(|roster| roster.servers.contains_key(instance));
-    // The heartbeat's age shows how long ago a listed instance existed, which allows a faster proof. Zero disables
-    // it. A surviving server must not use that proof, because its recovery gives up servers with possibly newer data.
-    let age = if is_listed && !seen.record.is_member_server() { heartbeat_age(seen) } else { Duration::ZERO };
-    GoneProof::of_old_instance(&seen.heal.instances, instance, age)
+    let is_in_roster = stored_roster(seen).is_some_and(|roster| roster.servers.contains_key(instance));
+    // A cloud may omit a new instance from its lists, but an old one that it omits is gone. An instance in the roster
+    // is at least as old as the heartbeat. A surviving server must not use this faster proof, because its recovery
+    // gives up servers with possibly newer data.
+    let may_use_fast_proof = is_in_roster && !seen.record.is_member_server();
+    let min_instance_age = if may_use_fast_proof { heartbeat_age(seen) } else { Duration::ZERO };
+    GoneProof::of_old_instance(&seen.heal.instances, instance, min_instance_age)
 }
 
-/// The names of the servers that are proven gone.
 pub(super) fn list_gone_servers(seen: &Observed) -> BTreeSet<String> {
     let missing = missing_servers(seen).into_iter();
     let gone = missing.filter(|(instance, _)| prove_server_gone(seen, instance).is_some());
@@ -179,6 +183,7 @@ fn check_silence(seen: &Observed, needed: Duration) -> Result<(), Doubt> {
 /// Checks that the cluster that wrote the heartbeat is lost, so that another one may take its place.
 pub(super) fn check_loss(seen: &Observed, settings: &Settings) -> Result<(), Doubt> {
     let (store, heartbeat) = store(seen).zip(heartbeat(seen)).ok_or(Doubt::NoHeartbeat)?;
+    // Fails if it is ambiguous which backup continues the cluster.
     store.find_latest()?;
     if store.list_all().any(|backup| heartbeat.is_long_before(backup)) {
         return Err(Doubt::OutdatedHeartbeat);

@@ -1,6 +1,7 @@
 //! Lets a restore continue after its restorer (the machine that restores the backup) was terminated. So that
-//! only one machine restores, the restorer first writes a marker with its name to the store. It sets `sealed` in the
-//! marker before others may join its cluster, so from then on the marker's voters may have the cluster's data, too.
+//! only one machine restores, the restorer first writes a marker with its name to the store. The marker's `voters` are
+//! the machines that may join the restored cluster. The restorer sets `sealed` in the marker before they may join, so
+//! from then on they may have the cluster's data, too. An `Instance` is a machine's identity in its cloud.
 
 use super::{has_cloud, is_instance_live, list_candidates, needs_proof, store};
 use crate::backup::{Restorer, StoreContents};
@@ -18,8 +19,10 @@ pub(in crate::decide) fn build_marker(seen: &Observed, settings: &Settings, back
         (instance, claim.name.clone())
     });
     let is_by_operator = seen.founding_allowed_on().is_some() || seen.record.restores_deliberately();
-    let is_confirmed = is_by_operator || needs_proof(seen, settings);
-    let roster_cluster = store(seen).and_then(StoreContents::roster).map(|roster| roster.cluster.clone());
+    // In a cloud, a restore needs proof that the old servers are gone. Elsewhere, unless an operator ordered it, the
+    // only evidence is that the old cluster has stopped writing its heartbeat (with its roster) to the store.
+    let is_loss_confirmed = is_by_operator || needs_proof(seen, settings);
+    let old_cluster = store(seen).and_then(StoreContents::roster).map(|roster| roster.cluster.clone());
     Restorer {
         node: seen.node.id.as_str().to_owned(),
         name: seen.node.name.clone(),
@@ -29,7 +32,7 @@ pub(in crate::decide) fn build_marker(seen: &Observed, settings: &Settings, back
         instance: seen.heal.instances.own.clone(),
         voters: if has_cloud(seen, settings) { voters.collect() } else { Default::default() },
         chosen: is_by_operator.then(|| backup.to_owned()),
-        presumes_lost: if is_confirmed { None } else { roster_cluster },
+        presumes_lost: if is_loss_confirmed { None } else { old_cluster },
     }
 }
 
@@ -40,13 +43,13 @@ pub(super) fn list_missing(seen: &Observed) -> impl Iterator<Item = &Instance> {
     machines.filter(|instance| !is_instance_live(seen, instance))
 }
 
-/// Whether the marker's machine is gone, and no machine that may have joined its cluster is missing without proof.
+/// Whether the restorer is proven gone. If the marker is sealed, so must be each of its voters that does not answer.
 fn is_abandoned(seen: &Observed, marker: &Restorer) -> bool {
     let is_gone = |instance: &Instance| GoneProof::of_instance(&seen.heal.instances, instance).is_some();
     marker.instance.as_ref().is_some_and(is_gone) && (!marker.sealed || list_missing(seen).all(is_gone))
 }
 
-/// The node whose marker the next restorer overwrites, once the cluster that wrote the heartbeat is lost.
+/// The node whose marker the next restorer may overwrite: its restore has either finished or been abandoned.
 pub(in crate::decide) fn find_replaced_restorer(seen: &Observed) -> Option<&str> {
     let store = store(seen)?;
     if store.pending_restorer().is_some_and(|(marker, _)| !is_abandoned(seen, marker)) {
@@ -55,7 +58,8 @@ pub(in crate::decide) fn find_replaced_restorer(seen: &Observed) -> Option<&str>
     store.restorer.as_ref().map(|marker| &*marker.node)
 }
 
-/// The era that an automatic restore ends.
+/// The era that an automatic restore annuls: the one before the restored cluster's. A restore under way keeps its
+/// era, and a new restore takes the first unused era.
 pub(in crate::decide) fn find_lost_era(seen: &Observed) -> Option<u64> {
     let store = store(seen)?;
     let restored_era = match store.pending_restorer() {
@@ -65,9 +69,9 @@ pub(in crate::decide) fn find_lost_era(seen: &Observed) -> Option<u64> {
     Some(restored_era - 1)
 }
 
-/// The era of a copy that was restored from a file, and that all live machines have left. A restore must skip that
-/// era: the store does not know it, but its gossip still circulates, so machines would wait for the copy's
-/// founder.
+/// The era of a drill: a copy of the cluster that was restored from a file, and that all live machines have left. The
+/// store does not know that era, but the copy's claims still circulate in gossip. If a restore reused the era,
+/// machines would wait for the copy's founder.
 fn find_drill_era(seen: &Observed) -> Option<u64> {
     let is_restored_from_file = |claim: &&Claim| {
         claim.annulment.as_ref().is_some_and(|annulment| annulment.restore == Some(RestoreKind::Alone))

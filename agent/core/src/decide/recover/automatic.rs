@@ -1,5 +1,7 @@
 //! Recovers a lost etcd quorum without an operator, once the cloud confirms that the missing servers are
 //! terminated. It relies on the roster: the list of servers that the cluster writes to the backup bucket.
+//! One live server, the survivor, resets etcd to itself. The other live servers move their data aside and rejoin.
+//! A "witness" is what one machine reports about its etcd member and its data.
 
 use std::collections::BTreeSet;
 
@@ -22,25 +24,28 @@ pub(super) fn recover_on_proof(
     settings: &Settings,
     certificate: &Certificate,
 ) -> Option<RuleResult> {
-    let is_wanted = settings.backups.restores_automatically() && settings.healing.mode == HealingMode::Auto;
+    let is_enabled = settings.backups.restores_automatically() && settings.healing.mode == HealingMode::Auto;
     let is_held_by_operator = seen.is_paused() || seen.k3s.stopped_by_hand;
-    let may_begin = is_wanted && !is_held_by_operator;
+    let may_begin = is_enabled && !is_held_by_operator;
     if !may_begin || !has_current_data(seen, certificate) || !loss::is_view_stable(seen) {
         return None;
     }
 
     loss::account_for_servers(seen).ok()?;
     let terminated = loss::list_gone_servers(seen);
-    let (own, voters) = (own_witness(seen), seen.voters());
-    let others = peer_witnesses(seen, certificate);
-    // `account_for_servers` has also covered the voters that the ledger lacks: each is terminated, or no server.
-    let late_voters = voters.keys().filter(|name| !seen.record.voters.contains_key(*name));
-    let accounted = terminated.iter().chain(late_voters).cloned().collect();
+    let own = own_witness(seen);
+    let voters = seen.voters();
+    let other_witnesses = peer_witnesses(seen, certificate);
+    // `lost` refuses while a silent voter might return, so pass it those that cannot. That includes the voters that
+    // the ledger does not list yet: `account_for_servers` has shown that each is terminated, or is no server.
+    let unrecorded_voters = voters.keys().filter(|name| !seen.record.voters.contains_key(*name));
+    let gone_voters = terminated.iter().chain(unrecorded_voters).cloned().collect();
     let accepts_return = false;
-    let mut given_up_voters = lost(&own, &voters, &others, &accounted, accepts_return).ok()?.silent;
+    let mut given_up_voters =
+        lost(&own, &voters, &other_witnesses, &gone_voters, accepts_return).ok()?.silent;
     given_up_voters.retain(|name| terminated.contains(name));
 
-    let has_newest_data = find_newest_voter(&own, &voters, &others)?.name == own.name;
+    let has_newest_data = find_newest_voter(&own, &voters, &other_witnesses)?.name == own.name;
     if given_up_voters.is_empty() || !has_newest_data || admit_now(seen, Operation::Recover).is_err() {
         return None;
     }
@@ -63,11 +68,12 @@ pub(super) fn recover_on_proof(
     RuleResult::plan(plan)
 }
 
-/// Whether this server was a member at the last heartbeat, no backup is newer than its data, and nobody has
+/// Whether the roster lists this server, no backup is newer than its data, and nobody has
 /// recovered or restored the cluster since.
 fn has_current_data(seen: &Observed, certificate: &Certificate) -> bool {
     let Some(roster) = loss::stored_roster(seen) else { return false };
-    let is_listed = seen.heal.instances.own.as_ref().is_some_and(|own| roster.servers.contains_key(own));
+    let is_listed =
+        seen.heal.instances.own.as_ref().is_some_and(|instance| roster.servers.contains_key(instance));
     let recovery = recovery_number(seen.record.recovery.as_ref());
 
     is_member(seen, certificate)
@@ -88,12 +94,12 @@ pub(super) fn find_roster_doubt(seen: &Observed) -> Option<Why> {
         return None;
     }
 
-    let Some((roster, own)) = loss::stored_roster(seen).zip(seen.heal.instances.own.as_ref()) else {
+    let Some((roster, own_instance)) = loss::stored_roster(seen).zip(seen.heal.instances.own.as_ref()) else {
         let detail = "Muster cannot tell whether the bucket still lists this server";
         let next = "continues when the bucket and the cloud answer";
         return Some(Why::new(Rule::RecoveryWaitsForFence, detail, next));
     };
-    if roster.servers.contains_key(own) {
+    if roster.servers.contains_key(own_instance) {
         return None;
     }
 
@@ -102,16 +108,18 @@ pub(super) fn find_roster_doubt(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::RecoveryRefused, detail, next))
 }
 
-/// The name of a server that the survivor still waits for: it was live at the decision, and may still have its
-/// data. No operator has ruled out that it continues the old cluster, so being unreachable does not end the wait.
+/// A server that was live when the recovery began, and could still continue the old cluster. The survivor waits until
+/// it is terminated, or reports that its old etcd member cannot start (`fenced`). Being unreachable is not enough.
 pub(super) fn awaited_server(seen: &Observed) -> Option<&str> {
     let recovery = seen.record.recovery.as_ref()?;
-    let has_followed = |claim: &Claim| {
+    let is_fenced_for_recovery = |claim: &Claim| {
         claim.fenced && claim.recovery.as_ref().is_some_and(|theirs| theirs.is_same_decision(recovery))
     };
     let cannot_return = |instance: &Instance| {
         seen.heal.instances.is_terminated(instance)
-            || seen.heard().any(|claim| claim.instance.as_ref() == Some(instance) && has_followed(claim))
+            || seen
+                .heard()
+                .any(|claim| claim.instance.as_ref() == Some(instance) && is_fenced_for_recovery(claim))
     };
 
     let mut awaited = seen.record.last_given_up()?.awaited.iter();

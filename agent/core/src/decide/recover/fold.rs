@@ -1,5 +1,5 @@
 //! Repairs a split cluster with `muster fold --into SERVER`: this machine moves its data aside, and joins the
-//! cluster of that server.
+//! cluster of that server. That is either the other half of its own cluster, or a cluster of a later era.
 
 use std::sync::Arc;
 
@@ -15,6 +15,8 @@ use crate::ledger::{Data, Fold, Record};
 use crate::types::recovery::recovery_number;
 use crate::types::{Known, Phase, Rule, Why};
 
+const PROBE_ADVICE: &str = "it must show the certificate's CA and a list of its members";
+
 /// Handles a `muster fold` request: returns a plan, or the reason for a refusal.
 pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let request = seen.heal.requests.fold.as_ref()?;
@@ -22,48 +24,53 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> O
     let Some(server) = seen.live().filter(is_named).max_by_key(|claim| claim.voter == Some(true)) else {
         return refused(format!("{} does not answer", request.into));
     };
-    if seen.record.fold.as_ref().is_some_and(|fold| fold.address == server.address) {
+    let is_already_folding = seen.record.fold.as_ref().is_some_and(|fold| fold.address == server.address);
+    if is_already_folding {
         return None;
     }
     match &server.certificate {
-        Some(theirs) if theirs.cluster_id == certificate.cluster_id => {}
-        Some(theirs) if theirs.era > certificate.era => return join_later_era(seen, server, theirs),
-        Some(theirs) => {
+        Some(their_cert) if their_cert.cluster_id == certificate.cluster_id => {}
+        Some(their_cert) if their_cert.era > certificate.era => {
+            return join_later_era(seen, server, their_cert);
+        }
+        Some(their_cert) => {
             return refused(format!(
                 "{} belongs to cluster {}, and this machine to {}. To change to that cluster, make this \
                  machine a new node: muster reset",
                 server.name,
-                theirs.cluster_id.short(),
+                their_cert.cluster_id.short(),
                 certificate.cluster_id.short()
             ));
         }
         None => return refused(format!("{} knows of no cluster", server.name)),
     }
-    let their_recovery = recovery_number(server.recovery.as_ref());
-    if let Some(own) = seen.record.recovery.as_ref().filter(|own| own.number > their_recovery) {
+    // Each `muster recover` has a number. This machine must not carry a newer recovery into the server's cluster.
+    let their_recovery_number = recovery_number(server.recovery.as_ref());
+    if let Some(own_recovery) = &seen.record.recovery
+        && own_recovery.number > their_recovery_number
+    {
         return refused(format!(
             "{0} does not know of recovery {1} of {2}, which would follow this machine there. First run, on \
              {0}: muster recover --survivor {0} --yes",
-            server.name, own.number, own.name
+            server.name, own_recovery.number, own_recovery.name
         ));
     }
-    let next = "it must show the certificate's CA and a list of its members";
-    verify_server(seen, server, certificate, "the", next)
-        .or_else(|| join_other_half(seen, server, certificate, next))
+    refuse_or_probe_server(seen, server, certificate, "the", PROBE_ADVICE)
+        .or_else(|| join_other_half(seen, server, certificate))
 }
 
 fn refused(cause: String) -> Option<RuleResult> {
     RuleResult::note(Why::new(Rule::FoldRefused, cause, REFUSAL_ADVICE))
 }
 
-/// Returns a refusal or a probe until the server works and shows the certificate's CA. For the messages,
-/// `article` precedes the word "certificate", and `next` is the advice during the probe.
-fn verify_server(
+/// `None` once the server is serving, and a probe has shown that it has the CA of the birth certificate. In the
+/// messages, `article` precedes the word "certificate", and `advice` is shown during the probe.
+fn refuse_or_probe_server(
     seen: &Observed,
     server: &Claim,
     certificate: &Certificate,
     article: &str,
-    next: &'static str,
+    advice: &'static str,
 ) -> Option<RuleResult> {
     if !server.serves() {
         return refused(format!("{} is not a working server now", server.name));
@@ -74,26 +81,22 @@ fn verify_server(
             refused(format!("{} serves CA {}, not {article} certificate's", server.name, ca.short()))
         }
         _ => {
-            let why = Why::new(Rule::FoldAsks, format!("asking {} for its CA", server.name), next);
+            let why = Why::new(Rule::FoldAsks, format!("asking {} for its CA", server.name), advice);
             RuleResult::plan(acts(Phase::Degraded, why, [Act::Check { address: server.address }], FAST_TICK))
         }
     }
 }
 
 /// Moves this machine to the other half of its own cluster.
-fn join_other_half(
-    seen: &Observed,
-    server: &Claim,
-    certificate: &Certificate,
-    next: &'static str,
-) -> Option<RuleResult> {
+fn join_other_half(seen: &Observed, server: &Claim, certificate: &Certificate) -> Option<RuleResult> {
     let Known::Yes(their_members) = &seen.members else {
         let ask = ask_members(server, certificate);
-        let why = Why::new(Rule::FoldAsks, format!("asking {} for its members", server.name), next);
+        let why = Why::new(Rule::FoldAsks, format!("asking {} for its members", server.name), PROBE_ADVICE);
         return RuleResult::plan(acts(Phase::Degraded, why, vec![ask], WAITING_TICK));
     };
     if is_server(&seen.record) && !matches!(seen.record.data, Data::Provisional { .. }) {
-        // The two are separate clusters only if this server's own list lacks the other server.
+        // If the server lists this machine as an etcd member, the two may be in one etcd cluster, which would lose a
+        // member. They are known to be separate only if this machine's own member list lacks the server.
         let lists_me = has_member(their_members, &seen.node.name);
         let own_members = seen.own_members();
         let are_separate = !own_members.is_empty() && !has_member(own_members, &server.name);
@@ -106,38 +109,41 @@ fn join_other_half(
         }
     }
     let reason = format!("this machine moves to the cluster of {} at {}", server.name, server.address);
-    let mut next = Record::clone(&seen.record);
-    if next.data != Data::None {
-        next.data = Data::Discarding { reason: reason.clone() };
+    let mut next_record = Record::clone(&seen.record);
+    if next_record.data != Data::None {
+        next_record.data = Data::Discarding { reason: reason.clone() };
     }
-    next.fold = Some(Fold { name: server.name.clone(), address: server.address });
-    next.recovery.clone_from(&server.recovery);
-    next.voters.clear();
-    let then = "k3s is stopped, its data moved aside, not deleted, and it joins through that server alone";
-    RuleResult::plan(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next))
+    next_record.fold = Some(Fold { name: server.name.clone(), address: server.address });
+    next_record.recovery.clone_from(&server.recovery);
+    next_record.voters.clear();
+    let what_follows =
+        "k3s is stopped, its data moved aside, not deleted, and it joins through that server alone";
+    RuleResult::plan(commits(Phase::Joining, Why::new(Rule::Folding, reason, what_follows), next_record))
 }
 
 /// Moves this machine to a cluster of a later era that replaced its own, such as a restored one.
-fn join_later_era(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Option<RuleResult> {
-    if let Some(refusal) = verify_server(seen, server, theirs, "its", "it must show the certificate's CA") {
-        return Some(refusal);
+fn join_later_era(seen: &Observed, server: &Claim, their_cert: &Arc<Certificate>) -> Option<RuleResult> {
+    let advice = "it must show the certificate's CA";
+    if let Some(refusal_or_probe) = refuse_or_probe_server(seen, server, their_cert, "its", advice) {
+        return Some(refusal_or_probe);
     }
     let reason =
-        format!("this machine moves to the cluster of era {}, which {} serves", theirs.era, server.name);
-    let mut next = Record::clone(&seen.record);
+        format!("this machine moves to the cluster of era {}, which {} serves", their_cert.era, server.name);
+    let mut next_record = Record::clone(&seen.record);
+    // An annulment records why an era ended. Make one up if the server gossips none.
     let annulment = server.annulment.clone().unwrap_or_else(|| Annulment {
-        era: theirs.era - 1,
+        era: their_cert.era - 1,
         cluster_id: None,
         by: server.owner.clone(),
         reason: reason.clone(),
         restore: None,
     });
-    next.open_next_era(annulment);
-    next.era = theirs.era;
-    next.certificate = Some(Arc::clone(theirs));
-    if next.data != Data::None {
-        next.data = Data::Discarding { reason: reason.clone() };
+    next_record.open_next_era(annulment);
+    next_record.era = their_cert.era;
+    next_record.certificate = Some(Arc::clone(their_cert));
+    if next_record.data != Data::None {
+        next_record.data = Data::Discarding { reason: reason.clone() };
     }
-    let then = "k3s is stopped, its data moved aside, not deleted, and it joins as a new node";
-    RuleResult::plan(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next))
+    let what_follows = "k3s is stopped, its data moved aside, not deleted, and it joins as a new node";
+    RuleResult::plan(commits(Phase::Joining, Why::new(Rule::Folding, reason, what_follows), next_record))
 }

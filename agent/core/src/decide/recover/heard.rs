@@ -1,5 +1,6 @@
 //! Whether this machine accepts a recovery that peers announce in their claims. A recovery is a numbered decision
-//! that one server, the survivor, continues the cluster alone. A decision with `keeps` instead voids earlier ones.
+//! that one server, the survivor, continues the cluster alone. A decision with `keeps` instead keeps the survivor's
+//! cluster with all its members, and voids earlier decisions. `record.recovery` is the decision accepted here.
 //!
 //! Anyone with the cluster token can gossip anything. So a server discards its data only if the survivor
 //! signed or announces the decision, the local ledger lists that survivor as a voter, and the local etcd has
@@ -24,16 +25,15 @@ use crate::types::{Known, Phase, Recovery, Rule, Why};
 /// A number this high must be forged. Accepting it could leave no number for a real decision.
 const MAX_RECOVERY_NUMBER: u64 = 1 << 32;
 
-/// A decision and the machines that announce it.
 struct Announced<'a> {
     recovery: &'a Recovery,
     /// Each announcer's claim, and whether the announcer is live.
-    by: Vec<(&'a Claim, bool)>,
+    announcers: Vec<(&'a Claim, bool)>,
 }
 
 /// Other machines' decisions about this cluster that this node has not accepted, highest number first.
-fn announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announced<'a>> {
-    let own = seen.record.recovery.as_ref();
+fn list_announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announced<'a>> {
+    let accepted = seen.record.recovery.as_ref();
     let mut found: Vec<Announced<'a>> = Vec::new();
     // After `muster fold --into SERVER`, a machine listens only to that server.
     let is_relevant =
@@ -41,20 +41,21 @@ fn announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announ
     for (claim, live) in seen.claims() {
         let Some(recovery) = &claim.recovery else { continue };
         let is_valid = recovery.cluster == certificate.cluster_id && recovery.number < MAX_RECOVERY_NUMBER;
-        let is_news = recovery.number >= recovery_number(own).max(1)
-            && own.is_none_or(|own| !own.is_same_decision(recovery));
+        // Numbers begin at 1. A different decision with the accepted number is a rival, so it is news, too.
+        let is_news = recovery.number >= recovery_number(accepted).max(1)
+            && accepted.is_none_or(|accepted| !accepted.is_same_decision(recovery));
         if !is_relevant(claim) || !is_valid || !is_news {
             continue;
         }
         match found.iter_mut().find(|announced| announced.recovery.is_same_decision(recovery)) {
             Some(announced) => {
-                // Prefer a signed copy: older agents drop the signature when they pass it on.
+                // Prefer a signed copy: older versions of Muster drop the signature when they pass it on.
                 if announced.recovery.signature.is_empty() {
                     announced.recovery = recovery;
                 }
-                announced.by.push((claim, live));
+                announced.announcers.push((claim, live));
             }
-            None => found.push(Announced { recovery, by: vec![(claim, live)] }),
+            None => found.push(Announced { recovery, announcers: vec![(claim, live)] }),
         }
     }
     found.sort_by_key(|announced| std::cmp::Reverse(announced.recovery.number));
@@ -63,46 +64,46 @@ fn announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announ
 
 /// The highest number of any decision about this cluster.
 pub(in crate::decide) fn highest_recovery_number(seen: &Observed, certificate: &Certificate) -> u64 {
-    let heard = announced(seen, certificate).first().map_or(0, |announced| announced.recovery.number);
+    let heard = list_announced(seen, certificate).first().map_or(0, |announced| announced.recovery.number);
     heard.max(recovery_number(seen.record.recovery.as_ref()))
 }
 
-/// The highest decision of others, if it is later than this server's own and so conflicts with its cluster.
+/// The highest announced decision, if it is later than the accepted one and so conflicts with this server's cluster.
 pub(in crate::decide) fn find_conflicting_recovery<'a>(
     seen: &'a Observed,
     certificate: &'a Certificate,
 ) -> Option<&'a Recovery> {
-    let own = recovery_number(seen.record.recovery.as_ref());
-    announced(seen, certificate)
+    let accepted_number = recovery_number(seen.record.recovery.as_ref());
+    list_announced(seen, certificate)
         .first()
         .map(|announced| announced.recovery)
-        .filter(|heard| heard.number > own)
+        .filter(|heard| heard.number > accepted_number)
 }
 
-/// Live servers of the cluster that claim to vote.
 fn voting_servers<'a>(seen: &'a Observed, certificate: &'a Certificate) -> impl Iterator<Item = &'a Claim> {
     seen.live_in(certificate).filter(|claim| claim.votes())
 }
 
 /// A machine without server data may have accepted a decision while no server voted. It drops the decision if
 /// the voters do not know it.
-fn drops_decision(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
-    let own = seen.record.recovery.as_ref()?;
-    // If the survivor votes and does not know its own unsigned decision, believe the survivor: the decision was
-    // made on a copy of its disk that is gone.
-    let denies =
-        |claim: &Claim| claim.owner == own.survivor && recovery_number(claim.recovery.as_ref()) < own.number;
-    let denied = own.signature.is_empty() && voting_servers(seen, certificate).any(denies);
-    let is_trusted = !denied && knew_survivor_as_voter(&seen.record, certificate, own);
+fn drop_unproven_decision(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
+    let accepted = seen.record.recovery.as_ref()?;
+    // A decision by a known voter is not dropped, unless it is unsigned and the survivor votes without knowing it.
+    // Such a decision was made on a copy of the survivor's disk that is gone.
+    let is_denial = |claim: &Claim| {
+        claim.owner == accepted.survivor && recovery_number(claim.recovery.as_ref()) < accepted.number
+    };
+    let survivor_denies = accepted.signature.is_empty() && voting_servers(seen, certificate).any(is_denial);
+    let is_trusted = !survivor_denies && knew_survivor_as_voter(&seen.record, certificate, accepted);
     if seen.holds_data() || is_trusted {
         return None;
     }
-    let known = voting_servers(seen, certificate).map(|claim| claim.recovery.as_ref());
-    let latest = known.max_by_key(|known| recovery_number(*known))?;
-    if recovery_number(latest) >= own.number {
+    let voters_decisions = voting_servers(seen, certificate).map(|claim| claim.recovery.as_ref());
+    let latest = voters_decisions.max_by_key(|decision| recovery_number(*decision))?;
+    if recovery_number(latest) >= accepted.number {
         return None;
     }
-    let detail = format!("no server that votes knows of recovery {} of {}", own.number, own.name);
+    let detail = format!("no server that votes knows of recovery {} of {}", accepted.number, accepted.name);
     let why = Why::new(Rule::RecoveryUnproven, detail, "it is dropped here");
     let record = Record { recovery: latest.cloned(), ..Record::clone(&seen.record) };
     Some(commits(unchanged_phase(seen), why, record))
@@ -111,32 +112,38 @@ fn drops_decision(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
 /// Acts on the announced decisions. Returns a plan, a note on why a decision is not accepted, or `None` if there
 /// is nothing to do.
 pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
-    if let Some(plan) = drops_decision(seen, certificate).or_else(|| add_signature(seen, certificate)) {
+    if let Some(plan) = drop_unproven_decision(seen, certificate).or_else(|| add_signature(seen, certificate))
+    {
         return RuleResult::plan(plan);
     }
-    let own = seen.record.recovery.as_ref();
-    let (mut credible, mut doubt) = (Vec::new(), None);
-    for announced in announced(seen, certificate) {
+    let accepted = seen.record.recovery.as_ref();
+    let mut credible = Vec::new();
+    let mut rejection = None;
+    for announced in list_announced(seen, certificate) {
         match check_trust(seen, certificate, &announced) {
             Ok(()) => credible.push(announced),
-            // Ignore an invalid decision that has this node's own number.
-            Err(why) if announced.recovery.number > recovery_number(own) => doubt = doubt.or(Some(why)),
+            // Report the first untrusted decision, but only if it would replace the accepted one.
+            Err(why) if announced.recovery.number > recovery_number(accepted) => {
+                rejection = rejection.or(Some(why))
+            }
             Err(_) => {}
         }
     }
-    let Some(first) = credible.first() else { return doubt.map(RuleResult::Note) };
+    let Some(first) = credible.first() else { return rejection.map(RuleResult::Note) };
     let highest = first.recovery.number;
-    let is_live = |announced: &&Announced<'_>| announced.by.iter().any(|(_, live)| *live);
+    let is_live = |announced: &&Announced<'_>| announced.announcers.iter().any(|(_, live)| *live);
     // Different decisions with the highest number are rivals, and only one of them can be followed.
     let rivals = credible.iter().filter(|announced| announced.recovery.number == highest).filter(is_live);
-    let own_if_highest = own.filter(|own| own.number == highest);
-    let rivals: Vec<&Recovery> = rivals.map(|announced| announced.recovery).chain(own_if_highest).collect();
+    let accepted_if_highest = accepted.filter(|accepted| accepted.number == highest);
+    let rivals: Vec<&Recovery> =
+        rivals.map(|announced| announced.recovery).chain(accepted_if_highest).collect();
     let mut chosen = first.recovery;
     if let [one, other, ..] = rivals.as_slice() {
         match pick_winner(seen, certificate, &rivals) {
             Some(winner) => chosen = winner,
-            // This survivor finishes its recovery. Once its cluster serves, an operator can keep it or give it up.
-            None if matches!(seen.record.data, Data::Recovering { .. }) && !has_not_started(seen) => {
+            // No rival wins, but this machine is a survivor that has begun to reset etcd, so it finishes. Once its
+            // cluster serves, an operator can keep that cluster or give it up.
+            None if matches!(seen.record.data, Data::Recovering { .. }) && !is_before_etcd_reset(seen) => {
                 return None;
             }
             None => {
@@ -150,13 +157,13 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
                 return RuleResult::plan(waits(Phase::Parked, why, STEADY_TICK));
             }
         }
-    } else if highest <= recovery_number(own) {
-        return doubt.map(RuleResult::Note);
+    } else if highest <= recovery_number(accepted) {
+        return rejection.map(RuleResult::Note);
     }
-    if own.is_some_and(|own| own.is_same_decision(chosen)) {
-        return doubt.map(RuleResult::Note);
+    if accepted.is_some_and(|accepted| accepted.is_same_decision(chosen)) {
+        return rejection.map(RuleResult::Note);
     }
-    RuleResult::plan(adopt_recovery(seen, chosen))
+    RuleResult::plan(accept_recovery(seen, chosen))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -187,8 +194,10 @@ fn pick_winner<'a>(
 /// How far a decision has come, judged by the ledger and the live machines that announce it.
 fn find_stage(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> RecoveryStage {
     let record = &seen.record;
-    if seen.holds_data() && record.recovery.as_ref().is_some_and(|own| own.is_same_decision(recovery)) {
-        return if has_not_started(seen) { RecoveryStage::Decided } else { RecoveryStage::Serves };
+    if seen.holds_data()
+        && record.recovery.as_ref().is_some_and(|accepted| accepted.is_same_decision(recovery))
+    {
+        return if is_before_etcd_reset(seen) { RecoveryStage::Decided } else { RecoveryStage::Serves };
     }
     let live = seen.live_in(certificate);
     let announcers =
@@ -202,18 +211,18 @@ fn find_stage(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -
 }
 
 /// Whether this survivor has decided, and changed nothing yet.
-fn has_not_started(seen: &Observed) -> bool {
+fn is_before_etcd_reset(seen: &Observed) -> bool {
     let Data::Recovering { step, .. } = seen.record.data else { return false };
     let not_run = || seen.heal.restore.reset == ResetSeen::NotRun;
-    step == RecoveryStep::Fencing || step == RecoveryStep::Resetting && not_run()
+    step == RecoveryStep::Fencing || (step == RecoveryStep::Resetting && not_run())
 }
 
 /// Adds the survivor's signature to a stored decision once a peer has it. If the survivor is lost, nothing
 /// else proves the decision to a returning server.
 fn add_signature(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
-    let own = seen.record.recovery.as_ref().filter(|own| own.signature.is_empty())?;
+    let accepted = seen.record.recovery.as_ref().filter(|accepted| accepted.signature.is_empty())?;
     let heard = seen.of_cluster(certificate).filter_map(|(claim, _)| claim.recovery.as_ref());
-    let mut same = heard.filter(|heard| heard.is_same_decision(own) && heard.keeps == own.keeps);
+    let mut same = heard.filter(|heard| heard.is_same_decision(accepted) && heard.keeps == accepted.keeps);
     let signed = same.find(|heard| is_signed(heard, &seen.record.cluster))?;
     let detail = format!("recovery {}: {} survives, and has signed that", signed.number, signed.name);
     let record = Record { recovery: Some(signed.clone()), ..Record::clone(&seen.record) };
@@ -223,14 +232,16 @@ fn add_signature(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
 
 /// Checks that an announced decision can be trusted. The error says why it cannot.
 fn check_trust(seen: &Observed, certificate: &Certificate, announced: &Announced<'_>) -> Result<(), Why> {
-    let Announced { recovery, by } = announced;
+    let Announced { recovery, announcers } = announced;
     let (record, name) = (&seen.record, &recovery.name);
     let signed = is_signed(recovery, &record.cluster);
     // A claim is signed by its owner, so the survivor's own announcement needs no other signature.
-    let from_survivor = by.iter().any(|(claim, live)| *live && claim.owner == recovery.survivor);
+    let from_survivor = announcers.iter().any(|(claim, live)| *live && claim.owner == recovery.survivor);
     let reject = |cause: &str, next: &str| {
-        let speaker =
-            by.iter().max_by_key(|(_, live)| *live).map_or("somebody", |(claim, _)| claim.name.as_str());
+        let speaker = announcers
+            .iter()
+            .max_by_key(|(_, live)| *live)
+            .map_or("somebody", |(claim, _)| claim.name.as_str());
         let detail = format!(
             "{speaker} reports that {name} recovered the cluster (recovery {}). {cause}",
             recovery.number
@@ -240,17 +251,17 @@ fn check_trust(seen: &Observed, certificate: &Certificate, announced: &Announced
     if recovery.survivor == seen.node.id {
         return if signed { Ok(()) } else { reject("This server never decided that", "nothing is changed") };
     }
-    let unsigned = format!("{name} has neither signed nor confirmed that");
-    let fold =
+    let unsigned_cause = format!("{name} has neither signed nor confirmed that");
+    let fold_advice =
         format!("nothing is changed; if it is true: muster fold --into {name} --yes, once {name} serves");
     // A server whose data is gone has as little to lose as one that never had any.
     if seen.holds_data() && !seen.k3s.server_data.is_absent() {
         if !signed && !from_survivor {
-            return reject(&unsigned, &fold);
+            return reject(&unsigned_cause, &fold_advice);
         }
         if !knew_survivor_as_voter(record, certificate, recovery) {
             let cause = format!("This server never knew {name} ({}) as a voter", recovery.survivor.short());
-            return reject(&cause, &fold);
+            return reject(&cause, &fold_advice);
         }
         return Ok(());
     }
@@ -261,10 +272,9 @@ fn check_trust(seen: &Observed, certificate: &Certificate, announced: &Announced
     if signed || from_survivor || servers().next().is_some() {
         return Ok(());
     }
-    reject(&unsigned, "continues when a server votes")
+    reject(&unsigned_cause, "continues when a server votes")
 }
 
-/// Whether this node's ledger knew the survivor as a voter of this cluster.
 fn knew_survivor_as_voter(record: &Record, certificate: &Certificate, recovery: &Recovery) -> bool {
     let (survivor, name) = (&recovery.survivor, &recovery.name);
     if record.peers.get(survivor).is_some_and(|peer| peer.voter) {
@@ -276,7 +286,7 @@ fn knew_survivor_as_voter(record: &Record, certificate: &Certificate, recovery: 
     let is_first_server = certificate.founder == *survivor || certificate.first_servers.contains(survivor);
     let is_name_without_identity =
         record.voters.contains_key(name) && saved_voters().all(|peer| peer.name != *name);
-    // An older agent's ledger records no identities of voters.
+    // An older Muster's ledger records no identities of voters.
     let is_known_by_old_ledger = || {
         saved_voters().next().is_none() && record.peers.get(survivor).is_some_and(|peer| peer.name == *name)
     };
@@ -288,7 +298,7 @@ fn knew_survivor_as_voter(record: &Record, certificate: &Certificate, recovery: 
 }
 
 /// The plan for a trusted decision: save it, and discard a server's data unless that server still has a quorum.
-fn adopt_recovery(seen: &Observed, recovery: &Recovery) -> Plan {
+fn accept_recovery(seen: &Observed, recovery: &Recovery) -> Plan {
     let (name, highest) = (&recovery.name, recovery.number);
     if recovery.survivor == seen.node.id {
         let detail = format!(
@@ -307,7 +317,7 @@ fn adopt_recovery(seen: &Observed, recovery: &Recovery) -> Plan {
         let detail = format!("the cluster of {name} stays, and earlier recoveries are void");
         // A survivor that has reset nothing is still a member, and must not continue and create a second
         // cluster.
-        if matches!(next.data, Data::Recovering { attempt: 1, .. }) && has_not_started(seen) {
+        if matches!(next.data, Data::Recovering { attempt: 1, .. }) && is_before_etcd_reset(seen) {
             next.data = Data::Member { role: Role::Server, cluster: recovery.cluster.clone() };
         }
         let why = Why::new(Rule::RecoveryHeard, detail, "kept; nothing else changes here");
@@ -336,7 +346,7 @@ fn park_if_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     if recovery.restores.is_some() {
         return None;
     }
-    let (name, own) = (&recovery.name, &seen.node.name);
+    let (name, own_name) = (&recovery.name, &seen.node.name);
     let report = |detail: String, next: String| {
         Some(waits(Phase::Parked, Why::new(Rule::RecoveryAgainstQuorum, detail, next), WAITING_TICK))
     };
@@ -350,6 +360,7 @@ fn park_if_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     let voted_until_removal = was_removed && seen.watch.voted;
     let voted_before = !recovery.keeps && (was_recorded || voted_until_removal);
     match &seen.k3s.voter {
+        // There are two clusters, which is reported below.
         _ if votes_now || voted_before => {}
         Known::Yes(_) | Known::Absent => return None,
         Known::Unknown(_) if was_removed && !seen.watch.voted => return None,
@@ -368,13 +379,13 @@ fn park_if_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     if recovery.keeps && listed.is_some_and(|members| has_member(members, name)) {
         return None;
     }
-    // Without etcd's list, use the one in the ledger.
     let members: Vec<&str> = match listed {
         Some(members) => members.iter().map(|member| member.node.as_str()).collect(),
         None => seen.record.voters.keys().map(String::as_str).collect(),
     };
-    let others: Vec<&str> = members.into_iter().filter(|node| node != own).collect();
-    let side = if others.is_empty() { own.clone() } else { format!("{own}, {}", others.join(", ")) };
+    let others: Vec<&str> = members.into_iter().filter(|node| node != own_name).collect();
+    let side =
+        if others.is_empty() { own_name.clone() } else { format!("{own_name}, {}", others.join(", ")) };
     let kind = if recovery.keeps { "keeps its cluster" } else { "recovered the cluster alone" };
     let quorum = if votes_now { "has a quorum, too" } else { "had a quorum at the same time" };
     let detail = format!(
@@ -386,13 +397,13 @@ fn park_if_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
         if votes_now { "" } else { "start k3s on its other servers first. When this server votes again: " };
     let keep = format!(
         "nothing is changed here; keep one. To keep {name}'s, on every server of this one: muster fold --into {name} --yes. To keep this \
-         one: {first}muster recover --survivor {own} --yes, then on {name}: muster fold --into {own} --yes"
+         one: {first}muster recover --survivor {own_name} --yes, then on {name}: muster fold --into {own_name} --yes"
     );
     let plan = report(detail, keep)?;
     if recovery.keeps || was_recorded {
         return Some(plan);
     }
-    // This finding must survive a restart of k3s or of this agent.
+    // This finding must survive a restart of k3s or of Muster.
     let record = Record { kept_against: Some(recovery.number), ..Record::clone(&seen.record) };
     Some(Plan { commit: Some(Box::new(record)), ..plan })
 }
@@ -409,7 +420,7 @@ pub(in crate::decide) fn report_dispute(seen: &Observed, certificate: &Certifica
         .map(|claim| claim.name.as_str())
         .collect();
     let first = others.first()?;
-    let own = &seen.node.name;
+    let own_name = &seen.node.name;
     let vote = if others.len() == 1 { "votes" } else { "vote" };
     let detail = format!(
         "{} {vote} without this server, in the cluster as it was before recovery {}: there are two clusters",
@@ -417,7 +428,7 @@ pub(in crate::decide) fn report_dispute(seen: &Observed, certificate: &Certifica
         recovery.number
     );
     let next = format!(
-        "nothing is changed; keep one. To keep this one, on each of them: muster fold --into {own} --yes. To keep theirs, on {first}: \
+        "nothing is changed; keep one. To keep this one, on each of them: muster fold --into {own_name} --yes. To keep theirs, on {first}: \
          muster recover --survivor {first} --yes, then here: muster fold --into {first} --yes"
     );
     RuleResult::note(Why::new(Rule::RecoveryDisputed, detail, next))

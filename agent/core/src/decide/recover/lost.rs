@@ -1,5 +1,6 @@
 //! Decides whether etcd's quorum is lost, and whether this server may be the survivor: the one server from whose
 //! data `muster recover` rebuilds the cluster. Also holds the requests and the states of a recovery.
+//! In this file, `own` is this server, and `voters` is etcd's last known list of voters, with their addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use crate::decide::heal::quorum::majority;
 use crate::types::LogEnd;
 
-/// The request that `muster recover` left for the agent. Fields from later versions are ignored.
+/// The request that `muster recover` left for the Muster service. Fields from later versions are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoverRequest {
-    /// The number of the latest decision that the operator saw. The new decision gets the next number. Any
-    /// other decision makes the request stale.
+    /// Recoveries are numbered. This is the latest one that the operator saw, and the new one gets the next number.
+    /// If another recovery happens first, the request is stale.
     pub after: u64,
     /// The name of the surviving server, which is this machine.
     pub survivor: String,
@@ -31,7 +32,7 @@ pub struct RecoverRequest {
     pub asked_unix: i64,
 }
 
-/// The request that `muster fold` left for the agent. Fields from later versions are ignored.
+/// The request from `muster fold` to give up this machine's cluster and join another. Unknown fields are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoldRequest {
     /// Name or address of a server of the cluster that stays.
@@ -49,7 +50,7 @@ pub enum ResetSeen {
     Running,
     /// Its log shows that the membership has been reset, and etcd's files exist.
     Succeeded,
-    /// It failed: its last message, and how long ago this agent started it, if it did.
+    /// It failed: its last message, and how long ago this Muster process started it, if it did.
     Failed(String, Option<Duration>),
     /// The state is unknown, so nothing is concluded.
     Unknown(String),
@@ -59,10 +60,9 @@ pub enum ResetSeen {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Witness {
     pub name: String,
-    /// Its current address.
     pub address: IpAddr,
     pub live: bool,
-    /// Whether it claims to be a server that could vote.
+    /// Whether it claims to be a server with etcd data, which could vote if there were a quorum.
     pub could_vote: bool,
     /// Whether it claims to be an agent, or removed from etcd. Its member then never votes again.
     pub never_votes_again: bool,
@@ -75,29 +75,30 @@ pub struct Witness {
 }
 
 impl Witness {
-    fn holds_data(&self) -> bool {
+    fn is_live_server(&self) -> bool {
         self.live && self.could_vote
     }
 }
 
-/// Voters whose address has changed, with both addresses. etcd still uses the old one.
+/// Voters whose address has changed, as (old, new). etcd still uses the old address.
 pub fn find_moved_voters<'a>(
     own: &'a Witness,
     voters: &BTreeMap<String, IpAddr>,
     others: &'a [Witness],
 ) -> BTreeMap<&'a str, (IpAddr, IpAddr)> {
-    let living = others.iter().filter(|witness| witness.holds_data()).chain([own]);
+    let living = others.iter().filter(|witness| witness.is_live_server()).chain([own]);
     let mut found = BTreeMap::new();
     for witness in living {
-        let Some(&was) = voters.get(&witness.name) else { continue };
-        // Of two machines with one name, the one at the voter's address is the voter.
-        if witness.address == was {
-            found.insert(witness.name.as_str(), (was, was));
+        let Some(&listed_address) = voters.get(&witness.name) else { continue };
+        // Of two machines with one name, the one at the listed address is the voter. So its entry overwrites the
+        // other's, and is dropped below as unchanged.
+        if witness.address == listed_address {
+            found.insert(witness.name.as_str(), (listed_address, listed_address));
         } else {
-            found.entry(witness.name.as_str()).or_insert((was, witness.address));
+            found.entry(witness.name.as_str()).or_insert((listed_address, witness.address));
         }
     }
-    found.retain(|_, (was, now)| was != now);
+    found.retain(|_, (listed_address, current_address)| listed_address != current_address);
     found
 }
 
@@ -108,13 +109,13 @@ pub fn find_newest_voter<'a>(
     voters: &BTreeMap<String, IpAddr>,
     others: &'a [Witness],
 ) -> Option<&'a Witness> {
-    let living = || others.iter().filter(|witness| witness.holds_data()).chain([own]);
-    let voters =
+    let living = || others.iter().filter(|witness| witness.is_live_server()).chain([own]);
+    let live_voters =
         || living().filter(|witness| voters.contains_key(&witness.name) || witness.log_end.is_some());
-    if voters().any(|witness| witness.log_end.is_none()) {
+    if live_voters().any(|witness| witness.log_end.is_none()) {
         return None;
     }
-    voters().max_by_key(|witness| (witness.log_end, std::cmp::Reverse(&witness.name)))
+    live_voters().max_by_key(|witness| (witness.log_end, std::cmp::Reverse(&witness.name)))
 }
 
 /// The voters that a recovery gives up.
@@ -181,7 +182,7 @@ fn is_or_are(names: &[String]) -> &'static str {
     if names.len() == 1 { "is" } else { "are" }
 }
 
-/// The agent's judgement of a recovery on this server, for the status. It does not yet include what the
+/// Muster's judgement of a recovery on this server, for the status. It does not yet include what the
 /// operator declares about silent servers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryPreview {
@@ -198,11 +199,12 @@ pub struct RecoveryPreview {
 }
 
 impl RecoveryPreview {
-    /// Evaluates the known facts about the voters.
     pub fn of(own: &Witness, voters: &BTreeMap<String, IpAddr>, others: &[Witness]) -> Self {
         // Assume that the operator gives up every voter, so that the lists are known even before any declaration.
-        let all = voters.keys().cloned().collect();
-        let Lost { silent, living } = lost(own, voters, others, &all, true).unwrap_or_default();
+        let all_destroyed = voters.keys().cloned().collect();
+        let may_return = true;
+        let Lost { silent, living } =
+            lost(own, voters, others, &all_destroyed, may_return).unwrap_or_default();
         let moved =
             find_moved_voters(own, voters, others).into_iter().map(|(name, both)| (name.to_owned(), both));
         Self {
@@ -229,8 +231,7 @@ impl RecoveryPreview {
 }
 
 /// Checks that the quorum is lost and that this server may be the survivor. Returns the voters to give up.
-/// `voters` is the last known list, with the address under which each one votes. `destroyed` and `may_return` are
-/// the operator's declarations in [`RecoverRequest`].
+/// `destroyed` and `may_return` are the operator's declarations in [`RecoverRequest`].
 pub fn lost(
     own: &Witness,
     voters: &BTreeMap<String, IpAddr>,
@@ -241,16 +242,17 @@ pub fn lost(
     if own.votes {
         return Err(NotLost::OwnVotes);
     }
-    if let Some(other) = others.iter().find(|other| other.holds_data() && other.votes) {
+    if let Some(other) = others.iter().find(|other| other.is_live_server() && other.votes) {
         return Err(NotLost::Serves(other.name.clone()));
     }
     if own.never_votes_again {
         return Err(NotLost::Removed);
     }
     let moved = find_moved_voters(own, voters, others);
-    // The only voter has everything that was ever acknowledged.
-    let moved_alone = voters.len() == 1 && moved.contains_key(own.name.as_str());
-    if voters.len() < 2 && !moved_alone {
+    // A list of fewer than two voters cannot explain a lost quorum, so it is taken as incomplete. The exception is a
+    // sole voter whose address has changed: it has everything that was ever acknowledged.
+    let is_moved_sole_voter = voters.len() == 1 && moved.contains_key(own.name.as_str());
+    if voters.len() < 2 && !is_moved_sole_voter {
         return if may_return { Ok(Lost::default()) } else { Err(NotLost::VotersUnknown) };
     }
     if !voters.contains_key(&own.name) {
@@ -258,7 +260,7 @@ pub fn lost(
     }
     // A machine that discarded its data is not the voter, despite its name.
     let lives = |name: &String| {
-        *name == own.name || others.iter().any(|other| other.name == *name && other.holds_data())
+        *name == own.name || others.iter().any(|other| other.name == *name && other.is_live_server())
     };
     let (live, silent): (Vec<String>, Vec<String>) = voters.keys().cloned().partition(lives);
     // etcd cannot reach a live voter whose address has changed, so only the others could form a quorum.

@@ -1,6 +1,6 @@
 //! Recovers from a lost etcd quorum. A recovery is a numbered decision that one server, the survivor, continues
 //! the cluster alone. The survivor carries it out in steps that resume after a crash. Other machines learn of it
-//! from claims.
+//! from claims. If two clusters result, the operator keeps one, and `muster fold` moves the other's machines into it.
 //!
 //! ```text
 //!  request --> ledger: decision, Recovering(Fencing) --> every live server gave up its data
@@ -35,18 +35,20 @@ use crate::ledger::{Data, GivenUpServers, Record, RecoveryStep};
 use crate::types::recovery::{MAX_REASON_CHARS, recovery_number};
 use crate::types::{Known, Phase, Recovery, Rule, Why};
 
-/// How long the agent must listen before it considers a machine silent.
+/// How long Muster must listen to gossip before it considers a machine silent.
 const LISTEN_PERIOD: Duration = Duration::from_secs(15);
 
 const REFUSAL_ADVICE: &str = "nothing was changed; the request expires after 5 minutes";
 
+/// A rule returns a plan that acts, a note that is only displayed, or `None` if it does not apply.
 type RecoveryRule = fn(&Observed, &Certificate) -> Option<RuleResult>;
 
 /// These rules also apply on a parked machine, which must not keep serving an abandoned cluster. The first wins.
 const URGENT: &[RecoveryRule] = &[
     // An operator's choice between two clusters takes precedence over other machines' announcements.
     |seen, certificate| fold::decide(seen, certificate).filter(RuleResult::is_plan),
-    was_asked_to_keep,
+    keep_cluster_on_request,
+    // Follow a recovery that another machine announces.
     |seen, certificate| heard::judge(seen, certificate).filter(RuleResult::is_plan),
     // A plan for `muster fold` was taken above, so this can only return a refusal.
     fold::decide,
@@ -55,8 +57,8 @@ const URGENT: &[RecoveryRule] = &[
 /// The rest, unless the machine is parked. A recovery that has begun is finished before another one begins.
 const RECOVERING: &[RecoveryRule] = &[
     survivor::survives,
-    was_asked_to_recover,
-    recovers_readdressed_only_voter,
+    recover_on_request,
+    recover_readdressed_only_voter,
     // A plan of `judge` was taken in `URGENT`, so the remaining rules only return notes.
     heard::judge,
     heard::report_dispute,
@@ -68,13 +70,13 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<RuleResult>
     if seen.record.cluster != settings.cluster || matches!(seen.record.data, Data::Discarding { .. }) {
         return None;
     }
-    let first = |rules: &[RecoveryRule]| rules.iter().find_map(|rule| rule(seen, certificate));
-    if let Some(urgent) = first(URGENT) {
+    let apply_first = |rules: &[RecoveryRule]| rules.iter().find_map(|rule| rule(seen, certificate));
+    if let Some(urgent) = apply_first(URGENT) {
         return Some(urgent);
     }
 
     let recovering =
-        first(RECOVERING).or_else(|| automatic::recover_on_proof(seen, settings, certificate))?;
+        apply_first(RECOVERING).or_else(|| automatic::recover_on_proof(seen, settings, certificate))?;
     parked::decide(seen, settings).is_none().then_some(recovering)
 }
 
@@ -124,9 +126,9 @@ fn new_decision(seen: &Observed, certificate: &Certificate, reason: &str) -> Rec
     }
 }
 
-/// Keeps the cluster that serves here and voids the decision made elsewhere, so that no machine gives up data
-/// for it.
-fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
+/// Handles `muster recover` on a server that still has a quorum, after another server has announced a recovery. It
+/// keeps the cluster that serves here, and voids that recovery, so that no machine gives up data for it.
+fn keep_cluster_on_request(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let request = request(seen)?;
     if !is_member(seen, certificate) || !seen.k3s.votes() {
         return None;
@@ -135,14 +137,14 @@ fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<RuleR
     if request.restores.is_some() {
         return None;
     }
-    let against = heard::find_conflicting_recovery(seen, certificate)?;
+    let conflicting = heard::find_conflicting_recovery(seen, certificate)?;
     if let Some(refusal) = refuse_other_survivor(seen, request) {
         return Some(refusal);
     }
     let recovery = Recovery { keeps: true, ..new_decision(seen, certificate, &request.reason) };
     let detail = format!(
         "recovery {} of {} is void: the cluster that serves here stays",
-        against.number, against.name
+        conflicting.number, conflicting.name
     );
     let next = format!("on every machine of the other cluster: muster fold --into {} --yes", seen.node.name);
     let record = Record { recovery: Some(recovery), ..Record::clone(&seen.record) };
@@ -190,19 +192,22 @@ pub(super) fn check_for_copy(
 
 /// Begins a recovery when the cluster's only voter has a new address. Its etcd must be updated, and no operator is
 /// needed because no other machine's data can be lost.
-fn recovers_readdressed_only_voter(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
+fn recover_readdressed_only_voter(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let voters = &*seen.voters();
     let is_only_voter =
         voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();
     let has_listened = seen.age(seen.watch.started) >= LISTEN_PERIOD;
     let is_only_server = is_only_voter && has_listened && !has_other_server(seen, certificate);
+    // An etcd at a new address cannot take part in its cluster, just as a removed member cannot.
     if !is_only_server || !seen.seems_removed() {
         return None;
     }
     let (own, others) = (own_witness(seen), peer_witnesses(seen, certificate));
     let (old_address, new_address) = *find_moved_voters(&own, voters, &others).get(own.name.as_str())?;
-    let accepts_return = false;
-    lost(&own, voters, &others, &Default::default(), accepts_return).ok()?;
+    // The check that the quorum is lost must pass without any declaration by an operator.
+    let destroyed = Default::default();
+    let may_return = false;
+    lost(&own, voters, &others, &destroyed, may_return).ok()?;
     if let Err(refusal) = admit_now(seen, Operation::Recover) {
         return refused(refusal.to_string());
     }
@@ -215,7 +220,7 @@ fn recovers_readdressed_only_voter(seen: &Observed, certificate: &Certificate) -
     }))
 }
 
-fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
+fn recover_on_request(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let request = request(seen)?;
     if let Some(refusal) = refuse_other_survivor(seen, request) {
         return Some(refusal);
@@ -277,6 +282,8 @@ fn begin_recovery(seen: &Observed, certificate: &Certificate, recovery: Recovery
     commits(Phase::Degraded, Why::new(Rule::Recovering, detail, then), next)
 }
 
+/// A `Witness` has the facts about one machine that show whether the quorum is lost. etcd leaves a tombstone on a
+/// server that was removed.
 fn own_witness(seen: &Observed) -> Witness {
     Witness {
         name: seen.node.name.clone(),
@@ -314,7 +321,8 @@ pub(super) fn report_changed_addresses(seen: &Observed, certificate: &Certificat
     let moved = find_moved_voters(&own, voters, &others);
     // A voting server may still reach the others over its outgoing connections.
     let serves = others.iter().any(|other| other.live && other.votes) || own.votes;
-    if voters.len() < 2 || serves || voters.len() - moved.len() >= majority(voters.len()) {
+    let unmoved_count = voters.len() - moved.len();
+    if voters.len() < 2 || serves || unmoved_count >= majority(voters.len()) {
         return None;
     }
     let list =

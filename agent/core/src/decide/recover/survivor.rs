@@ -22,10 +22,10 @@ const MAX_RESET_ATTEMPTS: u32 = 3;
 
 pub(super) fn survives(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let Data::Recovering { number, attempt, step, .. } = seen.record.data else { return None };
-    RuleResult::plan(survive(seen, certificate, number, attempt, step))
+    RuleResult::plan(plan_recovery_step(seen, certificate, number, attempt, step))
 }
 
-fn survive(
+fn plan_recovery_step(
     seen: &Observed,
     certificate: &Certificate,
     number: u64,
@@ -56,7 +56,7 @@ fn survive(
             return waits(Phase::Degraded, why, WAITING_TICK);
         }
     }
-    // Finish a reset that has begun. A machine that arrives now learns of the decision, which came first.
+    // A reset that has begun waits for no one. A server that appears only now learns of the recovery through gossip.
     let has_reset_begun = step == RecoveryStep::Resetting && seen.heal.restore.reset != ResetSeen::NotRun;
     if !has_reset_begun && let Some(other) = find_unfenced_server(seen, certificate) {
         let detail = format!(
@@ -75,6 +75,7 @@ fn survive(
         let next = "continues when it answers, or when its cloud reports it as terminated";
         return waits(Phase::Degraded, Why::new(Rule::RecoveryWaitsForFence, detail, next), WAITING_TICK);
     }
+    // The store's list of servers (the roster) may lack this one. Others could then restore a second cluster.
     if step == RecoveryStep::Fencing
         && let Some(why) = super::automatic::find_roster_doubt(seen)
     {
@@ -151,12 +152,14 @@ fn start_as_only_member(
 }
 
 /// The advice while a live server has not moved its data aside. If this recovery restores a backup, the others
-/// may have replaced this server before they heard of it. They then never follow, so one of them must restore instead.
+/// may have replaced this server before they heard of the recovery. They then never accept a recovery from it, so the
+/// operator must repeat the restore on one of them.
 fn advise_on_fence(seen: &Observed, certificate: &Certificate) -> String {
     let backup = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.as_ref());
-    let servers = seen.live_in(certificate).filter(|claim| claim.could_vote() && !seen.is_current(claim));
+    let servers_outside_recovery =
+        seen.live_in(certificate).filter(|claim| claim.could_vote() && !seen.is_current(claim));
     // Prefer a known voter, because this server accepts a new recovery only from such a machine.
-    let server = servers.max_by_key(|claim| seen.record.voters.contains_key(&claim.name));
+    let server = servers_outside_recovery.max_by_key(|claim| seen.record.voters.contains_key(&claim.name));
 
     match backup.zip(server) {
         Some((backup, server)) => format!(

@@ -24,22 +24,22 @@ pub struct Since {
     /// Nodes whose kubelet and Muster are both unreachable, by uid. Only the server that does the healing knows
     /// them.
     pub abandoned: BTreeMap<String, Instant>,
-    /// Since when there are too many or too few servers. The next four timers also hold the start of their condition.
+    /// Since when there are too many or too few servers.
     pub wrong_count: Option<Instant>,
-    /// This machine should leave, and cannot read its own Node.
+    /// Since when this machine, which should leave, cannot read its own Node.
     pub own_node_unreadable: Option<Instant>,
-    /// This machine has no Node. Or it is a server on an external database, and its Node has lost that role.
+    /// Since when this machine has no Node, or, for a server on an external database, no Node with a server's role.
     pub nodeless: Option<Instant>,
-    /// k3s is not ready with a release that is new on this machine.
+    /// Since when k3s is not ready with a release that is new on this machine.
     pub release_on_trial: Option<Instant>,
-    /// k3s runs with an expired TLS certificate, and is not Ready.
+    /// Since when k3s runs with an expired TLS certificate, and is not Ready.
     pub certificate_expired: Option<Instant>,
     /// Whether the servers agreed on the keys for encrypting Secrets when the Nodes were last read.
     pub keys_agreed: bool,
     /// When this process last continued after a suspension, as of a paused virtual machine.
     pub resumed: Option<Instant>,
     pub departure: DepartureTimer,
-    /// The cloud has given notice that it will stop or terminate this machine.
+    /// When the cloud gave notice that it will stop or terminate this machine.
     pub(super) notice: Option<Instant>,
     /// Whether `wrong_count` is about too many servers.
     pub(super) too_many: bool,
@@ -54,12 +54,12 @@ pub struct DepartureTimer {
     pub began_at: Option<Instant>,
     /// When the machine is stopped or terminated, whether or not it has left.
     pub deadline: Option<Instant>,
-    /// Whether a lifecycle hook keeps the machine running. It then has no deadline, and may take up to
+    /// Whether an autoscaling lifecycle hook keeps the machine running. It then has no deadline, and may take up to
     /// `HOOK_PERIOD` to leave.
     pub is_held: bool,
     /// Whether its shutdown has begun.
     pub is_powering_off: bool,
-    /// When a possible successor was last seen.
+    /// When a machine was last seen that could replace this one.
     pub successor_seen_at: Option<Instant>,
     /// When a machine was last seen that should replace this one, but cannot.
     pub unfit_successor_seen_at: Option<Instant>,

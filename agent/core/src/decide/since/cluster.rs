@@ -19,34 +19,37 @@ use crate::ledger::Data;
 use crate::types::recovery::recovery_number;
 use crate::types::{Datastore, Instant, Known};
 
-/// A k3s in a crash loop looks dead between its starts. If it looks dead for longer, its machine was off.
+/// A k3s in a crash loop looks dead between its starts. If it looks dead for longer than this, its machine was off.
 const LONGEST_CRASH_PAUSE: Duration = Duration::from_secs(60);
 
 /// A longer gap between two ticks means that this process was suspended.
 const LONGEST_TICK: Duration = Duration::from_secs(15);
 
-/// Whether this server on an external database was removed: its Node has this machine's identity mark, but is not
-/// listed as a server. The mark comes with the server label, so a mark without the label means a removal.
-fn is_unlisted(seen: &Observed, heal: &HealSeen) -> bool {
+/// Whether this server was removed from a cluster on an external database. There, the members are the Nodes with the
+/// server label. A Node gets that label together with its machine's ID, so the ID without the label means a removal.
+fn has_lost_server_label(seen: &Observed, heal: &HealSeen) -> bool {
     seen.datastore() == Datastore::Database
         && heal.own.marked.yes() == Some(&seen.node.id)
         && seen.k3s.members.yes().is_some_and(|members| !has_member(members, &seen.node.name))
 }
 
 impl Since {
-    /// Judges the servers, and writes verdicts and ages into `heal`. The ages stay while the members or the
-    /// Nodes cannot be read.
-    pub fn update(&mut self, seen: &Observed, heal: &mut HealSeen, target: usize, grace: Duration) {
-        let (now, peers, members) = (seen.now, &seen.peers.peers, seen.k3s.members.yes());
+    /// Updates every timer, and copies the timers into `heal`, with a verdict on each server's health. A timer that
+    /// depends on the members or the Nodes is kept while those cannot be read.
+    pub fn update(&mut self, seen: &Observed, heal: &mut HealSeen, wanted_servers: usize, grace: Duration) {
+        let now = seen.now;
+        let peers = &seen.peers.peers;
+        let members = seen.k3s.members.yes();
         self.note_tick(now);
         let silent = peers.values().filter(|peer| !peer.live).map(|peer| peer.claim.owner.clone());
         track_each(&mut self.silent, now, silent);
-        track_since(&mut self.nodeless, now, heal.own.node.is_absent() || is_unlisted(seen, heal));
+        track_since(&mut self.nodeless, now, heal.own.node.is_absent() || has_lost_server_label(seen, heal));
         track_since(&mut self.release_on_trial, now, has_unproven_release(seen, &heal.restart));
         track_since(&mut self.certificate_expired, now, expired::is_stuck(seen, heal));
         if let Known::Yes(nodes) = &heal.nodes {
             let deleting_uids = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
             track_each(&mut self.deleting, now, deleting_uids);
+            // The Nodes whose volumes Muster has released, because their machines are gone.
             let freed = nodes.iter().filter(|node| node.held.freed).map(|node| node.uid.clone());
             track_each(&mut self.freed, now, freed);
         }
@@ -54,56 +57,31 @@ impl Since {
         let abandoned = heal.silent_nodes().filter(|node| !seen.has_live_machine(node));
         track_each(&mut self.abandoned, now, abandoned.map(|node| node.uid.clone()));
         track_since(&mut self.notice, now, heal.requests.notice.is_some());
-        // Turn the cloud's termination notice into a request to leave, once the notice can be trusted.
-        let is_notice_followed = heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended);
-        if !is_notice_followed && let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice) {
-            // A machine without data follows the notice at once.
-            let notice_age = match seen.record.data {
-                Data::None => Duration::MAX,
-                _ => now - since,
-            };
-            let notice_check = match &seen.record.certificate {
-                // The cloud's API has confirmed the notice.
-                Some(_) if seen.discovery.group.hook_holds => notice::await_delay(notice, notice_age),
-                // A server loses nothing by a false alarm if another machine keeps the cluster.
-                Some(_) if seen.record.is_member_server() && has_survivor(seen) => {
-                    notice::await_delay(notice, notice_age)
-                }
-                Some(certificate) => notice::follow(notice, notice_age, &certificate.cluster_id, peers),
-                None => Ok(()),
-            };
-            match notice_check {
-                Ok(()) => {
-                    let ignores_budgets =
-                        heal.requests.leave.as_ref().is_some_and(|leave| leave.ignores_budgets);
-                    heal.requests.leave =
-                        Some(LeaveRequest { ignores_budgets, ..LeaveRequest::unattended(notice) });
-                }
-                Err(why) => heal.requests.notice_ignored_because = Some(why),
-            }
-        }
+        self.request_leave_on_notice(seen, heal);
         let own_node_unreadable =
             heal.requests.leave.is_some() && matches!(seen.k3s.ready, Known::Unknown(_));
         track_since(&mut self.own_node_unreadable, now, own_node_unreadable);
 
         if let Some(certificate) = &seen.record.certificate {
             let recovery = recovery_number(seen.record.recovery.as_ref());
-            let strangers = members.map(|list| strangers(list, peers, &certificate.cluster_id, recovery));
-            self.update_strangers(now, strangers);
+            let unlisted_voters =
+                members.map(|list| strangers(list, peers, &certificate.cluster_id, recovery));
+            self.update_unlisted_voters(now, unlisted_voters);
             if let (Some(members), Known::Yes(nodes)) = (members, &heal.nodes) {
                 let own = OwnServer { id: &seen.node.id, name: &seen.node.name };
                 let judged = judge(own, members, peers, heal);
                 let promoted_nodes = nodes.iter().filter(|node| node.order == Some(Order::Server));
 
-                let keeps_its_place = |peer: &Peer| keeps_place(peer, &self.silent, now, grace);
-                let coming = list_joining_servers(seen, certificate, members, keeps_its_place);
+                // A joining server that falls silent may be rebooting, so it still counts during `grace`.
+                let still_counts = |peer: &Peer| keeps_place(peer, &self.silent, now, grace);
+                let unlisted_joiners = list_joining_servers(seen, certificate, members, still_counts);
                 let joining: BTreeSet<&str> = promoted_nodes
                     .map(|node| node.name.as_str())
-                    .chain(coming.map(|claim| claim.name.as_str()))
+                    .chain(unlisted_joiners.map(|claim| claim.name.as_str()))
                     .collect();
                 let voters = voters(members).count();
                 let verdict_by_name = judged.iter().map(|server| (server.name.as_str(), server.verdict));
-                self.update_verdicts(now, verdict_by_name, joining, Some(voters.cmp(&target)));
+                self.update_verdicts(now, verdict_by_name, joining, Some(voters.cmp(&wanted_servers)));
                 heal.judged = Some(judged);
             }
         }
@@ -120,13 +98,46 @@ impl Since {
         }
     }
 
-    /// Updates the ages of verdicts and newcomers. `wrong_count` compares the number of voters with the target.
+    /// Turns the cloud's termination notice into a request to leave. The machine first waits for its peers to gossip
+    /// their notices, because a notice that most machines have may be a false alarm.
+    fn request_leave_on_notice(&self, seen: &Observed, heal: &mut HealSeen) {
+        let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice) else { return };
+        let is_going_down_already = heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended);
+        if is_going_down_already {
+            return;
+        }
+        // A machine without data has nothing to lose, so it skips the wait.
+        let notice_age = if seen.record.data == Data::None { Duration::MAX } else { seen.now - since };
+        let may_leave = match &seen.record.certificate {
+            // Muster's lifecycle hook delays this termination, so the cloud's API has confirmed the notice.
+            Some(_) if seen.discovery.group.hook_holds => notice::await_delay(notice, notice_age),
+            // A server loses nothing by a false alarm if another machine keeps the cluster running.
+            Some(_) if seen.record.is_member_server() && has_survivor(seen) => {
+                notice::await_delay(notice, notice_age)
+            }
+            // Wait, and also rule out a false alarm.
+            Some(certificate) => {
+                notice::follow(notice, notice_age, &certificate.cluster_id, &seen.peers.peers)
+            }
+            None => Ok(()),
+        };
+        match may_leave {
+            Ok(()) => {
+                let ignores_budgets = heal.requests.leave.as_ref().is_some_and(|leave| leave.ignores_budgets);
+                heal.requests.leave =
+                    Some(LeaveRequest { ignores_budgets, ..LeaveRequest::unattended(notice) });
+            }
+            Err(why) => heal.requests.notice_ignored_because = Some(why),
+        }
+    }
+
+    /// Updates the timers of the verdicts, of the joining servers, and of a wrong number of voters.
     fn update_verdicts<'a>(
         &mut self,
         now: Instant,
         verdicts: impl IntoIterator<Item = (&'a str, Verdict)>,
         joining: impl IntoIterator<Item = &'a str>,
-        wrong_count: Option<std::cmp::Ordering>,
+        voters_to_target: Option<std::cmp::Ordering>,
     ) {
         let mut since = BTreeMap::new();
         for (name, verdict) in verdicts {
@@ -139,7 +150,7 @@ impl Since {
         self.verdicts = since;
         self.update_failing(now);
         track_each(&mut self.joining, now, joining.into_iter().map(str::to_owned));
-        if let Some(order) = wrong_count {
+        if let Some(order) = voters_to_target {
             // Restart the timer when "too few" turns into "too many", or the reverse.
             if self.too_many != order.is_gt() {
                 self.too_many = order.is_gt();
@@ -162,16 +173,16 @@ impl Since {
         track_each(&mut self.failing, now, failing);
     }
 
-    /// Updates the ages of live voters that this server does not list. The ages are frozen while the list cannot
-    /// be read, because a server that joined just before the quorum was lost stays unlisted until the quorum is
-    /// back.
-    fn update_strangers<'a>(&mut self, now: Instant, strangers: Option<impl IntoIterator<Item = &'a str>>) {
+    /// Times the live peers that claim to vote but are missing from this server's member list: a sign of two
+    /// clusters. The timers pause while the list cannot be read (`None`), because a server that joined just before
+    /// a loss of quorum stays unlisted until the quorum is back.
+    fn update_unlisted_voters<'a>(&mut self, now: Instant, names: Option<impl IntoIterator<Item = &'a str>>) {
         let elapsed = now - std::mem::replace(&mut self.unlisted_voters_updated_at, now);
-        let Some(strangers) = strangers else {
+        let Some(names) = names else {
             self.unlisted_voters.values_mut().for_each(|since| *since += elapsed);
             return;
         };
-        track_each(&mut self.unlisted_voters, now, strangers.into_iter().map(str::to_owned));
+        track_each(&mut self.unlisted_voters, now, names.into_iter().map(str::to_owned));
     }
 }
 
@@ -212,7 +223,7 @@ mod tests {
     fn a_stranger_gets_no_older_while_the_list_of_members_cannot_be_read() {
         let mut watch = Since::default();
         let mut age = |now: u64, strangers: Option<[&str; 1]>| {
-            watch.update_strangers(Instant::from_secs(now), strangers);
+            watch.update_unlisted_voters(Instant::from_secs(now), strangers);
             now - watch.unlisted_voters["d"].since_origin().as_secs()
         };
         assert_eq!(age(100, Some(["d"])), 0);

@@ -1,4 +1,4 @@
-//! Drops the claims of machines that are gone, so that they cause no warning and hold no place.
+//! Drops the claims of machines that are gone, so that they cause no warning and no longer count as members.
 //!
 //! Only the healer (the server that holds the healing Lease) lists all Nodes, so it announces these machines to
 //! the others. A claim counts again as soon as its machine answers.
@@ -13,7 +13,7 @@ use crate::ledger::Record;
 use crate::types::NodeId;
 
 const MAX_ANNOUNCED: usize = 24;
-/// Each machine stays in several successive announcements, because gossip may skip one.
+/// Far below `MAX_ANNOUNCED`, so that a machine stays in several successive announcements. Gossip may skip one.
 const MAX_ADDED_PER_TICK: usize = 4;
 
 /// The machines that are gone, the latest one last.
@@ -22,8 +22,7 @@ pub struct Departures(Vec<NodeId>);
 
 impl Departures {
     pub fn drop_claims(&mut self, record: &Record, view: &mut Arc<PeerView>) {
-        // Drop nothing before a cluster exists, because the vote that founds it must count unreachable machines,
-        // too.
+        // Drop nothing before a cluster exists, because the vote that founds it must also count unreachable machines.
         let Some(certificate) = &record.certificate else { return };
         let is_silent = |id: &NodeId| view.peers.get(id).is_some_and(|peer| !peer.live);
         self.0.retain(is_silent);
@@ -45,9 +44,10 @@ impl Departures {
         let (Some(census), Some(members)) = (&heal.census, seen.k3s.members.yes()) else { return Vec::new() };
         let has_departed = |peer: &&Peer| {
             let claim = &peer.claim;
-            // The census (list of Nodes) must be later than the silence, or it may predate the machine's join.
-            let was_silent = heal.since.silent.get(&claim.owner).is_some_and(|since| *since < census.taken);
-            was_silent
+            // The census (list of Nodes) must be from after the machine fell silent. An older one may predate its join.
+            let was_silent_at_census =
+                heal.since.silent.get(&claim.owner).is_some_and(|since| *since < census.taken);
+            was_silent_at_census
                 && is_missed(heal, peer)
                 && !census.names.contains(&claim.name)
                 && !has_member(members, &claim.name)

@@ -15,9 +15,9 @@ use crate::types::{Instant, Known, NodeId, Rule};
 #[derive(Debug, Clone, Default)]
 pub struct Watcher {
     watch: Watch,
-    live: BTreeSet<NodeId>,
+    live_eligible_peers: BTreeSet<NodeId>,
     /// The highest ballot that a live peer proposes.
-    nominee: Option<Ballot>,
+    nominee_ballot: Option<Ballot>,
     own_ballot: Option<Ballot>,
     last_tick_at: Instant,
     progress: super::progress::Progress,
@@ -29,12 +29,12 @@ impl Watcher {
         Self { watch, last_tick_at: now, ..Self::default() }
     }
 
-    /// Resets the timer of how long this server has not served.
+    /// Resets the timer of how long this server has not served, both here and in this tick's copy, `watch`.
     pub fn reset_not_serving_timer(&mut self, watch: &mut Watch) {
         (self.watch.not_serving_since, watch.not_serving_since) = (None, None);
     }
 
-    /// Updates the timers. `wal` says whether etcd's log exists, and `dice` is random jitter for the backoff.
+    /// Updates the timers. `wal` says whether etcd's log exists, and `jitter` is random bits for the backoff.
     pub fn update(
         &mut self,
         now: Instant,
@@ -42,32 +42,32 @@ impl Watcher {
         record: &Record,
         k3s: &K3sSeen,
         wal: &Known<()>,
-        dice: u64,
+        jitter: u64,
     ) -> Watch {
         track_since(&mut self.watch.removal_reported_since, now, k3s.removal_notice().is_some());
         let running = matches!(k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting));
-        // Count from etcd's first start: before it, k3s may wait a long time to be added.
+        // Count the time without a vote only once etcd has a log: k3s may first wait long to be added as a member.
         let voteless = running && wal.yes().is_some() && !k3s.votes();
         track_since(&mut self.watch.voteless_since, now, voteless);
         self.watch.voted = k3s.voter.yes().copied().unwrap_or(self.watch.voted);
         self.count_time_trying(now, view, record, k3s);
         self.progress.update(&mut self.watch, now, view, record, k3s);
-        let live =
+        let live_eligible_peers =
             || view.peers.iter().filter(|(_, peer)| peer.live && peer.claim.eligible).map(|(owner, _)| owner);
-        if !live().eq(&self.live) {
-            self.live = live().cloned().collect();
+        if !live_eligible_peers().eq(&self.live_eligible_peers) {
+            self.live_eligible_peers = live_eligible_peers().cloned().collect();
             self.watch.peers_stable_since = now;
         }
         let proposals = view.live().filter_map(|claim| claim.proposal.as_ref());
-        let nominee = proposals.map(|proposal| &proposal.ballot).max();
-        if nominee != self.nominee.as_ref() {
-            self.nominee = nominee.cloned();
+        let nominee_ballot = proposals.map(|proposal| &proposal.ballot).max();
+        if nominee_ballot != self.nominee_ballot.as_ref() {
+            self.nominee_ballot = nominee_ballot.cloned();
             self.watch.nominee_since = now;
         }
-        // A proposal that vanished without creating a cluster was overtaken, so back off for 0.5 to 2.5 s.
+        // If this machine's proposal has vanished and no cluster exists, a higher ballot won. Back off 0.5 to 2.5 s.
         let own_ballot = record.proposal.as_ref().map(|proposal| &proposal.ballot);
         if self.own_ballot.is_some() && own_ballot.is_none() && record.certificate.is_none() {
-            self.watch.retry_at = now + Duration::from_millis(500 + dice % 2_000);
+            self.watch.retry_at = now + Duration::from_millis(500 + jitter % 2_000);
         }
         if own_ballot != self.own_ballot.as_ref() {
             self.own_ballot = own_ballot.cloned();
@@ -76,23 +76,25 @@ impl Watcher {
     }
 
     /// Counts the time spent trying to become a server. The count continues when data is discarded, as after the
-    /// removal of a learner. Time without a serving server, or behind another learner, is not counted.
+    /// removal of an etcd learner. Time without a serving server is not counted, and nor is the wait for another
+    /// learner, because etcd admits one at a time.
     fn count_time_trying(&mut self, now: Instant, view: &PeerView, record: &Record, k3s: &K3sSeen) {
         let elapsed = now - std::mem::replace(&mut self.last_tick_at, now);
         let votes = k3s.votes();
         match &record.data {
             Data::Joining { role: Role::Server, .. } if !votes => {
-                let serves = view.live().any(|claim| claim.serves());
-                let runs = matches!(
+                let has_serving_peer = view.live().any(|claim| claim.serves());
+                let is_k3s_trying = matches!(
                     k3s.server_unit,
                     Known::Yes(UnitSeen::Active | UnitSeen::Starting | UnitSeen::Failed)
                 );
                 let is_queued =
                     k3s.faults.first().is_some_and(|fault| fault.rule() == Rule::K3sAnotherLearner);
-                if serves && runs && !is_queued {
+                if has_serving_peer && is_k3s_trying && !is_queued {
                     self.watch.trying_for += elapsed;
                 }
             }
+            // Discards are numbered. If `gave_up` has this one's number, the machine is giving up becoming a server.
             Data::Discarding { .. } if record.gave_up == Some(record.next_discarded()) => {
                 self.watch.gave_up_at = Some(now);
             }
@@ -272,25 +274,25 @@ mod tests {
         use crate::founding::testing::{ballot, certificate};
         let own_ballot = |counter| Some(Proposal { ballot: ballot(counter, 1), certificate: None });
         let (view, seen) = (PeerView::default(), crate::decide::tests::quiet());
-        let look = |watcher: &mut Watcher, seconds, record: &Record, dice| {
+        let look = |watcher: &mut Watcher, seconds, record: &Record, jitter| {
             let now = Instant::from_secs(seconds);
-            watcher.update(now, &view, record, &seen, &Known::Absent, dice).retry_at
+            watcher.update(now, &view, record, &seen, &Known::Absent, jitter).retry_at
         };
-        for (dice, pause) in [(0, 500), (1_999, 2_499), (2_000, 500)] {
+        for (jitter, pause) in [(0, 500), (1_999, 2_499), (2_000, 500)] {
             let mut watcher = Watcher::new(Instant::ZERO);
             let mut record = Record::new("lab");
             record.proposal = own_ballot(1);
-            assert_eq!(look(&mut watcher, 1, &record, dice), Instant::ZERO);
+            assert_eq!(look(&mut watcher, 1, &record, jitter), Instant::ZERO);
             record.proposal = own_ballot(2);
-            assert_eq!(look(&mut watcher, 2, &record, dice), Instant::ZERO);
+            assert_eq!(look(&mut watcher, 2, &record, jitter), Instant::ZERO);
             record.proposal = None;
             let until = Instant::from_millis(3_000 + pause);
-            assert_eq!(look(&mut watcher, 3, &record, dice), until);
-            assert_eq!(look(&mut watcher, 4, &record, dice), until, "once");
+            assert_eq!(look(&mut watcher, 3, &record, jitter), until);
+            assert_eq!(look(&mut watcher, 4, &record, jitter), until, "once");
             record.proposal = own_ballot(3);
-            look(&mut watcher, 5, &record, dice);
+            look(&mut watcher, 5, &record, jitter);
             (record.proposal, record.certificate) = (None, Some(certificate(1)));
-            assert_eq!(look(&mut watcher, 6, &record, dice), until, "it was not overtaken, it was chosen");
+            assert_eq!(look(&mut watcher, 6, &record, jitter), until, "it was not overtaken, it was chosen");
         }
     }
 }

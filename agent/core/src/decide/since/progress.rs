@@ -1,4 +1,5 @@
-//! Measures whether this machine makes progress towards Ready.
+//! Updates the fields of `Watch` that show whether this machine is stuck on its way to Ready: the count of failed
+//! joins, and since when it has been stalled, hung or not serving. `track_since` starts or clears such a timer.
 
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
@@ -18,19 +19,19 @@ const SETTLE_PERIOD: Duration = Duration::from_secs(60);
 pub(super) struct Progress {
     discard_count: Option<u64>,
     ready_since: Option<Instant>,
-    /// The state of the data, and whether another server serves. A change of either begins a new wait.
+    /// The state of k3s's data, and whether another server serves. A change of either begins a new wait.
     stage: Option<(Discriminant<Data>, bool)>,
-    loading: Loading,
+    copying: DatabaseCopying,
 }
 
 /// Detects that a starting k3s is still copying etcd's database, so that a slow start is not taken for a hang.
 #[derive(Debug, Clone, Default)]
-struct Loading {
+struct DatabaseCopying {
     last_steps: u64,
     total_steps: u64,
 }
 
-impl Loading {
+impl DatabaseCopying {
     /// Progress is counted in steps of this size. A smaller database loads within the usual time on any disk.
     const STEP_BYTES: u64 = 64 << 20;
     /// A start needs up to three copies. A k3s that writes many more is in a restart loop, which is no progress.
@@ -55,38 +56,37 @@ impl Progress {
         record: &Record,
         k3s: &K3sSeen,
     ) {
-        // Each time that data is moved aside counts as a failed join.
-        if self.discard_count.replace(record.discarded).is_some_and(|before| before < record.discarded) {
+        // The ledger counts how often k3s's data was discarded (moved aside). An increase counts as a failed join.
+        let previous_discard_count = self.discard_count.replace(record.discarded);
+        if previous_discard_count.is_some_and(|previous| previous < record.discarded) {
             watch.failed_joins += 1;
             watch.discarded_at = now;
         }
         let ready = k3s.ready == Known::Yes(true) && k3s.voter != Known::Yes(false);
         let should_become_ready = record.certificate.is_some() && !ready;
         track_since(&mut self.ready_since, now, ready);
-        if record.certificate.is_none() || self.ready_since.is_some_and(|since| now >= since + SETTLE_PERIOD)
-        {
+        let has_stayed_ready = self.ready_since.is_some_and(|since| now >= since + SETTLE_PERIOD);
+        if record.certificate.is_none() || has_stayed_ready {
             watch.failed_joins = 0;
         }
         let another_serves = view.live().any(|claim| claim.serves());
         let stage = (discriminant(&record.data), another_serves);
         let same_stage = self.stage.replace(stage) == Some(stage);
-        let is_excused = matches!(k3s.binary, Binary::Fetching { .. })
+        let has_known_cause = matches!(k3s.binary, Binary::Fetching { .. })
             || k3s.stopped_by_hand
             || k3s.missing_mount.is_some();
-        track_since(&mut watch.stalled_since, now, should_become_ready && same_stage && !is_excused);
+        track_since(&mut watch.stalled_since, now, should_become_ready && same_stage && !has_known_cause);
         let is_started = |unit: &Known<UnitSeen>| unit.yes().is_some_and(|unit| *unit != UnitSeen::Inactive);
+        let is_k3s_started = is_started(&k3s.server_unit) || is_started(&k3s.agent_unit);
+        // `served_ca` is unknown if k3s does not even answer a request for `/cacerts`.
         let shows_no_life = k3s.served_ca.is_unknown() && !ready && !k3s.votes();
-        track_since(
-            &mut watch.hung_since,
-            now,
-            shows_no_life && (is_started(&k3s.server_unit) || is_started(&k3s.agent_unit)),
-        );
+        track_since(&mut watch.hung_since, now, shows_no_life && is_k3s_started);
         let fails_to_serve = record.is_member_server() && is_started(&k3s.server_unit) && !k3s.serves();
-        track_since(&mut watch.not_serving_since, now, fails_to_serve && another_serves && !is_excused);
+        track_since(&mut watch.not_serving_since, now, fails_to_serve && another_serves && !has_known_cause);
 
         if watch.hung_since.is_none() && !fails_to_serve {
-            self.loading = Loading::default();
-        } else if self.loading.detect_progress(&k3s.damage) {
+            self.copying = DatabaseCopying::default();
+        } else if self.copying.detect_progress(&k3s.damage) {
             // Restart the timers that are running, because k3s is slow, not hung.
             watch.loaded_at = Some(now);
             watch.hung_since = watch.hung_since.and(Some(now));

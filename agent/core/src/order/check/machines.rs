@@ -24,8 +24,8 @@ pub fn check_reboots(
         let cause = find_reboot_obstacle(&machines, name, boot_id)?;
         Some((name.to_owned(), format!("Muster cannot reboot {name}: {cause}.")))
     }));
-    let lacks_named_node = !has_all_flag && !skipped.is_empty();
-    if skipped.len() == nodes.len() || lacks_named_node {
+    let skips_named_node = !has_all_flag && !skipped.is_empty();
+    if skipped.len() == nodes.len() || skips_named_node {
         return Err(Vec::from_iter(skipped.into_values()).join(" "));
     }
     Ok(skipped)
@@ -61,7 +61,7 @@ pub fn plan_k3s_cancellation(
         ));
     }
     let Some(wanted) = wanted else { return Ok(None) };
-    // A newer `k3s.version` overrides the request, which then needs no cancelling.
+    // A `k3s.version` that is newer than the wanted release overrides the upgrade, which then needs no cancelling.
     let is_overridden = configured.is_some_and(|text| Release::parse(text) > Release::parse(&wanted.release));
     let is_done = machines.iter().all(|machine| machine.k3s_version.as_deref() == Some(&*wanted.release));
     if is_overridden || is_done {
@@ -72,8 +72,9 @@ pub fn plan_k3s_cancellation(
             "{server} already runs k3s {newest}, and the other machines must follow. To hold them for some time: muster pause"
         ));
     }
-    let instead = Upgrade::new(wanted.number.saturating_add(1), newest, wanted.cluster.clone());
-    Ok(Some(Upgrade { outage: wanted.outage, ..instead }))
+    // Requests are numbered, and the higher number replaces the lower.
+    let replacement = Upgrade::new(wanted.number.saturating_add(1), newest, wanted.cluster.clone());
+    Ok(Some(Upgrade { outage: wanted.outage, ..replacement }))
 }
 
 /// Builds the request that cancels an upgrade of Muster; `None` if none is under way. `own` is this server's progress.

@@ -100,8 +100,9 @@ pub fn check_founding_open(record: &Record, settings: &Settings) -> Result<(), S
     })
 }
 
-/// The machines that object to `muster founding annul`, without those declared destroyed.
-/// `None` if the service could not start; the service then judges the request once it runs.
+/// The machines that object to `muster founding annul`, without those that the operator has declared `destroyed`.
+/// `None` if Muster's service runs but could not start up, so that its status lists no objections. The service then
+/// judges the request itself later.
 pub fn list_annulment_objectors(
     record: &Record,
     status: Option<&Status>,
@@ -115,9 +116,9 @@ pub fn list_annulment_objectors(
         "Muster's service does not run, so nobody can tell who holds the cluster's data; nothing was \
          changed. Start Muster first: systemctl start muster",
     )?;
-    Ok(status.against.clone().map(|mut against| {
-        against.annulment.silent.retain(|name| !destroyed.contains(name));
-        against.annulment
+    Ok(status.against.clone().map(|mut objections| {
+        objections.annulment.silent.retain(|name| !destroyed.contains(name));
+        objections.annulment
     }))
 }
 
@@ -144,7 +145,7 @@ impl<'a> RecoverySource<'a> {
         let servers = || status.peers.iter().filter(|peer| peer.role == Role::Server);
         let has_live_voter = servers().any(|peer| peer.live && peer.voter == Some(true));
         let names = Vec::from_iter(BTreeSet::from_iter(servers().map(|peer| &*peer.name)));
-        let next = match (&record.data, backup) {
+        let advice = match (&record.data, backup) {
             (Data::Recovering { number, .. }, _) => return Ok(Self::UnderWay(*number)),
             (Data::Member { role: Role::Server, .. }, _) => {
                 return Ok(backup.map_or(Self::OwnData, Self::Backup));
@@ -160,7 +161,7 @@ impl<'a> RecoverySource<'a> {
             }
             _ => format!("Run this on the server whose data you want to keep: {}", names.join(" or ")),
         };
-        Err(format!("this machine has no data of a server of the cluster. Nothing was changed. {next}"))
+        Err(format!("this machine has no data of a server of the cluster. Nothing was changed. {advice}"))
     }
 }
 
@@ -174,7 +175,7 @@ pub fn keeps_cluster(status: &Status) -> bool {
 /// How `muster uninstall` takes this machine out of its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    /// It is in no cluster, or that cluster is given up.
+    /// There is nothing to leave: the machine is in no cluster, or the operator gives that cluster up.
     None,
     /// The Muster service leaves the cluster cleanly. If it is stopped but enabled, it is started for that.
     Leave,

@@ -8,10 +8,9 @@ use crate::ledger::Record;
 use crate::status::{Status, StatusPeer};
 use crate::types::{Known, NodeReady, Phase, Rule, Why, counted};
 
-/// The work that remains for a removal.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Removal {
-    /// The machine of this identity must leave first.
+    /// The machine with this ID must leave first.
     Leave(String),
     /// The machine has left, and only its Node remains.
     DeleteNode,
@@ -19,7 +18,7 @@ pub enum Removal {
     DeleteSilentNode,
 }
 
-/// The machine with this name or address. A live one is preferred to unreachable predecessors of the same name.
+/// The machine with this name or address. It is an error if live machines at different addresses match.
 pub fn select_machine<'a>(known: &'a [StatusPeer], wanted: &str) -> Result<Option<&'a StatusPeer>, String> {
     let mut candidates: Vec<&StatusPeer> =
         known.iter().filter(|peer| peer.name == wanted || wanted.parse() == Ok(peer.address)).collect();
@@ -39,7 +38,8 @@ pub fn select_machine<'a>(known: &'a [StatusPeer], wanted: &str) -> Result<Optio
     Ok(candidates.first().copied())
 }
 
-/// Decides how to remove the machine, or refuses. `addresses` are those of its Node.
+/// Decides how to remove a machine, or refuses. `machine` is `None` if gossip does not know it. `node` is the Node
+/// with its name, which may belong to another machine of that name, and `addresses` are that Node's.
 pub fn plan(
     status: &Status,
     machine: Option<&StatusPeer>,
@@ -54,6 +54,7 @@ pub fn plan(
     let is_another_machines_node = |peer: &StatusPeer| node_has_known_owner && !is_node_address(peer.address);
     let only_node_remains =
         |peer: &StatusPeer| peer.has_left() && !node.is_voter && is_node_address(peer.address);
+    // The request to leave may reach only a machine that is serving. One that is already leaving needs no request.
     let may_miss_request = |peer: &StatusPeer| peer.phase != Phase::Serving && peer.why != Rule::Leaving;
     match machine {
         Some(peer) if is_another_machines_node(peer) => Err(format!(

@@ -11,9 +11,9 @@ use crate::types::{Rule, Why, format_duration, mebibytes};
 
 /// Muster renews certificates 30 days before they expire. After half of that time the renewal has failed.
 const CERTIFICATE_WARNING_SECONDS: i64 = 15 * 86_400;
-/// The size at which k3s's file with the API certificate causes a warning. The certificate's names have two
-/// limits: Kubernetes stores 256 KiB of the annotations that list them, and rustls reads a certificate of 64 KiB.
-/// With names of up to 63 characters, the file exceeds 256 KiB at either limit, so this warning comes early.
+/// k3s adds every server's name to the API certificate, and removes none. That fails at 256 KiB of annotations that
+/// list the names (Kubernetes' limit), or at a certificate of 64 KiB (rustls's). At either limit, k3s's file with
+/// the certificate exceeds 256 KiB, given names of up to 63 characters. So a warning at this size comes early.
 const API_CERTIFICATE_WARNING_BYTES: u64 = 100 << 10;
 /// The largest quota that etcd recommends.
 const MAX_QUOTA: u64 = 8 << 30;
@@ -23,21 +23,22 @@ const MISSING_POD_GRACE_SECONDS: u64 = 300;
 const MAX_MINOR_SKEW: u32 = 3;
 
 pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>) {
-    let seen = &status.vitals;
-    if let Some(etcd) = &seen.etcd {
+    let vitals = &status.vitals;
+    if let Some(etcd) = &vitals.etcd {
         add_etcd_findings(etcd, found);
     }
-    for workload in seen.lacking.iter().filter(|workload| workload.seconds >= MISSING_POD_GRACE_SECONDS) {
+    for workload in vitals.lacking.iter().filter(|workload| workload.seconds >= MISSING_POD_GRACE_SECONDS) {
         let cause = workload.cause.as_ref().map_or_else(String::new, |cause| format!(" ({cause})"));
         let detail = format!("{} lacks {} of its pods{cause}", workload.name, workload.pods);
         let next = format!("run kubectl -n kube-system describe {}", workload.name);
         let why = Why::new(Rule::SystemPodsMissing, detail, next);
         found.push(finding(FixedBy::You, Some(workload.seconds), why));
     }
-    // While etcd has an alarm, no Lease can be renewed or taken, so idle components are only a symptom.
-    let has_alarm = seen.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty());
+    // `idle` lists components, such as kube-scheduler, whose Lease is not renewed. While etcd has an alarm, no Lease
+    // can be renewed, so they are only a symptom.
+    let has_alarm = vitals.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty());
     if !has_alarm {
-        for (part, seconds) in &seen.idle {
+        for (part, seconds) in &vitals.idle {
             let detail = format!("{part} has stopped working");
             let next = format!(
                 "run kubectl -n kube-system delete lease {part}: a server that works takes it; if none does, restart k3s on the servers, one after the other"
@@ -45,16 +46,16 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
             found.push(finding(FixedBy::You, Some(*seconds), Why::new(Rule::KubernetesIdle, detail, next)));
         }
     }
-    found.extend(find_expiring_certificates(&seen.certificates, now_unix));
-    if seen.api_certificate_bytes.is_some_and(|bytes| bytes > API_CERTIFICATE_WARNING_BYTES) {
+    found.extend(find_expiring_certificates(&vitals.certificates, now_unix));
+    if vitals.api_certificate_bytes.is_some_and(|bytes| bytes > API_CERTIFICATE_WARNING_BYTES) {
         let detail =
             "the API's certificate names hundreds of former servers, and will grow too large for clients";
         let next = "replace it, without a restart: docs/ageing.md#replace-the-apis-certificate";
         found.push(finding(FixedBy::You, None, Why::new(Rule::ApiCertificateLarge, detail, next)));
     }
-    found.extend(seen.out_of_memory.as_ref().map(describe_oom));
+    found.extend(vitals.out_of_memory.as_ref().map(describe_oom));
     found.extend(
-        seen.upgrade_plans.map(|plans| finding(FixedBy::Nobody, None, plans.why(Rule::UpgradePlans))),
+        vitals.upgrade_plans.map(|plans| finding(FixedBy::Nobody, None, plans.why(Rule::UpgradePlans))),
     );
     add_version_skew(status, found);
 }

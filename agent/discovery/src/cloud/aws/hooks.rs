@@ -52,7 +52,7 @@ impl HookKind {
         match state {
             "Pending:Wait" => self == Self::Launch,
             "Terminating:Wait" | "Warmed:Terminating:Wait" => self == Self::Terminate,
-            // A new instance enters the warm pool by the launch hook, and a used one by the other hook.
+            // A new instance enters the warm pool through the launch hook, and a used one through the termination hook.
             "Warmed:Pending:Wait" => true,
             _ => false,
         }
@@ -105,7 +105,7 @@ impl Transition {
         }
     }
 
-    fn consent_to(&mut self, hook: HookKind, group: &str) {
+    fn offer_consent(&mut self, hook: HookKind, group: &str) {
         if let Some(Consent::CompleteHooks { hooks, .. }) = &mut self.due_consent {
             hooks.push(hook.name());
             return;
@@ -158,13 +158,14 @@ impl Aws {
         {
             seen.notice_period = Some(notice.count_time_left(clock::wall_seconds()));
         }
-        // No hook delays the end of a spot instance.
+        // AWS reclaims a spot instance after its notice, and no hook can delay that.
         let is_reclaimed = seen.notice_period.is_some();
 
         let Some(target) = self.read_target_state(api).await? else { return Ok(seen) };
         seen.has_lifecycle = true;
         seen.in_warm_pool = target.starts_with("Warmed:");
-        if self.settings.find == InstanceFilter::Metadata {
+        let may_call_api = self.settings.find != InstanceFilter::Metadata;
+        if !may_call_api {
             return Ok(seen);
         }
 
@@ -247,7 +248,7 @@ impl Aws {
 
         let is_done = if is_launch { answers.has_arrived } else { answers.may_go };
         if is_done {
-            transition.consent_to(hook.kind, &member.group);
+            transition.offer_consent(hook.kind, &member.group);
             return Ok(());
         }
 

@@ -11,19 +11,18 @@ use super::peers::Peer;
 use super::{ADVERT_INTERVAL, DOWN_INTERVAL, MacAddress, Verdict};
 
 pub const CHECK_TIMEOUT: Duration = Duration::from_millis(400);
-/// The time between checks while adverts arrive and the checks pass.
 const HEALTHY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// After this silence, checks take the place of the holder's adverts.
 const ADVERT_OVERDUE_AFTER: Duration = Duration::from_millis(750);
-/// How long a holder's Muster may hang. Its kernel removes the address a few seconds after Muster's last renewal,
-/// and this time is short enough for a successor to take the address before that.
+/// How long a holder's Muster may hang. The address has a lifetime of a few seconds in the holder's kernel, which
+/// Muster keeps renewing. This time is short enough for a successor to take the address before it expires.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long all checks must fail before the holder counts as unreachable.
 const UNREACHABLE_TIME: Duration = Duration::from_secs(5);
 /// Replaces `UNREACHABLE_TIME` while checks still reach a hung former holder. It is short enough for a third
 /// machine to take the address before the hung holder's kernel removes it.
 const MISDIRECTED_TIME: Duration = Duration::from_millis(1_400);
-/// How long a check may use the kernel's cached MAC address: while checks pass, and while they fail.
+/// How long checks may use the kernel's cached MAC address: normally, and while they fail.
 const CACHE_LIFETIME: Duration = Duration::from_secs(30);
 const FAILED_CACHE_LIFETIME: Duration = Duration::from_secs(3);
 /// A machine with two interfaces in one network answers ARP on both within this time. That is no change of holder.
@@ -73,45 +72,47 @@ pub(super) struct HolderMonitor {
     /// The last sign of a living holder.
     alive_at: Option<Instant>,
     /// The last such sign other than ARP, which may come from a cache.
-    proven_at: Option<Instant>,
+    proven_alive_at: Option<Instant>,
     advertised_holder: Option<IpAddr>,
     /// The MAC address of the last known holder.
     mac: Option<MacAddress>,
     /// When ARP last confirmed `mac`. Each advert of the holder resets it to `None`.
-    mac_shown_at: Option<Instant>,
+    mac_confirmed_at: Option<Instant>,
     checked_at: Option<Instant>,
     answer: Option<(Instant, Answer)>,
     /// When the kernel last looked the MAC address up. `None` if its cache may be wrong.
-    looked_up_at: Option<Instant>,
+    mac_looked_up_at: Option<Instant>,
     /// Whether the holder has changed since the last answered check. The kernel's cache may then be stale, because
-    /// some switches do not pass announcements on.
+    /// some switches drop the new holder's announcements (gratuitous ARP).
     has_moved: bool,
     /// The holder at the last MAC lookup. A new holder needs a new lookup, because the former one may forward the
     /// checks, and so hide that a network filter blocks new clients.
-    looked_up_for: Option<IpAddr>,
+    mac_looked_up_for: Option<IpAddr>,
     failing_since: Option<Instant>,
+    /// Whether checks reach the advertised holder. `None` until one has passed, or they have failed for long enough.
     is_reached: Option<bool>,
 }
 
 impl HolderMonitor {
     pub(super) fn new(now: Instant) -> Self {
         // Delay the first check as if one had just run, because a check in the middle of a hand-over would fail.
-        Self { began_at: now, checked_at: Some(now), looked_up_at: Some(now), ..Self::default() }
+        Self { began_at: now, checked_at: Some(now), mac_looked_up_at: Some(now), ..Self::default() }
     }
 
     /// Updates the monitor with the peer whose adverts say that it holds the address, if there is one.
     pub(super) fn follow(&mut self, holder: Option<&Peer>) {
         let node = holder.map(|peer| peer.advert.from.node);
-        if std::mem::replace(&mut self.advertised_holder, node) != node {
+        if self.advertised_holder != node {
+            self.advertised_holder = node;
             self.failing_since = None;
             self.is_reached = None;
         }
         if let Some(peer) = holder {
             self.has_moved |= self.mac != Some(peer.advert.from.mac);
             self.mac = Some(peer.advert.from.mac);
-            self.mac_shown_at = None;
+            self.mac_confirmed_at = None;
             self.alive_at = self.alive_at.max(Some(peer.heard_at));
-            self.proven_at = self.proven_at.max(Some(peer.heard_at));
+            self.proven_alive_at = self.proven_alive_at.max(Some(peer.heard_at));
         }
     }
 
@@ -119,11 +120,12 @@ impl HolderMonitor {
         self.answer = Some((now, answer));
         if answer == Answer::Given {
             self.alive_at = Some(now);
-            self.proven_at = Some(now);
+            self.proven_alive_at = Some(now);
             self.has_moved = false;
         }
+        // If a check fails after the holder has changed, force one new MAC lookup.
         if answer == Answer::Missing && std::mem::take(&mut self.has_moved) {
-            self.looked_up_at = None;
+            self.mac_looked_up_at = None;
         }
 
         // Checks that still reach a hung predecessor show that the new holder's announcements are dropped.
@@ -141,7 +143,8 @@ impl HolderMonitor {
     /// answer a check. A repeated one proves nothing, because caches repeat it.
     pub(super) fn record_mac(&mut self, now: Instant, mac: MacAddress) {
         if self.mac != Some(mac) {
-            let is_second_interface = self.mac_shown_at.is_some_and(|at| now < at + DUPLICATE_ANSWER_WINDOW);
+            let is_second_interface =
+                self.mac_confirmed_at.is_some_and(|at| now < at + DUPLICATE_ANSWER_WINDOW);
             if self.advertised_holder.is_some() || is_second_interface {
                 return;
             }
@@ -151,12 +154,11 @@ impl HolderMonitor {
                 self.alive_at = Some(now);
             }
             self.mac = Some(mac);
-            self.looked_up_at = None;
+            self.mac_looked_up_at = None;
         }
-        self.mac_shown_at = Some(now);
+        self.mac_confirmed_at = Some(now);
     }
 
-    /// Assumes that the holder has this MAC address, unless another one is known.
     pub(super) fn suggest_mac(&mut self, mac: MacAddress) {
         self.mac.get_or_insert(mac);
     }
@@ -171,7 +173,7 @@ impl HolderMonitor {
     /// Until when this machine tells the others that the address has a holder. That ends one advert interval
     /// before its own timeout, because the others keep believing its last advert if this machine fails, too.
     pub(super) fn vouches_until(&self) -> Instant {
-        self.proven_at.map_or(Instant::ZERO, |at| at + self.timeout() - ADVERT_INTERVAL)
+        self.proven_alive_at.map_or(Instant::ZERO, |at| at + self.timeout() - ADVERT_INTERVAL)
     }
 
     pub(super) fn verdict(&self) -> Option<Verdict> {
@@ -190,9 +192,9 @@ impl HolderMonitor {
         matches!(self.answer, Some((_, Answer::Given)))
     }
 
-    /// Whether the checks pass, and nothing shows which MAC address answers them. It may be that of a second holder.
+    /// Whether checks pass although ARP has not confirmed `mac` since the last advert. Another machine may answer.
     pub(super) fn may_have_moved(&self) -> bool {
-        self.is_answered() && self.mac_shown_at.is_none()
+        self.is_answered() && self.mac_confirmed_at.is_none()
     }
 
     pub(super) fn check_now(&mut self) {
@@ -214,12 +216,13 @@ impl HolderMonitor {
 
         // Without adverts, use the cache, because a lost lookup would make a living holder seem dead.
         let lifetime = if is_failing { FAILED_CACHE_LIFETIME } else { CACHE_LIFETIME };
-        let is_current = |at: Instant| now < at + lifetime && self.looked_up_for == self.advertised_holder;
-        if self.looked_up_at.is_some_and(|at| !is_advertised || is_current(at)) {
+        let is_lookup_current =
+            |at: Instant| now < at + lifetime && self.mac_looked_up_for == self.advertised_holder;
+        if self.mac_looked_up_at.is_some_and(|at| !is_advertised || is_lookup_current(at)) {
             return Some(Check::Cached);
         }
-        self.looked_up_at = Some(now);
-        self.looked_up_for = self.advertised_holder;
+        self.mac_looked_up_at = Some(now);
+        self.mac_looked_up_for = self.advertised_holder;
         Some(Check::Fresh)
     }
 
@@ -233,6 +236,7 @@ impl HolderMonitor {
         ]
     }
 
+    /// How long after its last sign of life the holder counts as gone.
     fn timeout(&self) -> Duration {
         if matches!(self.answer, Some((_, Answer::Stalled))) { STALL_TIMEOUT } else { DOWN_INTERVAL }
     }

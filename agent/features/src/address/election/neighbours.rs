@@ -16,14 +16,14 @@ pub(super) const FAST_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(1);
 const ANNOUNCEMENT_COUNT: u32 = 4;
-/// A machine without partners may merely be cut off. It sends fewer announcements, so that the other side's win.
+/// A machine without partners may merely be cut off. It stops announcing sooner, so that the connected side wins.
 const LONE_ANNOUNCEMENT_COUNT: u32 = 2;
-/// The holder announces again this long after losing a partner, if its Kubernetes API works. After a partition, that
-/// is by then true only on the side with the quorum.
+/// The holder announces again this long after losing a partner, if its Kubernetes API works. This long into a
+/// partition, the API works only on the side with the quorum, so that side gets the clients.
 const REMINDER_DELAY: Duration = Duration::from_secs(15);
 /// A rival that is silent for this time is gone.
 const RIVAL_LIFETIME: Duration = Duration::from_millis(3_500);
-/// How long a holder tolerates a rival. `must_yield_to_rival` adds steps, so that two holders do not give way together.
+/// How long a holder tolerates a rival. Each holder adds its own number of steps, so that two do not yield together.
 const RIVAL_TIMEOUT: Duration = Duration::from_secs(4);
 const RIVAL_TIMEOUT_STEP: Duration = Duration::from_secs(2);
 /// Behind a caching switch, a live rival needs one probe to notice the rival test, and this machine needs another to
@@ -47,11 +47,12 @@ pub(super) struct Neighbours {
     rival_test_until: Option<Instant>,
     next_probe: Option<Instant>,
     probed_at: Instant,
-    /// Since when the link may be down: since an unanswered probe of the gateway, a start, or a hang.
+    /// Since when the link may be down. A start, a hang and each probe set it, and the router's answer clears it.
     link_in_doubt_since: Option<Instant>,
     next_announcement: Instant,
     announcements_left: u32,
     partner_count: usize,
+    /// Whether connections to the floating address arrive at this machine.
     is_reached: bool,
     reminder_at: Option<Instant>,
 }
@@ -77,8 +78,8 @@ impl Neighbours {
         self.router = Some(mac);
         self.rival.take_if(|rival| rival.mac == mac);
 
-        // The link is back. Announce, because another machine may meanwhile have drawn the clients to itself, and
-        // died. If that machine lives, its election messages arrive before the announcements begin.
+        // The router has answered. If that took long, the link was down. Then announce, because another machine may
+        // have drawn the clients to itself, and died. If it lives, its election messages arrive during the delay.
         if self.link_in_doubt_since.take().is_some_and(|since| now >= since + FAST_PROBE_INTERVAL) {
             self.announce_from(now + ANNOUNCEMENT_INTERVAL);
         }
@@ -125,9 +126,9 @@ impl Neighbours {
 
     /// Whether this holder must give way, because a rival has answered during the rival test or for too long. Having
     /// partners, and then having the lower MAC address, each let a holder wait longer.
-    pub(super) fn must_yield_to_rival(&self, own: MacAddress, is_alone: bool) -> bool {
+    pub(super) fn must_yield_to_rival(&self, own_mac: MacAddress, is_alone: bool) -> bool {
         let Some(rival) = self.rival else { return false };
-        let steps = 2 * u32::from(!is_alone) + u32::from(own < rival.mac);
+        let steps = 2 * u32::from(!is_alone) + u32::from(own_mac < rival.mac);
 
         self.rival_test_until.is_some()
             || self.rival_heard_at >= rival.since + RIVAL_TIMEOUT + steps * RIVAL_TIMEOUT_STEP
@@ -166,8 +167,7 @@ impl Neighbours {
         }
     }
 
-    /// Ensures an announcement after connections first reach this holder, as a filter may have dropped earlier
-    /// ones.
+    /// Announces again once connections begin to arrive, because a packet filter may have dropped all traffic before.
     pub(super) fn follow_checks(&mut self, now: Instant, is_reached: bool) {
         let was_reached = std::mem::replace(&mut self.is_reached, is_reached);
         if is_reached && !was_reached && self.announcements_left == 0 {
@@ -197,7 +197,7 @@ impl Neighbours {
         self.next_probe = Some(at);
     }
 
-    /// Whether a probe is due: a single one, or the next one at this interval.
+    /// Whether a probe is due, by `probe_at` or because `interval` has passed. If so, it is recorded as sent.
     pub(super) fn take_probe(&mut self, now: Instant, interval: Option<Duration>) -> bool {
         let repeat_at = interval.map(|interval| self.probed_at + interval);
         let is_due = [self.next_probe, repeat_at].into_iter().flatten().any(|at| now >= at);

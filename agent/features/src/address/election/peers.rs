@@ -1,6 +1,5 @@
-//! The other machines in the election for the floating address (a virtual IP), each with its latest advert (its
-//! periodic election message). A peer "hears" the machines whose adverts it receives. It is a "partner" if it hears
-//! this machine.
+//! The other machines in the election for the floating address, each with its latest advert (its periodic election
+//! message). A peer "hears" the machines whose adverts it receives. It is a "partner" if it hears this machine.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,15 +21,20 @@ pub(super) struct Peer {
 
 #[derive(Debug)]
 pub(super) struct Peers {
-    own: IpAddr,
+    own_ip: IpAddr,
     all: Vec<Peer>,
     last_without_partner_at: Instant,
     last_advert_at: Instant,
 }
 
 impl Peers {
-    pub(super) fn new(own: IpAddr) -> Self {
-        Self { own, all: Vec::new(), last_without_partner_at: Instant::ZERO, last_advert_at: Instant::ZERO }
+    pub(super) fn new(own_ip: IpAddr) -> Self {
+        Self {
+            own_ip,
+            all: Vec::new(),
+            last_without_partner_at: Instant::ZERO,
+            last_advert_at: Instant::ZERO,
+        }
     }
 
     /// Stores an advert, and returns the sender's previous one.
@@ -42,7 +46,7 @@ impl Peers {
             return Some(std::mem::replace(known, peer).advert);
         }
 
-        if node != self.own && self.all.len() < MAX_PEERS {
+        if node != self.own_ip && self.all.len() < MAX_PEERS {
             self.all.push(peer);
         }
         None
@@ -79,7 +83,7 @@ impl Peers {
     /// The machines to send adverts to: the peers that are heard here, and those that they hear.
     pub(super) fn list_listeners(&self) -> BTreeSet<IpAddr> {
         let indirect = self.adverts().flat_map(|peer| peer.hears.iter().copied().take(MAX_PEERS));
-        indirect.chain(self.list_heard()).filter(|node| *node != self.own).collect()
+        indirect.chain(self.list_heard()).filter(|node| *node != self.own_ip).collect()
     }
 
     pub(super) fn has_mac(&self, mac: MacAddress) -> bool {
@@ -87,7 +91,7 @@ impl Peers {
     }
 
     pub(super) fn partners(&self) -> impl Iterator<Item = &Advert> {
-        self.adverts().filter(|peer| peer.hears.contains(&self.own))
+        self.adverts().filter(|peer| peer.hears.contains(&self.own_ip))
     }
 
     /// Whether there are peers, and none of them hears this machine.
@@ -95,7 +99,7 @@ impl Peers {
         !self.all.is_empty() && self.partners().next().is_none()
     }
 
-    /// The partners that would take the address.
+    /// The partners that would take the address. Only those advertise a rank.
     pub(super) fn candidates(&self) -> impl Iterator<Item = &Advert> {
         self.partners().filter(|peer| peer.rank.is_some() && !peer.holds)
     }
@@ -119,18 +123,18 @@ impl Peers {
 
     /// Whether the address was released for this machine, and is still free.
     pub(super) fn is_successor(&self) -> bool {
-        self.holder().is_none() && self.adverts().any(|peer| peer.successor == Some(self.own))
+        self.holder().is_none() && self.adverts().any(|peer| peer.successor == Some(self.own_ip))
     }
 
     /// Whether this machine tests connections to the holder. Those with the lowest node addresses do.
     pub(super) fn is_judge(&self) -> bool {
-        self.partners().filter(|peer| !peer.holds && peer.from.node < self.own).count() < JUDGE_COUNT
+        self.partners().filter(|peer| !peer.holds && peer.from.node < self.own_ip).count() < JUDGE_COUNT
     }
 
-    /// Whether any partner reaches the address on this machine. `None` if none has a verdict.
+    /// Whether any judge can connect to the address on this machine. `None` if no judge has reported a result.
     pub(super) fn is_reached(&self) -> Option<bool> {
         let verdicts = self.partners().filter_map(|peer| peer.verdict);
-        verdicts.filter(|verdict| verdict.holder == self.own).map(|verdict| verdict.is_reached).max()
+        verdicts.filter(|verdict| verdict.holder == self.own_ip).map(|verdict| verdict.is_reached).max()
     }
 
     fn adverts(&self) -> impl Iterator<Item = &Advert> {

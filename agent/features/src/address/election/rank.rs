@@ -16,7 +16,7 @@ const MAX_DEMOTION: Duration = Duration::from_secs(16 * 60);
 pub struct Fitness {
     /// Whether the machine is a load balancer that reaches an API server.
     pub is_working_balancer: bool,
-    /// Whether its web ports work. `None` while that is changing.
+    /// Whether its ingress ports work. `None` while that is changing.
     pub is_web_open: Option<bool>,
     /// False if it is about to stop or to leave.
     pub is_staying: bool,
@@ -30,7 +30,7 @@ pub struct Fitness {
 pub struct Rank(pub u8);
 
 impl Rank {
-    /// The highest of the six bits. It is set unless the machine is demoted.
+    /// The highest bit, above the five of `Fitness`. It is set unless the machine is demoted, and so ranks last.
     pub const REACHABLE: u8 = 1 << 5;
 
     pub(super) fn is_demoted(self) -> bool {
@@ -47,8 +47,8 @@ pub(super) struct Ranking {
 }
 
 impl Ranking {
-    pub(super) fn new(now: Instant, is_held: bool) -> Self {
-        Self { had_api_at: is_held.then_some(now), ..Self::default() }
+    pub(super) fn new(now: Instant, holds_address: bool) -> Self {
+        Self { had_api_at: holds_address.then_some(now), ..Self::default() }
     }
 
     pub(super) fn update(&mut self, now: Instant, fitness: Option<Fitness>) {
@@ -86,10 +86,10 @@ impl Ranking {
     }
 
     fn rank(&self, now: Instant, fitness: Fitness) -> Rank {
-        let Fitness { is_working_balancer: balances, is_web_open, is_staying: stays, runs_k3s, has_api } =
-            fitness;
+        let Fitness { is_working_balancer, is_web_open, is_staying, runs_k3s, has_api } = fitness;
+        let is_reachable = now >= self.demoted_until;
         let facts =
-            [now >= self.demoted_until, balances, is_web_open == Some(true), stays, runs_k3s, has_api];
+            [is_reachable, is_working_balancer, is_web_open == Some(true), is_staying, runs_k3s, has_api];
 
         Rank(facts.into_iter().fold(0, |bits, fact| bits << 1 | u8::from(fact)))
     }

@@ -37,7 +37,7 @@ pub enum Port {
     ReceivesOnly,
     /// It reaches only the router and the client.
     Split,
-    /// It drops ARP from the floating address.
+    /// It drops ARP frames whose sender is the floating address.
     Filters,
     /// A firewall passes only ARP.
     OnlyArp,
@@ -156,7 +156,7 @@ impl Switch {
     fn run_round(&mut self, index: usize) {
         let now = self.now;
         let is_hidden = |machine: &Machine| matches!(machine.port, Port::Split | Port::OnlyArp);
-        let misses_server =
+        let has_silent_server =
             self.machines.iter().any(|machine| machine.election.is_none() || is_hidden(machine));
         let holder = self.machines[index].election.as_ref().and_then(|election| election.holder()?.mac());
         let holder_may_be_member =
@@ -177,7 +177,7 @@ impl Switch {
             fitness: Some(machine.fitness),
             lacks_carrier,
             has_peers: true,
-            has_silent_server: misses_server,
+            has_silent_server,
             holder_may_be_member,
         };
         let has_changed = std::mem::replace(&mut machine.conditions, conditions) != conditions;
@@ -222,7 +222,6 @@ impl Switch {
         self.passes_arp(from, to) && [from, to].iter().all(|end| self.machines[*end].port != Port::OnlyArp)
     }
 
-    /// Records that a machine has sent `count` ARP frames, and updates the peak rate.
     fn count_arp_frames(&mut self, index: usize, count: usize) {
         let recent_arp_times = &mut self.machines[index].recent_arp_times;
         recent_arp_times.retain(|at| self.now < *at + SECOND);
@@ -266,27 +265,27 @@ impl Switch {
         self.request_arp(from);
     }
 
-    /// Sends an ARP request for the floating address, and returns the machine that the first answer names.
+    /// Sends an ARP request for the floating address, and returns the machine that the first reply names.
     fn request_arp(&mut self, from: usize) -> Option<usize> {
         self.count_arp_frames(from, 1);
-        let mut arp_holders = Vec::new();
+        let mut responders = Vec::new();
         if self.arp != Arp::Suppresses {
-            arp_holders = self.holders();
-            arp_holders.retain(|holder| self.passes_arp(from, *holder));
-            arp_holders.iter().for_each(|holder| self.count_arp_frames(*holder, 1));
-            arp_holders.retain(|holder| {
+            responders = self.holders();
+            responders.retain(|holder| self.passes_arp(from, *holder));
+            responders.iter().for_each(|holder| self.count_arp_frames(*holder, 1));
+            responders.retain(|holder| {
                 self.passes_arp(*holder, from) && self.machines[*holder].port != Port::Filters
             });
         } else if self.can_send(from) && self.can_receive(from) {
-            arp_holders.extend(self.client_target.filter(|holder| *holder != from));
+            // The switch replies from its own cache, which holds the last announcement, as the client's does.
+            responders.extend(self.client_target.filter(|holder| *holder != from));
         }
 
-        self.machines[from]
-            .inbox
-            .extend(arp_holders.iter().map(|holder| Heard::InUse(identity(*holder).mac)));
-        arp_holders.first().copied()
+        self.machines[from].inbox.extend(responders.iter().map(|holder| Heard::InUse(identity(*holder).mac)));
+        responders.first().copied()
     }
 
+    /// Connects to the floating address. A `Fresh` check bypasses the kernel's ARP cache.
     fn check(&mut self, from: usize, check: Check) {
         let machine = &self.machines[from];
         let kernel_retries_arp = machine.arp_cache.is_none() && self.now >= machine.looked_up_at + SECOND;

@@ -20,6 +20,8 @@ impl Election {
         let was_held = self.is_held;
         let partners = self.peers.partners().count();
 
+        // The usual path is Initialize (listen), Backup, Waiting (for better candidates), Probing (is the address
+        // really free?), Active (hold it). Isolated means that this machine's own link seems dead.
         match self.state {
             State::Active if is_held_now => self.keep_or_release(),
             // Keepalived has not added the address yet.
@@ -28,6 +30,7 @@ impl Election {
 
             _ if self.is_unplugged() => State::Isolated,
             _ if self.is_candidate() && (self.peers.is_successor() || self.preempts()) => State::Active,
+            // The link works again, so start over by listening.
             State::Isolated if self.received_at == Some(now) || self.holder().is_some() => {
                 State::Initialize { until: now + DOWN_INTERVAL }
             }
@@ -44,7 +47,7 @@ impl Election {
             }
 
             _ if !self.is_candidate() || !self.is_vacant() => State::Backup,
-            // A new candidate never lengthens the wait, because a new machine listens before it competes.
+            // The wait (`skew`) never grows, because a candidate that has just appeared listens before it competes.
             State::Waiting { since, skew } => self.await_turn(since, skew.min(self.skew())),
             State::Probing { since } => self.finish_probe(since),
             State::Initialize { .. } | State::Backup | State::Active | State::Deferring { .. } => {
@@ -83,7 +86,8 @@ impl Election {
         answers_arp && self.neighbours.rival().is_some() && self.monitor.holder(self.now).is_none()
     }
 
-    /// Whether to take the address before a lower-ranked holder releases it, as Keepalived takes seconds to add it.
+    /// Whether to take the address before a lower-ranked holder releases it. Only a delegated machine does, because
+    /// Keepalived takes seconds to add the address, and nobody would have it meanwhile.
     fn preempts(&self) -> bool {
         let own_rank = self.ranking.as_candidate(self.now);
         self.own.is_delegated && self.peers.holder().is_some_and(|holder| holder.advert.rank < own_rank)
@@ -118,19 +122,19 @@ impl Election {
     }
 
     fn keep_or_release(&self) -> State {
-        let own = Advert { rank: self.ranking.as_holder(self.now), ..self.advert() };
-        if self.peers.partners().any(|peer| peer.holds && own.gives_way_to(peer)) {
+        let own_advert = Advert { rank: self.ranking.as_holder(self.now), ..self.advert() };
+        if self.peers.partners().any(|peer| peer.holds && own_advert.gives_way_to(peer)) {
             return State::Backup;
         }
-        if self.neighbours.must_yield_to_rival(self.own.mac, own.was_alone) {
+        if self.neighbours.must_yield_to_rival(self.own.mac, own_advert.was_alone) {
             let partners = self.peers.partners().count();
             return State::Deferring { since: self.now, partners };
         }
 
         // A delegated peer preempts a holder that is not delegated, and so needs no handover.
-        let needs_release = |peer: &&Advert| self.own.is_delegated || !peer.from.is_delegated;
-        match self.peers.candidates().filter(needs_release).max_by_key(|peer| peer.order_as_candidate()) {
-            Some(best) if best.rank > own.rank => State::HandingOver { to: best.from.node },
+        let needs_handover = |peer: &&Advert| self.own.is_delegated || !peer.from.is_delegated;
+        match self.peers.candidates().filter(needs_handover).max_by_key(|peer| peer.order_as_candidate()) {
+            Some(best) if best.rank > own_advert.rank => State::HandingOver { to: best.from.node },
             _ if self.is_candidate() => State::Active,
             _ => State::Backup,
         }

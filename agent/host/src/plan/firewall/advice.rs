@@ -25,9 +25,10 @@ enum Allow {
 type Sender<'a> = (IpNet, Option<&'a str>);
 
 /// Reports the missing rules, or else the node-only ports that are open to everybody. `None` if there are neither.
+/// `rules.place` names the file that holds the rules, or else the firewall.
 pub(super) fn judge(
     rules: &SavedRules,
-    opening: Option<&OpenPorts>,
+    needed: Option<&OpenPorts>,
     live: Option<&LiveFacts>,
     wanted: &HostRequirements,
 ) -> Option<RowResult> {
@@ -37,7 +38,7 @@ pub(super) fn judge(
     let place = &rules.place;
     let (mut blocking_chains, mut rule_lines) = (Vec::new(), Vec::new());
     for chain in &closed {
-        let missing = opening.map(|opening| list_missing(chain, opening, live, wanted));
+        let missing = needed.map(|needed| list_missing(chain, needed, live, wanted));
         // While the needed ports are unknown, every closed chain is reported.
         let admits_cluster = missing.as_ref().is_some_and(Vec::is_empty);
         if !admits_cluster {
@@ -50,7 +51,7 @@ pub(super) fn judge(
         }
     }
     if blocking_chains.is_empty() {
-        return report_exposed(place, &closed, opening?);
+        return report_exposed(place, &closed, needed?);
     }
     blocking_chains.dedup();
 
@@ -91,9 +92,9 @@ pub(super) fn judge(
 }
 
 /// Reports the ports that only nodes may reach, and that a rule opens to everybody.
-fn report_exposed(place: &str, closed: &[&ClosedChain], opening: &OpenPorts) -> Option<RowResult> {
+fn report_exposed(place: &str, closed: &[&ClosedChain], needed: &OpenPorts) -> Option<RowResult> {
     let mut exposed = Vec::new();
-    for (protocol, port, _) in &opening.node_only_ports {
+    for (protocol, port, _) in &needed.node_only_ports {
         if closed.iter().any(|chain| chain.name == "INPUT" && chain.exposes_port(*protocol, *port)) {
             exposed.push(format!("{} {port}", protocol.word().to_uppercase()));
         }
@@ -105,35 +106,35 @@ fn report_exposed(place: &str, closed: &[&ClosedChain], opening: &OpenPorts) -> 
 
 fn list_missing(
     chain: &ClosedChain,
-    opening: &OpenPorts,
+    needed: &OpenPorts,
     live: Option<&LiveFacts>,
     wanted: &HostRequirements,
 ) -> Vec<Allow> {
-    let of_family = |texts: &BTreeSet<String>| -> Vec<IpNet> {
+    let parse_for_chain_family = |texts: &BTreeSet<String>| -> Vec<IpNet> {
         let networks = texts.iter().filter_map(|text| parse_network(text));
         networks.filter(|network| network.addr().is_ipv6() == chain.ipv6).collect()
     };
     let mut missing = Vec::new();
     if chain.name == "INPUT" {
-        let nodes = of_family(&opening.nodes);
+        let nodes = parse_for_chain_family(&needed.nodes);
         let mut senders: Vec<Sender<'_>> =
-            nodes.iter().flat_map(|nodes| list_senders(*nodes, live, wanted)).collect();
+            nodes.iter().flat_map(|network| list_senders(*network, live, wanted)).collect();
         // If no node is known, test whether the ports are open to everybody.
         if senders.is_empty() {
             senders
                 .extend(parse_network(if chain.ipv6 { "::/0" } else { "0.0.0.0/0" }).map(|any| (any, None)));
         }
-        missing.extend(list_missing_port_rules(chain, &opening.ports, &senders, None));
-        for nodes in nodes {
+        missing.extend(list_missing_port_rules(chain, &needed.ports, &senders, None));
+        for network in nodes {
             missing.extend(list_missing_port_rules(
                 chain,
-                &opening.node_only_ports,
-                &list_senders(nodes, live, wanted),
-                Some(nodes),
+                &needed.node_only_ports,
+                &list_senders(network, live, wanted),
+                Some(network),
             ));
         }
     }
-    for network in of_family(&opening.cluster_networks) {
+    for network in parse_for_chain_family(&needed.cluster_networks) {
         missing.extend((!chain.accepts_network(&network)).then_some(Allow::From(network)));
         // Traffic from outside to a Service is already addressed to a pod when it reaches this chain.
         if chain.name == "FORWARD" && !chain.accepts_destination(&network) {
@@ -168,11 +169,11 @@ fn list_missing_port_rules(
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         let ports =
             ranges.iter().filter(|(kind, ..)| *kind == protocol).flat_map(|(_, first, last)| *first..=*last);
-        let is_closed = |port: &u16| {
+        let is_blocked = |port: &u16| {
             senders.iter().any(|(from, interface)| !chain.accepts_port(protocol, *port, from, *interface))
         };
-        let closed: Vec<u16> = ports.filter(is_closed).collect();
-        missing.extend((!closed.is_empty()).then_some(Allow::Ports(protocol, closed, source)));
+        let blocked: Vec<u16> = ports.filter(is_blocked).collect();
+        missing.extend((!blocked.is_empty()).then_some(Allow::Ports(protocol, blocked, source)));
     }
     missing
 }

@@ -19,7 +19,7 @@ pub(super) struct K3sCopy {
     pub(super) source: Option<PathBuf>,
 }
 
-/// The copies that k3s manages. If a flag points at the copy's own path, that is an original, so it is not listed.
+/// The copies that k3s manages in the kubelet's drop-in directory.
 pub(super) fn list_copies(paths: &Paths, flags: &KubeletFlags) -> Vec<K3sCopy> {
     let directory = directory(paths);
 
@@ -28,6 +28,7 @@ pub(super) fn list_copies(paths: &Paths, flags: &KubeletFlags) -> Vec<K3sCopy> {
         // An empty value counts as no flag. k3s does not start with it, and so copies nothing.
         let flag_value = flags.last_value(flag).filter(|path| !path.is_empty());
         match flag_value.map(|path| paths.root.join(path.trim_start_matches('/'))) {
+            // The operator has put the original where the copy would be, so it must not be treated as a copy.
             Some(source) if source.starts_with(directory.join(name)) => {}
             Some(source) if !source.starts_with(&directory) => {
                 copies.push(K3sCopy { name, source: Some(source) })

@@ -19,8 +19,7 @@ enum Syntax {
     List,
     /// Names and values, with this sign between them.
     Pairs(char),
-    /// Feature gates: the only flag that is merged with the value in the configuration files, and does not replace
-    /// it.
+    /// Feature gates: the only flag that is merged into the configuration files' value instead of replacing it.
     Gates,
 }
 

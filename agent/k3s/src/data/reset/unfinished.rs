@@ -1,9 +1,9 @@
 //! Completes a `k3s server --cluster-reset` that failed after it had already reset etcd.
 //!
 //! With gigabytes of data, every attempt can fail late: k3s runs two defragmentations at once until a request
-//! times out, or crashes on its copy of the live database. The only step left then is to write the CAs and
-//! credentials from etcd to disk. An ordinary start of k3s does that, too, if the files on disk are older than
-//! those in etcd (`pkg/cluster/bootstrap.go`), so this module backdates the files.
+//! times out, or crashes on its copy of the live database. The only step left then is to write the bootstrap
+//! files (CAs and credentials) from etcd to disk. An ordinary start of k3s does that, too, if the files on disk are
+//! older than those in etcd (`pkg/cluster/bootstrap.go`), so this module backdates the files.
 
 use std::path::{Path, PathBuf};
 
@@ -35,7 +35,7 @@ pub async fn finish_reset(data_dir: PathBuf, log_file: PathBuf) -> Result<bool, 
 fn finish_files(data_dir: &Path, log_file: &Path) -> Result<bool, FsError> {
     let Some(bytes) = fs::read(log_file)? else { return Ok(false) };
     let log = String::from_utf8_lossy(&bytes);
-    if !lacks_only_files(&log) {
+    if !is_only_bootstrap_left(&log) {
         return Ok(false);
     }
 
@@ -52,7 +52,7 @@ fn finish_files(data_dir: &Path, log_file: &Path) -> Result<bool, FsError> {
 }
 
 /// Whether etcd was reset and then got the machine's address, but k3s did not report success.
-fn lacks_only_files(log: &str) -> bool {
+fn is_only_bootstrap_left(log: &str) -> bool {
     let Some((_, rest)) = log.rsplit_once(SOLE_MEMBER_LINE) else { return false };
 
     !log.contains(SUCCESS_MESSAGE) && ADDRESS_LINES.iter().any(|line| rest.contains(line))

@@ -15,7 +15,7 @@ use muster_sys::edge::protobuf::{Field, take_field};
 
 /// Longest record that is read; etcd's own bound on a request is far below it.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
-/// Kinds of records.
+// The kinds of record. `STATE` is Raft's hard state, which has the commit index.
 const METADATA: u64 = 1;
 const ENTRY: u64 = 2;
 const STATE: u64 = 3;
@@ -28,7 +28,7 @@ const ADDRESS_UPDATED: u64 = 2;
 
 /// The term and index of the last entry in the log in `directory`.
 pub fn read_log_end(directory: &Path) -> Known<LogEnd> {
-    try_yes!(files(directory));
+    try_yes!(list_wal_files(directory));
     let end = last_entry(directory).map_err(|error| error.to_string());
     let end = end.and_then(|end| end.ok_or_else(|| "it has no complete entry".to_owned()));
     Known::of_result(directory.display().to_string(), end)
@@ -57,12 +57,14 @@ pub fn read_member_id(directory: &Path) -> std::io::Result<Option<u64>> {
     Ok(Some(membership.member_id).filter(|id| *id != 0))
 }
 
-/// The index after which the log has every entry. etcd needs a snapshot that is at least as new.
+/// The index at which the log's last gap ends, or 0 without a gap. etcd needs a snapshot that is at least as new.
 pub fn gapless_after(directory: &Path) -> std::io::Result<u64> {
     let mut gap_end = 0;
     let mut last_index = 0;
     for_each_record_in_log(directory, |kind, bytes| {
-        let Some(Fields { numbers: [_, snapshot_index, _, entry_index, _], .. }) = fields(bytes) else {
+        // The record's kind decides which of its protobuf fields is the index.
+        let Some(Fields { numbers: [_, snapshot_index, _, entry_index, _], .. }) = decode_fields(bytes)
+        else {
             return;
         };
         match kind {
@@ -86,7 +88,7 @@ pub fn gapless_after(directory: &Path) -> std::io::Result<u64> {
 
 /// Whether the content of a `.snap` file has its checksum (`server/etcdserver/api/snap/snapshotter.go`).
 pub fn is_whole_snapshot(content: &[u8]) -> bool {
-    fields(content).is_some_and(|Fields { numbers, bytes }| {
+    decode_fields(content).is_some_and(|Fields { numbers, bytes }| {
         !bytes.is_empty() && numbers[1] == u64::from(crc32c(0, bytes))
     })
 }
@@ -98,19 +100,19 @@ fn for_each_record_in_log(directory: &Path, mut each: impl FnMut(u64, &[u8])) ->
 }
 
 fn list_files_or_fail(directory: &Path) -> std::io::Result<Vec<String>> {
-    Ok(files(directory).into_result().map_err(std::io::Error::other)?.unwrap_or_default())
+    Ok(list_wal_files(directory).into_result().map_err(std::io::Error::other)?.unwrap_or_default())
 }
 
 /// The log's files, in the order in which they were written.
-fn files(directory: &Path) -> Known<Vec<String>> {
+fn list_wal_files(directory: &Path) -> Known<Vec<String>> {
     fs::known_names(directory).map(|names| names.into_iter().filter(|name| name.ends_with(".wal")).collect())
 }
 
-/// The last entry of one file.
 fn last_entry_of_file(file: impl Read) -> std::io::Result<Option<LogEnd>> {
     let mut end = None;
     for_each_record(file, |kind, bytes| {
-        let Some(Fields { numbers: [_, snapshot_index, term, entry_index, ..], .. }) = fields(bytes) else {
+        let Some(Fields { numbers: [_, snapshot_index, term, entry_index, ..], .. }) = decode_fields(bytes)
+        else {
             return;
         };
         match kind {
@@ -126,7 +128,7 @@ fn last_entry_of_file(file: impl Read) -> std::io::Result<Option<LogEnd>> {
 /// Whether the member that wrote this log is a voter, according to the entries that it knows are committed.
 /// etcd's reset needs a voter: with a learner's log it fails with "removed all voters".
 pub fn is_voter(directory: &Path) -> Known<bool> {
-    try_yes!(files(directory));
+    try_yes!(list_wal_files(directory));
     let mut membership = Membership::default();
     let read = for_each_record_in_log(directory, |kind, bytes| membership.apply(kind, bytes));
     Known::of_result(directory.display().to_string(), read.map(|()| membership.votes()))
@@ -144,19 +146,19 @@ struct Membership {
 impl Membership {
     /// Applies one record. The meaning of its protobuf fields depends on its kind.
     fn apply(&mut self, kind: u64, bytes: &[u8]) {
-        let Some(Fields { numbers, bytes }) = fields(bytes) else { return };
+        let Some(Fields { numbers, bytes }) = decode_fields(bytes) else { return };
         match (kind, numbers) {
             (METADATA, [_, member_id, ..]) => self.member_id = member_id,
             (STATE, [_, _, _, commit_index, _]) => self.commit_index = commit_index,
             (SNAPSHOT, [_, index, ..]) if index > 0 => {
                 self.commit_index = self.commit_index.max(index);
-                self.changes = vec![(index, voters(bytes).contains(&self.member_id))];
+                self.changes = vec![(index, list_voter_ids(bytes).contains(&self.member_id))];
             }
             (ENTRY, [_, entry_type, _, index, _]) => {
                 // A later leader overwrites uncommitted entries.
                 self.changes.retain(|(at, _)| *at < index);
                 if entry_type == MEMBERSHIP_CHANGE
-                    && let Some(Fields { numbers: [_, _, change, member, _], .. }) = fields(bytes)
+                    && let Some(Fields { numbers: [_, _, change, member, _], .. }) = decode_fields(bytes)
                     && member == self.member_id
                     && change != ADDRESS_UPDATED
                 {
@@ -173,7 +175,7 @@ impl Membership {
 }
 
 /// The voter ids in a snapshot record's `ConfState`, which has them as its repeated field 1.
-fn voters(mut state: &[u8]) -> Vec<u64> {
+fn list_voter_ids(mut state: &[u8]) -> Vec<u64> {
     let mut found = Vec::new();
     while let Some((1, Field::Number(voter))) = take_field(&mut state) {
         found.push(voter);
@@ -181,12 +183,15 @@ fn voters(mut state: &[u8]) -> Vec<u64> {
     found
 }
 
-/// Calls `each` for every record of one file. Anything after an incomplete record is ignored.
+/// Calls `each` with the kind and the data of every record of one file, up to the first incomplete record.
 fn for_each_record(mut file: impl Read, mut each: impl FnMut(u64, &[u8])) -> std::io::Result<()> {
     let mut sum = 0;
     while let Some(record) = read_frame(&mut file)? {
-        let Some(Fields { numbers: [_, kind, recorded_sum, ..], bytes }) = fields(&record) else { break };
+        let Some(Fields { numbers: [_, kind, recorded_sum, ..], bytes }) = decode_fields(&record) else {
+            break;
+        };
         if kind == CHECKSUM {
+            // This record carries the running checksum over from the previous file.
             sum = recorded_sum;
             continue;
         }
@@ -225,7 +230,7 @@ struct Fields<'a> {
     bytes: &'a [u8],
 }
 
-fn fields(mut message: &[u8]) -> Option<Fields<'_>> {
+fn decode_fields(mut message: &[u8]) -> Option<Fields<'_>> {
     let mut found = Fields { numbers: [0; 5], bytes: &[] };
     while !message.is_empty() {
         match take_field(&mut message)? {

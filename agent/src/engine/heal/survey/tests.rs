@@ -81,17 +81,21 @@ fn a_server_takes_a_free_lease_and_reads_the_servers_and_the_nodes_that_muster_h
     machine.call_engine(async |real, _| {
         start(real, SurveyInput { names: ["node5".to_owned(), String::new()].into(), ..ask_servers() });
         let reading = read_after(real, 20).await;
-        assert!(is_held(&reading.lease) && is_held(&real.survey.lease()) && !is_held(&reading.turn));
+        assert!(
+            is_held_here(&reading.lease)
+                && is_held_here(&real.survey.lease())
+                && !is_held_here(&reading.turn)
+        );
         assert_eq!(list_names(&reading), ["node1", "node2", "node3", "node4", "node5"]);
         assert_eq!(reading.reach, [2, 3].map(|number| (address(number), Reach::Serves)).into());
         assert_eq!(reading.census.unwrap().names.len(), 6);
 
         start(real, SurveyInput { turn_wanted: true, ..ask_servers() });
-        assert!(is_held(&read_after(real, 3).await.turn));
+        assert!(is_held_here(&read_after(real, 3).await.turn));
 
         real.survey.stop();
         let reading = real.survey.read(clock::now());
-        assert!(!is_held(&reading.lease) && reading.nodes.yes().is_none() && reading.census.is_none());
+        assert!(!is_held_here(&reading.lease) && reading.nodes.yes().is_none() && reading.census.is_none());
     });
     machine.with_story(|_, outside| assert_eq!(outside.api.get(LEASE)["spec"]["leaseTransitions"], 0));
 }
@@ -112,12 +116,12 @@ fn the_lease_of_another_server_is_taken_only_after_it_has_expired() {
             assert_eq!(reading.lease, Known::Yes(Holder { id: "other".into(), until: None }));
             assert!(reading.census.is_none());
         }
-        assert!(is_held(&read_after(real, 12).await.lease));
+        assert!(is_held_here(&read_after(real, 12).await.lease));
         machine.with_story(|_, outside| assert_eq!(outside.api.get(LEASE)["spec"]["leaseTransitions"], 5));
 
         renew(9);
         let reading = read_after(real, 3).await;
-        assert!(!is_held(&reading.lease) && reading.census.is_none());
+        assert!(!is_held_here(&reading.lease) && reading.census.is_none());
     });
 }
 
@@ -126,7 +130,7 @@ fn without_the_api_the_lease_and_the_nodes_are_unknown() {
     let machine = build_cluster();
     machine.call_engine(async |real, _| {
         start(real, ask_servers());
-        assert!(is_held(&read_after(real, 3).await.lease));
+        assert!(is_held_here(&read_after(real, 3).await.lease));
 
         machine.with_story(|_, outside| outside.write("down", ""));
         let reading = read_after(real, 3).await;

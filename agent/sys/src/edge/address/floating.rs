@@ -118,12 +118,12 @@ impl Interface {
 
     /// Opens a raw socket on this interface for ARP frames, or for ICMPv6 frames if the address is IPv6.
     pub(super) fn open_raw_socket(&self, address: IpAddr) -> io::Result<std::fs::File> {
-        let kind = i32::from(neighbour::ether_type(address).to_be());
+        let protocol = i32::from(neighbour::ether_type(address).to_be());
         #[expect(unsafe_code, reason = "no safe wrapper takes this protocol")]
         let socket = unsafe {
             // SAFETY: the call takes numbers alone; what it returns is a new descriptor that nobody else
             // owns, or -1.
-            let descriptor = libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, kind);
+            let descriptor = libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, protocol);
             if descriptor < 0 {
                 return Err(io::Error::last_os_error());
             }
@@ -139,6 +139,7 @@ impl Interface {
 
 /// Neighbour discovery has no Ethernet type of its own. Without this filter, all IPv6 traffic would fill the socket.
 fn receive_only_icmp(socket: &OwnedFd) -> io::Result<()> {
+    // In classic BPF, `jf` is the number of instructions to skip if a test fails, and `k` is the operand.
     let instruction = |code: u32, jf: u8, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf, k };
     // Load IPv6's "next header" byte. If it is ICMPv6, accept the whole frame. Otherwise skip to the end and drop it.
     let mut instructions = [

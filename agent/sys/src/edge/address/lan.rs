@@ -110,6 +110,7 @@ impl Lan {
             Frame::InUse(mac) => Some(FoundMac { mac, may_be_proxy: frames.contains(&Frame::Router(mac)) }),
             Frame::Router(_) | Frame::Other(_) => None,
         });
+        // Prefer an answer that is not a router's.
         Ok(found.min_by_key(|found| found.may_be_proxy))
     }
 
@@ -130,7 +131,7 @@ impl Lan {
     fn find_gateway(&self) -> Option<IpAddr> {
         let table = if self.address.is_ipv4() { RouteTable::V4 } else { RouteTable::V6 };
         let text = fs::known_text(Path::new(table.path()))
-            .assume_absent("the floating address's holder can be chosen without a gateway")?;
+            .assume_absent("the gateway only helps to recognise a router's answers")?;
         let routes = table.parse(&text).ok()?;
 
         routes.iter().find(|route| route.is_default() && route.interface == self.interface.name)?.gateway

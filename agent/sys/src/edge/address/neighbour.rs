@@ -110,7 +110,6 @@ pub fn is_between_neighbours(frame: &[u8]) -> bool {
     matches!(frame.get(ICMP_TYPE_OFFSET), Some(&(SOLICITATION | ADVERTISEMENT))) && frame[22..38] != [0; 16]
 }
 
-/// Formats a hardware address in the usual notation.
 pub fn format_mac(hardware: MacAddress) -> String {
     hardware.map(|byte| format!("{byte:02x}")).join(":")
 }

@@ -17,7 +17,7 @@ pub struct LineFile {
     file: File,
     length: u64,
     mode: u32,
-    /// A failed write may have left bytes behind `length`.
+    /// Whether a failed write may have left bytes past `length`.
     has_partial_write: bool,
 }
 
@@ -43,7 +43,6 @@ impl LineFile {
         self.length
     }
 
-    /// Its last bytes, at most this many.
     pub fn tail(&self, max_bytes: u64) -> Result<Vec<u8>, FsError> {
         let size = self.length.min(max_bytes);
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];
@@ -68,8 +67,8 @@ impl LineFile {
         Ok(())
     }
 
-    /// Replaces the end of the file from this position on, and syncs it. After a crash, either the new bytes
-    /// are complete, or the end is still an incomplete line.
+    /// Replaces everything after `from`, usually an incomplete last line, and syncs the file. After a crash, either
+    /// the new bytes are complete, or the end is still an incomplete line.
     ///
     /// # Errors
     /// When any part fails; the file may then have its old end or the new one.

@@ -20,7 +20,6 @@ use muster_core::types::{Known, Unread, try_yes};
 
 use super::os::{self, DirBuilderExt, MetadataExt, OpenOptionsExt, sync_directory};
 
-/// A file operation that failed. Each variant documents the state that the file is left in.
 #[derive(Debug, thiserror::Error)]
 pub enum FsError {
     /// The file is there, or may be, and could not be read.
@@ -34,12 +33,12 @@ pub enum FsError {
 }
 
 impl FsError {
-    /// Makes a [`FsError::Read`] of an I/O error, for `map_err`.
+    /// Turns an I/O error into a [`FsError::Read`], for `map_err`.
     pub fn reading(path: &Path) -> impl Fn(std::io::Error) -> Self + Copy {
         move |source| Self::Read { path: path.to_owned(), source: add_advice(source) }
     }
 
-    /// Makes a [`FsError::Change`] of an I/O error, for `map_err`.
+    /// Turns an I/O error into a [`FsError::Change`], for `map_err`.
     pub fn changing(path: &Path, doing: &'static str) -> impl Fn(std::io::Error) -> Self + Copy {
         move |source| Self::Change { path: path.to_owned(), doing, source: add_advice(source) }
     }
@@ -157,7 +156,7 @@ fn known<T>(path: &Path, content: Result<Option<T>, FsError>) -> Known<T> {
     }
 }
 
-/// The metadata of what a path leads to.
+/// The metadata of a path. Symbolic links are followed.
 pub fn known_metadata(path: &Path) -> Known<std::fs::Metadata> {
     match std::fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Known::Absent,
@@ -204,7 +203,7 @@ pub fn known_link(path: &Path) -> Known<PathBuf> {
     }
 }
 
-/// Whether any of several things is there: yes as soon as one is, absent only when all are known to be.
+/// `Yes` if any part exists, `Absent` if all are known to be absent, and otherwise `Unknown`.
 pub fn any_there(parts: impl IntoIterator<Item = Known<()>>) -> Known<()> {
     let mut unread = None;
     for part in parts {
@@ -501,10 +500,8 @@ pub fn remove_synced(path: &Path) -> Result<(), FsError> {
     synced.map(drop).map_err(FsError::changing(path, "sync the directory of"))
 }
 
-/// Appends to a file of this mode, made if needed, and syncs it; a new file's directory is synced too.
-///
-/// # Errors
-/// When any part fails; a part of the bytes may then be in the file.
+/// Appends to a file, which is created with this mode if needed, and syncs it; a new file's directory is synced too.
+/// After an error, a part of the bytes may be in the file.
 pub fn append_synced(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsError> {
     let fail = |doing| FsError::changing(path, doing);
     let is_new = known_there(path).is_absent();
@@ -521,10 +518,7 @@ pub fn append_synced(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsError
     Ok(())
 }
 
-/// Appends to an existing file without a sync: a power cut may lose all or a part of it.
-///
-/// # Errors
-/// When any part fails; a part of the bytes may then be in the file.
+/// Appends without a sync. After an error or a power cut, the file may have none or only a part of the bytes.
 pub fn append_volatile(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsError> {
     open_append(path, mode)?.write_all(bytes).map_err(FsError::changing(path, "append to"))
 }

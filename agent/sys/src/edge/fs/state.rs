@@ -15,7 +15,7 @@ pub const LEARNED_AGAIN: &str = "Muster learns its content again";
 
 pub struct StateFile<T> {
     pub name: &'static str,
-    /// What a person must know or do about the damaged file, such as what follows if it is deleted.
+    /// What an operator must know or do about the damaged file, such as what follows if it is deleted.
     pub advice: &'static str,
     pub parse: fn(&[u8]) -> Option<T>,
     pub encode: fn(&T) -> Option<Zeroizing<Vec<u8>>>,

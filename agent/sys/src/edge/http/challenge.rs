@@ -56,7 +56,6 @@ impl Challenges {
     }
 }
 
-/// Requests a challenge.
 pub async fn request_challenge(http: &Http, url: &str, timeout: Duration) -> anyhow::Result<String> {
     let request = HttpRequest::anonymous(url, timeout, 4_096);
     let answer = http.get(&request).await?;

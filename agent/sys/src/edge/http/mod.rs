@@ -77,7 +77,6 @@ impl MutualTls {
     }
 }
 
-/// How the client identifies itself.
 #[derive(Clone, Copy)]
 pub enum Credentials<'a> {
     Nothing,
@@ -97,7 +96,6 @@ pub struct HttpRequest<'a> {
     pub credentials: Credentials<'a>,
     /// The timeout of the whole exchange.
     pub timeout: Duration,
-    /// The longest body that is accepted, in bytes.
     pub most_bytes: usize,
 }
 
@@ -152,7 +150,7 @@ impl HttpResponse {
     }
 }
 
-/// A request without an answer. Nothing is known about the server, except in [`HttpError::Refused`].
+/// A request without a complete response. Only `Refused` proves that the server is down.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     /// Nothing listens there: the machine itself refused the connection.
@@ -199,13 +197,11 @@ impl Http {
         Self::default()
     }
 
-    /// For a program other than Muster, whose requests must be told from Muster's.
+    /// For a program other than Muster, which needs its own `User-Agent`.
     pub fn named(user_agent: &'static str) -> Self {
         Self { user_agent: Some(user_agent), ..Self::default() }
     }
 
-    /// Sends a GET.
-    ///
     /// # Errors
     /// When there is no complete response. A response with any status is not an error.
     pub async fn get(&self, request: &HttpRequest<'_>) -> Result<HttpResponse, HttpError> {
@@ -231,8 +227,6 @@ impl Http {
         self.send(method, request, Some((content_type, body)), None).await
     }
 
-    /// Sends a DELETE with a JSON body.
-    ///
     /// # Errors
     /// As [`Http::get`]; whether the object was deleted is then unknown.
     pub async fn delete(&self, request: &HttpRequest<'_>, body: Vec<u8>) -> Result<HttpResponse, HttpError> {
@@ -325,6 +319,7 @@ async fn exchange(
     most_bytes: usize,
     sink: Option<BodySink<'_>>,
 ) -> Result<HttpResponse, HttpError> {
+    // A test may have replaced the network with a fake (a seam).
     #[cfg(feature = "testing")]
     if let Some(seam) = crate::edge::seam::current() {
         return testing::ask_seam(&*seam, request, most_bytes, sink);

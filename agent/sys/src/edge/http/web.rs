@@ -1,5 +1,5 @@
 //! A client for external services: cloud APIs, behind TLS and perhaps a proxy, and metadata services at
-//! link-local addresses, which are always contacted directly.
+//! link-local addresses, which are always contacted directly. It also downloads files.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -54,8 +54,7 @@ impl Web {
         }
         let builder = || plain_builder().redirect(redirect::Policy::none()).pool_max_idle_per_host(1);
         let extra_authorities = authorities.map(super::authorities).transpose()?.unwrap_or_default();
-        // The direct client loads no CAs, so that it works on a machine without any. Metadata services use plain
-        // HTTP.
+        // Metadata services use plain HTTP. So the direct client loads no CAs, and works on a machine without any.
         let no_authority = Vec::<reqwest::Certificate>::new();
         let direct = builder().no_proxy().tls_certs_only(no_authority).build();
         let proxied = match proxy {
@@ -65,18 +64,15 @@ impl Web {
         Ok(Self { direct: direct?, proxied: proxied.build() })
     }
 
-    /// Sends a request.
-    ///
-    /// # Errors
-    /// When there is no whole answer; an answer with any status is not an error.
+    /// Sends a request. It fails only if no complete answer arrives, whatever the answer's status.
     pub async fn call(&self, call: &WebRequest<'_>) -> Result<HttpResponse, HttpError> {
-        let prepare = |cause: &str| HttpError::Prepare { url: call.url.to_owned(), cause: cause.to_owned() };
+        let invalid = |cause: &str| HttpError::Prepare { url: call.url.to_owned(), cause: cause.to_owned() };
         let mut headers = HeaderMap::new();
         let shown = call.headers.iter().map(|(name, value)| (name, *value, false));
         let secret = call.secrets.iter().map(|(name, value)| (name, value.expose(), true));
         for (name, value, is_secret) in shown.chain(secret) {
-            let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| prepare("a header's name"))?;
-            let mut value = HeaderValue::from_str(value).map_err(|_| prepare("a header's value"))?;
+            let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| invalid("a header's name"))?;
+            let mut value = HeaderValue::from_str(value).map_err(|_| invalid("a header's value"))?;
             value.set_sensitive(is_secret);
             headers.append(name, value);
         }

@@ -35,10 +35,8 @@ const CONTAINER: [&str; 16] = [
     "nodelocaldns*",
     "antrea*",
 ];
-/// Names that tunnels use.
 const VPN: [&str; 10] =
     ["wg*", "tun*", "tap*", "tailscale*", "zt*", "ppp*", "ipsec*", "vti*", "nebula*", "utun*"];
-/// Names of interfaces that carry nothing between machines.
 const LOOPBACK: [&str; 5] = ["lo", "dummy*", "ifb*", "sit0", "ip6tnl0"];
 
 pub fn kind_of(name: &str) -> LinkKind {

@@ -123,8 +123,7 @@ fn is_same(wanted: &[u8], installed: &[u8]) -> bool {
     })
 }
 
-/// The encoded rules of the block. The exemption comes first, so the machine itself is never blocked while they
-/// are added.
+/// The encoded rules of the block. The skip comes first, so the machine itself is never blocked while they are added.
 fn list_wanted(installed: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut rules = Vec::from(build_skip(AddressFamily::Inet));
     rules.extend(SERVICES_V4.map(|address| build_block(address.into())));

@@ -25,8 +25,8 @@ pub struct Address {
 }
 
 impl Address {
-    /// Whether the kernel may send to other nodes from it. Virtual addresses, and the temporary public ones of IPv6,
-    /// come and go, and do not count.
+    /// Whether it is a stable source address for traffic to other nodes. Virtual IPs come and go, and so may public
+    /// IPv6 addresses (which can be temporary), so neither counts.
     pub fn may_reach_nodes(&self) -> bool {
         let is_stable = !has_no_network(self) && (self.ip.is_ipv4() || is_private(self.ip));
         is_stable
@@ -35,7 +35,6 @@ impl Address {
     }
 }
 
-/// The settings that matter for the choice.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AddressSettings<'a> {
     /// `node-ip`: none, one, or one of each family.
@@ -60,19 +59,17 @@ pub struct AddressSettings<'a> {
     pub floating: Option<IpAddr>,
 }
 
-/// The facts about the machine that matter for the choice.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AddressFacts<'a> {
     /// Every address, in the kernel's order.
     pub addresses: &'a [Address],
     /// Interface of the default route.
     pub route: Option<&'a str>,
-    /// The local addresses by which peers are reached: the kernel's source addresses for the seeds, this
-    /// machine's own if it is a seed itself, and those in networks that are searched.
+    /// The local addresses by which peers are reached: the kernel's source addresses for the seeds (configured
+    /// peers), this machine's own if it is a seed itself, and those in networks that discovery searches.
     pub toward_peers: &'a [IpAddr],
 }
 
-/// The chosen address, with the reasons.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Choice {
     pub ip: IpAddr,
@@ -131,9 +128,9 @@ pub enum AddressError {
     Unreadable(String),
 }
 
-/// The points that an address scores. The family counts most, because a node must be reachable in the family
-/// of its pods. Next is the route to the peers, and then an interface without any public address, because etcd and
-/// the pods' packets should stay off public networks.
+/// The points that an address scores; the highest sum wins. The IP family counts most, because it must be that
+/// of the pod network. Next is the route to the peers, and then an interface without any public address, because
+/// etcd and the pods' packets should stay off public networks.
 ///
 /// A wired interface beats the default route if that is only Wi-Fi or a hypervisor's NAT. A
 /// private address next to a public one counts little, because it may be for the cloud's own use.
@@ -197,11 +194,12 @@ pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<
         }
         best(eligible).or_else(|| best(routed)).ok_or_else(|| AddressError::Interface(route.to_owned()))?
     };
-    let is_kept = settings.used_by_k3s.first() == Some(&chosen.ip);
-    let kept_second = if is_kept { find_address(facts.addresses, settings.used_by_k3s.get(1)) } else { None };
+    let is_used_by_k3s = settings.used_by_k3s.first() == Some(&chosen.ip);
+    let second_used_by_k3s =
+        if is_used_by_k3s { find_address(facts.addresses, settings.used_by_k3s.get(1)) } else { None };
     let second = match settings.ips.get(1) {
         Some(ip) => Some(require_address(*ip)?),
-        None if settings.is_dual_stack && kept_second.is_some() => kept_second.cloned(),
+        None if settings.is_dual_stack && second_used_by_k3s.is_some() => second_used_by_k3s.cloned(),
         // flannel takes both addresses from one interface.
         None if settings.is_dual_stack => {
             let is_of_other_family = |address: &&Address| {
@@ -221,7 +219,7 @@ pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<
         because.insert(0, "configured");
     } else if settings.interface.is_some() {
         because.insert(0, "the configured interface");
-    } else if is_kept {
+    } else if is_used_by_k3s {
         because.insert(0, "k3s is set up with it");
     } else if is_founder_address(&&chosen) {
         because.insert(0, "founders lists it");
@@ -258,7 +256,8 @@ fn score(
     facts: AddressFacts<'_>,
     settings: AddressSettings<'_>,
 ) -> (u32, Vec<&'static str>) {
-    let is_on_private_interface = is_private(address.ip) && !has_public_neighbour(address, facts.addresses);
+    let is_on_private_interface =
+        is_private(address.ip) && !has_public_address_on_interface(address, facts.addresses);
     let has_route = facts.route == Some(address.interface.as_str());
     let is_cable = address.interface.starts_with("en") || address.interface.starts_with("eth");
     let beats_uplink = is_cable && is_on_private_interface && !has_route && has_wifi_or_nat_uplink(facts);
@@ -307,7 +306,7 @@ fn reason_against(address: &Address, facts: AddressFacts<'_>, settings: AddressS
 }
 
 /// Whether the interface has a public address of the same family, too.
-fn has_public_neighbour(address: &Address, all: &[Address]) -> bool {
+fn has_public_address_on_interface(address: &Address, all: &[Address]) -> bool {
     let public = |other: &Address| is_usable(other.ip) && !is_private(other.ip);
     all.iter().any(|other| {
         other.interface == address.interface && other.ip.is_ipv4() == address.ip.is_ipv4() && public(other)
@@ -369,11 +368,11 @@ pub fn node_address(
     let route = default_route()?;
     let toward_peers = sources_for_peers(peers, &addresses, source_toward);
     let facts = AddressFacts { addresses: &addresses, route: route.as_deref(), toward_peers: &toward_peers };
-    if booting && let Some(error) = wait_for_late_address(peers, facts, settings, source_toward) {
+    if booting && let Some(error) = find_late_address(peers, facts, settings, source_toward) {
         return Err(error);
     }
     let choice = choose(facts, settings)?;
-    wait_for_seed_names(peers, facts, settings)
+    find_unresolved_seeds(peers, facts, settings)
         .or_else(|| refuse_public(peers, &choice, settings))
         .map_or(Ok(choice), Err)
 }
@@ -405,7 +404,7 @@ fn is_in_vpn_range(ip: IpAddr) -> bool {
 
 /// While the machine boots: an error if an address is probably still to come, such as the one that k3s is set up
 /// with, or a private or VPN address like those of the peers.
-fn wait_for_late_address(
+fn find_late_address(
     peers: &PeerHints,
     facts: AddressFacts<'_>,
     settings: AddressSettings<'_>,
@@ -477,7 +476,7 @@ pub fn is_in_network(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
 
 /// An error if several interfaces could lead to the peers and no seed's name resolves yet. Otherwise the choice
 /// would depend on how soon after the boot DNS works.
-fn wait_for_seed_names(
+fn find_unresolved_seeds(
     peers: &PeerHints,
     facts: AddressFacts<'_>,
     settings: AddressSettings<'_>,
@@ -639,10 +638,10 @@ mod tests {
         let settings = AddressSettings { founders: &founders, ..AddressSettings::default() };
         let nowhere = |_| None;
         assert!(matches!(
-            wait_for_late_address(&PeerHints::default(), early, settings, nowhere),
+            find_late_address(&PeerHints::default(), early, settings, nowhere),
             Some(AddressError::Late(_))
         ));
-        assert_eq!(wait_for_late_address(&PeerHints::default(), facts, settings, nowhere), None);
+        assert_eq!(find_late_address(&PeerHints::default(), facts, settings, nowhere), None);
     }
 
     #[test]
@@ -893,7 +892,7 @@ mod tests {
         let all = addresses(&NAT);
         let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] };
         let names = PeerHints { names: vec!["k1".into(), "k2".into()], ..PeerHints::default() };
-        let message = wait_for_seed_names(&names, facts, AddressSettings::default()).unwrap().to_string();
+        let message = find_unresolved_seeds(&names, facts, AddressSettings::default()).unwrap().to_string();
         assert!(message.contains("eth0 and eth1") && message.contains("k1, k2"), "{message}");
         let one_card = addresses(&NAT[..1]);
         let (configured, kept) = (Some("eth1"), [ip("10.0.2.15")]);
@@ -911,7 +910,7 @@ mod tests {
             ),
             ("a member", facts, AddressSettings { used_by_k3s: &kept, ..AddressSettings::default() }),
         ] {
-            assert_eq!(wait_for_seed_names(&names, facts, settings), None, "{what}");
+            assert_eq!(find_unresolved_seeds(&names, facts, settings), None, "{what}");
         }
         // The private card comes after the boot.
         let early = addresses(&CLOUD[..1]);
@@ -920,7 +919,7 @@ mod tests {
         let kept = [ip("10.0.1.5")];
         let member = AddressSettings { used_by_k3s: &kept, ..AddressSettings::default() };
         let late = |peers, facts, settings| {
-            wait_for_late_address(peers, facts, settings, source_towards(&early)).is_some()
+            find_late_address(peers, facts, settings, source_towards(&early)).is_some()
         };
         assert!(
             late(&near, facts, AddressSettings::default()) && !late(&far, facts, AddressSettings::default())

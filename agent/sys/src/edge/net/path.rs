@@ -50,9 +50,7 @@ impl PathMtu {
 /// The result of one datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProbeResult {
-    /// The machine responded.
     Arrived,
-    /// Nothing came back.
     Silence,
     /// This machine or a router reports that the packet is too large. The kernel then knows the right size.
     TooLarge,
@@ -64,34 +62,38 @@ trait PathProbe {
     fn kernel_mtu(&mut self) -> std::io::Result<u32>;
     /// Sends a packet of this many bytes and waits.
     fn send(&mut self, bytes: u32) -> std::io::Result<ProbeResult>;
-    /// Whether the time is up.
     fn is_out_of_time(&self) -> bool;
 }
 
 /// Measures the path to an address. Blocks for about 8 s at most.
 pub fn measure(to: IpAddr) -> PathMtu {
     match Socket::connect(SocketAddr::new(to, PORT)) {
-        Ok(mut socket) => find(&mut socket, MINIMUM_MTU[usize::from(to.is_ipv6())]),
+        Ok(mut socket) => probe_path(&mut socket, MINIMUM_MTU[usize::from(to.is_ipv6())]),
         Err(error) => PathMtu::unknown(None, error.to_string()),
     }
 }
 
-fn find(probe: &mut impl PathProbe, minimum_mtu: u32) -> PathMtu {
-    let own = match probe.kernel_mtu() {
-        Ok(own) => own,
+fn probe_path(probe: &mut impl PathProbe, minimum_mtu: u32) -> PathMtu {
+    let interface_mtu = match probe.kernel_mtu() {
+        Ok(mtu) => mtu,
         Err(error) => return PathMtu::unknown(None, error.to_string()),
     };
-    search(probe, minimum_mtu, own).unwrap_or_else(|error| PathMtu::unknown(Some(own), error.to_string()))
+    search_largest_packet(probe, minimum_mtu, interface_mtu)
+        .unwrap_or_else(|error| PathMtu::unknown(Some(interface_mtu), error.to_string()))
 }
 
-fn search(probe: &mut impl PathProbe, minimum_mtu: u32, own: u32) -> std::io::Result<PathMtu> {
-    let unknown = |cause: &'static str| Ok(PathMtu::unknown(Some(own), cause));
-    if probe.send(minimum_mtu.min(own))? != ProbeResult::Arrived {
+fn search_largest_packet(
+    probe: &mut impl PathProbe,
+    minimum_mtu: u32,
+    interface_mtu: u32,
+) -> std::io::Result<PathMtu> {
+    let unknown = |cause: &'static str| Ok(PathMtu::unknown(Some(interface_mtu), cause));
+    if probe.send(minimum_mtu.min(interface_mtu))? != ProbeResult::Arrived {
         return unknown("the machine does not say when a datagram arrives");
     }
-    let measured = |bytes| PathMtu { bytes: Known::Yes(bytes), own: Some(own), silent: false };
+    let measured = |bytes| PathMtu { bytes: Known::Yes(bytes), own: Some(interface_mtu), silent: false };
     // Start at the interface's MTU. A router that reports "too large" lowers the kernel's MTU, which is tried next.
-    let mut upper_bound = own;
+    let mut upper_bound = interface_mtu;
     loop {
         match probe.send(upper_bound)? {
             ProbeResult::Arrived => return Ok(measured(upper_bound)),
@@ -103,7 +105,7 @@ fn search(probe: &mut impl PathProbe, minimum_mtu: u32, own: u32) -> std::io::Re
         }
     }
     // No answer: a binary search finds the largest common size that arrives.
-    let mut largest_arrived = minimum_mtu.min(own);
+    let mut largest_arrived = minimum_mtu.min(interface_mtu);
     let mut sizes: Vec<u32> =
         USUAL_SIZES.into_iter().filter(|size| *size < upper_bound && *size > largest_arrived).collect();
     while !sizes.is_empty() && !probe.is_out_of_time() {
@@ -271,7 +273,7 @@ mod tests {
             ("speaks first, swallows then", network(1_500, 1_480, 1_400), 1_400, true),
         ] {
             let own = probe.own;
-            let seen = find(&mut probe, 576);
+            let seen = probe_path(&mut probe, 576);
             assert_eq!(seen, PathMtu { bytes: Known::Yes(bytes), own: Some(own), silent }, "{name}");
             assert!(probe.sent <= 10, "{name}: {} datagrams", probe.sent);
         }
@@ -280,7 +282,7 @@ mod tests {
     #[test]
     fn a_machine_that_says_nothing_leaves_it_unknown() {
         let mut probe = Network { heard: false, ..network(1_500, 1_500, 1_500) };
-        let seen = find(&mut probe, 576);
+        let seen = probe_path(&mut probe, 576);
         assert!(
             matches!(&seen.bytes, Known::Unknown(_)) && seen.own == Some(1_500) && !seen.silent,
             "{seen:?}"
@@ -300,7 +302,7 @@ mod tests {
     #[test]
     fn lost_answers_do_not_look_like_a_narrow_path() {
         for lost in [2..3, 2..5, 2..99] {
-            let seen = find(&mut Network { lost, ..network(1_500, 1_500, 1_500) }, 576);
+            let seen = probe_path(&mut Network { lost, ..network(1_500, 1_500, 1_500) }, 576);
             assert!(!seen.silent && seen.bytes.yes().is_none_or(|bytes| *bytes == 1_500), "{seen:?}");
         }
     }

@@ -56,8 +56,8 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// A client for one object. `body` is the content to write, if any. An odd folder in the key (see
-    /// `split_odd_folder`) goes into the endpoint's URL, so that the library does not parse it.
+    /// A client for one object. `body` is the content to write, if any. The library rejects empty path segments,
+    /// so the part of the key that has them (the "odd folder") goes into the endpoint's URL instead.
     pub(super) async fn for_object(
         bucket: &Bucket,
         key: &str,
@@ -66,18 +66,18 @@ impl Client {
         let (odd_folder, rest) = split_odd_folder(key);
         let path = Path::parse(rest).map_err(failed)?;
         let access = bucket.access.access().await?;
-        let transport = Transport::new(&bucket.web, "");
+        let transport = Transport::new(&bucket.web, /* prefix to strip */ "");
 
         let store = connect(bucket, &access, &transport, odd_folder, body)?;
         Ok(Self { store, path, transport, access })
     }
 
-    /// A client for listing objects. It strips `odd_folder` (see `split_odd_folder`) from the names.
+    /// A client for listing objects. It strips `odd_folder` from the names, before the library parses them.
     pub(super) async fn for_list(bucket: &Bucket, odd_folder: &str) -> Result<Self, StoreError> {
         let access = bucket.access.access().await?;
         let transport = Transport::new(&bucket.web, odd_folder);
 
-        let store = connect(bucket, &access, &transport, "", None)?;
+        let store = connect(bucket, &access, &transport, /* odd_folder */ "", /* body */ None)?;
         Ok(Self { store, path: Path::default(), transport, access })
     }
 
@@ -92,8 +92,7 @@ impl Client {
     }
 }
 
-/// Splits a key after its last double slash, or after a leading slash. The first part, the "odd folder", must
-/// bypass the library, whose paths cannot have empty segments. `backup.bucket = "name//folder"` gives such keys.
+/// Splits off a key's odd folder: up to its last `//`, or a leading `/`. `backup.bucket = "name//folder"` gives one.
 pub(super) fn split_odd_folder(key: &str) -> (&str, &str) {
     match key.rfind("//") {
         Some(at) => key.split_at(at + 2),

@@ -13,7 +13,6 @@ pub enum StoreError {
     Failed(String),
 }
 
-/// An error with a text for people.
 pub fn failed(cause: impl std::fmt::Display) -> StoreError {
     StoreError::Failed(brief(&cause.to_string()))
 }

@@ -1,4 +1,4 @@
-//! Carries the requests of `object_store` over Muster's own client, with its proxies, authorities and limits.
+//! Sends the requests of the library `object_store` through Muster's HTTP client, with its proxies, CAs and limits.
 //! It keeps the last answer, because the library's errors hide the store's message and its clock.
 
 use std::sync::{Arc, Mutex};
@@ -25,7 +25,7 @@ const PART_TIMEOUT: Duration = Duration::from_secs(120);
 /// A longer body is no error document.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
-/// A store's answer. It has no `Debug`, because a refusal may repeat the request.
+/// A store's answer. It has no `Debug`, because an error body may quote the signed request.
 #[derive(Clone)]
 pub(super) struct Answer {
     pub(super) status: u16,
@@ -92,8 +92,8 @@ impl Answer {
 #[derive(Clone)]
 pub(super) struct Transport {
     web: Arc<Web>,
-    /// A key prefix with an empty segment, such as `a//`. It is removed from the names in a list, because the library
-    /// would refuse it.
+    /// Empty, or a key prefix with an empty segment, such as `a//`. It is removed from the keys in a listing, because
+    /// the library would refuse such keys.
     prefix_to_strip: String,
     last_result: Arc<Mutex<Option<Result<Answer, String>>>>,
 }

@@ -18,15 +18,15 @@ const NEVER_STARTED: &str = "ActiveState=inactive\nSubState=dead\nResult=success
 /// An interface and the name of a property.
 type Property = (&'static str, &'static str);
 
-const LOADED: Property = ("Unit", "LoadState");
-const ENABLED: Property = ("Unit", "UnitFileState");
-const CHANGED: Property = ("Unit", "StateChangeTimestampMonotonic");
+const LOAD_STATE: Property = ("Unit", "LoadState");
+const UNIT_FILE_STATE: Property = ("Unit", "UnitFileState");
+const CHANGED_AT: Property = ("Unit", "StateChangeTimestampMonotonic");
 pub(super) const PROPERTIES: [Property; 8] = [
-    CHANGED,
-    LOADED,
+    CHANGED_AT,
+    LOAD_STATE,
     ("Unit", "ActiveState"),
     ("Unit", "SubState"),
-    ENABLED,
+    UNIT_FILE_STATE,
     ("Service", "Result"),
     ("Service", "NRestarts"),
     ("Service", "MainPID"),
@@ -62,15 +62,15 @@ impl Bus {
     async fn show_unit(&mut self, unit: &str) -> Option<String> {
         // Ask as little as possible about an unused unit, because systemd reads it from the disk again for each
         // property.
-        let loaded = self.get(unit, &[LOADED]).await?.pop()?;
-        if loaded == "not-found" {
+        let load_state = self.get(unit, &[LOAD_STATE]).await?.pop()?;
+        if load_state == "not-found" {
             return Some("LoadState=not-found\n".to_owned());
         }
-        if self.get(unit, &[CHANGED]).await? == ["0"] {
-            let enabled = self.get(unit, &[ENABLED]).await?.pop()?;
-            return Some(format!("LoadState={loaded}\nUnitFileState={enabled}\n{NEVER_STARTED}"));
+        if self.get(unit, &[CHANGED_AT]).await? == ["0"] {
+            let file_state = self.get(unit, &[UNIT_FILE_STATE]).await?.pop()?;
+            return Some(format!("LoadState={load_state}\nUnitFileState={file_state}\n{NEVER_STARTED}"));
         }
-        let values = self.get(unit, &[&PROPERTIES[..], &[CHANGED]].concat()).await?;
+        let values = self.get(unit, &[&PROPERTIES[..], &[CHANGED_AT]].concat()).await?;
         let lines =
             PROPERTIES.iter().zip(&values).map(|((_, name), value)| [name, "=", value, "\n"].concat());
         // The time of the last change was read first and last. If it differs, the values may not fit together.

@@ -1,7 +1,7 @@
 //! Controls services through the init system, systemd or OpenRC. A start never waits, because k3s reports READY
 //! only when the cluster has a quorum, which may need other nodes that wait for this one.
 //!
-//! The "gate" is `muster gate`, which k3s's unit runs as its `ExecCondition` to ask whether k3s may start.
+//! k3s's unit runs the gate as its `ExecCondition`.
 
 mod bus;
 pub mod inhibitor;
@@ -23,7 +23,7 @@ use crate::edge::{clock, fs};
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an aborted service may take to end by itself.
 const ABORT_GRACE: Duration = Duration::from_secs(2);
-/// How long systemd's socket may take before `run` is used instead.
+/// How long systemd's socket may take before `systemctl` is used instead.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the init system may take to accept a command. Muster does not wait for the work itself.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
@@ -39,7 +39,6 @@ fn sync_links(directory: impl AsRef<Path>) {
     }
 }
 
-/// The init system that runs this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitKind {
     Systemd,
@@ -70,8 +69,7 @@ pub struct UnitState {
     pub main_pid: u32,
     /// Whether it starts at boot.
     pub enabled: bool,
-    /// When it entered its present state, microseconds of the monotonic clock; 0 when it never left the first
-    /// one.
+    /// When it entered its present state, in microseconds of the monotonic clock; 0 if its state never changed.
     pub since_monotonic_us: u64,
 }
 
@@ -97,13 +95,12 @@ impl UnitState {
         matches!(self.sub.as_str(), "condition" | "starting")
     }
 
-    /// Whether the gate refused the last start.
     pub fn was_refused_by_gate(&self) -> bool {
         self.result == "exec-condition"
     }
 }
 
-/// Parses the blocks that `run show` prints, one for each requested unit, in that order.
+/// Parses the blocks that `systemctl show` prints, one for each requested unit, in that order.
 pub fn parse_show(text: &str, unit_count: usize) -> Vec<Known<UnitState>> {
     let mut blocks = text.split("\n\n").filter(|block| !block.trim().is_empty());
     (0..unit_count).map(|_| blocks.next().map_or_else(|| unread("no block for it"), parse_block)).collect()
@@ -197,7 +194,7 @@ pub fn detect() -> Known<Arc<dyn Init>> {
     }
 }
 
-/// systemd, by its socket, `run` and `journalctl`.
+/// systemd, through its socket, `systemctl` and `journalctl`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Systemd;
 

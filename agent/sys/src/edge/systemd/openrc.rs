@@ -14,14 +14,11 @@ use crate::edge::{exec, fs};
 /// OpenRC, by `rc-service` and `rc-update`; logs are the files that our init scripts write.
 #[derive(Debug, Clone)]
 pub struct OpenRc {
-    /// `/etc/init.d`.
     scripts: PathBuf,
-    /// `/etc/runlevels/default`.
     runlevel: PathBuf,
-    /// `/var/log`.
     logs: PathBuf,
-    /// The values that supervise-daemon keeps for each service.
-    values: PathBuf,
+    /// Where supervise-daemon keeps each service's values, such as its `start_count`.
+    service_values: PathBuf,
     rc_service_program: String,
 }
 
@@ -32,13 +29,12 @@ impl Default for OpenRc {
 }
 
 impl OpenRc {
-    /// OpenRC with its files under this root.
     pub fn at(root: &Path) -> Self {
         Self {
             scripts: root.join("etc/init.d"),
             runlevel: root.join("etc/runlevels/default"),
             logs: root.join("var/log"),
-            values: root.join("run/openrc/options"),
+            service_values: root.join("run/openrc/options"),
             rc_service_program: "rc-service".to_owned(),
         }
     }
@@ -50,12 +46,14 @@ impl OpenRc {
         args: &[&str],
         timeout: Duration,
     ) -> Result<(), InitError> {
+        // This name is only for the error message.
         let service = args.iter().find(|arg| arg.starts_with("k3s")).copied().unwrap_or(program).to_owned();
         let result = exec::run(program, args, timeout).await;
         result.map(drop).map_err(|source| InitError { doing, service, source })
     }
 
     async fn state(&self, service: &str) -> Known<UnitState> {
+        // Without its script, the service is absent.
         try_yes!(fs::known_there(&self.scripts.join(service)));
         let enabled = muster_core::types::try_known!(fs::known_there(&self.runlevel.join(service))).is_some();
         let what = format!("service {service}");
@@ -64,7 +62,7 @@ impl OpenRc {
         let Some((active, sub)) = rc_status(code) else {
             return Known::unknown(what, format!("rc-service status: {code:?}"));
         };
-        let count = fs::known_text(&self.values.join(service).join("start_count"));
+        let count = fs::known_text(&self.service_values.join(service).join("start_count"));
         let restarts = count.yes().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
         Known::Yes(UnitState {
             active: active.into(),

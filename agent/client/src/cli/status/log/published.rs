@@ -1,5 +1,4 @@
-//! `muster log --kubeconfig`: shows the tail of one server's decision log, which it publishes in the Kubernetes
-//! API.
+//! `muster log --kubeconfig`: shows the tail of the decision log that one server publishes in the Kubernetes API.
 
 use std::time::Duration;
 
@@ -8,7 +7,7 @@ use muster_kube::reports::{PublishedReport, ReportKind};
 use muster_report::decisions::chain::{ChainFile, Entry, read};
 use muster_report::decisions::files;
 
-use super::{LogArgs, print_entries, select, utc};
+use super::{LogArgs, ShownDecision, print_entries, select, utc};
 use crate::cli::remote::{Remote, describe_staleness};
 use crate::cli::terminal::screen::without_counters;
 use crate::cli::{DONE, Invocation, output, status};
@@ -19,9 +18,10 @@ pub(super) fn show_log(ctx: &Invocation, args: &LogArgs, remote: &Remote) -> any
     ensure!(!args.verify, "--verify needs the whole log. Run it on the machine, without --kubeconfig");
 
     let log = remote.read_report(ReportKind::Log)?;
-    let (shown, _) = select(None, as_chain(&log), 0, |entry| args.selects(entry, ctx.json));
+    let shown = select_decisions(&log, |entry| args.selects(entry, ctx.json));
     print_entries(args, ctx.json, &log.server, shown);
 
+    // `n` is an entry's sequence number. Above 1, the server has older entries than it publishes.
     if let Some(first) = parse_entries(&log).next()
         && first.n > 1
         && args.since.is_none_or(|since| since < first.unix_ms)
@@ -46,6 +46,7 @@ fn follow_log(ctx: &Invocation, args: &LogArgs, remote: &Remote, mut previous_lo
         let log = match check_freshness(remote).and_then(|()| remote.read_report(ReportKind::Log)) {
             Ok(log) => log,
             Err(error) => {
+                // An error is printed once, even if a number in its text changes.
                 let warning = without_counters(&error.to_string());
                 if warning != last_warning {
                     eprintln!("{error:#}");
@@ -65,25 +66,26 @@ fn follow_log(ctx: &Invocation, args: &LogArgs, remote: &Remote, mut previous_lo
         let last = parse_entries(&previous_log).next_back();
         let is_new = |entry: &Entry| {
             last.as_ref()
-                .is_none_or(|last| entry.unix_ms > last.unix_ms || is_same_server && entry.n > last.n)
+                .is_none_or(|last| entry.unix_ms > last.unix_ms || (is_same_server && entry.n > last.n))
         };
-        let (shown, _) =
-            select(None, as_chain(&log), 0, |entry| is_new(entry) && args.selects(entry, ctx.json));
+        let shown = select_decisions(&log, |entry| is_new(entry) && args.selects(entry, ctx.json));
         shown.iter().for_each(|decision| decision.print(args.form(ctx.json)));
         previous_log = log;
     }
 }
 
-/// Fails if the published status is stale. It stands in for the log, whose last entry may be old on a quiet
-/// cluster.
+/// Fails if the published status is stale. The log's own age proves nothing, because a quiet cluster adds no entries.
 fn check_freshness(remote: &Remote) -> anyhow::Result<()> {
     let status = remote.read_status()?;
     ensure!(!status::is_status_stale(&status), describe_staleness(&status));
     Ok(())
 }
 
-fn as_chain(log: &PublishedReport) -> ChainFile<'_> {
-    ChainFile { name: files::NEWER, bytes: &log.content }
+fn select_decisions(log: &PublishedReport, is_wanted: impl Fn(&Entry) -> bool) -> Vec<ShownDecision> {
+    let file = ChainFile { name: files::NEWER, bytes: &log.content };
+    let (decisions, _hash_check) =
+        select(/* older file */ None, file, /* after entry */ 0, is_wanted);
+    decisions
 }
 
 fn parse_entries(log: &PublishedReport) -> impl DoubleEndedIterator<Item = Entry> {
